@@ -44,7 +44,7 @@ groups:
         expr: max_over_time(hearth_finding{code="directory_full"}[5m]) == 1
         labels: { severity: critical }
         annotations:
-          summary: "The directory on {{ $labels.instance }} has reached its memory limit. New blocks may not be listed."
+          summary: "The directory on {{ $labels.instance }} has reached its memory limit. Nodes evict old blocks for new ones."
           runbook_url: docs/operations/runbook.md#hearthdirectoryfull
       - alert: HearthBlocksUnderReplicated
         expr: max by (job) (hearth_finding{code="replicas_missing"}) == 1
@@ -130,6 +130,13 @@ groups:
         annotations:
           summary: "More than 10% of the new blocks of {{ $labels.instance }} do not reach its disk."
           runbook_url: docs/operations/runbook.md#hearthdiskwritesdropped
+      - alert: HearthDriveWear
+        expr: hearth_finding{code="drive_wear"} == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has written more than three times the capacity of its disk tier within a day."
+          runbook_url: docs/operations/runbook.md#hearthdrivewear
 
   - name: hearth-routing
     rules:

@@ -7,7 +7,6 @@
 //! hostile_clients/     clients that try to exhaust a node, while probes and normal traffic go on
 //! cluster_simulation/  the program hearth-chaos-cluster: one simulated history, determined by its seed
 //! simulation_runner.rs runs that program for many seeds
-//! move_simulation.rs   one move of blocks between two simulated nodes
 //! commands/            the subcommands of hearth-chaos
 //! ```
 //!
@@ -18,5 +17,4 @@ pub mod driver;
 pub mod formation;
 pub mod hostile_clients;
 pub mod linearizability;
-pub mod move_simulation;
 pub mod simulation_runner;

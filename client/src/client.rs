@@ -119,11 +119,19 @@ impl Client {
 
     /// Finds the replicas of each block of a chain within `timeout` (default: the client's deadline). If no
     /// node answers in time, every block is a miss and [`LookupResult::error`] has the reason.
+    ///
+    /// The lookup counts as a use of the stored blocks, which delays their eviction. A caller that only wants to know
+    /// where blocks are calls [`Self::locate`].
     pub async fn lookup(&self, chain: &Chain, timeout: Option<Duration>) -> LookupResult {
         self.state.lookup(chain, self.state.deadline(timeout)).await
     }
 
-    /// As [`Self::lookup`], with a minimum freshness.
+    /// As [`Self::lookup`], but does not count as a use of the blocks. It is meant for routers, operators and polls.
+    pub async fn locate(&self, chain: &Chain, timeout: Option<Duration>) -> LookupResult {
+        self.state.locate(chain, self.state.deadline(timeout)).await
+    }
+
+    /// As [`Self::locate`], with a minimum freshness.
     ///
     /// # Errors
     /// [`LookupError`], by the deadline: retry, or use [`Self::lookup`]. An engine should use
@@ -211,6 +219,9 @@ impl Client {
     /// A block that a node already stores keeps its bytes and its node, and the result has `existed`. The put applies
     /// [`AckLevel::Durable`](hearth_proto::AckLevel::Durable) and a retention other than the default to that stored
     /// version. A put of a stored key with another length fails.
+    ///
+    /// A put takes one round trip if [`Self::lookup`] of this client has missed all its blocks in the last 30 seconds, and
+    /// they fit on the caller's own node. Any other put looks its blocks up first, and does not send the stored ones.
     ///
     /// # Errors
     /// [`RequestError`] for an empty or oversized block or a position outside the chain; nothing was sent
@@ -414,10 +425,15 @@ impl Client {
         self.state.pins(timeout).await
     }
 
-    /// Changes the retention of the blocks of a chain, for all present and future replicas.
+    /// Changes the retention of the blocks of a chain on all nodes that store them. A node that is down may miss the change.
+    ///
+    /// For a block that is not stored, the caller's own node keeps the retention for up to an hour, and applies it when the
+    /// block appears on any node.
     ///
     /// # Errors
-    /// [`CallError`]; the call is idempotent.
+    /// [`RequestError::RetentionTooLong`] beyond 366 days. [`CallError::Refused`] with the reason `Limit` if the own node
+    /// cannot keep more retentions: repeat the call when the blocks are stored. [`CallError::Unavailable`] or
+    /// [`CallError::Unknown`] if some block has reached no node. The call is idempotent.
     pub async fn set_retention(
         &self,
         chain: &Chain,

@@ -1,6 +1,6 @@
 //! Errors of requests and of discovery. A failure of the store is a miss and no error.
 
-use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
+use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX, RETENTION_MS_MAX};
 use hearth_proto::{Classified, ClusterId, ClusterLabel, ErrorKind, IdError, NodeId, Tier};
 
 use crate::health::{NodeFailures, SeedConflict};
@@ -38,6 +38,14 @@ pub enum RequestError {
         index: usize,
         /// Blocks in the chain.
         count: usize,
+    },
+    /// A retention lasts longer than the limit.
+    #[error(
+        "the retention lasts {duration_ms} ms and the limit is {RETENTION_MS_MAX}; omit the duration for one without end"
+    )]
+    RetentionTooLong {
+        /// The requested duration in milliseconds.
+        duration_ms: u64,
     },
     /// Blocks cannot be prefetched to this tier.
     #[error("blocks cannot be prefetched to the tier {tier}; use host or nvme")]

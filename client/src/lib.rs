@@ -27,7 +27,7 @@
 //! | Where | What |
 //! |---|---|
 //! | `client.rs` | the public API |
-//! | `blocks/` | lookup, get, put, remove, and the transport probe |
+//! | `blocks/` | lookup, get, put, remove, retention, and the transport probe |
 //! | `nodes/` | known nodes and the connections to them |
 //! | `health/`, `store_breaker.rs` | circuit breakers of single nodes and of the whole store, and causes of failures |
 //! | `rpc/` | gRPC calls with failover: discovery, claims, pins, administration |

@@ -232,7 +232,7 @@ impl Classified for ReadError {
     }
 }
 
-/// Why a namespace, pin, claim, retention or policy was not changed, or why a wait for a claim failed.
+/// Why a namespace, pin, claim or policy was not changed, or why a wait for a claim failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// The state machine refused the command. The detail names the fix.

@@ -16,7 +16,7 @@
 //! - `node`: what both roles use: the control state, the groups on this node, their leaders, reads and proposals
 //! - `membership`: forming or joining a cluster, introductions, registration and heartbeats, recovery
 //! - `roles`: the directory node and the storage node behind one interface, and the duties of a leader
-//! - `blocks`: lookups, prefill claims, pins, retention, announcements and block reports
+//! - `blocks`: lookups, prefill claims, pins, announcements and block reports
 //! - `cluster`: [`Cluster`], the public handle, which connects all parts
 //!
 //! # Types to know first
@@ -64,7 +64,7 @@ mod state;
 mod tests;
 
 pub use blocks::{
-    BlockSource, ClaimGrant, ClaimResult, ClaimState, DeltaStatus, PinResult, PurgePlan, RetentionTarget,
+    BlockSource, ClaimGrant, ClaimResult, ClaimState, DeltaStatus, PinResult, PinTarget, PurgePlan,
     WatchResult,
 };
 #[cfg(feature = "sim")]

@@ -20,6 +20,8 @@ storage:
   hugepages: false
   # Disk space for blocks on each host. 0 disables the disk tier.
   nvmeCapacity: 500Gi
+  # Bytes per day that each node may write to its disk, such as 1400Gi; `hearth size` proposes a value. Default: no limit.
+  writeBudget: ""
   # Replaces the DaemonSet and its hostPaths with a StatefulSet and a volume for each pod, as Pod Security `restricted`
   # requires. Engines then use TCP instead of shared memory. hostPath, socketHostPath and chownHostPaths have no effect.
   volumeClaim:
@@ -124,7 +126,7 @@ gateway:
   tolerations: []
   priorityClassName: ""
 
-# Memory of each voter for the directory of blocks (`directory_memory`); `hearth size` calculates it. Beyond it, new blocks are not listed.
+# Memory of each voter for the directory of blocks (`directory_memory`); `hearth size` calculates it. Beyond it, new blocks replace old ones.
 directoryMemory: 2Gi
 # Memory of every node for the router's index of the blocks that engines hold.
 routerMemory: 256Mi

@@ -74,7 +74,7 @@ pub use gpu::{
     DeviceMemory, Gpu, GpuError, GpuPath, GpuPaths, PageRun, PagedCache, PlantedBug, RING_BYTES_DEFAULT,
     ScatterList, Snapshot,
 };
-pub use hearth_proto::frame::{BlockStatus, TierBits};
+pub use hearth_proto::frame::{BlockStatus, CopyHead, TierBits};
 pub use rdma::{RdmaDevices, RdmaInterface, RdmaListener, VerbsError, measure_rdma_writes};
 pub use service::{BlockService, Caller, GetHit, GetRequest, PutRequest, RequestSummary};
 pub use shm::{Arena, SOCKET_DIR_VARIABLE, SocketFile, StagingBuf, default_socket_dir, socket_path};

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use hearth_proto::frame::{BlockStatus, RequestTrace, TierBits};
+use hearth_proto::frame::{BlockStatus, CopyHead, RequestTrace, TierBits};
 use hearth_proto::{AckLevel, BlockKey, Generation, NamespaceId, Retention, Tier, Urgency};
 use hearth_tls::CertificateRole;
 
@@ -33,7 +33,7 @@ pub struct GetHit<L> {
     pub crc32: u32,
 }
 
-/// A block sent by a client. Its bytes are in the slot that is passed with it.
+/// A block sent by a client. Its bytes are in the slot that is passed with it, unless the block is stored already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutRequest {
     /// The block's key.
@@ -48,8 +48,8 @@ pub struct PutRequest {
     pub retention: Retention,
     /// Index of the block in its chain.
     pub depth: u32,
-    /// True for a replica sent by another node, false for a block sent by a client.
-    pub is_copy: bool,
+    /// Purpose and rank of a copy sent by another node; `None` for a block sent by a client.
+    pub copy_of: Option<CopyHead>,
 }
 
 /// The outcome of a get or a put whose client has named its trace.
@@ -171,6 +171,18 @@ pub trait BlockService: Send + Sync + 'static {
         deadline: Instant,
     ) -> impl Future<Output = Result<PutAck, BlockStatus>> + Send;
 
+    /// Repeats the put of a stored block, without its bytes: counts a use, and applies the retention and the
+    /// acknowledgement level of `request`. The checksums of `request` have no meaning.
+    ///
+    /// Returns [`BlockStatus::Miss`] if the block is not stored, and [`BlockStatus::BadRequest`] if its length is not `len`.
+    fn put_stored(
+        &self,
+        namespace: NamespaceId,
+        request: PutRequest,
+        len: usize,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<PutAck, BlockStatus>> + Send;
+
     /// Returns the tiers of this node that hold a block. Does no I/O.
     fn contains(&self, namespace: NamespaceId, key: BlockKey) -> TierBits;
 
@@ -181,6 +193,12 @@ pub trait BlockService: Send + Sync + 'static {
 
     /// Marks a block as no longer needed, until its next use. Returns `Ok` if it is stored and `Miss` if not. Does no I/O.
     fn demote(&self, namespace: NamespaceId, key: BlockKey) -> BlockStatus;
+
+    /// Sets the retention of a block. Does no I/O.
+    ///
+    /// Returns `Ok` if the block is stored. `Miss` means that the node keeps the retention and applies it when the block
+    /// appears on any node, and `Overloaded` that its table for such retentions is full.
+    fn retain(&self, namespace: NamespaceId, key: BlockKey, retention: Retention) -> BlockStatus;
 
     /// Removes a block. Returns `Ok` if it was stored and `Miss` if not.
     fn remove(&self, namespace: NamespaceId, key: BlockKey) -> impl Future<Output = BlockStatus> + Send;

@@ -45,7 +45,7 @@ pub use ids::{
 };
 pub use layout::{Layout, LayoutId};
 pub use prefetch::{prefetch, prefetch_address};
-pub use retention::{AckLevel, Priority, Retention, Tier};
+pub use retention::{AckLevel, CopyPurpose, Priority, Retention, Tier};
 pub use text::{hex, json, size};
 pub use urgency::Urgency;
 

@@ -1,4 +1,4 @@
-//! Connections to the block services of other nodes, with a pause for nodes that failed.
+//! Connections to the block services of other nodes.
 //!
 //! Every node is reached by TCP or TLS. Copies use RDMA instead if both nodes have it, over all devices in turns.
 
@@ -7,16 +7,15 @@ use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
 use hearth_fabric::{Connection, ConnectionOptions, RdmaDevices, TransferMemory, Transport};
-use hearth_proto::limits::{COPY_PAUSE_MS, RDMA_CONNECT_MS_MAX};
+use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
 use hearth_proto::{NodeId, v1};
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 
-const PEER_PAUSE: Duration = Duration::from_millis(COPY_PAUSE_MS);
 /// Pause between two attempts to connect to the RDMA devices of a node that have no connection.
 const RAIL_PAUSE: Duration = Duration::from_secs(5);
 /// Nodes to which connections stay open. Beyond that number, those without a call in flight are closed.
-const PEERS_MAX: usize = 128;
+pub(crate) const PEERS_MAX: usize = 128;
 
 /// The RDMA devices of this node, which have registered its arena for other nodes to read.
 #[derive(Clone)]
@@ -35,7 +34,6 @@ pub(crate) struct BlockPeers {
 pub(crate) struct BlockPeer {
     node: NodeId,
     address: String,
-    paused_until: Mutex<Option<Instant>>,
     /// Locked while connecting, so that concurrent callers share one connection.
     connection: tokio::sync::Mutex<Option<Connection>>,
     own_rails: Option<OwnRails>,
@@ -80,11 +78,6 @@ impl BlockPeers {
         Arc::clone(peer)
     }
 
-    /// Returns the nodes that are paused.
-    pub(crate) fn paused(&self, now: Instant) -> Vec<NodeId> {
-        self.lock().values().filter(|peer| peer.is_paused(now)).map(|peer| peer.node).collect()
-    }
-
     fn lock(&self) -> MutexGuard<'_, FxHashMap<NodeId, Arc<BlockPeer>>> {
         self.peers.lock()
     }
@@ -95,7 +88,6 @@ impl BlockPeer {
         Self {
             node,
             address: address.to_owned(),
-            paused_until: Mutex::default(),
             connection: tokio::sync::Mutex::default(),
             own_rails,
             rails: Mutex::default(),
@@ -168,14 +160,5 @@ impl BlockPeer {
         let connecting: Vec<_> = node.rdma_address.split(',').filter(is_missing).map(&connect).collect();
         futures::future::join_all(connecting).await;
         self.rails.lock().connect_at = Some(Instant::now() + RAIL_PAUSE);
-    }
-
-    /// Suspends calls to the node for `COPY_PAUSE_MS`.
-    pub(crate) fn pause(&self, now: Instant) {
-        *self.paused_until.lock() = Some(now + PEER_PAUSE);
-    }
-
-    fn is_paused(&self, now: Instant) -> bool {
-        self.paused_until.lock().is_some_and(|until| until > now)
     }
 }

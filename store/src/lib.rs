@@ -78,8 +78,8 @@ pub use nvme::device::DiskDriver;
 pub use nvme::drive::DriveFault;
 pub use nvme::format::codec::Compression;
 pub use store::{
-    BlockCopy, ColdBlock, EraseError, EvictionRank, GetOutcome, LastTier, MissReason, NvmeConfig, PutMeta,
-    PutOrigin, PutOutcome, RecoveryReport, Scrub, SlabConfig, Store, StoreConfig, Tiers,
+    BlockCopy, EraseError, GetOutcome, LastTier, MissReason, NvmeConfig, PutMeta, PutOrigin, PutOutcome,
+    RankedBlock, RecoveryReport, RepeatedPut, Scrub, SlabConfig, Store, StoreConfig, Tiers,
 };
 pub use tiers::RemoteReplicas;
 pub use tiers::deltas::DeltaStatus;

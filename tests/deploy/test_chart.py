@@ -23,6 +23,7 @@ ALL_OPTIONS = {
         "hugepages": True,
         "hostNetwork": True,
         "maxUnavailable": "10%",
+        "writeBudget": "1Ti",
         "priorityClassName": "high",
         "nodeSelector": {"nvidia.com/gpu.present": None, "gpu": "true"},
         "seccompProfile": {"type": "Localhost", "localhostProfile": "io-uring.json"},

@@ -447,6 +447,17 @@ def test_a_disk_corrupts_blocks_fills_up_and_fails(deployment: Deployment, alert
     deployment.wait('hearth_nvme_failed_extents{job="hearth-disk"} == 0')
 
 
+@provokes("HearthDriveWear")
+def test_a_disk_is_overwritten_three_times(deployment: Deployment, alerts: ExpectedAlerts) -> None:
+    deployment.wait('hearth_ready{job="hearth-disk"} == 1')
+    with hearth.Client(deployment.disk_addr, deadline_ms=10_000) as client:
+        with repeating(lambda: client.put_from(new_keys(16), [bytes(MIB)] * 16, durable=True), 0):
+            alerts.wait_firing()
+    deployment.wait('hearth_nvme_drive_writes_per_day{job="hearth-disk"} > 3')
+    deployment.restart_disk_node("--write-budget", "256MiB")
+    deployment.wait(f'hearth_nvme_write_budget_bytes{{job="hearth-disk"}} == {256 * MIB}')
+
+
 @provokes("HearthGatewayRequestsWaiting", "HearthGatewayEngineDown", "HearthGatewayErrors")
 def test_the_engine_hangs_and_crashes(deployment: Deployment, alerts: ExpectedAlerts) -> None:
     with repeating(deployment.chat):
@@ -460,11 +471,12 @@ def test_the_engine_hangs_and_crashes(deployment: Deployment, alerts: ExpectedAl
 
 @provokes("HearthTargetDown", "HearthNodeDown", "HearthBlocksUnderReplicated")
 def test_a_node_is_lost_and_repairs_are_too_slow(deployment: Deployment, alerts: ExpectedAlerts) -> None:
-    deployment.hearth("policy", "set", "--repair-rate", "1KiB")
+    # The rate delays the repairs, and also the replicas of the new blocks of the load.
+    deployment.hearth("policy", "set", "--transfer-rate", "1KiB")
     deployment.nodes[2].kill()
     alerts.wait_firing()
     deployment.nodes[2].start()
-    deployment.hearth("policy", "set", "--repair-rate", "0")
+    deployment.hearth("policy", "set", "--transfer-rate", "0")
     deployment.wait('time() - hearth_last_fault_timestamp_seconds{job="hearth", kind="node_down"} < 600')
 
 

@@ -53,14 +53,14 @@ pub(crate) async fn read_metrics(http_port: u16) -> String {
     metrics
 }
 
-/// Returns whether a lookup finds all blocks of a chain.
+/// Returns whether the client finds all blocks of a chain. The question is no use of the blocks.
 pub(crate) async fn is_visible(client: &Client, chain: &Chain) -> bool {
-    client.lookup(chain, None).await.held_prefix() == chain.len()
+    client.locate(chain, None).await.held_prefix() == chain.len()
 }
 
-/// Waits until a lookup finds all blocks of a chain.
+/// Waits until the client finds all blocks of a chain, without using them.
 pub(crate) async fn wait_visible(client: &Client, chain: &Chain) {
-    wait_until("a lookup finds all blocks", async || is_visible(client, chain).await).await;
+    wait_until("the client finds all blocks", async || is_visible(client, chain).await).await;
 }
 
 /// The result of a run of the program `hearth`.

@@ -137,7 +137,7 @@ async fn pins_and_retentions_survive_crashes() {
         host_capacity: "128MiB".into(),
         nvme_capacity: "256MiB".into(),
         // The full node has to evict.
-        extra: vec!["--move-rate".into(), "0".into()],
+        extra: vec!["--separate-cache".into()],
         ..NodeOptions::default()
     };
     let mut cluster = start_nodes_with(3, node).await;
@@ -304,7 +304,7 @@ async fn invalid_claims_pins_and_retentions_are_refused() {
     assert_eq!((listed.pins.len(), listed.pinned_bytes), (1, 2 * BLOCK as u64));
     let absurd = Retention { priority: Priority::MAX, duration_ms: Some(u64::MAX) };
     let refused = client.set_retention(&some, absurd, None).await.expect_err("the duration is out of range");
-    assert_eq!(refusal_reason(refused), RefusalReason::Malformed);
+    assert!(matches!(refused, CallError::Request(_)), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -364,10 +364,11 @@ async fn every_node_manages_namespaces_pins_and_the_policy() {
     hearth(&here, &["namespace", "put", "no spaces please"]).assert_refused("letters, digits");
 
     assert!(changed(&here, &["policy", "set", "--replicas", "2", "--ramp", "30"]));
-    assert!(changed(&there, &["policy", "set", "--repair-rate", "1MiB"]));
+    assert!(changed(&there, &["policy", "set", "--transfer-rate", "1MiB"]));
     let policy = json(&here, &["policy", "show"]);
     assert_eq!(policy["replicas"], 2);
-    assert_eq!((&policy["ramp_ms"], &policy["repair_bytes_per_second"]), (&30_000.into(), &(1 << 20).into()));
+    assert_eq!(policy["ramp_ms"], 30_000);
+    assert_eq!(policy["transfer_bytes_per_second"], 1 << 20);
     assert!(hearth(&here, &["policy", "show"]).out.contains("30 s"));
     hearth(&here, &["policy", "set", "--replicas", "99"])
         .assert_refused(&format!("at most {REPLICAS_MAX} replicas"));

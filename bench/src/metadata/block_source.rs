@@ -157,6 +157,9 @@ impl BlockSource for NumberedBlockSource {
         if self.has_pending() { DeltaStatus::More } else { DeltaStatus::Complete }
     }
 
+    // The directory of this benchmark has no memory limit.
+    fn evict_lowest(&self, _: usize) {}
+
     fn ready<'a>(&'a self) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         Box::pin(async {
             loop {

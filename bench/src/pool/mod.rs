@@ -1,53 +1,69 @@
-//! `pool`: how well the nodes of a cluster act as one cache.
+//! `pool`: how well the nodes of a full cluster act as one cache.
 //!
-//! The hit rate of a trace is compared with one node of the same total capacity, in a simulation and on real nodes. Real
-//! nodes behind limited links also show how reads spread over copies and avoid a slow node.
+//! The hit rate of four nodes is compared with that of one node with the capacity that is available, in a simulation and on
+//! real nodes. Real nodes behind limited links also show how reads spread over copies and avoid a slow node.
+//!
+//! | File | What |
+//! |---|---|
+//! | `sessions.rs` | the requests, generated or from a trace |
+//! | `plan.rs` | the scenarios: nodes, events, and the requests that are measured |
+//! | `ideal.rs` | ideal caches, which determine the length of a run and serve as peers |
+//! | `nodes.rs` | a scenario on real nodes |
+//! | `comparison.rs` | the figures of one run, and the summary of several runs |
+//! | `reads.rs` | the rates of reads behind limited links |
 
+mod comparison;
+mod ideal;
 mod nodes;
-mod simulation;
+mod plan;
+mod reads;
+mod sessions;
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
-use hearth_workload::sessions::Workload;
-use hearth_workload::{Figure, Goal};
+use hearth_workload::Figure;
 
+use self::comparison::{NodeKind, PoolComparison, summarize_runs};
+use self::plan::{NODE_COUNT, NodeSize, PoolScenario, ScenarioPlan};
+use self::sessions::PoolWorkload;
 use crate::ReportArgs;
-use crate::measure::workloads::WorkloadArgs;
-use crate::policy::trace::BlockTrace;
 
-/// Goal for the hit rate: maximum points below that of one node.
-const LOSS_POINTS_MAX: f64 = 1.0;
-/// Tokens of a simulated block: a segment, as engine adapters store it.
-const SEGMENT_TOKENS: u32 = 256;
-/// Tokens of a block on real nodes. Longer blocks keep the number of calls low.
-const NODE_BLOCK_TOKENS: u32 = 1_024;
-/// Number of simulated sessions if there is no trace: normally, and with `--quick`.
-const SESSIONS: (usize, usize) = (200, 30);
+/// Number of runs of each scenario without `--runs` and `--quick`.
+const RUNS_DEFAULT: u16 = 5;
 
 #[derive(Debug, Args)]
 pub(crate) struct PoolArgs {
-    /// What to measure [default: everything, which takes hours; with --quick, the simulation].
+    /// What to measure [default: everything, which takes about an hour; with --quick, the simulation].
     #[arg(long, value_enum, value_delimiter = ',')]
     part: Vec<Part>,
-    #[command(flatten)]
-    workload: WorkloadArgs,
-    /// Seconds between the starts of sessions, for traces that do not record them.
+    /// The scenarios of the parts `simulation` and `nodes` [default: all, with the three kinds of maintenance in one run;
+    /// with --quick, one-writer, slow-moves and even-writers].
+    #[arg(long, value_enum, value_delimiter = ',')]
+    scenario: Vec<PoolScenario>,
+    /// Number of runs of each scenario, each with other generated sessions [default: 5; with --quick, 1].
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
+    runs: Option<u16>,
+    /// Recorded sessions, uncompressed or xz [default: generated sessions].
+    #[arg(long, value_name = "FILE")]
+    trace: Option<PathBuf>,
+    /// Seconds between the starts of sessions, for traces that do not record them. It determines only the order of requests.
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     session_interval_s: u64,
-    /// Sizes of the cache, in percent of the different blocks of the trace.
-    #[arg(long, default_values_t = [5, 10, 40], value_delimiter = ',', value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
-    cache_percent: Vec<u8>,
-    /// Where the blocks are put [default: each of these].
-    #[arg(long, value_enum, value_delimiter = ',')]
-    writers: Vec<Writers>,
-    /// Number of sessions that are replayed on real nodes.
-    #[arg(long, default_value_t = 30, value_name = "COUNT")]
-    sessions: usize,
-    /// Number of simulated nodes, in multiples of six.
-    #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
-    scale: u16,
+    /// Number of sessions that fit on one node. It determines the size of the blocks.
+    #[arg(long, default_value_t = 64, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
+    sessions_per_node: u16,
+    /// Size of each node's disk, in extents of 128 MiB. Its memory has 128 MiB.
+    #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..))]
+    disk_extents: u8,
+    /// Seconds after which an ideal cache evicts an unused block. It determines the rate of requests; a run takes about five
+    /// times as long.
+    #[arg(long, default_value_t = 8, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..))]
+    eviction_age_s: u16,
+    /// Compares real nodes with a real single node, instead of a simulated one.
+    #[arg(long)]
+    real_reference: bool,
     #[command(flatten)]
     report: ReportArgs,
 }
@@ -56,184 +72,95 @@ pub(crate) struct PoolArgs {
 enum Part {
     /// Hit rates of simulated nodes.
     Simulation,
-    /// Hit rates of real nodes. This and the following parts need root.
+    /// Hit rates of real nodes, beside the prediction of the simulation.
     Nodes,
-    /// Sixteen readers of one chain on eight nodes.
+    /// Sixteen readers of one chain on eight nodes. This and the following part need root.
     PopularChain,
     /// Reads while one of three replicas is slow.
     SlowReplica,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Writers {
-    /// On one of six nodes.
-    One,
-    /// To 80% on two of six nodes.
-    Two,
-    /// Evenly.
-    Even,
-    /// Evenly, on nodes of the sizes 1:2:8.
-    Sizes,
-    /// On three of six nodes.
-    Half,
-}
-
-/// The sizes of nodes, and their shares of the sessions.
-#[derive(Clone, Debug)]
-struct ClusterShape {
-    writers: Writers,
-    name: &'static str,
-    sizes: Vec<usize>,
-    /// The nodes of consecutive sessions; the list repeats.
-    homes: Vec<usize>,
-    /// Goal for the bytes moved per byte put.
-    moved_max: Option<f64>,
-}
-
-/// Counts of blocks after a replay.
-#[derive(Clone, Copy, Debug, Default)]
-struct ReplayResult {
-    requested_blocks: u64,
-    /// Blocks that were stored, together with all blocks before them in their chain.
-    hit_blocks: u64,
-    put_blocks: u64,
-    /// Blocks that were moved, or that overflowed to another node at their put.
-    moved_blocks: u64,
-}
-
 /// Runs the selected parts. Returns false if a goal was missed and `--check` is set. A wrong byte is an error.
 pub(crate) async fn run(args: PoolArgs) -> anyhow::Result<bool> {
-    let is_selected = |part| {
-        args.part.contains(&part) || args.part.is_empty() && !(args.report.quick && part != Part::Simulation)
-    };
     let mut figures = Vec::new();
-    if is_selected(Part::Simulation) {
-        let sessions_max = args.report.quick.then_some(SESSIONS.1);
-        for workload in args.workload.load(sessions_max, sessions_max.unwrap_or(SESSIONS.0), 1)? {
-            figures.extend(args.compare(&args.trace(&workload, SEGMENT_TOKENS), Part::Simulation).await?);
-        }
+    if args.is_selected(Part::Simulation) {
+        figures.extend(args.measure_hit_rates(NodeKind::Simulated, NodeKind::Simulated).await?);
     }
-    if is_selected(Part::Nodes) {
-        for workload in args.workload.load(Some(args.sessions), args.sessions, 1)? {
-            figures.extend(args.compare(&args.trace(&workload, NODE_BLOCK_TOKENS), Part::Nodes).await?);
-        }
+    if args.is_selected(Part::Nodes) {
+        let reference_kind = if args.real_reference { NodeKind::Real } else { NodeKind::Simulated };
+        figures.extend(args.measure_hit_rates(NodeKind::Real, reference_kind).await?);
     }
-    if is_selected(Part::PopularChain) {
-        figures.extend(nodes::measure_popular_chain().await?);
+    if args.is_selected(Part::PopularChain) {
+        figures.extend(reads::measure_popular_chain().await?);
     }
-    if is_selected(Part::SlowReplica) {
-        figures.extend(nodes::measure_slow_replica().await?);
+    if args.is_selected(Part::SlowReplica) {
+        figures.extend(reads::measure_slow_replica().await?);
     }
     args.report.conclude(figures, 0, None)
 }
 
 impl PoolArgs {
-    fn trace(&self, workload: &Workload, block_tokens: u32) -> Arc<BlockTrace> {
-        let mut trace = BlockTrace::new(workload, Some(Duration::from_secs(self.session_interval_s)));
-        trace = trace.in_segments((block_tokens / trace.block_tokens).max(1));
-        eprintln!("{}: {} requests, {} blocks", workload.name, trace.requests.len(), trace.block_count());
-        Arc::new(trace)
-    }
-
-    /// Replays a trace with each size of the cache and each shape, on simulated or on real nodes.
-    async fn compare(&self, trace: &Arc<BlockTrace>, part: Part) -> anyhow::Result<Vec<Figure>> {
-        let (kind, scale) = if part == Part::Nodes { ("real", 1) } else { ("simulated", self.scale.into()) };
-        let mut figures = Vec::new();
-        for percent in &self.cache_percent {
-            let capacity = (trace.block_count() * usize::from(*percent) / 100).max(1);
-            let replay = async |shape: &ClusterShape, is_pooled| {
-                if part == Part::Nodes {
-                    return nodes::replay(trace, shape, capacity, is_pooled).await;
-                }
-                // On a thread of the runtime, the computation would delay the handling of signals.
-                let (trace, shape) = (Arc::clone(trace), shape.clone());
-                Ok(tokio::task::spawn_blocking(move || {
-                    simulation::replay(&trace, &shape, capacity, is_pooled)
-                })
-                .await?)
-            };
-            let one_node = replay(&ClusterShape::one_node(), false).await?;
-            for shape in ClusterShape::all(scale)
-                .iter()
-                .filter(|shape| self.writers.is_empty() || self.writers.contains(&shape.writers))
-            {
-                let name = format!("{} {kind} nodes, {}, cache {percent}%", shape.sizes.len(), shape.name);
-                eprintln!("{name}");
-                figures.extend(shape.figures(
-                    &name,
-                    replay(shape, true).await?,
-                    replay(shape, false).await?,
-                    one_node,
-                ));
-            }
+    fn is_selected(&self, part: Part) -> bool {
+        if self.part.is_empty() {
+            return !self.report.quick || part == Part::Simulation;
         }
-        Ok(figures)
-    }
-}
-
-impl ClusterShape {
-    fn one_node() -> Self {
-        Self { writers: Writers::One, name: "one node", sizes: vec![6], homes: vec![0], moved_max: None }
+        self.part.contains(&part)
     }
 
-    /// The shapes for six nodes, each repeated `scale` times.
-    fn all(scale: usize) -> Vec<Self> {
-        let shape = |writers, name, sizes: [usize; 6], homes: &[usize], moved_max| Self {
-            writers,
-            name,
-            sizes: sizes.repeat(scale),
-            homes: homes.iter().flat_map(|home| (0..scale).map(move |group| 6 * group + home)).collect(),
-            moved_max,
-        };
-        let even = [0, 1, 2, 3, 4, 5];
-        vec![
-            shape(Writers::One, "all writes on 1 of 6", [1; 6], &[0], Some(1.0)),
-            shape(
-                Writers::Two,
-                "80% on 2 of 6",
-                [1; 6],
-                &[0, 1, 0, 1, 2, 0, 1, 0, 1, 3, 0, 1, 0, 1, 4, 0, 1, 0, 1, 5],
-                None,
-            ),
-            shape(Writers::Even, "even writes", [1; 6], &even, Some(0.1)),
-            shape(Writers::Sizes, "sizes 1:2:8", [1, 2, 8, 1, 2, 8], &even, None),
-            shape(Writers::Half, "3 of 6 without engines", [1; 6], &[0, 1, 2], None),
-        ]
+    fn scenarios(&self) -> &[PoolScenario] {
+        if !self.scenario.is_empty() {
+            return &self.scenario;
+        }
+        if self.report.quick { PoolScenario::QUICK } else { PoolScenario::DEFAULT }
     }
 
-    /// The part of each node in a total capacity.
-    fn divide(&self, capacity: usize) -> impl Iterator<Item = usize> {
-        let total: usize = self.sizes.iter().sum();
-        self.sizes.iter().map(move |size| (capacity * size / total).max(1))
-    }
-
-    fn home_of(&self, session: u32) -> usize {
-        self.homes[session as usize % self.homes.len()]
-    }
-
-    fn figures(
+    /// Runs each scenario several times, and returns the summary of the runs.
+    async fn measure_hit_rates(
         &self,
-        name: &str,
-        pooled: ReplayResult,
-        separate: ReplayResult,
-        one_node: ReplayResult,
-    ) -> [Figure; 3] {
-        let hit_rate = Figure::new(format!("{name}: hit rate"), "%", pooled.hit_percent());
-        let moved = pooled.moved_blocks as f64 / pooled.put_blocks as f64;
-        let moved = Figure::new(format!("{name}: moved per put"), "", moved);
-        [
-            hit_rate
-                .clone()
-                .with_peer("one node", one_node.hit_percent())
-                .with_goal(Goal::WithinOfPeer(LOSS_POINTS_MAX)),
-            hit_rate.with_peer("separate caches", separate.hit_percent()),
-            self.moved_max.iter().fold(moved, |moved, max| moved.with_goal(Goal::AtMost(*max))),
-        ]
+        kind: NodeKind,
+        reference_kind: NodeKind,
+    ) -> anyhow::Result<Vec<Figure>> {
+        let run_count = self.runs.unwrap_or(if self.report.quick { 1 } else { RUNS_DEFAULT });
+        let eviction_age = Duration::from_secs(self.eviction_age_s.into());
+        let sessions_per_node = usize::from(self.sessions_per_node);
+        let mut runs = Vec::new();
+        for seed in 1..=u64::from(run_count) {
+            let workload = match &self.trace {
+                Some(file) => PoolWorkload::read(file, Duration::from_secs(self.session_interval_s))?,
+                None => PoolWorkload::generate(NODE_COUNT * sessions_per_node, seed),
+            };
+            let size = NodeSize::new(self.disk_extents.into(), sessions_per_node * workload.session_blocks)?;
+            let mut comparison = PoolComparison::new(kind, reference_kind);
+            let mut figures = Vec::new();
+            for &scenario in self.scenarios() {
+                if kind == NodeKind::Simulated && scenario.has_write_budget() {
+                    eprintln!("{}: skipped, because simulated nodes have no write budget", scenario.name());
+                    continue;
+                }
+                let plan = ScenarioPlan::new(scenario, &workload, size, eviction_age, seed)?;
+                let started = Instant::now();
+                let measured = comparison.measure(&plan).await?;
+                eprintln!(
+                    "run {seed} of {run_count}: {} requests in {:.0?}",
+                    plan.scenario.requests.len(),
+                    started.elapsed()
+                );
+                for figure in &measured {
+                    print_progress(figure);
+                }
+                figures.extend(measured);
+            }
+            runs.push(figures);
+        }
+        Ok(summarize_runs(&runs))
     }
 }
 
-impl ReplayResult {
-    fn hit_percent(&self) -> f64 {
-        100.0 * self.hit_blocks as f64 / self.requested_blocks.max(1) as f64
+/// Prints a figure of one run, because the report has only the mean and the worst run.
+fn print_progress(figure: &Figure) {
+    let Some(ours) = figure.ours else { return };
+    match (&figure.peer_name, figure.peer) {
+        (Some(peer_name), Some(peer)) => eprintln!("  {}: {ours:.2} ({peer_name}: {peer:.2})", figure.name),
+        _ => eprintln!("  {}: {ours:.2}", figure.name),
     }
 }

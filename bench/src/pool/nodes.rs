@@ -1,208 +1,332 @@
-//! Measurements on real nodes. Each node has its own network namespace, and the rate of its link is limited.
+//! A scenario on hearthd processes on loopback, with clients that behave like engines.
 //!
-//! The clients run outside these namespaces and use TCP, so every byte that they read passes a limited link.
+//! Each request looks its chain up, reads the stored prefix and puts the rest. All nodes are on this host, so the clients
+//! reach each of them through shared memory, and no node copies popular blocks.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
-use futures::future::try_join_all;
-use hearth_client::{Chain, Client, ClientConfig, PutBlock, PutOptions, PutResult};
+use anyhow::{Context, ensure};
+use hearth_client::{
+    BlockBuf, Chain, Client, ClientConfig, GetOptions, GetResult, Hit, LookupResult, PutBlock, PutOptions,
+    PutResult,
+};
 use hearth_proto::limits::{EXTENT_BYTES, SECTOR_BYTES};
-use hearth_proto::{AckLevel, BlockKey, NodeId, v1};
-use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, Network, NodeOptions, TIMEOUT, TestCluster};
-use hearth_workload::{Figure, Goal, content};
+use hearth_proto::{BlockKey, NodeId, Tier, v1};
+use hearth_replication::simulation::{ClusterEvent, RequestOutcome, Scenario, SimulationReport};
+use hearth_tests::blocks::chain;
+use hearth_tests::{ClusterOptions, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
+use hearth_workload::content;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
-use super::{ClusterShape, ReplayResult};
-use crate::measure::percentile;
-use crate::policy::trace::BlockTrace;
+use super::plan::{SECONDS_PER_DAY, record_bytes};
 
-/// Rate of each link during a replay: 10 Gbit/s.
-const REPLAY_LINK_BYTES_PER_SECOND: u64 = 1_250_000_000;
-/// Shortest time between two requests of a replay, so that each has its own tick of the eviction policy.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(70);
-/// Rate of each link while reads are measured. Eight of them must not exceed what two cores can verify.
-const READ_LINK_BYTES_PER_SECOND: u64 = 25_000_000;
-const READ_BLOCK_BYTES: usize = 128 << 10;
-const READ_CHAIN_BLOCKS: usize = 32;
-/// The time that the cluster has to adapt, and the duration of each measurement of reads.
-const ADAPTATION: Duration = Duration::from_secs(5);
-const MEASUREMENT: Duration = Duration::from_secs(8);
+/// Memory of each node: the smallest arena.
+pub(super) const MEMORY_BYTES: u64 = EXTENT_BYTES as u64;
+/// Bytes at the start of a block that depend on its key and are verified. The rest is zero, which saves processor time.
+const VERIFIED_BYTES: usize = SECTOR_BYTES;
+/// A node may exceed its write budget by the budget of this time, but at most by 1/[`BURST_DISK_DIVISOR`] of its disk.
+const BURST_SECONDS: f64 = 3_600.0;
+const BURST_DISK_DIVISOR: u64 = 8;
+/// Time between two questions whether a drain has ended. Each question counts blocks, so frequent ones would slow the nodes.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A cluster with its network, which must outlive it.
-struct LimitedCluster {
-    cluster: TestCluster,
-    network: Network,
+/// The result of a scenario on real nodes.
+pub(super) struct NodesReport {
+    /// The counts that a simulation returns too. Moves and writes are counted only in a scenario without events, because a
+    /// restart resets the counters of a node.
+    pub(super) counts: SimulationReport,
+    /// For each request, the hits on blocks that were on no disk. Memory adds them to the capacity of the disks.
+    pub(super) memory_only_hits: Vec<u64>,
+    /// The largest share that a node has used of its write budget and its burst; `None` without a budget.
+    pub(super) used_budget_share: Option<f64>,
+    pub(super) elapsed: Duration,
 }
 
-impl LimitedCluster {
-    /// Starts nodes with disks of these numbers of extents. Without `is_pooled`, they are separate caches.
-    async fn start(extents: &[usize], link_bytes_per_second: u64, is_pooled: bool) -> anyhow::Result<Self> {
-        let network =
-            Network::new(extents.len()).context("network namespaces need root; try --part simulation")?;
-        let node = |index: usize| NodeOptions {
-            host_capacity: "128MiB".into(),
-            nvme_capacity: (extents[index] * EXTENT_BYTES).to_string(),
-            extra: if is_pooled { Vec::new() } else { vec!["--move-rate".into(), "0".into()] },
-            ..NodeOptions::default()
-        };
-        let options =
-            ClusterOptions { nodes: extents.len(), networks: network.nodes().to_vec(), ..Default::default() };
-        let cluster = TestCluster::start_each(options, node).await?;
-        (0..extents.len()).try_for_each(|node| network.limit_rate(node, link_bytes_per_second))?;
-        Ok(Self { cluster, network })
-    }
-
-    async fn client(&self, home: usize) -> anyhow::Result<Client> {
-        let config = ClientConfig {
-            socket_dir: None,
-            deadline: TIMEOUT,
-            ..ClientConfig::new(self.cluster.seeds(home))
-        };
-        Ok(Client::connect(config).await?)
-    }
-
-    async fn statuses(&self) -> anyhow::Result<Vec<v1::ReadStatusResponse>> {
-        try_join_all((0..self.cluster.nodes.len()).map(|index| self.cluster.status(index))).await
-    }
-
-    /// The blocks that each node has served.
-    async fn served_blocks(&self) -> anyhow::Result<Vec<u64>> {
-        let stores = self.statuses().await?.into_iter().map(|status| status.store.unwrap_or_default());
-        Ok(stores.map(|store| store.gets_host + store.gets_nvme).collect())
-    }
+/// The client of the sessions on one node.
+#[derive(Clone)]
+struct EngineClient {
+    client: Client,
+    home: NodeId,
+    block_bytes: usize,
 }
 
-/// Replays a trace on nodes that hold `capacity` blocks together. The blocks are as large as that needs.
-///
-/// Each request looks its chain up and puts it. For a stored block, that counts as a use and transfers nothing.
+#[derive(Clone, Copy, Default)]
+struct EngineOutcome {
+    outcome: RequestOutcome,
+    memory_only_hits: u64,
+}
+
+/// What the requests and the events of a run know of each other.
+struct ReplayState<'a> {
+    scenario: &'a Scenario,
+    /// Index of the request that has started last.
+    started_request: watch::Sender<usize>,
+    /// Whether each of the first nodes serves requests.
+    is_up: Vec<AtomicBool>,
+}
+
+/// Starts the nodes of a scenario, and runs its requests and events. Each node may write `write_budget_bytes` per day.
 pub(super) async fn replay(
-    trace: &BlockTrace,
-    shape: &ClusterShape,
-    capacity: usize,
-    is_pooled: bool,
-) -> anyhow::Result<ReplayResult> {
-    let nodes = LimitedCluster::start(&shape.sizes, REPLAY_LINK_BYTES_PER_SECOND, is_pooled).await?;
-    let record_bytes =
-        shape.sizes.iter().sum::<usize>() * EXTENT_BYTES / capacity / SECTOR_BYTES * SECTOR_BYTES;
-    let block_bytes = record_bytes - SECTOR_BYTES;
-    let clients = try_join_all((0..shape.sizes.len()).map(|home| nodes.client(home))).await?;
-    let ids = try_join_all((0..shape.sizes.len()).map(|home| nodes.cluster.node_id(home))).await?;
-    // All blocks have the same bytes, because generating them would take longer than the puts.
-    let mut payload = vec![0; block_bytes];
-    content::fill(&BlockKey([0; 32]), &mut payload);
-    let block = PutBlock { crc32: Some(crc32fast::hash(&payload)), ..PutBlock::new(0, payload) };
-    let (mut result, mut numbers) = (ReplayResult::default(), Vec::new());
-    for request in &trace.requests {
-        let (next_at, home) = (Instant::now() + REQUEST_INTERVAL, shape.home_of(request.session));
-        trace.chain_into(request, &mut numbers);
-        let keys = numbers.iter().map(|number| chain((*number).into(), 1).keys()[0]).collect();
-        let chain = Chain::from_keys(keys)?;
-        result.requested_blocks += chain.len() as u64;
-        result.hit_blocks += clients[home].lookup(&chain, None).await.held_prefix() as u64;
-        let blocks: Vec<_> = (0..chain.len()).map(|index| PutBlock { index, ..block.clone() }).collect();
-        for put in clients[home].put(&chain, &blocks, PutOptions::default()).await? {
-            if let PutResult::Stored { node, existed: false } = put {
-                result.put_blocks += 1;
-                result.moved_blocks += u64::from(node != NodeId(ids[home]));
+    scenario: &Scenario,
+    write_budget_bytes: Option<u64>,
+) -> anyhow::Result<NodesReport> {
+    let node_count = scenario.capacity_blocks.len();
+    let options = ClusterOptions { nodes: node_count, ..ClusterOptions::default() };
+    let mut cluster = TestCluster::start_each(options, |index| {
+        node_options(scenario, scenario.capacity_blocks[index], write_budget_bytes)
+    })
+    .await?;
+    let policy = v1::ClusterPolicy {
+        replicas: scenario.replicas,
+        transfer_bytes_per_second: scenario.transfer_bytes_per_second,
+        ..Default::default()
+    };
+    cluster.set_policy(policy).await?;
+    let mut engines = Vec::new();
+    for index in 0..node_count {
+        let client = Client::connect(ClientConfig::new(cluster.seeds(index))).await?;
+        let home = NodeId(cluster.node_id(index).await?);
+        engines.push(EngineClient { client, home, block_bytes: scenario.block_bytes as usize });
+    }
+
+    let state = ReplayState {
+        scenario,
+        started_request: watch::Sender::new(0),
+        is_up: (0..node_count).map(|_| AtomicBool::new(true)).collect(),
+    };
+    let started = Instant::now();
+    let (served, ()) = tokio::try_join!(state.send_requests(&engines), state.apply_events(&mut cluster))?;
+    let mut report = NodesReport {
+        counts: SimulationReport::default(),
+        memory_only_hits: served.iter().map(|request| request.memory_only_hits).collect(),
+        used_budget_share: None,
+        elapsed: started.elapsed(),
+    };
+    report.counts.requests = served.iter().map(|request| request.outcome).collect();
+    if !scenario.events.is_empty() {
+        return Ok(report);
+    }
+    for index in 0..node_count {
+        let status = cluster.status(index).await?;
+        let store = status.store.unwrap_or_default();
+        report.counts.moved_blocks += status.pool.unwrap_or_default().moved_bytes / scenario.block_bytes;
+        report.counts.written_blocks += store.nvme_written_bytes / record_bytes(scenario);
+        if let Some(budget_bytes) = write_budget_bytes {
+            let allowed_bytes =
+                allowed_write_bytes(budget_bytes, store.nvme_capacity_bytes, started.elapsed());
+            // The last write may begin while only a part of its size is left in the budget.
+            let share = store.nvme_written_bytes as f64 / (allowed_bytes + record_bytes(scenario) as f64);
+            report.used_budget_share = Some(share.max(report.used_budget_share.unwrap_or(0.0)));
+        }
+    }
+    Ok(report)
+}
+
+/// Returns the extents of the smallest disk that holds `capacity_blocks` blocks of a scenario.
+pub(super) fn count_extents(scenario: &Scenario, capacity_blocks: usize) -> usize {
+    capacity_blocks.div_ceil(EXTENT_BYTES / record_bytes(scenario) as usize)
+}
+
+fn node_options(scenario: &Scenario, capacity_blocks: usize, write_budget_bytes: Option<u64>) -> NodeOptions {
+    let mut extra = Vec::new();
+    if !scenario.is_pooled {
+        extra.push("--separate-cache".to_owned());
+    }
+    if let Some(budget_bytes) = write_budget_bytes {
+        extra.push(format!("--write-budget={budget_bytes}"));
+    }
+    NodeOptions {
+        host_capacity: MEMORY_BYTES.to_string(),
+        nvme_capacity: (count_extents(scenario, capacity_blocks) * EXTENT_BYTES).to_string(),
+        extra,
+        ..NodeOptions::default()
+    }
+}
+
+/// Returns the bytes that a node with a budget of `budget_bytes` per day may write in `elapsed`, including its burst.
+fn allowed_write_bytes(budget_bytes: u64, disk_bytes: u64, elapsed: Duration) -> f64 {
+    let bytes_per_second = budget_bytes as f64 / SECONDS_PER_DAY;
+    let burst_bytes = (bytes_per_second * BURST_SECONDS).min((disk_bytes / BURST_DISK_DIVISOR) as f64);
+    burst_bytes + bytes_per_second * elapsed.as_secs_f64()
+}
+
+impl ReplayState<'_> {
+    /// Sends the requests at their times. A request whose node is down at its start or at its end has a result of zeros.
+    async fn send_requests(&self, engines: &[EngineClient]) -> anyhow::Result<Vec<EngineOutcome>> {
+        let scenario = self.scenario;
+        let started = Instant::now();
+        let mut results = vec![EngineOutcome::default(); scenario.requests.len()];
+        let mut in_flight = JoinSet::new();
+        for (index, request) in scenario.requests.iter().enumerate() {
+            // Requests start in groups, so that they are concurrent on a fast machine too.
+            let position = index.next_multiple_of(scenario.concurrency);
+            let start_at = started + scenario.request_interval.mul_f64(position as f64);
+            if Instant::now() < start_at {
+                tokio::time::sleep_until(start_at.into()).await;
+            }
+            if in_flight.len() >= scenario.concurrency {
+                self.finish_request(&mut in_flight, &mut results).await?;
+            }
+            self.started_request.send_replace(index);
+            if !self.is_up[request.home].load(Ordering::Relaxed) {
+                continue;
+            }
+            let engine = engines[request.home].clone();
+            let blocks = request.blocks.clone();
+            in_flight.spawn(async move { (index, engine.serve(&blocks).await) });
+        }
+        while !in_flight.is_empty() {
+            self.finish_request(&mut in_flight, &mut results).await?;
+        }
+        Ok(results)
+    }
+
+    /// Waits for the end of one request, and records its result.
+    async fn finish_request(
+        &self,
+        in_flight: &mut JoinSet<(usize, anyhow::Result<EngineOutcome>)>,
+        results: &mut [EngineOutcome],
+    ) -> anyhow::Result<()> {
+        let (index, served) = in_flight.join_next().await.expect("a request is in flight")?;
+        let served = served.with_context(|| format!("request {index} failed"))?;
+        let home = self.scenario.requests[index].home;
+        if self.is_up[home].load(Ordering::Relaxed) {
+            results[index] = served;
+        }
+        Ok(())
+    }
+
+    /// Applies the events one after the other, each when its request has started.
+    async fn apply_events(&self, cluster: &mut TestCluster) -> anyhow::Result<()> {
+        let mut started_request = self.started_request.subscribe();
+        for &(index, event) in &self.scenario.events {
+            let began_at = *started_request.wait_for(|started| *started >= index).await?;
+            self.apply_event(cluster, event).await.with_context(|| format!("{event:?} failed"))?;
+            let ended_at = *started_request.borrow();
+            eprintln!("{event:?}: planned at request {index}, from request {began_at} to {ended_at}");
+        }
+        Ok(())
+    }
+
+    async fn apply_event(&self, cluster: &mut TestCluster, event: ClusterEvent) -> anyhow::Result<()> {
+        match event {
+            ClusterEvent::Restart(index) => {
+                self.is_up[index].store(false, Ordering::Relaxed);
+                let node = &mut cluster.nodes[index];
+                node.stop(TIMEOUT).await?;
+                node.launch()?;
+                node.wait_ready(TIMEOUT).await?;
+                self.is_up[index].store(true, Ordering::Relaxed);
+            }
+            ClusterEvent::Kill(index) => {
+                self.is_up[index].store(false, Ordering::Relaxed);
+                cluster.nodes[index].kill()?;
+            }
+            ClusterEvent::Drain(index) => {
+                drain_and_remove(cluster, index).await?;
+                self.is_up[index].store(false, Ordering::Relaxed);
+                cluster.nodes[index].kill()?;
+            }
+            ClusterEvent::AddNode { capacity_blocks } => {
+                let folder = cluster.folder().join(format!("node-{}", cluster.nodes.len()));
+                let seed = cluster.nodes[0].control_address();
+                let options = node_options(self.scenario, capacity_blocks, None);
+                let mut node = NodeProcess::start(folder, Some(seed), options)?;
+                node.wait_ready(TIMEOUT).await?;
+                cluster.nodes.push(node);
             }
         }
-        tokio::time::sleep_until(next_at.into()).await;
+        Ok(())
     }
-    let moved_bytes: u64 =
-        nodes.statuses().await?.iter().filter_map(|status| Some(status.pool.as_ref()?.moved_bytes)).sum();
-    result.moved_blocks += moved_bytes / block_bytes as u64;
-    Ok(result)
 }
 
-/// Sixteen readers of one chain on eight nodes, with and without copies of popular blocks.
-pub(super) async fn measure_popular_chain() -> anyhow::Result<Vec<Figure>> {
-    let [(rate, imbalance), (separate_rate, separate_imbalance)] =
-        [read_popular_chain(true).await?, read_popular_chain(false).await?];
-    let rate = Figure::new("16 readers of one chain on 8 nodes: total rate", "MB/s", rate / 1e6);
-    let imbalance = Figure::new("16 readers of one chain on 8 nodes: busiest node ÷ mean", "", imbalance);
-    Ok(vec![
-        rate.clone()
-            .with_peer("one link", READ_LINK_BYTES_PER_SECOND as f64 / 1e6)
-            .with_goal(Goal::RatioAtLeast(4.0)),
-        rate.with_peer("separate caches", separate_rate / 1e6),
-        imbalance.with_peer("separate caches", separate_imbalance).with_goal(Goal::AtMost(2.0)),
-    ])
-}
-
-/// Returns the bytes per second of all readers, and the blocks of the busiest node divided by the mean.
-async fn read_popular_chain(is_pooled: bool) -> anyhow::Result<(f64, f64)> {
-    let nodes = LimitedCluster::start(&[1; 8], READ_LINK_BYTES_PER_SECOND, is_pooled).await?;
-    let chain = chain(1, READ_CHAIN_BLOCKS);
-    put_all(&nodes.client(0).await?, &chain, READ_BLOCK_BYTES, AckLevel::Durable).await?;
-    nodes.cluster.wait_committed_blocks(READ_CHAIN_BLOCKS as u64).await?;
-    let readers = try_join_all((0..16).map(|reader| nodes.client(reader % 8))).await?;
-    let read_all = |duration| {
-        let read = |reader: &Client| tokio::spawn(read_for(reader.clone(), chain.clone(), duration));
-        try_join_all(readers.iter().map(read))
-    };
-    read_all(3 * ADAPTATION).await?.into_iter().try_for_each(|reads| reads.map(drop))?;
-    let (before, started) = (nodes.served_blocks().await?, Instant::now());
-    let reads: usize = read_all(MEASUREMENT)
-        .await?
-        .into_iter()
-        .map(|reads| Ok(reads?.iter().filter(|ms| ms.is_finite()).count()))
-        .sum::<anyhow::Result<_>>()?;
-    let rate = (reads * READ_CHAIN_BLOCKS * READ_BLOCK_BYTES) as f64 / started.elapsed().as_secs_f64();
-    let served: Vec<f64> = nodes
-        .served_blocks()
-        .await?
-        .iter()
-        .zip(before)
-        .map(|(after, before)| (after - before) as f64)
-        .collect();
-    Ok((rate, served.iter().copied().fold(0.0, f64::max) * served.len() as f64 / served.iter().sum::<f64>()))
-}
-
-/// Reads of a chain with three replicas, before and after one of them is limited to 1% of its rate.
-pub(super) async fn measure_slow_replica() -> anyhow::Result<Vec<Figure>> {
-    let mut nodes = LimitedCluster::start(&[1; 3], READ_LINK_BYTES_PER_SECOND, true).await?;
-    nodes.cluster.set_policy(v1::ClusterPolicy { replicas: 3, ..Default::default() }).await?;
-    let (client, chain) = (nodes.client(0).await?, chain(1, READ_CHAIN_BLOCKS));
-    put_all(&client, &chain, READ_BLOCK_BYTES, AckLevel::Durable).await?;
-    let is_replicated = async || {
-        let statuses = nodes.statuses().await.unwrap_or_default();
-        statuses
-            .iter()
-            .filter(|status| status.store.unwrap_or_default().nvme_blocks == READ_CHAIN_BLOCKS as u64)
-            .count()
-            == 3
-    };
-    TestCluster::wait_until("three replicas", TIMEOUT, is_replicated).await?;
-    let p99_after_adaptation = async || {
-        read_for(client.clone(), chain.clone(), ADAPTATION).await?;
-        percentile(&read_for(client.clone(), chain.clone(), MEASUREMENT).await?, 0.99)
-            .context("no read has ended")
-    };
-    let normal_ms = p99_after_adaptation().await?;
-    nodes.network.limit_rate(2, READ_LINK_BYTES_PER_SECOND / 100)?;
-    let limited_ms = p99_after_adaptation().await?;
-    let slow_node_ids = nodes.cluster.status(0).await?.pool.unwrap_or_default().slow_node_ids;
-    nodes.network.limit_rate(2, READ_LINK_BYTES_PER_SECOND)?;
-    let is_reported = slow_node_ids == [nodes.cluster.node_id(2).await?];
-    let figure =
-        |name: &str, p99_ms| Figure::new(name, "ms", p99_ms).with_peer("before the limit", normal_ms);
-    Ok(vec![
-        figure("1 of 3 replicas limited to 1%: p99 of reads from 5 s on", limited_ms)
-            .with_goal(Goal::RatioAtMost(2.0)),
-        Figure::new("1 of 3 replicas limited to 1%: that node is reported", "", f64::from(is_reported))
-            .with_goal(Goal::AtLeast(1.0)),
-        figure("the limit is removed: p99 of reads from 5 s on", p99_after_adaptation().await?),
-    ])
-}
-
-/// Reads and verifies a chain again and again. Returns the milliseconds of each read; one with a miss takes forever.
-async fn read_for(client: Client, chain: Chain, duration: Duration) -> anyhow::Result<Vec<f64>> {
-    let (until, mut times_ms) = (Instant::now() + duration, Vec::new());
-    while Instant::now() < until {
-        let started = Instant::now();
-        let misses = get_all(&client, &chain, READ_BLOCK_BYTES, TIMEOUT).await?.misses;
-        times_ms.push(if misses.is_empty() { started.elapsed().as_secs_f64() * 1e3 } else { f64::INFINITY });
+/// Drains node `index` and removes it from the cluster, as an operator does. Its process continues to run.
+async fn drain_and_remove(cluster: &mut TestCluster, index: usize) -> anyhow::Result<()> {
+    let node_id = cluster.node_id(index).await?;
+    cluster.set_draining(index, true).await?;
+    let operator = cluster.client(0).await?;
+    let until = Instant::now() + TIMEOUT;
+    // The cluster refuses the removal until the drain has ended.
+    while let Err(refusal) = operator.remove_node(node_id, false).await {
+        ensure!(Instant::now() < until, "the drain has not ended within {TIMEOUT:?}: {refusal}");
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
-    Ok(times_ms)
+    Ok(())
+}
+
+impl EngineClient {
+    /// Looks a chain up, reads its stored prefix and puts the rest.
+    async fn serve(&self, block_numbers: &[u32]) -> anyhow::Result<EngineOutcome> {
+        let chain = Chain::from_keys(block_numbers.iter().copied().map(key_of).collect())?;
+        let lookup = self.client.lookup(&chain, None).await;
+        let sources = self.read_prefix(&lookup).await?;
+        let (hit_replicas, later_replicas) = lookup.replicas().split_at(sources.len());
+
+        let mut served = EngineOutcome::default();
+        served.outcome.requested_blocks = chain.len() as u64;
+        served.outcome.hit_blocks = sources.len() as u64;
+        served.outcome.local_blocks = sources.iter().filter(|node| **node == self.home).count() as u64;
+        // The first of the later blocks is the hole.
+        served.outcome.orphan_blocks =
+            later_replicas.iter().skip(1).filter(|replicas| !replicas.is_empty()).count() as u64;
+        for replicas in hit_replicas {
+            if replicas.iter().all(|replica| replica.tier != Tier::Nvme) {
+                served.memory_only_hits += 1;
+            }
+        }
+
+        let mut new_blocks = Vec::new();
+        for (index, key) in chain.keys().iter().enumerate().skip(sources.len()) {
+            let mut payload = vec![0; self.block_bytes];
+            content::fill(key, &mut payload[..VERIFIED_BYTES]);
+            new_blocks.push(PutBlock::new(index, payload));
+        }
+        for result in self.client.put(&chain, &new_blocks, PutOptions::default()).await? {
+            if let PutResult::Stored { node, existed: false } = result {
+                served.outcome.put_blocks += 1;
+                served.outcome.overflow_blocks += u64::from(node != self.home);
+            }
+        }
+        Ok(served)
+    }
+
+    /// Reads and verifies the stored prefix of a chain. Returns the node that served each block, up to the first miss.
+    async fn read_prefix(&self, lookup: &LookupResult) -> anyhow::Result<Vec<NodeId>> {
+        let held_blocks = lookup.held_prefix();
+        if held_blocks == 0 {
+            return Ok(Vec::new());
+        }
+        let buffers = (0..held_blocks).map(|index| (index, BlockBuf::in_place())).collect();
+        let mut sources = vec![None; held_blocks];
+        let mut errors = Vec::new();
+        let keys = lookup.chain().keys();
+        self.client
+            .get(lookup, buffers, GetOptions::default(), |index, result| {
+                let GetResult::Hit(hit) = result else { return };
+                match self.verify(&keys[index], &hit) {
+                    Ok(()) => sources[index] = Some(hit.node),
+                    Err(error) => errors.push(error),
+                }
+            })
+            .await?;
+        if let Some(error) = errors.pop() {
+            return Err(error);
+        }
+        Ok(sources.into_iter().map_while(|source| source).collect())
+    }
+
+    fn verify(&self, key: &BlockKey, hit: &Hit) -> anyhow::Result<()> {
+        let bytes = hit.buffer.as_slice();
+        let is_correct = bytes.len() == self.block_bytes
+            && content::verify(key, VERIFIED_BYTES, &bytes[..VERIFIED_BYTES]).is_ok();
+        // A node that stops ends its leases, and the bytes in its memory are invalid then.
+        ensure!(is_correct || !hit.buffer.is_current(), "INV-BYTES: block {key} has wrong bytes");
+        Ok(())
+    }
+}
+
+fn key_of(block_number: u32) -> BlockKey {
+    chain(block_number.into(), 1).keys()[0]
 }

@@ -233,6 +233,9 @@ impl BlockSource for Host {
         DeltaStatus::Complete
     }
 
+    // The directory of this test has no memory limit.
+    fn evict_lowest(&self, _: usize) {}
+
     fn ready<'a>(&'a self) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         Box::pin(async {
             while self.lock().unreported.is_empty() {

@@ -2,7 +2,7 @@
 
 mod cluster_simulation;
 mod hostile_clients;
-mod moves;
+mod pool;
 mod real_processes;
 
 /// A lock that every test with processes takes, so that the tests of this program do not slow each other down.

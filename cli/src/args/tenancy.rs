@@ -153,14 +153,15 @@ pub(crate) enum PolicyCommand {
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = "Example:\n  hearth policy set --replicas 2 --repair-rate 500MiB")]
+#[command(after_help = "Example:\n  hearth policy set --replicas 2 --transfer-rate 2GiB")]
 pub(crate) struct PolicySetArgs {
     /// Number of replicas of each block, each on its own node; 0 is the same as 1.
     #[arg(long)]
     pub(crate) replicas: Option<u32>,
-    /// Limit of repair and drain traffic per second, over all nodes; 0 is the default.
+    /// Bytes per second that each node may send to other nodes: replicas, repairs, drains, moves, popular copies and
+    /// prefetches. 0 is the default of 12GiB.
     #[arg(long, value_parser = size::parse, value_name = "SIZE")]
-    pub(crate) repair_rate: Option<u64>,
+    pub(crate) transfer_rate: Option<u64>,
     /// Seconds over which the share of new blocks for a new or returned node grows; 0 is the default.
     #[arg(long, value_name = "SECONDS")]
     pub(crate) ramp: Option<u64>,

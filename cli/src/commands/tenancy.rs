@@ -285,11 +285,11 @@ pub(crate) async fn policy(
     let known = client.policy().await?;
     let policy = known.policy.unwrap_or_default();
     match command {
-        PolicyCommand::Set(PolicySetArgs { replicas, repair_rate, ramp }) => {
+        PolicyCommand::Set(PolicySetArgs { replicas, transfer_rate, ramp }) => {
             let changed = client
                 .put_policy(v1::ClusterPolicy {
                     replicas: replicas.unwrap_or(policy.replicas),
-                    repair_bytes_per_second: repair_rate.unwrap_or(policy.repair_bytes_per_second),
+                    transfer_bytes_per_second: transfer_rate.unwrap_or(policy.transfer_bytes_per_second),
                     ramp_ms: ramp.map_or(policy.ramp_ms, |seconds| seconds.saturating_mul(1_000)),
                 })
                 .await?;
@@ -297,19 +297,19 @@ pub(crate) async fn policy(
         }
         PolicyCommand::Show if format == OutputFormat::Json => {
             output::print_json(&json!({
-                "replicas": policy.replicas, "repair_bytes_per_second": policy.repair_bytes_per_second,
+                "replicas": policy.replicas, "transfer_bytes_per_second": policy.transfer_bytes_per_second,
                 "ramp_ms": policy.ramp_ms, "finalized_version": known.finalized_version,
             }))?;
             Ok(ExitStatus::Done)
         }
         PolicyCommand::Show => {
             let or_default = |is_set: bool, text: String| if is_set { text } else { "default".into() };
-            let rate = output::format_bytes(policy.repair_bytes_per_second);
+            let rate = format!("{}/s", output::format_bytes(policy.transfer_bytes_per_second));
             output::print_table(
-                &["REPLICAS", "REPAIR PER SECOND", "RAMP", "COMMAND VERSION"],
+                &["REPLICAS", "TRANSFER RATE PER NODE", "RAMP", "COMMAND VERSION"],
                 [vec![
                     policy.replicas.max(1).to_string(),
-                    or_default(policy.repair_bytes_per_second != 0, rate),
+                    or_default(policy.transfer_bytes_per_second != 0, rate),
                     or_default(policy.ramp_ms != 0, format!("{} s", policy.ramp_ms / 1_000)),
                     known.finalized_version.to_string(),
                 ]],

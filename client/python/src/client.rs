@@ -183,6 +183,15 @@ impl NativeClient {
         self.submit(layout, keys, deadline_ms, BlockOperation::Lookup)
     }
 
+    fn submit_locate(
+        &self,
+        layout: &[u8],
+        keys: &Bound<'_, PyAny>,
+        deadline_ms: u64,
+    ) -> Result<Job, ClientError> {
+        self.submit(layout, keys, deadline_ms, BlockOperation::Locate)
+    }
+
     fn submit_remove(
         &self,
         layout: &[u8],

@@ -1,4 +1,4 @@
-//! Calls that change blocks on all nodes that store them: removal and demotion.
+//! Calls that change blocks on all nodes that store them: removal, demotion, and the frames of a retention.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use hearth_fabric::{Transport, TransportKind};
 use hearth_proto::frame::BlockStatus;
-use hearth_proto::{BlockKey, NodeId};
+use hearth_proto::{BlockKey, NodeId, Retention};
 
 use super::lookup::{Freshness, LookupResult};
 use crate::chain::Chain;
 use crate::health::CallOutcome;
-use crate::nodes::TransferSpec;
+use crate::nodes::{DataPeer, TransferSpec};
 use crate::rpc::{ClientState, attempt_deadline};
 
 /// The result of a removal or a demotion for one block.
@@ -29,9 +29,10 @@ pub enum ChangeResult {
 
 /// A change of blocks on one node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum BlockChange {
+pub(super) enum BlockChange {
     Remove,
     Demote,
+    Retain(Retention),
 }
 
 impl ClientState {
@@ -46,9 +47,9 @@ impl ClientState {
         // so the default result is `Unknown`.
         let (lookup, default_result) = match fresh {
             Ok(lookup) => (lookup, ChangeResult::NotStored),
-            Err(_) => (self.lookup(chain, deadline).await, ChangeResult::Unknown),
+            Err(_) => (self.locate(chain, deadline).await, ChangeResult::Unknown),
         };
-        self.change(chain, &lookup, BlockChange::Remove, default_result, deadline).await
+        self.change(&lookup, BlockChange::Remove, default_result, deadline).await
     }
 
     pub(crate) async fn demote(
@@ -57,21 +58,35 @@ impl ClientState {
         timeout: Option<Duration>,
     ) -> Vec<ChangeResult> {
         let deadline = self.deadline(timeout);
-        let lookup = self.lookup(chain, attempt_deadline(deadline, 2)).await;
+        let lookup = self.locate(chain, attempt_deadline(deadline, 2)).await;
         let default_result =
             if lookup.source().is_some() { ChangeResult::NotStored } else { ChangeResult::Unknown };
-        self.change(chain, &lookup, BlockChange::Demote, default_result, deadline).await
+        self.change(&lookup, BlockChange::Demote, default_result, deadline).await
     }
 
-    /// Changes the blocks on all nodes that store them.
+    /// Changes the blocks on all nodes that store them, and returns one result for each block.
     async fn change(
         &self,
-        chain: &Chain,
         lookup: &LookupResult,
         change: BlockChange,
         default_result: ChangeResult,
         deadline: Instant,
     ) -> Vec<ChangeResult> {
+        let mut results = vec![default_result; lookup.chain().len()];
+        for (index, status) in self.change_replicas(lookup, change, deadline).await {
+            results[index] = results[index].merge(status);
+        }
+        results
+    }
+
+    /// Sends a change to all nodes of a lookup at once. Returns the index of the block and a status, for each block and
+    /// each of its nodes.
+    pub(super) async fn change_replicas(
+        &self,
+        lookup: &LookupResult,
+        change: BlockChange,
+        deadline: Instant,
+    ) -> Vec<(usize, BlockStatus)> {
         let mut blocks_by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (index, replicas) in lookup.replicas().iter().enumerate() {
             for replica in replicas {
@@ -82,22 +97,21 @@ impl ClientState {
                 }
             }
         }
-        let changes = blocks_by_node.into_iter().map(|(node, blocks)| async move {
-            let keys = blocks.iter().map(|index| chain.keys()[*index]).collect();
-            let answer = self.change_on(node, keys, change, deadline).await;
-            (blocks, answer)
-        });
-        let mut results = vec![default_result; chain.len()];
-        for (blocks, answer) in join_all(changes).await {
-            for (position, index) in blocks.into_iter().enumerate() {
-                let status = answer.as_ref().map_or_else(|why| *why, |statuses| statuses[position]);
-                results[index] = results[index].merge(status);
-            }
+        let mut calls = Vec::new();
+        for (&node, blocks) in &blocks_by_node {
+            let keys = blocks.iter().map(|&index| lookup.chain().keys()[index]).collect();
+            calls.push(self.change_on(node, keys, change, deadline));
         }
-        results
+        let answers = join_all(calls).await;
+        let mut statuses = Vec::new();
+        for (blocks, answer) in blocks_by_node.into_values().zip(answers) {
+            let node_statuses = answer.unwrap_or_else(|status| vec![status; blocks.len()]);
+            statuses.extend(blocks.into_iter().zip(node_statuses));
+        }
+        statuses
     }
 
-    /// Changes blocks on one node, and returns its statuses in the order of `keys`.
+    /// Changes blocks on one node, unless it is down or paused.
     async fn change_on(
         &self,
         node: NodeId,
@@ -105,8 +119,21 @@ impl ClientState {
         change: BlockChange,
         deadline: Instant,
     ) -> Result<Vec<BlockStatus>, BlockStatus> {
-        let admitted = self.topology.data_peer(node).filter(|peer| peer.admits(Instant::now()));
-        let peer = admitted.ok_or(BlockStatus::Disconnected)?;
+        let peer = self.topology.data_peer(node).ok_or(BlockStatus::Disconnected)?;
+        if !peer.admits(Instant::now()) {
+            return Err(BlockStatus::Disconnected);
+        }
+        self.send_change(&peer, &keys, change, deadline).await
+    }
+
+    /// Sends a change to one node, and returns its statuses in the order of `keys`.
+    pub(super) async fn send_change(
+        &self,
+        peer: &Arc<DataPeer>,
+        keys: &[BlockKey],
+        change: BlockChange,
+        deadline: Instant,
+    ) -> Result<Vec<BlockStatus>, BlockStatus> {
         let mut answer = Err(BlockStatus::Disconnected);
         // An RDMA failure does not count against the node: the call is repeated over TCP.
         for _ in 0..2 {
@@ -115,15 +142,17 @@ impl ClientState {
                 break;
             };
             let uses_rdma = connection.transport_kind() == TransportKind::Rdma;
-            let (started, until) =
-                (Instant::now(), attempt_deadline(deadline, if uses_rdma { 2 } else { 1 }));
+            let started = Instant::now();
+            let until = attempt_deadline(deadline, if uses_rdma { 2 } else { 1 });
             answer = match change {
-                BlockChange::Remove => connection.remove(keys.clone(), until).await,
-                BlockChange::Demote => connection.demote(keys.clone(), until).await,
+                BlockChange::Remove => connection.remove(keys.to_vec(), until).await,
+                BlockChange::Demote => connection.demote(keys.to_vec(), until).await,
+                BlockChange::Retain(retention) => connection.retain(keys.to_vec(), retention, until).await,
             };
-            let outcome = answer
-                .as_ref()
-                .map_or_else(|status| CallOutcome::from_status(*status), |_| CallOutcome::Answered);
+            let outcome = match &answer {
+                Ok(_) => CallOutcome::Answered,
+                Err(status) => CallOutcome::from_status(*status),
+            };
             peer.record_call(connection.endpoint(), outcome, started, until);
             if outcome == CallOutcome::Answered || !uses_rdma {
                 break;

@@ -72,6 +72,8 @@ pub struct LookupResult {
     pub(super) replicas: Vec<Vec<Replica>>,
     /// For the lookup of a put: the parts that the answering node has no space for.
     pub(super) overflow: Vec<v1::PutOverflow>,
+    /// For a use: the payload bytes of new blocks that the answering node takes without an overflow.
+    put_space_bytes: u64,
     source: Result<LookupSource, LookupError>,
     trace: Option<TraceParent>,
 }
@@ -122,30 +124,68 @@ impl LookupResult {
 
     fn from_error(chain: &Chain, why: LookupError, trace: Option<TraceParent>) -> Self {
         let replicas = vec![Vec::new(); chain.len()];
-        Self { chain: chain.clone(), replicas, overflow: Vec::new(), source: Err(why), trace }
+        Self {
+            chain: chain.clone(),
+            replicas,
+            overflow: Vec::new(),
+            put_space_bytes: 0,
+            source: Err(why),
+            trace,
+        }
     }
 }
 
 impl ClientState {
-    /// Looks a chain up with any freshness. Without an answer, every block is a miss.
+    /// Looks up a chain that an engine needs, which counts as a use. Without an answer, every block is a miss.
     pub(crate) async fn lookup(self: &Arc<Self>, chain: &Chain, deadline: Instant) -> LookupResult {
-        let trace = trace::current_or_new();
-        let answered = with_trace(trace, self.lookup_fresh(chain, &Freshness::Any, deadline)).await;
-        answered.unwrap_or_else(|why| LookupResult::from_error(chain, why, trace))
+        let request = v1::LookupBlocksRequest { is_use: true, ..self.lookup_request(chain) };
+        let lookup = self.lookup_or_miss(chain, request, deadline).await;
+        self.remember_misses(&lookup);
+        lookup
     }
 
-    /// Looks a chain up with the given freshness.
+    /// Looks a chain up without a use. Without an answer, every block is a miss.
+    pub(crate) async fn locate(self: &Arc<Self>, chain: &Chain, deadline: Instant) -> LookupResult {
+        self.lookup_or_miss(chain, self.lookup_request(chain), deadline).await
+    }
+
+    /// Looks a chain up with the given freshness, without a use.
     pub(crate) async fn lookup_fresh(
         self: &Arc<Self>,
         chain: &Chain,
         freshness: &Freshness,
         deadline: Instant,
     ) -> Result<LookupResult, LookupError> {
-        self.refresh_nodes_if_old();
-        let keys = chain.wire_keys();
-        let slow_node_ids = self.topology.slow_nodes(Instant::now());
         let request =
-            v1::LookupBlocksRequest { keys, freshness: freshness.to_wire(), put_bytes: 0, slow_node_ids };
+            v1::LookupBlocksRequest { freshness: freshness.to_wire(), ..self.lookup_request(chain) };
+        self.send_lookup(chain, request, deadline).await
+    }
+
+    /// Returns the request for a lookup with any freshness that is no use.
+    fn lookup_request(&self, chain: &Chain) -> v1::LookupBlocksRequest {
+        let slow_node_ids = self.topology.slow_nodes(Instant::now());
+        v1::LookupBlocksRequest { keys: chain.wire_keys(), slow_node_ids, ..Default::default() }
+    }
+
+    async fn lookup_or_miss(
+        self: &Arc<Self>,
+        chain: &Chain,
+        request: v1::LookupBlocksRequest,
+        deadline: Instant,
+    ) -> LookupResult {
+        let trace = trace::current_or_new();
+        let answered = with_trace(trace, self.send_lookup(chain, request, deadline)).await;
+        answered.unwrap_or_else(|why| LookupResult::from_error(chain, why, trace))
+    }
+
+    /// Sends the lookup of `chain` to one node after the other, until one answers.
+    async fn send_lookup(
+        self: &Arc<Self>,
+        chain: &Chain,
+        request: v1::LookupBlocksRequest,
+        deadline: Instant,
+    ) -> Result<LookupResult, LookupError> {
+        self.refresh_nodes_if_old();
         // The error of a node that works is more useful than the failures of other nodes.
         let mut answered_error = None;
         let on_result = |control_peer: &ControlPeer,
@@ -185,7 +225,12 @@ impl ClientState {
         deadline: Instant,
     ) -> Option<LookupResult> {
         let chain = Chain::from_keys(keys).ok()?;
-        let request = v1::LookupBlocksRequest { keys: chain.wire_keys(), put_bytes, ..Default::default() };
+        let request = v1::LookupBlocksRequest {
+            keys: chain.wire_keys(),
+            put_bytes,
+            is_use: true,
+            ..Default::default()
+        };
         let on_result = |control_peer: &ControlPeer,
                          result: Result<v1::LookupBlocksResponse, CallFailure<'_>>| {
             match result {
@@ -193,7 +238,26 @@ impl ClientState {
                 Err(failure) => ControlFlow::Continue(record_read_failure(control_peer, failure)),
             }
         };
-        self.try_peers(request, deadline, RetryPolicy::FewNodes, request_put_lookup, on_result).await.ok()
+        let found = self.try_peers(request, deadline, RetryPolicy::FewNodes, request_put_lookup, on_result);
+        let lookup = found.await.ok()?;
+        let space_bytes = lookup.put_space_bytes.saturating_sub(put_bytes);
+        self.recent_misses.lock().set_space(lookup.source()?.node, space_bytes);
+        Some(lookup)
+    }
+
+    /// Remembers the misses of a lookup that a node has answered, so that a put of these blocks needs no lookup of its own.
+    fn remember_misses(&self, lookup: &LookupResult) {
+        let Some(source) = lookup.source() else { return };
+        let now = Instant::now();
+        let mut misses = self.recent_misses.lock();
+        misses.set_space(source.node, lookup.put_space_bytes);
+        for (key, replicas) in lookup.chain.keys().iter().zip(&lookup.replicas) {
+            if replicas.is_empty() {
+                misses.insert(*key, now);
+            } else {
+                misses.remove(key);
+            }
+        }
     }
 
     /// Parses a response and updates the known nodes. The lookup continues at the next node if the response comes
@@ -228,7 +292,8 @@ impl ClientState {
         deadline: Instant,
     ) -> Option<Vec<Vec<Replica>>> {
         let keys: Vec<BlockKey> = positions.iter().map(|&i| chain.keys()[i]).collect();
-        let answer = self.lookup(&Chain::from_keys(keys).ok()?, deadline).await;
+        // The first lookup has counted the use of the whole chain.
+        let answer = self.locate(&Chain::from_keys(keys).ok()?, deadline).await;
         answer.source.is_ok().then_some(answer.replicas)
     }
 }
@@ -269,6 +334,7 @@ fn parse_lookup(chain: &Chain, answer: v1::LookupBlocksResponse) -> LookupResult
         chain: chain.clone(),
         replicas,
         overflow: answer.overflow,
+        put_space_bytes: answer.put_space_bytes,
         source: Ok(source),
         trace: current_trace(),
     }

@@ -1,4 +1,4 @@
-//! Operations on the blocks of a chain: lookup, get, put, remove, demote, prefetch, and a probe that measures transports.
+//! Operations on the blocks of a chain: lookup, get, put, remove, demote, retain, prefetch, and a probe that measures transports.
 
 mod change;
 mod get;
@@ -6,7 +6,7 @@ mod lookup;
 mod prefetch;
 mod probe;
 mod put;
-mod stored;
+mod retain;
 
 pub use change::ChangeResult;
 pub use get::{GetOptions, GetResult, Hit, MissReason};

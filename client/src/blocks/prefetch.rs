@@ -54,7 +54,7 @@ impl ClientState {
             tier @ (Tier::Gpu | Tier::Remote) => return Err(RequestError::PrefetchTier { tier }),
         };
         let deadline = self.deadline(timeout);
-        let lookup = self.lookup(chain, attempt_deadline(deadline, 2)).await;
+        let lookup = self.locate(chain, attempt_deadline(deadline, 2)).await;
         if let Some(node) = target.node
             && lookup.source().is_some()
             && self.topology.control_peer(node).is_none()

@@ -8,7 +8,7 @@ mod cluster_choice;
 mod discovery;
 mod engines;
 mod operate;
-mod retention;
+mod pins;
 mod seed_comparison;
 mod state;
 mod wrong_port;

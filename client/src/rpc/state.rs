@@ -9,17 +9,19 @@ use std::time::{Duration, Instant};
 use hearth_fabric::RdmaDevices;
 use hearth_proto::limits::CALL_DEADLINE_MS_MAX;
 use hearth_tls::Tls;
+use parking_lot::Mutex;
 
 use super::seed_comparison::SeedComparison;
 use crate::config::ClientConfig;
 use crate::error::DiscoveryError;
-use crate::nodes::{ControlPeer, Topology, TransferLog};
+use crate::nodes::{ControlPeer, RecentMisses, Topology, TransferLog};
 
 /// Configuration, known nodes and measurements of a client.
 pub(crate) struct ClientState {
     pub(crate) config: ClientConfig,
     pub(crate) topology: Topology,
     pub(crate) transfer_log: TransferLog,
+    pub(crate) recent_misses: Mutex<RecentMisses>,
     pub(super) seed_comparison: SeedComparison,
 }
 
@@ -38,6 +40,7 @@ impl ClientState {
         Ok(Self {
             topology: Topology::new(seeds, config.cluster, config.tls.clone()),
             transfer_log: TransferLog::default(),
+            recent_misses: Mutex::default(),
             seed_comparison: SeedComparison::default(),
             config,
         })

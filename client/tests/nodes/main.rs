@@ -8,10 +8,11 @@ mod connections;
 mod fault_proxy;
 mod late;
 mod removal;
+mod round_trips;
 mod routing;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -90,11 +91,16 @@ impl Node {
 #[derive(Clone)]
 struct Router(Arc<RouterState>);
 
+#[derive(Default)]
 struct RouterState {
     cluster: ClusterId,
     nodes: Mutex<Vec<v1::Node>>,
     /// The replicas of every block.
     replicas: Mutex<Vec<v1::Replica>>,
+    overflow: Mutex<Vec<v1::PutOverflow>>,
+    put_space_bytes: AtomicU64,
+    /// For each answered lookup, whether it was a use.
+    lookup_uses: Mutex<Vec<bool>>,
     silent: AtomicBool,
 }
 
@@ -107,6 +113,7 @@ impl Directory for Router {
         if self.0.silent.load(Ordering::SeqCst) {
             return std::future::pending().await;
         }
+        self.0.lookup_uses.lock().push(request.get_ref().is_use);
         let replicas = self.0.replicas.lock().clone();
         let block = v1::BlockReplicas { replicas };
         Ok(Response::new(v1::LookupBlocksResponse {
@@ -114,6 +121,8 @@ impl Directory for Router {
             node_id: 1,
             nodes: self.0.nodes.lock().clone(),
             cluster_id: self.0.cluster.0.to_vec().into(),
+            overflow: self.0.overflow.lock().clone(),
+            put_space_bytes: self.0.put_space_bytes.load(Ordering::SeqCst),
             ..v1::LookupBlocksResponse::default()
         }))
     }
@@ -137,8 +146,7 @@ impl Directory for Router {
 impl Router {
     /// Starts the control services of node 1, and returns their address.
     async fn start(cluster: ClusterId) -> (Self, String) {
-        let (nodes, replicas, silent) = (Mutex::default(), Mutex::default(), AtomicBool::new(false));
-        let router = Self(Arc::new(RouterState { cluster, nodes, replicas, silent }));
+        let router = Self(Arc::new(RouterState { cluster, ..RouterState::default() }));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
         let address = listener.local_addr().expect("the listener is bound").to_string();
         let server = tonic::transport::Server::builder().add_service(DirectoryServer::new(router.clone()));

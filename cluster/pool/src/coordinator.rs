@@ -11,8 +11,6 @@ use hearth_proto::v1::{self, NodeSpace};
 use crate::member::{has_free_space, target_order};
 use crate::shares::{NamespaceUsage, divide_quota};
 
-/// Interval at which each node reports.
-pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after which a node without a further report is left out.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 /// Up to this number of nodes, the ranking and the shares of namespaces are computed for each report. Each further node
@@ -22,7 +20,7 @@ const VIEW_AGE_PER_NODE: Duration = Duration::from_millis(1);
 /// Number of nodes that an answer considers from each source: the best ones, the caller's zone, and the better half.
 const CANDIDATES_MAX: usize = 32;
 /// Number of targets in an answer, and thus of the nodes that one node calls.
-const TARGETS_MAX: usize = 8;
+pub const TARGETS_MAX: usize = 8;
 
 /// The latest report of each node. Times count from an origin that the caller chooses.
 #[derive(Debug, Default)]
@@ -151,6 +149,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::member::REPORT_INTERVAL;
     use crate::member::tests::node;
     use crate::rank::tests::idle;
 

@@ -5,17 +5,17 @@
 //!             report: free space, lowest rank         ┌─────────────────┐
 //!        ┌───────────────────────────────────────────►│ PoolCoordinator │ on the leader of the control group
 //!        │    answer: a few targets, shares of quotas └─────────────────┘
-//! ┌──────┴─────┐  offer, copy, release (move_blocks)  ┌────────────┐
-//! │ PoolMember │─────────────────────────────────────►│ PoolMember │ accept_blocks
-//! └────────────┘                                      └────────────┘
+//! ┌──────┴─────┐       copy with the rank             ┌────────────┐
+//! │ PoolMember │─────────────────────────────────────►│ PoolMember │ is_outranked
+//! └────────────┘       may_release                    └────────────┘
 //! ```
 //!
 //! A put lands on the writer's own node. That node keeps some space free by moving the blocks that it would evict next
 //! to a node with free space or with clearly less valuable blocks. A put that does not fit meanwhile overflows to such a
 //! node. Each node reports to one coordinator and calls a few targets, whatever the size of the cluster.
 //!
-//! This crate does no I/O, and time is an argument, so simulations run the code of the nodes. `hearthd` connects it to
-//! the store and the network.
+//! This crate does no I/O, and time is an argument, so simulations run the code of the nodes. `hearth-replication`
+//! connects it to the store and the network.
 //!
 //! *Source*: Feeley et al., *Implementing Global Memory Management in a Workstation Cluster*, SOSP 1995, for the moves to
 //! the nodes with the oldest blocks and for the coordinator. Dahlin et al., *Cooperative Caching*, OSDI 1994, for moving
@@ -24,16 +24,14 @@
 mod coordinator;
 mod decaying_sum;
 mod member;
-#[doc(hidden)]
-pub mod planted_bugs;
 mod rank;
+mod release;
 mod shares;
 mod summary;
-mod transfer;
 
-pub use coordinator::{PoolCoordinator, REPORT_INTERVAL};
+pub use coordinator::{PoolCoordinator, TARGETS_MAX};
 pub use decaying_sum::DecayingSum;
-pub use member::{PoolMember, TierSpace, is_only_voter};
-pub use rank::{accept_blocks, is_clearly_below};
+pub use member::{PoolMember, REPORT_INTERVAL, TierSpace, is_only_voter, would_accept};
+pub use rank::{is_clearly_below, is_outranked};
+pub use release::{OtherCopy, OwnCopy, Successor, may_release};
 pub use summary::PoolSummary;
-pub use transfer::{MoveSource, ReleaseOutcome, move_blocks};

@@ -10,8 +10,10 @@ use hearth_proto::NamespaceId;
 use hearth_proto::v1::{self, BlockRank, NodeSpace, PutOverflow};
 
 use crate::decaying_sum::DecayingSum;
-use crate::rank::{eviction_order, is_clearly_below};
+use crate::rank::{eviction_order, is_clearly_below, is_outranked};
 
+/// Interval at which each node reports.
+pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// A node with writers keeps up to 1/N of its capacity free, where N is this value.
 const HEADROOM_DIVISOR: u64 = 32;
 /// Limit of that headroom: the blocks of a prompt of 128,000 tokens of a large model.
@@ -29,8 +31,6 @@ const BUSIER_FACTOR: f64 = 1.5;
 const EQUAL_LOAD_AGE_FACTOR: u64 = 5;
 /// A put may displace up to 1/N of a target whose next victim is less valuable, where N is this value.
 const DISPLACED_DIVISOR: u64 = 4;
-/// Limit for the blocks of one move, which lasts a few seconds then.
-const PIECE_BYTES_MAX: u64 = 4 << 30;
 /// Memory below which a node without a disk cannot hold a few blocks of the largest size.
 const VOTER_BYTES: u64 = 256 << 20;
 
@@ -43,15 +43,16 @@ pub struct TierSpace {
     pub free_bytes: u64,
 }
 
-/// The state of one node in the pool. Times count from an origin that the caller chooses.
+/// The state of one node in the pool. Times count from its start.
 #[derive(Debug)]
 pub struct PoolMember {
     zone: String,
     recent_put_bytes: DecayingSum,
     burst_bytes: DecayingSum,
-    /// The puts of a longer time, divided by the capacity.
-    turnover: f64,
+    /// The puts of a longer time, including those that have overflowed to other nodes.
     long_term_put_bytes: DecayingSum,
+    /// Those puts, divided by the capacity.
+    turnover: f64,
     /// Bytes that were put and not yet matched by moves.
     movable_bytes: u64,
     targets: Vec<NodeSpace>,
@@ -83,15 +84,31 @@ impl PoolMember {
     /// Records new blocks of clients and new replicas, but not those that were moved here.
     pub fn record_puts(&mut self, bytes: u64, space: TierSpace, now: Duration) {
         self.long_term_put_bytes.add(bytes, now);
-        self.turnover = self.long_term_put_bytes.value(now) / space.capacity_bytes.max(1) as f64;
+        // The sum covers less time on a node that has just started, which must not appear less busy for that.
+        let covered_share = 1.0 - (-now.max(REPORT_INTERVAL).div_duration_f64(TURNOVER_HALF_LIFE)).exp2();
+        self.turnover =
+            self.long_term_put_bytes.value(now) / covered_share / space.capacity_bytes.max(1) as f64;
         self.recent_put_bytes.add(bytes, now);
         self.burst_bytes.add(bytes, now);
         self.movable_bytes = self.movable_bytes.saturating_add(bytes).min(4 * HEADROOM_BYTES_MAX);
     }
 
-    /// Records blocks that were copied to another node for a move.
-    pub fn record_move(&mut self, bytes: u64) {
+    /// Records that a block is about to be moved to a target.
+    pub fn record_move(&mut self, node_id: u64, bytes: u64) {
         self.movable_bytes = self.movable_bytes.saturating_sub(bytes);
+        if let Some(target) = self.targets.iter_mut().find(|target| target.node_id == node_id) {
+            target.free_bytes = target.free_bytes.saturating_sub(bytes);
+        }
+    }
+
+    /// Records that a block of [`PoolMember::record_move`] was not sent.
+    pub fn cancel_move(&mut self, bytes: u64) {
+        self.movable_bytes += bytes;
+    }
+
+    /// The nodes that the coordinator has named last.
+    pub fn targets(&self) -> &[NodeSpace] {
+        &self.targets
     }
 
     /// Replaces the targets with the answer of the coordinator.
@@ -100,13 +117,9 @@ impl PoolMember {
         self.overflow_bytes.clear();
     }
 
-    /// Replaces what is known about a target with its own answer. Without an answer, the target is dropped.
-    pub fn update_target(&mut self, node_id: u64, answer: Option<NodeSpace>) {
-        let Some(at) = self.targets.iter().position(|target| target.node_id == node_id) else { return };
-        match answer.filter(|answer| answer.capacity_bytes > 0 && answer.node_id == node_id) {
-            Some(answer) => self.targets[at] = answer,
-            None => drop(self.targets.remove(at)),
-        }
+    /// Drops a target until the next answer of the coordinator, because it has refused a block or has failed.
+    pub fn drop_target(&mut self, node_id: u64) {
+        self.targets.retain(|target| target.node_id != node_id);
     }
 
     /// The free space that other nodes may fill. It excludes twice the headroom, so that their blocks cause no moves here.
@@ -131,7 +144,7 @@ impl PoolMember {
             return 0;
         }
         // Half of the headroom is added, so that moves are long and rare.
-        (headroom_bytes * 3 / 2 - space.free_bytes).min(PIECE_BYTES_MAX).min(self.movable_bytes)
+        (headroom_bytes * 3 / 2 - space.free_bytes).min(self.movable_bytes)
     }
 
     /// The best node for blocks from this rank on, among those for which `is_allowed` is true.
@@ -145,41 +158,51 @@ impl PoolMember {
         usable.min_by_key(|target| target_order(target, &self.zone))
     }
 
+    /// The bytes of new blocks that this node takes without an overflow. `lowest` is the rank of its next victim.
+    pub fn put_space_bytes(&self, space: TierSpace, lowest: &BlockRank, now: Duration) -> u64 {
+        if self.targets.iter().all(|target| self.usable_bytes(target, lowest) == 0) {
+            // The blocks here are the right ones to evict.
+            return u64::MAX;
+        }
+        // A quarter of the headroom stays free for concurrent puts.
+        space.free_bytes.saturating_sub(self.headroom_bytes(space, now) / 4)
+    }
+
     /// Assigns the part of a put that would cause evictions here to other nodes. `lowest` is the rank of the next victim.
     /// Further nodes that could take blocks follow with zero bytes, in case one fails.
     pub fn overflow(
         &mut self,
-        (namespace, put_bytes): (NamespaceId, u64),
+        namespace: NamespaceId,
+        put_bytes: u64,
         space: TierSpace,
         lowest: &BlockRank,
         now: Duration,
     ) -> Vec<PutOverflow> {
-        // A quarter of the headroom stays free for concurrent puts.
-        let fitting_bytes = space.free_bytes.saturating_sub(self.headroom_bytes(space, now) / 4);
-        let (mut left_bytes, mut parts) = (put_bytes.saturating_sub(fitting_bytes), Vec::new());
+        let mut left_bytes = put_bytes.saturating_sub(self.put_space_bytes(space, lowest, now));
         if left_bytes == 0 {
-            return parts;
+            return Vec::new();
         }
-        let assigned = |node_id| self.overflow_bytes.get(&(namespace, node_id)).copied().unwrap_or(0);
-        let remaining = |target: &NodeSpace| NodeSpace {
-            free_bytes: target.free_bytes.saturating_sub(assigned(target.node_id)),
-            ..target.clone()
-        };
-        let mut targets: Vec<NodeSpace> = self.targets.iter().map(remaining).collect();
+        let mut targets = self.targets.clone();
+        for target in &mut targets {
+            let assigned_bytes = self.overflow_bytes.get(&(namespace, target.node_id)).copied().unwrap_or(0);
+            target.free_bytes = target.free_bytes.saturating_sub(assigned_bytes);
+        }
+        targets.retain(|target| self.usable_bytes(target, lowest) > 0);
         targets.sort_by_cached_key(|target| target_order(target, &self.zone));
         // A put that would fill half of a node is divided by free space, because moves and other puts use that too.
-        let free_bytes =
-            targets.iter().filter(|target| has_free_space(target)).map(|target| target.free_bytes as f64);
-        let filled_share = (left_bytes as f64 / free_bytes.sum::<f64>()).clamp(0.5, 1.0);
+        let with_space = targets.iter().filter(|target| has_free_space(target));
+        let free_bytes: f64 = with_space.map(|target| target.free_bytes as f64).sum();
+        let filled_share = (left_bytes as f64 / free_bytes).clamp(0.5, 1.0);
+        let mut parts = Vec::new();
         for target in targets {
-            let usable_bytes = self.usable_bytes(&target, lowest);
             let share = if has_free_space(&target) { filled_share } else { 1.0 };
-            let bytes = ((usable_bytes as f64 * share).ceil() as u64).min(left_bytes);
-            if usable_bytes > 0 {
-                *self.overflow_bytes.entry((namespace, target.node_id)).or_default() += bytes;
-                parts.push(PutOverflow { node_id: target.node_id, bytes });
-                left_bytes -= bytes;
-            }
+            let offered_bytes = (self.usable_bytes(&target, lowest) as f64 * share).ceil() as u64;
+            let bytes = offered_bytes.min(left_bytes);
+            *self.overflow_bytes.entry((namespace, target.node_id)).or_default() += bytes;
+            // The target counts these puts too. This node must stay the busier one, or the overflow would end.
+            self.long_term_put_bytes.add(bytes, now);
+            parts.push(PutOverflow { node_id: target.node_id, bytes });
+            left_bytes -= bytes;
         }
         parts
     }
@@ -190,6 +213,7 @@ impl PoolMember {
         let factor = if self.is_busier_than(target) { 1 } else { EQUAL_LOAD_AGE_FACTOR };
         let rank = BlockRank { idle_ms: rank.idle_ms.saturating_mul(factor), ..*rank };
         match target.lowest {
+            _ if target.is_over_budget => 0,
             _ if has_free_space(target) => target.free_bytes,
             Some(lowest) if is_clearly_below(&lowest, &rank) => target.capacity_bytes / DISPLACED_DIVISOR,
             _ => 0,
@@ -207,16 +231,23 @@ impl PoolMember {
     }
 }
 
+/// Whether a node would take a replica with this rank, according to its last report.
+pub fn would_accept(node: &NodeSpace, rank: &BlockRank) -> bool {
+    has_free_space(node) || node.lowest.is_none_or(|victim| !is_outranked(rank, &victim))
+}
+
 /// Whether a node has more free space than the gaps between its records.
 pub(crate) fn has_free_space(node: &NodeSpace) -> bool {
     node.free_bytes > (node.capacity_bytes / 64).min(HEADROOM_BYTES_MAX / 64)
 }
 
-/// Sorts targets, the best first: those with free space, disks before memory; then those in `zone`, then the least valuable blocks.
+/// Sorts targets, the best first: those within their write budget; those with free space, disks before memory; then those
+/// in `zone`, then the least valuable blocks.
 pub(crate) fn target_order(target: &NodeSpace, zone: &str) -> impl Ord + use<> {
     let is_full = !has_free_space(target);
     let victim = target.lowest.as_ref().filter(|_| is_full).map(eviction_order);
     (
+        target.is_over_budget,
         is_full,
         !is_full && !target.is_durable,
         target.zone != zone,
@@ -278,7 +309,7 @@ pub(crate) mod tests {
     #[test]
     fn a_node_moves_no_more_than_was_put() {
         let mut member = writer(vec![node(2, 800, 0)]);
-        member.record_move(990);
+        member.record_move(2, 990);
         assert_eq!(member.bytes_to_move(space(0), NOW), 10);
     }
 
@@ -295,7 +326,7 @@ pub(crate) mod tests {
         let mut order = Vec::new();
         while let Some(node_id) = member.target_for(&idle(100), |_| true).map(|target| target.node_id) {
             order.push(node_id);
-            member.update_target(node_id, None);
+            member.drop_target(node_id);
         }
         assert_eq!(order, [6, 4, 3, 5]);
     }
@@ -303,27 +334,36 @@ pub(crate) mod tests {
     #[test]
     fn equally_busy_nodes_move_blocks_only_if_their_ages_differ_much() {
         let has_target = |turnover, idle_s| {
-            let member = writer(vec![NodeSpace { turnover, ..node(2, 0, idle_s) }]);
+            let mut member = writer(Vec::new());
+            let turnover = member.turnover() * turnover;
+            member.set_targets(vec![NodeSpace { turnover, ..node(2, 0, idle_s) }]);
             member.target_for(&idle(100), |_| true).is_some()
         };
-        assert_eq!([has_target(0.1, 200), has_target(0.3, 200), has_target(0.3, 700)], [true, false, true]);
+        assert_eq!([has_target(0.3, 200), has_target(1.0, 200), has_target(1.0, 700)], [true, false, true]);
     }
 
     #[test]
     fn a_put_overflows_only_with_what_does_not_fit() {
         let mut member = writer(vec![node(2, 300, 0), node(3, 200, 0), node(4, 0, 100)]);
         let mut overflow = |bytes, free| -> Vec<_> {
-            let parts = member.overflow((NamespaceId::DEFAULT, bytes), space(free), &idle(100), NOW);
+            let parts = member.overflow(NamespaceId::DEFAULT, bytes, space(free), &idle(100), NOW);
             parts.iter().map(|part| (part.node_id, part.bytes)).collect()
         };
         assert_eq!(overflow(100, 125), []);
         assert_eq!(overflow(500, 125), [(2, 240), (3, 160)]);
         assert_eq!(overflow(500, 0), [(2, 60)], "the space is assigned once");
         assert_eq!(
-            member.overflow((NamespaceId(7), 300), space(0), &idle(100), NOW)[0].bytes,
+            member.overflow(NamespaceId(7), 300, space(0), &idle(100), NOW)[0].bytes,
             180,
             "INV-TENANT"
         );
+    }
+
+    #[test]
+    fn a_node_beyond_its_write_budget_gets_neither_moves_nor_puts() {
+        let member = writer(vec![NodeSpace { is_over_budget: true, ..node(2, 800, 0) }]);
+        assert_eq!(member.target_for(&idle(100), |_| true), None);
+        assert_eq!(member.put_space_bytes(space(0), &idle(100), NOW), u64::MAX);
     }
 
     #[test]

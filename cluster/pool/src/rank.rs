@@ -1,10 +1,8 @@
-//! Comparison of blocks on different nodes, and the answer to an offer.
+//! Comparison of blocks on different nodes.
 
 use std::cmp::Reverse;
 
 use hearth_proto::v1::{BlockRank, EvictionQueue};
-
-use crate::planted_bugs::PlantedBug;
 
 /// A block is clearly older than another if it has been idle longer by this percentage. A lower value moves more bytes,
 /// and a higher one lets the ages at which nodes evict differ more.
@@ -18,9 +16,6 @@ const OLDER_MS_MIN: u64 = 500;
 /// exceeds its share, so a victim on probation yields to every protected block, and a protected victim only to younger
 /// blocks.
 pub fn is_clearly_below(victim: &BlockRank, block: &BlockRank) -> bool {
-    if PlantedBug::EqualRanksMove.is_on() {
-        return true;
-    }
     if class(victim) != class(block) {
         return class(victim) < class(block);
     }
@@ -32,6 +27,16 @@ pub fn is_clearly_below(victim: &BlockRank, block: &BlockRank) -> bool {
     }
 }
 
+/// Whether one large cache would evict `block` before `victim`. A full node refuses such a block.
+pub fn is_outranked(block: &BlockRank, victim: &BlockRank) -> bool {
+    let is_protected_over_probation =
+        block.queue() == EvictionQueue::Protected && victim.queue() == EvictionQueue::Probation;
+    if is_protected_over_probation && block.priority == victim.priority {
+        return false;
+    }
+    eviction_order(block) < eviction_order(victim)
+}
+
 /// Sorts the next victims of several nodes, the least valuable first.
 pub(crate) fn eviction_order(rank: &BlockRank) -> impl Ord + use<> {
     (class(rank), Reverse(rank.idle_ms))
@@ -40,27 +45,6 @@ pub(crate) fn eviction_order(rank: &BlockRank) -> impl Ord + use<> {
 /// The parts of a rank that take precedence over any age.
 fn class(rank: &BlockRank) -> (u32, bool) {
     (rank.priority, rank.queue() != EvictionQueue::Demoted)
-}
-
-/// Returns how many of the `offered` blocks a node accepts, counted from the first. Each has to fit into `free_bytes`, or
-/// into the space of the node's next `victims` if those are clearly less valuable. Blocks are given as bytes and rank.
-pub fn accept_blocks(
-    offered: impl IntoIterator<Item = (u64, BlockRank)>,
-    mut free_bytes: u64,
-    victims: impl IntoIterator<Item = (u64, BlockRank)>,
-) -> usize {
-    let mut victims = victims.into_iter();
-    let fits = |(bytes, rank): &(u64, BlockRank)| {
-        while free_bytes < *bytes {
-            match victims.next() {
-                Some((bytes, victim)) if is_clearly_below(&victim, rank) => free_bytes += bytes,
-                _ => return false,
-            }
-        }
-        free_bytes -= bytes;
-        true
-    };
-    offered.into_iter().take_while(fits).count()
 }
 
 #[cfg(test)]
@@ -89,11 +73,17 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn blocks_are_accepted_into_free_space_and_that_of_older_ones() {
-        let offered = || [(10, idle(100)); 6];
-        assert_eq!(accept_blocks(offered(), 25, []), 2);
-        let victims = [(5, idle(400)), (20, idle(300)), (99, idle(101))];
-        assert_eq!(accept_blocks(offered(), 25, victims), 5);
-        assert_eq!(accept_blocks(offered(), 0, [(99, idle(101))]), 0);
+    fn a_full_node_refuses_what_it_would_evict_first() {
+        let on_probation = BlockRank { queue: EvictionQueue::Probation.into(), ..idle(1) };
+        for (block, victim, expected) in [
+            (idle(101), idle(100), true),
+            (idle(100), idle(100), false),
+            (BlockRank { priority: 36, ..idle(900) }, idle(100), false),
+            (BlockRank { priority: 34, ..idle(1) }, idle(100), true),
+            (BlockRank { queue: EvictionQueue::Demoted.into(), ..idle(1) }, idle(100), true),
+            (idle(900), on_probation, false),
+        ] {
+            assert_eq!(is_outranked(&block, &victim), expected, "{block:?} against {victim:?}");
+        }
     }
 }

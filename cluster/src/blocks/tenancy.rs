@@ -1,10 +1,9 @@
-//! Namespaces, pins and retentions: commands of callers and operators, and reads.
+//! Namespaces and pins: commands of callers and operators, and reads.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures::future::try_join_all;
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
@@ -144,48 +143,6 @@ impl TenancyCalls {
         }
     }
 
-    pub(crate) async fn set_retention(
-        &self,
-        namespace: NamespaceId,
-        keys: &[BlockKey],
-        retention: Retention,
-        deadline: Instant,
-    ) -> Result<(), CommandError> {
-        check_namespace(&self.control.read(), namespace)?;
-        let partitioning = self.proposer.wait_for_partitioning(deadline).await?;
-        let mut shares: Vec<Vec<&BlockKey>> = vec![Vec::new(); partitioning.count() as usize];
-        for key in keys {
-            shares[partitioning.position_of(key)].push(key);
-        }
-        let mut commits = Vec::new();
-        for (group, share) in partitioning.ids().zip(shares) {
-            if share.is_empty() {
-                continue;
-            }
-            let set = v1::SetRetention {
-                namespace_id: namespace.0,
-                keys: command::pack_keys(share),
-                priority: u32::from(retention.priority.value()),
-                duration_ms: retention.duration_ms.unwrap_or(0),
-            };
-            commits.push(self.commit_retention(group, set, deadline));
-        }
-        try_join_all(commits).await?;
-        Ok(())
-    }
-
-    async fn commit_retention(
-        &self,
-        group: GroupId,
-        set: v1::SetRetention,
-        deadline: Instant,
-    ) -> Result<(), CommandError> {
-        match self.proposer.commit(group, command::new(Body::SetRetention(set)), deadline).await? {
-            (_, Kind::Done(_)) => Ok(()),
-            (_, other) => Err(CommandError::unexpected(&other)),
-        }
-    }
-
     /// Size of the blocks of a pin. Blocks of one pin have the same layout and therefore the same size, so a block that
     /// is not stored is charged like the largest stored one. Each store enforces the quota on the real sizes too, and
     /// counts at least a sector for a block.
@@ -224,7 +181,7 @@ pub(super) fn check_namespace(control: &Control, namespace: NamespaceId) -> Resu
 }
 
 /// Returns `None` if the priority is out of range. A duration of zero stands for no end.
-pub(super) fn retention_from_wire(priority: u32, duration_ms: u64) -> Option<Retention> {
+fn retention_from_wire(priority: u32, duration_ms: u64) -> Option<Retention> {
     let priority = Priority::new(u8::try_from(priority).ok()?).ok()?;
     Some(Retention { priority, duration_ms: (duration_ms > 0).then_some(duration_ms) })
 }

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::readiness::Readiness;
 use crate::blocks::{
-    Announcer, BlockReporter, BlockSource, ClaimCalls, Lookups, Purges, RetentionSync, TenancyCalls,
+    Announcer, BlockReporter, BlockSource, ClaimCalls, Lookups, PinSync, Purges, TenancyCalls,
 };
 use crate::config::{ClusterConfig, Tuning};
 use crate::error::{MemberError, StartError};
@@ -33,7 +33,7 @@ pub(crate) struct RunningMember {
     pub(super) claims: ClaimCalls,
     pub(super) tenancy: TenancyCalls,
     pub(super) purges: Purges,
-    pub(super) retention_sync: RetentionSync,
+    pub(super) pin_sync: PinSync,
     pub(super) announcer: Announcer,
     reporter: BlockReporter,
 }
@@ -75,7 +75,7 @@ impl RunningMember {
             claims: ClaimCalls::new(&node, roles.clone()),
             tenancy: TenancyCalls::new(&node, roles.clone()),
             purges: Purges::new(&node),
-            retention_sync: RetentionSync::new(node.control.clone(), roles.clone()),
+            pin_sync: PinSync::new(node.control.clone()),
             announcer: Announcer::new(&node, registration.clone(), roles.clone()),
             reporter: BlockReporter::new(&node, registration.clone()),
             node,

@@ -27,9 +27,7 @@ use tonic::transport::Channel;
 use self::member::RunningMember;
 use self::router_choice::choose_router;
 pub use self::service::grpc_server;
-use crate::blocks::{
-    BlockSource, ClaimGrant, ClaimResult, PinResult, PurgePlan, RetentionTarget, WatchResult,
-};
+use crate::blocks::{BlockSource, ClaimGrant, ClaimResult, PinResult, PinTarget, PurgePlan, WatchResult};
 use crate::config::{ClusterConfig, Tuning};
 use crate::error::{BootstrapError, CommandError, MemberError, OperateError, ReadError, StartError};
 use crate::membership::ForeignMembers;
@@ -95,14 +93,14 @@ impl Cluster {
         self.0.run(&source, &shutdown).await
     }
 
-    /// Sends the pins and retentions of all blocks to `target`, then every change. Never returns.
+    /// Sends the pins of all blocks to `target`, then every change. Never returns.
     ///
     /// Each pin is sent with its remaining duration, so that `target` ends it in time without further messages.
     ///
     /// # Cancel safety
     /// Dropping the future stops the work. Changes that were being sent may be lost until the node restarts.
-    pub async fn sync_retention(&self, target: Arc<dyn RetentionTarget>) {
-        self.0.retention_sync.run(&target).await;
+    pub async fn sync_pins(&self, target: Arc<dyn PinTarget>) {
+        self.0.pin_sync.run(&target).await;
     }
 
     /// Writes a snapshot of each group, which shortens the next start.
@@ -471,29 +469,15 @@ impl Cluster {
         self.0.tenancy.pins(namespace)
     }
 
-    /// Changes the retention of blocks on every node, including nodes that store them later.
-    ///
-    /// # Errors
-    /// [`CommandError`]. The retention of some of the blocks may have changed; the call may be repeated.
-    pub async fn set_retention(
-        &self,
-        namespace: NamespaceId,
-        keys: &[BlockKey],
-        retention: Retention,
-        deadline: Instant,
-    ) -> Result<(), CommandError> {
-        self.0.tenancy.set_retention(namespace, keys, retention, deadline).await
-    }
-
     /// The retention of blocks that are put without one, according to this node's copy of the control state.
     pub fn default_retention(&self, namespace: NamespaceId) -> Retention {
         self.0.tenancy.default_retention(namespace)
     }
 
-    /// Notifies the cluster of blocks that this node's store has received. Their pins and retentions are then sent to
-    /// the target of [`Self::sync_retention`].
+    /// Notifies the cluster of blocks that this node's store has received. Their pins are then sent to
+    /// the target of [`Self::sync_pins`].
     pub fn blocks_stored(&self, blocks: &[BlockId]) {
-        self.0.retention_sync.blocks_stored(blocks);
+        self.0.pin_sync.blocks_stored(blocks);
     }
 
     /// Creates or changes a namespace. Returns false if nothing changed.

@@ -220,7 +220,7 @@ impl LocalGroups {
             tracing::warn!(
                 used_bytes,
                 limit_bytes,
-                "the directory is full: groups that this node leads list no new blocks; raise --directory-memory"
+                "the directory is full: nodes evict old blocks for new ones in the groups that this node leads; raise --directory-memory"
             );
         }
     }

@@ -27,7 +27,7 @@ pub(crate) use replicated_state::{Members, ReplicatedState};
 pub(crate) use service::forgeries;
 pub(crate) use service::{RaftService, check_epoch};
 pub use snapshot::RateLimiter;
-pub(crate) use state_machine::{ApplyEvents, ControlCopies, RetentionChanges, RetentionQueue};
+pub(crate) use state_machine::{ApplyEvents, ControlCopies, PinChanges};
 pub(crate) use stored_groups::{StoredGroups, StoredGroupsError};
 #[cfg(feature = "sim")]
 pub(crate) use types::{Entry, LogId};

@@ -65,7 +65,8 @@ fn report(index: u64, sequence: u64, blocks: std::ops::Range<u32>) -> Entry {
         })
         .collect();
     let command = command::new(Body::BlockReport(v1::BlockReport {
-        skips_added: false,
+        is_directory_full: false,
+        is_inventory: false,
         node_id: 1,
         incarnation: 1,
         sequence,

@@ -27,8 +27,6 @@ pub(crate) use control::{Control, is_retired, is_serving};
 pub(crate) use directory::{
     Directory, InventoryDigests, ListedRun, Replica, ShadowCopy, SnapshotCursor, SnapshotSuperseded, tier_bit,
 };
-#[cfg(feature = "sim")]
-pub(crate) use expiry::ExpiringState;
 pub(crate) use record::{RecordError, RecordKey};
 pub(crate) use shares::NamespaceCounts;
 
@@ -41,8 +39,8 @@ pub(crate) type BlockMap<V> = HashMap<BlockId, V, BuildHasherDefault<SipHasher13
 pub(crate) struct ApplyEffects {
     /// Blocks whose claims ended.
     pub(crate) ended_claims: Vec<BlockId>,
-    /// Blocks whose pins or retentions changed.
-    pub(crate) retention_changes: Vec<BlockId>,
+    /// Blocks whose pins changed.
+    pub(crate) pin_changes: Vec<BlockId>,
 }
 
 /// The state of one group. The control group and the directory groups have different states.
@@ -122,11 +120,11 @@ impl State {
         match self {
             Self::Control(control) => ApplyEffects {
                 ended_claims: Vec::new(),
-                retention_changes: control.tenancy_mut().pins_mut().take_changed(),
+                pin_changes: control.tenancy_mut().pins_mut().take_changed(),
             },
             Self::Directory(directory) => ApplyEffects {
                 ended_claims: directory.expiring_mut().claims_mut().take_ended(),
-                retention_changes: directory.expiring_mut().retentions_mut().take_changed(),
+                pin_changes: Vec::new(),
             },
         }
     }
@@ -190,6 +188,9 @@ impl State {
     /// # Errors
     /// [`RecordError`] if the record belongs to another group or is damaged. The state is then unusable.
     pub(crate) fn restore(&mut self, key: &[u8], value: &[u8]) -> Result<(), RecordError> {
+        if RecordKey::is_obsolete(key) {
+            return Ok(());
+        }
         let key = RecordKey::decode(key)?;
         match self {
             Self::Control(control) => control.restore(key, value),

@@ -51,8 +51,8 @@ pub(super) fn done(changed: bool) -> v1::Outcome {
     outcome(Kind::Done(v1::Done { changed }))
 }
 
-pub(super) fn report_applied(next_sequence: u64, report: &v1::BlockReport) -> v1::Outcome {
-    outcome(Kind::ReportApplied(v1::ReportApplied { next_sequence, skipped_added: report.skips_added }))
+pub(super) fn report_applied(applied: v1::ReportApplied) -> v1::Outcome {
+    outcome(Kind::ReportApplied(applied))
 }
 
 pub(super) fn report_gap(next_sequence: u64) -> v1::Outcome {

@@ -10,7 +10,8 @@ const NAMESPACE: u8 = 16;
 const PIN: u8 = 17;
 const CLOCK: u8 = 18;
 const CLAIM: u8 = 19;
-const RETENTION: u8 = 20;
+/// Earlier versions stored the retention of a block under this kind.
+const OBSOLETE_RETENTION: u8 = 20;
 const ENGINE: u8 = 21;
 const LAYOUT: u8 = 22;
 
@@ -40,8 +41,6 @@ pub(crate) enum RecordKey {
     Clock,
     /// Directory: the claim on a missing block.
     Claim(BlockId),
-    /// Directory: the retention of a block, which takes precedence over that of its puts.
-    Retention(BlockId),
     /// Control: one layout of a namespace's engines.
     Layout(NamespaceId, LayoutRecordId),
 }
@@ -91,8 +90,12 @@ impl RecordKey {
             }
             Self::Clock => out.push(CLOCK),
             Self::Claim(id) => encode_block(CLAIM, id, out),
-            Self::Retention(id) => encode_block(RETENTION, id, out),
         }
+    }
+
+    /// Returns whether an encoded key belongs to a record that only earlier versions use.
+    pub(crate) fn is_obsolete(bytes: &[u8]) -> bool {
+        bytes.first() == Some(&OBSOLETE_RETENTION)
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
@@ -129,7 +132,6 @@ impl RecordKey {
             }
             CLOCK if rest.is_empty() => Ok(Self::Clock),
             CLAIM => decode_block(rest).map(Self::Claim),
-            RETENTION => decode_block(rest).map(Self::Retention),
             _ => Err(RecordError("a key of an unknown kind")),
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_proto::{BlockKey, DirectoryGroups, GroupId, NamespaceId, NodeId, Tier, v1};
+use hearth_proto::{BlockId, BlockKey, DirectoryGroups, GroupId, NamespaceId, NodeId, Tier, v1};
 
 use super::harness::{
     LIMIT, Member, block, declare_down, electing, eventually, join, key, leader_of, sees, start_alone,
@@ -242,26 +242,59 @@ fn a_leader_that_becomes_a_storage_node_stays_registered() {
     assert!(!registration.has_changed().unwrap());
 }
 
-#[test]
-fn a_full_directory_keeps_its_blocks_and_lists_new_ones_later() {
+/// A block that differs from every block of [`block`], if `number` is positive and small.
+fn numbered_block(number: u32) -> BlockId {
+    let key = BlockKey(std::array::from_fn(|at| number.to_le_bytes()[at % 4]));
+    BlockId { key, ..block(0) }
+}
+
+/// Starts a member whose directory is full. It lists the evictable block 1 and the pinned block 2.
+fn start_with_full_directory() -> Member {
     let mut member = start_alone(steady(), DirectoryGroups::ONE);
-    member.source.add(block(1), Tier::Nvme);
+    member.source.add_evictable(block(1));
     member.source.add(block(2), Tier::Nvme);
     eventually("the first blocks", || sees(&member, 2, &[(1, Tier::Nvme)]));
     member.kill();
     member.directory_memory_bytes = 1;
     member.start(2, true);
     eventually("a full directory", || {
-        member.cluster().groups()[1].is_full && sees(&member, 2, &[(1, Tier::Nvme)])
+        member.cluster().is_ready()
+            && member.cluster().groups()[1].is_full
+            && sees(&member, 2, &[(1, Tier::Nvme)])
     });
-    member.source.add(block(3), Tier::Nvme);
-    member.source.remove(block(1), Tier::Nvme);
-    eventually("the removal", || sees(&member, 1, &[]));
-    // Some of these share the digest of a listed block.
-    for number in 1..10_000_u32 {
-        let key = BlockKey(std::array::from_fn(|at| number.to_le_bytes()[at % 4]));
-        member.source.add(hearth_proto::BlockId { key, ..block(0) }, Tier::Nvme);
+    // A change is reported after the inventory was compared, so later blocks count as new.
+    member.source.add(block(9), Tier::Nvme);
+    eventually("a block within the share", || sees(&member, 9, &[(1, Tier::Nvme)]));
+    member.source.remove(block(9), Tier::Nvme);
+    eventually("its removal", || sees(&member, 9, &[]));
+    member
+}
+
+#[test]
+fn new_blocks_replace_the_lowest_ranked_ones_in_a_full_directory() {
+    let member = start_with_full_directory();
+    for number in 1..=6_000 {
+        member.source.add_evictable(numbered_block(number));
     }
+    member.source.add(block(3), Tier::Nvme);
+    eventually("the newest block", || sees(&member, 3, &[(1, Tier::Nvme)]));
+    eventually("the eviction of the oldest block", || sees(&member, 1, &[]));
+    // The share is 4,096 blocks more than the first two, and blocks 2 and 3 are pinned.
+    eventually("the eviction of exactly the surplus", || member.source.evictable_count() == 4_096);
+    assert!(sees(&member, 2, &[(1, Tier::Nvme)]));
+}
+
+#[test]
+fn a_full_directory_keeps_pinned_blocks_and_lists_further_ones_later() {
+    let mut member = start_with_full_directory();
+    // These exceed the share and the largest surplus. Some of them share the digest of a listed block.
+    for number in 1..=40_000 {
+        member.source.add(numbered_block(number), Tier::Nvme);
+    }
+    eventually("the eviction of the only evictable block", || sees(&member, 1, &[]));
+    // The first of these blocks may take the place of the evicted one.
+    member.source.add(block(4), Tier::Nvme);
+    member.source.add(block(3), Tier::Nvme);
     // The node offers its unlisted blocks again after 5 s.
     std::thread::sleep(Duration::from_secs(8));
     assert!(sees(&member, 3, &[]) && sees(&member, 2, &[(1, Tier::Nvme)]));

@@ -140,6 +140,8 @@ pub(super) struct Source {
 #[derive(Default)]
 struct SourceState {
     blocks: BTreeSet<(BlockId, Tier)>,
+    /// The blocks that may be evicted, the lowest rank first. The other blocks count as pinned.
+    evictable: VecDeque<BlockId>,
     queue: VecDeque<BlockDelta>,
     overflowed: bool,
 }
@@ -154,6 +156,17 @@ impl Source {
         state.blocks.insert((id, tier));
         state.queue.push_back(delta((id, tier), true));
         self.changed.notify_one();
+    }
+
+    /// Adds a block on two tiers, with a higher rank than all earlier blocks.
+    pub(super) fn add_evictable(&self, id: BlockId) {
+        self.add(id, Tier::Host);
+        self.add(id, Tier::Nvme);
+        self.state.lock().evictable.push_back(id);
+    }
+
+    pub(super) fn evictable_count(&self) -> usize {
+        self.state.lock().evictable.len()
     }
 
     pub(super) fn remove(&self, id: BlockId, tier: Tier) {
@@ -189,6 +202,14 @@ impl BlockSource for Source {
         let taken = max.min(state.queue.len());
         out.extend(state.queue.drain(..taken));
         if state.queue.is_empty() { DeltaStatus::Complete } else { DeltaStatus::More }
+    }
+
+    fn evict_lowest(&self, count: usize) {
+        for _ in 0..count {
+            let Some(id) = self.state.lock().evictable.pop_front() else { return };
+            self.remove(id, Tier::Host);
+            self.remove(id, Tier::Nvme);
+        }
     }
 
     fn ready<'a>(&'a self) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {

@@ -1,11 +1,11 @@
-//! Claims, pins and retentions among real members.
+//! Claims and pins among real members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use hearth_proto::{BlockId, GroupId, NamespaceId, NodeId, Priority, Retention, Tier, v1};
+use hearth_proto::{BlockId, GroupId, NamespaceId, NodeId, Tier, v1};
 use parking_lot::Mutex;
 
 use super::harness::{
@@ -14,7 +14,7 @@ use super::harness::{
 };
 use crate::config::Tuning;
 use crate::error::{CommandError, ProposeError};
-use crate::{ClaimGrant, ClaimState, RetentionTarget, WatchResult};
+use crate::{ClaimGrant, ClaimState, PinTarget, WatchResult};
 
 const DEFAULT: NamespaceId = NamespaceId::DEFAULT;
 
@@ -194,23 +194,19 @@ fn invalid_commands_are_refused_with_a_reason() {
         assert_eq!(reason(pin(stranger, Some(1)).await), v1::RefusalReason::UnknownNamespace);
         assert_eq!(reason(pin(DEFAULT, Some(u32::MAX)).await), v1::RefusalReason::Quota);
         assert_eq!(pin(DEFAULT, None).await, CommandError::NothingHeld);
-        let retention = Retention { priority: Priority::MAX, duration_ms: Some(u64::MAX) };
-        let refused = cluster.set_retention(DEFAULT, &[key(1)], retention, deadline).await;
-        assert_eq!(reason(refused.unwrap_err()), v1::RefusalReason::Malformed);
         assert_eq!(cluster.delete_namespace("missing", deadline).await, Ok(false));
         let refused = cluster.delete_namespace("default", deadline).await;
         assert_eq!(reason(refused.unwrap_err()), v1::RefusalReason::InUse);
     });
 }
 
-/// A store that records the pins and retentions that it receives.
+/// A store that records the pins that it receives.
 #[derive(Default)]
 struct RecordingTarget {
     pins: Mutex<BTreeMap<BlockId, Duration>>,
-    retentions: Mutex<BTreeMap<BlockId, Retention>>,
 }
 
-impl RetentionTarget for RecordingTarget {
+impl PinTarget for RecordingTarget {
     fn pinned_blocks(&self) -> Vec<BlockId> {
         self.pins.lock().keys().copied().collect()
     }
@@ -223,10 +219,6 @@ impl RetentionTarget for RecordingTarget {
         };
     }
 
-    fn set_retention(&self, id: &BlockId, retention: Retention) {
-        self.retentions.lock().insert(*id, retention);
-    }
-
     fn apply_capacity(&self) -> bool {
         true
     }
@@ -237,7 +229,7 @@ fn attach_target(member: &Member) -> Arc<RecordingTarget> {
     let shared = target.clone();
     member.block_on(async |cluster| {
         let cluster = cluster.clone();
-        tokio::spawn(async move { cluster.sync_retention(shared).await });
+        tokio::spawn(async move { cluster.sync_pins(shared).await });
     });
     target
 }
@@ -273,7 +265,7 @@ fn concurrent_pins_stay_within_the_share_of_their_namespace() {
 }
 
 #[test]
-fn pins_and_retentions_reach_every_store() {
+fn pins_reach_every_store() {
     let mut members = start_cluster(electing());
     let targets: Vec<Arc<RecordingTarget>> = members.iter().map(attach_target).collect();
     let has_pins = |target: &RecordingTarget, blocks: &[u8]| {
@@ -285,12 +277,7 @@ fn pins_and_retentions_reach_every_store() {
         eventually("both pins", || has_pins(target, &[1, 2, 3]));
     }
     pin(&members[1], 2, &[2, 3], 1_000);
-    let retention = Retention { priority: Priority::MAX, duration_ms: None };
-    members[2].block_on(async |cluster| {
-        cluster.set_retention(DEFAULT, &[key(5)], retention, Instant::now() + LIMIT).await.unwrap();
-    });
     for target in &targets {
-        eventually("the retention", || target.retentions.lock().get(&block(5)) == Some(&retention));
         // The short pin expires by replicated time. Blocks of the other pin stay pinned.
         eventually("the end of the short pin", || has_pins(target, &[1, 2]));
     }
@@ -305,9 +292,11 @@ fn pins_and_retentions_reach_every_store() {
     eventually("its end", || has_pins(&targets[left], &[1, 2]));
     members[gone].start(2, true);
     let again = attach_target(&members[gone]);
-    eventually("all of it again", || {
-        has_pins(&again, &[1, 2]) && again.retentions.lock().contains_key(&block(5))
-    });
+    eventually("the pins after a restart", || has_pins(&again, &[1, 2]));
+    // A block that is stored later gets its pin then.
+    again.pins.lock().clear();
+    members[gone].cluster().blocks_stored(&[block(2), block(6)]);
+    eventually("the pin of the new block", || again.pinned_blocks().contains(&block(2)));
     members[left].block_on(async |cluster| {
         let deadline = Instant::now() + LIMIT;
         cluster.unpin(DEFAULT, [1; 16], deadline).await.unwrap();
@@ -315,34 +304,21 @@ fn pins_and_retentions_reach_every_store() {
     });
     eventually("the end of all pins", || again.pinned_blocks().is_empty());
     assert_eq!(members[left].cluster().pins(DEFAULT).pinned_bytes, 0);
-    // A block that is stored later gets its retention then.
-    again.retentions.lock().clear();
-    members[gone].cluster().blocks_stored(&[block(5), block(6)]);
-    eventually("the retention of the new block", || again.retentions.lock().keys().eq([&block(5)]));
 }
 
 #[test]
-fn a_storage_node_receives_pins_and_retentions_also_after_a_restart() {
+fn a_storage_node_receives_pins_also_after_a_restart() {
     let members = start_cluster(electing());
-    members.iter().for_each(|member| drop(attach_target(member)));
     let mut storage = join(&members[0], 4, |member| member.storage_only = true);
     let target = attach_target(&storage);
     storage.source.add(block(1), Tier::Nvme);
     eventually("the block", || sees(&members[0], 1, &[(4, Tier::Nvme)]));
     pin(&storage, 1, &[1], 600_000);
-    storage.block_on(async |cluster| {
-        let retention = Retention { priority: Priority::new(90).unwrap(), duration_ms: Some(600_000) };
-        cluster.set_retention(DEFAULT, &[1, 2, 3].map(key), retention, Instant::now() + LIMIT).await.unwrap();
-    });
-    eventually("the retention", || target.retentions.lock().keys().eq([&block(1)]));
-    storage.source.add(block(2), Tier::Nvme);
-    eventually("the retention of a new block", || target.retentions.lock().contains_key(&block(2)));
+    eventually("the pin", || target.pinned_blocks() == [block(1)]);
     storage.kill();
     storage.start(2, true);
     let target = attach_target(&storage);
-    eventually("the pin and the retentions after a restart", || {
-        target.pinned_blocks() == [block(1)] && target.retentions.lock().keys().eq(&[1, 2].map(block))
-    });
+    eventually("the pin after a restart", || target.pinned_blocks() == [block(1)]);
 }
 
 #[test]

@@ -188,6 +188,9 @@ spec:
 - {name: VOLUME, value: /var/lib/hearth}
 - {name: ERASE_CLUSTER, value: {{ quote .pod.eraseCluster }}}
 - {name: DRAIN_SECONDS, value: "{{ int .pod.drainSeconds }}"}
+{{- with .pod.writeBudget }}
+- {name: HEARTH_WRITE_BUDGET, value: {{ quote . }}}
+{{- end }}
 {{- else }}
 # A voter keeps its address, so that the other nodes and the clients find it after a restart.
 - {name: HEARTH_ADVERTISE_HOST, value: "$(HEARTH_NAME).hearth-voters.{{ include "hearth.domain" .root }}"}

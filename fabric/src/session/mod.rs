@@ -13,9 +13,11 @@ mod tests;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use hearth_proto::frame::{BlockStatus, Body, Get, GetBlock, GetEntry, KeysRequest, PutDone, TierBits};
+use hearth_proto::frame::{
+    BlockStatus, Body, Get, GetBlock, GetEntry, KeysRequest, PutDone, Retain, TierBits,
+};
 use hearth_proto::limits::{CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX, CONNECTION_REQUESTS_MAX};
-use hearth_proto::{BlockKey, Generation, Incarnation, Tier, Urgency};
+use hearth_proto::{BlockKey, Generation, Incarnation, Retention, Tier, Urgency};
 
 use crate::buffer::{BlockBuf, TransitMemory, TransitSlot};
 use crate::gpu::PlantedBug;
@@ -241,6 +243,8 @@ impl<R: OutcomeSink> Session<R> {
         for (index, item) in (0..).zip(items) {
             let refused = match item.payload.len() {
                 0 => Some(BlockStatus::BadRequest),
+                // The frame without a payload cannot name a namespace.
+                _ if item.is_stored && item.copy_of.is_some() => Some(BlockStatus::BadRequest),
                 len if len > block_bytes_max => Some(BlockStatus::TooLarge),
                 _ => None,
             };
@@ -298,6 +302,24 @@ impl<R: OutcomeSink> Session<R> {
     ) -> Result<(u64, Body), BlockStatus> {
         self.open_keys(ExpectedReply::Remove(keys.len()), keys, now, deadline, sink)
             .map(|(request_id, keys)| (request_id, Body::Demote(keys)))
+    }
+
+    /// Starts a `Retain` and returns its id and the frame to send. The node answers it in the same format as a
+    /// `Remove`.
+    ///
+    /// # Errors
+    /// The status with which the request is refused.
+    pub fn open_retain(
+        &mut self,
+        keys: Vec<BlockKey>,
+        retention: Retention,
+        now: Instant,
+        deadline: Instant,
+        sink: R,
+    ) -> Result<(u64, Body), BlockStatus> {
+        let reply = ExpectedReply::Remove(keys.len());
+        let (request_id, request) = self.open_keys(reply, keys, now, deadline, sink)?;
+        Ok((request_id, Body::Retain(Retain { retention, request })))
     }
 
     fn open_keys(
@@ -487,7 +509,7 @@ impl<R: OutcomeSink> Session<R> {
         Ok(())
     }
 
-    /// Takes the answer to a `Remove` or a `Demote`.
+    /// Takes the answer to a `Remove`, a `Demote` or a `Retain`.
     ///
     /// # Errors
     /// [`ProtocolViolation`]; the transport closes the connection.

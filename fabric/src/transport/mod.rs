@@ -6,9 +6,9 @@ use std::future::Future;
 use std::time::Instant;
 
 use bytes::Bytes;
-use hearth_proto::frame::{BlockStatus, TierBits};
+use hearth_proto::frame::{BlockStatus, CopyHead, TierBits};
 use hearth_proto::{
-    AckLevel, BlockKey, ClusterId, Generation, Incarnation, NamespaceId, NodeId, Retention, Tier, Urgency,
+    AckLevel, BlockKey, ClusterId, Generation, Incarnation, NodeId, Retention, Tier, Urgency,
 };
 
 use crate::buffer::BlockBuf;
@@ -79,9 +79,12 @@ pub struct PutItem {
     pub retention: Retention,
     /// Index of the block in its chain.
     pub depth: u32,
-    /// The namespace of a replica that one node sends to another. `None` for a block of a client, whose namespace
-    /// follows from its identity.
-    pub copy_of: Option<NamespaceId>,
+    /// Namespace, purpose and rank of a copy that one node sends to another. `None` for a block of a client, whose
+    /// namespace follows from its identity.
+    pub copy_of: Option<CopyHead>,
+    /// True if the node is expected to store the block already. The connection then sends only the length of the payload,
+    /// and the block completes with `Miss` if the node lacks it. A copy with this flag completes with `BadRequest`.
+    pub is_stored: bool,
 }
 
 impl PutItem {
@@ -95,6 +98,7 @@ impl PutItem {
             retention: Retention::default(),
             depth: 0,
             copy_of: None,
+            is_stored: false,
         }
     }
 }
@@ -127,7 +131,7 @@ pub enum RequestOutcome {
     Put(PutCompletion),
     /// The reply to a `Contains`.
     Contains(Vec<TierBits>),
-    /// The reply to a `Remove` or a `Demote`.
+    /// The reply to a `Remove`, a `Demote` or a `Retain`.
     Remove(Vec<BlockStatus>),
     /// A `Contains` or `Remove` that failed as a whole.
     Failed(BlockStatus),
@@ -192,6 +196,18 @@ pub trait Transport: Send + Sync {
     fn demote(
         &self,
         keys: Vec<BlockKey>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Vec<BlockStatus>, BlockStatus>> + Send;
+
+    /// Sets the retention of blocks. Returns for each the status of [`BlockService::retain`](crate::BlockService::retain),
+    /// in the order of `keys`.
+    ///
+    /// # Errors
+    /// The [`BlockStatus`] of the whole request. Its kind states whether to retry, re-route, fix the request, or stop.
+    fn retain(
+        &self,
+        keys: Vec<BlockKey>,
+        retention: Retention,
         deadline: Instant,
     ) -> impl Future<Output = Result<Vec<BlockStatus>, BlockStatus>> + Send;
 

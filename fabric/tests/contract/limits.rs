@@ -90,7 +90,7 @@ pub(crate) async fn a_durable_put_waits_for_a_slot_and_delays_no_get<T: TestServ
     fixture.service.store(key(count), payload(count, 500));
     let mut items = durable_items(0..count, 10_000);
     // Copies between nodes wait too.
-    items[1].copy_of = Some(NamespaceId::DEFAULT);
+    items[1].copy_of = Some(copy_head(NamespaceId::DEFAULT));
     let mut puts = fixture.connection.put(items, test_deadline());
     // The node refuses this put after it has found no slot for a durable block, which was sent before.
     while fixture.service.reservations.load(Ordering::SeqCst) == 0 {

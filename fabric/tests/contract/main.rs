@@ -150,7 +150,9 @@ macro_rules! contract {
                 a_caller_that_does_not_read_delays_no_other,
                 contains_and_remove_answer_in_order,
                 a_repeated_put_keeps_the_first_block,
-                replicas_keep_their_namespace,
+                stored_blocks_of_a_put_take_no_slot,
+                retain_answers_in_order,
+                copies_keep_their_namespace_and_rank,
                 the_peer_identifies_itself,
             },
             engine::{

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use hearth_fabric::{BlockStatus, GetCompletion, PutItem, TierBits, Transport};
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
-use hearth_proto::{Incarnation, NamespaceId, NodeId, Tier, Urgency};
+use hearth_proto::{AckLevel, Incarnation, NamespaceId, NodeId, Priority, Retention, Tier, Urgency};
 use tokio::sync::Semaphore;
 
 use crate::support::*;
@@ -157,6 +157,40 @@ pub(crate) async fn a_repeated_put_keeps_the_first_block<T: TestServer>() {
     fixture.finish().await;
 }
 
+pub(crate) async fn stored_blocks_of_a_put_take_no_slot<T: TestServer>() {
+    let retention = Retention { priority: Priority::MAX, duration_ms: Some(5_000) };
+    for ack in [AckLevel::Host, AckLevel::Durable] {
+        let fixture = Fixture::<T>::start().await;
+        fixture.service.store(key(0), payload(0, 1_000));
+        fixture.service.store(key(1), payload(1, 999));
+        // Block 1 is stored with another length, block 2 is not stored, and only block 3 has a payload.
+        let mut items = put_items(0..4, 1_000);
+        for item in &mut items {
+            item.ack = ack;
+            item.retention = retention;
+            item.is_stored = item.key != key(3);
+        }
+        let puts = put_all(&fixture.connection, items, test_deadline()).await;
+        let existed: Vec<_> = puts.iter().map(|put| put.result.map(|ack| ack.existed)).collect();
+        assert_eq!(existed, [Ok(true), Err(BlockStatus::BadRequest), Err(BlockStatus::Miss), Ok(false)]);
+        assert_eq!(fixture.service.reservations.load(Ordering::SeqCst), 1);
+        let request = fixture.service.stored_puts.lock()[0];
+        assert_eq!((request.key, request.ack, request.retention), (key(0), ack, retention));
+        fixture.finish().await;
+    }
+}
+
+pub(crate) async fn retain_answers_in_order<T: TestServer>() {
+    let fixture = Fixture::<T>::start().await;
+    fixture.service.store(key(1), payload(1, 10));
+    fixture.service.fault(key(2), Fault::Fails(BlockStatus::Overloaded));
+    let retention = Retention { priority: Priority::MAX, duration_ms: Some(5_000) };
+    let statuses = fixture.connection.retain((0..3).map(key).collect(), retention, test_deadline()).await;
+    assert_eq!(statuses, Ok(vec![BlockStatus::Miss, BlockStatus::Ok, BlockStatus::Overloaded]));
+    assert_eq!(fixture.service.retentions.lock()[&key(1)], retention);
+    fixture.finish().await;
+}
+
 pub(crate) async fn the_peer_identifies_itself<T: TestServer>() {
     let fixture = Fixture::<T>::start().await;
     let peer = fixture.connection.peer();
@@ -166,10 +200,10 @@ pub(crate) async fn the_peer_identifies_itself<T: TestServer>() {
     fixture.finish().await;
 }
 
-pub(crate) async fn replicas_keep_their_namespace<T: TestServer>() {
+pub(crate) async fn copies_keep_their_namespace_and_rank<T: TestServer>() {
     let fixture = Fixture::<T>::start().await;
     let copy = |number| PutItem {
-        copy_of: Some(NamespaceId(9)),
+        copy_of: Some(copy_head(NamespaceId(9))),
         ..PutItem::new(key(number), payload(number, 10_000))
     };
     let mut items = put_items([1], 10_000);
@@ -182,6 +216,10 @@ pub(crate) async fn replicas_keep_their_namespace<T: TestServer>() {
             .map(|namespace| fixture.service.holds_of(namespace, key(number)))
     };
     assert_eq!([held(1), held(2), held(3)], [[true, false], [false, true], [false, true]]);
-    assert_eq!(fixture.service.copies.load(Ordering::SeqCst), 2, "a put of a client is no replica");
+    assert_eq!(
+        *fixture.service.copies.lock(),
+        [copy_head(NamespaceId(9)); 2],
+        "a put of a client is no copy"
+    );
     fixture.finish().await;
 }

@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_fabric::{
-    Arena, BlockBuf, BlockService, BlockStatus, ConnectionOptions, ConnectionTimeouts, GetCompletion, GetHit,
-    GetItem, GetRequest, PeerInfo, PutAck, PutCompletion, PutItem, PutRequest, RequestSummary, TierBits,
-    TransferMemory, Transport,
+    Arena, BlockBuf, BlockService, BlockStatus, ConnectionOptions, ConnectionTimeouts, CopyHead,
+    GetCompletion, GetHit, GetItem, GetRequest, PeerInfo, PutAck, PutCompletion, PutItem, PutRequest,
+    RequestSummary, TierBits, TransferMemory, Transport,
 };
 use hearth_proto::{
-    AckLevel, BlockKey, ClusterId, Generation, Incarnation, NamespaceId, NodeId, Tier, Urgency,
+    AckLevel, BlockKey, ClusterId, CopyPurpose, Generation, Incarnation, NamespaceId, NodeId, Retention,
+    Tier, Urgency, v1,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -139,8 +140,12 @@ pub struct MemoryService {
     pub leased: Arc<Gauge>,
     /// Lookups and puts that wait at a gate.
     pub waiting: Arc<Gauge>,
-    /// Puts of replicas.
-    pub copies: AtomicUsize,
+    /// The heads of the copies that other nodes have sent.
+    pub copies: Mutex<Vec<CopyHead>>,
+    /// The puts without a payload that have found their block.
+    pub stored_puts: Mutex<Vec<PutRequest>>,
+    /// The retentions that callers have set, also of blocks that are not stored.
+    pub retentions: Mutex<HashMap<BlockKey, Retention>>,
     /// Puts whose bytes did not match their crc32.
     pub corrupt_puts: AtomicUsize,
     /// Attempts to reserve a slot.
@@ -170,7 +175,9 @@ impl Default for MemoryService {
             summaries: Mutex::default(),
             leased: Arc::default(),
             waiting: Arc::default(),
-            copies: AtomicUsize::new(0),
+            copies: Mutex::default(),
+            stored_puts: Mutex::default(),
+            retentions: Mutex::default(),
             corrupt_puts: AtomicUsize::new(0),
             reservations: AtomicUsize::new(0),
             slots: Arc::new(Semaphore::new(1_000_000)),
@@ -294,7 +301,7 @@ impl BlockService for MemoryService {
             self.corrupt_puts.fetch_add(1, Ordering::SeqCst);
             return Err(BlockStatus::Corrupt);
         }
-        self.copies.fetch_add(usize::from(request.is_copy), Ordering::SeqCst);
+        self.copies.lock().extend(request.copy_of);
         let mut blocks = self.blocks.lock();
         if let Some(stored) = blocks.get(&(namespace, request.key)) {
             return Ok(PutAck { generation: stored.generation, existed: true });
@@ -303,6 +310,30 @@ impl BlockService for MemoryService {
         let bytes = self.arena.copy_in(slot.as_ref());
         blocks.insert((namespace, request.key), StoredBlock { bytes, crc32: request.crc32, generation });
         Ok(PutAck { generation, existed: false })
+    }
+
+    async fn put_stored(
+        &self,
+        namespace: NamespaceId,
+        request: PutRequest,
+        len: usize,
+        _deadline: Instant,
+    ) -> Result<PutAck, BlockStatus> {
+        self.apply_fault(self.fault_of(request.key).as_ref()).await?;
+        let stored = self.blocks.lock().get(&(namespace, request.key)).cloned().ok_or(BlockStatus::Miss)?;
+        if stored.bytes.len() != len {
+            return Err(BlockStatus::BadRequest);
+        }
+        self.stored_puts.lock().push(request);
+        Ok(PutAck { generation: stored.generation, existed: true })
+    }
+
+    fn retain(&self, namespace: NamespaceId, key: BlockKey, retention: Retention) -> BlockStatus {
+        if let Some(Fault::Fails(status)) = self.fault_of(key) {
+            return status;
+        }
+        self.retentions.lock().insert(key, retention);
+        if self.holds_of(namespace, key) { BlockStatus::Ok } else { BlockStatus::Miss }
     }
 
     fn contains(&self, namespace: NamespaceId, key: BlockKey) -> TierBits {
@@ -366,6 +397,17 @@ pub fn test_deadline() -> Instant {
 pub fn get_items(numbers: impl IntoIterator<Item = u32>, capacity: usize) -> Vec<GetItem> {
     let item = |number| GetItem { key: key(number), buffer: BlockBuf::with_capacity(capacity) };
     numbers.into_iter().map(item).collect()
+}
+
+/// Returns the head of a copy between nodes, with a rank that differs from all defaults.
+pub fn copy_head(namespace: NamespaceId) -> CopyHead {
+    CopyHead {
+        namespace,
+        purpose: CopyPurpose::Replica,
+        queue: v1::EvictionQueue::Probation,
+        idle_ms: 1_234,
+        is_pinned: true,
+    }
 }
 
 pub fn put_items(numbers: impl IntoIterator<Item = u32>, len: usize) -> Vec<PutItem> {

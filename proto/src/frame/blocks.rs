@@ -1,13 +1,15 @@
 //! Bodies of gets and puts, and of their answers.
 
 use super::error::FrameError;
-use super::fields::{FieldReader, put_count};
+use super::fields::{FieldReader, put_count, put_retention};
 use super::status::BlockStatus;
 use crate::block::BlockKey;
 use crate::ids::{Generation, Incarnation, NamespaceId};
 use crate::limits::BLOCK_BYTES_MAX;
-use crate::retention::{AckLevel, Priority, Retention, Tier};
+use crate::retention::CopyPurpose;
+use crate::retention::{AckLevel, Retention, Tier};
 use crate::urgency::Urgency;
+use crate::v1::EvictionQueue;
 
 /// One block of a [`Get`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,8 +188,8 @@ pub struct PutBlock {
 impl PutBlock {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.index.to_le_bytes());
-        out.extend_from_slice(&[self.ack as u8, self.retention.priority.value(), 0, 0]);
-        out.extend_from_slice(&self.retention.duration_ms.unwrap_or(u64::MAX).to_le_bytes());
+        out.push(self.ack as u8);
+        put_retention(out, self.retention);
         out.extend_from_slice(&self.depth.to_le_bytes());
         out.extend_from_slice(&self.deadline_ms.to_le_bytes());
         out.extend_from_slice(&self.key.0);
@@ -203,38 +205,99 @@ impl PutBlock {
     pub(super) fn read_without_payload(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let index = fields.u32("index")?;
         let ack = AckLevel::from_wire(fields.u8("ack")?).ok_or_else(|| fields.invalid("ack"))?;
-        let priority = Priority::new(fields.u8("priority")?).map_err(|_| fields.invalid("priority"))?;
-        fields.zeros::<2>()?;
-        let duration_ms = Some(fields.u64("duration_ms")?).filter(|ms| *ms != u64::MAX);
+        let retention = fields.retention()?;
         let depth = fields.u32("depth")?;
         let deadline_ms = fields.u32("deadline_ms")?;
         let key = fields.key()?;
         let crc32 = fields.u32("crc32")?;
-        let retention = Retention { priority, duration_ms };
         Ok(Self { index, ack, retention, depth, deadline_ms, key, crc32 })
     }
 }
 
-/// A copy of a block, to be stored by another node of the cluster.
+/// One block of a put that the node is expected to store already, so that no payload follows.
 ///
-/// Unlike a put it names its namespace, because a node sends the blocks of all tenants.
+/// The node treats it as a repeated put. The answer is `Miss` if the node lacks the block, and `BadRequest` if the stored
+/// block has another length.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PutStored {
+    /// The other fields, as in a put with a payload. The node ignores the checksum.
+    pub block: PutBlock,
+    /// Length of the caller's version of the block in bytes.
+    pub len: u32,
+}
+
+impl PutStored {
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        self.block.write(out);
+        out.extend_from_slice(&self.len.to_le_bytes());
+    }
+
+    pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
+        let block = PutBlock::read_without_payload(fields)?;
+        let len = fields.u32("len")?;
+        if len == 0 || len as usize > BLOCK_BYTES_MAX {
+            return Err(fields.invalid("len"));
+        }
+        Ok(Self { block, len })
+    }
+}
+
+/// The fields that distinguish a copy between nodes from a put of a client.
+///
+/// Together with the retention in [`PutBlock`], they state the rank of the block (INV-RANK).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CopyHead {
+    /// The tenant that owns the block. A node sends the blocks of all tenants over one connection.
+    pub namespace: NamespaceId,
+    /// Why the sender sends the copy.
+    pub purpose: CopyPurpose,
+    /// The eviction queue of the block on the sender.
+    pub queue: EvictionQueue,
+    /// Milliseconds since the last use of the block.
+    pub idle_ms: u64,
+    /// True if the block is pinned on the sender.
+    pub is_pinned: bool,
+}
+
+impl CopyHead {
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.namespace.0.to_le_bytes());
+        out.extend_from_slice(&[self.purpose as u8, self.queue as u8, u8::from(self.is_pinned), 0]);
+        out.extend_from_slice(&self.idle_ms.to_le_bytes());
+    }
+
+    pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
+        let namespace = NamespaceId(fields.u32("namespace")?);
+        let purpose = fields.u8("purpose")?;
+        let purpose = CopyPurpose::from_wire(purpose).ok_or_else(|| fields.invalid("purpose"))?;
+        let queue = i32::from(fields.u8("queue")?);
+        let queue = EvictionQueue::try_from(queue).map_err(|_| fields.invalid("queue"))?;
+        let is_pinned = fields.bool("pinned")?;
+        fields.zeros::<1>()?;
+        let idle_ms = fields.u64("idle_ms")?;
+        Ok(Self { namespace, purpose, queue, idle_ms, is_pinned })
+    }
+}
+
+/// A copy of a block, to be stored by another node of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyBlock {
-    /// The tenant that owns the block.
-    pub namespace: NamespaceId,
+    /// Namespace, purpose and rank of the copy.
+    pub head: CopyHead,
     /// The other fields, as in a put.
     pub block: PutBlock,
 }
 
 impl CopyBlock {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.namespace.0.to_le_bytes());
+        self.head.write(out);
         self.block.write(out);
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>, payload_len: u32) -> Result<Self, FrameError> {
-        let namespace = NamespaceId(fields.u32("namespace")?);
-        Ok(Self { namespace, block: PutBlock::read(fields, payload_len)? })
+        let head = CopyHead::read(fields)?;
+        let block = PutBlock::read(fields, payload_len)?;
+        Ok(Self { head, block })
     }
 }
 
@@ -275,11 +338,7 @@ impl PutDone {
             let index = fields.u32("index")?;
             let status =
                 BlockStatus::from_wire(fields.u8("status")?).ok_or_else(|| fields.invalid("status"))?;
-            let existed = match fields.u8("existed")? {
-                0 => false,
-                1 => true,
-                _ => return Err(fields.invalid("existed")),
-            };
+            let existed = fields.bool("existed")?;
             fields.zeros::<2>()?;
             let generation = Generation(fields.u64("generation")?);
             entries.push(PutEntry { index, status, existed, generation });

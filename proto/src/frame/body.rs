@@ -1,9 +1,9 @@
 //! Frame bodies of all kinds, with their encoder and decoder.
 
 use super::VERSION_MIN;
-use super::blocks::{CopyBlock, Get, GetBlock, PutBlock, PutDone};
+use super::blocks::{CopyBlock, Get, GetBlock, PutBlock, PutDone, PutStored};
 use super::control::{
-    Goodbye, Hello, HelloAck, KeysRequest, ReceivedBytes, RemoveReply, RequestTrace, TierBits,
+    Goodbye, Hello, HelloAck, KeysRequest, ReceivedBytes, RemoveReply, RequestTrace, Retain, TierBits,
 };
 use super::error::FrameError;
 use super::fields::FieldReader;
@@ -62,6 +62,10 @@ pub enum Body {
     Demote(KeysRequest),
     /// The body of a [`FrameKind::Trace`].
     Trace(RequestTrace),
+    /// The body of a [`FrameKind::PutStored`].
+    PutStored(PutStored),
+    /// The body of a [`FrameKind::Retain`].
+    Retain(Retain),
 }
 
 impl Body {
@@ -91,6 +95,8 @@ impl Body {
             Self::Received(_) => FrameKind::Received,
             Self::Demote(_) => FrameKind::Demote,
             Self::Trace(_) => FrameKind::Trace,
+            Self::PutStored(_) => FrameKind::PutStored,
+            Self::Retain(_) => FrameKind::Retain,
         }
     }
 
@@ -123,6 +129,8 @@ impl Body {
             Self::FetchCopy(body) => body.write(out),
             Self::Received(body) => body.write(out),
             Self::Trace(body) => body.write(out),
+            Self::PutStored(body) => body.write(out),
+            Self::Retain(body) => body.write(out),
         }
         let kind = self.kind();
         let body = &out[start + FRAME_HEADER_BYTES..];
@@ -180,6 +188,8 @@ impl Body {
             FrameKind::Received => Self::Received(ReceivedBytes::read(&mut fields)?),
             FrameKind::Demote => Self::Demote(KeysRequest::read(&mut fields)?),
             FrameKind::Trace => Self::Trace(RequestTrace::read(&mut fields)?),
+            FrameKind::PutStored => Self::PutStored(PutStored::read(&mut fields)?),
+            FrameKind::Retain => Self::Retain(Retain::read(&mut fields)?),
         };
         fields.end()?;
         Ok(body)

@@ -1,13 +1,13 @@
 //! Bodies without blocks: the handshake, requests about keys, traces, and the end of a connection.
 
 use super::error::FrameError;
-use super::fields::{FieldReader, put_count};
+use super::fields::{FieldReader, put_count, put_retention};
 use super::status::BlockStatus;
 use crate::block::BlockKey;
 use crate::error::{Classified, ErrorKind};
 use crate::ids::{ClusterId, Incarnation, NodeId, TraceId, TraceParent};
 use crate::limits::{BLOCK_BYTES_MAX, GOODBYE_TEXT_BYTES_MAX};
-use crate::retention::Tier;
+use crate::retention::{Retention, Tier};
 
 /// First frame of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl HelloAck {
     }
 }
 
-/// The keys of a `Contains`, a `Remove` or a `Demote`.
+/// The keys of a `Contains`, a `Remove`, a `Demote` or a [`Retain`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeysRequest {
     /// Milliseconds from receipt after which the caller no longer waits for an answer.
@@ -104,6 +104,30 @@ impl KeysRequest {
     }
 }
 
+/// Sets the retention of blocks. For a block that it does not store, the node keeps the retention until the block appears.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Retain {
+    /// The new retention. Its duration starts when the node receives the frame.
+    pub retention: Retention,
+    /// The blocks.
+    pub request: KeysRequest,
+}
+
+impl Retain {
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        out.push(0);
+        put_retention(out, self.retention);
+        self.request.write(out);
+    }
+
+    pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
+        fields.zeros::<1>()?;
+        let retention = fields.retention()?;
+        let request = KeysRequest::read(fields)?;
+        Ok(Self { retention, request })
+    }
+}
+
 /// A set of tiers, one bit for each. The answer to a `Contains` has one set per key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TierBits(pub u8);
@@ -129,7 +153,7 @@ impl TierBits {
     }
 }
 
-/// The results of a `Remove` or a `Demote`, in the order of its keys.
+/// The results of a `Remove`, a `Demote` or a [`Retain`], in the order of its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoveReply {
     /// `Ok` if the node had the block, `Miss` if not.
@@ -195,11 +219,7 @@ impl RequestTrace {
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let (trace_id, span_id) = (TraceId(fields.array("trace_id")?), fields.array("span_id")?);
-        let is_sampled = match fields.u8("sampled")? {
-            0 => false,
-            1 => true,
-            _ => return Err(fields.invalid("sampled")),
-        };
+        let is_sampled = fields.bool("sampled")?;
         let parent = TraceParent { trace_id, span_id, is_sampled };
         if !parent.is_valid() {
             return Err(fields.invalid("trace_id"));

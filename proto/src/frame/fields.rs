@@ -3,6 +3,7 @@
 use super::error::FrameError;
 use super::kind::FrameKind;
 use crate::block::BlockKey;
+use crate::retention::{Priority, Retention};
 
 /// The part of one body that is still to be read.
 pub(super) struct FieldReader<'a> {
@@ -41,6 +42,25 @@ impl<'a> FieldReader<'a> {
         self.array(field).map(u64::from_le_bytes)
     }
 
+    pub(super) fn bool(&mut self, field: &'static str) -> Result<bool, FrameError> {
+        match self.u8(field)? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(self.invalid(field)),
+        }
+    }
+
+    /// Reads what [`put_retention`] writes.
+    pub(super) fn retention(&mut self) -> Result<Retention, FrameError> {
+        let priority = Priority::new(self.u8("priority")?).map_err(|_| self.invalid("priority"))?;
+        self.zeros::<2>()?;
+        let duration_ms = match self.u64("duration_ms")? {
+            u64::MAX => None,
+            duration_ms => Some(duration_ms),
+        };
+        Ok(Retention { priority, duration_ms })
+    }
+
     pub(super) fn key(&mut self) -> Result<BlockKey, FrameError> {
         self.array("key").map(BlockKey)
     }
@@ -77,6 +97,12 @@ impl<'a> FieldReader<'a> {
     pub(super) fn end(self) -> Result<(), FrameError> {
         if self.rest.is_empty() { Ok(()) } else { Err(self.invalid("length")) }
     }
+}
+
+/// Writes the priority, two bytes of padding, and the duration. All ones stand for a retention without end.
+pub(super) fn put_retention(out: &mut Vec<u8>, retention: Retention) {
+    out.extend_from_slice(&[retention.priority.value(), 0, 0]);
+    out.extend_from_slice(&retention.duration_ms.unwrap_or(u64::MAX).to_le_bytes());
 }
 
 /// Writes the number of elements that the caller appends after it.

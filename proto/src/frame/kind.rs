@@ -56,11 +56,16 @@ pub enum FrameKind {
     /// Node to node: a copy of one block to store, which the receiver's RDMA device reads from the sender's memory. The
     /// answer is the same as for a put.
     FetchCopy = 23,
+    /// Client to server: one block of a put that the node is expected to store already. The answer is the same as for a
+    /// put with a payload.
+    PutStored = 24,
+    /// Client to server: sets the retention of blocks. The answer is a [`FrameKind::RemoveReply`].
+    Retain = 25,
 }
 
 impl FrameKind {
     /// All kinds, ordered by wire number, starting with 1.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 25] = [
         Self::Hello,
         Self::HelloAck,
         Self::Get,
@@ -84,6 +89,8 @@ impl FrameKind {
         Self::Demote,
         Self::Trace,
         Self::FetchCopy,
+        Self::PutStored,
+        Self::Retain,
     ];
 
     /// Reads the wire number; `None` if a newer version added the number.
@@ -99,18 +106,20 @@ impl FrameKind {
             Self::Get => (16, 16 + 36 * CHAIN_BLOCKS_MAX),
             Self::GetBlock => (64, 64),
             Self::PutBlock => (60, 60),
-            Self::CopyBlock => (64, 64),
+            Self::PutStored => (64, 64),
+            Self::CopyBlock => (76, 76),
             Self::LeasedBlock => (84, 84),
             Self::ReturnLeases => (4, 4 + 8 * CHAIN_BLOCKS_MAX),
             Self::OfferBlock => (72, 72),
             Self::GetInto => (16, 16 + 48 * CHAIN_BLOCKS_MAX),
             Self::PlacedBlock => (64, 64),
             Self::FetchBlock => (76, 76),
-            Self::FetchCopy => (80, 80),
+            Self::FetchCopy => (92, 92),
             Self::Received => (8, 8),
             Self::Trace => (28, 28),
             Self::PutDone => (4, 4 + 16 * CHAIN_BLOCKS_MAX),
             Self::Contains | Self::Remove | Self::Demote => (8, 8 + 32 * CHAIN_BLOCKS_MAX),
+            Self::Retain => (20, 20 + 32 * CHAIN_BLOCKS_MAX),
             Self::ContainsReply | Self::RemoveReply => (0, CHAIN_BLOCKS_MAX),
             Self::Cancel => (0, 0),
             Self::Goodbye => (1, 1 + GOODBYE_TEXT_BYTES_MAX),

@@ -27,11 +27,11 @@ mod rdma;
 mod shared_memory;
 mod status;
 
-pub use blocks::{CopyBlock, Get, GetBlock, GetEntry, PutBlock, PutDone, PutEntry};
+pub use blocks::{CopyBlock, CopyHead, Get, GetBlock, GetEntry, PutBlock, PutDone, PutEntry, PutStored};
 pub use body::Body;
 pub use control::{
-    Goodbye, GoodbyeReason, Hello, HelloAck, KeysRequest, ReceivedBytes, RemoveReply, RequestTrace, TierBits,
-    TracedOperation,
+    Goodbye, GoodbyeReason, Hello, HelloAck, KeysRequest, ReceivedBytes, RemoveReply, RequestTrace, Retain,
+    TierBits, TracedOperation,
 };
 pub use error::FrameError;
 pub use header::Header;

@@ -1,9 +1,8 @@
 //! Bodies for blocks that RDMA devices transfer. They name the positions of blocks in the client's memory.
 
-use super::blocks::{Get, GetBlock, PutBlock};
+use super::blocks::{CopyHead, Get, GetBlock, PutBlock};
 use super::error::FrameError;
 use super::fields::FieldReader;
-use crate::NamespaceId;
 use crate::limits::BLOCK_BYTES_MAX;
 
 /// A part of the client's memory that the node's device may access.
@@ -113,19 +112,21 @@ impl FetchBlock {
 /// A copy of a block, which another node of the cluster reads from the sender's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FetchCopy {
-    /// The tenant that owns the block.
-    pub namespace: NamespaceId,
+    /// Namespace, purpose and rank of the copy.
+    pub head: CopyHead,
     /// The other fields, as in a put of a client.
     pub fetch: FetchBlock,
 }
 
 impl FetchCopy {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.namespace.0.to_le_bytes());
+        self.head.write(out);
         self.fetch.write(out);
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
-        Ok(Self { namespace: NamespaceId(fields.u32("namespace")?), fetch: FetchBlock::read(fields)? })
+        let head = CopyHead::read(fields)?;
+        let fetch = FetchBlock::read(fields)?;
+        Ok(Self { head, fetch })
     }
 }

@@ -48,11 +48,14 @@ pub enum BlockStatus {
     /// The connection ended before an answer arrived. Whether a put took effect is unknown.
     #[error("the connection ended before the answer arrived")]
     Disconnected = 12,
+    /// The copy ranks below the block that the node would evict for it. A put of a client never has this status.
+    #[error("the node is full of more valuable blocks")]
+    Outranked = 13,
 }
 
 impl BlockStatus {
     /// All statuses, ordered by wire number.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Ok,
         Self::Miss,
         Self::BufferTooSmall,
@@ -66,6 +69,7 @@ impl BlockStatus {
         Self::IoError,
         Self::ShuttingDown,
         Self::Disconnected,
+        Self::Outranked,
     ];
 
     /// Reads the wire number; `None` if a newer version added the number.
@@ -89,6 +93,7 @@ impl BlockStatus {
             Self::IoError => "io_error",
             Self::ShuttingDown => "shutting_down",
             Self::Disconnected => "disconnected",
+            Self::Outranked => "outranked",
         }
     }
 }
@@ -97,9 +102,13 @@ impl Classified for BlockStatus {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Ok | Self::Overloaded | Self::DeadlineExceeded | Self::Disconnected => ErrorKind::Retry,
-            Self::Miss | Self::Corrupt | Self::Stale | Self::Full | Self::IoError | Self::ShuttingDown => {
-                ErrorKind::Reroute
-            }
+            Self::Miss
+            | Self::Corrupt
+            | Self::Stale
+            | Self::Full
+            | Self::IoError
+            | Self::ShuttingDown
+            | Self::Outranked => ErrorKind::Reroute,
             Self::BufferTooSmall | Self::BadRequest | Self::TooLarge => ErrorKind::FixRequest,
         }
     }

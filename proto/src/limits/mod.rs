@@ -114,6 +114,8 @@ pub const NODE_TEXT_BYTES_MAX: usize = 256;
 /// Initial pin quota of the default namespace. It holds six prompts of 128,000 tokens of Llama-70B. Whatever the quota,
 /// a node pins at most half of a tier.
 pub const PIN_QUOTA_BYTES_DEFAULT: u64 = 256 << 30;
+/// Longest duration of a retention that ends: a leap year.
+pub const RETENTION_MS_MAX: u64 = 366 * 24 * 3_600_000;
 /// Shortest lifetime of a pin.
 pub const PIN_TTL_MS_MIN: u64 = 1_000;
 /// Shortest lifetime of a claim.

@@ -33,7 +33,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 90] = [
+pub(crate) const CALLS: [(&str, CallGroup); 89] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -67,9 +67,9 @@ pub(crate) const CALLS: [(&str, CallGroup); 90] = [
     ("/hearth.v1.Operate/StartPurge", Operation),
     ("/hearth.v1.Operate/UndrainNode", Operation),
     ("/hearth.v1.Pool/CopyPopularBlocks", Membership),
-    ("/hearth.v1.Pool/FinishMove", Membership),
-    ("/hearth.v1.Pool/OfferBlocks", Membership),
     ("/hearth.v1.Pool/ReportSpace", Membership),
+    ("/hearth.v1.Pool/UpdateRanks", Membership),
+    ("/hearth.v1.Pool/WithdrawCopies", Membership),
     ("/hearth.v1.Raft/AppendEntries", Membership),
     ("/hearth.v1.Raft/InstallSnapshot", Membership),
     ("/hearth.v1.Raft/ReadSnapshotOffset", Membership),
@@ -80,7 +80,6 @@ pub(crate) const CALLS: [(&str, CallGroup); 90] = [
     ("/hearth.v1.Retention/ListPins", Blocks),
     ("/hearth.v1.Retention/PinBlocks", Blocks),
     ("/hearth.v1.Retention/PrefetchBlocks", Blocks),
-    ("/hearth.v1.Retention/SetRetention", Blocks),
     ("/hearth.v1.Retention/UnpinBlocks", Blocks),
     ("/hearth.v1.StatusRelay/ListStatuses", Membership),
     ("/hearth.v1.StatusRelay/ReportStatus", Membership),

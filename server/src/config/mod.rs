@@ -118,6 +118,10 @@ impl Config {
             let problem = format!("the slabs are too small; use at least {} MiB", ARENA_BYTES_MIN >> 20);
             return Err(ConfigError::InvalidValue { setting: "--nvme-slab", problem });
         }
+        if self.write_budget_bytes.is_some() && self.nvme_capacity_bytes == 0 {
+            let problem = "the node has no disk tier; remove the budget, or set --nvme-capacity".into();
+            return Err(ConfigError::InvalidValue { setting: "--write-budget", problem });
+        }
         if let Some((setting, address)) = self.exposed_listener()
             && !self.insecure
         {
@@ -190,6 +194,15 @@ mod tests {
     }
 
     #[test]
+    fn a_write_budget_may_be_zero_but_needs_a_disk_tier() {
+        assert_eq!(resolve(&[]).expect("valid settings").write_budget_bytes, None);
+        assert_eq!(resolve(&["--write-budget", "0"]).expect("valid settings").write_budget_bytes, Some(0));
+        let error =
+            resolve(&["--write-budget", "1TiB", "--nvme-capacity", "0"]).expect_err("must be refused");
+        assert!(matches!(error, ConfigError::InvalidValue { setting: "--write-budget", .. }), "{error}");
+    }
+
+    #[test]
     fn unknown_key_error_lists_the_valid_keys() {
         let file = file("lisen = '127.0.0.1:9000'\n");
         let path = file.path().to_str().expect("a printable path");
@@ -226,6 +239,7 @@ mod tests {
             ("--nvme-capacity", "1"),
             ("--nvme-slab", "/dev/nvme1n1"),
             ("--nvme-slab", "/dev/nvme1n1:many"),
+            ("--write-budget", "3/day"),
             ("--disk-driver", "spdk"),
             ("--compression", "zip"),
             ("--join", "nowhere"),
@@ -257,6 +271,8 @@ mod tests {
             "--zone",
             "r1",
             "--storage-only",
+            "--separate-cache",
+            "--write-budget=8TiB",
             "--directory-memory",
             "3GiB",
             "--join",

@@ -148,7 +148,7 @@ pub struct Config {
     #[arg(default_value_t = RAFT_ELECTION_MS_MAX)]
     #[arg(value_parser = value_parser!(u64).range(RAFT_ELECTION_MS_MAX..=10_000))]
     pub election_timeout_ms: u64,
-    /// Memory for the directory, if this node is a directory node. Beyond it, new blocks are not listed. Default: a
+    /// Memory for the directory, if this node is a directory node. Beyond it, new blocks replace old ones. Default: a
     /// quarter of the memory of the host or container.
     #[arg(long = "directory-memory", env = "HEARTH_DIRECTORY_MEMORY", value_name = "SIZE")]
     #[arg(value_parser = size::parse)]
@@ -187,11 +187,15 @@ pub struct Config {
     /// Settings of the disk tier.
     #[command(flatten)]
     pub disk: DiskConfig,
-    /// Bytes per second that this node may send to others to free space and to copy popular blocks. With 0 it stays a
-    /// separate cache, which neither moves nor accepts blocks.
-    #[arg(long = "move-rate", env = "HEARTH_MOVE_RATE", value_name = "SIZE")]
-    #[arg(default_value = "2GiB", value_parser = size::parse)]
-    pub move_bytes_per_second: u64,
+    /// Bytes per day that this node may write to all its drives together, such as 8TiB. Beyond it, new blocks stay in
+    /// memory. Durable puts, pins and drains are always written, also with 0. Default: no limit.
+    #[arg(long = "write-budget", env = "HEARTH_WRITE_BUDGET", value_name = "SIZE")]
+    #[arg(value_parser = size::parse)]
+    pub write_budget_bytes: Option<u64>,
+    /// Keeps this node a separate cache. It neither moves blocks to other nodes to free space, nor accepts such blocks.
+    /// Replicas and drains are not affected.
+    #[arg(long, env = "HEARTH_SEPARATE_CACHE", value_name = "BOOL", num_args = 0..=1)]
+    pub separate_cache: bool,
     /// Time that an unreachable node has to return before its replicas are copied again, in milliseconds.
     #[arg(long, env = "HEARTH_REPAIR_GRACE_MS", value_name = "MS")]
     #[arg(default_value_t = REPAIR_GRACE_MS, hide = true)]

@@ -62,6 +62,7 @@ pub(crate) const KINDS: &[FindingKind] = &[
     BLOCKS_CORRUPT,
     DISK_FULL,
     WRITES_DROPPED,
+    DRIVE_WEAR,
     PUTS_REFUSED,
     PUT_CONFLICTS,
     REPLICAS_MISSING,
@@ -159,7 +160,7 @@ pub(super) const DIRECTORY_FULL: FindingKind = FindingKind {
     scope: FindingScope::Node,
     title: "The directory has reached its memory limit",
     fix: "raise `--directory-memory` on the directory nodes, and restart them one after the other. While such \
-          a node leads, other nodes do not find new blocks",
+          a node leads, nodes evict old blocks for new ones although they have free space",
 };
 
 pub(super) const DRIVE_FAILED: FindingKind = FindingKind {
@@ -210,6 +211,16 @@ pub(super) const WRITES_DROPPED: FindingKind = FindingKind {
     fix: "check the speed and the free space of the disk with `hearth doctor` on that host",
 };
 
+pub(super) const DRIVE_WEAR: FindingKind = FindingKind {
+    code: "drive_wear",
+    check: "disk-writes",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "Drives are written more than 3 times per day",
+    fix: "compare that with the endurance of the drives. Set or lower `--write-budget`, or add drives; `hearth size` \
+          calculates both",
+};
+
 pub(super) const PUTS_REFUSED: FindingKind = FindingKind {
     code: "puts_refused",
     check: "puts",
@@ -235,8 +246,9 @@ pub(super) const REPLICAS_MISSING: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Node,
     title: "Blocks have too few replicas",
-    fix: "follow the repair with `hearth node progress`. If copies fail, check that the other nodes have free \
-          capacity and that `hearth fabric probe` reaches them",
+    fix: "follow the repair with `hearth node progress`. If it is slow, raise `hearth policy set \
+          --transfer-rate`, or the `--write-budget` of the other nodes. If copies fail, check that `hearth fabric \
+          probe` reaches these nodes",
 };
 
 pub(super) const SLOW_NODES: FindingKind = FindingKind {

@@ -9,11 +9,13 @@
 //! | `observer` | reads the facts from the parts of a running node |
 //! | `rules` | pure functions from these facts to findings |
 //! | `summary` | merges the answers of several nodes for display |
+//! | `wear` | drive writes per day, from the history of the written bytes |
 
 mod catalog;
 mod observer;
 mod rules;
 mod summary;
+mod wear;
 
 use std::time::Duration;
 
@@ -25,6 +27,7 @@ pub(crate) use self::catalog::KINDS;
 pub(crate) use self::catalog::{NOT_READY, ROUTER_SILENT};
 pub(crate) use self::observer::{NodeObserver, describe_metrics};
 pub use self::summary::{StatusAnswer, summarize};
+pub use self::wear::DRIVE_WRITES_PER_DAY_MAX;
 
 /// Remaining validity below which a certificate is reported.
 pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);

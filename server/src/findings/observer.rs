@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 
 use super::catalog::{FindingScope, KINDS};
 use super::rules::{ClusterFacts, EventCounts, NodeFacts};
-use crate::replication::ReplicationCounters;
-use crate::replication::pool::Pool;
+use super::wear::{DriveWear, WriteHistory, WriteSample};
+use crate::replication::{Pool, ReplicationCounters};
 use crate::telemetry::metrics::transfers::{PUT_CONFLICTS, PUT_FAILURES};
 
 /// Time between two samples of the counters.
@@ -34,6 +34,8 @@ pub(crate) struct NodeObserver {
     replication: Arc<ReplicationCounters>,
     pool: Arc<Pool>,
     routing: Routing,
+    write_budget_bytes: Option<u64>,
+    started_at: Instant,
     samples: Mutex<RecentSamples>,
 }
 
@@ -42,6 +44,7 @@ pub(crate) struct NodeObserver {
 struct RecentSamples {
     /// Totals since the start of the node, oldest first.
     totals: VecDeque<EventCounts>,
+    writes: WriteHistory,
     corrupt_blocks: u64,
     /// When `corrupt_blocks` has last grown.
     corrupted_at: Option<Instant>,
@@ -55,8 +58,18 @@ impl NodeObserver {
         replication: Arc<ReplicationCounters>,
         pool: Arc<Pool>,
         routing: Routing,
+        write_budget_bytes: Option<u64>,
     ) -> Self {
-        Self { cluster, store, replication, pool, routing, samples: Mutex::default() }
+        Self {
+            cluster,
+            store,
+            replication,
+            pool,
+            routing,
+            write_budget_bytes,
+            started_at: Instant::now(),
+            samples: Mutex::default(),
+        }
     }
 
     /// Takes samples until the future is dropped.
@@ -79,8 +92,22 @@ impl NodeObserver {
         findings
     }
 
-    /// Exports one series for each code, so that a finding that has ended becomes 0.
+    /// Returns the wear of the drives, up to the time of `stats`.
+    pub(crate) fn wear(&self, stats: &StoreStats) -> DriveWear {
+        self.samples.lock().writes.wear(self.write_sample(stats), stats.nvme_capacity_bytes)
+    }
+
+    /// Returns the bytes per day that the node may write to its drives, or `None` without a limit.
+    pub(crate) fn write_budget_bytes(&self) -> Option<u64> {
+        self.write_budget_bytes
+    }
+
+    /// Exports the wear, and one series for each code, so that a finding that has ended becomes 0.
     pub(crate) fn refresh_metrics(&self) {
+        gauge!("hearth_nvme_drive_writes_per_day").set(self.wear(&self.store.stats()).per_day());
+        if let Some(budget_bytes) = self.write_budget_bytes {
+            gauge!("hearth_nvme_write_budget_bytes").set(budget_bytes as f64);
+        }
         let findings = self.findings();
         for kind in KINDS.iter().filter(|kind| kind.scope != FindingScope::Caller) {
             let is_present = findings.iter().any(|finding| finding.code == kind.code);
@@ -96,11 +123,16 @@ impl NodeObserver {
             samples.totals.pop_front();
         }
         samples.totals.push_back(totals);
+        samples.writes.record(self.write_sample(&stats));
         if stats.corrupt_blocks > samples.corrupt_blocks {
             samples.corrupt_blocks = stats.corrupt_blocks;
             samples.corrupted_at = Some(Instant::now());
         }
         samples.disconnected_engines = disconnected_engines;
+    }
+
+    fn write_sample(&self, stats: &StoreStats) -> WriteSample {
+        WriteSample { uptime: self.started_at.elapsed(), written_bytes: stats.nvme_written_bytes }
     }
 
     fn totals(&self, stats: &StoreStats) -> EventCounts {
@@ -137,6 +169,7 @@ impl NodeObserver {
             failed_extents: stats.failed_extents,
             corrupt_blocks,
             last_minute: events_between(minute_ago, self.totals(&stats)),
+            wear: self.wear(&stats),
             under_replicated_blocks: self.replication.under_replicated_blocks.value(),
             slow_nodes: slow_nodes.collect(),
             certificate_problem: cluster.tls().and_then(Tls::problem),
@@ -160,8 +193,16 @@ impl NodeObserver {
     }
 }
 
-/// Registers the description of the metric.
+/// Registers the descriptions of the metrics.
 pub(crate) fn describe_metrics() {
+    describe_gauge!(
+        "hearth_nvme_drive_writes_per_day",
+        "Bytes written in the last day, divided by the capacity of the disk tier; extrapolated during a node's first day"
+    );
+    describe_gauge!(
+        "hearth_nvme_write_budget_bytes",
+        "Bytes per day that this node may write to its drives; absent without --write-budget"
+    );
     describe_gauge!(
         "hearth_finding",
         "1 while this node reports the finding with this code and level, otherwise 0"

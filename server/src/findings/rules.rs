@@ -8,6 +8,7 @@ use hearth_proto::v1::{self, NodeState};
 use hearth_service_common::peers::is_serving;
 
 use super::catalog::{self, FindingKind};
+use super::wear::DriveWear;
 use super::{CERTIFICATE_WARNING, format_validity, list};
 
 /// Share of the new blocks that may miss the disk. A burst of puts often drops a few writes.
@@ -32,6 +33,7 @@ pub(super) struct NodeFacts {
     /// Corrupt blocks since the start of the node, if one was found within the last hour.
     pub(super) corrupt_blocks: u64,
     pub(super) last_minute: EventCounts,
+    pub(super) wear: DriveWear,
     pub(super) under_replicated_blocks: u64,
     /// Names of the nodes that clients of this node have reported as slow.
     pub(super) slow_nodes: Vec<String>,
@@ -85,6 +87,7 @@ impl NodeFacts {
             (catalog::BLOCKS_CORRUPT, count(self.corrupt_blocks, "corrupt blocks since the start")),
             (catalog::DISK_FULL, count(growth_failures, "failed attempts to grow a slab in the last minute")),
             (catalog::WRITES_DROPPED, self.dropped_writes()),
+            (catalog::DRIVE_WEAR, self.excessive_wear()),
             (catalog::PUTS_REFUSED, count(refused_puts, "refused blocks in the last minute")),
             (catalog::PUT_CONFLICTS, count(put_conflicts, "refused blocks in the last minute")),
             (catalog::REPLICAS_MISSING, self.missing_replicas()),
@@ -132,6 +135,13 @@ impl NodeFacts {
             return None;
         }
         Some(format!("{dropped_writes} dropped writes for {puts} puts in the last minute"))
+    }
+
+    fn excessive_wear(&self) -> Option<String> {
+        if !self.wear.is_excessive() {
+            return None;
+        }
+        Some(format!("{:.1} drive writes per day", self.wear.per_day()))
     }
 
     fn missing_replicas(&self) -> Option<String> {
@@ -241,6 +251,7 @@ mod tests {
             holds_directory: true,
             groups: groups(),
             last_minute: EventCounts { puts: 100, dropped_writes: 10, ..EventCounts::default() },
+            wear: DriveWear { drive_writes: 3.0, span: Duration::from_secs(12 * 3_600) },
             certificate_validity: Some(CERTIFICATE_WARNING),
             ..NodeFacts::default()
         }
@@ -303,6 +314,7 @@ mod tests {
             (|facts| facts.corrupt_blocks = 3, "blocks_corrupt", "3 corrupt"),
             (|facts| facts.last_minute.growth_failures = 4, "disk_full", "4 failed"),
             (|facts| facts.last_minute.dropped_writes = 11, "writes_dropped", "11 dropped"),
+            (|facts| facts.wear.drive_writes = 3.5, "drive_wear", "7.0 drive writes per day"),
             (|facts| facts.last_minute.refused_puts = 5, "puts_refused", "5 refused"),
             (|facts| facts.last_minute.put_conflicts = 6, "put_conflicts", "6 refused"),
             (|facts| facts.under_replicated_blocks = 7, "replicas_missing", "7 blocks"),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_cluster::{Cluster, Freshness, Member, ReadError};
-use hearth_proto::limits::{BLOCK_BYTES_MAX, DIRECTORY_GROUPS_MAX, SECTOR_BYTES};
+use hearth_proto::limits::DIRECTORY_GROUPS_MAX;
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
 use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, NodeId, v1};
@@ -14,7 +14,7 @@ use hearth_store::Store;
 use tonic::{Request, Response, Status};
 
 use crate::findings::NodeObserver;
-use crate::replication::pool::Pool;
+use crate::replication::Pool;
 use crate::replication::purge::Purger;
 use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
@@ -69,19 +69,18 @@ impl Directory for DirectoryService {
             })
             .collect();
         self.pool.record_slow_nodes(&request.slow_node_ids);
+        let mut put_space_bytes = 0;
+        if request.is_use {
+            self.pool.record_lookup(namespace, &keys, &blocks);
+            put_space_bytes = self.pool.put_space_bytes();
+        }
         let mut overflow = Vec::new();
         if precedes_put {
             let new_blocks = blocks.iter().filter(|block| block.replicas.is_empty()).count() as u64;
-            let block_bytes = (request.put_bytes / keys.len() as u64).min(BLOCK_BYTES_MAX as u64);
-            // The pool counts records, which have up to a sector more than the payloads that the client counts.
-            let record_bytes = block_bytes + SECTOR_BYTES as u64;
-            overflow = self.pool.overflow(namespace, record_bytes * new_blocks);
-            overflow.iter_mut().for_each(|part| part.bytes = part.bytes.div_ceil(record_bytes) * block_bytes);
+            overflow = self.pool.overflow(namespace, new_blocks, request.put_bytes / keys.len() as u64);
             replica_nodes.extend(overflow.iter().map(|part| part.node_id));
         } else {
-            let outcome = self.outcome(namespace, &keys, &blocks, answer.is_miss_offline);
-            self.pool.record_lookup(namespace, &keys, &blocks);
-            outcome.record(&self.cluster, started_at);
+            self.outcome(namespace, &keys, &blocks, answer.is_miss_offline).record(&self.cluster, started_at);
         }
         let nodes = replica_nodes.into_iter().filter_map(|id| self.cluster.node(NodeId(id))).collect();
         Ok(Response::new(v1::LookupBlocksResponse {
@@ -91,6 +90,7 @@ impl Directory for DirectoryService {
             node_id: self.member.node_id.0,
             nodes,
             overflow,
+            put_space_bytes,
             cluster_id: self.member.cluster_id.0.to_vec().into(),
             cluster_name: self.cluster.label().name.into(),
         }))

@@ -1,8 +1,11 @@
-//! The Retention service: pins, retention priorities and prefetch of blocks.
+//! The Retention service: pins and prefetch of blocks.
+
+use std::sync::Arc;
 
 use hearth_cluster::Cluster;
 use hearth_proto::v1::retention_server::Retention as RetentionRpc;
-use hearth_proto::{BlockId, Priority, Retention, v1};
+use hearth_proto::{BlockId, v1};
+use hearth_replication::PrefetchTarget;
 use hearth_service_common::grpc::request::{
     deadline_of, keys_of, namespace_of, pin_id_of, refresh_deadline_of,
 };
@@ -10,15 +13,15 @@ use hearth_service_common::grpc::status::{malformed, status_of};
 use hearth_store::{LocalTier, Store};
 use tonic::{Request, Response, Status};
 
-use crate::replication::{PrefetchTarget, Prefetcher};
+use crate::replication::Pool;
 
-/// Commits pins and retentions by Raft. The store of each node receives them when the node
+/// Commits pins by Raft. The store of each node receives them when the node
 /// applies the log entry.
 #[derive(Clone)]
 pub(crate) struct RetentionService {
     pub(crate) cluster: Cluster,
     pub(crate) store: Store,
-    pub(crate) prefetcher: Prefetcher,
+    pub(crate) pool: Arc<Pool>,
 }
 
 #[tonic::async_trait]
@@ -61,22 +64,6 @@ impl RetentionRpc for RetentionService {
         Ok(Response::new(self.cluster.pins(namespace_of(&request))))
     }
 
-    async fn set_retention(
-        &self,
-        request: Request<v1::SetRetentionRequest>,
-    ) -> Result<Response<v1::SetRetentionResponse>, Status> {
-        let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
-        let v1::SetRetentionRequest { keys, priority, duration_ms } = request.into_inner();
-        let keys = keys_of(&keys, 1)?;
-        let priority = u8::try_from(priority).ok().and_then(|priority| Priority::new(priority).ok());
-        let priority = priority.ok_or_else(|| malformed("the retention priority must be 0 to 100"))?;
-        let duration_ms = Some(duration_ms).filter(|duration_ms| *duration_ms != 0);
-        let retention = Retention { priority, duration_ms };
-        let set = self.cluster.set_retention(namespace, &keys, retention, deadline).await;
-        set.map_err(|error| status_of(&error))?;
-        Ok(Response::new(v1::SetRetentionResponse {}))
-    }
-
     async fn prefetch_blocks(
         &self,
         request: Request<v1::PrefetchBlocksRequest>,
@@ -94,7 +81,7 @@ impl RetentionRpc for RetentionService {
         let node = self.cluster.node(hearth_proto::NodeId(request.node_id));
         let node = node.ok_or_else(|| malformed(format!("there is no node {}", request.node_id)))?;
         let blocks = keys.into_iter().map(|key| BlockId { namespace, key }).collect();
-        let outcomes = self.prefetcher.prefetch(blocks, &PrefetchTarget { node, tier }, deadline).await;
+        let outcomes = self.pool.prefetch(blocks, &PrefetchTarget { node, tier }, deadline.into()).await;
         Ok(Response::new(v1::PrefetchBlocksResponse {
             outcomes: outcomes.into_iter().map(Into::into).collect(),
         }))

@@ -12,19 +12,19 @@ use hearth_fabric::{
     RequestSummary, TierBits, TransportKind,
 };
 use hearth_proto::limits::{BLOCK_BYTES_MAX, SECTOR_BYTES};
-use hearth_proto::{AckLevel, BlockId, BlockKey, Incarnation, NamespaceId, Retention, Tier};
+use hearth_proto::{AckLevel, BlockId, BlockKey, Incarnation, NamespaceId, Retention, Tier, v1};
+use hearth_replication::{IncomingCopy, RetainOutcome};
 use hearth_service_common::metrics::latency::LatencyTimer;
 use hearth_service_common::{BudgetPermit, MemoryBudget, receive_bytes_max};
 use hearth_store::{
-    GetError, GetOutcome, Lease, MissReason, PutError, PutMeta, PutOrigin, PutOutcome, ReserveError, SlotMut,
-    Store,
+    GetError, GetOutcome, Lease, MissReason, PutError, PutMeta, PutOrigin, PutOutcome, RepeatedPut,
+    ReserveError, SlotMut, Store,
 };
 use tokio::runtime::Handle;
 
 use crate::callers::AccessControl;
-use crate::replication::NewBlocks;
+use crate::replication::Pool;
 use crate::replication::drain::PutAdmission;
-use crate::replication::pool::Pool;
 use crate::replication::purge::Purger;
 use crate::telemetry;
 use crate::telemetry::metrics::transfers::{GET_MISSES, PUT_CONFLICTS, PUT_FAILURES, TransferMetrics};
@@ -39,7 +39,6 @@ pub(crate) struct StoreService {
     pub(crate) cluster: Cluster,
     pub(crate) announce_timeout: std::time::Duration,
     pub(crate) member: Member,
-    pub(crate) new_blocks: Arc<NewBlocks>,
     pub(crate) pool: Arc<Pool>,
     pub(crate) purger: Arc<Purger>,
     /// Arena bytes of blocks that puts wait for until they are durable. On a slow disk, the rest of the arena still accepts
@@ -161,26 +160,46 @@ impl BlockService for StoreService {
             slot.set_crc32(crc32);
         }
         let id = BlockId { namespace, key: request.key };
-        self.purger.check_put(&id, request.is_copy)?;
-        // A replica has the retention of its source. Other blocks without an explicit one get the default of
-        // their namespace.
-        let retention = match request.retention {
-            given if request.is_copy || given != Retention::default() => given,
-            _ => self.cluster.default_retention(namespace),
+        self.purger.check_put(&id, request.copy_of.is_some())?;
+        let outcome = match incoming_copy(id, &request, len) {
+            Some(copy) => self.put_copy(&copy, &request, slot, deadline).await?,
+            None => self.put_for_client(id, &request, slot, deadline).await?,
         };
-        let meta = PutMeta { crc32: request.crc32, retention, depth: request.depth };
-        let put = match request.is_copy {
-            true => self.put_replica(id, slot, meta, request.ack, deadline).await,
-            false => self.put_block(id, slot, meta, request.ack, PutOrigin::Client, deadline).await,
-        };
-        let outcome = put
-            .map_err(|error| put_status(&error, request.ack))
-            .inspect_err(|status| PUT_FAILURES.record(*status))?;
-        if !request.is_copy && !outcome.existed {
-            self.cluster.announce(id, self.announce_timeout).await;
-        }
         self.metrics.record_put(request.ack, len, started_at);
         Ok(PutAck { generation: outcome.generation, existed: outcome.existed })
+    }
+
+    async fn put_stored(
+        &self,
+        namespace: NamespaceId,
+        request: PutRequest,
+        len: usize,
+        deadline: Instant,
+    ) -> Result<PutAck, BlockStatus> {
+        let id = BlockId { namespace, key: request.key };
+        // A block that a purge is about to remove counts as missing.
+        self.purger.check_put(&id, false).map_err(|_| BlockStatus::Miss)?;
+        let put = RepeatedPut {
+            payload_len: u32::try_from(len).map_err(|_| BlockStatus::TooLarge)?,
+            retention: self.retention_of(namespace, &request),
+            depth: request.depth,
+            ack: request.ack,
+            origin: PutOrigin::Client,
+        };
+        match self.repeat_put(id, put, deadline).await {
+            Ok(Some(outcome)) => Ok(PutAck { generation: outcome.generation, existed: true }),
+            // The client sends the bytes to another node, which may have a disk.
+            Ok(None) | Err(PutError::NoNvme) => Err(BlockStatus::Miss),
+            Err(error) => Err(record_put_failure(&error, request.ack)),
+        }
+    }
+
+    fn retain(&self, namespace: NamespaceId, key: BlockKey, retention: Retention) -> BlockStatus {
+        match self.pool.retain(BlockId { namespace, key }, retention) {
+            RetainOutcome::Applied => BlockStatus::Ok,
+            RetainOutcome::Awaited => BlockStatus::Miss,
+            RetainOutcome::Refused => BlockStatus::Overloaded,
+        }
     }
 
     fn contains(&self, namespace: NamespaceId, key: BlockKey) -> TierBits {
@@ -209,6 +228,39 @@ impl BlockService for StoreService {
 }
 
 impl StoreService {
+    /// Stores the block of a client, and announces it to the directory nodes if it is new.
+    async fn put_for_client(
+        &self,
+        id: BlockId,
+        request: &PutRequest,
+        slot: SlotMut,
+        deadline: Instant,
+    ) -> Result<PutOutcome, BlockStatus> {
+        let retention = self.retention_of(id.namespace, request);
+        let meta = PutMeta { crc32: request.crc32, retention, depth: request.depth };
+        let outcome = self.put_block(id, slot, meta, request.ack, PutOrigin::Client, deadline).await?;
+        if !outcome.existed {
+            self.cluster.announce(id, self.announce_timeout).await;
+        }
+        Ok(outcome)
+    }
+
+    /// Stores a copy that another node sends, with its rank. The copy is neither announced nor copied further.
+    async fn put_copy(
+        &self,
+        copy: &IncomingCopy,
+        request: &PutRequest,
+        slot: SlotMut,
+        deadline: Instant,
+    ) -> Result<PutOutcome, BlockStatus> {
+        self.pool.admit_copy(copy)?;
+        let meta = PutMeta { crc32: request.crc32, retention: request.retention, depth: request.depth };
+        let origin = PutOrigin::Copy(copy.purpose, copy.rank);
+        let put = self.put_block(copy.id, slot, meta, copy.ack, origin, deadline).await;
+        self.pool.finish_copy(copy, put.is_ok());
+        put
+    }
+
     /// Stores a block. If the key is stored with other bytes of the same length, the first version stays and receives
     /// the retention and the durability of this put, because GPUs do not repeat their rounding.
     async fn put_block(
@@ -219,47 +271,62 @@ impl StoreService {
         ack: AckLevel,
         origin: PutOrigin,
         deadline: Instant,
-    ) -> Result<PutOutcome, PutError> {
-        let len = slot.len();
-        let conflict = match self.store.put_with(id, slot, meta, ack, origin, deadline).await {
-            Err(conflict @ PutError::Conflict { .. }) => conflict,
-            other => return other,
-        };
-        // The store accepts a repeated put only with the stored bytes, so the node repeats the put with them.
-        let GetOutcome::Hit(stored) = self.store.get(&id, deadline).await? else {
-            // The first version was evicted or is corrupt. The client sends the block again, here or to another node.
-            return Err(PutError::Overloaded);
-        };
-        if stored.len() != len {
-            PUT_CONFLICTS.fetch_add(1, Ordering::Relaxed);
-            return Err(conflict);
+    ) -> Result<PutOutcome, BlockStatus> {
+        let payload_len = u32::try_from(slot.len()).expect("payloads are bounded by BLOCK_BYTES_MAX");
+        let mut put = self.store.put_with(id, slot, meta, ack, origin, deadline).await;
+        if matches!(put, Err(PutError::Conflict { .. })) {
+            let repeated =
+                RepeatedPut { payload_len, retention: meta.retention, depth: meta.depth, ack, origin };
+            // If the first version was evicted just now, the client sends the block again, here or to another node.
+            put = self
+                .repeat_put(id, repeated, deadline)
+                .await
+                .and_then(|stored| stored.ok_or(PutError::Overloaded));
         }
-        let mut slot = self.store.reserve(len, deadline).await.map_err(|_| PutError::Overloaded)?;
-        slot.copy_from_slice(&stored);
-        let meta = PutMeta { crc32: stored.crc32(), ..meta };
-        drop(stored);
-        self.store.put_with(id, slot, meta, ack, origin, deadline).await
+        put.map_err(|error| record_put_failure(&error, ack))
     }
 
-    /// Stores a copy that another node sends. The copy is neither announced nor copied further. Once it
-    /// is durable, it leaves the arena, which is reserved for blocks that engines read here.
-    async fn put_replica(
+    /// Repeats the put of a stored block. Another length is a conflict that the operator should know of.
+    async fn repeat_put(
         &self,
         id: BlockId,
-        slot: SlotMut,
-        meta: PutMeta,
-        ack: AckLevel,
+        put: RepeatedPut,
         deadline: Instant,
-    ) -> Result<PutOutcome, PutError> {
-        self.new_blocks.expect_replica(id);
-        let put = self.put_block(id, slot, meta, ack, self.pool.origin_of_copy(&id), deadline).await;
-        if !put.as_ref().is_ok_and(|outcome| !outcome.existed) {
-            self.new_blocks.cancel_replica(&id);
-        } else if ack == AckLevel::Durable {
-            self.store.evict_from_arena(&id);
+    ) -> Result<Option<PutOutcome>, PutError> {
+        let outcome = self.store.put_stored(id, put, deadline).await;
+        if matches!(outcome, Err(PutError::Conflict { .. })) {
+            PUT_CONFLICTS.fetch_add(1, Ordering::Relaxed);
         }
-        put
+        outcome
     }
+
+    /// The retention of a client's block: its own, or else the default of its namespace.
+    fn retention_of(&self, namespace: NamespaceId, request: &PutRequest) -> Retention {
+        if request.retention == Retention::default() {
+            return self.cluster.default_retention(namespace);
+        }
+        request.retention
+    }
+}
+
+/// Describes the copy of a request; `None` for the put of a client.
+fn incoming_copy(id: BlockId, request: &PutRequest, len: usize) -> Option<IncomingCopy> {
+    let head = request.copy_of?;
+    Some(IncomingCopy {
+        id,
+        payload_len: u32::try_from(len).expect("payloads are bounded by BLOCK_BYTES_MAX"),
+        purpose: head.purpose,
+        rank: v1::BlockRank::new(request.retention, head.queue, head.idle_ms),
+        is_pinned: head.is_pinned,
+        ack: request.ack,
+    })
+}
+
+/// Counts a failed put, and returns its status.
+fn record_put_failure(error: &PutError, ack: AckLevel) -> BlockStatus {
+    let status = put_status(error, ack);
+    PUT_FAILURES.record(status);
+    status
 }
 
 /// The memory of a store that blocks may occupy while puts wait for them to become durable.

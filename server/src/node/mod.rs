@@ -26,6 +26,7 @@ use hearth_cluster::{
     BootstrapError, Cluster, ClusterConfig, DataDir, IdentityError, JoinError, Member, MemberError,
     NodeAddresses, ProposeError, StartError,
 };
+use hearth_replication::PoolConfig;
 use hearth_store::{NumaNode, Store, StoreConfig};
 use hearth_tls::{CertificateRole, Tls, TlsError};
 use tokio::net::TcpListener;
@@ -41,9 +42,8 @@ use crate::config::Config;
 use crate::findings::NodeObserver;
 use crate::peers::OwnRails;
 use crate::replication::drain::PutAdmission;
-use crate::replication::pool::Pool;
 use crate::replication::purge::{DISK_TIER_FOLDER, Purger};
-use crate::replication::{NewBlocks, ReplicationCounters};
+use crate::replication::{ClusterHost, Pool};
 
 /// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority.
 const FOUND_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -140,52 +140,6 @@ pub struct Endpoints {
     pub http: SocketAddr,
 }
 
-/// State that replication shares with the block service and the metrics.
-struct ReplicationParts {
-    new_blocks: Arc<NewBlocks>,
-    counters: Arc<ReplicationCounters>,
-    pool: Arc<Pool>,
-    own_rails: Option<OwnRails>,
-    grace: Duration,
-}
-
-impl ReplicationParts {
-    /// Creates the pool, and lets the store ask it for the copies of its blocks on other nodes.
-    fn connect(
-        config: &Config,
-        cluster: &Cluster,
-        store: &Store,
-        data_plane: &DataPlane,
-        own_rails: Option<OwnRails>,
-    ) -> Self {
-        let pool = Pool::new(
-            cluster.clone(),
-            store.clone(),
-            config.zone.clone().unwrap_or_default(),
-            config.move_bytes_per_second,
-            data_plane.handle().clone(),
-            own_rails.clone(),
-        );
-        store.set_remote_replicas(Arc::new(DirectoryCopies {
-            cluster: cluster.clone(),
-            pool: Arc::downgrade(&pool),
-        }));
-        Self {
-            new_blocks: Arc::new(NewBlocks::new(config.nvme_capacity_bytes > 0)),
-            counters: Arc::default(),
-            pool,
-            own_rails,
-            grace: Duration::from_millis(config.repair_grace_ms),
-        }
-    }
-
-    fn observer(&self, cluster: &Cluster, store: &Store, frontend: &Frontend) -> Arc<NodeObserver> {
-        let counters = Arc::clone(&self.counters);
-        let pool = Arc::clone(&self.pool);
-        Arc::new(NodeObserver::new(cluster.clone(), store.clone(), counters, pool, frontend.routing.clone()))
-    }
-}
-
 /// A running node.
 pub struct Node {
     endpoints: Endpoints,
@@ -196,7 +150,8 @@ pub struct Node {
     frontend: Frontend,
     data_plane: DataPlane,
     threads: ServiceThreads,
-    replication: ReplicationParts,
+    pool: Arc<Pool>,
+    own_rails: Option<OwnRails>,
     observer: Arc<NodeObserver>,
     announce_timeout: Duration,
     shutdown_timeout: Duration,
@@ -241,9 +196,16 @@ impl Node {
         let cluster = open_cluster(&config, &mut data_dir, member, addresses.clone(), tls).await?;
         let purger =
             Purger::open(cluster.clone(), store.clone(), data_dir.path("purged.json"), member).await?;
-        let replication = ReplicationParts::connect(&config, &cluster, &store, &data_plane, own_rails);
-        let observer = replication.observer(&cluster, &store, &frontend);
-        frontend.health.set_open(&store, &cluster, &replication.counters, &replication.pool, &observer);
+        let pool = create_pool(&config, &cluster, &store, own_rails.clone());
+        let observer = Arc::new(NodeObserver::new(
+            cluster.clone(),
+            store.clone(),
+            Arc::clone(pool.counters()),
+            Arc::clone(&pool),
+            frontend.routing.clone(),
+            config.write_budget_bytes,
+        ));
+        frontend.health.set_open(&store, &cluster, pool.counters(), &pool, &observer);
         frontend.access.set_cluster(&cluster);
 
         let mut node = Self {
@@ -255,7 +217,8 @@ impl Node {
             frontend,
             data_plane,
             threads,
-            replication,
+            pool,
+            own_rails,
             observer,
             announce_timeout: Duration::from_millis(config.announce_timeout_ms),
             shutdown_timeout: Duration::from_millis(config.shutdown_timeout_ms),
@@ -351,14 +314,13 @@ impl Node {
         let source = Arc::new(StoreSource {
             store: self.store.clone(),
             cluster: cluster.clone(),
-            new_blocks: Arc::clone(&self.replication.new_blocks),
-            pool: Arc::clone(&self.replication.pool),
+            pool: Arc::clone(&self.pool),
         });
-        let keeper =
-            Arc::new(StoreKeeper { store: self.store.clone(), pool: Arc::clone(&self.replication.pool) });
-        let (retention_cluster, stop) = (cluster.clone(), self.stop.clone());
+        let keeper = Arc::new(StoreKeeper { store: self.store.clone(), pool: Arc::clone(&self.pool) });
+        let pinning_cluster = cluster.clone();
+        let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            stop.run_until_cancelled(retention_cluster.sync_retention(keeper)).await;
+            stop.run_until_cancelled(pinning_cluster.sync_pins(keeper)).await;
             Ok(())
         });
         let founder_uuid = member.founder.then(|| self.data_dir.identity().uuid_bytes());
@@ -397,6 +359,22 @@ impl Node {
             None => Ok(()),
         }
     }
+}
+
+/// Creates the pool, and lets the store ask for the copies of its blocks on other nodes.
+fn create_pool(config: &Config, cluster: &Cluster, store: &Store, own_rails: Option<OwnRails>) -> Arc<Pool> {
+    let pool_config = PoolConfig {
+        zone: config.zone.clone().unwrap_or_default(),
+        is_pooled: !config.separate_cache,
+        repair_grace: Duration::from_millis(config.repair_grace_ms),
+        window_bytes: PoolConfig::window_bytes_for(config.host_capacity_bytes),
+    };
+    let pool = Pool::new(ClusterHost::new(cluster.clone(), own_rails), store.clone(), pool_config);
+    store.set_remote_replicas(Arc::new(DirectoryCopies {
+        cluster: cluster.clone(),
+        pool: Arc::downgrade(&pool),
+    }));
+    pool
 }
 
 /// Reads the certificates of the node, or warns if other hosts can reach it without them.
@@ -521,6 +499,9 @@ async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeEr
     };
     let opening = tokio::task::spawn_blocking(move || Store::open(store_config)).await;
     let (store, recovery) = opening.expect("opening the store does not panic and is not cancelled")?;
+    if let Some(bytes_per_day) = config.write_budget_bytes {
+        store.set_write_budget(bytes_per_day);
+    }
     tracing::info!(
         blocks = recovery.blocks,
         bytes = recovery.bytes,

@@ -26,9 +26,8 @@ use super::{Node, NodeError, listener_failed};
 use crate::callers::{AccessControl, HttpServer};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth, unknown_method};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
+use crate::replication::PoolService;
 use crate::replication::drain::{HandoffCheck, ProgressTracker};
-use crate::replication::pool::PoolService;
-use crate::replication::{Prefetcher, Replicator, ReplicatorParts};
 use crate::telemetry::metrics::transfers::TransferMetrics;
 
 /// Memory for gRPC requests and answers in progress, except for those of nodes with a certificate.
@@ -54,7 +53,7 @@ impl Node {
         let grpc = DirectoryService {
             cluster: self.cluster.clone(),
             store: self.store.clone(),
-            pool: Arc::clone(&self.replication.pool),
+            pool: Arc::clone(&self.pool),
             member,
             purger: Arc::clone(&self.purger),
             observer: Arc::clone(&self.observer),
@@ -65,7 +64,7 @@ impl Node {
             store: self.store.clone(),
             admission: self.admission.clone(),
         };
-        let progress = ProgressTracker::new(handoff.clone(), Arc::clone(&self.replication.counters));
+        let progress = ProgressTracker::new(handoff.clone(), Arc::clone(self.pool.counters()));
         let view = ClusterView::new(self.cluster.clone(), grpc.clone(), progress.clone());
         self.spawn_cluster_view(Arc::clone(&view));
         let routes = self
@@ -79,18 +78,17 @@ impl Node {
             .add_service(RetentionServer::new(RetentionService {
                 cluster: self.cluster.clone(),
                 store: self.store.clone(),
-                prefetcher: Prefetcher::new(
-                    self.cluster.clone(),
-                    self.store.clone(),
-                    self.replication.own_rails.clone(),
-                ),
+                pool: Arc::clone(&self.pool),
             }))
             .add_service(OperateServer::new(OperateService {
                 cluster: self.cluster.clone(),
                 progress,
                 handoff,
             }))
-            .add_service(PoolServer::new(PoolService(Arc::clone(&self.replication.pool))))
+            .add_service(PoolServer::new(PoolService {
+                pool: Arc::clone(&self.pool),
+                data_threads: self.data_plane.handle().clone(),
+            }))
             .add_service(view.reported.service())
             .add_service(AdminServer::new(grpc));
         let routes = self.frontend.routing.add_grpc_services(
@@ -167,8 +165,7 @@ impl Node {
                 cluster: self.cluster.clone(),
                 announce_timeout: self.announce_timeout,
                 member,
-                new_blocks: Arc::clone(&self.replication.new_blocks),
-                pool: Arc::clone(&self.replication.pool),
+                pool: Arc::clone(&self.pool),
                 purger: Arc::clone(&self.purger),
                 durable_budget: durable_budget.clone(),
                 numa_runtimes: self.data_plane.numa_runtimes(),
@@ -201,17 +198,9 @@ impl Node {
         Ok(())
     }
 
-    /// Starts the replicator and the pool on the threads of the data plane.
+    /// Starts the pool on the threads of the data plane.
     fn spawn_replication(&mut self) {
-        let replicator = Replicator::new(ReplicatorParts {
-            cluster: self.cluster.clone(),
-            store: self.store.clone(),
-            new_blocks: Arc::clone(&self.replication.new_blocks),
-            counters: Arc::clone(&self.replication.counters),
-            own_rails: self.replication.own_rails.clone(),
-            grace: self.replication.grace,
-        });
-        if let Some(own_rails) = self.replication.own_rails.clone() {
+        if let Some(own_rails) = self.own_rails.clone() {
             self.spawn_optional("a removed RDMA device may not return", async move {
                 loop {
                     tokio::time::sleep(DEVICE_CHECK_INTERVAL).await;
@@ -219,11 +208,9 @@ impl Node {
                 }
             });
         }
-        self.spawn_optional("replication failed: this node makes no further replicas", replicator.run());
-        let pool = Arc::clone(&self.replication.pool).run();
         self.spawn_optional(
-            "the pool failed: this node moves no further blocks and keeps its last quotas",
-            pool,
+            "the pool failed: this node sends no further copies and keeps its last quotas",
+            Arc::clone(&self.pool).run(),
         );
     }
 

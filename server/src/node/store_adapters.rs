@@ -1,5 +1,5 @@
 //! Adapters between the block store and the metadata plane. They report the blocks of the store to the
-//! cluster, apply pins and retention to the store, and answer where else a block is durable.
+//! cluster, apply pins to the store, and answer where else a block is durable.
 //! One more adapter gives the router the eviction records of the store.
 
 use std::future::Future;
@@ -8,25 +8,22 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use hearth_cluster::{BlockSource, Cluster, DeltaStatus, RetentionTarget};
+use hearth_cluster::{BlockSource, Cluster, DeltaStatus, PinTarget};
 use hearth_proto::router_nodes::EvictionRecord;
-use hearth_proto::{BlockDelta, BlockId, Retention, router};
+use hearth_proto::{BlockDelta, BlockId, router};
 use hearth_router_service::EvictionSource;
 use hearth_store::{PinError, RemoteReplicas, Store};
 
-use crate::replication::NewBlocks;
-use crate::replication::pool::Pool;
+use crate::replication::Pool;
 use crate::telemetry::metrics::lookups::miss_reason;
 
 /// The block store as the source of this node's block reports. Other consumers of the store's changes
 /// receive them here too.
 pub(crate) struct StoreSource {
     pub(crate) store: Store,
-    /// Applies pins and retention to blocks that were added.
+    /// Applies pins to blocks that were added.
     pub(crate) cluster: Cluster,
-    /// Replicates blocks that were added.
-    pub(crate) new_blocks: Arc<NewBlocks>,
-    /// Frees space after blocks were added.
+    /// Replicates blocks that were added, and frees space.
     pub(crate) pool: Arc<Pool>,
 }
 
@@ -38,21 +35,24 @@ impl BlockSource for StoreSource {
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
         let known_len = out.len();
         let status = self.store.take_deltas(max, out);
-        self.new_blocks.observe(&out[known_len..]);
+        self.pool.observe_deltas(&out[known_len..]);
         let added: Vec<BlockId> =
             out[known_len..].iter().filter(|delta| delta.added).map(|delta| delta.id).collect();
         if !added.is_empty() {
             self.cluster.blocks_stored(&added);
-            self.pool.notify_stored();
         }
         match status {
             hearth_store::DeltaStatus::Complete => DeltaStatus::Complete,
             hearth_store::DeltaStatus::More => DeltaStatus::More,
             hearth_store::DeltaStatus::Overflowed => {
-                self.new_blocks.mark_incomplete();
+                self.pool.record_lost_deltas();
                 DeltaStatus::Overflowed
             }
         }
+    }
+
+    fn evict_lowest(&self, count: usize) {
+        self.pool.evict_for_directory(count);
     }
 
     fn ready<'a>(&'a self) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
@@ -60,13 +60,13 @@ impl BlockSource for StoreSource {
     }
 }
 
-/// The block store as the target of pins and retention, which the cluster decides.
+/// The block store as the target of pins, which the cluster decides.
 pub(crate) struct StoreKeeper {
     pub(crate) store: Store,
     pub(crate) pool: Arc<Pool>,
 }
 
-impl RetentionTarget for StoreKeeper {
+impl PinTarget for StoreKeeper {
     fn pinned_blocks(&self) -> Vec<BlockId> {
         self.store.pinned()
     }
@@ -83,10 +83,6 @@ impl RetentionTarget for StoreKeeper {
         }
     }
 
-    fn set_retention(&self, id: &BlockId, retention: Retention) {
-        self.store.retain(id, retention);
-    }
-
     fn apply_capacity(&self) -> bool {
         let capacity = self.store.apply_capacity();
         if let Err(error) = &capacity {
@@ -97,7 +93,7 @@ impl RetentionTarget for StoreKeeper {
     }
 }
 
-/// The directory as the eviction policy's source for durable replicas on other nodes. Replicas on draining
+/// The directory as the store's source for durable replicas on other nodes. Replicas on draining
 /// nodes do not count, nor do those on the source of a move.
 pub(crate) struct DirectoryCopies {
     pub(crate) cluster: Cluster,
@@ -109,7 +105,7 @@ impl RemoteReplicas for DirectoryCopies {
     fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool> {
         Some(
             self.cluster.is_durable_elsewhere(id)?
-                && self.pool.upgrade().is_none_or(|pool| !pool.is_moving_in(id)),
+                && self.pool.upgrade().is_none_or(|pool| !pool.was_moved_here(id)),
         )
     }
 }

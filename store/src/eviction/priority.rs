@@ -25,10 +25,6 @@ impl PriorityLevel {
         Self(priority.value())
     }
 
-    pub(crate) const fn value(self) -> u8 {
-        self.0
-    }
-
     /// The next higher level.
     pub(crate) fn next(self) -> Self {
         Self(self.0 + 1)

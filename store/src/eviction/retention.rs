@@ -2,6 +2,10 @@
 
 use hearth_proto::{AckLevel, Priority, Retention};
 
+/// Difference from which the ends of two retentions count as different, in microseconds. An end is rounded up with each
+/// transfer, so copies that exchange their ranks would otherwise extend it for ever.
+const END_TOLERANCE_US: u64 = 1_000_000;
+
 /// How long a block is kept, on the store's own clock.
 ///
 /// *Source*: TensorRT-LLM `KvCacheRetentionConfig`: higher priorities stay longer, and after its duration a
@@ -19,6 +23,27 @@ impl BlockRetention {
     pub(crate) fn new(retention: Retention, depth: u32, now_us: u64) -> Self {
         let expires_at_us = retention.duration_ms.map(|ms| now_us.saturating_add(ms.saturating_mul(1_000)));
         Self { priority: retention.priority, expires_at_us, depth }
+    }
+
+    /// The part of the retention that remains. After its end, a block has the default retention.
+    pub(crate) fn remaining(&self, now_us: u64) -> Retention {
+        match self.expires_at_us {
+            None => Retention { priority: self.priority, duration_ms: None },
+            Some(at_us) if at_us > now_us => {
+                Retention { priority: self.priority, duration_ms: Some((at_us - now_us).div_ceil(1_000)) }
+            }
+            Some(_) => Retention::default(),
+        }
+    }
+
+    /// True if `other` has a higher priority now, or the same one for a clearly longer time.
+    pub(crate) fn is_weaker_than(&self, other: Retention, now_us: u64) -> bool {
+        let own = self.remaining(now_us);
+        if own.priority != other.priority {
+            return own.priority < other.priority;
+        }
+        let own_ms = own.duration_ms.unwrap_or(u64::MAX);
+        other.duration_ms.unwrap_or(u64::MAX) > own_ms.saturating_add(END_TOLERANCE_US / 1_000)
     }
 
     /// True if the priority is above the default until an end that is later than `at_us`.

@@ -2,10 +2,11 @@
 
 use std::num::NonZeroU32;
 
+use hearth_proto::v1::BlockRank;
 use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
 
 use crate::eviction::{
-    BlockRetention, ChainLink, EffectivePriority, PriorityLevel, QueuePosition, QueuedBlock, Tick,
+    BlockRetention, ChainLink, EffectivePriority, PriorityLevel, QueuePosition, QueuedBlock, Segment, Tick,
 };
 use crate::sync::Clock;
 
@@ -165,6 +166,23 @@ impl IndexEntry {
 
     pub(crate) fn queue_position(&self) -> QueuePosition {
         QueuePosition::from_bits(self.queue_position)
+    }
+
+    /// The eviction queue and the time that belong to the rank of the block: its last use, or its later demotion.
+    pub(crate) fn last_use(&self) -> QueuePosition {
+        let position = self.queue_position().after_use(self.used_at);
+        if position.segment == Segment::Demoted {
+            return position;
+        }
+        // A block that was busy when it was to be evicted is queued later than it was used.
+        QueuePosition { queued_at: self.used_at, ..position }
+    }
+
+    /// The rank of the block in the form that other nodes understand.
+    pub(crate) fn rank(&self, now_us: u64) -> BlockRank {
+        let QueuePosition { segment, queued_at } = self.last_use();
+        let idle_ms = now_us.saturating_sub(queued_at.begin_us()) / 1_000;
+        BlockRank::new(self.retention().remaining(now_us), segment.into(), idle_ms)
     }
 
     pub(crate) fn set_queue_position(&mut self, queue_position: QueuePosition) {

@@ -24,8 +24,8 @@ use crate::eviction::EntryHandle;
 
 /// Number of shards of the index. There are many, so that each shard is small and takes little time to grow.
 pub(crate) const SHARDS: usize = 256;
-/// Entries that are allocated together.
-const CHUNK_ENTRIES: usize = 64;
+/// Entries that are allocated together. Each has one bit in a word of [`ChangedRanks`].
+const CHUNK_ENTRIES: usize = u64::BITS as usize;
 
 /// The result for a call that waits until a block is durable.
 pub(crate) type DurabilityResult = Result<(), PutError>;
@@ -92,6 +92,31 @@ struct ArenaEntry {
 const HOST_BLOCK_LINES: usize = 2;
 const _: () = assert!(size_of::<HostBlock>() <= 64);
 
+/// The entries of a shard whose ranks have changed, as one bit for each. A change is thus recorded once and is never
+/// dropped, however often it repeats. A bit may outlive its entry, which costs one needless update.
+#[derive(Default)]
+pub(crate) struct ChangedRanks(Vec<u64>);
+
+impl ChangedRanks {
+    pub(crate) fn insert(&mut self, handle: EntryHandle) {
+        let entry = handle.index() as usize;
+        self.0[entry / CHUNK_ENTRIES] |= 1 << (entry % CHUNK_ENTRIES);
+    }
+
+    /// Clears all bits, and returns the numbers of their entries.
+    fn take(&mut self) -> Vec<usize> {
+        let mut entries = Vec::new();
+        for (chunk, word) in self.0.iter_mut().enumerate() {
+            while *word != 0 {
+                entries.push(chunk * CHUNK_ENTRIES + word.trailing_zeros() as usize);
+                // Clears the lowest bit that is set.
+                *word &= *word - 1;
+            }
+        }
+        entries
+    }
+}
+
 pub(crate) struct Shard {
     number: usize,
     seed: HashSeed,
@@ -107,6 +132,10 @@ pub(crate) struct Shard {
     /// Calls that wait until a block is durable.
     pub(crate) waiters: FxHashMap<BlockId, Vec<oneshot::Sender<DurabilityResult>>>,
     pub(crate) gets_host: u64,
+    /// Ranks that the index on disk does not have yet.
+    pub(crate) unsaved_ranks: ChangedRanks,
+    /// Ranks that the copies on other nodes do not have yet.
+    pub(crate) unshared_ranks: ChangedRanks,
     eviction_history: EvictionHistory,
 }
 
@@ -137,6 +166,11 @@ impl Index {
     /// [`Index::shard_of`] or [`Index::try_shard_of`].
     pub(crate) fn lock_shard_of(&self, handle: EntryHandle, may_wait: bool) -> Option<MutexGuard<'_, Shard>> {
         if may_wait { Some(self.shard_of(handle)) } else { self.try_shard_of(handle) }
+    }
+
+    /// The shard with a number below [`SHARDS`].
+    pub(crate) fn shard_at(&self, number: usize) -> MutexGuard<'_, Shard> {
+        self.shards[number].lock()
     }
 
     pub(crate) fn shards(&self) -> impl Iterator<Item = MutexGuard<'_, Shard>> {
@@ -182,6 +216,8 @@ impl Shard {
             reads_in_flight: FxHashMap::default(),
             waiters: FxHashMap::default(),
             gets_host: 0,
+            unsaved_ranks: ChangedRanks::default(),
+            unshared_ranks: ChangedRanks::default(),
             eviction_history: EvictionHistory::default(),
         }
     }
@@ -226,6 +262,34 @@ impl Shard {
         self.chunks.iter().flat_map(|chunk| chunk.iter().flatten())
     }
 
+    /// Records a change of a rank that this node has caused.
+    pub(crate) fn record_rank_change(&mut self, handle: EntryHandle) {
+        self.unsaved_ranks.insert(handle);
+        self.unshared_ranks.insert(handle);
+    }
+
+    /// Returns the blocks of `unsaved_ranks`, and clears it.
+    pub(crate) fn take_unsaved_ranks(&mut self) -> Vec<BlockVersion> {
+        let numbers = self.unsaved_ranks.take();
+        self.versions_of(&numbers)
+    }
+
+    /// Returns the blocks of `unshared_ranks`, and clears it.
+    pub(crate) fn take_unshared_ranks(&mut self) -> Vec<BlockVersion> {
+        let numbers = self.unshared_ranks.take();
+        self.versions_of(&numbers)
+    }
+
+    fn versions_of(&self, numbers: &[usize]) -> Vec<BlockVersion> {
+        let mut versions = Vec::new();
+        for number in numbers {
+            if let Some(entry) = &self.chunks[number / CHUNK_ENTRIES][number % CHUNK_ENTRIES] {
+                versions.push(BlockVersion { id: entry.id(), generation: entry.generation() });
+            }
+        }
+        versions
+    }
+
     /// Adds the entry of a block that has none.
     pub(crate) fn insert(&mut self, block: &NewBlock) -> EntryHandle {
         let entry = self.free.pop().unwrap_or_else(|| {
@@ -234,6 +298,8 @@ impl Shard {
         });
         if entry as usize / CHUNK_ENTRIES == self.chunks.len() {
             self.chunks.push(Box::new([const { None }; CHUNK_ENTRIES]));
+            self.unsaved_ranks.0.push(0);
+            self.unshared_ranks.0.push(0);
         }
         self.chunks[entry as usize / CHUNK_ENTRIES][entry as usize % CHUNK_ENTRIES] =
             Some(IndexEntry::new(block));
@@ -341,6 +407,7 @@ impl Shard {
         self.table.memory_bytes()
             + self.chunks.len() * size_of::<[Option<IndexEntry>; CHUNK_ENTRIES]>()
             + self.chunks.capacity() * size_of::<usize>()
+            + (self.unsaved_ranks.0.capacity() + self.unshared_ranks.0.capacity()) * size_of::<u64>()
             + (self.free.capacity() + self.free_arena_entries.capacity()) * size_of::<u32>()
             + self.arena_entries.capacity() * size_of::<Option<ArenaEntry>>()
     }

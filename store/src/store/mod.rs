@@ -23,17 +23,19 @@ pub use config::{NvmeConfig, SlabConfig, StoreConfig};
 pub use erase::{EraseError, Scrub};
 use get::Promotion;
 pub use get::{GetOutcome, MissReason};
-use hearth_proto::{AckLevel, BlockDelta, BlockId, NamespaceId, Retention, Urgency};
-pub use pool::{ColdBlock, LastTier};
-pub use put::{PutMeta, PutOrigin, PutOutcome};
+use hearth_proto::{AckLevel, BlockDelta, BlockId, NamespaceId, Priority, Retention, Urgency};
+pub use pool::{LastTier, RankedBlock};
+pub use put::{PutMeta, PutOrigin, PutOutcome, RepeatedPut};
 pub use recovery::RecoveryReport;
 use recovery::open::StoreThreads;
-pub use replica::{BlockCopy, EvictionRank};
+pub use replica::BlockCopy;
 
-use crate::arena::{Lease, SlotMut};
+use crate::arena::{Arena, Lease, SlotMut};
 use crate::error::{CapacityError, GetError, OpenError, PinError, PutError, ReserveError};
+use crate::eviction::Tick;
 use crate::index::{EvictionRecord, NvmeReplica};
 use crate::nvme::drive::{Drive, DriveFault};
+use crate::sync::Clock;
 use crate::tiers::deltas::DeltaStatus;
 use crate::tiers::nvme::write::abandon_waiting_writes;
 use crate::tiers::stats::StoreStats;
@@ -79,6 +81,19 @@ impl Store {
     pub fn open(config: StoreConfig) -> Result<(Self, RecoveryReport), OpenError> {
         let (core, threads, report) = recovery::open::open(&config, None)?;
         Ok((Self::new(core, threads), report))
+    }
+
+    /// Opens a store in memory whose random decisions follow from `seed`, for simulations. It has `blocks` sectors.
+    ///
+    /// # Errors
+    /// [`OpenError`] if the memory cannot be mapped, or if it exceeds the largest extent.
+    #[doc(hidden)]
+    pub fn open_seeded(blocks: usize, seed: u64) -> Result<Self, OpenError> {
+        let bytes = blocks * hearth_proto::limits::SECTOR_BYTES;
+        let config = StoreConfig { extent_bytes: bytes, ..StoreConfig::in_memory(bytes as u64) };
+        config.check()?;
+        let arena = Arena::on_nodes(config.arena_bytes, config.extent_bytes, &[], false)?;
+        Ok(Self::new(Arc::new(recovery::new_core(&config, arena, Clock::real(), seed)), None))
     }
 
     /// Waits until each earlier put is durable on NVMe or its write was given up.
@@ -250,6 +265,23 @@ impl Store {
         put::put(self.core(), id, slot, meta, ack, origin, deadline).await
     }
 
+    /// Repeats the put of a stored block without its bytes: counts a use, changes the retention, and waits until the block
+    /// is as durable as requested. Returns `None` if no tier holds the block. Only a durable put of a block from a previous
+    /// run reads its record.
+    ///
+    /// # Errors
+    /// The errors of [`Store::put`]. [`PutError::Conflict`] means that the stored block has another length.
+    ///
+    /// *Cancel safe*, as [`Store::put`] is.
+    pub async fn put_stored(
+        &self,
+        id: BlockId,
+        put: RepeatedPut,
+        deadline: Instant,
+    ) -> Result<Option<PutOutcome>, PutError> {
+        put::put_stored(self.core(), id, put, deadline).await
+    }
+
     /// Removes a block from every tier and waits until the removal is durable. Returns true if the block was
     /// stored.
     ///
@@ -264,7 +296,10 @@ impl Store {
     /// Changes the retention of a block in every tier and across restarts. Returns false if no tier holds the
     /// block. A raised priority with an end keeps that end if the new retention has the same priority and an earlier one.
     pub fn retain(&self, id: &BlockId, retention: Retention) -> bool {
-        self.core().retain(id, retention)
+        let is_stored = self.core().retain(id, retention);
+        // A copy that is being made may have missed the change.
+        self.core().mark_unshared(id);
+        is_stored
     }
 
     /// Reduces the NVMe tier to its configured size, if that was larger before: evicts the least valuable blocks and
@@ -284,10 +319,10 @@ impl Store {
         self.core().set_quotas(quotas);
     }
 
-    /// Marks a block as no longer needed: it is evicted before all others of its priority. Any later use cancels this, and
-    /// so does a restart. Returns false if no tier holds the block.
+    /// Marks a block as no longer needed: it is evicted before all others of its priority. Any later use cancels this.
+    /// Returns false if no tier holds the block.
     pub fn demote(&self, id: &BlockId) -> bool {
-        self.core().demote(id)
+        self.core().demote(id, Tick::from_us(self.core().clock.now_us()))
     }
 
     /// Keeps a block on this node for `duration`, whatever else has to be evicted. A second pin replaces the
@@ -296,7 +331,7 @@ impl Store {
     /// # Errors
     /// [`PinError`]: no tier holds the block, or too many bytes are pinned in its tier or by its namespace.
     pub fn pin(&self, id: &BlockId, duration: Duration, quota_bytes: u64) -> Result<(), PinError> {
-        put::write_to_nvme(self.core(), id);
+        put::write_to_nvme(self.core(), id, Priority::MAX);
         self.core().pin(id, duration, quota_bytes)
     }
 
@@ -329,13 +364,8 @@ impl Store {
         replica::evict_from_arena(self.core(), id)
     }
 
-    /// The eviction rank of a block; `None` if no tier holds it. Does not count as a use.
-    pub fn eviction_rank(&self, id: &BlockId) -> Option<EvictionRank> {
-        replica::eviction_rank(self.core(), id)
-    }
-
-    /// Sets the source of information about replicas on other nodes. Of equal candidates, the store evicts
-    /// those first that are durable elsewhere. Only the first call has an effect.
+    /// Sets the source of information about replicas on other nodes. The store asks it whether a part of a segment is lost.
+    /// Only the first call has an effect.
     pub fn set_remote_replicas(&self, remote_replicas: Arc<dyn RemoteReplicas>) {
         // Fails if a source is set already; the first one stays.
         let _ = self.core().remote_replicas.set(remote_replicas);

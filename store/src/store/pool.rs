@@ -1,15 +1,19 @@
-//! The store as one part of a cluster's pool: the space of its last tier, and the blocks that could leave it.
+//! The store as one part of a cluster's pool: the space of its last tier, the ranks of its blocks, and its write budget.
 //!
-//! The last tier is NVMe, or the arena of a store without disks. The caller decides what moves where.
+//! The last tier is NVMe, or the arena of a store without disks. The caller decides what moves where, and passes changed
+//! ranks on to the copies on other nodes.
 
 use std::ops::ControlFlow;
 
-use hearth_proto::{BlockId, Generation, NamespaceId, v1};
+use hearth_proto::limits::CHAIN_BLOCKS_MAX;
+use hearth_proto::{BlockId, Generation, NamespaceId, Priority, v1};
 
 use super::{Store, put};
-use crate::eviction::{EntryHandle, EvictionGoal, Tick};
-use crate::index::{EvictionReason, IndexEntry, NvmeReplica};
+use crate::eviction::{BlockRetention, EntryHandle, EvictionGoal, Segment, Tick};
+use crate::index::{EvictionReason, IndexEntry, NvmeReplica, SHARDS};
 use crate::tiers::Core;
+use crate::tiers::nvme::WriteBudget;
+use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::victims::{HostCandidates, NvmeCandidates};
 
 /// Time after an eviction for which the tier counts as full at the size that it had then, in microseconds.
@@ -25,29 +29,73 @@ pub struct LastTier {
     /// Bytes that can be put without an eviction. Blocks that wait to be written count as stored. A full file system,
     /// failed extents and fragmentation reduce this too, once they have caused an eviction.
     pub free_bytes: u64,
-    /// Payload bytes of the new blocks with [`PutOrigin::Client`](crate::PutOrigin::Client).
+    /// Payload bytes of the new blocks, without moved blocks and copies of popular ones.
     pub put_bytes: u64,
     /// Blocks that were evicted for space.
     pub evictions: u64,
     /// Sum of the times since the last use of those blocks.
     pub evicted_idle_ms: u64,
+    /// Whether the rest of the write budget is reserved for the puts of this node's clients.
+    pub is_over_budget: bool,
+    /// Whether blocks wait in memory for the write budget.
+    pub has_deferred_writes: bool,
 }
 
-/// A block that the last tier would evict soon.
+/// A stored block at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ColdBlock {
+pub struct RankedBlock {
     /// The block.
     pub id: BlockId,
     /// Length of its payload in bytes.
     pub payload_len: u32,
+    /// Position in its chain.
+    pub depth: u32,
     /// Its value.
     pub rank: v1::BlockRank,
+    /// Whether it is pinned on this node.
+    pub is_pinned: bool,
     generation: Generation,
     used_at: Tick,
-    depth: u16,
+    is_demoted: bool,
+    retention: BlockRetention,
+}
+
+impl RankedBlock {
+    pub(super) fn of(entry: &IndexEntry, now_us: u64) -> Self {
+        Self {
+            id: entry.id(),
+            payload_len: entry.payload_len(),
+            depth: entry.depth().into(),
+            rank: entry.rank(now_us),
+            is_pinned: entry.is_pinned(),
+            generation: entry.generation(),
+            used_at: entry.used_at,
+            is_demoted: entry.last_use().segment == Segment::Demoted,
+            retention: entry.retention(),
+        }
+    }
+
+    /// Whether `later` is this block, and has not been used, demoted, retained, pinned or replaced in between.
+    pub fn is_unchanged_in(&self, later: &Self) -> bool {
+        // Only the age differs.
+        *later == Self { rank: later.rank, ..*self }
+    }
+
+    /// Whether the retention was set between this moment and `later`.
+    pub fn is_retained_in(&self, later: &Self) -> bool {
+        self.retention != later.retention
+    }
+
+    /// Whether both blocks were last used at the same time, as those of one request are.
+    pub fn is_used_with(&self, other: &Self) -> bool {
+        self.used_at == other.used_at
+    }
 }
 
 impl Store {
+    /// Number of the parts in which the blocks of a store are listed.
+    pub const SHARDS: usize = SHARDS;
+
     /// Whether the last tier is NVMe.
     pub fn has_nvme(&self) -> bool {
         self.core().nvme.is_some()
@@ -55,7 +103,11 @@ impl Store {
 
     /// The space of the last tier. Takes a few locks and no time that grows with the store.
     pub fn last_tier(&self) -> LastTier {
-        let (core, counters) = (self.core(), &self.core().counters);
+        let core = self.core();
+        let counters = &core.counters;
+        let now_us = core.clock.now_us();
+        let mut is_over_budget = false;
+        let mut has_deferred_writes = false;
         let mut capacity_bytes = core.arena.len_bytes();
         let mut waiting_bytes = 0;
         if let Some(nvme) = &core.nvme {
@@ -63,8 +115,12 @@ impl Store {
             // Writes that have begun have their slots.
             let in_flight_bytes = nvme.write_queue.lock().in_flight_bytes();
             waiting_bytes = nvme.pending_writes.lock().record_bytes().saturating_sub(in_flight_bytes);
+            if let Some(budget) = &mut *nvme.budget.lock() {
+                has_deferred_writes = budget.deferred_count() > 0;
+                is_over_budget = has_deferred_writes || budget.is_low(now_us);
+            }
         }
-        let was_full = core.clock.now_us() < counters.full_at_us.value() + FULL_US;
+        let was_full = now_us < counters.full_at_us.value() + FULL_US;
         let usable_bytes =
             if was_full { counters.full_bytes.value().min(capacity_bytes) } else { capacity_bytes };
         let used_bytes = core.last_tier_used_bytes();
@@ -75,54 +131,92 @@ impl Store {
             put_bytes: counters.client_put_bytes.value(),
             evictions: counters.evictions_for_space.value(),
             evicted_idle_ms: counters.evicted_idle_ms.value(),
+            is_over_budget,
+            has_deferred_writes,
         }
     }
 
-    /// The blocks that the last tier would evict next, in that order: at least one, until they have `bytes` of payload,
-    /// and at most 1,024. The parts of a segment are not separated. Pinned and leased blocks are left out.
-    pub fn coldest(&self, bytes: u64) -> Vec<ColdBlock> {
-        let (core, now_us) = (&**self.core(), self.core().clock.now_us());
-        let (mut coldest, mut listed_bytes) = (Vec::<ColdBlock>::new(), 0);
-        let visit = |block: EntryHandle, rank| {
-            let shard = core.index.shard_of(block);
-            let entry = shard.entry(block);
-            let (id, payload_len, used_at, depth) =
-                (entry.id(), entry.payload_len(), entry.used_at, entry.depth());
-            let ends_segment = |last: &ColdBlock| {
-                (last.used_at, last.depth) != (used_at, depth) || id.key.other_parts().next().is_none()
-            };
-            if listed_bytes >= bytes && coldest.last().is_some_and(ends_segment) {
+    /// A block with its current rank; `None` if no tier holds it. Does not count as a use.
+    pub fn ranked(&self, id: &BlockId) -> Option<RankedBlock> {
+        let now_us = self.core().clock.now_us();
+        self.core().index.shard(id).get(id).map(|entry| RankedBlock::of(entry, now_us))
+    }
+
+    /// The blocks of one part of the store. `shard` is below [`Store::SHARDS`].
+    pub fn blocks_in_shard(&self, shard: usize) -> Vec<BlockId> {
+        self.core().index.shard_at(shard).entries().map(IndexEntry::id).collect()
+    }
+
+    /// The block that the last tier would evict next; `None` if it can evict none.
+    pub fn next_victim(&self) -> Option<RankedBlock> {
+        let mut victim = None;
+        self.preview(|block| {
+            victim = Some(block);
+            ControlFlow::Break(())
+        });
+        victim
+    }
+
+    /// The blocks that the last tier would evict next, in that order, until they have `bytes` of payload. The blocks of one
+    /// request are not separated. Pinned, leased and excluded blocks are left out, and at most 4,096 are examined.
+    pub fn coldest(&self, bytes: u64, is_excluded: impl Fn(&BlockId) -> bool) -> Vec<RankedBlock> {
+        let mut coldest: Vec<RankedBlock> = Vec::new();
+        let mut listed_bytes = 0;
+        self.preview(|block| {
+            if listed_bytes >= bytes && coldest.last().is_some_and(|last| !last.is_used_with(&block)) {
                 return ControlFlow::Break(());
             }
-            listed_bytes += u64::from(payload_len);
-            coldest.push(ColdBlock { id, payload_len, rank, generation: entry.generation(), used_at, depth });
+            if !is_excluded(&block.id) {
+                listed_bytes += u64::from(block.payload_len);
+                coldest.push(block);
+            }
             ControlFlow::Continue(())
-        };
-        match &core.nvme {
-            Some(nvme) => nvme.evictor.lock().preview(now_us, &NvmeCandidates { core, nvme, now_us }, visit),
-            None => core.host_evictor.lock().preview(now_us, &HostCandidates { core, now_us }, visit),
-        }
+        });
         coldest
     }
 
     /// What the last tier holds of a namespace.
     pub fn namespace_space(&self, id: NamespaceId) -> v1::NamespaceSpace {
-        let (core, now_us) = (&**self.core(), self.core().clock.now_us());
-        match &core.nvme {
-            Some(nvme) => {
-                nvme.evictor.lock().namespace_space(id, now_us, &NvmeCandidates { core, nvme, now_us })
-            }
-            None => core.host_evictor.lock().namespace_space(id, now_us, &HostCandidates { core, now_us }),
+        let core = &**self.core();
+        let now_us = core.clock.now_us();
+        let mut evictor = core.nvme.as_ref().map_or(&core.host_evictor, |nvme| &nvme.evictor).lock();
+        let next = match &core.nvme {
+            Some(nvme) => evictor.next_in_namespace(id, now_us, &NvmeCandidates { core, nvme, now_us }),
+            None => evictor.next_in_namespace(id, now_us, &HostCandidates { core, now_us }),
+        };
+        v1::NamespaceSpace {
+            namespace_id: id.0,
+            used_bytes: evictor.charged_bytes(id),
+            lowest: next.map(|next| core.index.shard_of(next).entry(next).rank(now_us)),
+            incoming_bytes: 0,
         }
     }
 
-    /// Removes a block from every tier because another node has it now. Returns false and changes nothing if the block
-    /// was used, pinned or removed since [`Store::coldest`] listed it.
-    pub fn release_moved(&self, block: &ColdBlock) -> bool {
-        let is_unchanged = |entry: &IndexEntry| {
-            (entry.generation(), entry.used_at) == (block.generation, block.used_at) && !entry.is_pinned()
-        };
-        self.core().remove_from_tiers(&block.id, EvictionReason::Moved, is_unchanged).is_some()
+    /// Removes a block from every tier because another node has it. Returns false and changes nothing if the block is
+    /// pinned or has changed.
+    pub fn release_moved(&self, block: &RankedBlock) -> bool {
+        self.remove_unchanged(block, EvictionReason::Moved)
+    }
+
+    /// Evicts a block from every tier because of its rank. Returns false and changes nothing if the block is pinned or has
+    /// changed.
+    pub fn evict(&self, block: &RankedBlock) -> bool {
+        self.remove_unchanged(block, EvictionReason::LowestRank(block.rank.retention().priority))
+    }
+
+    /// Evicts the `count` blocks that the last tier would evict next from every tier, but at most 4,096.
+    pub fn evict_lowest(&self, count: usize) {
+        let mut lowest = Vec::new();
+        self.preview(|block| {
+            if lowest.len() >= count {
+                return ControlFlow::Break(());
+            }
+            lowest.push(block);
+            ControlFlow::Continue(())
+        });
+        for block in &lowest {
+            self.evict(block);
+        }
     }
 
     /// Removes an additional copy of a popular block, unless it was pinned or written to NVMe meanwhile.
@@ -131,18 +225,108 @@ impl Store {
         self.core().remove_from_tiers(id, EvictionReason::CopyUnused, is_temporary);
     }
 
-    /// Counts a use of a block without reading it. Does nothing if no tier holds the block.
-    pub fn mark_used(&self, id: &BlockId) {
-        let (core, now_us) = (self.core(), self.core().clock.now_us());
-        let mut shard = core.index.shard(id);
-        if let Some(handle) = shard.find(id) {
-            core.record_use(&mut shard, handle, now_us);
+    /// Counts a use of a block without reading it. Returns false if no tier holds the block.
+    pub fn mark_used(&self, id: &BlockId) -> bool {
+        let now_us = self.core().clock.now_us();
+        let mut shard = self.core().index.shard(id);
+        let Some(handle) = shard.find(id) else { return false };
+        self.core().record_use(&mut shard, handle, now_us);
+        true
+    }
+
+    /// Applies a rank from another node, and returns false if no tier holds the block. `source` determines which parts of
+    /// the rank apply. A lookup counts as a change of this node, so that the other copies learn of it too.
+    pub fn update_rank(&self, id: &BlockId, rank: &v1::BlockRank, source: v1::RankSource) -> bool {
+        let core = self.core();
+        match source {
+            v1::RankSource::Copy => {
+                core.merge_retention(id, rank);
+                core.merge_last_use(id, rank)
+            }
+            v1::RankSource::Lookup => {
+                core.mark_unshared(id);
+                core.merge_last_use(id, rank)
+            }
+            v1::RankSource::Retention => self.retain(id, rank.retention()),
+        }
+    }
+
+    /// Returns the blocks in one part of the store that were used or retained since the last call for that part. `shard`
+    /// is below [`Store::SHARDS`]. Ranks from other copies do not count as changes.
+    pub fn take_changed_ranks(&self, shard: usize) -> Vec<BlockId> {
+        let versions = self.core().index.shard_at(shard).take_unshared_ranks();
+        versions.iter().map(|version| version.id).collect()
+    }
+
+    /// Starts to record the changed ranks on disk, so that they survive a crash. A store that closes does this by itself.
+    pub fn save_ranks(&self) {
+        if let Some(nvme) = &self.core().nvme {
+            // Fails only if the store is closed.
+            let _ = nvme.mailbox.send(WriterMessage::SaveRanks);
         }
     }
 
     /// Starts to write a block to NVMe that is only in the arena. Does nothing in other cases.
     pub fn write_to_nvme(&self, id: &BlockId) {
-        put::write_to_nvme(self.core(), id);
+        put::write_to_nvme(self.core(), id, Priority::MAX);
+    }
+
+    /// Limits the writes to NVMe. Call it once, before the first put. A burst may have the budget of an hour, but at most an
+    /// eighth of the tier. Further new blocks wait in memory. Durable puts and pins are always written, and count too.
+    pub fn set_write_budget(&self, bytes_per_day: u64) {
+        if let Some(nvme) = &self.core().nvme {
+            let now_us = self.core().clock.now_us();
+            let budget = WriteBudget::new(bytes_per_day, nvme.volume.capacity_bytes(), now_us);
+            *nvme.budget.lock() = Some(budget);
+        }
+    }
+
+    /// Starts the writes that the write budget allows by now. Each put does this too.
+    pub fn write_deferred(&self) {
+        put::write_deferred(self.core());
+    }
+
+    /// The blocks that wait for the write budget, in the order of their writes, until they have `bytes` of payload.
+    /// Excluded blocks are left out, and at most 4,096 are examined.
+    pub fn deferred(&self, bytes: u64, is_excluded: impl Fn(&BlockId) -> bool) -> Vec<RankedBlock> {
+        let Some(nvme) = &self.core().nvme else { return Vec::new() };
+        let ids: Vec<BlockId> = match &*nvme.budget.lock() {
+            Some(budget) => budget.deferred().take(CHAIN_BLOCKS_MAX).collect(),
+            None => Vec::new(),
+        };
+        let mut deferred = Vec::new();
+        let mut listed_bytes = 0;
+        for block in ids.iter().filter(|id| !is_excluded(id)).filter_map(|id| self.ranked(id)) {
+            if listed_bytes >= bytes {
+                break;
+            }
+            listed_bytes += u64::from(block.payload_len);
+            deferred.push(block);
+        }
+        deferred
+    }
+
+    /// Calls `visit` with the blocks of the last tier, in the order of eviction, until it breaks.
+    fn preview(&self, mut visit: impl FnMut(RankedBlock) -> ControlFlow<()>) {
+        let core = &**self.core();
+        let now_us = core.clock.now_us();
+        let visit_handle = |handle: EntryHandle| {
+            let block = RankedBlock::of(core.index.shard_of(handle).entry(handle), now_us);
+            visit(block)
+        };
+        match &core.nvme {
+            Some(nvme) => {
+                nvme.evictor.lock().preview(now_us, &NvmeCandidates { core, nvme, now_us }, visit_handle);
+            }
+            None => core.host_evictor.lock().preview(now_us, &HostCandidates { core, now_us }, visit_handle),
+        }
+    }
+
+    fn remove_unchanged(&self, block: &RankedBlock, reason: EvictionReason) -> bool {
+        let now_us = self.core().clock.now_us();
+        let is_unchanged =
+            |entry: &IndexEntry| !entry.is_pinned() && block.is_unchanged_in(&RankedBlock::of(entry, now_us));
+        self.core().remove_from_tiers(&block.id, reason, is_unchanged).is_some()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_proto::{AckLevel, BlockId, Generation, Priority, Retention, v1};
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, Generation, Priority, Retention, v1};
 use tokio::sync::oneshot;
 
 use super::get::verify_recovered;
@@ -30,12 +30,25 @@ pub struct PutMeta {
 /// Why a block is put. It determines the tiers of a new block and its place in their eviction order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PutOrigin {
-    /// A client has computed the block, or it is a replica. The put counts as a use.
+    /// A client has computed the block. The put counts as a use.
     Client,
-    /// The block is moved from another node, and keeps the rank that it had there.
-    Move(v1::BlockRank),
-    /// The block is an additional copy of a popular block, which stays in memory.
-    PopularCopy,
+    /// Another node sends a copy, which keeps the rank that it has there (INV-RANK).
+    Copy(CopyPurpose, v1::BlockRank),
+}
+
+/// A put of a stored block, without its bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RepeatedPut {
+    /// Length of the caller's version in bytes, which the stored block must have too.
+    pub payload_len: u32,
+    /// How long the block is kept.
+    pub retention: Retention,
+    /// Position in its chain.
+    pub depth: u32,
+    /// What the put waits for.
+    pub ack: AckLevel,
+    /// Why the block is put.
+    pub origin: PutOrigin,
 }
 
 /// The result of a successful put.
@@ -62,16 +75,26 @@ struct ExistingBlock {
 /// The result of publishing a block.
 enum PublishResult {
     /// The block is in the index. The receiver is present if the caller waits for durability.
-    New(Option<oneshot::Receiver<DurabilityResult>>),
+    New(WriteTime, Option<oneshot::Receiver<DurabilityResult>>),
     /// Another put stored the block first.
     Existing(ExistingBlock),
+}
+
+/// When a new block is written to NVMe.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteTime {
+    Now,
+    /// When the write budget allows it, if the block is still in the arena then.
+    Later,
+    Never,
 }
 
 /// A put without its bytes.
 struct PutRequest {
     id: BlockId,
     payload_len: u32,
-    crc32: u32,
+    /// `None` if any bytes of that length count as the same block.
+    crc32: Option<u32>,
     retention: BlockRetention,
     ack: AckLevel,
     origin: PutOrigin,
@@ -81,18 +104,45 @@ struct PutRequest {
 impl PutRequest {
     /// The position at which the block enters the eviction queues of a tier.
     fn queue_position(&self, core: &Core, tier: LocalTier) -> QueuePosition {
-        if let PutOrigin::Move(rank) = &self.origin {
-            let position = QueuePosition::from_rank(rank, self.now_us);
-            // A moved block is in the arena only until it is on NVMe.
-            let is_passing = tier == LocalTier::Host && core.nvme.is_some();
-            return if is_passing {
-                QueuePosition { segment: Segment::Demoted, ..position }
-            } else {
-                position
-            };
+        let PutOrigin::Copy(_, rank) = &self.origin else {
+            return core.admit(&self.id, self.depth(), tier, self.now_us);
+        };
+        let position = QueuePosition::from_rank(rank, self.now_us);
+        if tier == LocalTier::Host && self.ack == AckLevel::Durable {
+            // A durable copy is in the arena only until it is on NVMe.
+            return QueuePosition { segment: Segment::Demoted, ..position };
         }
-        let depth = u16::try_from(self.retention.depth).unwrap_or(u16::MAX);
-        core.admit(&self.id, depth, tier, self.now_us)
+        position
+    }
+
+    fn depth(&self) -> u16 {
+        u16::try_from(self.retention.depth).unwrap_or(u16::MAX)
+    }
+
+    fn has_purpose(&self, purpose: CopyPurpose) -> bool {
+        matches!(self.origin, PutOrigin::Copy(own, _) if own == purpose)
+    }
+
+    /// Decides when a new block is written. One that has to wait joins the queue of the write budget.
+    fn schedule_write(&self, core: &Core) -> WriteTime {
+        let Some(nvme) = &core.nvme else { return WriteTime::Never };
+        if self.ack == AckLevel::Durable {
+            return WriteTime::Now;
+        }
+        if self.has_purpose(CopyPurpose::Popular) {
+            return WriteTime::Never;
+        }
+        if !is_worth_writing(self.retention.priority, self.ack) {
+            core.counters.nvme_rejected_blocks.add(1);
+            return WriteTime::Never;
+        }
+        if let Some(budget) = &mut *nvme.budget.lock()
+            && !budget.allows_write(self.now_us)
+        {
+            budget.defer(self.id, self.retention.priority, self.depth());
+            return WriteTime::Later;
+        }
+        WriteTime::Now
     }
 
     fn submit_write(&self, core: &Core, nvme: &NvmeTier, block: Arc<HostBlock>) {
@@ -119,7 +169,7 @@ pub(super) async fn put(
     let now_us = core.clock.now_us();
     let retention = BlockRetention::new(meta.retention, meta.depth, now_us);
     let payload_len = u32::try_from(slot.len()).expect("payloads are bounded by BLOCK_BYTES_MAX");
-    let request = PutRequest { id, payload_len, crc32: meta.crc32, retention, ack, origin, now_us };
+    let request = PutRequest { id, payload_len, crc32: Some(meta.crc32), retention, ack, origin, now_us };
     let existing = core.index.shard(&id).put_again(core, &request)?;
     let existing = match existing {
         Some(existing) => {
@@ -127,16 +177,47 @@ pub(super) async fn put(
             existing
         }
         None => {
-            let block = seal(core, &request, slot)?;
+            let block = seal(core, &request, meta.crc32, slot)?;
             match publish(core, &request, &block)? {
-                PublishResult::New(wait) => {
-                    return write_new_block(core, &request, block, wait, deadline).await;
+                PublishResult::New(write_time, wait) => {
+                    let generation = block.generation();
+                    start_new_block(core, &request, block, write_time);
+                    wait_until_durable(core, wait, deadline).await?;
+                    return Ok(PutOutcome { generation, existed: false });
                 }
                 PublishResult::Existing(existing) => existing,
             }
         }
     };
     put_again(core, &request, existing, deadline).await
+}
+
+/// Repeats the put of a stored block without its bytes; `None` if the block is not stored.
+pub(super) async fn put_stored(
+    core: &Arc<Core>,
+    id: BlockId,
+    put: RepeatedPut,
+    deadline: Instant,
+) -> Result<Option<PutOutcome>, PutError> {
+    let RepeatedPut { payload_len, retention, depth, ack, origin } = put;
+    if core.is_closed() {
+        return Err(PutError::Closed);
+    }
+    if ack == AckLevel::Durable {
+        if core.nvme.is_none() {
+            return Err(PutError::NoNvme);
+        }
+        // Only a durable put makes a promise that is worth a read of the record (INV-ACK).
+        verify_recovered(core, &id, deadline).await?;
+    }
+    let now_us = core.clock.now_us();
+    let retention = BlockRetention::new(retention, depth, now_us);
+    let request = PutRequest { id, payload_len, crc32: None, retention, ack, origin, now_us };
+    let existing = core.index.shard(&id).put_again(core, &request)?;
+    match existing {
+        Some(existing) => put_again(core, &request, existing, deadline).await.map(Some),
+        None => Ok(None),
+    }
 }
 
 fn check_put(core: &Core, slot: &SlotMut, meta: &PutMeta, ack: AckLevel) -> Result<(), PutError> {
@@ -157,7 +238,12 @@ fn check_put(core: &Core, slot: &SlotMut, meta: &PutMeta, ack: AckLevel) -> Resu
 }
 
 /// Assigns a generation and writes the footer. The bytes never change afterwards.
-fn seal(core: &Core, request: &PutRequest, mut slot: SlotMut) -> Result<Arc<HostBlock>, PutError> {
+fn seal(
+    core: &Core,
+    request: &PutRequest,
+    crc32: u32,
+    mut slot: SlotMut,
+) -> Result<Arc<HostBlock>, PutError> {
     let generation = core.next_generation().ok_or(PutError::Overloaded)?;
     slot.seal(&Footer {
         id: request.id,
@@ -165,9 +251,9 @@ fn seal(core: &Core, request: &PutRequest, mut slot: SlotMut) -> Result<Arc<Host
         payload_len: request.payload_len,
         stored_len: request.payload_len,
         generation,
-        payload_crc: request.crc32,
+        payload_crc: crc32,
     });
-    Ok(Arc::new(HostBlock::new(slot.into_slot(), generation, request.crc32)))
+    Ok(Arc::new(HostBlock::new(slot.into_slot(), generation, crc32)))
 }
 
 /// Adds a new block to the index, or returns the block that is already stored.
@@ -176,37 +262,60 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
     if let Some(existing) = shard.put_again(core, request)? {
         return Ok(PublishResult::Existing(existing));
     }
-    let written = is_written_to_nvme(core, request);
+    let write_time = request.schedule_write(core);
     let host_position = request.queue_position(core, LocalTier::Host);
     block.set_queue_position(host_position);
+    let queue_position = match write_time {
+        WriteTime::Now | WriteTime::Later => request.queue_position(core, LocalTier::Nvme),
+        WriteTime::Never => host_position,
+    };
     let handle = shard.insert(&NewBlock {
         id: request.id,
         generation: block.generation(),
         payload_len: block.payload_len(),
-        crc32: request.crc32,
-        nvme: if written { NvmeReplica::Pending } else { NvmeReplica::Absent },
+        crc32: request.crc32.expect("the put of a new block has bytes"),
+        nvme: if write_time == WriteTime::Now { NvmeReplica::Pending } else { NvmeReplica::Absent },
         retention: request.retention,
         used_at: host_position.queued_at,
-        queue_position: if written { request.queue_position(core, LocalTier::Nvme) } else { host_position },
+        queue_position,
         verified: true,
     });
     shard.set_host(handle, Arc::clone(block));
     core.report_delta(&request.id, LocalTier::Host, true, request.payload_len);
     core.counters.puts.add(1);
     core.counters.put_bytes.add(u64::from(request.payload_len));
-    if request.origin == PutOrigin::Client {
+    if !request.has_purpose(CopyPurpose::Move) && !request.has_purpose(CopyPurpose::Popular) {
         core.counters.client_put_bytes.add(u64::from(request.payload_len));
     }
-    if core.nvme.is_some() && !written && request.origin != PutOrigin::PopularCopy {
-        core.counters.nvme_rejected_blocks.add(1);
-    }
-    Ok(PublishResult::New(
-        (request.ack == AckLevel::Durable).then(|| shard.add_durability_waiter(&request.id)),
-    ))
+    let wait = (request.ack == AckLevel::Durable).then(|| shard.add_durability_waiter(&request.id));
+    Ok(PublishResult::New(write_time, wait))
 }
 
-/// Writes a block to NVMe that is only in the arena, for example so that a pin outlives the process.
-pub(super) fn write_to_nvme(core: &Arc<Core>, id: &BlockId) {
+/// Starts the write of a new block, or makes it a candidate for eviction.
+fn start_new_block(core: &Arc<Core>, request: &PutRequest, block: Arc<HostBlock>, write_time: WriteTime) {
+    match &core.nvme {
+        Some(nvme) if write_time == WriteTime::Now => request.submit_write(core, nvme, block),
+        _ => core.enqueue_host(&request.id, &block),
+    }
+    if write_time == WriteTime::Later {
+        write_deferred(core);
+    }
+}
+
+/// Starts the writes of waiting blocks, as far as the write budget allows.
+pub(super) fn write_deferred(core: &Arc<Core>) {
+    let Some(nvme) = &core.nvme else { return };
+    loop {
+        let now_us = core.clock.now_us();
+        let next = nvme.budget.lock().as_mut().and_then(|budget| budget.take_next(now_us));
+        let Some(id) = next else { return };
+        write_to_nvme(core, &id, Priority::DEFAULT);
+    }
+}
+
+/// Writes a block to NVMe that is only in the arena, for example so that a pin outlives the process. The block keeps its
+/// rank. `write_priority` orders it among the writes that wait for the device.
+pub(super) fn write_to_nvme(core: &Arc<Core>, id: &BlockId, write_priority: Priority) {
     let Some(nvme) = core.nvme.as_ref().filter(|_| !core.is_closed()) else { return };
     let block = {
         let mut shard = core.index.shard(id);
@@ -216,34 +325,10 @@ pub(super) fn write_to_nvme(core: &Arc<Core>, id: &BlockId) {
         if entry.nvme() != NvmeReplica::Absent {
             return;
         }
-        entry.set_queue_position(core.admit(id, entry.depth(), LocalTier::Nvme, core.clock.now_us()));
         entry.set_nvme(NvmeReplica::Pending);
         block
     };
-    submit_write(core, nvme, WriteJob::new(nvme, *id, block), Priority::MAX, false);
-}
-
-/// True if a new block is to be written to NVMe.
-fn is_written_to_nvme(core: &Core, request: &PutRequest) -> bool {
-    let is_temporary = request.origin == PutOrigin::PopularCopy && request.ack == AckLevel::Host;
-    core.nvme.is_some() && !is_temporary && is_worth_writing(request.retention.priority, request.ack)
-}
-
-/// Starts the write of a new block, and waits until it is durable if the caller requested that.
-async fn write_new_block(
-    core: &Arc<Core>,
-    request: &PutRequest,
-    block: Arc<HostBlock>,
-    wait: Option<oneshot::Receiver<DurabilityResult>>,
-    deadline: Instant,
-) -> Result<PutOutcome, PutError> {
-    let generation = block.generation();
-    match &core.nvme {
-        Some(nvme) if is_written_to_nvme(core, request) => request.submit_write(core, nvme, block),
-        _ => core.enqueue_host(&request.id, &block),
-    }
-    wait_until_durable(core, wait, deadline).await?;
-    Ok(PutOutcome { generation, existed: false })
+    submit_write(core, nvme, WriteJob::new(nvme, *id, block), write_priority, false);
 }
 
 async fn put_again(
@@ -252,8 +337,12 @@ async fn put_again(
     existing: ExistingBlock,
     deadline: Instant,
 ) -> Result<PutOutcome, PutError> {
-    if existing.retention_changes {
+    if let PutOrigin::Copy(_, rank) = &request.origin {
+        core.merge_last_use(&request.id, rank);
+        core.merge_retention(&request.id, rank);
+    } else if existing.retention_changes {
         core.change_retention(&existing.version, &request.retention);
+        core.mark_unshared(&request.id);
     }
     if let (Some(block), Some(nvme)) = (existing.write, &core.nvme) {
         request.submit_write(core, nvme, block);
@@ -281,23 +370,28 @@ impl Shard {
     fn put_again(&mut self, core: &Core, request: &PutRequest) -> Result<Option<ExistingBlock>, PutError> {
         let Some(handle) = self.find(&request.id) else { return Ok(None) };
         let entry = self.entry_mut(handle);
-        assert!(entry.is_verified(), "a put verifies the replica of a previous run first");
-        if (entry.payload_len(), entry.crc32()) != (request.payload_len, request.crc32) {
-            core.counters.conflicts.add(1);
-            return Err(PutError::Conflict { stored: entry.crc32(), offered: request.crc32 });
+        let durable = request.ack == AckLevel::Durable;
+        if durable || request.crc32.is_some() {
+            assert!(entry.is_verified(), "such a put verifies the replica of a previous run first");
         }
-        core.record_use(self, handle, request.now_us);
+        let offered_crc32 = request.crc32.unwrap_or(entry.crc32());
+        if entry.payload_len() != request.payload_len || entry.crc32() != offered_crc32 {
+            core.counters.conflicts.add(1);
+            return Err(PutError::Conflict { stored: entry.crc32(), offered: offered_crc32 });
+        }
+        if request.origin == PutOrigin::Client {
+            core.record_use(self, handle, request.now_us);
+        }
         let entry = self.entry_mut(handle);
         let version = BlockVersion { id: request.id, generation: entry.generation() };
         // Another engine may compute the block again without hints. Its put must not end a retention that was promised.
-        let (stored, offered) = (entry.retention(), request.retention);
+        let stored = entry.retention();
+        let offered = request.retention;
         let is_default = offered.priority == Priority::DEFAULT && offered.expires_at_us.is_none();
         let is_kept = stored.outlasts(&offered) || is_default && stored.is_promised_after(request.now_us);
         let retention_changes = !is_kept && !entry.has_retention(&offered);
-        let durable = request.ack == AckLevel::Durable;
         let write = durable && entry.nvme() == NvmeReplica::Absent;
         if write {
-            entry.set_queue_position(request.queue_position(core, LocalTier::Nvme));
             entry.set_nvme(NvmeReplica::Pending);
         }
         let waits = durable && entry.nvme() == NvmeReplica::Pending;

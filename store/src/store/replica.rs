@@ -6,16 +6,16 @@
 
 use std::time::Instant;
 
-use hearth_proto::{BlockId, Priority, Retention, Tier, Urgency};
+use hearth_proto::{BlockId, Tier, Urgency};
 
 use super::get::{
     GetOutcome, Promotion, ReadGuard, SingleFlight, read_record, start_or_join_read, wait_for_read,
 };
-use super::put::PutMeta;
+use super::pool::RankedBlock;
 use crate::arena::Lease;
 use crate::error::GetError;
-use crate::eviction::{BlockRetention, EvictionGoal};
-use crate::index::{EvictionReason, IndexEntry, LocalTier, NvmeReplica};
+use crate::eviction::EvictionGoal;
+use crate::index::{EvictionReason, LocalTier, NvmeReplica};
 use crate::tiers::Core;
 
 /// A leased block with the metadata that another node needs to store it.
@@ -23,33 +23,15 @@ use crate::tiers::Core;
 pub struct BlockCopy {
     /// The bytes.
     pub lease: Lease,
-    /// Metadata for the put on the other node, with the remaining retention.
-    pub meta: PutMeta,
-    /// True if the block is durable here.
-    pub durable: bool,
-}
-
-/// The value of a block compared with others, as far as this store knows it. A greater rank is worth more.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EvictionRank {
-    /// The current priority.
-    pub priority: Priority,
-    /// Time of the last use in milliseconds, on the store's own clock.
-    pub used_ms: u64,
+    /// The block at the start of the read, with its rank.
+    pub block: RankedBlock,
 }
 
 /// Where the bytes of a copy come from.
 enum CopySource {
-    Host(Lease, CopyMetadata),
-    Nvme(SingleFlight, CopyMetadata),
+    Host(Lease, RankedBlock),
+    Nvme(SingleFlight, RankedBlock),
     Missing,
-}
-
-#[derive(Clone, Copy)]
-struct CopyMetadata {
-    retention: Retention,
-    depth: u32,
-    durable: bool,
 }
 
 /// Leases a block for another node; `None` if it cannot be read.
@@ -64,14 +46,14 @@ pub(super) async fn read_copy(
         }
         match find_source(core, id) {
             CopySource::Missing => return Ok(None),
-            CopySource::Host(lease, metadata) => return Ok(Some(metadata.copy(lease))),
+            CopySource::Host(lease, block) => return Ok(Some(BlockCopy { lease, block })),
             CopySource::Nvme(SingleFlight::Follower(reading), _) => {
                 wait_for_read(core, reading, deadline).await?;
             }
-            CopySource::Nvme(SingleFlight::Leader(record, ended), metadata) => {
+            CopySource::Nvme(SingleFlight::Leader(record, ended), block) => {
                 let _read_guard = ReadGuard::new(core, id, ended);
                 match read_record(core, &record, Promotion::IfAwaited, deadline, deadline).await? {
-                    Some(GetOutcome::Hit(lease)) => return Ok(Some(metadata.copy(lease))),
+                    Some(GetOutcome::Hit(lease)) => return Ok(Some(BlockCopy { lease, block })),
                     Some(GetOutcome::Miss(_)) => return Ok(None),
                     None => {}
                 }
@@ -101,49 +83,14 @@ pub(super) fn evict_from_arena(core: &Core, id: &BlockId) -> bool {
     true
 }
 
-/// The eviction rank of a block; `None` if no tier holds it. Does not count as a use.
-pub(super) fn eviction_rank(core: &Core, id: &BlockId) -> Option<EvictionRank> {
-    let now_us = core.clock.now_us();
-    let shard = core.index.shard(id);
-    let entry = shard.get(id)?;
-    let used_ms = entry.used_at.begin_us() / 1_000;
-    Some(EvictionRank { priority: remaining_retention(&entry.retention(), now_us).priority, used_ms })
-}
-
-impl CopyMetadata {
-    fn of(entry: &IndexEntry, now_us: u64) -> Self {
-        Self {
-            retention: remaining_retention(&entry.retention(), now_us),
-            depth: u32::from(entry.depth()),
-            durable: matches!(entry.nvme(), NvmeReplica::Stored(_)),
-        }
-    }
-
-    fn copy(self, lease: Lease) -> BlockCopy {
-        let meta = PutMeta { crc32: lease.crc32(), retention: self.retention, depth: self.depth };
-        BlockCopy { lease, meta, durable: self.durable }
-    }
-}
-
 fn find_source(core: &Core, id: &BlockId) -> CopySource {
     let now_us = core.clock.now_us();
     let mut shard = core.index.shard(id);
     let Some(handle) = shard.find(id) else { return CopySource::Missing };
-    let metadata = CopyMetadata::of(shard.entry(handle), now_us);
+    let block = RankedBlock::of(shard.entry(handle), now_us);
     if let Some(host) = shard.host(handle) {
-        return CopySource::Host(Lease::new(host, Tier::Host), metadata);
+        return CopySource::Host(Lease::new(host, Tier::Host), block);
     }
     start_or_join_read(&mut shard, id, Urgency::Background)
-        .map_or(CopySource::Missing, |read| CopySource::Nvme(read, metadata))
-}
-
-/// The remaining retention. After its end, a block has the default retention.
-fn remaining_retention(retention: &BlockRetention, now_us: u64) -> Retention {
-    match retention.expires_at_us {
-        None => Retention { priority: retention.priority, duration_ms: None },
-        Some(at_us) if at_us > now_us => {
-            Retention { priority: retention.priority, duration_ms: Some((at_us - now_us).div_ceil(1_000)) }
-        }
-        Some(_) => Retention::default(),
-    }
+        .map_or(CopySource::Missing, |read| CopySource::Nvme(read, block))
 }

@@ -19,9 +19,8 @@ pub(crate) struct Clock {
 }
 
 enum TimeSource {
-    Real {
-        origin: Instant,
-    },
+    /// The time of tokio, which is the real time unless a simulation of several nodes has paused it.
+    Real { origin: tokio::time::Instant },
     #[cfg(any(test, feature = "sim"))]
     Simulated(Arc<SimulatedTime>),
 }
@@ -31,11 +30,11 @@ enum TimeSource {
 pub(crate) struct Elapsed;
 
 impl Clock {
-    /// The time at which the store opened. Recovered blocks have earlier times, in order of their puts.
+    /// The time at which the store opened. Recovered blocks have earlier times.
     pub(crate) const OPENED_US: u64 = 1 << 44;
 
     pub(crate) fn real() -> Self {
-        Self { source: TimeSource::Real { origin: Instant::now() } }
+        Self { source: TimeSource::Real { origin: tokio::time::Instant::now() } }
     }
 
     #[cfg(any(test, feature = "sim"))]
@@ -45,7 +44,7 @@ impl Clock {
 
     pub(crate) fn now(&self) -> Instant {
         match &self.source {
-            TimeSource::Real { .. } => Instant::now(),
+            TimeSource::Real { .. } => tokio::time::Instant::now().into_std(),
             #[cfg(any(test, feature = "sim"))]
             TimeSource::Simulated(time) => time.now(),
         }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use hearth_proto::{NamespaceId, v1};
+use hearth_proto::NamespaceId;
 use parking_lot::Mutex;
 
 use crate::arena::space::SpaceMap;
@@ -17,6 +17,8 @@ use crate::eviction::{
 /// Maximum number of blocks that one call evicts in their order. A long record among short ones may need many. The
 /// limit bounds how long other calls wait: evicting a block takes about a microsecond.
 const EVICTIONS_MAX: usize = 1_024;
+/// Maximum number of blocks that one preview visits: the longest chain.
+const PREVIEWED_MAX: usize = hearth_proto::limits::CHAIN_BLOCKS_MAX;
 
 /// The blocks of a tier, for the evictor.
 pub(crate) trait EvictableBlocks: EvictionCandidates<EntryHandle> {
@@ -32,9 +34,6 @@ pub(crate) trait EvictableBlocks: EvictionCandidates<EntryHandle> {
     /// Evicts a block that is queued in `evictor`. Returns false if the block is in use by now.
     fn evict(&self, evictor: &mut Evictor, block: EntryHandle, goal: EvictionGoal) -> bool;
 }
-
-/// A block to evict, with its namespace and value.
-type Victim = (EntryHandle, (NamespaceId, BlockValue));
 
 /// The blocks of a tier that can be evicted, in order.
 #[derive(Default)]
@@ -111,7 +110,6 @@ impl Evictor {
             let Some(next) = self.next_of(EvictableNamespace::exceeds_quota, now_us, blocks) else {
                 return false;
             };
-            let next = self.copied_instead_of(next, now_us, blocks);
             if !blocks.evict(self, next, EvictionGoal::Quota) {
                 return false;
             }
@@ -119,30 +117,12 @@ impl Evictor {
         true
     }
 
-    /// The block that is evicted next, or one with a remote replica instead; `None` if none can be evicted.
+    /// The block that is evicted next; `None` if none can be evicted.
     fn next(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> Option<EntryHandle> {
-        let victim = self.least_valuable(now_us, blocks)?;
-        Some(self.copied_instead_of(victim, now_us, blocks))
-    }
-
-    fn least_valuable(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> Option<Victim> {
         if let Some(victim) = self.next_of(EvictableNamespace::exceeds_quota, now_us, blocks) {
             return Some(victim);
         }
         self.next_of(|_| true, now_us, blocks)
-    }
-
-    fn copied_instead_of(
-        &mut self,
-        victim: Victim,
-        now_us: u64,
-        blocks: &impl EvictableBlocks,
-    ) -> EntryHandle {
-        let (block, (namespace, value)) = victim;
-        let queues = self.namespaces.get_mut(&namespace).map(|namespace| &mut namespace.queues);
-        queues
-            .and_then(|queues| queues.copied_instead_of(value, Tick::from_us(now_us), blocks))
-            .unwrap_or(block)
     }
 
     /// The least valuable first block of the namespaces for which `is_included` is true.
@@ -154,7 +134,7 @@ impl Evictor {
         is_included: fn(&EvictableNamespace) -> bool,
         now_us: u64,
         blocks: &impl EvictableBlocks,
-    ) -> Option<Victim> {
+    ) -> Option<EntryHandle> {
         loop {
             let included = self.namespaces.iter_mut().filter(|(_, namespace)| is_included(namespace));
             let (_, namespace) = included.min_by_key(|(_, namespace)| namespace.front)?;
@@ -169,52 +149,60 @@ impl Evictor {
             let mut included = self.namespaces.values().filter(|namespace| is_included(namespace));
             if front < Front::Busy && included.all(|other| front <= other.front) {
                 blocks.policy().set_oldest_protected(oldest_protected);
-                return next.zip(value);
+                return next;
             }
         }
     }
 
-    /// Calls `visit` with the least valuable blocks and their ranks, in the order of eviction, until it breaks or has seen
-    /// [`EVICTIONS_MAX`] of them. Evicts nothing.
+    /// Calls `visit` with the least valuable blocks, in the order of eviction, until it breaks or has seen
+    /// [`PREVIEWED_MAX`] of them. Evicts nothing.
     pub(crate) fn preview(
         &mut self,
         now_us: u64,
         blocks: &impl EvictableBlocks,
-        mut visit: impl FnMut(EntryHandle, v1::BlockRank) -> ControlFlow<()>,
+        mut visit: impl FnMut(EntryHandle) -> ControlFlow<()>,
     ) {
-        self.namespaces.values_mut().for_each(|namespace| namespace.expire(now_us, blocks));
+        self.expire(now_us, blocks);
         // The order depends on the lengths of the queues and on the quotas, so the blocks leave the queues for a moment.
         let mut taken = Vec::new();
-        while taken.len() < EVICTIONS_MAX {
-            let Some((next, (_, value))) = self.least_valuable(now_us, blocks) else { break };
-            if visit(next, value.to_rank(now_us)).is_break() {
+        while taken.len() < PREVIEWED_MAX {
+            let Some(next) = self.next(now_us, blocks) else { break };
+            if visit(next).is_break() {
                 break;
             }
             let queued = blocks.queued(next);
             self.remove(next, &queued);
             taken.push((next, queued));
         }
-        taken.iter().rev().for_each(|(block, queued)| self.insert(*block, queued));
+        for (block, queued) in taken.iter().rev() {
+            self.insert(*block, queued);
+        }
         // This also returns the policy to the real oldest block.
-        self.least_valuable(now_us, blocks);
+        self.next(now_us, blocks);
     }
 
-    /// The bytes of a namespace and the rank of its next victim.
-    pub(crate) fn namespace_space(
+    /// The bytes with which the blocks of a namespace count for its quota.
+    pub(crate) fn charged_bytes(&self, id: NamespaceId) -> u64 {
+        self.namespaces.get(&id).map_or(0, |namespace| namespace.charged_bytes)
+    }
+
+    /// The block of a namespace that would be evicted first.
+    pub(crate) fn next_in_namespace(
         &mut self,
         id: NamespaceId,
         now_us: u64,
         blocks: &impl EvictableBlocks,
-    ) -> v1::NamespaceSpace {
-        let mut space = v1::NamespaceSpace { namespace_id: id.0, ..Default::default() };
-        if let Some(namespace) = self.namespaces.get_mut(&id) {
+    ) -> Option<EntryHandle> {
+        let namespace = self.namespaces.get_mut(&id)?;
+        namespace.expire(now_us, blocks);
+        namespace.queues.next(Tick::from_us(now_us), blocks)
+    }
+
+    /// Ends the retentions whose time is over.
+    fn expire(&mut self, now_us: u64, blocks: &impl EvictableBlocks) {
+        for namespace in self.namespaces.values_mut() {
             namespace.expire(now_us, blocks);
-            let next = namespace.queues.next(Tick::from_us(now_us), blocks);
-            let value = next.and_then(|next| blocks.value(next, true));
-            space.used_bytes = namespace.charged_bytes;
-            space.lowest = value.map(|(_, value)| value.to_rank(now_us));
         }
-        space
     }
 
     /// Evicts blocks until a record of `sectors` fits. Returns false if it does not fit.
@@ -228,7 +216,7 @@ impl Evictor {
         now_us: u64,
         blocks: &impl EvictableBlocks,
     ) -> bool {
-        self.namespaces.values_mut().for_each(|namespace| namespace.expire(now_us, blocks));
+        self.expire(now_us, blocks);
         let mut may_clear_window = true;
         for _ in 0..EVICTIONS_MAX {
             let (has_space, is_scattered) = {
@@ -258,7 +246,7 @@ impl Evictor {
         blocks: &impl EvictableBlocks,
         is_needed: impl Fn() -> bool,
     ) {
-        self.namespaces.values_mut().for_each(|namespace| namespace.expire(now_us, blocks));
+        self.expire(now_us, blocks);
         for _ in (0..EVICTIONS_MAX).take_while(|_| is_needed()) {
             let Some(next) = self.next(now_us, blocks) else { return };
             blocks.evict(self, next, EvictionGoal::Space);

@@ -118,7 +118,9 @@ impl Core {
     pub(crate) fn record_use(&self, shard: &mut Shard, handle: EntryHandle, now_us: u64) {
         let host_position = shard.host(handle).map(|host| host.queue_position());
         let entry = shard.entry_mut(handle);
-        let (hash, now) = (self.index.hash(&entry.id()), Tick::from_us(now_us));
+        let hash = self.index.hash(&entry.id());
+        let now = Tick::from_us(now_us);
+        let used_before = entry.used_at;
         let nvme_position = (entry.nvme() != NvmeReplica::Absent).then(|| entry.queue_position());
         for (tier, position) in [(LocalTier::Host, host_position), (LocalTier::Nvme, nvme_position)] {
             if let Some(position) = position {
@@ -126,6 +128,9 @@ impl Core {
                 let used_at = policy.record_use(hash, entry.chain_link(), entry.depth(), position, now);
                 entry.used_at = entry.used_at.max(used_at);
             }
+        }
+        if entry.used_at != used_before {
+            shard.record_rank_change(handle);
         }
     }
 

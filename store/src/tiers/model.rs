@@ -5,10 +5,9 @@
 
 use std::cell::{Ref, RefCell};
 use std::num::NonZeroU32;
-use std::ops::ControlFlow;
 
 use hearth_proto::limits::SECTOR_BYTES;
-use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Retention, v1};
+use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Retention};
 use parking_lot::Mutex;
 
 use crate::arena::space::SpaceMap;
@@ -84,27 +83,12 @@ impl TierModel {
     ///
     /// *Units*: `now_us` counts from the creation of the tier and never decreases.
     pub fn insert(&mut self, block: u32, depth: u32, retention: Retention, now_us: u64) {
-        self.insert_ranked(block, depth, retention, None, now_us);
-    }
-
-    /// Like [`TierModel::insert`]. With a `rank`, the block is moved from another tier.
-    pub fn insert_ranked(
-        &mut self,
-        block: u32,
-        depth: u32,
-        retention: Retention,
-        rank: Option<v1::BlockRank>,
-        now_us: u64,
-    ) {
         assert!(!self.contains(block), "the block is not in the tier");
         let now_us = Clock::OPENED_US + now_us;
         let sector = self.allocate(now_us);
         let packed_depth = u16::try_from(depth).unwrap_or(u16::MAX);
         let link = ChainLink::by_position(0, packed_depth);
-        let queue_position = match rank {
-            Some(rank) => QueuePosition::from_rank(&rank, now_us),
-            None => self.policy.record_put(hash(block), link, packed_depth, Tick::from_us(now_us)),
-        };
+        let queue_position = self.policy.record_put(hash(block), link, packed_depth, Tick::from_us(now_us));
         let mut entry = IndexEntry::new(&NewBlock {
             id: BlockId { namespace: NamespaceId(0), key: BlockKey([0; 32]) },
             generation: Generation(0),
@@ -146,23 +130,6 @@ impl TierModel {
                 self.policy.record_use(hash(block), entry.chain_link(), entry.depth(), position, now);
             entry.used_at = entry.used_at.max(used_at);
         }
-    }
-
-    /// Up to `count` blocks that would be evicted next, with their ranks.
-    pub fn coldest(&mut self, count: usize, now_us: u64) -> Vec<(u32, v1::BlockRank)> {
-        let tier = ModelTier { space: &self.space, policy: &self.policy, entries: &self.entries };
-        let mut coldest = Vec::new();
-        self.evictor.preview(Clock::OPENED_US + now_us, &tier, |block, rank| {
-            coldest.push((block.to_bits(), rank));
-            if coldest.len() < count { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        });
-        coldest
-    }
-
-    /// Removes a block, which must be in the tier.
-    pub fn remove(&mut self, block: u32) {
-        let tier = ModelTier { space: &self.space, policy: &self.policy, entries: &self.entries };
-        tier.evict(&mut self.evictor, EntryHandle::from_bits(block), EvictionGoal::Space);
     }
 
     /// Changes the retention of a block, if it is in the tier.
@@ -207,10 +174,6 @@ impl EvictionCandidates<EntryHandle> for ModelTier<'_> {
     fn state(&self, block: EntryHandle) -> CandidateState {
         let entry = self.entry(block);
         candidate_state(&entry, entry.queue_position(), true)
-    }
-
-    fn has_remote_replica(&self, _block: EntryHandle) -> bool {
-        false
     }
 
     fn set_queue_position(&self, block: EntryHandle, queue_position: QueuePosition) {

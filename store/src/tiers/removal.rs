@@ -58,6 +58,7 @@ impl Core {
         shard.entry_mut(handle).set_nvme(NvmeReplica::Absent);
         shard.complete_waiters(id, &Err(PutError::Removed));
         self.pins.lock().remove(id);
+        self.cancel_deferred_write(id);
         let tier = if detached.is_some() { Tier::Nvme } else { Tier::Host };
         shard.remove_and_record(handle, tier, reason, self.clock.unix_ms());
         drop(shard);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use hearth_proto::v1::BlockRank;
 use hearth_proto::{BlockId, NamespaceId, Retention, Tier};
 use parking_lot::MutexGuard;
 
@@ -11,7 +12,7 @@ use super::victims::{HostCandidates, NvmeCandidates};
 use super::{Core, NvmeTier};
 use crate::arena::HostBlock;
 use crate::error::PutError;
-use crate::eviction::{BlockRetention, EntryHandle, EvictionGoal, QueuePosition, QueuedBlock, Segment};
+use crate::eviction::{BlockRetention, EntryHandle, EvictionGoal, QueuePosition, QueuedBlock, Segment, Tick};
 use crate::index::{
     BlockVersion, DurabilityResult, EvictionReason, IndexEntry, LocalTier, NvmeReplica, Shard,
 };
@@ -99,6 +100,9 @@ impl Core {
             return None;
         }
         let reason = EvictionReason::of_eviction(entry, LocalTier::Host, goal, self.nvme.is_some(), now_us);
+        if self.cancel_deferred_write(&entry.id()) {
+            self.counters.unwritten_blocks.add(1);
+        }
         let mut cancelled = None;
         if entry.nvme() == NvmeReplica::Pending {
             let nvme = self.nvme.as_ref()?;
@@ -227,6 +231,11 @@ impl Core {
             // The index on disk records the retention for the next start.
             let _ = nvme.mailbox.send(WriterMessage::RetentionChanged(*version));
         }
+        if let Some(nvme) = &self.nvme
+            && let Some(budget) = &mut *nvme.budget.lock()
+        {
+            budget.change_priority(&version.id, new_retention.priority);
+        }
     }
 
     /// Replaces the quotas of all namespaces, and evicts what exceeds them in the last tier.
@@ -257,17 +266,71 @@ impl Core {
         self.arena.notify_waiters();
     }
 
-    /// Marks a block as no longer needed until its next use. Returns false if no tier holds it.
-    pub(crate) fn demote(&self, id: &BlockId) -> bool {
+    /// Marks a block as no longer needed until its first use after `at`. Returns false if no tier holds it.
+    pub(crate) fn demote(&self, id: &BlockId, at: Tick) -> bool {
         let hash = self.index.hash(id);
-        [&self.policies.host, &self.policies.nvme].iter().for_each(|policy| policy.record_demotion(hash));
+        self.policies.host.record_demotion(hash);
+        self.policies.nvme.record_demotion(hash);
         let changed = self.requeue(id, |entry, host| {
-            let demoted = QueuePosition { segment: Segment::Demoted, queued_at: entry.used_at };
-            host.into_iter().for_each(|host| host.set_queue_position(demoted));
+            // Uses on other nodes arrive late. Those from before the demotion must not cancel it.
+            let demoted = QueuePosition { segment: Segment::Demoted, queued_at: entry.used_at.max(at) };
+            if let Some(host) = host {
+                host.set_queue_position(demoted);
+            }
             entry.set_queue_position(demoted);
             true
         });
+        let mut shard = self.index.shard(id);
+        if let Some(handle) = shard.find(id) {
+            shard.unsaved_ranks.insert(handle);
+        }
         changed.is_some()
+    }
+
+    /// Applies the last use of a rank from another node, if it is later than that of the block here. Returns false if no
+    /// tier holds the block.
+    pub(crate) fn merge_last_use(&self, id: &BlockId, rank: &BlockRank) -> bool {
+        let other = QueuePosition::from_rank(rank, self.clock.now_us());
+        let mut shard = self.index.shard(id);
+        let Some(handle) = shard.find(id) else { return false };
+        if other.queued_at <= shard.entry(handle).last_use().queued_at {
+            return true;
+        }
+        match other.segment {
+            Segment::Protected => {
+                shard.entry_mut(handle).used_at = other.queued_at;
+                shard.unsaved_ranks.insert(handle);
+            }
+            Segment::Demoted => {
+                drop(shard);
+                self.demote(id, other.queued_at);
+            }
+            // The other copy has not been used since its put.
+            Segment::Probation => {}
+        }
+        true
+    }
+
+    /// Applies the retention of a rank from another node, if it is stronger than that of the block here.
+    pub(crate) fn merge_retention(&self, id: &BlockId, rank: &BlockRank) {
+        let stored = self.index.shard(id).get(id).map(IndexEntry::retention);
+        if stored.is_some_and(|stored| stored.is_weaker_than(rank.retention(), self.clock.now_us())) {
+            self.retain(id, rank.retention());
+        }
+    }
+
+    /// Records that the copies of a block on other nodes need its rank.
+    pub(crate) fn mark_unshared(&self, id: &BlockId) {
+        let mut shard = self.index.shard(id);
+        if let Some(handle) = shard.find(id) {
+            shard.unshared_ranks.insert(handle);
+        }
+    }
+
+    /// Ends the wait of a block for the write budget. Returns false if it did not wait.
+    pub(crate) fn cancel_deferred_write(&self, id: &BlockId) -> bool {
+        let Some(nvme) = &self.nvme else { return false };
+        nvme.budget.lock().as_mut().is_some_and(|budget| budget.cancel(id))
     }
 
     /// Demotes the remaining parts of segments that have lost one, because an engine needs all parts. The eviction
@@ -290,7 +353,7 @@ impl Core {
                 examined += 1;
                 // Unlike the demotion, this check does not lock the eviction queues.
                 if is_stored(&id) {
-                    self.demote(&id);
+                    self.demote(&id, Tick::default());
                 }
             }
         }

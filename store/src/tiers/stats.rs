@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::Core;
+use super::{Core, NvmeTier};
 
 /// A snapshot of a store's counters. Counters of events start at zero when the store opens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,6 +66,10 @@ pub struct StoreStats {
     pub failed_extents: u64,
     /// Failed attempts to grow a slab.
     pub growth_failures: u64,
+    /// Blocks that wait in memory for the write budget.
+    pub deferred_blocks: u64,
+    /// Blocks that were evicted from memory while they waited for the write budget.
+    pub unwritten_blocks: u64,
 }
 
 #[derive(Default)]
@@ -109,6 +113,7 @@ pub(crate) struct StoreCounters {
     pub(crate) conflicts: Counter,
     pub(crate) nvme_dropped_writes: Counter,
     pub(crate) growth_failures: Counter,
+    pub(crate) unwritten_blocks: Counter,
     pub(crate) client_put_bytes: Counter,
     /// Evictions from the last tier for space, and the sum of the times since the last use of those blocks.
     pub(crate) evictions_for_space: Counter,
@@ -160,6 +165,8 @@ impl Core {
             nvme_dropped_writes: counters.nvme_dropped_writes.value(),
             failed_extents,
             growth_failures: counters.growth_failures.value(),
+            deferred_blocks: self.nvme.as_ref().map_or(0, NvmeTier::deferred_blocks),
+            unwritten_blocks: counters.unwritten_blocks.value(),
         }
     }
 }

@@ -39,16 +39,14 @@ impl EvictionCandidates<EntryHandle> for HostCandidates<'_> {
         candidate_state(entry, position, is_free)
     }
 
-    /// Returns whether another node has a replica, but only if the arena is the last tier. With an NVMe tier the result
-    /// is false, because most blocks of the arena are also on NVMe.
-    fn has_remote_replica(&self, block: EntryHandle) -> bool {
-        self.core.nvme.is_none() && has_remote_replica(self.core, block)
-    }
-
     fn set_queue_position(&self, block: EntryHandle, queue_position: QueuePosition) {
-        let shard = self.core.index.shard_of(block);
+        let mut shard = self.core.index.shard_of(block);
         let host = shard.host(block).expect("a candidate of the arena tier is in the arena");
         host.set_queue_position(queue_position);
+        if self.core.nvme.is_none() {
+            // The entry has the position in the last tier, from which the rank follows.
+            shard.entry_mut(block).set_queue_position(queue_position);
+        }
     }
 
     fn expire(&self, block: EntryHandle) -> PriorityLevel {
@@ -107,10 +105,6 @@ impl EvictionCandidates<EntryHandle> for NvmeCandidates<'_> {
         candidate_state(entry, entry.queue_position(), !entry.is_pinned())
     }
 
-    fn has_remote_replica(&self, block: EntryHandle) -> bool {
-        has_remote_replica(self.core, block)
-    }
-
     fn set_queue_position(&self, block: EntryHandle, queue_position: QueuePosition) {
         self.core.index.shard_of(block).entry_mut(block).set_queue_position(queue_position);
     }
@@ -154,12 +148,6 @@ impl EvictableBlocks for NvmeCandidates<'_> {
         core.release_nvme_slot(nvme, &version, sector);
         true
     }
-}
-
-fn has_remote_replica(core: &Core, block: EntryHandle) -> bool {
-    let Some(remote_replicas) = core.remote_replicas.get() else { return false };
-    let id = core.index.shard_of(block).entry(block).id();
-    remote_replicas.is_durable_elsewhere(&id) == Some(true)
 }
 
 pub(crate) fn candidate_state(

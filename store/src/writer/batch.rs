@@ -25,8 +25,8 @@ pub(super) struct Batch {
     deletes: Vec<BlockVersion>,
     /// Calls that wait until deletions are committed.
     waiters: Vec<oneshot::Sender<()>>,
-    /// Blocks with a changed retention, each once.
-    retention_changes: FxHashMap<BlockId, BlockVersion>,
+    /// Blocks with a changed rank, each once.
+    rank_changes: FxHashMap<BlockId, BlockVersion>,
     /// Changed extents, keyed by extent number, so that the batch has at most one entry for each extent.
     extents: BTreeMap<u32, ExtentEntry>,
     /// True if one of the extents was taken out of service.
@@ -44,7 +44,7 @@ impl Batch {
         self.deletes.is_empty()
             && self.records.is_empty()
             && self.generations.is_none()
-            && self.retention_changes.is_empty()
+            && self.rank_changes.is_empty()
             && self.extents.is_empty()
     }
 
@@ -61,7 +61,7 @@ impl Batch {
     /// True if there are enough changes for a commit. When no block is being written, any change is enough.
     pub(super) fn is_worth_a_commit(&self, is_quiet: bool) -> bool {
         let has_changes =
-            !self.deletes.is_empty() || !self.retention_changes.is_empty() || !self.extents.is_empty();
+            !self.deletes.is_empty() || !self.rank_changes.is_empty() || !self.extents.is_empty();
         is_quiet && has_changes || self.deletes.len() >= DEFERRED_DELETES_MAX
     }
 
@@ -73,8 +73,12 @@ impl Batch {
         self.waiters.push(done);
     }
 
-    pub(super) fn add_retention_change(&mut self, version: BlockVersion) {
-        self.retention_changes.insert(version.id, version);
+    pub(super) fn add_rank_change(&mut self, version: BlockVersion) {
+        self.rank_changes.insert(version.id, version);
+    }
+
+    pub(super) fn rank_change_count(&self) -> usize {
+        self.rank_changes.len()
     }
 
     /// Records the state of an extent; `None` is an extent without a place on disk, which needs no entry.
@@ -87,13 +91,14 @@ impl Batch {
 
     /// The changes in their order: deletions come first, and an extent is listed before its records.
     pub(super) fn changes(&self, core: &Core) -> DiskIndexChanges {
-        let mut changes = DiskIndexChanges::default();
+        let clock = core.nvme.as_ref().map(|nvme| nvme.saved_time.now(&core.clock));
+        let mut changes = DiskIndexChanges { clock, ..DiskIndexChanges::default() };
         for version in &self.deletes {
             if !is_stored(core, &version.id) {
                 changes.delete_block(&version.id);
             }
         }
-        for version in self.retention_changes.values() {
+        for version in self.rank_changes.values() {
             if let Some(entry) = entry_of(core, version) {
                 changes.put_block(entry);
             }

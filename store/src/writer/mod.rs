@@ -21,6 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::arena::HostBlock;
 use crate::error::PutError;
+use crate::index::SHARDS;
 use crate::nvme::format::codec::Lz4Encoder;
 use crate::planted_bugs::PlantedBug;
 use crate::tiers::nvme::write::{RecordWrite, WriteJob, WriterMessage, start_waiting_writes};
@@ -28,6 +29,8 @@ use crate::tiers::{Core, NvmeTier};
 
 /// Maximum number of slots to which the writer tries to write one block. After that, the block stays only in the arena.
 const ATTEMPTS_MAX: u32 = 3;
+/// Number of changed ranks from which a commit takes no further shards. Durable puts wait for the same commit.
+const RANKS_PER_COMMIT: usize = 8_192;
 
 pub(crate) struct Writer {
     core: Arc<Core>,
@@ -50,6 +53,9 @@ pub(crate) struct Writer {
     /// False after a refusal, until another message has arrived.
     may_commit: bool,
     flushes: Vec<(u64, oneshot::Sender<()>)>,
+    /// Number of shards of the index whose changed ranks are still to be saved, and the first of them.
+    shards_to_save: usize,
+    next_shard: usize,
     stopping: bool,
 }
 
@@ -69,6 +75,8 @@ impl Writer {
             index_refuses: false,
             may_commit: true,
             flushes: Vec::new(),
+            shards_to_save: 0,
+            next_shard: 0,
             stopping: false,
         }
     }
@@ -112,6 +120,7 @@ impl Writer {
         self.start_writes(nvme);
         start_waiting_writes(&core, nvme);
         self.start_discard(nvme);
+        self.collect_changed_ranks();
         self.start_commit(nvme);
         self.drop_refused_changes(nvme);
         self.answer_flushes(nvme);
@@ -142,7 +151,8 @@ impl Writer {
             WriterMessage::Written(record, Ok(())) => self.next_batch.records.push(record),
             WriterMessage::Written(record, Err(error)) => self.write_failed(nvme, record, &error),
             WriterMessage::Committed(result) => self.finish_commit(nvme, result),
-            WriterMessage::RetentionChanged(version) => self.next_batch.add_retention_change(version),
+            WriterMessage::RetentionChanged(version) => self.next_batch.add_rank_change(version),
+            WriterMessage::SaveRanks => self.shards_to_save = SHARDS,
             WriterMessage::Discarded(extent, result) => {
                 self.discarding = false;
                 self.discard_refused |=
@@ -182,7 +192,25 @@ impl Writer {
             WriterMessage::Flush(done) => {
                 self.flushes.push((nvme.pending_writes.lock().next_number(), done));
             }
-            WriterMessage::Stop => self.stopping = true,
+            WriterMessage::Stop => {
+                self.stopping = true;
+                self.shards_to_save = SHARDS;
+            }
+        }
+    }
+
+    /// Adds changed ranks to the next commit. The last commit of a store takes all of them.
+    fn collect_changed_ranks(&mut self) {
+        while self.shards_to_save > 0 {
+            if !self.stopping && self.next_batch.rank_change_count() >= RANKS_PER_COMMIT {
+                return;
+            }
+            let versions = self.core.index.shard_at(self.next_shard).take_unsaved_ranks();
+            for version in versions {
+                self.next_batch.add_rank_change(version);
+            }
+            self.next_shard = (self.next_shard + 1) % SHARDS;
+            self.shards_to_save -= 1;
         }
     }
 

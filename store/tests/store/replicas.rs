@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use hearth_proto::{AckLevel, BlockId, Priority, Retention, Tier, v1};
-use hearth_store::{PutMeta, PutOrigin, Store, Tiers};
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, Priority, Retention, Tier, v1};
+use hearth_store::{PutMeta, PutOrigin, RepeatedPut, Store, Tiers};
 use tempfile::tempdir;
 
 use crate::common::*;
@@ -21,11 +21,11 @@ async fn a_copy_has_the_bytes_and_remaining_retention() {
     put_with(&store, 2, BLOCK_BYTES, retention(0), AckLevel::Host).await.unwrap();
     let copy = store.read_copy(&id(1), soon()).await.unwrap().expect("the block is stored");
     assert_bytes(&copy.lease, 1);
-    assert_eq!((copy.meta.crc32, copy.durable), (copy.lease.crc32(), true));
-    let left = copy.meta.retention.duration_ms.expect("the retention has an end");
-    assert!(copy.meta.retention.priority == Priority::MAX && left <= 3_600_100, "{left}");
+    let retained = copy.block.rank.retention();
+    let left_ms = retained.duration_ms.expect("the retention has an end");
+    assert!(retained.priority == Priority::MAX && left_ms <= 3_600_100, "{left_ms}");
     let volatile = store.read_copy(&id(2), soon()).await.unwrap().expect("the block is stored");
-    assert_eq!((volatile.durable, volatile.meta.retention), (false, retention(0)));
+    assert_eq!(volatile.block.rank.retention(), retention(0));
     assert!(store.read_copy(&id(3), soon()).await.unwrap().is_none());
     store.close().await;
 }
@@ -38,14 +38,15 @@ async fn reading_a_copy_neither_uses_nor_promotes_a_block() {
     store.close().await;
     drop(store);
     let (store, _) = open(Some(dir.path()), 2, 4);
-    let before = (store.eviction_rank(&id(1)).unwrap(), store.stats());
+    let before = (store.ranked(&id(1)).unwrap(), store.stats());
     let copy = store.read_copy(&id(1), soon()).await.unwrap().expect("the block is stored");
     assert_bytes(&copy.lease, 1);
     assert_eq!(copy.lease.tier(), Tier::Nvme);
     assert_eq!(store.contains(&id(1)), NVME);
     drop(copy);
     let after = store.stats();
-    assert_eq!((store.eviction_rank(&id(1)).unwrap(), after.gets_nvme), (before.0, before.1.gets_nvme));
+    assert!(before.0.is_unchanged_in(&store.ranked(&id(1)).unwrap()));
+    assert_eq!(after.gets_nvme, before.1.gets_nvme);
     assert_eq!(after.host_used_bytes, before.1.host_used_bytes, "the slot is free again (INV-LEAK)");
     store.close().await;
 }
@@ -132,23 +133,11 @@ async fn durable_copies_can_leave_the_arena() {
     store.close().await;
 }
 
-#[tokio::test]
-async fn eviction_rank_orders_by_priority_then_last_use() {
-    let dir = tempdir().unwrap();
-    let (store, _) = open(Some(dir.path()), 2, 4);
-    put_with(&store, 1, BLOCK_BYTES, retention(90), AckLevel::Durable).await.unwrap();
-    put_with(&store, 2, BLOCK_BYTES, retention(20), AckLevel::Durable).await.unwrap();
-    let [first, second] = [1, 2].map(|n| store.eviction_rank(&id(n)).unwrap());
-    assert!(first > second && second.priority == retention(20).priority);
-    assert!(store.eviction_rank(&id(3)).is_none());
-    store.close().await;
-}
-
 /// Longer than a tick of the eviction policy.
 const TICK: Duration = Duration::from_millis(70);
 
 fn coldest(store: &Store) -> Vec<BlockId> {
-    store.coldest(u64::MAX).iter().map(|block| block.id).collect()
+    store.coldest(u64::MAX, |_| false).iter().map(|block| block.id).collect()
 }
 
 #[tokio::test]
@@ -159,9 +148,9 @@ async fn only_blocks_that_are_unchanged_since_their_choice_are_released() {
         put(&store, n, AckLevel::Durable).await;
         tokio::time::sleep(TICK).await;
     }
-    let chosen = store.coldest(u64::MAX);
+    let chosen = store.coldest(u64::MAX, |_| false);
     assert_eq!(coldest(&store), [1, 2, 3, 4].map(id), "listing the blocks does not change their order");
-    assert_eq!(store.coldest(BLOCK_BYTES as u64 + 1).len(), 2);
+    assert_eq!(store.coldest(BLOCK_BYTES as u64 + 1, |_| false).len(), 2);
     drop(hit(&store, 2).await);
     store.pin(&id(3), Duration::from_secs(600), u64::MAX).unwrap();
     store.remove(&id(4)).await;
@@ -180,9 +169,10 @@ async fn a_moved_block_keeps_its_rank_and_a_popular_copy_stays_in_memory() {
     let (store, _) = open(Some(dir.path()), 2, 4);
     put(&store, 1, AckLevel::Durable).await;
     let rank = v1::BlockRank { priority: 35, idle_ms: 3_600_000, ..Default::default() };
-    for (n, origin, ack) in
-        [(2, PutOrigin::Move(rank), AckLevel::Durable), (3, PutOrigin::PopularCopy, AckLevel::Host)]
-    {
+    for (n, origin, ack) in [
+        (2, PutOrigin::Copy(CopyPurpose::Move, rank), AckLevel::Durable),
+        (3, PutOrigin::Copy(CopyPurpose::Popular, rank), AckLevel::Host),
+    ] {
         let mut slot = store.reserve(BLOCK_BYTES, soon()).await.unwrap();
         slot.copy_from_slice(&payload(n, BLOCK_BYTES));
         let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
@@ -190,9 +180,120 @@ async fn a_moved_block_keeps_its_rank_and_a_popular_copy_stays_in_memory() {
     }
     store.flush().await;
     assert_eq!(coldest(&store), [2, 1].map(id));
-    assert!(store.coldest(0)[0].rank.idle_ms >= rank.idle_ms);
+    assert!(store.next_victim().unwrap().rank.idle_ms >= rank.idle_ms);
     assert_eq!((store.contains(&id(3)), store.last_tier().put_bytes), (HOST, BLOCK_BYTES as u64));
     [1, 3].iter().for_each(|n| store.release_popular_copy(&id(*n)));
     assert_eq!([1, 3].map(|n| store.contains(&id(n))), [BOTH, Tiers::default()]);
+    store.close().await;
+}
+
+async fn put_in_turn(store: &Store, numbers: std::ops::RangeInclusive<u64>) {
+    for n in numbers {
+        put(store, n, AckLevel::Durable).await;
+        // Two ticks, because a restart rounds the times again.
+        tokio::time::sleep(2 * TICK).await;
+    }
+}
+
+fn take_changed_ranks(store: &Store) -> Vec<BlockId> {
+    (0..Store::SHARDS).flat_map(|shard| store.take_changed_ranks(shard)).collect()
+}
+
+/// INV-RANK.
+#[tokio::test]
+async fn uses_and_demotions_survive_restarts() {
+    let dir = tempdir().unwrap();
+    let (store, _) = open(Some(dir.path()), 2, 4);
+    put_in_turn(&store, 1..=4).await;
+    drop(hit(&store, 1).await);
+    store.demote(&id(3));
+    store.close().await;
+    drop(store);
+    for _ in 0..2 {
+        let (store, _) = open(Some(dir.path()), 2, 4);
+        assert_eq!(coldest(&store), [3, 2, 4, 1].map(id));
+        store.close().await;
+    }
+}
+
+#[tokio::test]
+async fn a_rank_from_another_copy_applies_only_if_it_is_newer_and_is_not_passed_on() {
+    let (store, _) = open(None, 2, 0);
+    for n in 1..=3 {
+        put(&store, n, AckLevel::Host).await;
+        tokio::time::sleep(2 * TICK).await;
+    }
+    let rank = |idle_ms| v1::BlockRank::new(Retention::default(), v1::EvictionQueue::Protected, idle_ms);
+    assert!(store.update_rank(&id(1), &rank(0), v1::RankSource::Copy));
+    assert!(store.update_rank(&id(3), &rank(u64::MAX), v1::RankSource::Copy));
+    assert!(!store.update_rank(&id(4), &rank(0), v1::RankSource::Copy));
+    assert_eq!(coldest(&store), [2, 3, 1].map(id));
+    assert_eq!(take_changed_ranks(&store), []);
+
+    store.demote(&id(3));
+    store.update_rank(&id(3), &rank(TICK.as_millis() as u64), v1::RankSource::Copy);
+    assert_eq!(coldest(&store)[0], id(3), "the use was before the demotion");
+
+    store.mark_used(&id(2));
+    assert_eq!(take_changed_ranks(&store), [id(2)]);
+    assert_eq!(take_changed_ranks(&store), []);
+}
+
+#[tokio::test]
+async fn only_a_client_weakens_a_retention() {
+    let (store, _) = open(None, 2, 0);
+    put_with(&store, 1, BLOCK_BYTES, retention(50), AckLevel::Host).await.unwrap();
+    for (priority, source, expected) in [
+        (20, v1::RankSource::Copy, 50),
+        (90, v1::RankSource::Lookup, 50),
+        (90, v1::RankSource::Copy, 90),
+        (20, v1::RankSource::Retention, 20),
+    ] {
+        let rank = v1::BlockRank::new(retention(priority), v1::EvictionQueue::Protected, 0);
+        store.update_rank(&id(1), &rank, source);
+        assert_eq!(store.ranked(&id(1)).unwrap().rank.priority, expected, "{priority} from {source:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_put_without_bytes_makes_a_stored_block_durable_and_reads_nothing() {
+    let dir = tempdir().unwrap();
+    let (store, _) = open(Some(dir.path()), 2, 4);
+    put_with(&store, 1, BLOCK_BYTES, retention(0), AckLevel::Host).await.unwrap();
+    let again = RepeatedPut {
+        payload_len: BLOCK_BYTES as u32,
+        retention: retention(0),
+        depth: 0,
+        ack: AckLevel::Durable,
+        origin: PutOrigin::Client,
+    };
+    assert!(store.put_stored(id(1), again, soon()).await.unwrap().unwrap().existed);
+    assert_eq!(store.contains(&id(1)), BOTH);
+    assert_eq!(store.put_stored(id(2), again, soon()).await.unwrap(), None);
+    assert!(store.put_stored(id(1), RepeatedPut { payload_len: 1, ..again }, soon()).await.is_err());
+    assert_eq!(store.stats().gets_host + store.stats().gets_nvme, 0);
+    store.close().await;
+}
+
+#[tokio::test]
+async fn a_budget_of_zero_writes_only_durable_puts_and_pins() {
+    let dir = tempdir().unwrap();
+    let (store, _) = open(Some(dir.path()), 2, 4);
+    store.set_write_budget(0);
+    for (n, ack) in [(1, AckLevel::Host), (2, AckLevel::Durable), (3, AckLevel::Host)] {
+        put(&store, n, ack).await;
+    }
+    store.pin(&id(3), Duration::from_secs(600), u64::MAX).unwrap();
+    store.flush().await;
+    assert_eq!([1, 2, 3].map(|n| store.contains(&id(n))), [HOST, BOTH, BOTH]);
+    assert_eq!(store.stats().deferred_blocks, 1);
+    let count = 3 * (EXTENT_BYTES / BLOCK_BYTES) as u64;
+    for n in 10..10 + count {
+        put(&store, n, AckLevel::Host).await;
+    }
+    let stats = store.stats();
+    assert_eq!(stats.nvme_blocks, 2);
+    assert_eq!(stats.deferred_blocks + stats.unwritten_blocks, 1 + count, "INV-LEAK");
+    assert!(stats.unwritten_blocks > 0);
     store.close().await;
 }

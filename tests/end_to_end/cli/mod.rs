@@ -185,6 +185,7 @@ async fn status_and_nodes_show_which_processes_run() {
     let table = hearth(&address, &["status"]).out;
     assert!(table.starts_with("engines       none"), "{table}");
     assert!(table.contains("\ncapacity      3.0 GiB on 3 of 3 nodes\nused "), "{table}");
+    assert!(table.contains(" drive writes per day"), "{table}");
     assert!(table.contains("GROUP") && table.contains("LEADER"), "{table}");
     assert_eq!(table.matches("[1, 2, 3]").count(), 3, "each group is shown once: {table}");
     let shown = hearth(&address, &["directory", "show"]).out;

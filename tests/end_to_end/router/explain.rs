@@ -19,7 +19,7 @@ async fn nodes(count: usize) -> TestCluster {
     let node = NodeOptions {
         host_capacity: "128MiB".into(),
         nvme_capacity: "0".into(),
-        extra: vec!["--move-rate".into(), "0".into()],
+        extra: vec!["--separate-cache".into()],
         ..NodeOptions::default()
     };
     start_nodes_with(count, node).await

@@ -1,9 +1,12 @@
-//! Tests of stored blocks: puts, announcements, replicas and full disks.
+//! Tests of stored blocks: puts, announcements, replicas, full caches, full disks and the write budget.
 
 mod announcements;
 mod blocks;
 mod drives;
+mod full_cache;
 mod full_disk;
 mod pool;
 mod repeated_puts;
 mod replicas;
+mod small_nodes;
+mod write_budget;

@@ -9,11 +9,9 @@ use hearth_proto::{AckLevel, v1};
 use hearth_tests::blocks::{chain, get_all, put_all};
 use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 
+use super::small_nodes::{BLOCKS, MIB, put_chains};
 use crate::support::{hearth_ok, wait_until, wait_visible};
 
-const MIB: usize = 1 << 20;
-/// Blocks of a chain, one MiB each.
-const BLOCKS: usize = 4;
 /// Time by which an eviction for a quota can follow its cause: three seconds after a move, and two reports.
 const EVICTION_DELAY: Duration = Duration::from_secs(4);
 
@@ -31,23 +29,12 @@ async fn start(capacities: &[(usize, usize)]) -> TestCluster {
     cluster.expect("the nodes start")
 }
 
-async fn put_chains(client: &Client, seeds: Range<u64>, ack: AckLevel) {
-    for seed in seeds {
-        put_all(client, &chain(seed, BLOCKS), MIB, ack).await.expect("stored");
-    }
-}
-
-/// Counts the blocks that a lookup finds, which is no use of them.
+/// Counts the blocks that are stored in any tier, without using them.
 async fn count_stored(client: &Client, seeds: Range<u64>) -> usize {
     let mut count = 0;
     for seed in seeds {
-        count += client
-            .lookup(&chain(seed, BLOCKS), None)
-            .await
-            .replicas()
-            .iter()
-            .filter(|found| !found.is_empty())
-            .count();
+        let located = client.locate(&chain(seed, BLOCKS), None).await;
+        count += located.replicas().iter().filter(|replicas| !replicas.is_empty()).count();
     }
     count
 }
@@ -96,13 +83,13 @@ async fn one_writer_uses_the_capacity_of_all_nodes() {
         let client = cluster.client(0).await.expect("the node answers");
         put_chains(&client, 0..20, ack).await;
         assert_eq!(status(&cluster, 0).await.0.puts, 80, "puts stay on the own node while it has space");
-        let early_lookup = client.lookup(&chain(0, BLOCKS), None).await;
+        let early_lookup = client.locate(&chain(0, BLOCKS), None).await;
         put_chains(&client, 20..80, ack).await;
         wait_until("all 320 blocks are stored", async || count_stored(&client, 0..80).await == 320).await;
 
         let home = cluster.node_id(0).await.expect("the node has an id");
         wait_until("the oldest chain has moved", async || {
-            let lookup = client.lookup(&chain(0, BLOCKS), None).await;
+            let lookup = client.locate(&chain(0, BLOCKS), None).await;
             lookup.replicas().iter().flatten().all(|replica| replica.node.0 != home)
         })
         .await;

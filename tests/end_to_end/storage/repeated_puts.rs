@@ -44,7 +44,7 @@ async fn start_with_block(count: usize, chain: &Chain, first: PutBlock) -> (Test
 
 /// Asserts that a client finds the block on one node, with the bytes of [`version`].
 async fn assert_only_version(client: &Client, chain: &Chain, byte: u8) {
-    let lookup = client.lookup(chain, None).await;
+    let lookup = client.locate(chain, None).await;
     let nodes: BTreeSet<_> = lookup.replicas()[0].iter().map(|replica| replica.node).collect();
     assert_eq!(nodes.len(), 1, "{nodes:?}");
     let got = client.get_chain(chain, BLOCK, GetOptions::default()).await;
@@ -81,14 +81,16 @@ async fn writers_on_three_nodes_leave_the_first_version_and_send_no_bytes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_durable_put_of_other_bytes_makes_the_first_version_durable() {
-    // With one node the client sends the bytes without a lookup.
+    // With one node the writer's own node has the block, and with three another node has it.
     for count in [1, 3] {
         let chain = chain(2, 1);
         let first = PutBlock { retention: MEMORY_ONLY, ..version(1) };
         let (mut cluster, clients) = start_with_block(count, &chain, first).await;
-        let lookup = clients[0].lookup(&chain, None).await;
+        let lookup = clients[0].locate(&chain, None).await;
         assert!(lookup.replicas()[0].iter().all(|replica| replica.tier == Tier::Host));
         assert_stored(put(&clients[count - 1], &chain, version(2), AckLevel::Durable).await, true);
+        let sent_bytes = sum_metric(&cluster, "hearth_transferred_bytes_total", "\"put\"").await;
+        assert_eq!(sent_bytes, BLOCK as f64, "the second version is not sent");
         for fault in ["hearth_put_conflicts_total", "hearth_put_failures_total"] {
             assert_eq!(sum_metric(&cluster, fault, "").await, 0.0, "{fault}");
         }

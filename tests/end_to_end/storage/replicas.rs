@@ -8,7 +8,8 @@ use hearth_proto::{AckLevel, Priority, Tier, v1};
 use hearth_tests::blocks::{blocks, chain, get_all, get_until_found};
 use hearth_tests::{NodeOptions, TIMEOUT, TestCluster};
 
-use crate::support::{read_metrics, start_nodes_with, wait_until};
+use super::small_nodes::{replica_nodes, wait_drained};
+use crate::support::{read_metrics, start_nodes_with, wait_until, wait_visible};
 
 const BLOCK: usize = 64 << 10;
 /// How often each node searches for missing replicas after a change of the policy.
@@ -22,15 +23,6 @@ async fn start(nodes: usize, grace_ms: u64) -> TestCluster {
 
 fn two_replicas() -> v1::ClusterPolicy {
     v1::ClusterPolicy { replicas: 2, ..Default::default() }
-}
-
-/// Returns the nodes that have each block on NVMe, according to the client's node.
-async fn replica_nodes(client: &Client, chain: &Chain) -> Vec<BTreeSet<u64>> {
-    let lookup = client.lookup(chain, None).await;
-    let durable = |replicas: &Vec<hearth_client::Replica>| {
-        replicas.iter().filter(|replica| replica.tier == Tier::Nvme).map(|replica| replica.node.0).collect()
-    };
-    lookup.replicas().iter().map(durable).collect()
 }
 
 /// Waits until each block has `count` durable copies that are not on `removed_node`.
@@ -71,17 +63,6 @@ async fn read_counters(cluster: &mut TestCluster, name: &str) -> Vec<u64> {
 /// Returns the sum of a counter over all running nodes.
 async fn sum_metric(cluster: &mut TestCluster, name: &str) -> u64 {
     read_counters(cluster, name).await.iter().sum()
-}
-
-/// Waits until other nodes have all blocks of the drained node, according to its progress report.
-async fn wait_drained(cluster: &TestCluster) {
-    wait_until("the drain comes to its end", async || {
-        let progress = cluster.progress(1).await.expect("node 1 answers");
-        progress.drains.len() == 1
-            && progress.drains[0].remaining_blocks == 0
-            && !progress.drains[0].unconfirmed
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,7 +110,7 @@ async fn blocks_survive_a_dead_node_and_regain_their_replicas() {
     counted.unwrap_or_else(|error| panic!("{error}: {copied} of 280"));
     wait_until("copies are not in memory", async || {
         for chain in &chains {
-            let lookup = reader.lookup(chain, None).await;
+            let lookup = reader.locate(chain, None).await;
             let in_memory = |replicas: &Vec<hearth_client::Replica>| {
                 replicas.iter().filter(|replica| replica.tier == Tier::Host).count()
             };
@@ -214,19 +195,18 @@ async fn a_drained_node_can_fail_without_losing_a_block() {
     let client = cluster.put_on(2, &durable, BLOCK, AckLevel::Durable).await.expect("stored on node 2");
     // Blocks of the lowest priority are stored only in memory.
     let mut payloads = blocks(&volatile, BLOCK);
-    payloads.iter_mut().for_each(|block| block.retention.priority = Priority::new(0).expect("within range"));
+    for block in &mut payloads {
+        block.retention.priority = Priority::MIN;
+    }
     let results = client.put(&volatile, &payloads, PutOptions::default()).await.expect("well formed");
     let drained = cluster.node_id(2).await.expect("the node has an id");
     let is_there = |result: &PutResult| matches!(result, PutResult::Stored { node, .. } if node.0 == drained);
     assert!(results.iter().all(is_there), "{results:?}");
     let reader = cluster.client(0).await.expect("node 0 answers");
-    wait_until("node 0 knows the blocks", async || {
-        let known = async |chain| reader.lookup(chain, None).await.held_prefix() == chain.len();
-        known(&durable).await && known(&volatile).await
-    })
-    .await;
+    wait_visible(&reader, &durable).await;
+    wait_visible(&reader, &volatile).await;
     // Limit the rate so that the drain cannot complete before it is cancelled.
-    let slow = v1::ClusterPolicy { repair_bytes_per_second: 1, ..Default::default() };
+    let slow = v1::ClusterPolicy { transfer_bytes_per_second: 1, ..Default::default() };
     cluster.set_policy(slow).await.expect("the policy is committed");
     cluster.set_draining(2, true).await.expect("the drain begins");
     wait_until("the drain is reported", async || {

@@ -35,7 +35,7 @@ impl AppliedEntry {
         self.applied.time_ms
     }
 
-    /// Whether the entry advances the replicated time, and with it ends expired claims, pins and retentions.
+    /// Whether the entry advances the replicated time, and with it ends expired claims and pins.
     pub(super) fn advances_time(&self) -> bool {
         self.applied.command.is_some()
     }

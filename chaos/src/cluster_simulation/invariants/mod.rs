@@ -25,7 +25,7 @@ use self::raft::{
 };
 use self::recovery::Recovery;
 use self::replicated_time::ReplicatedTime;
-use self::retention::{NamespaceHistory, PinLifetimes, PinQuota, RetentionLifetimes};
+use self::retention::{NamespaceHistory, PinLifetimes, PinQuota};
 use crate::workload::{AcknowledgedWrite, Clients};
 use crate::world::World;
 use crate::world::machine::Machine;
@@ -64,7 +64,6 @@ pub(crate) struct InvariantChecks {
     one_outcome: OneOutcome,
     replicated_time: ReplicatedTime,
     one_claimant: OneClaimant,
-    retentions: RetentionLifetimes,
     pins: PinLifetimes,
     pin_quota: PinQuota,
     recovery: Recovery,
@@ -117,7 +116,6 @@ impl InvariantChecks {
         self.one_outcome.check(world, &events, acknowledged, applied_log)?;
         self.replicated_time.check(world, nodes, &events, applied_log)?;
         self.one_claimant.check(nodes, applied_log)?;
-        self.retentions.check(nodes, applied_log)?;
         self.pins.check(nodes, applied_log, namespaces, &self.clients.take_pins())?;
         self.pin_quota.check(nodes, applied_log, namespaces)?;
         linearizable_reads::check(world, &self.clients.take_reads(), applied_log, namespaces)

@@ -1,4 +1,4 @@
-//! Clients that create, renew and remove pins or let them expire, and that set retentions.
+//! Clients that create, renew and remove pins or let them expire, and that try to renew claims without a valid token.
 
 use bytes::Bytes;
 use hearth_proto::limits::PIN_TTL_MS_MIN;
@@ -45,7 +45,7 @@ pub(super) async fn run(clients: Clients, number: u64) {
             65..85 => {
                 pinner.control(Body::UnpinBlocks(v1::UnpinBlocks { pin_id, namespace_id })).await;
             }
-            _ => pinner.retain(via_service).await,
+            _ => pinner.renew_without_claim(via_service).await,
         }
         if world().is_healing() { pause(100, 600).await } else { pause(20, 300).await }
     }
@@ -82,23 +82,26 @@ impl Pinner {
         }
     }
 
-    async fn retain(&mut self, via_service: bool) {
-        let (keys, priority, duration_ms) = {
-            let mut rng = world().rng();
-            let duration_ms = if rng.chance(20) { 0 } else { rng.between(200, 4_000) };
-            (vec![block(rng.below(BLOCKS)).key], rng.below(101) as u32, duration_ms)
-        };
+    /// Tries to renew a claim with a token that no group has issued, sometimes also with an invalid duration.
+    async fn renew_without_claim(&mut self, via_service: bool) {
+        let renew = choose_invalid_renewal();
         if via_service {
-            let keys = keys.iter().map(|key| key.0.to_vec().into()).collect();
-            let request = Request::new(v1::SetRetentionRequest { keys, priority, duration_ms });
+            let v1::RenewClaim { key, token, ttl_ms, .. } = renew;
+            let request = Request::new(v1::RenewClaimRequest { key, token, ttl_ms });
             let node = self.caller.choose_node();
-            call_with_timeout(self.caller.nodes[node].retention.set_retention(request)).await;
+            call_with_timeout(self.caller.nodes[node].claims.renew_claim(request)).await;
             return;
         }
-        let keys = keys.iter().flat_map(|key| key.0).collect::<Vec<_>>().into();
-        let set = v1::SetRetention { namespace_id: 0, keys, priority, duration_ms };
-        self.clients.write(&mut self.caller, GroupId::DIRECTORY, command(Body::SetRetention(set))).await;
+        self.clients.write(&mut self.caller, GroupId::DIRECTORY, command(Body::RenewClaim(renew))).await;
     }
+}
+
+fn choose_invalid_renewal() -> v1::RenewClaim {
+    let mut rng = world().rng();
+    let ttl_ms = if rng.chance(20) { 0 } else { rng.between(200, 4_000) };
+    let key = block(rng.below(BLOCKS)).key.0.to_vec().into();
+    let token = u64::MAX - rng.below(101);
+    v1::RenewClaim { namespace_id: 0, key, token, ttl_ms }
 }
 
 /// Returns one to four different blocks that nodes may store.

@@ -102,6 +102,7 @@ fn build_report(reporter_number: u64, incarnation: u64, sequence: u64, reset: bo
         sequence,
         reset,
         runs,
-        skips_added: false,
+        is_directory_full: false,
+        is_inventory: false,
     }))
 }

@@ -109,6 +109,9 @@ impl BlockSource for SimulatedStore {
         if blocks.queue.is_empty() { DeltaStatus::Complete } else { DeltaStatus::More }
     }
 
+    // The simulated directory has no memory limit.
+    fn evict_lowest(&self, _: usize) {}
+
     fn ready<'a>(&'a self) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         Box::pin(async {
             loop {

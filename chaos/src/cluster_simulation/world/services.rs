@@ -8,7 +8,7 @@ use hearth_cluster::{ClaimGrant, ClaimState, Cluster, Freshness, WatchResult};
 use hearth_proto::v1::claims_server::{Claims, ClaimsServer};
 use hearth_proto::v1::directory_server::{Directory, DirectoryServer};
 use hearth_proto::v1::retention_server::{Retention as RetentionRpc, RetentionServer};
-use hearth_proto::{BlockKey, GroupId, LogIndex, NamespaceId, Priority, Retention, v1};
+use hearth_proto::{BlockKey, GroupId, LogIndex, NamespaceId, v1};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use v1::claim_block_response::Result as Claimed;
@@ -218,20 +218,6 @@ impl RetentionRpc for NodeServices {
             true => Ok(Response::new(self.0.pins(NAMESPACE))),
             false => Err(Status::aborted("the control state cannot be refreshed before the deadline")),
         }
-    }
-
-    async fn set_retention(
-        &self,
-        request: Request<v1::SetRetentionRequest>,
-    ) -> Result<Response<v1::SetRetentionResponse>, Status> {
-        let (_guard, deadline) = self.begin_call("a retention");
-        let v1::SetRetentionRequest { keys, priority, duration_ms } = request.into_inner();
-        let keys = parse_keys(&keys)?;
-        let priority = u8::try_from(priority).ok().and_then(|priority| Priority::new(priority).ok());
-        let duration_ms = Some(duration_ms).filter(|duration_ms| *duration_ms != 0);
-        let retention = Retention { priority: priority.ok_or_else(malformed_request)?, duration_ms };
-        self.0.set_retention(NAMESPACE, &keys, retention, deadline).await.map_err(aborted)?;
-        Ok(Response::new(v1::SetRetentionResponse {}))
     }
 
     async fn prefetch_blocks(

@@ -94,7 +94,7 @@ impl DurabilityChecker {
                 let mut locations = Vec::new();
                 for node in 0..cluster.node_count() {
                     let client = cluster.processes.client(node).await?;
-                    let lookup = client.lookup(&chain(seed, CHAIN_BLOCKS), Some(READ_TIMEOUT)).await;
+                    let lookup = client.locate(&chain(seed, CHAIN_BLOCKS), Some(READ_TIMEOUT)).await;
                     locations.push(lookup.replicas()[index].clone());
                 }
                 self.load.findings.lock().record_violation(format!(

@@ -312,7 +312,7 @@ async fn count_blocks(client: &Client, chains: &[DurableChain]) -> anyhow::Resul
                 counts.lost_pinned += u64::from(durable.is_pinned);
             }
         }
-        let lookup = client.lookup(&durable.chain, None).await;
+        let lookup = client.locate(&durable.chain, None).await;
         for (replicas, first_node) in lookup.replicas().iter().zip(&durable.nodes) {
             if let (Some(replica), Some(first_node)) = (replicas.first(), first_node)
                 && replica.node != *first_node

@@ -75,6 +75,10 @@ impl<'a> NodeRow<'a> {
         self.answer.as_ref()?.as_ref().ok()
     }
 
+    fn store(&self) -> Option<&v1::StoreStatus> {
+        self.status()?.store.as_ref()
+    }
+
     /// The cluster lists a failed node as up for some seconds, and without a leader for ever.
     fn state(&self) -> &'static str {
         let is_listed_as_serving = matches!(self.node.state(), v1::NodeState::Up | v1::NodeState::Draining);
@@ -121,6 +125,7 @@ impl<'a> NodeRow<'a> {
                     store.host_blocks.to_string(),
                     format_usage(store.nvme_used_bytes, store.nvme_capacity_bytes),
                     store.nvme_blocks.to_string(),
+                    format!("{:.1}", store.drive_writes_per_day),
                     (store.gets_host + store.gets_nvme).to_string(),
                     store.gets_missed.to_string(),
                     store.puts.to_string(),
@@ -214,6 +219,8 @@ fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary, rows: &[Node
         ),
         ("used", format!("{} ({used})", output::format_bytes(cache.used_bytes))),
         ("eviction age", age.unwrap_or_else(|| "no recent evictions".into())),
+        ("drive wear", format_wear(rows)),
+        ("write budget", format_write_budget(rows)),
         ("slow nodes", slow),
         ("router", if routers.is_empty() { "none answers".into() } else { routers.join(", ") }),
         ("cluster", format!("{} ({})", format_cluster_id(&listed.cluster_id), listed.cluster_name)),
@@ -222,6 +229,43 @@ fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary, rows: &[Node
             output::print_line(format_args!("{label:<14}{text}"));
         }
     }
+}
+
+/// Describes the wear of the node whose drives wear fastest.
+fn format_wear(rows: &[NodeRow<'_>]) -> String {
+    let stores = rows.iter().filter_map(|row| Some((row.node, row.store()?)));
+    let with_disks = stores.filter(|(_, store)| store.nvme_capacity_bytes > 0);
+    let highest =
+        with_disks.max_by(|(_, a), (_, b)| a.drive_writes_per_day.total_cmp(&b.drive_writes_per_day));
+    match highest {
+        Some((node, store)) => {
+            format!("up to {:.1} drive writes per day ({})", store.drive_writes_per_day, node.name)
+        }
+        None => "no disks".into(),
+    }
+}
+
+/// Describes the budgets of all nodes together, and their cost.
+fn format_write_budget(rows: &[NodeRow<'_>]) -> String {
+    let mut nodes = 0;
+    let mut total_bytes: u64 = 0;
+    let mut deferred_blocks = 0;
+    let mut unwritten_blocks = 0;
+    for store in rows.iter().filter_map(NodeRow::store) {
+        let Some(budget_bytes) = store.write_budget_bytes else { continue };
+        nodes += 1;
+        total_bytes = total_bytes.saturating_add(budget_bytes);
+        deferred_blocks += store.deferred_blocks;
+        unwritten_blocks += store.unwritten_blocks;
+    }
+    if nodes == 0 {
+        return "none".into();
+    }
+    let total = output::format_bytes(total_bytes);
+    format!(
+        "{total} per day on {nodes} of {} nodes; {deferred_blocks} blocks wait in memory, {unwritten_blocks} were never written",
+        rows.iter().filter(|row| !row.node.is_retired()).count()
+    )
 }
 
 fn format_duration(seconds: f64) -> String {
@@ -240,6 +284,7 @@ fn print_node_table(rows: &[NodeRow<'_>]) {
         "HOST BLOCKS",
         "NVME USED",
         "NVME BLOCKS",
+        "DRIVE WRITES/DAY",
         "HITS",
         "MISSES",
         "PUTS",
@@ -317,5 +362,8 @@ fn store_json(s: v1::StoreStatus) -> serde_json::Value {
         "gets_nvme": s.gets_nvme, "gets_missed": s.gets_missed, "puts": s.puts, "put_bytes": s.put_bytes,
         "evicted_host": s.evicted_host, "evicted_nvme": s.evicted_nvme, "corrupt_blocks": s.corrupt_blocks,
         "io_errors": s.io_errors, "pending_writes": s.pending_writes, "failed_extents": s.failed_extents,
+        "nvme_written_bytes": s.nvme_written_bytes, "drive_writes_per_day": s.drive_writes_per_day,
+        "write_budget_bytes": s.write_budget_bytes, "deferred_blocks": s.deferred_blocks,
+        "unwritten_blocks": s.unwritten_blocks,
     })
 }

@@ -1,6 +1,7 @@
 //! `size`: the memory, disks and network that a workload needs. `docs/operations/sizing.md` explains the formulas.
 
 mod model;
+mod wear;
 
 use hearth_proto::limits::{
     BLOCK_BYTES_MAX, CONNECTIONS_MAX, DIRECTORY_NODES_DEFAULT, RECORD_FOOTER_BYTES, SECTOR_BYTES,
@@ -9,6 +10,7 @@ use hearth_server::MemoryPlan;
 use serde::Serialize;
 
 use self::model::KvShape;
+use self::wear::WearEstimate;
 use crate::args::{ModelArgs, OutputFormat, SizeArgs};
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output::{self, format_bytes};
@@ -56,6 +58,7 @@ struct Sizing {
     disk_bytes: u64,
     disk_write_bytes_per_second: u64,
     disk_read_bytes_per_second: u64,
+    wear: WearEstimate,
     /// Network bandwidth that is needed in each direction.
     network_bytes_per_second: u64,
     directory_nodes: u32,
@@ -177,6 +180,7 @@ impl Sizing {
             disk_bytes: disk(metadata),
             disk_write_bytes_per_second: (new_rate * replicas) as u64,
             disk_read_bytes_per_second: (load_rate * (1.0 - in_memory)) as u64,
+            wear: WearEstimate::new(new_rate * replicas, nvme, args.nodes),
             network_bytes_per_second: (load_rate * (1.0 - 1.0 / nodes) + new_rate * (replicas - 1.0)) as u64,
             directory_nodes: args.nodes.min(DIRECTORY_NODES_DEFAULT),
             directory_bytes: directory as u64,
@@ -195,8 +199,7 @@ impl Sizing {
 
     fn print(&self, args: &SizeArgs) {
         let rate = |bytes: u64| format!("{:.2} GB/s", bytes as f64 / 1e9);
-        let (writes, network) = (self.disk_write_bytes_per_second, self.network_bytes_per_second);
-        let drive_writes = writes as f64 * 86_400.0 / self.disk_bytes as f64;
+        let network = self.network_bytes_per_second;
         let stored = format_bytes(self.stored_bytes);
         for (name, value) in [
             ("token", format_bytes(self.bytes_per_token)),
@@ -208,7 +211,8 @@ impl Sizing {
             ("  for blocks", format_bytes(self.host_capacity_bytes)),
             ("disk", format_bytes(self.disk_bytes)),
             ("  reads", rate(self.disk_read_bytes_per_second)),
-            ("  writes", format!("{} ({drive_writes:.1} drive writes per day)", rate(writes))),
+            ("  writes", rate(self.disk_write_bytes_per_second)),
+            ("  wear", self.wear.summary()),
             ("network", format!("{} ({:.1} Gbit/s) in each direction", rate(network), network as f64 * 8e-9)),
             ("\nEach directory node", format!(" {} of the {} nodes", self.directory_nodes, args.nodes)),
             ("memory", format_bytes(self.directory_node_memory_bytes)),
@@ -223,6 +227,9 @@ impl Sizing {
             output::print_line(format_args!("hearthd {}", self.storage_node_flags));
         }
         output::print_line(format_args!("hearth policy set --replicas {}", args.replicas));
+        if let Some(warning) = self.wear.warning() {
+            output::print_line(format_args!("\n{warning}"));
+        }
     }
 }
 
@@ -274,6 +281,20 @@ mod tests {
         assert_eq!(sizing.disk_write_bytes_per_second >> 20, 102);
         assert_eq!(sizing.disk_read_bytes_per_second >> 20, 576);
         assert_eq!(sizing.network_bytes_per_second >> 20, 576 + 51);
+        // That is 8,640 GiB per day with the replicas, on 195 GiB.
+        assert!(sizing.wear.summary().starts_with("44.3 drive writes per day"), "{sizing:?}");
+    }
+
+    #[test]
+    fn drives_that_hold_the_blocks_of_eight_hours_need_no_budget() {
+        let workload = "--bytes-per-token 320KiB --sessions 200 --context-tokens 64000";
+        let short = calculate(workload).unwrap();
+        let budget_bytes = short.wear.write_budget.unwrap().bytes_per_day;
+        let burst_bytes = short.nvme_capacity_bytes / 8;
+        assert!(budget_bytes + burst_bytes < 3 * short.nvme_capacity_bytes, "the budget causes no finding");
+
+        let long = calculate(&format!("{workload} --retention-seconds 27000")).unwrap();
+        assert_eq!(long.wear.warning(), None);
     }
 
     #[test]

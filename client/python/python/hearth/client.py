@@ -136,18 +136,24 @@ class Client:
         """Whether the store is unavailable, so that every block is a miss."""
         return self._native.is_unavailable()
 
-    def exists(self, keys: Iterable[bytes], *, deadline_ms: int | None = None) -> list[bool]:
+    def exists(self, keys: Iterable[bytes], *, deadline_ms: int | None = None, is_use: bool = True) -> list[bool]:
         """Returns whether each block is stored in the cluster. See `lookup`."""
-        return list(self.lookup(keys, deadline_ms=deadline_ms))
+        return list(self.lookup(keys, deadline_ms=deadline_ms, is_use=is_use))
 
-    def lookup(self, keys: Iterable[bytes], *, deadline_ms: int | None = None) -> BlockResults:
+    def lookup(self, keys: Iterable[bytes], *, deadline_ms: int | None = None, is_use: bool = True) -> BlockResults:
         """Looks up which blocks are stored, and on which tier. `prefix` of the result is the number of leading blocks
         that can be loaded.
+
+        Args:
+            keys: The keys of the blocks.
+            deadline_ms: Time limit of the call.
+            is_use: Whether the lookup counts as a use of the stored blocks, which delays their eviction. Pass false for
+                a poll or a query that does not show that an engine needs the blocks.
 
         Raises:
             RequestError: A key has an invalid length, or there are too many keys.
         """
-        return self.submit_lookup(keys, deadline_ms=deadline_ms).result()
+        return self.submit_lookup(keys, deadline_ms=deadline_ms, is_use=is_use).result()
 
     def get_into(
         self,
@@ -276,7 +282,10 @@ class Client:
         duration_ms: int | None = None,
         deadline_ms: int | None = None,
     ) -> BlockResults:
-        """Changes the eviction priority of stored blocks.
+        """Changes the eviction priority of blocks. A block that is not stored gets the priority if it is put within an hour.
+
+        The status is `refused` if the duration exceeds 366 days, or if the node has too many priorities of blocks that
+        are not stored.
 
         Args:
             keys: The keys of the blocks.
@@ -325,10 +334,16 @@ class Client:
         return self.submit_claim(keys, claimant, ttl_ms=ttl_ms, deadline_ms=deadline_ms).result()
 
     def submit_lookup(
-        self, keys: Iterable[bytes], *, deadline_ms: int | None = None, queue: CompletionQueue | None = None
+        self,
+        keys: Iterable[bytes],
+        *,
+        deadline_ms: int | None = None,
+        is_use: bool = True,
+        queue: CompletionQueue | None = None,
     ) -> Job:
         """Starts `lookup` as a job."""
-        return _notify(queue, self._native.submit_lookup(self._layout.id, keys, self._deadline(deadline_ms)))
+        submit = self._native.submit_lookup if is_use else self._native.submit_locate
+        return _notify(queue, submit(self._layout.id, keys, self._deadline(deadline_ms)))
 
     def submit_remove(
         self, keys: Iterable[bytes], *, deadline_ms: int | None = None, queue: CompletionQueue | None = None

@@ -35,9 +35,11 @@ impl JobExecutor {
         job: &JobHandle,
         until: Instant,
     ) {
-        let (client, timeout) = (self.breaker.client(), Some(left_until(until)));
+        let client = self.breaker.client();
+        let timeout = Some(left_until(until));
         match operation {
-            BlockOperation::Lookup => self.lookup(chain, job, until).await,
+            BlockOperation::Lookup => self.record_lookup(&client.lookup(chain, timeout).await, job),
+            BlockOperation::Locate => self.record_lookup(&client.locate(chain, timeout).await, job),
             BlockOperation::Remove => {
                 self.record_changes(client.remove(chain, timeout).await, "removed", job);
             }
@@ -60,9 +62,10 @@ impl JobExecutor {
         }
     }
 
-    /// Looks up which blocks are stored.
-    async fn lookup(&self, chain: &Chain, job: &JobHandle, until: Instant) {
-        for (index, replicas) in self.lookup_blocks(chain, job, until).await.replicas().iter().enumerate() {
+    /// Records the fastest tier of each stored block, and the reason of each miss.
+    fn record_lookup(&self, lookup: &LookupResult, job: &JobHandle) {
+        self.record_misses(lookup, job);
+        for (index, replicas) in lookup.replicas().iter().enumerate() {
             if let Some(tier) = replicas.iter().map(|replica| replica.tier).min() {
                 job.set_outcome(index, Ok(tier.as_str()));
             }
@@ -71,7 +74,8 @@ impl JobExecutor {
 
     /// Reads the stored blocks into the caller's memory.
     pub(super) async fn get(&self, chain: &Chain, job: &JobHandle, options: GetOptions, until: Instant) {
-        let lookup = self.lookup_blocks(chain, job, until).await;
+        let lookup = self.breaker.client().lookup(chain, Some(left_until(until))).await;
+        self.record_misses(&lookup, job);
         if !wait_for_gpus(job.gpus(), job, chain.len(), until).await {
             return;
         }
@@ -236,16 +240,17 @@ impl JobExecutor {
         }
     }
 
-    /// Looks the blocks up, and records the reason of each miss.
-    async fn lookup_blocks(&self, chain: &Chain, job: &JobHandle, until: Instant) -> LookupResult {
-        let lookup = self.breaker.client().lookup(chain, Some(left_until(until))).await;
+    /// Records the reason of each miss of a lookup.
+    fn record_misses(&self, lookup: &LookupResult, job: &JobHandle) {
         if lookup.source().is_none() {
             self.breaker.report_failure();
         }
         let why = if lookup.source().is_some() { MissReason::NotStored } else { MissReason::Unreachable };
-        let missing = lookup.replicas().iter().enumerate().filter(|(_, replicas)| replicas.is_empty());
-        missing.for_each(|(index, _)| job.set_outcome(index, Err(why.as_str())));
-        lookup
+        for (index, replicas) in lookup.replicas().iter().enumerate() {
+            if replicas.is_empty() {
+                job.set_outcome(index, Err(why.as_str()));
+            }
+        }
     }
 }
 

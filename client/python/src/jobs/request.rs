@@ -24,8 +24,10 @@ pub(crate) struct PutJobOptions {
 /// What a job does with the blocks of a chain, apart from reading and storing them.
 #[derive(Debug, Clone)]
 pub(crate) enum BlockOperation {
-    /// Finds out which blocks are stored.
+    /// Finds out which blocks are stored, which counts as their use.
     Lookup,
+    /// Finds out which blocks are stored, without a use.
+    Locate,
     /// Removes the blocks from all nodes, for all users of the namespace.
     Remove,
     /// Marks the blocks as no longer needed until their next use.

@@ -113,8 +113,9 @@ def test_blocks_that_the_next_request_lacks_are_demoted(client, blocks):
 
         parts = 1
 
-        def exists(self, keys: list[bytes]) -> list[bool]:
-            return client.exists(keys)
+        def exists(self, keys: list[bytes], *, is_use: bool) -> list[bool]:
+            assert not is_use, "a poll must not delay the eviction of a block"
+            return client.exists(keys, is_use=is_use)
 
         def submit_demote(self, keys: list[bytes], **options: Any) -> Any:
             demoted.append(keys)

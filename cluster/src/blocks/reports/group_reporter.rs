@@ -15,6 +15,7 @@ use rustc_hash::FxHashSet;
 use tokio::sync::mpsc;
 
 use super::report_queue::ReportQueue;
+use super::surplus::Surplus;
 use super::{BlockReporter, BlockSource, REPORT_DELTAS_MAX};
 use crate::config::{PROPOSALS_IN_FLIGHT_MAX, PROPOSE_ATTEMPT_MS};
 use crate::environment::{blocking_send, spawn_blocking};
@@ -34,6 +35,8 @@ const REPORTS_PER_SECOND: u32 = 10_000;
 /// Pauses before a node offers a full directory its unlisted blocks again. Each pause is twice as long as the previous one.
 const RELIST_PAUSE_MIN: Duration = Duration::from_secs(5);
 const RELIST_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Blocks in one call of [`BlockSource::evict_lowest`], so that the store holds its locks only briefly.
+const EVICTION_BATCH_BLOCKS: usize = 1_024;
 /// Ranges in the first command of a resync, when the node does not know yet how many replicas the group lists for it.
 const RESYNC_RANGES_MIN: usize = 4;
 /// Replicas that each further command compares. Lookups wait while a command drops replicas, at worst all of these.
@@ -64,6 +67,8 @@ pub(super) struct GroupReporter<'a> {
     pub(super) relist_at: Option<Instant>,
     /// Pause before the next such report.
     relist_pause: Duration,
+    /// The blocks that this node has to evict, because the directory is full.
+    surplus: Surplus,
     /// Sequence numbers that were skipped because other nodes had used them.
     skipped_count: u64,
     /// When the last report was sent.
@@ -92,6 +97,7 @@ impl<'a> GroupReporter<'a> {
             sequence,
             relist_at: None,
             relist_pause: RELIST_PAUSE_MIN,
+            surplus: Surplus::default(),
             skipped_count: 0,
             last_sent: None,
             stream: None,
@@ -105,6 +111,7 @@ impl<'a> GroupReporter<'a> {
         source: &Arc<dyn BlockSource>,
     ) -> Result<ReportOutcome, MemberError> {
         self.relist_at = None;
+        self.surplus = Surplus::default();
         let digests = digests.coarsened();
         let parts = digests.parts();
         let mut differing = FxHashSet::default();
@@ -145,6 +152,20 @@ impl<'a> GroupReporter<'a> {
                 .contains(&(i32::from(delta.tier as u8), InventoryDigests::part_index_in(&delta.id, parts)))
         };
         self.report_inventory(source, differs).await
+    }
+
+    /// Evicts the lowest-ranked blocks, if a full group lists more blocks of this node than its share.
+    pub(super) async fn evict_surplus(&mut self, source: &Arc<dyn BlockSource>) {
+        let mut remaining = self.surplus.take_evictions(Instant::now());
+        while remaining > 0 {
+            let count = remaining.min(EVICTION_BATCH_BLOCKS);
+            remaining -= count;
+            let source = Arc::clone(source);
+            if let Err(error) = spawn_blocking(move || source.evict_lowest(count)).await {
+                tracing::error!(%error, "the store did not evict blocks for the full directory");
+                return;
+            }
+        }
     }
 
     pub(super) fn is_relist_due(&self) -> bool {
@@ -211,9 +232,11 @@ impl<'a> GroupReporter<'a> {
         // numbers make that safe (INV-IDEMPOTENT).
         let mut unanswered: VecDeque<Bytes> = VecDeque::new();
         let mut last_response = Instant::now();
+        let is_inventory = !include_new;
         loop {
-            // Otherwise a steady stream of changes would postpone the unlisted blocks forever.
-            let include_new = include_new && !self.is_relist_due();
+            // Otherwise a steady stream of changes would postpone the evictions and the unlisted blocks forever.
+            let has_other_work = self.is_relist_due() || self.surplus.is_eviction_due(Instant::now());
+            let include_new = include_new && !has_other_work;
             let due = self.last_sent.map_or_else(Instant::now, |last_sent| last_sent + linger);
             if include_new
                 && unanswered.is_empty()
@@ -230,7 +253,7 @@ impl<'a> GroupReporter<'a> {
                 && (unanswered.is_empty()
                     || deltas.len() >= REPORT_DELTAS_MAX && unanswered.len() < PROPOSALS_IN_FLIGHT_MAX)
             {
-                let report = self.encode(&mut deltas);
+                let report = self.encode(&mut deltas, is_inventory);
                 if let Some((stream, _)) = &mut self.stream {
                     stream.send(report.clone()).await;
                 }
@@ -298,7 +321,7 @@ impl<'a> GroupReporter<'a> {
     }
 
     /// Encodes the next report of these changes.
-    fn encode(&self, deltas: &mut VecDeque<BlockDelta>) -> Bytes {
+    fn encode(&self, deltas: &mut VecDeque<BlockDelta>, is_inventory: bool) -> Bytes {
         let groups = &self.reporter.groups;
         let count = deltas.len().min(REPORT_DELTAS_MAX);
         let report = v1::BlockReport {
@@ -307,8 +330,9 @@ impl<'a> GroupReporter<'a> {
             sequence: self.next_sequence(),
             reset: false,
             // Another leader sets the field when it receives the report.
-            skips_added: groups.is_directory_full()
+            is_directory_full: groups.is_directory_full()
                 && groups.find(self.group).is_some_and(|local| local.leading_term().is_some()),
+            is_inventory,
             runs: pack_runs(deltas.drain(..count)),
         };
         command::new(Body::BlockReport(report)).encode_to_vec().into()
@@ -352,6 +376,7 @@ impl<'a> GroupReporter<'a> {
     fn report_outcome(&mut self, kind: Kind) -> Result<ReportOutcome, MemberError> {
         match kind {
             Kind::ReportApplied(applied) => {
+                self.surplus.record_answer(&applied);
                 if applied.skipped_added && self.relist_at.is_none() {
                     self.relist_at = Some(Instant::now() + self.relist_pause);
                     self.relist_pause = (self.relist_pause * 2).min(RELIST_PAUSE_MAX);

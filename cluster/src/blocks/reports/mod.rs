@@ -6,6 +6,7 @@
 mod group_reporter;
 mod report_queue;
 mod source;
+mod surplus;
 
 use std::ops::ControlFlow;
 use std::sync::atomic::AtomicU64;
@@ -226,8 +227,11 @@ impl BlockReporter {
                 Ok(NextReport::Changes(deltas)) => reporter.report(deltas, true).await,
                 Err(_) => Ok(reporter.check_directory()),
             };
-            if matches!(outcome, Ok(ReportOutcome::Applied)) && reporter.is_relist_due() {
-                outcome = reporter.relist(source).await;
+            if matches!(outcome, Ok(ReportOutcome::Applied)) {
+                reporter.evict_surplus(source).await;
+                if reporter.is_relist_due() {
+                    outcome = reporter.relist(source).await;
+                }
             }
             match outcome {
                 Ok(ReportOutcome::Applied) => {}

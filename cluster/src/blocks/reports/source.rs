@@ -29,6 +29,10 @@ pub trait BlockSource: Send + Sync + 'static {
     /// Appends up to `max` of the oldest waiting deltas to `out`.
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus;
 
+    /// Evicts up to `count` of the lowest-ranked unpinned blocks from all tiers, and queues their deltas. A node makes
+    /// space for its new blocks in a full directory this way. `count` is at most 1,024, and the call may block briefly.
+    fn evict_lowest(&self, count: usize);
+
     /// Resolves once deltas are waiting. *Cancel safety*: dropping the future loses nothing.
     fn ready<'a>(&'a self) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 }

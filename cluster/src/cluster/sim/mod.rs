@@ -3,7 +3,7 @@
 
 mod view;
 
-pub use view::{ClaimView, EntryView, GroupView, LeaderView, RecordBytes, RetentionView};
+pub use view::{ClaimView, EntryView, GroupView, LeaderView, RecordBytes};
 
 use crate::cluster::Cluster;
 use crate::config::{ClusterConfig, Tuning};

@@ -9,7 +9,7 @@ use openraft::entry::RaftEntry;
 use crate::cluster::Cluster;
 use crate::environment::SimDisk;
 use crate::raft::{LogId, log_entries, stored_vote};
-use crate::state::{ExpiringState, State, tier_bit};
+use crate::state::{State, tier_bit};
 
 /// The term of a leader, and its node id.
 pub type LeaderView = (u64, u64);
@@ -56,60 +56,25 @@ pub struct ClaimView {
     pub expires_at_ms: u64,
 }
 
-/// The retention of a block, as a member stores it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RetentionView {
-    /// The block to which the retention applies.
-    pub block: BlockId,
-    /// The eviction priority.
-    pub priority: u8,
-    /// Replicated time at which the retention expires; zero means never.
-    pub expires_at_ms: u64,
-}
-
 impl Cluster {
     /// The claims of a directory group, ordered by block.
     pub fn prefill_claims(&self, group: GroupId) -> Vec<ClaimView> {
-        self.read_expiring(group, |expiring| {
-            let view = |block: &BlockId| {
-                let claim = expiring.claims().find(block)?;
-                Some(ClaimView {
-                    block: *block,
-                    claimant: claim.claimant.clone(),
-                    token: claim.token,
-                    expires_at_ms: claim.expires_at_ms,
-                })
-            };
-            let mut claims: Vec<_> = expiring.claims().blocks().filter_map(view).collect();
-            claims.sort_unstable_by_key(|claim| claim.block);
-            claims
-        })
-    }
-
-    /// The retentions of a directory group that have not expired, ordered by block.
-    pub fn retentions(&self, group: GroupId) -> Vec<RetentionView> {
-        self.read_expiring(group, |expiring| {
-            let now_ms = expiring.time_ms();
-            let view = |block: &BlockId| {
-                let retention = expiring.retentions().find(block, now_ms)?;
-                Some(RetentionView {
-                    block: *block,
-                    priority: retention.priority.value(),
-                    expires_at_ms: retention.duration_ms.map_or(0, |remaining_ms| now_ms + remaining_ms),
-                })
-            };
-            let mut retentions: Vec<_> = expiring.retentions().blocks().filter_map(view).collect();
-            retentions.sort_unstable_by_key(|retention| retention.block);
-            retentions
-        })
-    }
-
-    fn read_expiring<T>(&self, group: GroupId, read: impl FnOnce(&ExpiringState) -> Vec<T>) -> Vec<T> {
         let Some(group) = self.0.node.groups.find(group) else { return Vec::new() };
-        match &group.replicated().state {
-            State::Directory(directory) => read(directory.expiring()),
-            State::Control(_) => Vec::new(),
+        let replicated = group.replicated();
+        let State::Directory(directory) = &replicated.state else { return Vec::new() };
+        let claims = directory.expiring().claims();
+        let mut views = Vec::new();
+        for block in claims.blocks() {
+            let Some(claim) = claims.find(block) else { continue };
+            views.push(ClaimView {
+                block: *block,
+                claimant: claim.claimant.clone(),
+                token: claim.token,
+                expires_at_ms: claim.expires_at_ms,
+            });
         }
+        views.sort_unstable_by_key(|view| view.block);
+        views
     }
 
     /// The replicated time of a group.

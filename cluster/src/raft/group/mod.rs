@@ -475,6 +475,7 @@ impl Group {
     }
 
     /// The time of the group as this node knows it, whether it leads or not.
+    #[cfg(test)]
     pub(crate) fn known_time_ms(&self) -> u64 {
         let replicated_ms = self.time_ms.load(Ordering::Relaxed);
         self.time.known_ms(Instant::now()).unwrap_or(0).max(replicated_ms)

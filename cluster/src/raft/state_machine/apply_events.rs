@@ -1,7 +1,7 @@
 //! Events from the entries that are applied on this node.
 //!
-//! The events have three receivers: calls that wait until a claim ends; the store, which has to know the pins and
-//! retentions of its blocks; and the storage nodes that follow the control group.
+//! The events have three receivers: calls that wait until a claim ends; the store, which has to know the pins of
+//! its blocks; and the storage nodes that follow the control group.
 
 use std::sync::Arc;
 
@@ -14,15 +14,15 @@ use super::relay::AppliedEntries;
 use crate::config::CLAIM_WAITERS_MAX;
 use crate::state::{ApplyEffects, BlockMap, NamespaceCounts};
 
-/// Blocks with a changed pin or retention that may wait for the store. Beyond that number the store reads all of them
-/// again.
-const RETENTION_CHANGES_MAX: usize = 65_536;
+/// Blocks with a changed pin that may wait for the store. Beyond that number the store reads all pins again.
+const PIN_CHANGES_MAX: usize = 65_536;
 
 /// The events of one group.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyEvents {
     pub(crate) claim_waiters: ClaimWaiters,
-    pub(crate) retention_queue: RetentionQueue,
+    /// Read only in the control group.
+    pub(crate) pin_queue: PinQueue,
     /// Empty in a directory group.
     pub(crate) applied_entries: AppliedEntries,
     /// Signals every change of the state.
@@ -35,41 +35,41 @@ impl ApplyEvents {
         if !effects.ended_claims.is_empty() {
             self.claim_waiters.wake(&effects.ended_claims);
         }
-        self.retention_queue.push(effects.retention_changes);
+        self.pin_queue.push(effects.pin_changes);
         self.changed.send_replace(());
     }
 
     /// Notifies all receivers that the whole state was replaced.
     pub(crate) fn state_replaced(&self) {
         self.claim_waiters.wake_all();
-        self.retention_queue.push_all();
+        self.pin_queue.push_all();
         self.changed.send_replace(());
     }
 }
 
-/// Queue of blocks whose pin or retention changed, for the store.
+/// Queue of blocks whose pin changed, for the store.
 #[derive(Debug)]
-pub(crate) struct RetentionQueue {
-    changes: Mutex<RetentionChanges>,
+pub(crate) struct PinQueue {
+    changes: Mutex<PinChanges>,
     filled: Notify,
 }
 
 /// The blocks in the queue.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum RetentionChanges {
-    /// Every block with a pin or a retention.
+pub(crate) enum PinChanges {
+    /// Every block with a pin.
     All,
     Blocks(Vec<BlockId>),
 }
 
-impl Default for RetentionQueue {
-    /// A store that starts knows no pins and retentions, so it reads all of them first.
+impl Default for PinQueue {
+    /// A store that starts knows no pins, so it reads all of them first.
     fn default() -> Self {
-        Self { changes: Mutex::new(RetentionChanges::All), filled: Notify::new() }
+        Self { changes: Mutex::new(PinChanges::All), filled: Notify::new() }
     }
 }
 
-impl RetentionQueue {
+impl PinQueue {
     /// Adds blocks. If there are too many, the store reads all blocks again instead.
     pub(crate) fn push(&self, blocks: Vec<BlockId>) {
         if blocks.is_empty() {
@@ -77,33 +77,33 @@ impl RetentionQueue {
         }
         let mut changes = self.lock();
         match &mut *changes {
-            RetentionChanges::All => {}
-            RetentionChanges::Blocks(queued) if queued.len() + blocks.len() > RETENTION_CHANGES_MAX => {
-                *changes = RetentionChanges::All;
+            PinChanges::All => {}
+            PinChanges::Blocks(queued) if queued.len() + blocks.len() > PIN_CHANGES_MAX => {
+                *changes = PinChanges::All;
             }
-            RetentionChanges::Blocks(queued) => queued.extend(blocks),
+            PinChanges::Blocks(queued) => queued.extend(blocks),
         }
         drop(changes);
         self.filled.notify_one();
     }
 
     pub(crate) fn push_all(&self) {
-        *self.lock() = RetentionChanges::All;
+        *self.lock() = PinChanges::All;
         self.filled.notify_one();
     }
 
     /// Waits for changes and returns them. *Cancel safety*: changes that were not returned remain in the queue.
-    pub(crate) async fn take(&self) -> RetentionChanges {
+    pub(crate) async fn take(&self) -> PinChanges {
         loop {
-            let changes = std::mem::replace(&mut *self.lock(), RetentionChanges::Blocks(Vec::new()));
-            if changes != RetentionChanges::Blocks(Vec::new()) {
+            let changes = std::mem::replace(&mut *self.lock(), PinChanges::Blocks(Vec::new()));
+            if changes != PinChanges::Blocks(Vec::new()) {
                 return changes;
             }
             self.filled.notified().await;
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, RetentionChanges> {
+    fn lock(&self) -> MutexGuard<'_, PinChanges> {
         self.changes.lock()
     }
 }
@@ -196,20 +196,20 @@ mod tests {
     }
 
     #[test]
-    fn too_many_retention_changes_become_a_full_sync() {
-        let queue = RetentionQueue::default();
+    fn too_many_pin_changes_become_a_full_sync() {
+        let queue = PinQueue::default();
         queue.push(blocks(1));
-        assert_eq!(queue.take().now_or_never(), Some(RetentionChanges::All));
+        assert_eq!(queue.take().now_or_never(), Some(PinChanges::All));
         assert_eq!(queue.take().now_or_never(), None);
         queue.push(blocks(2));
         queue.push(blocks(1));
         let taken = queue.take().now_or_never();
-        assert_eq!(taken, Some(RetentionChanges::Blocks([blocks(2), blocks(1)].concat())));
-        queue.push(blocks(RETENTION_CHANGES_MAX));
+        assert_eq!(taken, Some(PinChanges::Blocks([blocks(2), blocks(1)].concat())));
+        queue.push(blocks(PIN_CHANGES_MAX));
         queue.push(blocks(1));
-        assert_eq!(queue.take().now_or_never(), Some(RetentionChanges::All));
+        assert_eq!(queue.take().now_or_never(), Some(PinChanges::All));
         queue.push_all();
-        assert_eq!(queue.take().now_or_never(), Some(RetentionChanges::All));
+        assert_eq!(queue.take().now_or_never(), Some(PinChanges::All));
         assert_eq!(queue.take().now_or_never(), None);
     }
 

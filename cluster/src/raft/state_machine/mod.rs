@@ -21,7 +21,7 @@ use prost::Message;
 use tokio::task::JoinHandle;
 use v1::command::Body;
 
-pub(crate) use self::apply_events::{ApplyEvents, RetentionChanges, RetentionQueue};
+pub(crate) use self::apply_events::{ApplyEvents, PinChanges};
 pub(crate) use self::relay::ControlCopies;
 pub(super) use self::state_check::StateCheck;
 use super::log::{Database, LogStore};

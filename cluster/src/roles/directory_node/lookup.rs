@@ -250,8 +250,15 @@ mod tests {
         let id = BlockId { namespace: NamespaceId::DEFAULT, key: KEY };
         let held = BlockDelta { id, tier: Tier::Nvme, added: true, payload_len: 1 };
         let runs = pack_runs([held].into_iter());
-        let report =
-            v1::BlockReport { node_id: 1, incarnation, sequence: 1, reset: true, runs, skips_added: false };
+        let report = v1::BlockReport {
+            node_id: 1,
+            incarnation,
+            sequence: 1,
+            reset: true,
+            runs,
+            is_directory_full: false,
+            is_inventory: false,
+        };
         apply(directory, Body::BlockReport(report));
     }
 

@@ -1,37 +1,28 @@
 //! The directory node's end of the relay: one stream of updates to each storage node that follows it.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{OptionFuture, join_all};
+use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::BoxStream;
-use futures::{FutureExt, StreamExt};
-use hearth_proto::{BlockId, Fingerprint, GroupId, NodeId, v1};
-use parking_lot::Mutex;
-use rustc_hash::FxHashMap;
-use tokio::sync::{Semaphore, watch};
+use hearth_proto::{GroupId, NodeId, v1};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use crate::config::Tuning;
 use crate::node::{ControlState, GroupSet, Leaders, LocalGroups, NodeParts};
-use crate::raft::{Group, RetentionChanges, RetentionQueue};
-use crate::state::State;
 
 /// Bytes of the control state in one message.
 const STATE_PART_BYTES: usize = 1 << 20;
-/// Retentions in one message.
-const MESSAGE_RETENTIONS_MAX: usize = 4_096;
-/// Retained blocks that are looked up without a pause.
-const SEARCH_BATCH_BLOCKS: usize = 1_024;
 /// Shortest pause after a message with entries. When many nodes register at once, a message then has several entries.
 const ENTRY_LINGER: Duration = Duration::from_millis(5);
 /// Messages with entries that all storage nodes together receive per second.
 const ENTRY_MESSAGES_PER_SECOND: u32 = 20_000;
 
-/// Sends the control state, the leaders and the retentions to the storage nodes that follow this directory node.
+/// Sends the control state and the leaders to the storage nodes that follow this directory node.
 #[derive(Debug)]
 pub(crate) struct RelaySender {
     tuning: Tuning,
@@ -39,10 +30,6 @@ pub(crate) struct RelaySender {
     control: Arc<ControlState>,
     groups: Arc<LocalGroups>,
     leaders: Arc<Leaders>,
-    /// The followers, each with the blocks whose retentions it has not received.
-    followers: Mutex<FxHashMap<NodeId, Weak<RetentionQueue>>>,
-    /// Held during the search for the retained blocks of a follower.
-    retention_search: Semaphore,
     /// Signals that a group has another leader.
     leaders_changed: watch::Sender<()>,
     stopping: CancellationToken,
@@ -57,11 +44,6 @@ struct UpdateStream {
     index: u64,
     /// The part of the control state that is still to be sent.
     state: Bytes,
-    retention_queue: Arc<RetentionQueue>,
-    /// Blocks whose retentions are still to be sent.
-    retained_blocks: Vec<BlockId>,
-    /// The search for all retained blocks of the follower, while it runs.
-    search: Option<AbortOnDropHandle<Vec<BlockId>>>,
     control_changed: watch::Receiver<()>,
     leaders_changed: watch::Receiver<()>,
     has_sent_entries: bool,
@@ -75,8 +57,6 @@ impl RelaySender {
             control: parts.control.clone(),
             groups: parts.groups.clone(),
             leaders: parts.leaders.clone(),
-            followers: Mutex::default(),
-            retention_search: Semaphore::new(1),
             leaders_changed: watch::Sender::default(),
             stopping: parts.stopping.clone(),
         }
@@ -97,19 +77,12 @@ impl RelaySender {
             may_have_logs: request.may_have_logs,
             index: request.applied_index,
             state: Bytes::new(),
-            retention_queue: Arc::default(),
-            retained_blocks: Vec::new(),
-            search: None,
             control_changed: self.control.subscribe(),
             leaders_changed: self.leaders_changed.subscribe(),
             has_sent_entries: false,
         };
         self.check_roles(follower)?;
         stream.leaders_changed.mark_changed();
-        let mut followers = self.followers.lock();
-        followers.retain(|_, queue| queue.strong_count() > 0);
-        followers.insert(follower, Arc::downgrade(&stream.retention_queue));
-        drop(followers);
         let updates =
             futures::stream::try_unfold(stream, async |mut stream| Ok(Some((stream.next().await?, stream))));
         Ok(updates.take_until(self.stopping.clone().cancelled_owned()).boxed())
@@ -121,56 +94,11 @@ impl RelaySender {
         join_all(groups.map(|group| self.watch_leader(group))).await;
     }
 
-    /// Queues changed retentions of a directory group for the followers that have the blocks.
-    pub(crate) fn queue_retentions(&self, group: &Group, blocks: &[BlockId]) {
-        if self.followers.lock().is_empty() {
-            return;
-        }
-        let mut by_node: FxHashMap<NodeId, Vec<BlockId>> = FxHashMap::default();
-        if let State::Directory(directory) = &group.replicated().state {
-            for id in blocks {
-                for replica in directory.replicas(id) {
-                    by_node.entry(replica.node).or_default().push(*id);
-                }
-            }
-        }
-        let followers = self.followers.lock();
-        for (node, blocks) in by_node {
-            if let Some(queue) = followers.get(&node).and_then(|queue| queue.upgrade()) {
-                queue.push(blocks);
-            }
-        }
-    }
-
     async fn watch_leader(&self, group: GroupId) {
         loop {
             self.leaders.leader_changed(group, self.leaders.leader(group)).await;
             self.leaders_changed.send_replace(());
         }
-    }
-
-    /// The blocks of a node that have a retention. The search yields often and runs for one node at a time, because
-    /// hundreds of storage nodes arrive at once when another directory node fails.
-    async fn retained_blocks_of(self: Arc<Self>, node: NodeId) -> Vec<BlockId> {
-        let _permit = self.retention_search.acquire().await;
-        let mut found = Vec::new();
-        for group in &self.set.groups {
-            let retained: Vec<BlockId> = match &group.replicated().state {
-                State::Directory(directory) => directory.expiring().retentions().blocks().copied().collect(),
-                State::Control(_) => continue,
-            };
-            for batch in retained.chunks(SEARCH_BATCH_BLOCKS) {
-                tokio::task::yield_now().await;
-                let State::Directory(directory) = &group.replicated().state else { continue };
-                let fingerprints: Vec<Fingerprint> = batch.iter().map(Fingerprint::of).collect();
-                directory.visit_replicas(&fingerprints, |at, replica| {
-                    if replica.node == node {
-                        found.push(batch[at]);
-                    }
-                });
-            }
-        }
-        found
     }
 
     /// Refuses to continue unless this node is a working directory node and the follower belongs to the cluster.
@@ -202,17 +130,16 @@ impl UpdateStream {
             tokio::time::sleep(linger.clamp(ENTRY_LINGER, self.sender.tuning.relay_interval())).await;
         }
         self.control_changed.mark_unchanged();
-        if !self.is_behind() && self.state.is_empty() && self.retained_blocks.is_empty() {
+        if !self.is_behind() && self.state.is_empty() {
             self.wait_for_change().await;
-        } else if self.retained_blocks.is_empty() {
-            // Collects the retentions that are ready, which a busy control log would otherwise starve.
-            self.wait_for_change().now_or_never();
+        } else {
+            // This message has the current leaders, so a change until now needs no message of its own.
+            self.leaders_changed.mark_unchanged();
         }
         self.sender.check_roles(self.follower)?;
         let mut update = v1::ControlUpdate::default();
         self.add_control_state(&mut update)?;
         self.add_groups(&mut update);
-        update.retentions = self.take_retentions();
         Ok(update)
     }
 
@@ -262,44 +189,11 @@ impl UpdateStream {
     }
 
     async fn wait_for_change(&mut self) {
-        // Without a leader the followers change their directory node every few seconds, and each new stream would search
-        // all retentions.
-        let is_current = self
-            .sender
-            .groups
-            .control_staleness()
-            .is_some_and(|age| age < self.sender.tuning.relay_timeout());
         tokio::select! {
             biased;
             _ = self.leaders_changed.changed() => {}
-            Some(found) = OptionFuture::from(self.search.as_mut()) => {
-                self.retained_blocks = found.unwrap_or_default();
-                self.search = None;
-            }
-            changes = self.retention_queue.take(), if is_current => match changes {
-                RetentionChanges::Blocks(blocks) => self.retained_blocks = blocks,
-                RetentionChanges::All => {
-                    let search = Arc::clone(&self.sender).retained_blocks_of(self.follower);
-                    self.search = Some(AbortOnDropHandle::new(tokio::spawn(search)));
-                }
-            },
             _ = self.control_changed.changed() => {}
             () = tokio::time::sleep(self.sender.tuning.relay_interval()) => {}
         }
-    }
-
-    /// The current retentions of the next blocks.
-    fn take_retentions(&mut self) -> Vec<v1::SetRetention> {
-        let blocks =
-            self.retained_blocks.split_off(self.retained_blocks.len().saturating_sub(MESSAGE_RETENTIONS_MAX));
-        let mut retentions = Vec::new();
-        for id in &blocks {
-            let group = self.sender.set.group_of(&Fingerprint::of(id));
-            let now_ms = group.known_time_ms();
-            if let State::Directory(directory) = &group.replicated().state {
-                retentions.extend(directory.expiring().retentions().find_as_command(id, now_ms));
-            }
-        }
-        retentions
     }
 }

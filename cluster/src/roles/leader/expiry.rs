@@ -1,4 +1,4 @@
-//! Advances the replicated time when claims, pins or retentions are due to expire. If nothing expires, the logs do not
+//! Advances the replicated time when claims or pins are due to expire. If nothing expires, the logs do not
 //! grow.
 
 use std::sync::Arc;

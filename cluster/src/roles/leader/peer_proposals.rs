@@ -152,7 +152,7 @@ impl PeerProposals {
         if let Some(Body::BlockReport(report)) = &mut command.body
             && self.groups.is_directory_full()
         {
-            report.skips_added = true;
+            report.is_directory_full = true;
             return Ok(group.begin_propose(command.encode_to_vec().into()).await);
         }
         Ok(group.begin_propose(proposal.command).await)

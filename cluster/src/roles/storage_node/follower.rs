@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_proto::{NodeId, v1};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tonic::{Code, Streaming};
 
 use crate::config::{PROPOSE_RETRY_MS, Tuning};
@@ -26,7 +26,7 @@ const STATE_BYTES_MAX: usize = 1 << 30;
 /// Multiple of the relay's timeout after which a node without contact with a leader counts as cut off.
 const STALE_FACTOR: u32 = 3;
 
-/// Receives the control state, the leaders and the retentions from a directory node.
+/// Receives the control state and the leaders from a directory node.
 pub(crate) struct Follower {
     tuning: Tuning,
     /// Whether this node never becomes a directory node.
@@ -37,7 +37,6 @@ pub(crate) struct Follower {
     peers: Peers,
     introductions: Arc<Introductions>,
     followed: watch::Sender<Option<NodeId>>,
-    retentions: mpsc::Sender<Vec<v1::SetRetention>>,
     /// Index of the control state that was saved last, and when.
     saved: Option<(u64, Instant)>,
     /// Number of attempts since the last message.
@@ -53,7 +52,6 @@ impl Follower {
         parts: &NodeParts,
         introductions: Arc<Introductions>,
         followed: watch::Sender<Option<NodeId>>,
-        retentions: mpsc::Sender<Vec<v1::SetRetention>>,
     ) -> Self {
         Self {
             tuning: parts.tuning.clone(),
@@ -64,7 +62,6 @@ impl Follower {
             peers: parts.peers.clone(),
             introductions,
             followed,
-            retentions,
             saved: None,
             failures: 0,
             tried: Vec::new(),
@@ -147,14 +144,9 @@ impl Follower {
         let mut state_parts = Vec::new();
         loop {
             let update = tokio::time::timeout(timeout, updates.message()).await?;
-            let mut update = update.map_err(io::Error::other)?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            let update = update.map_err(io::Error::other)?.ok_or(io::ErrorKind::UnexpectedEof)?;
             let staleness = Duration::from_millis(update.staleness_ms);
-            let retentions = std::mem::take(&mut update.retentions);
             self.apply_update(update, &mut state_parts)?;
-            if !retentions.is_empty() {
-                // If the store does not keep up, the next stream begins with all retentions.
-                self.retentions.send_timeout(retentions, timeout).await.map_err(io::Error::other)?;
-            }
             self.failures = 0;
             self.set_followed(Some(node));
             self.save_control().await;

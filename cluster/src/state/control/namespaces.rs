@@ -6,7 +6,6 @@ use hearth_proto::{NamespaceId, Priority, limits, v1};
 use prost::Message;
 use v1::RefusalReason;
 
-use crate::state::expiry::retentions::RETENTION_MS_MAX;
 use crate::state::outcome::{done, refused};
 use crate::state::record::{RecordError, RecordKey};
 
@@ -144,8 +143,8 @@ fn check(spec: &v1::NamespaceSpec) -> Result<(), String> {
     if spec.default_priority > u32::from(Priority::MAX.value()) {
         return Err(format!("a priority is 0 to 100, not {}", spec.default_priority));
     }
-    if spec.default_duration_ms > RETENTION_MS_MAX {
-        return Err(format!("a duration is up to {RETENTION_MS_MAX} ms; 0 is without end"));
+    if spec.default_duration_ms > limits::RETENTION_MS_MAX {
+        return Err(format!("a duration is up to {} ms; 0 is without end", limits::RETENTION_MS_MAX));
     }
     if spec.replicas > limits::REPLICAS_MAX {
         return Err(format!("a block has up to {} copies, not {}", limits::REPLICAS_MAX, spec.replicas));

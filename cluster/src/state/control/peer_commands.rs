@@ -112,8 +112,7 @@ impl Control {
                 | Body::PutLayout(_)
                 | Body::ClaimPrefill(_)
                 | Body::RenewClaim(_)
-                | Body::ReleaseClaim(_)
-                | Body::SetRetention(_),
+                | Body::ReleaseClaim(_),
             )
             | None => PeerCommand::Plausible,
         }

@@ -6,6 +6,9 @@
 //!
 //! The namespace and 64 bits of the fingerprint identify a block. If two blocks have the same ones, a reader may be sent
 //! to a node with the other block. That is only a miss, because nodes compare whole keys.
+//!
+//! While the directory is full, each node has a share of the group: the number of its blocks at that time, and a few more.
+//! The group lists new blocks beyond the share up to a limit. Its answer names that surplus, which the node then evicts.
 
 mod block_array;
 mod block_run;
@@ -31,6 +34,8 @@ pub(super) use self::block_run::REPLICA_NODES_MAX;
 use self::block_table::{
     BlockTable, PREFETCH_BLOCKS, RANGES, TierChange, hash, range_of, stored_fingerprint,
 };
+#[cfg(test)]
+pub(super) use self::replica_node::{GROWTH_BLOCKS, SURPLUS_BLOCKS_MAX};
 use self::replica_node::{ReplicaNode, TIER_COUNT, tier_index};
 pub(crate) use self::resync::InventoryDigests;
 use super::deltas::{FingerprintDelta, unpack_runs};
@@ -83,6 +88,15 @@ struct ReplicaNodes {
     by_number: Vec<ReplicaNode>,
     /// Numbers of removed nodes, which are assigned again.
     free: BTreeSet<u16>,
+}
+
+/// Counts of the added replicas in one report.
+#[derive(Debug, Default)]
+struct AdditionCounts {
+    /// Replicas of blocks that the group did not list for the node.
+    new: u64,
+    /// The new replicas that the group has not listed, because the node has reached its limit.
+    skipped: u64,
 }
 
 /// A snapshot that is being written.
@@ -279,7 +293,7 @@ impl Directory {
         }
     }
 
-    /// Claims and retentions.
+    /// The claims and the replicated time.
     pub(crate) fn expiring(&self) -> &ExpiringState {
         &self.expiring
     }
@@ -295,7 +309,8 @@ impl Directory {
         if let Some(refused) = check_sequence(report.node_id, report.sequence) {
             return refused;
         }
-        let (node, incarnation) = (NodeId(report.node_id), Incarnation(report.incarnation));
+        let node = NodeId(report.node_id);
+        let incarnation = Incarnation(report.incarnation);
         let known = self.replica_nodes.find(node);
         let (current, next) = known.map_or_else(Default::default, |replica_node| {
             (replica_node.incarnation, replica_node.next_sequence)
@@ -305,7 +320,13 @@ impl Directory {
         }
         let unknown = incarnation > current || next == 0;
         if !unknown && report.sequence < next && !PlantedBug::DuplicateReportApplied.is_on() {
-            return outcome::report_applied(next, report);
+            return outcome::report_applied(v1::ReportApplied {
+                next_sequence: next,
+                // The group does not remember whether it has skipped blocks of this report.
+                skipped_added: report.is_directory_full,
+                surplus_blocks: known.map_or(0, ReplicaNode::surplus_blocks),
+                new_blocks: 0,
+            });
         }
         let is_synced = known.is_some_and(|replica_node| usize::from(replica_node.synced_ranges) == RANGES);
         if !report.reset {
@@ -324,27 +345,50 @@ impl Directory {
         replica_node.incarnation = incarnation;
         replica_node.next_sequence = report.sequence + 1;
         replica_node.synced_ranges = RANGES as u16;
-        self.change_all(number, deltas.filter(|delta| !(delta.added && report.skips_added)));
-        outcome::report_applied(report.sequence + 1, report)
+        replica_node.update_share(report.is_directory_full);
+        let blocks_max = replica_node.blocks_max(report.is_inventory);
+        let additions = self.change_all(number, deltas, blocks_max);
+        let replaces_blocks = report.is_directory_full && !report.is_inventory;
+        outcome::report_applied(v1::ReportApplied {
+            next_sequence: report.sequence + 1,
+            skipped_added: additions.skipped > 0,
+            surplus_blocks: self.replica_nodes.get_mut(number).surplus_blocks(),
+            new_blocks: if replaces_blocks { additions.new } else { 0 },
+        })
     }
 
-    fn change_all(&mut self, number: u16, mut deltas: impl Iterator<Item = FingerprintDelta>) {
+    /// Applies the changes of a node in their order. While the node has `blocks_max` blocks, further blocks are skipped.
+    fn change_all(
+        &mut self,
+        number: u16,
+        mut deltas: impl Iterator<Item = FingerprintDelta>,
+        blocks_max: u64,
+    ) -> AdditionCounts {
         let replica_node = self.replica_nodes.get_mut(number);
-        let (mut batch, mut hashes) =
-            (Vec::with_capacity(PREFETCH_BLOCKS), Vec::with_capacity(PREFETCH_BLOCKS));
+        let mut additions = AdditionCounts::default();
+        let mut batch = Vec::with_capacity(PREFETCH_BLOCKS);
+        let mut hashes = Vec::with_capacity(PREFETCH_BLOCKS);
         loop {
             batch.extend(deltas.by_ref().take(PREFETCH_BLOCKS));
             if batch.is_empty() {
-                return;
+                return additions;
             }
             hashes.extend(batch.iter().map(|delta| hash(&delta.fingerprint)));
             let slots = self.table.prefetch(&hashes);
             for ((delta, hash), slot) in batch.drain(..).zip(hashes.drain(..)).zip(&slots) {
-                let bit = tier_bit(delta.tier);
-                let tiers = |before| if delta.added { before | bit } else { before & !bit };
+                let is_at_limit = replica_node.block_count >= blocks_max;
+                let tiers = |before| tiers_after(before, &delta, is_at_limit);
                 let change = self.table.change(&delta.fingerprint, *slot, number, delta.payload_len, tiers);
                 replica_node.update_counts(hash, change);
-                if delta.added {
+                if !delta.added {
+                    continue;
+                }
+                if change.before == 0 {
+                    additions.new += 1;
+                }
+                if change.after == 0 {
+                    additions.skipped += 1;
+                } else {
                     self.expiring.block_stored(&delta.fingerprint);
                 }
             }
@@ -367,6 +411,7 @@ impl Directory {
         replica_node.incarnation = fence;
         replica_node.next_sequence = 0;
         replica_node.synced_ranges = 0;
+        replica_node.share_blocks = None;
         let before = replica_node.replica_count();
         let has_blocks = |replica_node: &ReplicaNode, range| {
             (0..TIER_COUNT).any(|tier| replica_node.digest(tier, range) != 0)
@@ -495,6 +540,18 @@ impl Directory {
 #[inline]
 pub(crate) fn tier_bit(tier: Tier) -> u8 {
     1 << tier_index(tier)
+}
+
+/// Returns the tiers on which a node has a block after a change. A node at its limit can add tiers of listed blocks only.
+#[inline]
+fn tiers_after(before: u8, delta: &FingerprintDelta, is_at_limit: bool) -> u8 {
+    if !delta.added {
+        return before & !tier_bit(delta.tier);
+    }
+    if before == 0 && is_at_limit {
+        return 0;
+    }
+    before | tier_bit(delta.tier)
 }
 
 fn check_sequence(node_id: u64, sequence: u64) -> Option<v1::Outcome> {

@@ -7,7 +7,13 @@ use crate::state::record::RecordError;
 
 /// Number of tiers on which a replica can be.
 pub(super) const TIER_COUNT: usize = Tier::ALL.len();
+/// Size of a record without its optional last field, the share.
 const RECORD_BYTES: usize = 8 + 8 + 8 + 2;
+/// Blocks that a node may add to a full group without evicting others, so that a node without listed blocks can share some
+/// too. They take about 60 KiB.
+pub(in crate::state) const GROWTH_BLOCKS: u64 = 4_096;
+/// Blocks beyond its share that a full group lists for a node. They cover the reports in flight before the node evicts.
+pub(in crate::state) const SURPLUS_BLOCKS_MAX: u64 = 32_768;
 
 /// One node. Its valid replicas all belong to one incarnation.
 #[derive(Debug)]
@@ -19,6 +25,10 @@ pub(super) struct ReplicaNode {
     /// Ranges below this one contain replicas of this incarnation. Those in the other ranges are from an earlier one
     /// and not valid.
     pub(super) synced_ranges: u16,
+    /// Blocks that the node may keep listed. `None` unless its last report found the directory full.
+    pub(super) share_blocks: Option<u64>,
+    /// Blocks with a replica on any tier of the node, derived from the blocks.
+    pub(super) block_count: u64,
     tiers: [TierUsage; TIER_COUNT],
 }
 
@@ -38,6 +48,8 @@ impl ReplicaNode {
             incarnation: Incarnation::default(),
             next_sequence: 0,
             synced_ranges: 0,
+            share_blocks: None,
+            block_count: 0,
             tiers: Default::default(),
         }
     }
@@ -45,6 +57,32 @@ impl ReplicaNode {
     /// Number of replicas, each on one tier.
     pub(super) fn replica_count(&self) -> u64 {
         self.tiers.iter().map(|tier| tier.blocks).sum()
+    }
+
+    /// Updates the share before a report is applied.
+    pub(super) fn update_share(&mut self, is_directory_full: bool) {
+        if !is_directory_full {
+            self.share_blocks = None;
+            return;
+        }
+        let share = self.share_blocks.unwrap_or(self.block_count + GROWTH_BLOCKS);
+        // A node that has removed many blocks loses their space, because other nodes may fill it.
+        self.share_blocks = Some(share.min(self.block_count + SURPLUS_BLOCKS_MAX));
+    }
+
+    /// Returns the number of blocks from which a report adds no further block.
+    pub(super) fn blocks_max(&self, is_inventory: bool) -> u64 {
+        match self.share_blocks {
+            None => u64::MAX,
+            // An inventory has old blocks, for which the node must not evict others.
+            Some(share) if is_inventory => share,
+            Some(share) => share + SURPLUS_BLOCKS_MAX,
+        }
+    }
+
+    /// Returns the number of listed blocks beyond the share.
+    pub(super) fn surplus_blocks(&self) -> u64 {
+        self.share_blocks.map_or(0, |share| self.block_count.saturating_sub(share))
     }
 
     /// Returns the payload bytes of the node's replicas on a tier.
@@ -60,7 +98,13 @@ impl ReplicaNode {
     /// Updates the totals after a change of one block.
     #[inline]
     pub(super) fn update_counts(&mut self, hash: u64, TierChange { before, after, payload_len }: TierChange) {
-        let (range, digest) = (range_of(hash), digest(hash));
+        if before == 0 && after != 0 {
+            self.block_count += 1;
+        } else if before != 0 && after == 0 {
+            self.block_count -= 1;
+        }
+        let range = range_of(hash);
+        let digest = digest(hash);
         for (position, tier) in self.tiers.iter_mut().enumerate() {
             let bit = 1 << position;
             match (before & bit != 0, after & bit != 0) {
@@ -88,12 +132,20 @@ impl ReplicaNode {
         out.extend_from_slice(&self.incarnation.0.to_le_bytes());
         out.extend_from_slice(&self.next_sequence.to_le_bytes());
         out.extend_from_slice(&self.synced_ranges.to_le_bytes());
+        if let Some(share) = self.share_blocks {
+            out.extend_from_slice(&share.to_le_bytes());
+        }
     }
 
     /// Decodes a record that [`Self::write`] wrote.
     pub(super) fn read(bytes: &[u8]) -> Result<Self, RecordError> {
-        let bytes: &[u8; RECORD_BYTES] =
-            bytes.try_into().map_err(|_| RecordError("a node record of the wrong length"))?;
+        const WRONG_LENGTH: RecordError = RecordError("a node record of the wrong length");
+        let (bytes, rest) = bytes.split_first_chunk::<RECORD_BYTES>().ok_or(WRONG_LENGTH)?;
+        let share_blocks = match rest.as_chunks::<8>() {
+            ([], []) => None,
+            ([share], []) => Some(u64::from_le_bytes(*share)),
+            _ => return Err(WRONG_LENGTH),
+        };
         let [node, incarnation, next_sequence] = [0, 8, 16].map(|at| {
             let mut number = [0; 8];
             number.copy_from_slice(&bytes[at..at + 8]);
@@ -104,7 +156,7 @@ impl ReplicaNode {
             return Err(RecordError("a node with more ranges than exist"));
         }
         let incarnation = Incarnation(incarnation);
-        Ok(Self { incarnation, next_sequence, synced_ranges, ..Self::new(NodeId(node)) })
+        Ok(Self { incarnation, next_sequence, synced_ranges, share_blocks, ..Self::new(NodeId(node)) })
     }
 }
 

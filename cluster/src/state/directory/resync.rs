@@ -109,12 +109,14 @@ impl Directory {
         differing
     }
 
-    /// Ends the claims on blocks that a returned node has, and has their retentions sent to it.
+    /// Ends the claims on blocks that a returned node has.
     fn confirm_replicas_of(&mut self, node: NodeId) {
-        let is_replicated = |id: &&BlockId| self.replicas(id).iter().any(|replica| replica.node == node);
-        let blocks = self.expiring.claims().blocks().chain(self.expiring.retentions().blocks());
-        let replicated: Vec<BlockId> = blocks.filter(is_replicated).copied().collect();
-        replicated.iter().for_each(|id| self.expiring.block_stored(&Fingerprint::of(id)));
+        let claimed: Vec<BlockId> = self.expiring.claims().blocks().copied().collect();
+        for id in &claimed {
+            if self.replicas(id).iter().any(|replica| replica.node == node) {
+                self.expiring.block_stored(&Fingerprint::of(id));
+            }
+        }
     }
 }
 

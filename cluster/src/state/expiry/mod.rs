@@ -1,11 +1,10 @@
-//! State that expires by replicated time: in a directory group, claims and retentions. Pins belong to the control group
+//! State that expires by replicated time: in a directory group, the claims. Pins belong to the control group
 //! and share [`ExpiryQueue`].
 //!
 //! The replicated time of a group is the latest stamp of the commands that it has applied, so all replicas expire the
 //! same entries at the same position of the log.
 
 pub(super) mod claims;
-pub(super) mod retentions;
 
 use std::collections::BTreeSet;
 
@@ -14,7 +13,6 @@ use v1::RefusalReason;
 use v1::command::Body;
 
 use self::claims::Claims;
-use self::retentions::Retentions;
 use super::outcome::{self, done, refused};
 use super::record::{RecordError, RecordKey};
 use crate::planted_bugs::PlantedBug;
@@ -24,10 +22,9 @@ use crate::planted_bugs::PlantedBug;
 pub(crate) struct ExpiringState {
     /// The replicated time: the latest stamp that was applied.
     time_ms: u64,
-    /// The last claim token or retention number that was issued. The next one is greater.
+    /// The last claim token that was issued. The next one is greater.
     last_number: u64,
     claims: Claims,
-    retentions: Retentions,
 }
 
 impl ExpiringState {
@@ -44,17 +41,9 @@ impl ExpiringState {
         &mut self.claims
     }
 
-    pub(crate) fn retentions(&self) -> &Retentions {
-        &self.retentions
-    }
-
-    pub(super) fn retentions_mut(&mut self) -> &mut Retentions {
-        &mut self.retentions
-    }
-
     /// When the next entry expires.
     pub(super) fn next_expiry_ms(&self) -> Option<u64> {
-        self.claims.next_expiry_ms().into_iter().chain(self.retentions.next_expiry_ms()).min()
+        self.claims.next_expiry_ms()
     }
 
     /// Advances the replicated time, never back, and removes expired entries.
@@ -63,20 +52,18 @@ impl ExpiringState {
         self.time_ms = latest_ms;
         let late_ms = if PlantedBug::ExpiredClaimKept.is_on() { 200 } else { 0 };
         self.claims.expire(self.time_ms.saturating_sub(late_ms));
-        self.retentions.expire(self.time_ms);
     }
 
-    /// Ends the claims on a block that a node has stored, and has its retention sent to that node.
+    /// Ends the claims on a block that a node has stored.
     pub(super) fn block_stored(&mut self, fingerprint: &Fingerprint) {
         self.claims.end_by_fingerprint(fingerprint);
-        self.retentions.mark_changed(fingerprint);
     }
 
     /// Applies a command. `has_live_replica` is true if the command claims a block that a serving node has.
     pub(super) fn apply(&mut self, body: &Body, has_live_replica: bool) -> v1::Outcome {
         let now_ms = self.time_ms;
         let last = &mut self.last_number;
-        let mut next_number = || {
+        let next_number = || {
             *last += 1;
             *last
         };
@@ -100,7 +87,6 @@ impl ExpiringState {
                 Some(id) => self.claims.release(id, release.token),
                 None => malformed_key(),
             },
-            Body::SetRetention(set) => self.retentions.set(now_ms, set, &mut next_number),
             Body::AdvanceTime(_) => done(true),
             _ => outcome::wrong_group(),
         }
@@ -115,7 +101,6 @@ impl ExpiringState {
                 self.has_clock()
             }
             RecordKey::Claim(id) => self.claims.read_record(id, out),
-            RecordKey::Retention(id) => self.retentions.read_record(id, out),
             _ => false,
         }
     }
@@ -131,7 +116,6 @@ impl ExpiringState {
                 Ok(())
             }
             RecordKey::Claim(id) => self.claims.restore(id, value),
-            RecordKey::Retention(id) => self.retentions.restore(id, value),
             _ => Err(RecordError("a control record in a directory group")),
         }
     }
@@ -142,7 +126,7 @@ impl ExpiringState {
 
     pub(super) fn record_keys(&self) -> impl Iterator<Item = RecordKey> {
         let clock = self.has_clock().then_some(RecordKey::Clock);
-        clock.into_iter().chain(self.claims.record_keys()).chain(self.retentions.record_keys())
+        clock.into_iter().chain(self.claims.record_keys())
     }
 }
 

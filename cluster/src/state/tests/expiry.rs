@@ -1,16 +1,15 @@
 //! State that expires by replicated time, and pin quotas: tables of transitions.
 
-use hearth_proto::{BlockId, BlockKey, GroupId, NamespaceId, Priority, Retention, Tier, limits, v1};
+use hearth_proto::{BlockId, BlockKey, GroupId, NamespaceId, Tier, limits, v1};
 use v1::RefusalReason;
 use v1::command::Body;
 use v1::outcome::Kind;
 
-use super::{apply, as_control, as_directory, control, refusal, report};
+use super::{apply, as_control, control, refusal, report};
 use crate::state::command::pack_keys;
 use crate::state::control::namespaces::{NAMESPACE_NAME_BYTES_MAX, NAMESPACES_MAX};
 use crate::state::control::pins::{PIN_TTL_MS_MAX, PINNED_BLOCKS_MAX, PINS_MAX};
 use crate::state::expiry::claims::CLAIMS_MAX;
-use crate::state::expiry::retentions::{RETENTION_SWEEP_MAX, RETENTIONS_MAX};
 use crate::state::record::PinId;
 use crate::state::{InventoryDigests, RecordKey, State};
 
@@ -84,11 +83,6 @@ pub(super) fn renew(number: u8, token: u64, ttl_ms: u64) -> Body {
 
 pub(super) fn release(number: u8, token: u64) -> Body {
     Body::ReleaseClaim(v1::ReleaseClaim { namespace_id: 0, key: key(number).0.to_vec().into(), token })
-}
-
-pub(super) fn retention(keys: &[u8], priority: u32, duration_ms: u64) -> Body {
-    let keys: Vec<BlockKey> = keys.iter().map(|number| key(*number)).collect();
-    Body::SetRetention(v1::SetRetention { namespace_id: 0, keys: pack_keys(&keys), priority, duration_ms })
 }
 
 fn done(changed: bool) -> Kind {
@@ -213,7 +207,7 @@ fn invalid_namespaces_are_refused() {
 fn invalid_policies_are_refused() {
     let mut state = control();
     let put = |replicas, ramp_ms| {
-        let policy = v1::ClusterPolicy { replicas, repair_bytes_per_second: 5, ramp_ms };
+        let policy = v1::ClusterPolicy { replicas, transfer_bytes_per_second: 5, ramp_ms };
         Body::PutPolicy(v1::PutPolicy { policy: Some(policy) })
     };
     assert_eq!(apply(&mut state, 1, put(2, 10)), done(true));
@@ -468,52 +462,11 @@ fn invalid_claims_are_refused_and_claims_are_bounded() {
 }
 
 #[test]
-fn a_retention_lasts_until_it_expires_or_is_replaced() {
+fn a_retention_in_the_snapshot_of_an_earlier_version_is_ignored() {
     let mut state = directory();
-    let find = |state: &State, number, now_ms| {
-        let found = as_directory(state).expiring().retentions().find(&block(0, number), now_ms);
-        found.map(|retention: Retention| (retention.priority.value(), retention.duration_ms))
-    };
-    assert_eq!(apply(&mut state, 100, retention(&[1, 2], 80, 1_000)), done(true));
-    assert_eq!(state.take_effects().retention_changes, [block(0, 1), block(0, 2)]);
-    assert_eq!(find(&state, 1, 400), Some((80, Some(700))));
-    assert_eq!(find(&state, 1, 1_100), None, "it has expired before it is removed");
-    apply(&mut state, 200, retention(&[2], u32::from(Priority::MAX.value()), 0));
-    apply(&mut state, 1_100, time());
-    assert_eq!((find(&state, 1, 400), find(&state, 2, u64::MAX)), (None, Some((100, None))));
-    for bad in
-        [retention(&[], 5, 0), retention(&[1], 101, 0), retention(&[1], 256, 0), retention(&[1], 5, u64::MAX)]
-    {
-        assert_eq!(refusal(&apply(&mut state, 1, bad)), RefusalReason::Malformed);
-    }
-}
-
-#[test]
-fn the_oldest_retentions_are_dropped_beyond_the_limit() {
-    let mut state = directory();
-    let numbered = |number: usize| {
-        let mut key = [3; 32];
-        key[..8].copy_from_slice(&(number as u64).to_le_bytes());
-        BlockKey(key)
-    };
-    let chains = RETENTIONS_MAX / limits::CHAIN_BLOCKS_MAX;
-    for chain in 0..=chains {
-        let from = chain * limits::CHAIN_BLOCKS_MAX;
-        let keys: Vec<BlockKey> = (from..from + limits::CHAIN_BLOCKS_MAX).map(numbered).collect();
-        let set = v1::SetRetention { namespace_id: 0, keys: pack_keys(&keys), priority: 9, duration_ms: 50 };
-        assert_eq!(apply(&mut state, 1, Body::SetRetention(set)), done(true));
-    }
-    let retentions = |state: &State| as_directory(state).expiring().retentions().blocks().count();
-    assert_eq!(retentions(&state), RETENTIONS_MAX);
-    let find = |number| {
-        let id = BlockId { namespace: NamespaceId::DEFAULT, key: numbered(number) };
-        as_directory(&state).expiring().retentions().find(&id, 1)
-    };
-    assert!(find(0).is_none() && find(limits::CHAIN_BLOCKS_MAX).is_some());
-    // They expire together, and are removed a part at a time.
-    apply(&mut state, 51, time());
-    assert_eq!(retentions(&state), RETENTIONS_MAX - RETENTION_SWEEP_MAX);
-    assert_eq!(state.next_expiry_ms(), Some(51));
+    let key = [&[20][..], &[0; 4], &[1; 32]].concat();
+    state.restore(&key, &[1; 17]).unwrap();
+    assert_eq!(state.encode(), directory().encode());
 }
 
 #[test]
@@ -527,18 +480,12 @@ fn a_block_report_advances_the_time() {
 #[test]
 fn damaged_records_of_expiring_state_are_refused() {
     let id = block(0, 1);
-    let mut number_twice = directory();
     let record = [1u64.to_le_bytes(), 0u64.to_le_bytes()].concat();
-    let retention = [&record[..], &[50]].concat();
-    number_twice.restore(&RecordKey::Retention(id).encode(), &retention).unwrap();
-    assert!(number_twice.restore(&RecordKey::Retention(block(0, 2)).encode(), &retention).is_err());
     for (key, value) in [
         (RecordKey::Clock, vec![0; 15]),
         (RecordKey::Claim(id), record.clone()),
         (RecordKey::Claim(id), vec![0; 15]),
         (RecordKey::Claim(id), [&record[..], &[7; limits::CLAIMANT_BYTES_MAX + 1]].concat()),
-        (RecordKey::Retention(id), record.clone()),
-        (RecordKey::Retention(id), [&record[..], &[101]].concat()),
         (RecordKey::Pin(NamespaceId(0), [1; 16]), vec![]),
     ] {
         assert!(directory().restore(&key.encode(), &value).is_err(), "{key:?} {value:?}");

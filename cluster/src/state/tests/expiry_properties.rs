@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use v1::command::Body;
 use v1::outcome::Kind;
 
-use super::expiry::{claim_with, delete, key, namespace, pin, release, renew, retention, time, unpin};
+use super::expiry::{claim_with, delete, key, namespace, pin, release, renew, time, unpin};
 use super::properties::restored;
 use super::{apply, as_control, as_directory, control, report};
 use crate::state::State;
@@ -22,9 +22,6 @@ fn directory_command() -> impl Strategy<Value = Body> {
         }),
         2 => (block.clone(), 0..8u64, 100..900u64).prop_map(|(block, token, ttl)| renew(block, token, ttl)),
         1 => (block.clone(), 0..8u64).prop_map(|(block, token)| release(block, token)),
-        1 => (block.clone(), 0..99u32, 0..500u64).prop_map(|(block, priority, ms)| {
-            retention(&[block, block + 1], priority, ms)
-        }),
         1 => Just(time()),
         1 => (block, 1..3u64, 1..3u64, any::<bool>()).prop_map(|(block, node, incarnation, added)| {
             let id = BlockId { namespace: NamespaceId::DEFAULT, key: key(block) };

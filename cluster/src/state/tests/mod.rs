@@ -2,6 +2,7 @@
 
 mod expiry;
 mod expiry_properties;
+mod full_directory;
 mod properties;
 mod shares;
 
@@ -227,12 +228,13 @@ pub(super) fn report(node: u64, incarnation: u64, sequence: u64, reset: bool, de
         sequence,
         reset,
         runs,
-        skips_added: false,
+        is_directory_full: false,
+        is_inventory: false,
     })
 }
 
 fn next(next_sequence: u64) -> Kind {
-    Kind::ReportApplied(v1::ReportApplied { next_sequence, skipped_added: false })
+    Kind::ReportApplied(v1::ReportApplied { next_sequence, ..Default::default() })
 }
 
 fn gap(next_sequence: u64) -> Kind {
@@ -510,8 +512,15 @@ fn malformed_reports_are_refused() {
     let mut state = State::new(GroupId::DIRECTORY);
     let good = pack_runs([delta(1, Tier::Host, true)].into_iter());
     for (runs, sequence) in [(good.slice(1..), 1), (good.clone(), 0), (good, u64::MAX)] {
-        let report =
-            v1::BlockReport { node_id: 1, incarnation: 1, sequence, reset: true, runs, skips_added: false };
+        let report = v1::BlockReport {
+            node_id: 1,
+            incarnation: 1,
+            sequence,
+            reset: true,
+            runs,
+            is_directory_full: false,
+            is_inventory: false,
+        };
         // The stamp is zero, because a later one would advance the time of the state.
         assert_eq!(refusal(&apply(&mut state, 0, Body::BlockReport(report))), RefusalReason::Malformed);
     }

@@ -1,21 +1,20 @@
-//! Shares of namespaces in the tables of pins, claims and retentions (INV-TENANT).
+//! Shares of namespaces in the tables of pins and claims (INV-TENANT).
 
 use std::ops::Range;
 
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
-use hearth_proto::{BlockId, BlockKey, GroupId, NamespaceId, v1};
+use hearth_proto::{BlockKey, GroupId, v1};
 use v1::RefusalReason;
 use v1::command::Body;
 use v1::outcome::Kind;
 
 use super::expiry::namespace;
 use super::properties::restored;
-use super::{as_directory, control, refusal};
+use super::{control, refusal};
 use crate::state::State;
 use crate::state::command::pack_keys;
 use crate::state::control::pins::PINNED_BLOCKS_MAX;
 use crate::state::expiry::claims::CLAIMS_MAX;
-use crate::state::expiry::retentions::RETENTIONS_MAX;
 
 fn apply(state: &mut State, body: Body) -> Kind {
     super::apply(state, 10, body)
@@ -43,18 +42,6 @@ fn claim(namespace_id: u32, number: usize) -> Body {
     })
 }
 
-fn retain(state: &mut State, namespace_id: u32, numbers: Range<usize>) {
-    for chain in numbers.map(key).collect::<Vec<_>>().chunks(CHAIN_BLOCKS_MAX) {
-        let set = v1::SetRetention { namespace_id, keys: pack_keys(chain), priority: 9, duration_ms: 0 };
-        assert!(matches!(apply(state, Body::SetRetention(set)), Kind::Done(_)));
-    }
-}
-
-fn count_retained(state: &State, namespace: u32, numbers: Range<usize>) -> usize {
-    let blocks = numbers.map(|number| BlockId { namespace: NamespaceId(namespace), key: key(number) });
-    blocks.filter(|id| as_directory(state).expiring().retentions().find(id, 10).is_some()).count()
-}
-
 #[test]
 fn a_namespace_at_its_share_of_pins_can_only_repeat_or_reduce_them() {
     let mut state = control();
@@ -80,20 +67,4 @@ fn a_namespace_at_its_share_of_claims_can_only_repeat_them() {
     let mut state = restored(GroupId::DIRECTORY, &state.encode());
     assert_eq!(refusal(&apply(&mut state, claim(0, CLAIMS_MAX))), RefusalReason::Limit);
     assert!(is_granted(&mut state, claim(0, 0)) && is_granted(&mut state, claim(1, 0)));
-}
-
-#[test]
-fn the_namespace_with_most_retentions_loses_its_oldest() {
-    let mut state = State::new(GroupId::DIRECTORY);
-    retain(&mut state, 1, 0..100);
-    retain(&mut state, 2, 0..RETENTIONS_MAX);
-    assert_eq!((count_retained(&state, 1, 0..100), count_retained(&state, 2, 0..101)), (100, 1));
-    let mut state = restored(GroupId::DIRECTORY, &state.encode());
-    retain(&mut state, 2, 500..600);
-    assert_eq!(count_retained(&state, 2, 0..101), 1, "a changed retention needs no space");
-    retain(&mut state, 1, 100..150);
-    assert_eq!((count_retained(&state, 1, 0..150), count_retained(&state, 2, 0..151)), (150, 1));
-    retain(&mut state, 3, 0..RETENTIONS_MAX);
-    let counts = [1, 2, 3].map(|namespace| count_retained(&state, namespace, 0..RETENTIONS_MAX));
-    assert_eq!(counts, [150, (RETENTIONS_MAX - 150) / 2, (RETENTIONS_MAX - 150) / 2]);
 }

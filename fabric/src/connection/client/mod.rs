@@ -16,7 +16,7 @@ use hearth_proto::frame::{
     BlockStatus, Body, GetInto, Hello, RequestTrace, TierBits, TracedOperation, VERSION, VERSION_MIN,
 };
 use hearth_proto::limits::CONNECTION_REQUESTS_MAX;
-use hearth_proto::{BlockKey, ClusterId, Incarnation, TraceParent, Urgency};
+use hearth_proto::{BlockKey, ClusterId, Incarnation, Retention, TraceParent, Urgency};
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
 
@@ -306,10 +306,12 @@ async fn handshake<I: ReadHalf, O: WriteHalf>(
     })
 }
 
-fn encode_frame(request_id: u64, body: &Body) -> ClientCommand {
+/// Returns the id and the command of a request about keys, or the outcome of one that the session has refused.
+fn command_of(opened: Result<(u64, Body), BlockStatus>) -> Result<(u64, ClientCommand), Vec<RequestOutcome>> {
+    let (request_id, body) = opened.map_err(|status| vec![RequestOutcome::Failed(status)])?;
     let mut frame = Vec::new();
     body.encode(request_id, 0, &mut frame);
-    ClientCommand::Frame(frame)
+    Ok((request_id, ClientCommand::Frame(frame)))
 }
 
 impl Transport for Connection {
@@ -352,10 +354,7 @@ impl Transport for Connection {
 
     async fn contains(&self, keys: Vec<BlockKey>, deadline: Instant) -> Result<Vec<TierBits>, BlockStatus> {
         let mut call = self.call(1, deadline, |state, sink| {
-            let opened = state.session().open_contains(keys, Instant::now(), deadline, sink);
-            opened
-                .map(|(request_id, body)| (request_id, encode_frame(request_id, &body)))
-                .map_err(|status| vec![RequestOutcome::Failed(status)])
+            command_of(state.session().open_contains(keys, Instant::now(), deadline, sink))
         });
         match call.next().await {
             Some(RequestOutcome::Contains(tiers)) => Ok(tiers),
@@ -366,20 +365,26 @@ impl Transport for Connection {
 
     async fn remove(&self, keys: Vec<BlockKey>, deadline: Instant) -> Result<Vec<BlockStatus>, BlockStatus> {
         let call = self.call(1, deadline, |state, sink| {
-            let opened = state.session().open_remove(keys, Instant::now(), deadline, sink);
-            opened
-                .map(|(request_id, body)| (request_id, encode_frame(request_id, &body)))
-                .map_err(|status| vec![RequestOutcome::Failed(status)])
+            command_of(state.session().open_remove(keys, Instant::now(), deadline, sink))
         });
         statuses_of(call).await
     }
 
     async fn demote(&self, keys: Vec<BlockKey>, deadline: Instant) -> Result<Vec<BlockStatus>, BlockStatus> {
         let call = self.call(1, deadline, |state, sink| {
-            let opened = state.session().open_demote(keys, Instant::now(), deadline, sink);
-            opened
-                .map(|(request_id, body)| (request_id, encode_frame(request_id, &body)))
-                .map_err(|status| vec![RequestOutcome::Failed(status)])
+            command_of(state.session().open_demote(keys, Instant::now(), deadline, sink))
+        });
+        statuses_of(call).await
+    }
+
+    async fn retain(
+        &self,
+        keys: Vec<BlockKey>,
+        retention: Retention,
+        deadline: Instant,
+    ) -> Result<Vec<BlockStatus>, BlockStatus> {
+        let call = self.call(1, deadline, |state, sink| {
+            command_of(state.session().open_retain(keys, retention, Instant::now(), deadline, sink))
         });
         statuses_of(call).await
     }
@@ -393,7 +398,7 @@ impl Transport for Connection {
     }
 }
 
-/// Waits for the statuses of a removal or a demotion.
+/// Waits for the statuses of a `Remove`, a `Demote` or a `Retain`.
 async fn statuses_of(mut call: Call) -> Result<Vec<BlockStatus>, BlockStatus> {
     match call.next().await {
         Some(RequestOutcome::Remove(statuses)) => Ok(statuses),

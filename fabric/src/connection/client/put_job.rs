@@ -4,8 +4,9 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use hearth_proto::AckLevel;
-use hearth_proto::frame::RequestTrace;
+use hearth_proto::frame::{PutBlock, RequestTrace};
 
+use crate::session::remaining_ms;
 use crate::transport::PutItem;
 
 /// The unsent blocks of one put.
@@ -27,6 +28,21 @@ pub(super) struct OutgoingBlock {
     pub(super) deadline: Instant,
     /// The trace of the put, if this is its first block.
     pub(super) trace: Option<RequestTrace>,
+}
+
+impl OutgoingBlock {
+    /// Returns the fields that all frames of a put have in common.
+    pub(super) fn put_head(&self, crc32: u32, now: Instant) -> PutBlock {
+        PutBlock {
+            index: self.index,
+            ack: self.item.ack,
+            retention: self.item.retention,
+            depth: self.item.depth,
+            deadline_ms: remaining_ms(now, self.deadline),
+            key: self.item.key,
+            crc32,
+        }
+    }
 }
 
 impl PutJob {

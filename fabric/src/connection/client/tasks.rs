@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_proto::frame::{
-    BlockStatus, Body, CopyBlock, FetchBlock, FetchCopy, LeasedBlock, OfferBlock, PlacedBlock, PutBlock,
+    BlockStatus, Body, CopyBlock, FetchBlock, FetchCopy, LeasedBlock, OfferBlock, PlacedBlock, PutStored,
     ReceivedBytes,
 };
 use hearth_proto::limits::RECEIVED_BYTES_STEP;
@@ -23,7 +23,7 @@ use crate::connection::{ConnectionError, ReadHalf, WriteBatch, WriteHalf};
 use crate::copy_crc32;
 use crate::drivers::counters::count_cpu_bytes;
 use crate::gpu::{ArrivedBlock, GpuPath};
-use crate::session::{IncomingBlock, PayloadAction, remaining_ms};
+use crate::session::{IncomingBlock, PayloadAction};
 use crate::shm::StagingBuf;
 use crate::transport::PutItem;
 
@@ -182,6 +182,8 @@ async fn read_answer(
         | Body::Contains(_)
         | Body::Remove(_)
         | Body::Demote(_)
+        | Body::Retain(_)
+        | Body::PutStored(_)
         | Body::CopyBlock(_)
         | Body::ReturnLeases(_)
         | Body::OfferBlock(_)
@@ -410,12 +412,24 @@ fn push_block(
     mut block: OutgoingBlock,
     now: Instant,
 ) -> Option<OutgoingBlock> {
-    let (len, item) = (block.item.payload.len(), &mut block.item);
-    let shared =
-        state.shm.as_ref().filter(|_| item.copy_of.is_none()).and_then(|_| state.memory.staging().ok());
-    if let Some(staging) = shared.as_ref().filter(|staging| staging.offset_of(&item.payload).is_none()) {
-        // If no memory is free, the socket is hardly slower.
-        staging.try_allocate(len).into_iter().for_each(|staged| stage(item, staged));
+    let request_id = block.request_id;
+    let len = block.item.payload.len();
+    if block.item.is_stored {
+        push_trace(batch, &block);
+        let stored = PutStored { block: block.put_head(0, now), len: len as u32 };
+        batch.push(request_id, &Body::PutStored(stored), None);
+        return None;
+    }
+    let item = &mut block.item;
+    // The frame for shared memory cannot name the namespace of a copy.
+    let may_share = state.shm.is_some() && item.copy_of.is_none();
+    let shared = if may_share { state.memory.staging().ok() } else { None };
+    // If no memory is free, the socket is hardly slower.
+    if let Some(staging) = &shared
+        && staging.offset_of(&item.payload).is_none()
+        && let Some(staged) = staging.try_allocate(len)
+    {
+        stage(item, staged);
     }
     if let Some(staging) =
         state.exposed_memory.as_ref().and_then(|exposed| exposed.staging_for(&item.payload))
@@ -423,37 +437,37 @@ fn push_block(
         let Some(staged) = staging.try_allocate(len) else { return Some(block) };
         stage(item, staged);
     }
-    let OutgoingBlock { request_id, index, item, deadline, trace } = block;
-    if let Some(trace) = trace {
-        batch.push(request_id, &Body::Trace(trace), None);
-    }
-    let block = PutBlock {
-        index,
-        ack: item.ack,
-        retention: item.retention,
-        depth: item.depth,
-        deadline_ms: remaining_ms(now, deadline),
-        key: item.key,
-        crc32: item.crc32.unwrap_or_else(|| copy_crc32::checksum(0, &item.payload)),
-    };
+    let crc32 = item.crc32.unwrap_or_else(|| copy_crc32::checksum(0, &item.payload));
+    push_trace(batch, &block);
+    let put = block.put_head(crc32, now);
+    let item = block.item;
     let offset = shared.and_then(|staging| staging.offset_of(&item.payload));
     let remote = state.exposed_memory.as_ref().and_then(|exposed| exposed.remote_payload(&item.payload));
-    let fetch = remote.map(|memory| FetchBlock { block, len: len as u32, memory });
+    let fetch = remote.map(|memory| FetchBlock { block: put, len: len as u32, memory });
     let body = match (offset, fetch, item.copy_of) {
-        (Some(offset), ..) => Body::OfferBlock(OfferBlock { block, len: len as u32, offset: offset as u64 }),
+        (Some(offset), ..) => {
+            Body::OfferBlock(OfferBlock { block: put, len: len as u32, offset: offset as u64 })
+        }
         (None, Some(fetch), None) => Body::FetchBlock(fetch),
-        (None, Some(fetch), Some(namespace)) => Body::FetchCopy(FetchCopy { namespace, fetch }),
-        (None, None, None) => Body::PutBlock(block),
-        (None, None, Some(namespace)) => Body::CopyBlock(CopyBlock { namespace, block }),
+        (None, Some(fetch), Some(head)) => Body::FetchCopy(FetchCopy { head, fetch }),
+        (None, None, None) => Body::PutBlock(put),
+        (None, None, Some(head)) => Body::CopyBlock(CopyBlock { head, block: put }),
     };
     if offset.is_some() || fetch.is_some() {
-        state.offered().insert((request_id, index), item.payload);
+        state.offered().insert((request_id, put.index), item.payload);
         batch.push_out_of_band(request_id, &body, len);
     } else {
         count_cpu_bytes(len);
         batch.push(request_id, &body, Some(item.payload));
     }
     None
+}
+
+/// Appends the trace of a put, if `block` is its first block. The frame of that block must follow directly.
+fn push_trace(batch: &mut WriteBatch<Bytes>, block: &OutgoingBlock) {
+    if let Some(trace) = block.trace {
+        batch.push(block.request_id, &Body::Trace(trace), None);
+    }
 }
 
 /// Replaces the payload of a block by a copy in staging memory.

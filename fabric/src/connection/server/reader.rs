@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::Either;
 use hearth_proto::frame::{
-    BlockStatus, Body, CopyBlock, FetchBlock, FetchCopy, Get, GetInto, Goodbye, GoodbyeReason, Header, Hello,
-    HelloAck, KeysRequest, OfferBlock, PutBlock, PutEntry, ReceivedBytes, RemoteMemory, RemoveReply,
-    ReturnLeases, negotiate,
+    BlockStatus, Body, CopyBlock, CopyHead, FetchBlock, FetchCopy, Get, GetInto, Goodbye, GoodbyeReason,
+    Header, Hello, HelloAck, KeysRequest, OfferBlock, PutBlock, PutEntry, PutStored, ReceivedBytes,
+    RemoteMemory, RemoveReply, Retain, ReturnLeases, negotiate,
 };
 use hearth_proto::limits::{
     BLOCK_BYTES_MAX, CALL_DEADLINE_MS_MAX, CONNECTION_BLOCKS_IN_FLIGHT_MAX, DEADLINE_GRACE_MS,
 };
-use hearth_proto::{AckLevel, BlockKey, Generation, NamespaceId};
+use hearth_proto::{AckLevel, Generation, NamespaceId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -198,8 +198,7 @@ struct IncomingPut {
     block: PutBlock,
     len: usize,
     source: PayloadSource,
-    namespace: NamespaceId,
-    is_copy: bool,
+    copy_of: Option<CopyHead>,
 }
 
 /// Location of the payload of a put.
@@ -294,6 +293,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
                 self.receive_put(request_id, self.incoming_put(block, payload_len, PayloadSource::Stream))
                     .await
             }
+            Body::PutStored(stored) => self.put_stored(request_id, stored).await,
             Body::OfferBlock(OfferBlock { block, len, offset }) => {
                 self.receive_put(
                     request_id,
@@ -304,13 +304,13 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             Body::CopyBlock(_) | Body::FetchCopy(_) if !self.caller.may_copy() => {
                 Err(ConnectionError::Unexpected)
             }
-            Body::CopyBlock(CopyBlock { namespace, block }) => {
+            Body::CopyBlock(CopyBlock { head, block }) => {
                 let put = self.incoming_put(block, payload_len, PayloadSource::Stream);
-                self.receive_put(request_id, IncomingPut { namespace, is_copy: true, ..put }).await
+                self.receive_put(request_id, IncomingPut { copy_of: Some(head), ..put }).await
             }
-            Body::FetchCopy(FetchCopy { namespace, fetch }) if self.rdma.is_some() => {
+            Body::FetchCopy(FetchCopy { head, fetch }) if self.rdma.is_some() => {
                 let put = self.incoming_put(fetch.block, fetch.len, PayloadSource::Rdma(fetch.memory));
-                self.receive_put(request_id, IncomingPut { namespace, is_copy: true, ..put }).await
+                self.receive_put(request_id, IncomingPut { copy_of: Some(head), ..put }).await
             }
             Body::ReturnLeases(ReturnLeases { lease_ids }) => {
                 self.send_command(ServerCommand::ReleaseLeases(lease_ids)).await
@@ -325,10 +325,18 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             }
             Body::Remove(keys) => self.remove(request_id, keys).await,
             Body::Demote(keys) => {
-                let demote = |key: &BlockKey| self.service.demote(self.namespace, *key);
-                let reply = RemoveReply { statuses: keys.keys.iter().map(demote).collect() };
-                self.send_command(ServerCommand::Reply(Reply::Frame(request_id, Body::RemoveReply(reply))))
-                    .await
+                let mut statuses = Vec::with_capacity(keys.keys.len());
+                for key in keys.keys {
+                    statuses.push(self.service.demote(self.namespace, key));
+                }
+                self.send_statuses(request_id, statuses).await
+            }
+            Body::Retain(Retain { retention, request }) => {
+                let mut statuses = Vec::with_capacity(request.keys.len());
+                for key in request.keys {
+                    statuses.push(self.service.retain(self.namespace, key, retention));
+                }
+                self.send_statuses(request_id, statuses).await
             }
             Body::Cancel => self.send_command(ServerCommand::Cancel(request_id)).await,
             Body::Goodbye(goodbye) => Err(ConnectionError::Goodbye(goodbye)),
@@ -352,6 +360,26 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.commands.send(command).await.map_err(|_| ConnectionError::Stalled)
     }
 
+    /// Answers a request about keys with one status for each.
+    async fn send_statuses(
+        &self,
+        request_id: u64,
+        statuses: Vec<BlockStatus>,
+    ) -> Result<(), ConnectionError> {
+        let body = Body::RemoveReply(RemoveReply { statuses });
+        self.send_command(ServerCommand::Reply(Reply::Frame(request_id, body))).await
+    }
+
+    /// Answers one block of a put with the reason why it is not stored.
+    async fn refuse_put(
+        &self,
+        request_id: u64,
+        index: u32,
+        status: BlockStatus,
+    ) -> Result<(), ConnectionError> {
+        self.send_command(ServerCommand::Reply(Reply::Put(request_id, put_entry(index, Err(status))))).await
+    }
+
     fn get_job(&self, request_id: u64, get: Get, places: Vec<Option<RemoteMemory>>) -> GetJob {
         let current = self.service.peer_info().incarnation;
         let is_stale = get.incarnation.0 != 0 && get.incarnation != current;
@@ -367,21 +395,20 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
     }
 
     fn incoming_put(&self, block: PutBlock, len: u32, source: PayloadSource) -> IncomingPut {
-        IncomingPut { block, len: len as usize, source, namespace: self.namespace, is_copy: false }
+        IncomingPut { block, len: len as usize, source, copy_of: None }
     }
 
     /// Receives the payload of a put into a slot, or discards it if no slot is free in time.
     async fn receive_put(&mut self, request_id: u64, put: IncomingPut) -> Result<(), ConnectionError> {
-        let IncomingPut { block, len, source, namespace, is_copy } = put;
+        let IncomingPut { block, len, source, copy_of } = put;
+        let namespace = copy_of.map_or(self.namespace, |head| head.namespace);
         let deadline = deadline(block.deadline_ms);
-        let refusal =
-            |status| ServerCommand::Reply(Reply::Put(request_id, put_entry(block.index, Err(status))));
         let (mut slot, permit, held) =
             match self.reserve_slot(namespace, len, source, block.ack, deadline).await {
                 Ok(slot) => slot,
                 Err(status) => {
                     self.reader.skip_payload().await?;
-                    return self.send_command(refusal(status)).await;
+                    return self.refuse_put(request_id, block.index, status).await;
                 }
             };
         self.traces.record_payload(request_id, len);
@@ -395,7 +422,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
                     // This releases the memory and keeps the connection for the frames behind the payload.
                     drop((slot, permit, held));
                     self.reader.skip_payload().await?;
-                    return self.send_command(refusal(BlockStatus::DeadlineExceeded)).await;
+                    return self.refuse_put(request_id, block.index, BlockStatus::DeadlineExceeded).await;
                 }
                 computed_crc32
             }
@@ -416,15 +443,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             _ => Either::Right(ready(Ok(slot))),
         };
         let service = Arc::clone(&self.service);
-        let request = PutRequest {
-            key: block.key,
-            crc32: block.crc32,
-            computed_crc32,
-            ack: block.ack,
-            retention: block.retention,
-            depth: block.depth,
-            is_copy,
-        };
+        let request = PutRequest { computed_crc32, copy_of, ..put_request(&block) };
         let reply: ReplyFuture<S::Lease> = Box::pin(async move {
             let _permit = permit;
             // No deadline ends this early: the reply confirms to the client that its memory is no longer read.
@@ -434,6 +453,34 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             };
             drop(held);
             let put = service.put(namespace, request, slot, deadline);
+            let result = tokio::time::timeout_at(deadline.into(), put).await;
+            let result = result.unwrap_or(Err(BlockStatus::DeadlineExceeded));
+            Reply::Put(request_id, put_entry(block.index, result))
+        });
+        self.send_command(ServerCommand::AwaitReply(reply)).await
+    }
+
+    /// Passes a put without a payload to the service. It needs no slot, but counts as a put in progress.
+    async fn put_stored(&mut self, request_id: u64, stored: PutStored) -> Result<(), ConnectionError> {
+        let PutStored { block, len } = stored;
+        let deadline = deadline(block.deadline_ms);
+        let permit = match block.ack {
+            AckLevel::Durable => {
+                self.durable_wait.wait_or_defer(acquire_permit(&self.durable_permits), deadline).await
+            }
+            AckLevel::Host => {
+                self.put_wait.wait_for(acquire_permit(&self.work_permits), BlockStatus::Full, deadline).await
+            }
+        };
+        let permit = match permit {
+            Ok(permit) => permit,
+            Err(status) => return self.refuse_put(request_id, block.index, status).await,
+        };
+        let service = Arc::clone(&self.service);
+        let namespace = self.namespace;
+        let reply: ReplyFuture<S::Lease> = Box::pin(async move {
+            let _permit = permit;
+            let put = service.put_stored(namespace, put_request(&block), len as usize, deadline);
             let result = tokio::time::timeout_at(deadline.into(), put).await;
             let result = result.unwrap_or(Err(BlockStatus::DeadlineExceeded));
             Reply::Put(request_id, put_entry(block.index, result))
@@ -498,14 +545,10 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         let available = acquire_permit(&self.work_permits);
         let permit = match self.remove_wait.wait_for(available, BlockStatus::Overloaded, deadline).await {
             Ok(permit) => permit,
-            Err(status) => {
-                let refused = RemoveReply { statuses: vec![status; keys.keys.len()] };
-                return self
-                    .send_command(ServerCommand::Reply(Reply::Frame(request_id, Body::RemoveReply(refused))))
-                    .await;
-            }
+            Err(status) => return self.send_statuses(request_id, vec![status; keys.keys.len()]).await,
         };
-        let (service, namespace) = (Arc::clone(&self.service), self.namespace);
+        let service = Arc::clone(&self.service);
+        let namespace = self.namespace;
         let reply: ReplyFuture<S::Lease> = Box::pin(async move {
             let _permit = permit;
             let mut statuses = Vec::with_capacity(keys.keys.len());
@@ -527,6 +570,19 @@ async fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit
 /// Returns the deadline of a request that was received now.
 fn deadline(deadline_ms: u32) -> Instant {
     Instant::now() + Duration::from_millis(u64::from(deadline_ms).min(CALL_DEADLINE_MS_MAX))
+}
+
+/// Returns the request for a block of a client, before the transport has computed a checksum.
+fn put_request(block: &PutBlock) -> PutRequest {
+    PutRequest {
+        key: block.key,
+        crc32: block.crc32,
+        computed_crc32: None,
+        ack: block.ack,
+        retention: block.retention,
+        depth: block.depth,
+        copy_of: None,
+    }
 }
 
 fn put_entry(index: u32, result: Result<PutAck, BlockStatus>) -> PutEntry {

@@ -3,9 +3,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::hex;
 use crate::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX, FRAME_HEADER_BYTES, GOODBYE_TEXT_BYTES_MAX};
+use crate::v1::EvictionQueue;
 use crate::{
-    AckLevel, BlockKey, Classified, ClusterId, ErrorKind, Generation, Incarnation, NamespaceId, NodeId,
-    Priority, Retention, Tier, TraceId, TraceParent, Urgency,
+    AckLevel, BlockKey, Classified, ClusterId, CopyPurpose, ErrorKind, Generation, Incarnation, NamespaceId,
+    NodeId, Priority, Retention, Tier, TraceId, TraceParent, Urgency,
 };
 
 fn key(byte: u8) -> BlockKey {
@@ -45,6 +46,15 @@ fn samples() -> Vec<(Body, u32)> {
     };
     let entry = |index, status, existed, generation| PutEntry { index, status, existed, generation };
     let fetch = FetchBlock { block: put, len: 0x9192, memory };
+    let head = CopyHead {
+        namespace: NamespaceId(0x5152_5354),
+        purpose: CopyPurpose::Move,
+        queue: EvictionQueue::Demoted,
+        idle_ms: 0xf1f2_f3f4_f5f6,
+        is_pinned: true,
+    };
+    let retain =
+        Retain { retention: put.retention, request: KeysRequest { deadline_ms: 13, keys: vec![key(6)] } };
     vec![
         (Body::Hello(Hello { version_min: 1, version_max: 2, cluster_id: ClusterId([0xc1; 16]) }), 0),
         (
@@ -86,7 +96,7 @@ fn samples() -> Vec<(Body, u32)> {
         (Body::RemoveReply(RemoveReply { statuses: vec![BlockStatus::Ok, BlockStatus::Miss] }), 0),
         (Body::Cancel, 0),
         (Body::Goodbye(Goodbye::new(GoodbyeReason::ShuttingDown, "bye")), 0),
-        (Body::CopyBlock(CopyBlock { namespace: NamespaceId(0x5152_5354), block: put }), 1),
+        (Body::CopyBlock(CopyBlock { head, block: put }), 1),
         (
             Body::LeasedBlock(LeasedBlock {
                 block,
@@ -111,7 +121,9 @@ fn samples() -> Vec<(Body, u32)> {
             }),
             0,
         ),
-        (Body::FetchCopy(FetchCopy { namespace: NamespaceId(0x5152_5354), fetch }), 0),
+        (Body::FetchCopy(FetchCopy { head, fetch }), 0),
+        (Body::PutStored(PutStored { block: put, len: 0x9192 }), 0),
+        (Body::Retain(retain), 0),
     ]
 }
 
@@ -162,6 +174,18 @@ fn undefined_values_in_a_get_are_refused() {
         bytes[FRAME_HEADER_BYTES + at] = value;
         reseal(&mut bytes);
         assert_eq!(decode(&bytes), Err(FrameError::Field { kind: FrameKind::Get, field }));
+    }
+}
+
+#[test]
+fn undefined_values_in_a_copy_are_refused() {
+    for (at, value, field) in
+        [(4, 0, "purpose"), (4, 6, "purpose"), (5, 3, "queue"), (6, 2, "pinned"), (7, 1, "padding")]
+    {
+        let mut bytes = encode(1, &samples()[12].0, 1);
+        bytes[FRAME_HEADER_BYTES + at] = value;
+        reseal(&mut bytes);
+        assert_eq!(decode(&bytes), Err(FrameError::Field { kind: FrameKind::CopyBlock, field }));
     }
 }
 
@@ -318,23 +342,46 @@ fn any_get_block() -> impl Strategy<Value = (Body, u32)> {
     )
 }
 
+fn any_retention() -> impl Strategy<Value = Retention> {
+    (0..=100_u8, proptest::option::of(0..u64::MAX)).prop_map(|(priority, duration_ms)| Retention {
+        priority: Priority::new(priority).expect("within range"),
+        duration_ms,
+    })
+}
+
 fn any_put_block() -> impl Strategy<Value = (Body, u32)> {
-    let retention = (0..=100_u8, proptest::option::of(0..u64::MAX)).prop_map(|(priority, duration_ms)| {
-        Retention { priority: Priority::new(priority).expect("within range"), duration_ms }
-    });
     let ack = prop_oneof![Just(AckLevel::Host), Just(AckLevel::Durable)];
     let numbers = any::<[u32; 4]>();
-    (numbers, ack, retention, any_key(), 1..=BLOCK_BYTES_MAX as u32).prop_map(
+    (numbers, ack, any_retention(), any_key(), 1..=BLOCK_BYTES_MAX as u32).prop_map(
         |([index, depth, deadline_ms, crc32], ack, retention, key, payload_len)| {
             (Body::PutBlock(PutBlock { index, ack, retention, depth, deadline_ms, key, crc32 }), payload_len)
         },
     )
 }
 
-fn any_copy_block() -> impl Strategy<Value = (Body, u32)> {
-    (any::<u32>(), any_put_block()).prop_map(|(namespace, (put, payload_len))| {
+fn any_put_stored() -> impl Strategy<Value = Body> {
+    any_put_block().prop_map(|(put, len)| {
         let Body::PutBlock(block) = put else { unreachable!("the strategy creates puts") };
-        (Body::CopyBlock(CopyBlock { namespace: NamespaceId(namespace), block }), payload_len)
+        Body::PutStored(PutStored { block, len })
+    })
+}
+
+fn any_copy_head() -> impl Strategy<Value = CopyHead> {
+    (any::<u32>(), 1..=5_u8, 0..=2_i32, any::<u64>(), any::<bool>()).prop_map(
+        |(namespace, purpose, queue, idle_ms, is_pinned)| CopyHead {
+            namespace: NamespaceId(namespace),
+            purpose: CopyPurpose::from_wire(purpose).expect("within range"),
+            queue: EvictionQueue::try_from(queue).expect("within range"),
+            idle_ms,
+            is_pinned,
+        },
+    )
+}
+
+fn any_copy_block() -> impl Strategy<Value = (Body, u32)> {
+    (any_copy_head(), any_put_block()).prop_map(|(head, (put, payload_len))| {
+        let Body::PutBlock(block) = put else { unreachable!("the strategy creates puts") };
+        (Body::CopyBlock(CopyBlock { head, block }), payload_len)
     })
 }
 
@@ -378,12 +425,16 @@ fn any_remote() -> impl Strategy<Value = Body> {
             Body::GetBlock(block) if payload_len > 0 => Some(Body::PlacedBlock(PlacedBlock(block))),
             _ => None,
         }),
-        (any_put_block(), any_memory(), any::<Option<u32>>()).prop_map(|((put, len), memory, namespace)| {
-            let Body::PutBlock(block) = put else { unreachable!("the strategy creates puts") };
-            let fetch = FetchBlock { block, len, memory };
-            let copy = |namespace| Body::FetchCopy(FetchCopy { namespace: NamespaceId(namespace), fetch });
-            namespace.map_or(Body::FetchBlock(fetch), copy)
-        }),
+        (any_put_block(), any_memory(), proptest::option::of(any_copy_head())).prop_map(
+            |((put, len), memory, head)| {
+                let Body::PutBlock(block) = put else { unreachable!("the strategy creates puts") };
+                let fetch = FetchBlock { block, len, memory };
+                match head {
+                    Some(head) => Body::FetchCopy(FetchCopy { head, fetch }),
+                    None => Body::FetchBlock(fetch),
+                }
+            }
+        ),
     ]
 }
 
@@ -423,6 +474,9 @@ fn any_small() -> impl Strategy<Value = Body> {
         keys().prop_map(Body::Contains),
         keys().prop_map(Body::Remove),
         keys().prop_map(Body::Demote),
+        (any_retention(), keys())
+            .prop_map(|(retention, request)| Body::Retain(Retain { retention, request })),
+        any_put_stored(),
         proptest::collection::vec(any::<u8>().prop_map(TierBits), 0..20).prop_map(Body::ContainsReply),
         proptest::collection::vec(any_status(), 0..20)
             .prop_map(|statuses| Body::RemoveReply(RemoveReply { statuses })),

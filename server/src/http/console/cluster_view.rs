@@ -237,6 +237,7 @@ fn describe_status(status: &v1::ReadStatusResponse) -> Value {
         "host": tier(store.host_capacity_bytes, store.host_used_bytes, store.host_blocks, store.gets_host),
         "nvme": tier(store.nvme_capacity_bytes, store.nvme_used_bytes, store.nvme_blocks, store.gets_nvme),
         "puts": store.puts,
+        "drive_writes_per_day": store.drive_writes_per_day,
     })
 }
 

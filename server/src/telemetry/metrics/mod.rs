@@ -17,8 +17,7 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
 use self::faults::FaultHistory;
-use crate::replication::ReplicationCounters;
-use crate::replication::pool::{self, Pool};
+use crate::replication::{Pool, ReplicationCounters, describe_pool_metrics, refresh_pool_metrics};
 
 /// Sources of the exported metrics.
 pub(crate) struct NodeMetrics {
@@ -75,7 +74,7 @@ impl NodeMetrics {
     pub(crate) fn refresh(&self) {
         self.refresh_store();
         self.refresh_replication();
-        self.pool.refresh_metrics();
+        refresh_pool_metrics(&self.pool);
         self.refresh_budgets();
         self.observe_faults();
         transfers::GET_MISSES.refresh();
@@ -184,6 +183,8 @@ impl NodeMetrics {
         counter!("hearth_put_conflicts_total").absolute(transfers::PUT_CONFLICTS.load(Ordering::Relaxed));
         counter!("hearth_nvme_stale_reads_total").absolute(s.stale_blocks);
         counter!("hearth_nvme_dropped_writes_total").absolute(s.nvme_dropped_writes);
+        gauge!("hearth_nvme_deferred_blocks").set(s.deferred_blocks as f64);
+        counter!("hearth_nvme_unwritten_blocks_total").absolute(s.unwritten_blocks);
         gauge!("hearth_nvme_failed_drives").set(self.store.drive_faults().len() as f64);
         gauge!("hearth_nvme_failed_extents").set(s.failed_extents as f64);
         counter!("hearth_nvme_growth_failures_total").absolute(s.growth_failures);
@@ -198,9 +199,10 @@ pub(crate) fn describe_metrics() {
     latency::describe_metrics();
     lookups::describe_metrics();
     transfers::describe_metrics();
-    pool::describe_metrics();
+    describe_pool_metrics();
     describe_store();
     describe_cluster();
+    describe_replication();
     describe_gauge!("hearth_ready", "1 if this node is ready, as /readyz reports it, otherwise 0");
     describe_gauge!("hearth_build_info", "Always 1; the label is the version of this node");
     describe_gauge!(
@@ -249,6 +251,11 @@ fn describe_store() {
         "hearth_nvme_dropped_writes_total",
         "Blocks not written to NVMe because it had no free space, refused them or was too slow"
     );
+    describe_gauge!("hearth_nvme_deferred_blocks", "Blocks that wait in memory for the write budget");
+    describe_counter!(
+        "hearth_nvme_unwritten_blocks_total",
+        "Blocks that left memory without being written to NVMe, because of the write budget"
+    );
     describe_gauge!(
         "hearth_nvme_failed_extents",
         "Extents out of service after an I/O error; see --nvme-reuse-failed-extents"
@@ -266,14 +273,6 @@ fn describe_cluster() {
         "Pinned bytes of a namespace with a pin quota, in the whole cluster"
     );
     describe_gauge!("hearth_namespace_pin_quota_bytes", "Pin quota of a namespace, in bytes");
-    describe_gauge!(
-        "hearth_replication_queued_blocks",
-        "Blocks that this node is copying or has queued for copying"
-    );
-    describe_gauge!(
-        "hearth_replication_lag_seconds",
-        "Time for which the oldest new block has waited for its copy to start"
-    );
     describe_gauge!(
         "hearth_raft_pending_entries",
         "Entries in this node's log of a Raft group that it has not applied yet"
@@ -298,6 +297,17 @@ fn describe_cluster() {
         "When the certificate of this node expires, in seconds since 1970"
     );
     describe_gauge!("hearth_nodes", "Nodes of the cluster, by state");
+}
+
+fn describe_replication() {
+    describe_gauge!(
+        "hearth_replication_queued_blocks",
+        "Blocks that wait in this node's transfer queue, or are in flight to another node"
+    );
+    describe_gauge!(
+        "hearth_replication_lag_seconds",
+        "Time for which the oldest new block has waited for the transfer of its replica"
+    );
     describe_counter!("hearth_replicated_blocks_total", "Replicas that this node copied to other nodes");
     describe_counter!(
         "hearth_replicated_bytes_total",
@@ -311,12 +321,9 @@ fn describe_cluster() {
         "hearth_replication_searches_total",
         "Completed searches for blocks with too few replicas"
     );
-    describe_gauge!(
-        "hearth_under_replicated_blocks",
-        "Blocks with too few replicas that this node has to copy"
-    );
+    describe_gauge!("hearth_under_replicated_blocks", "Blocks of this node that wait for a missing replica");
     describe_gauge!(
         "hearth_under_replicated_bytes",
-        "Payload bytes of the blocks with too few replicas that this node has to copy"
+        "Payload bytes of the blocks of this node that wait for a missing replica"
     );
 }

@@ -14,29 +14,26 @@ pub(crate) struct BlockValue {
     pub(crate) queue_position: QueuePosition,
 }
 
-impl BlockValue {
-    /// The value in the form that other nodes understand.
-    pub(crate) fn to_rank(self, now_us: u64) -> BlockRank {
-        let QueuePosition { segment, queued_at } = self.queue_position;
-        let queue = match segment {
-            Segment::Demoted => EvictionQueue::Demoted,
-            Segment::Probation => EvictionQueue::Probation,
-            Segment::Protected => EvictionQueue::Protected,
-        };
-        let idle_ms = now_us.saturating_sub(queued_at.begin_us()) / 1_000;
-        BlockRank { priority: self.level.value().into(), queue: queue.into(), idle_ms }
+impl From<Segment> for EvictionQueue {
+    fn from(segment: Segment) -> Self {
+        match segment {
+            Segment::Demoted => Self::Demoted,
+            Segment::Probation => Self::Probation,
+            Segment::Protected => Self::Protected,
+        }
     }
 }
 
 impl QueuePosition {
-    /// The position of a block that had this rank on another node.
+    /// The position of a block that has this rank on another node. A rank has an age, so it cannot lie in the future.
     pub(crate) fn from_rank(rank: &BlockRank, now_us: u64) -> Self {
         let segment = match rank.queue() {
             EvictionQueue::Demoted => Segment::Demoted,
             EvictionQueue::Probation => Segment::Probation,
             EvictionQueue::Protected => Segment::Protected,
         };
-        Self { segment, queued_at: Tick::from_us(now_us.saturating_sub(rank.idle_ms.saturating_mul(1_000))) }
+        let idle_us = rank.idle_ms.saturating_mul(1_000);
+        Self { segment, queued_at: Tick::from_us(now_us.saturating_sub(idle_us)) }
     }
 }
 
@@ -60,9 +57,6 @@ pub(crate) trait EvictionCandidates<H> {
 
     /// Stores the position of a candidate.
     fn set_queue_position(&self, candidate: H, queue_position: QueuePosition);
-
-    /// True if another node has a durable replica, so that less is lost with this one.
-    fn has_remote_replica(&self, candidate: H) -> bool;
 
     /// Gives a candidate the default priority, because its retention has expired. Returns the one before.
     fn expire(&self, candidate: H) -> PriorityLevel;

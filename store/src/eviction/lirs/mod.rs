@@ -58,11 +58,6 @@ impl Tick {
         Self((us >> 16).min(u64::from(Self::MAX)) as u32)
     }
 
-    /// The tick halfway to a later one.
-    fn midpoint(self, later: Self) -> Self {
-        Self(self.0.midpoint(later.0))
-    }
-
     /// Returns the start of the tick in microseconds.
     pub(crate) fn begin_us(self) -> u64 {
         u64::from(self.0) << 16

@@ -3,15 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::recency::RecencyQueue;
-use super::{
-    BlockValue, CandidateState, EvictionCandidates, PROBATION_DIVISOR, QueuePosition, Segment, Tick,
-};
+use super::{EvictionCandidates, PROBATION_DIVISOR, QueuePosition, Segment, Tick};
 use crate::eviction::{EffectivePriority, PriorityLevel};
-
-/// Candidates that an eviction examines for remote replicas, on average. Each takes about a microsecond.
-const EXAMINED_PER_EVICTION: usize = 4;
-/// Maximum number that one eviction examines, if earlier ones examined fewer.
-const EXAMINED_MAX: usize = 1_024;
 
 /// The candidates of one tier.
 ///
@@ -21,8 +14,6 @@ pub(crate) struct EvictionQueues<H> {
     /// When candidates get the default priority, in microseconds.
     expiries: BTreeSet<(u64, H)>,
     oldest_protected: Option<Tick>,
-    /// How many candidates the next eviction may examine for remote replicas.
-    examinable: usize,
 }
 
 /// Identifies a queue.
@@ -30,12 +21,7 @@ type QueueKey = (PriorityLevel, Segment);
 
 impl<H> Default for EvictionQueues<H> {
     fn default() -> Self {
-        Self {
-            queues: BTreeMap::new(),
-            expiries: BTreeSet::new(),
-            oldest_protected: None,
-            examinable: EXAMINED_MAX,
-        }
+        Self { queues: BTreeMap::new(), expiries: BTreeSet::new(), oldest_protected: None }
     }
 }
 
@@ -126,35 +112,6 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         let is_probation_full = len(Segment::Probation) > len(Segment::Protected) / PROBATION_DIVISOR;
         let (front, _) = demoted.or(probation.filter(|_| is_probation_full)).or(protected).or(probation)?;
         Some(front)
-    }
-
-    /// A candidate with a remote replica to evict instead of the next one, which has this value: it is in the same queue
-    /// and at least half as old.
-    ///
-    /// Losing it costs a transfer, and losing a last copy costs its computation. Its chain stays complete in the cluster,
-    /// so its depth does not matter. Younger ones stay, because the blocks in use may all have replicas.
-    pub(crate) fn copied_instead_of(
-        &mut self,
-        next: BlockValue,
-        now: Tick,
-        candidates: &impl EvictionCandidates<H>,
-    ) -> Option<H> {
-        let QueuePosition { segment, queued_at } = next.queue_position;
-        let queue = self.queues.get_mut(&(next.level, segment))?;
-        let until = queued_at.midpoint(now);
-        self.examinable = (self.examinable + EXAMINED_PER_EVICTION).min(EXAMINED_MAX);
-        while self.examinable > 0 {
-            self.examinable -= 1;
-            let candidate = queue.scanned(until)?;
-            if candidates.has_remote_replica(candidate) {
-                let CandidateState { used_at, queue_position, is_free, .. } = candidates.state(candidate);
-                if is_free && used_at <= queue_position.queued_at && queue_position.queued_at <= until {
-                    return Some(candidate);
-                }
-            }
-            queue.skip_scanned();
-        }
-        None
     }
 
     /// Moves candidates that were used, or are in use, from the front of a queue. Returns the new front with

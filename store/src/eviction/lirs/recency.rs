@@ -3,7 +3,6 @@
 //! Only the oldest candidates are sorted. The others are in unsorted buckets, each for a range of times.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 use super::{CandidateState, EvictionCandidates, Tick};
 
@@ -25,21 +24,11 @@ pub(super) struct RecencyQueue<H> {
     /// its time, or in an earlier one.
     buckets: BTreeMap<Tick, Vec<H>>,
     len: usize,
-    scan: ScanPosition,
-}
-
-/// The position of a scan that continues with each eviction.
-#[derive(Clone, Copy, Default)]
-struct ScanPosition {
-    /// The start of the current bucket; `None` in the sorted candidates.
-    bucket: Option<Tick>,
-    /// Candidates there that were scanned.
-    index: usize,
 }
 
 impl<H> Default for RecencyQueue<H> {
     fn default() -> Self {
-        Self { sorted: Vec::new(), buckets: BTreeMap::new(), len: 0, scan: ScanPosition::default() }
+        Self { sorted: Vec::new(), buckets: BTreeMap::new(), len: 0 }
     }
 }
 
@@ -73,8 +62,6 @@ impl<H: Copy + Ord> RecencyQueue<H> {
         self.len -= 1;
         if let Some(at) = self.sorted.iter().rposition(|(_, other)| *other == candidate) {
             self.sorted.remove(at);
-            let is_scanned = self.scan.bucket.is_none() && self.sorted.len() - at < self.scan.index;
-            self.scan.index -= usize::from(is_scanned);
             return;
         }
         let emptied = self.buckets.range_mut(..=queued_at).rev().find_map(|(start, bucket)| {
@@ -99,34 +86,6 @@ impl<H: Copy + Ord> RecencyQueue<H> {
     /// Removes the front.
     pub(super) fn pop_front(&mut self) {
         self.len -= usize::from(self.sorted.pop().is_some());
-    }
-
-    /// The candidate at the position of the scan; `None` after those that were queued by `until`, where the next scan
-    /// begins at the front.
-    pub(super) fn scanned(&mut self, until: Tick) -> Option<H> {
-        if self.scan.bucket.is_some_and(|start| start > until) {
-            // The front is older than before: a block was demoted, or its retention has expired.
-            self.scan = ScanPosition::default();
-        }
-        loop {
-            let ScanPosition { bucket, index } = self.scan;
-            let scanned = match bucket {
-                None => self.sorted.iter().rev().nth(index).map(|(_, candidate)| *candidate),
-                Some(start) => self.buckets.get(&start).and_then(|bucket| bucket.get(index).copied()),
-            };
-            if scanned.is_some() {
-                return scanned;
-            }
-            let after = bucket.map_or(Bound::Unbounded, Bound::Excluded);
-            let next = self.buckets.range((after, Bound::Included(until))).next();
-            self.scan = ScanPosition { bucket: next.map(|(start, _)| *start), index: 0 };
-            next?;
-        }
-    }
-
-    /// Moves the scan to the next candidate. Removing the current one has the same effect.
-    pub(super) fn skip_scanned(&mut self) {
-        self.scan.index += 1;
     }
 
     /// Returns the newer half of the sorted candidates to a bucket.

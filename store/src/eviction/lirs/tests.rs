@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::eviction::{BlockValue, EffectivePriority, PriorityLevel};
+use crate::eviction::{EffectivePriority, PriorityLevel};
 
 const DEFAULT: EffectivePriority = EffectivePriority { level: PriorityLevel::DEFAULT, until_us: None };
 /// Ticks of about a second.
@@ -14,7 +14,6 @@ const SECOND: u32 = 15;
 struct TestBlock {
     state: CandidateState,
     priority: EffectivePriority,
-    has_remote_replica: bool,
 }
 
 #[derive(Default)]
@@ -27,10 +26,6 @@ impl EvictionCandidates<u32> for TestBlocks {
 
     fn set_queue_position(&self, candidate: u32, queue_position: QueuePosition) {
         self.change(candidate, |block| block.state.queue_position = queue_position);
-    }
-
-    fn has_remote_replica(&self, candidate: u32) -> bool {
-        self.0.borrow()[&candidate].has_remote_replica
     }
 
     fn expire(&self, candidate: u32) -> PriorityLevel {
@@ -84,21 +79,19 @@ impl TestTier {
     fn insert(&mut self, block: u32, priority: EffectivePriority, queue_position: QueuePosition, depth: u16) {
         let state =
             CandidateState { used_at: queue_position.queued_at, queue_position, depth, is_free: true };
-        let has_remote_replica = false;
-        self.blocks.0.borrow_mut().insert(block, TestBlock { state, priority, has_remote_replica });
+        self.blocks.0.borrow_mut().insert(block, TestBlock { state, priority });
         self.queues.insert(block, priority, queue_position, depth);
         self.policy.record_insertion(hash(block));
     }
 
     fn remove(&mut self, block: u32) {
-        let TestBlock { state, priority, .. } =
-            self.blocks.0.borrow_mut().remove(&block).expect("it is here");
+        let TestBlock { state, priority } = self.blocks.0.borrow_mut().remove(&block).expect("it is here");
         self.queues.remove(block, priority, state.queue_position);
         self.policy.record_removal(hash(block));
     }
 
     fn demote(&mut self, block: u32) {
-        let TestBlock { state, priority, .. } = self.blocks.0.borrow()[&block];
+        let TestBlock { state, priority } = self.blocks.0.borrow()[&block];
         self.queues.remove(block, priority, state.queue_position);
         let queue_position = QueuePosition { segment: Segment::Demoted, queued_at: state.used_at };
         self.queues.insert(block, priority, queue_position, state.depth);
@@ -107,10 +100,7 @@ impl TestTier {
     }
 
     fn evict(&mut self, now: Tick) -> Option<u32> {
-        let next = self.queues.next(now, &self.blocks)?;
-        let TestBlock { state, priority, .. } = self.blocks.0.borrow()[&next];
-        let value = BlockValue { level: priority.level, queue_position: state.queue_position };
-        let victim = self.queues.copied_instead_of(value, now, &self.blocks).unwrap_or(next);
+        let victim = self.queues.next(now, &self.blocks)?;
         self.policy.set_oldest_protected(self.queues.oldest_protected());
         self.remove(victim);
         Some(victim)
@@ -201,41 +191,6 @@ fn leased_blocks_are_skipped_and_count_as_used() {
     lease(&tier, true);
     tier.insert(5, DEFAULT, protected_at(Tick(10)), 0);
     assert_eq!(evict_all(&mut tier, Tick(12)), [5, 1]);
-}
-
-#[test]
-fn blocks_with_remote_replicas_are_evicted_before_last_copies() {
-    let mut tier = TestTier::new(10_000);
-    (0..2_000).for_each(|block| tier.insert(block, DEFAULT, protected_at(Tick(block)), 0));
-    let copied = [3, 700, 701, 1_500];
-    for block in copied {
-        tier.blocks.change(block, |block| block.has_remote_replica = true);
-    }
-    assert_eq!(
-        evict_all(&mut tier, Tick(9_000))[..6],
-        [3, 700, 701, 0, 1, 2],
-        "only 1,024 are examined at once"
-    );
-}
-
-#[test]
-fn the_search_for_copied_blocks_starts_again_when_the_front_is_older() {
-    let mut tier = TestTier::new(10_000);
-    (0..1_600).for_each(|block| tier.insert(block, DEFAULT, protected_at(Tick(1_000 + block)), 0));
-    assert_eq!(tier.evict(Tick(2_600)), Some(0));
-    tier.insert(5_000, DEFAULT, protected_at(Tick(0)), 0);
-    assert_eq!(tier.evict(Tick(2_600)), Some(5_000));
-}
-
-#[test]
-fn replicated_blocks_in_use_stay_longer_than_old_last_copies() {
-    let mut tier = TestTier::new(100);
-    for (block, queued_at) in [(1, 0), (2, 500), (3, 501), (4, 502)] {
-        tier.insert(block, DEFAULT, protected_at(Tick(queued_at)), 0);
-        tier.blocks.change(block, |state| state.has_remote_replica = block % 2 == 0);
-    }
-    assert_eq!(tier.evict(Tick(999)), Some(1), "2 and 4 are less than half as old");
-    assert_eq!(evict_all(&mut tier, Tick(2_000)), [2, 4, 3]);
 }
 
 #[test]

@@ -31,12 +31,25 @@ pub(crate) struct DiskIndexMetadata {
     /// Generations from here on were never used.
     pub(crate) generation: u64,
     pub(crate) extents: Vec<ExtentEntry>,
+    /// The time of the last commit that had one.
+    pub(crate) clock: Option<SavedClock>,
+}
+
+/// One moment, on two clocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SavedClock {
+    /// Microseconds of the time in which the last uses of blocks are saved.
+    pub(crate) saved_us: u64,
+    /// Milliseconds since 1970.
+    pub(crate) unix_ms: u64,
 }
 
 /// Changes that are committed together, in this order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DiskIndexChanges {
     pub(crate) list: Vec<DiskIndexChange>,
+    /// The time of the commit.
+    pub(crate) clock: Option<SavedClock>,
 }
 
 /// One change of the index.

@@ -8,7 +8,7 @@ use rocksdb::{
     IteratorMode, Options, WriteBatch, WriteOptions,
 };
 
-use super::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata};
+use super::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata, SavedClock};
 use crate::error::OpenError;
 use crate::nvme::format::{BlockEntry, ExtentEntry, StoreId};
 
@@ -24,7 +24,9 @@ const FORMAT_KEY: &[u8] = b"format";
 const STORE_KEY: &[u8] = b"store";
 const EXTENT_BYTES_KEY: &[u8] = b"extent_bytes";
 const GENERATION_KEY: &[u8] = b"generation";
-/// Size of RocksDB's write buffer. It is small because entries are written once, and read only when the store opens.
+const SAVED_TIME_KEY: &[u8] = b"saved_us";
+const UNIX_TIME_KEY: &[u8] = b"unix_ms";
+/// Size of RocksDB's write buffer. It is small because entries are read only when the store opens.
 const WRITE_BUFFER_BYTES: usize = 8 << 20;
 const BLOCK_CACHE_BYTES: usize = 4 << 20;
 /// Size of the write-ahead log at which column families are flushed, so that old logs can be deleted.
@@ -172,10 +174,12 @@ impl DiskIndex for RocksDiskIndex {
         let uuid = self.db().get(STORE_KEY).map_err(|error| open_error(&self.dir, &error))?;
         let uuid = uuid.and_then(|bytes| bytes.try_into().ok());
         let generation = self.read_u64(GENERATION_KEY)?;
+        let times = self.read_u64(SAVED_TIME_KEY)?.zip(self.read_u64(UNIX_TIME_KEY)?);
         Ok(DiskIndexMetadata {
             store: StoreId(uuid.ok_or_else(|| self.damaged("it has no store id"))?),
             generation: generation.ok_or_else(|| self.damaged("it has no generation"))?,
             extents: self.extents()?,
+            clock: times.map(|(saved_us, unix_ms)| SavedClock { saved_us, unix_ms }),
         })
     }
 
@@ -211,6 +215,10 @@ impl DiskIndex for RocksDiskIndex {
                     batch.put(GENERATION_KEY, reserved_until.to_le_bytes());
                 }
             }
+        }
+        if let Some(clock) = changes.clock {
+            batch.put(SAVED_TIME_KEY, clock.saved_us.to_le_bytes());
+            batch.put(UNIX_TIME_KEY, clock.unix_ms.to_le_bytes());
         }
         self.db().write_opt(batch, &synced()).map_err(|error| {
             // After an I/O error the kernel may have dropped data that it still returns to readers (INV-EIO).
@@ -278,6 +286,7 @@ mod tests {
             depth: 3,
             priority: Priority::DEFAULT,
             expires_at_ms: None,
+            last_use: None,
         };
         let mut disk_index = open(dir.path()).unwrap();
         let mut changes = DiskIndexChanges::default();

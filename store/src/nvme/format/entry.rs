@@ -2,6 +2,8 @@
 
 use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
 
+use crate::eviction::Segment;
+
 /// Length of a block's key: namespace, block key.
 const BLOCK_KEY_BYTES: usize = 36;
 /// Length of a block's value without `sector_high`.
@@ -14,11 +16,14 @@ const EXTENT_VALUE_BYTES: usize = 7;
 /// The place and the metadata of a block.
 ///
 /// ```text
-/// offset  0       4            8           16           20     24            32        33       35
-///         sector  payload_len  generation  payload_crc  depth  expires_at_ms priority  sectors  sector_high
+/// offset  0       4            8           16           20     24            32        33
+///         sector  payload_len  generation  payload_crc  depth  expires_at_ms priority  sectors
+///
+/// offset  35           36       37        45
+///         sector_high  segment  saved_us
 /// ```
 ///
-/// `sector_high` is the fifth byte of the sector. It is left out if it is zero.
+/// `sector_high` is the fifth byte of the sector. Entries of earlier versions end after it, or before it if it is zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockEntry {
     pub(crate) id: BlockId,
@@ -32,6 +37,28 @@ pub(crate) struct BlockEntry {
     pub(crate) priority: Priority,
     /// Time at which the priority becomes the default, in milliseconds since 1970; `None` is never.
     pub(crate) expires_at_ms: Option<u64>,
+    /// `None` in an entry of an earlier version.
+    pub(crate) last_use: Option<SavedUse>,
+}
+
+/// The last use of a block, or its later demotion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SavedUse {
+    pub(crate) segment: Segment,
+    /// Microseconds of the time that continues across restarts.
+    pub(crate) saved_us: u64,
+}
+
+impl SavedUse {
+    fn decode(segment: u8, time: &[u8]) -> Option<Self> {
+        let segment = match segment {
+            0 => Segment::Demoted,
+            1 => Segment::Probation,
+            2 => Segment::Protected,
+            _ => return None,
+        };
+        Some(Self { segment, saved_us: u64::from_le_bytes(time.try_into().ok()?) })
+    }
 }
 
 impl BlockEntry {
@@ -53,7 +80,12 @@ impl BlockEntry {
         value[32] = self.priority.value();
         value[33..35].copy_from_slice(&length_bytes(self.sectors));
         value[35] = self.sector.to_le_bytes()[4];
-        value.truncate(BLOCK_VALUE_BYTES + usize::from(value[35] != 0));
+        if let Some(last_use) = self.last_use {
+            value.push(last_use.segment as u8);
+            value.extend(last_use.saved_us.to_le_bytes());
+        } else if value[35] == 0 {
+            value.pop();
+        }
         value
     }
 
@@ -61,10 +93,12 @@ impl BlockEntry {
     /// returns the same bytes again.
     pub(crate) fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
         let key: &[u8; BLOCK_KEY_BYTES] = key.try_into().ok()?;
-        let (value, sector_high) = match value.split_first_chunk::<BLOCK_VALUE_BYTES>()? {
-            (value, []) => (value, 0),
-            (value, [high @ 1..=u8::MAX]) => (value, *high),
-            _ => return None,
+        let (value, rest) = value.split_first_chunk::<BLOCK_VALUE_BYTES>()?;
+        let (sector_high, last_use) = match rest {
+            [] => (0, None),
+            [0] => return None,
+            [high] => (*high, None),
+            [high, segment, time @ ..] => (*high, Some(SavedUse::decode(*segment, time)?)),
         };
         let (namespace, block) = key.split_first_chunk()?;
         let u32_at = |at: usize| value[at..].first_chunk().copied().map(u32::from_le_bytes);
@@ -82,6 +116,7 @@ impl BlockEntry {
             priority: Priority::new(value[32]).ok()?,
             expires_at_ms: u64_at(24).filter(|ms| *ms != NEVER),
             sectors: u16::from_le_bytes([value[33], value[34]]).into(),
+            last_use,
         })
     }
 }
@@ -154,6 +189,7 @@ mod tests {
             priority: Priority::new(80).unwrap(),
             expires_at_ms: None,
             sectors: 0x0201,
+            last_use: None,
         };
         let key = BlockEntry::key_of(&entry.id);
         assert_eq!(key[..5], [1, 2, 3, 4, 9]);
@@ -165,6 +201,9 @@ mod tests {
         assert_eq!(BlockEntry::decode(&key, &golden), Some(entry));
         golden.push(5);
         assert_eq!(BlockEntry { sector: 0x05_0a0b_0c0d, ..entry }.value(), golden);
+        let last_use = Some(SavedUse { segment: Segment::Protected, saved_us: 0x0809 });
+        golden.extend([2, 9, 8, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(BlockEntry { sector: 0x05_0a0b_0c0d, last_use, ..entry }.value(), golden);
     }
 
     #[test]
@@ -181,7 +220,7 @@ mod tests {
         #[test]
         fn every_entry_has_one_encoding(
             key in prop::collection::vec(any::<u8>(), 0..40),
-            value in prop::collection::vec(any::<u8>(), 0..44),
+            value in prop::collection::vec(any::<u8>(), 0..48),
             block_key: [u8; BLOCK_KEY_BYTES], block_value: [u8; BLOCK_VALUE_BYTES],
             extent_key: [u8; 4], extent_value: [u8; EXTENT_VALUE_BYTES],
         ) {
@@ -201,12 +240,14 @@ mod tests {
         fn block_entries_round_trip(
             key: [u8; 32], numbers: (u32, u32, u64, u32, u32), sectors: u16, priority in 0..=100_u8,
             expires_at_ms in prop::option::of(0..u64::MAX), sector in prop_oneof![0..1_u64 << 32, 0..1_u64 << 40],
+            saved_us: Option<u64>,
         ) {
             let (namespace, payload_len, generation, payload_crc, depth) = numbers;
             let entry = BlockEntry {
                 id: BlockId { namespace: NamespaceId(namespace), key: BlockKey(key) },
                 sector, payload_len, payload_crc, depth, expires_at_ms,
                 sectors: sectors.into(),
+                last_use: saved_us.map(|saved_us| SavedUse { segment: Segment::Probation, saved_us }),
                 generation: Generation(generation),
                 priority: Priority::new(priority).unwrap(),
             };

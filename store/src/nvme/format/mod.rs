@@ -5,6 +5,6 @@ mod entry;
 mod footer;
 mod superblock;
 
-pub(crate) use entry::{BlockEntry, ExtentEntry, ExtentLocation};
+pub(crate) use entry::{BlockEntry, ExtentEntry, ExtentLocation, SavedUse};
 pub(crate) use footer::{FOOTER_BYTES, Footer};
 pub(crate) use superblock::{CreatedWith, StoreId, Superblock, SuperblockError};

@@ -13,7 +13,7 @@ use super::SimulatedDisk;
 use super::faults::Faults;
 use crate::error::OpenError;
 use crate::nvme::device::CompletionCallback;
-use crate::nvme::disk_index::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata};
+use crate::nvme::disk_index::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata, SavedClock};
 use crate::nvme::format::codec::{self, Codec};
 use crate::nvme::format::{BlockEntry, ExtentEntry, FOOTER_BYTES, Footer, StoreId};
 use crate::sim::rng::Rng;
@@ -37,6 +37,7 @@ pub(crate) struct DiskIndexState {
     pub(crate) committed: Vec<DiskIndexChange>,
     /// An entry for a record that was not durable yet.
     pub(crate) premature: Option<BlockEntry>,
+    clock: Option<SavedClock>,
     /// A planned power failure during a commit, for exhaustive crashes.
     pub(crate) power_failure: Option<PowerFailure>,
 }
@@ -65,6 +66,7 @@ impl DiskIndexState {
             refusals: 0,
             committed: Vec::new(),
             premature: None,
+            clock: None,
             power_failure: None,
         }))
     }
@@ -93,6 +95,7 @@ impl DiskIndexState {
 
     fn apply(&mut self, changes: &DiskIndexChanges) {
         self.committed.extend_from_slice(&changes.list);
+        self.clock = changes.clock.or(self.clock);
         for change in &changes.list {
             match change {
                 DiskIndexChange::PutBlock(entry) => drop(self.blocks.insert(entry.id, *entry)),
@@ -180,6 +183,13 @@ impl SimulatedDiskIndex {
         let mut state = self.state.lock();
         for change in &changes.list {
             let DiskIndexChange::PutBlock(entry) = change else { continue };
+            // A new rank for a listed record makes no new claim about its bytes.
+            let listed = state.blocks.get(&entry.id);
+            if listed
+                .is_some_and(|listed| listed.sector == entry.sector && listed.generation == entry.generation)
+            {
+                continue;
+            }
             // The same commit may change the class of the extent.
             let new_extent = changes.list.iter().rev().find_map(|change| match change {
                 DiskIndexChange::PutExtent(extent) if state.extent_of(entry) == extent.extent => Some(extent),
@@ -282,6 +292,7 @@ impl DiskIndex for SimulatedDiskIndex {
             store: STORE,
             generation: state.generation,
             extents: state.extents.values().copied().collect(),
+            clock: state.clock,
         })
     }
 

@@ -21,15 +21,16 @@ use super::StoreConfig;
 use crate::arena::Arena;
 use crate::arena::space::{SpaceMap, record_sectors};
 use crate::error::OpenError;
-use crate::eviction::{BlockRetention, EntryHandle, LirsPolicy, QueuePosition, Random, Segment, Tick};
+use crate::eviction::{BlockRetention, EntryHandle, LirsPolicy, QueuePosition, Random, Segment};
 use crate::index::{HashSeed, Index, NewBlock, NvmeReplica, SECTORS_MAX};
-use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges};
+use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges, DiskIndexMetadata};
 use crate::nvme::format::codec::Compression;
-use crate::nvme::format::{BlockEntry, ExtentEntry};
+use crate::nvme::format::{BlockEntry, ExtentEntry, SavedUse};
 use crate::nvme::volume::{Volume, VolumeSlab};
 use crate::planted_bugs::PlantedBug;
 use crate::sync::Clock;
 use crate::tiers::deltas::DeltaQueue;
+use crate::tiers::nvme::SavedTime;
 use crate::tiers::stats::StoreCounters;
 use crate::tiers::{Core, GenerationAllocator, NvmeTier, REUSE_HINT, TierPolicies};
 
@@ -125,7 +126,8 @@ fn recover(
         let detail = format!("the slabs may have at most {addressable} bytes in total: reduce it");
         return Err(OpenError::Config { detail });
     }
-    let mut loader = IndexLoader::new(core, &volume, extent_sectors, &metadata.extents, metadata.generation);
+    let saved_time = SavedTime::resume(metadata.clock, &core.clock);
+    let mut loader = IndexLoader::new(core, &volume, extent_sectors, &metadata, saved_time);
     let unreadable = disk_index.blocks(&mut |entry| loader.add(&entry))?;
     loader.resolve_overlaps();
     if config.nvme.as_ref().is_some_and(|nvme| nvme.reuse_failed_extents) {
@@ -149,7 +151,7 @@ fn recover(
     disk_index.commit(&changes).map_err(OpenError::io("write the index"))?;
     let generations = GenerationAllocator::new(metadata.generation, until);
     let compression = config.nvme.as_ref().map_or(Compression::Off, |nvme| nvme.compression);
-    let nvme = NvmeTier::new(volume, space, generations, core.arena.len_bytes(), compression);
+    let nvme = NvmeTier::new(volume, space, generations, core.arena.len_bytes(), compression, saved_time);
     enqueue_recovered(core, &nvme);
     Ok((nvme, report))
 }
@@ -161,6 +163,7 @@ struct IndexLoader<'a> {
     /// The stripe of each extent; `None` if it is missing.
     stripes: Vec<Option<u16>>,
     generation: u64,
+    saved_time: SavedTime,
     changes: DiskIndexChanges,
     report: RecoveryReport,
 }
@@ -170,8 +173,8 @@ impl<'a> IndexLoader<'a> {
         core: &'a Core,
         volume: &Volume,
         extent_sectors: u32,
-        extents: &[ExtentEntry],
-        generation: u64,
+        metadata: &DiskIndexMetadata,
+        saved_time: SavedTime,
     ) -> Self {
         let stripes = volume.stripes();
         let slabs = u16::try_from(volume.slab_count()).expect("the slabs of a store are few");
@@ -180,11 +183,32 @@ impl<'a> IndexLoader<'a> {
             space.add_extent(stripe.unwrap_or(0), volume.continues(extent));
         }
         // The failures of a drive that was replaced or is absent do not count.
-        for entry in extents.iter().filter(|entry| entry.failed && volume.has_slab(entry.location.slab)) {
+        for entry in
+            metadata.extents.iter().filter(|entry| entry.failed && volume.has_slab(entry.location.slab))
+        {
             space.mark_failed(entry.extent);
         }
-        let (changes, report) = (DiskIndexChanges::default(), RecoveryReport::default());
-        Self { core, space, stripes, generation, changes, report }
+        Self {
+            core,
+            space,
+            stripes,
+            generation: metadata.generation,
+            saved_time,
+            changes: DiskIndexChanges::default(),
+            report: RecoveryReport::default(),
+        }
+    }
+
+    /// The position of a recovered block in the eviction queues, which is also its last use.
+    fn queue_position(&self, entry: &BlockEntry) -> QueuePosition {
+        let last_use = entry.last_use.unwrap_or_else(|| {
+            // Earlier versions saved no uses. Their blocks precede all others, in the order of their puts, 1 ms apart.
+            let puts_ago = self.generation - entry.generation.0;
+            let saved_us = Clock::OPENED_US.saturating_sub(puts_ago.saturating_mul(1_000));
+            SavedUse { segment: Segment::Protected, saved_us }
+        });
+        let queued_at = self.saved_time.to_tick(last_use.saved_us, &self.core.clock);
+        QueuePosition { segment: last_use.segment, queued_at }
     }
 
     /// Whether a record has a length, and all of its sectors exist now.
@@ -206,7 +230,7 @@ impl<'a> IndexLoader<'a> {
         if !self.exists(entry.sector, sectors) || sectors > record_sectors(payload_len.get() as usize) {
             return self.drop_entry(entry);
         }
-        let used_at = recovered_use(self.generation - entry.generation.0);
+        let queue_position = self.queue_position(entry);
         self.core.policies.nvme.record_insertion(self.core.index.hash(&entry.id));
         let handle = self.core.index.shard(&entry.id).insert(&NewBlock {
             id: entry.id,
@@ -219,8 +243,8 @@ impl<'a> IndexLoader<'a> {
                 expires_at_us: entry.expires_at_ms.map(|at_ms| self.core.clock.time_of_unix_ms(at_ms)),
                 depth: entry.depth,
             },
-            used_at,
-            queue_position: QueuePosition { segment: Segment::Protected, queued_at: used_at },
+            used_at: queue_position.queued_at,
+            queue_position,
             verified: PlantedBug::StaleIndexTrusted.is_on(),
         });
         self.core.counters.nvme_blocks.add(1);
@@ -322,12 +346,6 @@ fn log_failed_extents(report: &RecoveryReport, extents: &[ExtentEntry]) {
             "extents of the slabs are out of service after an I/O error: {REUSE_HINT}"
         );
     }
-}
-
-/// The last use of a block that was put `puts_ago` puts before the store opened. The index on disk has no times of use, so
-/// blocks are ordered by their puts, each of which counts as 1 ms.
-fn recovered_use(puts_ago: u64) -> Tick {
-    Tick::from_us(Clock::OPENED_US.saturating_sub(puts_ago.saturating_mul(1_000)))
 }
 
 /// Makes every recovered block a candidate for eviction.

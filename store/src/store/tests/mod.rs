@@ -5,7 +5,7 @@ mod faulty_device;
 mod queued_device;
 mod record_sizes;
 mod recovered;
-mod replicated;
+mod segments;
 mod slow_disk;
 mod striping;
 mod urgency;

@@ -1,5 +1,7 @@
 //! The state of the NVMe tier: volume, space, eviction queues, and the queue into the durability thread.
 
+mod budget;
+mod saved_time;
 pub(crate) mod write;
 
 use std::sync::Arc;
@@ -9,6 +11,8 @@ use hearth_proto::Generation;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
+pub(crate) use self::budget::WriteBudget;
+pub(crate) use self::saved_time::SavedTime;
 use self::write::{PendingWrites, WriteQueue, WriterMessage};
 use crate::arena::space::SpaceMap;
 use crate::tiers::evictor::Evictor;
@@ -34,6 +38,9 @@ pub(crate) struct NvmeTier {
     /// One permit for each read.
     pub(crate) read_permits: Semaphore,
     pub(crate) compression: Compression,
+    /// `None` while writes are unlimited. A leaf lock.
+    pub(crate) budget: Mutex<Option<WriteBudget>>,
+    pub(crate) saved_time: SavedTime,
 }
 
 impl NvmeTier {
@@ -43,6 +50,7 @@ impl NvmeTier {
         generations: GenerationAllocator,
         arena_bytes: u64,
         compression: Compression,
+        saved_time: SavedTime,
     ) -> Self {
         let write_queue = Mutex::new(WriteQueue::new(volume.slab_count(), arena_bytes));
         Self {
@@ -55,7 +63,14 @@ impl NvmeTier {
             generations,
             read_permits: Semaphore::new(DISK_QUEUE_MAX),
             compression,
+            budget: Mutex::default(),
+            saved_time,
         }
+    }
+
+    /// Number of blocks that wait for the write budget.
+    pub(crate) fn deferred_blocks(&self) -> u64 {
+        self.budget.lock().as_ref().map_or(0, |budget| budget.deferred_count() as u64)
     }
 
     /// Adds an extent to the least full slab that may grow, and returns its entry for the index on disk. Returns `None` if

@@ -132,6 +132,8 @@ class StoreClient:
         keys = list(keys)
         return self._answer(keys, partial(self._look_up, layout, keys))
 
+    submit_locate = submit_lookup
+
     def submit_claim(self, layout: bytes, keys: Iterable[bytes], *_: object) -> Job:
         """Grants every claim, because the model has one engine at a time."""
         keys = list(keys)

@@ -147,7 +147,7 @@ impl ClaimsAndPins {
                     continue;
                 }
                 let finds_all =
-                    async || client.lookup(&pin.chain, Some(TIMEOUT)).await.held_prefix() == PINNED_BLOCKS;
+                    async || client.locate(&pin.chain, Some(TIMEOUT)).await.held_prefix() == PINNED_BLOCKS;
                 let what = format!("INV-ACK: node {node} finds the blocks of the pin {:?}", pin.id);
                 TestCluster::wait_until(&what, TIMEOUT, finds_all).await?;
             }

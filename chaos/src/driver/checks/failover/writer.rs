@@ -146,7 +146,8 @@ fn report_command(sequence: u64) -> v1::Command {
         sequence,
         reset: sequence == 1,
         runs: hearth_cluster::pack_runs([delta].into_iter()),
-        skips_added: false,
+        is_directory_full: false,
+        is_inventory: false,
     };
     v1::Command { version: 1, stamp_ms: 0, body: Some(Body::BlockReport(report)) }
 }

@@ -41,7 +41,8 @@ pub(super) fn build_command(
                 sequence,
                 reset,
                 runs,
-                skips_added: false,
+                is_directory_full: false,
+                is_inventory: false,
             }))
         }
         Operation::Claim { claimant, ttl_ms } => directory(Body::ClaimPrefill(v1::ClaimPrefill {
@@ -99,6 +100,7 @@ pub(super) fn lookup_request(key: u64) -> v1::LookupBlocksRequest {
     let linearizable = freshness::Kind::Linearizable(v1::Linearizable {});
     v1::LookupBlocksRequest {
         put_bytes: 0,
+        is_use: false,
         slow_node_ids: Vec::new(),
         keys: (0..SEQUENCE_BITS).map(|bit| block(key, bit)).collect(),
         freshness: Some(v1::Freshness { kind: Some(linearizable) }),

@@ -309,13 +309,14 @@ class FinishedHints:
         """Executes a hint about some of the blocks of a request. Yields the seconds to wait before the next step."""
         keys, until = sparse.awaited if sparse else keys, time.monotonic() + self._timeout_ms / 1_000
         # A request that is shorter than a block can still demote an earlier one.
-        while keys and time.monotonic() < until and not client.exists(keys[-1:])[0]:
+        # The poll is no use, because it would make the last block younger than those before it.
+        while keys and time.monotonic() < until and not client.exists(keys[-1:], is_use=False)[0]:
             yield POLL_SECONDS
         if hint.delay_ms:
             yield hint.delay_ms / 1_000
         if sparse:
             # A pin would be charged for the missing blocks too.
-            found = (sparse.first_parts.exists(hinted[batch]) for batch in key_batches(len(hinted)))
+            found = (sparse.first_parts.exists(hinted[batch], is_use=False) for batch in key_batches(len(hinted)))
             hinted = list(compress(hinted, chain(*found)))
         jobs = [_submit(hint, client, hinted[batch], self._timeout_ms) for batch in key_batches(len(hinted), client.parts)]
         while not all(job.done() for job in jobs):

@@ -9,6 +9,7 @@ const format = (options) => {
 };
 
 export const count = format({ maximumFractionDigits: 0 });
+export const decimal = format({ minimumFractionDigits: 1, maximumFractionDigits: 1 });
 export const percent = format({ style: "percent", minimumFractionDigits: 1 });
 export const plural = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
 export const sum = (items, value) => items.reduce((total, item) => total + value(item), 0);

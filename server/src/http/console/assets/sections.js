@@ -2,7 +2,7 @@
 
 import { chart } from "./chart.js";
 import { card, command, element, gauge, meter, name, prose, small, table } from "./elements.js";
-import { bytes, clock, count, duration, percent, plural, sum } from "./numbers.js";
+import { bytes, clock, count, decimal, duration, percent, plural, sum } from "./numbers.js";
 
 const ALL_NODES = "All nodes";
 const ALL_ENGINES = "All engines";
@@ -234,6 +234,7 @@ function nodes({ nodes, node_id, groups }, rates) {
         ["Role", ".optional", role],
         ["Memory", ".number", tier("host")],
         ["NVMe", ".number", tier("nvme")],
+        ["Drive writes/day", ".number.optional", ({ status }) => decimal(status?.drive_writes_per_day)],
         ["Reads/s", ".number.optional", ({ id }) => count(rates.get(id)?.reads)],
         ["Writes/s", ".number.optional", ({ id }) => count(rates.get(id)?.writes)],
         ["Uptime", ".number.optional", ({ status }) => duration(status?.uptime_ms / 1000)],

@@ -6,8 +6,9 @@ use hearth_proto::BlockId;
 
 use crate::arena::HostBlock;
 use crate::error::PutError;
+use crate::eviction::QueuePosition;
 use crate::index::{BlockVersion, IndexEntry, NvmeReplica};
-use crate::nvme::format::BlockEntry;
+use crate::nvme::format::{BlockEntry, SavedUse};
 use crate::tiers::{Core, NvmeTier};
 
 /// A block in the arena that has to become durable. Every job ends with either [`WriteJob::end`] or
@@ -90,7 +91,9 @@ impl WriteJob {
 /// The entry of a block whose record begins at `sector`.
 pub(crate) fn block_entry(core: &Core, entry: &IndexEntry, sector: u64) -> BlockEntry {
     let retention = entry.retention();
-    let record = core.nvme.as_ref().and_then(|nvme| nvme.space.lock().record_at(sector));
+    let nvme = core.nvme.as_ref().expect("only a store with an NVMe tier has records");
+    let record = nvme.space.lock().record_at(sector);
+    let QueuePosition { segment, queued_at } = entry.last_use();
     BlockEntry {
         id: entry.id(),
         sector,
@@ -101,5 +104,6 @@ pub(crate) fn block_entry(core: &Core, entry: &IndexEntry, sector: u64) -> Block
         depth: retention.depth,
         priority: retention.priority,
         expires_at_ms: retention.expires_at_us.map(|at_us| core.clock.unix_ms_at(at_us)),
+        last_use: Some(SavedUse { segment, saved_us: nvme.saved_time.to_saved_us(queued_at) }),
     }
 }

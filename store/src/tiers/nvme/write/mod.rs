@@ -29,6 +29,8 @@ pub(crate) enum WriterMessage {
     AwaitDeletion { done: oneshot::Sender<()> },
     /// Records the changed retention of a block in the index on disk.
     RetentionChanged(BlockVersion),
+    /// Records all changed ranks in the index on disk.
+    SaveRanks,
     /// The discard of an extent has ended. The device need not support it.
     Discarded(u32, io::Result<()>),
     /// An extent was taken out of service after an I/O error.

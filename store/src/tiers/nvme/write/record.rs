@@ -26,7 +26,12 @@ pub(crate) fn submit_write(
     priority: Priority,
     is_awaited: bool,
 ) {
-    let begun = nvme.write_queue.lock().admit(job, priority, is_awaited, core.clock.now_us());
+    let now_us = core.clock.now_us();
+    if let Some(budget) = &mut *nvme.budget.lock() {
+        budget.cancel(&job.version().id);
+        budget.record_write(job.record_bytes(), now_us);
+    }
+    let begun = nvme.write_queue.lock().admit(job, priority, is_awaited, now_us);
     if begun.is_some_and(|job| !start_write(core, nvme, job)) {
         // Others may have waited for the end of this one.
         start_waiting_writes(core, nvme);

@@ -1,0 +1,100 @@
+//! Ideal caches: exact LRU on one node, without delays, for one request at a time.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use hearth_replication::simulation::{RequestOutcome, SimulatedRequest};
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+/// A cache that keeps every block in memory, and writes a random share of the new blocks to its disk.
+pub(super) struct IdealCache {
+    pub(super) memory_blocks: usize,
+    pub(super) disk_blocks: usize,
+    /// Probability that a new block is written to the disk.
+    pub(super) written_share: f64,
+}
+
+impl IdealCache {
+    /// Returns a cache with one tier of `capacity_blocks`.
+    pub(super) fn lru(capacity_blocks: usize) -> Self {
+        Self { memory_blocks: 0, disk_blocks: capacity_blocks, written_share: 1.0 }
+    }
+
+    /// Returns the outcome of each request.
+    pub(super) fn replay(&self, requests: &[SimulatedRequest], seed: u64) -> Vec<RequestOutcome> {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let mut memory = IdealTier::default();
+        let mut disk = IdealTier::default();
+        let mut outcomes = Vec::new();
+        for request in requests {
+            let mut outcome =
+                RequestOutcome { requested_blocks: request.blocks.len() as u64, ..Default::default() };
+            // The deepest block is used first, so that it is evicted first.
+            for &block in request.blocks.iter().rev() {
+                let is_new = !memory.contains(block) && !disk.contains(block);
+                if is_new {
+                    outcome.put_blocks += 1;
+                    // The hits so far are behind this block.
+                    outcome.orphan_blocks += outcome.hit_blocks;
+                    outcome.hit_blocks = 0;
+                } else {
+                    outcome.hit_blocks += 1;
+                }
+                memory.record_use(block);
+                if disk.contains(block) || (is_new && rng.random_bool(self.written_share)) {
+                    disk.record_use(block);
+                }
+            }
+            memory.evict_down_to(self.memory_blocks);
+            disk.evict_down_to(self.disk_blocks);
+            outcomes.push(outcome);
+        }
+        outcomes
+    }
+}
+
+/// Returns how many of the first requests use `block_count` different blocks together; `None` if all of them use fewer.
+///
+/// An LRU cache of `block_count` blocks evicts a block that these requests do not use.
+pub(super) fn count_requests_using<'a>(
+    requests: impl Iterator<Item = &'a SimulatedRequest>,
+    block_count: usize,
+) -> Option<usize> {
+    let mut used: HashSet<u32> = HashSet::new();
+    for (index, request) in requests.enumerate() {
+        used.extend(&request.blocks);
+        if used.len() >= block_count {
+            return Some(index + 1);
+        }
+    }
+    None
+}
+
+/// Blocks in the order of their last uses, which are numbered.
+#[derive(Default)]
+struct IdealTier {
+    last_uses: HashMap<u32, u64>,
+    blocks_by_use: BTreeMap<u64, u32>,
+    use_count: u64,
+}
+
+impl IdealTier {
+    fn contains(&self, block: u32) -> bool {
+        self.last_uses.contains_key(&block)
+    }
+
+    fn record_use(&mut self, block: u32) {
+        self.use_count += 1;
+        if let Some(previous_use) = self.last_uses.insert(block, self.use_count) {
+            self.blocks_by_use.remove(&previous_use);
+        }
+        self.blocks_by_use.insert(self.use_count, block);
+    }
+
+    fn evict_down_to(&mut self, capacity_blocks: usize) {
+        while self.blocks_by_use.len() > capacity_blocks {
+            let (_, block) = self.blocks_by_use.pop_first().expect("the tier exceeds its capacity");
+            self.last_uses.remove(&block);
+        }
+    }
+}

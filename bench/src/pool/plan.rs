@@ -1,0 +1,337 @@
+//! The scenarios of the pool's benchmark: the nodes, their requests and events, and the requests that are measured.
+//!
+//! A plan is the same for simulated and for real nodes. Its length, its rates and the times of its events follow from an
+//! ideal LRU cache with the capacity of the cluster.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::ValueEnum;
+use hearth_proto::limits::{BLOCK_BYTES_MAX, EXTENT_BYTES, SECTOR_BYTES};
+use hearth_replication::simulation::{ClusterEvent, RequestOutcome, Scenario, SimulatedRequest};
+
+use super::ideal::{IdealCache, count_requests_using};
+use super::sessions::PoolWorkload;
+
+pub(super) const NODE_COUNT: usize = 4;
+/// The node that is drained or killed. The first three nodes are the voters.
+const LEAVING_NODE: usize = NODE_COUNT - 1;
+/// Number of requests at a time.
+const CONCURRENCY: usize = 8;
+/// Capacities that the ideal cache writes in a run: three, and a margin for nodes that find more blocks.
+const WRITTEN_CAPACITIES: f64 = 3.1;
+/// Rate of a simulated link, which is about that of loopback.
+const LINK_BYTES_PER_SECOND: u64 = 1_250_000_000;
+/// Goal for a cluster without events: maximum points of the hit rate below that of one node.
+const STEADY_LOSS_POINTS_MAX: f64 = 2.0;
+/// Goal for the eviction age after an event: maximum points of the hit rate below that of one node.
+const EVENT_LOSS_POINTS_MAX: f64 = 3.0;
+/// Slow moves have this share of the rate of puts.
+const SLOW_MOVES_SHARE: f64 = 0.1;
+/// The write budgets of all nodes together are this share of the rate of puts.
+pub(super) const BUDGET_SHARE: f64 = 1.0 / 3.0;
+pub(super) const SECONDS_PER_DAY: f64 = 86_400.0;
+const WORKLOAD_TOO_SHORT: &str = "the workload is too short for this cache; lower --sessions-per-node";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum PoolScenario {
+    /// All sessions are on one of four nodes.
+    OneWriter,
+    /// One writer, whose transfer rate is a tenth of its puts.
+    SlowMoves,
+    /// One writer with a transfer rate of one byte per second, so that only overflowing puts reach other nodes.
+    NoMoves,
+    /// One writer among nodes with --separate-cache, as a control.
+    Separate,
+    /// Each node has a quarter of the sessions, as in the following five scenarios.
+    EvenWriters,
+    /// The nodes restart one after the other.
+    Restart,
+    /// A fifth node joins, which has no sessions.
+    NewNode,
+    /// A node is drained and removed. Its sessions continue on the other nodes.
+    Drain,
+    /// Restart, new-node and drain in one run.
+    Maintenance,
+    /// With two replicas, a node is killed. Its sessions continue on the other nodes.
+    Kill,
+    /// One writer among four nodes that may together write a third of the puts. Only on real nodes.
+    Budget,
+    /// One node with the disks of four, which may write a third of the puts. Only on real nodes.
+    BudgetOneNode,
+}
+
+/// A change of the cluster, after which the hit rate is measured.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PlannedChange {
+    RollingRestart,
+    NewNode,
+    Drain,
+    Kill,
+}
+
+/// The disk of a node, in blocks.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NodeSize {
+    pub(super) capacity_blocks: usize,
+    pub(super) block_bytes: u64,
+}
+
+/// One run of one scenario.
+pub(super) struct ScenarioPlan {
+    pub(super) kind: PoolScenario,
+    pub(super) scenario: Scenario,
+    /// Bytes per day that each node may write to its disk.
+    pub(super) write_budget_bytes: Option<u64>,
+    /// The requests between the filling of the cache and the first event.
+    pub(super) steady: MeasuredWindow,
+    pub(super) after_events: Vec<MeasuredWindow>,
+}
+
+/// Consecutive requests whose hit rate is compared with that of one node.
+pub(super) struct MeasuredWindow {
+    pub(super) name: String,
+    pub(super) requests: Range<usize>,
+    /// The capacity that is available, which the single node gets.
+    pub(super) reference_blocks: usize,
+    /// Goal: maximum points of the hit rate below that of the single node.
+    pub(super) loss_points_max: Option<f64>,
+}
+
+impl PoolScenario {
+    pub(super) const QUICK: &[Self] = &[Self::OneWriter, Self::SlowMoves, Self::EvenWriters];
+    pub(super) const DEFAULT: &[Self] = &[
+        Self::OneWriter,
+        Self::SlowMoves,
+        Self::NoMoves,
+        Self::Separate,
+        Self::EvenWriters,
+        Self::Maintenance,
+        Self::Kill,
+        Self::Budget,
+        Self::BudgetOneNode,
+    ];
+
+    /// Returns the value of `--scenario`.
+    pub(super) fn name(self) -> String {
+        self.to_possible_value().expect("no scenario is hidden").get_name().to_owned()
+    }
+
+    pub(super) fn has_write_budget(self) -> bool {
+        matches!(self, Self::Budget | Self::BudgetOneNode)
+    }
+
+    /// Whether the hit rate without events has a goal. The other scenarios are controls, or are about their events.
+    fn has_steady_goal(self) -> bool {
+        matches!(self, Self::OneWriter | Self::SlowMoves | Self::EvenWriters)
+    }
+
+    fn writer_count(self) -> usize {
+        if self == Self::EvenWriters || !self.changes().is_empty() { NODE_COUNT } else { 1 }
+    }
+
+    fn changes(self) -> &'static [PlannedChange] {
+        match self {
+            Self::Restart => &[PlannedChange::RollingRestart],
+            Self::NewNode => &[PlannedChange::NewNode],
+            Self::Drain => &[PlannedChange::Drain],
+            Self::Maintenance => {
+                &[PlannedChange::RollingRestart, PlannedChange::NewNode, PlannedChange::Drain]
+            }
+            Self::Kill => &[PlannedChange::Kill],
+            _ => &[],
+        }
+    }
+}
+
+impl PlannedChange {
+    fn name(self) -> &'static str {
+        match self {
+            Self::RollingRestart => "during and after a rolling restart",
+            Self::NewNode => "after a new node",
+            Self::Drain => "after a drain",
+            Self::Kill => "after a killed node",
+        }
+    }
+
+    /// Returns the number of eviction ages that are measured. A rolling restart itself takes the first of its two.
+    fn eviction_ages(self) -> usize {
+        if self == Self::RollingRestart { 2 } else { 1 }
+    }
+}
+
+impl NodeSize {
+    /// Chooses the largest blocks of which `block_count` fit into `extents`. A few more may fit.
+    pub(super) fn new(extents: usize, block_count: usize) -> anyhow::Result<Self> {
+        let record_sectors = EXTENT_BYTES / SECTOR_BYTES / block_count.div_ceil(extents);
+        // The last sector of a record is for its footer.
+        let block_bytes = record_sectors.saturating_sub(1) * SECTOR_BYTES;
+        ensure!(
+            (1..=BLOCK_BYTES_MAX).contains(&block_bytes),
+            "{block_count} blocks cannot fill {extents} extents; change --disk-extents or --sessions-per-node"
+        );
+        let capacity_blocks = extents * (EXTENT_BYTES / SECTOR_BYTES / record_sectors);
+        Ok(Self { capacity_blocks, block_bytes: block_bytes as u64 })
+    }
+}
+
+impl ScenarioPlan {
+    /// Plans a run in which an ideal cache evicts the blocks that were not used for `eviction_age`.
+    pub(super) fn new(
+        kind: PoolScenario,
+        workload: &PoolWorkload,
+        size: NodeSize,
+        eviction_age: Duration,
+        seed: u64,
+    ) -> anyhow::Result<Self> {
+        let replicas = if kind == PoolScenario::Kill { 2 } else { 1 };
+        let total_blocks = NODE_COUNT * size.capacity_blocks;
+        let available_blocks = total_blocks / replicas as usize;
+        let mut requests = Vec::new();
+        for turn in &workload.requests {
+            let home = turn.session % kind.writer_count();
+            requests.push(SimulatedRequest { home, blocks: turn.blocks.clone() });
+        }
+
+        let ideal = IdealCache::lru(available_blocks).replay(&requests, seed);
+        let filled_at =
+            count_requests_using(requests.iter(), available_blocks).context(WORKLOAD_TOO_SHORT)?;
+        let written_blocks = (WRITTEN_CAPACITIES * available_blocks as f64) as u64;
+        let written_at = count_requests_putting(&ideal, written_blocks).context(WORKLOAD_TOO_SHORT)?;
+        let age_requests = count_requests_using(requests[..written_at].iter().rev(), available_blocks)
+            .context(WORKLOAD_TOO_SHORT)?;
+        // The changes are at the end of the run. Before them, the cache is full for at least half an eviction age.
+        let change_ages: usize = kind.changes().iter().map(|change| change.eviction_ages()).sum();
+        let end = written_at.max(filled_at + age_requests.div_ceil(2) + change_ages * age_requests);
+        ensure!(end <= requests.len(), WORKLOAD_TOO_SHORT);
+        requests.truncate(end);
+
+        let request_interval = eviction_age.div_f64(age_requests as f64);
+        let put_bytes_per_second =
+            (written_blocks * size.block_bytes) as f64 / (request_interval.as_secs_f64() * written_at as f64);
+        let capacity_blocks = match kind {
+            PoolScenario::BudgetOneNode => vec![total_blocks],
+            _ => vec![size.capacity_blocks; NODE_COUNT],
+        };
+        let budget_bytes =
+            BUDGET_SHARE * put_bytes_per_second * SECONDS_PER_DAY / capacity_blocks.len() as f64;
+        let transfer_bytes_per_second = match kind {
+            PoolScenario::SlowMoves => (SLOW_MOVES_SHARE * put_bytes_per_second) as u64,
+            PoolScenario::NoMoves => 1,
+            _ => 0,
+        };
+        let scenario = Scenario {
+            capacity_blocks,
+            block_bytes: size.block_bytes,
+            replicas,
+            is_pooled: kind != PoolScenario::Separate,
+            transfer_bytes_per_second,
+            link_bytes_per_second: LINK_BYTES_PER_SECOND,
+            concurrency: CONCURRENCY,
+            request_interval,
+            requests,
+            events: Vec::new(),
+            seed,
+        };
+        let steady = MeasuredWindow {
+            name: kind.name(),
+            requests: filled_at..end - change_ages * age_requests,
+            reference_blocks: available_blocks,
+            loss_points_max: kind.has_steady_goal().then_some(STEADY_LOSS_POINTS_MAX),
+        };
+        let write_budget_bytes = kind.has_write_budget().then_some(budget_bytes as u64);
+        let mut plan = Self { kind, scenario, write_budget_bytes, steady, after_events: Vec::new() };
+        plan.schedule_changes(workload, size, age_requests);
+        Ok(plan)
+    }
+
+    /// Adds the events and their windows after the steady window. An eviction age has `age_requests` requests.
+    fn schedule_changes(&mut self, workload: &PoolWorkload, size: NodeSize, age_requests: usize) {
+        let mut start = self.steady.requests.end;
+        let mut node_count = NODE_COUNT;
+        for &change in self.kind.changes() {
+            let events = &mut self.scenario.events;
+            match change {
+                PlannedChange::RollingRestart => {
+                    for node in 0..NODE_COUNT {
+                        events.push((start + node * age_requests / NODE_COUNT, ClusterEvent::Restart(node)));
+                    }
+                }
+                PlannedChange::NewNode => {
+                    events.push((start, ClusterEvent::AddNode { capacity_blocks: size.capacity_blocks }));
+                    node_count += 1;
+                }
+                PlannedChange::Drain => {
+                    events.push((start, ClusterEvent::Drain(LEAVING_NODE)));
+                    self.move_sessions_of_leaving_node(workload, start);
+                    node_count -= 1;
+                }
+                PlannedChange::Kill => {
+                    events.push((start, ClusterEvent::Kill(LEAVING_NODE)));
+                    self.move_sessions_of_leaving_node(workload, start);
+                    node_count -= 1;
+                }
+            }
+            let end = start + change.eviction_ages() * age_requests;
+            self.after_events.push(MeasuredWindow {
+                name: format!("{}, {}", self.kind.name(), change.name()),
+                requests: start..end,
+                reference_blocks: node_count * size.capacity_blocks / self.scenario.replicas as usize,
+                loss_points_max: Some(EVENT_LOSS_POINTS_MAX),
+            });
+            start = end;
+        }
+        assert_eq!(start, self.scenario.requests.len());
+    }
+
+    /// Sends the requests of the leaving node to the other nodes, from the request `start` on.
+    fn move_sessions_of_leaving_node(&mut self, workload: &PoolWorkload, start: usize) {
+        for (request, turn) in self.scenario.requests.iter_mut().zip(&workload.requests).skip(start) {
+            if request.home == LEAVING_NODE {
+                request.home = turn.session % LEAVING_NODE;
+            }
+        }
+    }
+}
+
+/// Returns the bytes that a block takes in memory and on a disk.
+pub(super) fn record_bytes(scenario: &Scenario) -> u64 {
+    scenario.block_bytes + SECTOR_BYTES as u64
+}
+
+/// Returns how many of the first requests put `block_count` blocks together; `None` if all of them put fewer.
+fn count_requests_putting(outcomes: &[RequestOutcome], block_count: u64) -> Option<usize> {
+    let mut put_blocks = 0;
+    for (index, outcome) in outcomes.iter().enumerate() {
+        put_blocks += outcome.put_blocks;
+        if put_blocks >= block_count {
+            return Some(index + 1);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_capacity_limits_the_hits_of_generated_sessions() {
+        let workload = PoolWorkload::generate(NODE_COUNT * 64, 1);
+        let size = NodeSize::new(1, 64 * workload.session_blocks).unwrap();
+        let plan =
+            ScenarioPlan::new(PoolScenario::Maintenance, &workload, size, Duration::from_secs(8), 1).unwrap();
+        let hit_percent = |capacity_blocks| {
+            let outcomes = IdealCache::lru(capacity_blocks).replay(&plan.scenario.requests, 1);
+            let full = &outcomes[plan.steady.requests.start..];
+            let hits: u64 = full.iter().map(|outcome| outcome.hit_blocks).sum();
+            let requested: u64 = full.iter().map(|outcome| outcome.requested_blocks).sum();
+            100 * hits / requested
+        };
+        assert!(hit_percent(NODE_COUNT * size.capacity_blocks) >= 78);
+        assert!(hit_percent(size.capacity_blocks) <= 60);
+        let references: Vec<usize> = plan.after_events.iter().map(|window| window.reference_blocks).collect();
+        assert_eq!(references, [4 * 512, 5 * 512, 4 * 512]);
+    }
+}

@@ -1,0 +1,102 @@
+//! The requests of the pool's benchmark, in their order and without times: generated sessions, or those of a trace.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::ensure;
+use hearth_workload::sessions::{WorkloadSlice, read_trace};
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use crate::policy::trace::BlockTrace;
+
+/// Tokens of a block of a trace. Long blocks keep the number of transfers low.
+const TRACE_BLOCK_TOKENS: u32 = 1_024;
+
+// A generated session is short, so that a run needs few transfers. It has 7.8 blocks on average at its end.
+const FIRST_PROMPT_BLOCKS_MIN: usize = 3;
+const FIRST_PROMPT_BLOCKS_MAX: usize = 6;
+const TURNS_MIN: usize = 8;
+const TURNS_MAX: usize = 16;
+/// Probability that a turn completes a further block.
+const GROWTH_PROBABILITY: f64 = 0.3;
+const GENERATED_SESSION_BLOCKS: usize = 8;
+
+// The gaps between turns have a Pareto distribution. They are counted in requests, per session that fits into the cache.
+// With these values an ideal LRU cache finds about 82% of the blocks, and 52% with a quarter of the capacity.
+const GAP_MIN: f64 = 0.125;
+const GAP_MAX: f64 = 16.0;
+const GAP_EXPONENT: f64 = 0.7;
+/// Sessions start this long before the first request, so that the workload is steady from its beginning.
+const LEAD_IN: f64 = 4.0 * GAP_MAX;
+/// Generated requests per session that fits into the cache. The longest scenario needs about half of them.
+const REQUESTS_PER_CACHED_SESSION: f64 = 48.0;
+
+/// Interleaved sessions, whose chains grow.
+pub(super) struct PoolWorkload {
+    pub(super) requests: Vec<SessionTurn>,
+    /// Mean number of different blocks of a session, rounded up.
+    pub(super) session_blocks: usize,
+}
+
+/// One request of a session.
+pub(super) struct SessionTurn {
+    pub(super) session: usize,
+    /// The numbers of the blocks of its chain.
+    pub(super) blocks: Vec<u32>,
+}
+
+impl PoolWorkload {
+    /// Generates sessions for a cache that holds `cached_sessions` of them.
+    pub(super) fn generate(cached_sessions: usize, seed: u64) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        // With this interval between the starts of sessions, a unit of time has `cached_sessions` requests.
+        let start_interval = (TURNS_MIN + TURNS_MAX) as f64 / 2.0 / cached_sessions as f64;
+        let session_count = ((LEAD_IN + REQUESTS_PER_CACHED_SESSION) / start_interval) as usize;
+        let mut new_block = 1;
+        let mut timed_turns = Vec::new();
+        for session in 0..session_count {
+            let mut at = session as f64 * start_interval - LEAD_IN;
+            let mut blocks = Vec::new();
+            let mut block_count = rng.random_range(FIRST_PROMPT_BLOCKS_MIN..=FIRST_PROMPT_BLOCKS_MAX);
+            for _ in 0..rng.random_range(TURNS_MIN..=TURNS_MAX) {
+                while blocks.len() < block_count {
+                    blocks.push(new_block);
+                    new_block += 1;
+                }
+                if (0.0..REQUESTS_PER_CACHED_SESSION).contains(&at) {
+                    timed_turns.push((at, SessionTurn { session, blocks: blocks.clone() }));
+                }
+                at += random_gap(&mut rng);
+                if rng.random_bool(GROWTH_PROBABILITY) {
+                    block_count += 1;
+                }
+            }
+        }
+        timed_turns.sort_by(|one, other| one.0.total_cmp(&other.0));
+        let requests = timed_turns.into_iter().map(|(_, turn)| turn).collect();
+        Self { requests, session_blocks: GENERATED_SESSION_BLOCKS }
+    }
+
+    /// Reads a trace. Sessions without a recorded start begin at intervals of `session_interval`.
+    pub(super) fn read(file: &Path, session_interval: Duration) -> anyhow::Result<Self> {
+        let (_, workload) = read_trace(file, WorkloadSlice::default())?;
+        ensure!(!workload.sessions.is_empty(), "{} has no sessions", file.display());
+        let trace = BlockTrace::new(&workload, Some(session_interval));
+        let trace = trace.in_segments((TRACE_BLOCK_TOKENS / trace.block_tokens).max(1));
+        let mut requests = Vec::new();
+        for request in &trace.requests {
+            let mut blocks = Vec::new();
+            trace.chain_into(request, &mut blocks);
+            requests.push(SessionTurn { session: request.session as usize, blocks });
+        }
+        let session_blocks = trace.block_count().div_ceil(workload.sessions.len()).max(1);
+        Ok(Self { requests, session_blocks })
+    }
+}
+
+fn random_gap(rng: &mut ChaCha8Rng) -> f64 {
+    let share_of_longer_gaps = 1.0 - rng.random::<f64>();
+    let gap = GAP_MIN / share_of_longer_gaps.powf(1.0 / GAP_EXPONENT);
+    gap.min(GAP_MAX)
+}

@@ -1,0 +1,438 @@
+//! The put of blocks: its lookup, the nodes that receive the blocks, and the further nodes after failures.
+//!
+//! New blocks go to the caller's own node, except for those that it has no space for. A block that is already stored stays on
+//! its node and keeps its bytes. GPUs do not repeat their rounding, so a write to a second node would give readers two
+//! versions of one key.
+//!
+//! | Round trip | What is sent |
+//! |---|---|
+//! | 1 | a lookup, unless the blocks were just missed and fit on the own node (`RecentMisses`) |
+//! | 2 | one call to each node that `split` has chosen, all at once (`node_call`) |
+//! | further ones | blocks that have failed, to one node after the other |
+
+mod node_call;
+mod split;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::future::{join, join_all};
+use hearth_proto::limits::BLOCK_BYTES_MAX;
+use hearth_proto::{AckLevel, BlockKey, NodeId, Retention, TraceParent, v1};
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+use super::lookup::LookupResult;
+use crate::chain::Chain;
+use crate::config::ClientConfig;
+use crate::error::RequestError;
+use crate::nodes::DataPeer;
+use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, attempt_deadline};
+use crate::trace::{self, with_trace};
+use node_call::{NodeCall, UnstoredBlock};
+use split::{BlockDestination, PutNodes, split_put};
+
+/// A request without payloads takes at most 1/N of the time of a put, where N is this value. The remaining time is enough to
+/// store the blocks if a node does not answer.
+const QUERY_TIME_DIVISOR: usize = 4;
+/// Time limit of a request without payloads in a put with a long deadline.
+const QUERY_TIME_MAX: Duration = Duration::from_secs(1);
+/// Nodes with free space that receive failed blocks. The last attempt remains for the own node, which stores every block by
+/// evicting others.
+const SPARE_NODES_MAX: usize = CALL_ATTEMPTS_MAX as usize - 1;
+
+/// One block to store.
+#[derive(Debug, Clone)]
+pub struct PutBlock {
+    /// Position in the chain.
+    pub index: usize,
+    /// The KV bytes.
+    pub payload: Bytes,
+    /// Retention of the block.
+    pub retention: Retention,
+    /// The crc32 of the payload; `None` computes it when the block is sent. Set it if the payload memory may
+    /// change before the connection releases it: the node then rejects the changed bytes (INV-BYTES).
+    pub crc32: Option<u32>,
+}
+
+impl PutBlock {
+    /// A block with the default retention.
+    pub fn new(index: usize, payload: impl Into<Bytes>) -> Self {
+        Self { index, payload: payload.into(), retention: Retention::default(), crc32: None }
+    }
+}
+
+/// Settings of a single put call, such as the acknowledgement that it waits for.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PutOptions {
+    /// The acknowledgement that the put waits for.
+    pub ack: AckLevel,
+    /// Time limit of the call; `None` uses the client's deadline.
+    pub timeout: Option<Duration>,
+}
+
+/// The result of a put for one block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PutResult {
+    /// The block is stored with the requested acknowledgement level.
+    Stored {
+        /// The node that stores the block.
+        node: NodeId,
+        /// Whether the node had the block before. The node then keeps the earlier bytes, even if they differ.
+        existed: bool,
+    },
+    /// The block is not stored, or its state is unknown. It is safe to repeat the put (INV-IDEMPOTENT).
+    NotStored(NotStoredReason),
+}
+
+/// Why a block is not known to be stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum NotStoredReason {
+    /// No node could be reached.
+    Unreachable,
+    /// No acknowledgement arrived in time. The block may or may not be stored.
+    Unknown,
+    /// Every node that was asked was full or overloaded.
+    Full,
+    /// The node failed to write the block or rejected it, for example because the key is stored with another length.
+    Failed,
+}
+
+impl NotStoredReason {
+    /// The name in command output and metric labels.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Unreachable => "unreachable",
+            Self::Unknown => "unknown",
+            Self::Full => "full",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+impl ClientState {
+    pub(crate) async fn put(
+        self: &Arc<Self>,
+        chain: &Chain,
+        blocks: &[PutBlock],
+        options: PutOptions,
+    ) -> Result<Vec<PutResult>, RequestError> {
+        let mut results = vec![PutResult::NotStored(NotStoredReason::Unknown); blocks.len()];
+        self.put_each(chain, blocks, options, |position, result| results[position] = result).await?;
+        Ok(results)
+    }
+
+    pub(crate) async fn put_each(
+        self: &Arc<Self>,
+        chain: &Chain,
+        blocks: &[PutBlock],
+        options: PutOptions,
+        mut done: impl FnMut(usize, PutResult),
+    ) -> Result<(), RequestError> {
+        let deadline = self.deadline(options.timeout);
+        for block in blocks {
+            check(chain, block)?;
+        }
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        // The channel holds at most one result per block.
+        let (results, mut arrived) = unbounded_channel();
+        let put = PutCall {
+            config: &self.config,
+            chain,
+            blocks,
+            targets: self.write_targets(chain, deadline).await,
+            ack: options.ack,
+            deadline,
+            trace: trace::current_or_new(),
+            results,
+        };
+        let report = async {
+            while let Some((position, result)) = arrived.recv().await {
+                done(position, result);
+            }
+        };
+        // Without the box, the futures of callers nest deeper than the compiler's default limit.
+        join(Box::pin(self.run_put(put)), report).await;
+        Ok(())
+    }
+
+    /// Returns the nodes for new blocks, the caller's own first. Runs a discovery if no node is known yet.
+    pub(super) async fn write_targets(
+        self: &Arc<Self>,
+        chain: &Chain,
+        deadline: Instant,
+    ) -> Vec<Arc<DataPeer>> {
+        let spread = u64::from_le_bytes(chain.keys()[0].0[..8].try_into().expect("a key has 32 bytes"));
+        let known = self.topology.write_targets(spread);
+        if !known.is_empty() {
+            self.refresh_nodes_if_old();
+            return known;
+        }
+        // A failed discovery shows as "unreachable" in every result.
+        let _ = tokio::time::timeout_at(attempt_deadline(deadline, 2).into(), self.nodes()).await;
+        self.topology.write_targets(spread)
+    }
+
+    /// Stores the blocks, and reports one result for each.
+    async fn run_put(&self, put: PutCall<'_>) {
+        let unstored = if put.targets.is_empty() {
+            (0..put.blocks.len()).map(|position| UnstoredBlock::new(position, false)).collect()
+        } else {
+            let plan = self.plan_put(&put).await;
+            put.execute(plan).await
+        };
+        if let Some(first) = unstored.first() {
+            let trace_id = trace::id_field(put.trace);
+            tracing::debug!(
+                trace_id,
+                blocks = unstored.len(),
+                reason = first.reason.as_str(),
+                "blocks were not stored"
+            );
+        }
+        for block in unstored {
+            put.report(block.position, PutResult::NotStored(block.reason));
+        }
+    }
+
+    /// Chooses a node for each block, with a lookup if necessary. The put has at least one target.
+    async fn plan_put(&self, put: &PutCall<'_>) -> PutPlan {
+        let first = put.targets[0].node;
+        let mut positions: Vec<usize> = (0..put.blocks.len()).collect();
+        positions.sort_by_key(|&position| put.blocks[position].index);
+        let keys: Vec<BlockKey> =
+            positions.iter().map(|&position| put.chain.keys()[put.blocks[position].index]).collect();
+        let payload_lens: Vec<usize> =
+            positions.iter().map(|&position| put.blocks[position].payload.len()).collect();
+        let put_bytes = payload_lens.iter().map(|&len| len as u64).sum();
+
+        let was_just_missed = self.recent_misses.lock().begin_put(&keys, put_bytes, first, Instant::now());
+        if was_just_missed {
+            return PutPlan::all_new(first, &positions);
+        }
+        let lookup = self.lookup_for_put(keys, put_bytes, query_deadline(put.deadline));
+        let Some(lookup) = with_trace(put.trace, lookup).await else {
+            return PutPlan::all_new(first, &positions);
+        };
+
+        let replica_nodes = self.usable_replica_nodes(put, &lookup);
+        let overflow = self.usable_overflow(put, &lookup);
+        let nodes = PutNodes { first, replica_nodes: &replica_nodes, overflow: &overflow };
+        let destinations = split_put(&payload_lens, lookup.replicas(), &nodes);
+        let mut plan = PutPlan::default();
+        for (position, destination) in positions.into_iter().zip(destinations) {
+            plan.add(position, destination);
+        }
+        // The last nodes have the smallest parts, or none.
+        plan.spare_nodes = overflow.iter().rev().map(|part| NodeId(part.node_id)).collect();
+        plan
+    }
+
+    /// Returns the nodes of a lookup whose replicas can complete the put, the preferred one first.
+    fn usable_replica_nodes(&self, put: &PutCall<'_>, lookup: &LookupResult) -> Vec<NodeId> {
+        let listed: BTreeSet<NodeId> =
+            lookup.replicas().iter().flatten().map(|replica| replica.node).collect();
+        let mut healthy = Vec::new();
+        let mut failing = Vec::new();
+        for peer in &put.targets {
+            if !listed.contains(&peer.node) || !self.can_acknowledge(peer.node, put.ack) {
+                continue;
+            }
+            if peer.health.current_failure().is_none() {
+                healthy.push(peer.node);
+            } else {
+                failing.push(peer.node);
+            }
+        }
+        healthy.extend(failing);
+        healthy
+    }
+
+    /// Returns the parts of the overflow whose nodes can take them.
+    fn usable_overflow(&self, put: &PutCall<'_>, lookup: &LookupResult) -> Vec<v1::PutOverflow> {
+        // Only the first target knows its own space.
+        let is_from_first = lookup.source().is_some_and(|source| source.node == put.targets[0].node);
+        if lookup.overflow.is_empty() || !is_from_first {
+            return Vec::new();
+        }
+        let slow_nodes = self.topology.slow_nodes(Instant::now());
+        let mut usable = Vec::new();
+        for part in &lookup.overflow {
+            let node = NodeId(part.node_id);
+            if put.target(node).is_some()
+                && !slow_nodes.contains(&node.0)
+                && self.can_acknowledge(node, put.ack)
+            {
+                usable.push(*part);
+            }
+        }
+        usable
+    }
+
+    fn can_acknowledge(&self, node: NodeId, ack: AckLevel) -> bool {
+        ack == AckLevel::Host || self.topology.has_disk(node)
+    }
+}
+
+/// The nodes to which the blocks of a put are sent. All of them are targets of the put.
+#[derive(Default)]
+struct PutPlan {
+    blocks_by_node: BTreeMap<NodeId, Vec<UnstoredBlock>>,
+    /// Nodes with free space, for blocks that fail. Empty if the first target has enough space.
+    spare_nodes: Vec<NodeId>,
+}
+
+impl PutPlan {
+    /// Returns the plan that sends all payloads to one node.
+    fn all_new(node: NodeId, positions: &[usize]) -> Self {
+        let mut plan = Self::default();
+        for &position in positions {
+            plan.add(position, BlockDestination::New(node));
+        }
+        plan
+    }
+
+    fn add(&mut self, position: usize, destination: BlockDestination) {
+        let (BlockDestination::Stored(node) | BlockDestination::New(node)) = destination;
+        let is_stored = matches!(destination, BlockDestination::Stored(_));
+        self.blocks_by_node.entry(node).or_default().push(UnstoredBlock::new(position, is_stored));
+    }
+}
+
+/// A put in progress.
+struct PutCall<'a> {
+    config: &'a ClientConfig,
+    chain: &'a Chain,
+    blocks: &'a [PutBlock],
+    /// The nodes that are up, in the order of preference for new blocks.
+    targets: Vec<Arc<DataPeer>>,
+    ack: AckLevel,
+    deadline: Instant,
+    trace: Option<TraceParent>,
+    /// Receives the final result of each block, with its position in `blocks`.
+    results: UnboundedSender<(usize, PutResult)>,
+}
+
+impl PutCall<'_> {
+    /// Calls all nodes of the plan at once, and then others for the blocks that have failed. Returns the blocks that remain
+    /// without a result.
+    async fn execute(&self, plan: PutPlan) -> Vec<UnstoredBlock> {
+        let mut calls = Vec::new();
+        for (&node, blocks) in &plan.blocks_by_node {
+            let call = self.planned_call(node, blocks);
+            calls.push(async move { call.send(blocks).await });
+        }
+        let outcomes = join_all(calls).await;
+
+        let mut pending = Vec::new();
+        let mut failed_nodes = Vec::new();
+        for ((node, blocks), outcome) in plan.blocks_by_node.into_iter().zip(outcomes) {
+            let Some(outcome) = outcome else {
+                pending.extend(blocks);
+                continue;
+            };
+            pending.extend(outcome.pending);
+            if outcome.has_failed {
+                failed_nodes.push(node);
+            }
+        }
+        if pending.is_empty() {
+            return pending;
+        }
+        // A listed block counts as new if its node has not confirmed it.
+        for block in &mut pending {
+            block.is_stored = false;
+        }
+        pending.sort_by_key(|block| self.blocks[block.position].index);
+        self.retry(pending, &plan.spare_nodes, &failed_nodes).await
+    }
+
+    /// Returns the call to a node of the plan, with the time that the node may take.
+    fn planned_call(&self, node: NodeId, blocks: &[UnstoredBlock]) -> NodeCall<'_> {
+        let peer = self.target(node).expect("a plan names only targets");
+        if node == self.targets[0].node {
+            let tries = self.targets.len().min(CALL_ATTEMPTS_MAX as usize);
+            return NodeCall { put: self, peer, deadline: self.deadline, tries };
+        }
+        if blocks.iter().any(|block| !block.is_stored) {
+            // Half of the time remains for the first target, in case the node of an overflow is slow.
+            return NodeCall { put: self, peer, deadline: attempt_deadline(self.deadline, 2), tries: 2 };
+        }
+        match self.ack {
+            // The node may have to write the stored blocks to its disk.
+            AckLevel::Durable => NodeCall { put: self, peer, deadline: self.deadline, tries: 2 },
+            AckLevel::Host => NodeCall { put: self, peer, deadline: query_deadline(self.deadline), tries: 1 },
+        }
+    }
+
+    /// Sends blocks to one node after the other: first to spare nodes, then to the targets. Returns the blocks that remain.
+    async fn retry(
+        &self,
+        mut pending: Vec<UnstoredBlock>,
+        spare_nodes: &[NodeId],
+        failed_nodes: &[NodeId],
+    ) -> Vec<UnstoredBlock> {
+        let peers = self.retry_peers(spare_nodes, failed_nodes);
+        let mut attempts = CALL_ATTEMPTS_MAX as usize;
+        if failed_nodes.contains(&self.targets[0].node) {
+            attempts -= 1;
+        }
+        for (position, &peer) in peers.iter().enumerate() {
+            if attempts == 0 || pending.is_empty() {
+                break;
+            }
+            let tries = attempts.min(peers.len() - position);
+            let call = NodeCall { put: self, peer, deadline: self.deadline, tries };
+            if let Some(outcome) = call.send(&pending).await {
+                pending = outcome.pending;
+                attempts -= 1;
+            }
+        }
+        pending
+    }
+
+    /// Returns the nodes that have not failed in this put, in the order in which they are tried.
+    fn retry_peers(&self, spare_nodes: &[NodeId], failed_nodes: &[NodeId]) -> Vec<&Arc<DataPeer>> {
+        let usable_spares = spare_nodes.iter().copied().filter(|node| !failed_nodes.contains(node));
+        let spares: Vec<NodeId> = usable_spares.take(SPARE_NODES_MAX).collect();
+        let mut peers: Vec<_> = spares.iter().filter_map(|&node| self.target(node)).collect();
+        for peer in &self.targets {
+            if !spares.contains(&peer.node) && !failed_nodes.contains(&peer.node) {
+                peers.push(peer);
+            }
+        }
+        peers
+    }
+
+    fn target(&self, node: NodeId) -> Option<&Arc<DataPeer>> {
+        self.targets.iter().find(|peer| peer.node == node)
+    }
+
+    /// Passes the final result of a block to the caller.
+    fn report(&self, position: usize, result: PutResult) {
+        // The receiver is polled together with the put, so it still exists.
+        let _ = self.results.send((position, result));
+    }
+}
+
+/// Returns the deadline of a request without payloads, within a put that ends at `deadline`.
+fn query_deadline(deadline: Instant) -> Instant {
+    attempt_deadline(deadline, QUERY_TIME_DIVISOR).min(Instant::now() + QUERY_TIME_MAX)
+}
+
+fn check(chain: &Chain, block: &PutBlock) -> Result<(), RequestError> {
+    let index = block.index;
+    let len = block.payload.len();
+    if index >= chain.len() {
+        Err(RequestError::OutsideChain { index, count: chain.len() })
+    } else if len == 0 {
+        Err(RequestError::BlockEmpty { index })
+    } else if len > BLOCK_BYTES_MAX {
+        Err(RequestError::BlockTooLarge { index, len })
+    } else {
+        Ok(())
+    }
+}

@@ -1,0 +1,207 @@
+//! The part of a put that goes to one node: its connections, its timeouts, and the meaning of each answer.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::future::join_all;
+use hearth_fabric::{Locality, PutAck, PutItem, Transport, TransportKind};
+use hearth_proto::AckLevel;
+use hearth_proto::frame::BlockStatus;
+
+use super::{NotStoredReason, PutCall, PutResult};
+use crate::health::CallOutcome;
+use crate::nodes::{DataPeer, TransferSpec, distribute};
+use crate::rpc::attempt_deadline;
+
+/// A block that no node has acknowledged yet.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct UnstoredBlock {
+    /// Position among the blocks of the put.
+    pub(super) position: usize,
+    /// True if the directory lists the block on the node to which it is sent, so that the payload is left out.
+    pub(super) is_stored: bool,
+    /// The result of the block if no further node stores it.
+    pub(super) reason: NotStoredReason,
+}
+
+impl UnstoredBlock {
+    /// A block that has not been sent yet.
+    pub(super) fn new(position: usize, is_stored: bool) -> Self {
+        Self { position, is_stored, reason: NotStoredReason::Unreachable }
+    }
+}
+
+/// What remains after a call to one node.
+#[derive(Default)]
+pub(super) struct NodeCallOutcome {
+    /// The blocks without a final result.
+    pub(super) pending: Vec<UnstoredBlock>,
+    /// True if the node has refused a block or has not answered. The miss of a listed block is no failure.
+    pub(super) has_failed: bool,
+    /// True if an RDMA connection has failed, which does not count against the node.
+    has_lost_rdma: bool,
+}
+
+/// The call of a put to one node.
+pub(super) struct NodeCall<'a> {
+    pub(super) put: &'a PutCall<'a>,
+    pub(super) peer: &'a Arc<DataPeer>,
+    /// The end of the call, even if acknowledgements still arrive.
+    pub(super) deadline: Instant,
+    /// Number of nodes that share the time until `deadline`, including this one. The call ends when the node has been
+    /// silent for its share.
+    pub(super) tries: usize,
+}
+
+impl NodeCall<'_> {
+    /// Sends blocks and reports their final results. Returns `None` if the node is paused or no time is left.
+    pub(super) async fn send(&self, blocks: &[UnstoredBlock]) -> Option<NodeCallOutcome> {
+        let now = Instant::now();
+        // Checked directly before the call: at the end of a pause, the breaker admits only one call.
+        if now >= self.deadline || !self.peer.admits(now) {
+            return None;
+        }
+        let outcome = self.send_striped(blocks.to_vec()).await;
+        if outcome.has_lost_rdma && !outcome.pending.is_empty() && Instant::now() < self.deadline {
+            // The second call uses TCP.
+            return Some(self.send_striped(outcome.pending).await);
+        }
+        Some(outcome)
+    }
+
+    /// Sends blocks in parallel over several RDMA devices, if the node has them.
+    async fn send_striped(&self, blocks: Vec<UnstoredBlock>) -> NodeCallOutcome {
+        let stripes = self.peer.stripes(self.transfer_spec(&blocks));
+        let mut calls = Vec::new();
+        for stripe in distribute(blocks, stripes) {
+            calls.push(self.send_stripe(stripe));
+        }
+        let mut total = NodeCallOutcome::default();
+        for outcome in join_all(calls).await {
+            total.pending.extend(outcome.pending);
+            total.has_failed |= outcome.has_failed;
+            total.has_lost_rdma |= outcome.has_lost_rdma;
+        }
+        total
+    }
+
+    /// Sends blocks over one connection.
+    async fn send_stripe(&self, blocks: Vec<UnstoredBlock>) -> NodeCallOutcome {
+        let connect_deadline = attempt_deadline(self.deadline, self.tries);
+        let connected =
+            self.peer.connection(self.put.config, self.transfer_spec(&blocks), connect_deadline).await;
+        let Ok(connection) = connected else {
+            return NodeCallOutcome { pending: blocks, has_failed: true, has_lost_rdma: false };
+        };
+        let uses_rdma = connection.transport_kind() == TransportKind::Rdma;
+        // An RDMA call leaves a share of the time for its repetition over TCP.
+        let tries = self.tries + usize::from(uses_rdma);
+        let started = Instant::now();
+        let first_answer_deadline = attempt_deadline(self.deadline, tries).min(self.deadline);
+        let idle_timeout = first_answer_deadline.saturating_duration_since(started);
+        let mut idle_timer = pin!(tokio::time::sleep_until(first_answer_deadline.into()));
+
+        let items = blocks.iter().map(|block| self.put_item(block)).collect();
+        let mut completions = connection.with_trace(self.put.trace).put(items, self.deadline);
+        let mut unanswered: Vec<Option<UnstoredBlock>> = blocks.into_iter().map(Some).collect();
+        let mut outcome = NodeCallOutcome::default();
+        let mut health = CallOutcome::Timeout;
+        loop {
+            let completion = tokio::select! {
+                biased;
+                completion = completions.next() => completion,
+                // The last node gets all of the remaining time.
+                () = &mut idle_timer, if tries > 1 => {
+                    if uses_rdma {
+                        // Earlier acknowledgements do not prove that the RDMA connection still works.
+                        health = CallOutcome::Timeout;
+                    }
+                    break;
+                }
+            };
+            let Some(completion) = completion else { break };
+            let Some(block) = unanswered.get_mut(completion.index as usize).and_then(Option::take) else {
+                continue;
+            };
+            let status = completion.result.err().unwrap_or(BlockStatus::Ok);
+            health = health.max(CallOutcome::from_status(status));
+            self.handle_answer(block, completion.result, &mut outcome);
+            let next_answer_deadline = (Instant::now() + idle_timeout).min(self.deadline);
+            idle_timer.as_mut().reset(next_answer_deadline.into());
+        }
+        for block in unanswered.into_iter().flatten() {
+            self.handle_answer(block, Err(BlockStatus::DeadlineExceeded), &mut outcome);
+        }
+
+        if health == CallOutcome::Timeout && connection.has_deferred_put(started) {
+            // The node answers and only its disk is slow, so gets must not avoid it.
+            health = CallOutcome::Answered;
+        }
+        if uses_rdma && connection.is_closed() {
+            // The connection may have closed after it delivered some acknowledgements.
+            health = CallOutcome::Disconnected;
+        }
+        self.peer.record_call(connection.endpoint(), health, started, first_answer_deadline);
+        outcome.has_lost_rdma = uses_rdma && health != CallOutcome::Answered;
+        outcome
+    }
+
+    /// Reports the final result of a block, or adds the block to those that remain.
+    fn handle_answer(
+        &self,
+        block: UnstoredBlock,
+        answer: Result<PutAck, BlockStatus>,
+        outcome: &mut NodeCallOutcome,
+    ) {
+        match answer {
+            Ok(PutAck { existed, .. }) => {
+                self.put.report(block.position, PutResult::Stored { node: self.peer.node, existed });
+            }
+            // The key is stored with another length, and a second node must not store another version. A new block of a
+            // durable put continues, because a node without a disk gives the same answer.
+            Err(BlockStatus::BadRequest) if block.is_stored || self.put.ack == AckLevel::Host => {
+                self.put.report(block.position, PutResult::NotStored(NotStoredReason::Failed));
+            }
+            // The directory was stale.
+            Err(BlockStatus::Miss) if block.is_stored => outcome.pending.push(block),
+            Err(status) => {
+                outcome.pending.push(UnstoredBlock { reason: reason_of(status), ..block });
+                outcome.has_failed = true;
+            }
+        }
+    }
+
+    /// Returns the size and the location of the payloads that are sent.
+    fn transfer_spec(&self, blocks: &[UnstoredBlock]) -> TransferSpec {
+        let new_blocks = blocks.iter().filter(|block| !block.is_stored);
+        let payloads: Vec<&[u8]> =
+            new_blocks.map(|block| &self.put.blocks[block.position].payload[..]).collect();
+        let bytes = payloads.iter().map(|payload| payload.len() as u64).sum();
+        self.peer.transfer_spec(bytes, || match payloads.first() {
+            Some(payload) => Locality::of_bytes(payload),
+            None => Locality::default(),
+        })
+    }
+
+    fn put_item(&self, pending: &UnstoredBlock) -> PutItem {
+        let block = &self.put.blocks[pending.position];
+        PutItem {
+            crc32: block.crc32,
+            ack: self.put.ack,
+            retention: block.retention,
+            depth: self.put.chain.depth(block.index),
+            is_stored: pending.is_stored,
+            ..PutItem::new(self.put.chain.keys()[block.index], block.payload.clone())
+        }
+    }
+}
+
+fn reason_of(status: BlockStatus) -> NotStoredReason {
+    match status {
+        BlockStatus::DeadlineExceeded | BlockStatus::Disconnected => NotStoredReason::Unknown,
+        BlockStatus::Full | BlockStatus::Overloaded => NotStoredReason::Full,
+        BlockStatus::ShuttingDown => NotStoredReason::Unreachable,
+        _ => NotStoredReason::Failed,
+    }
+}

@@ -1,0 +1,130 @@
+//! Changes of the retention of blocks.
+//!
+//! The nodes that store a block receive its retention. The caller's own node receives the retention of all other blocks,
+//! and passes it on when a block appears.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hearth_proto::frame::BlockStatus;
+use hearth_proto::limits::RETENTION_MS_MAX;
+use hearth_proto::{BlockKey, Retention, v1};
+
+use super::change::BlockChange;
+use super::lookup::LookupResult;
+use crate::chain::Chain;
+use crate::error::{LookupError, RequestError};
+use crate::health::{FailureCause, NodeFailures};
+use crate::nodes::DataPeer;
+use crate::rpc::{CALL_ATTEMPTS_MAX, CallError, ClientState, attempt_deadline};
+
+impl ClientState {
+    pub(crate) async fn set_retention(
+        self: &Arc<Self>,
+        chain: &Chain,
+        retention: Retention,
+        timeout: Option<Duration>,
+    ) -> Result<(), CallError> {
+        if let Some(duration_ms) = retention.duration_ms
+            && duration_ms > RETENTION_MS_MAX
+        {
+            return Err(RequestError::RetentionTooLong { duration_ms }.into());
+        }
+        let deadline = self.deadline(timeout);
+        // The lookup, the nodes with replicas and the own node share the time.
+        let lookup = self.locate(chain, attempt_deadline(deadline, 3)).await;
+        if let Some(LookupError::Refused { detail, .. }) = lookup.error() {
+            return Err(CallError::Refused { reason: v1::RefusalReason::NotAllowed, detail: detail.clone() });
+        }
+        let remaining = self.retain_replicas(&lookup, retention, attempt_deadline(deadline, 2)).await;
+        if remaining.is_empty() {
+            return Ok(());
+        }
+        let targets = self.write_targets(chain, deadline).await;
+        if targets.is_empty() {
+            return Err(CallError::Unavailable(self.no_node_failures(&lookup)));
+        }
+        self.retain_on_any(&targets, &remaining, retention, deadline).await
+    }
+
+    /// Sends the retention to all nodes with replicas. Returns the keys that have no replica, or a node that has failed.
+    async fn retain_replicas(
+        &self,
+        lookup: &LookupResult,
+        retention: Retention,
+        deadline: Instant,
+    ) -> Vec<BlockKey> {
+        let mut failed_indexes = BTreeSet::new();
+        for (index, status) in self.change_replicas(lookup, BlockChange::Retain(retention), deadline).await {
+            if !is_accepted(status) {
+                failed_indexes.insert(index);
+            }
+        }
+        let mut remaining = Vec::new();
+        for (index, key) in lookup.chain().keys().iter().enumerate() {
+            if lookup.replicas()[index].is_empty() || failed_indexes.contains(&index) {
+                remaining.push(*key);
+            }
+        }
+        remaining
+    }
+
+    /// Sends the retention to the first of `targets` that answers. There is at least one target.
+    async fn retain_on_any(
+        &self,
+        targets: &[Arc<DataPeer>],
+        keys: &[BlockKey],
+        retention: Retention,
+        deadline: Instant,
+    ) -> Result<(), CallError> {
+        let mut failures = Vec::new();
+        let mut attempts = CALL_ATTEMPTS_MAX as usize;
+        for (position, peer) in targets.iter().enumerate() {
+            if attempts == 0 {
+                break;
+            }
+            let cause = if peer.admits(Instant::now()) {
+                let until = attempt_deadline(deadline, attempts.min(targets.len() - position));
+                attempts -= 1;
+                match self.send_change(peer, keys, BlockChange::Retain(retention), until).await {
+                    Ok(statuses) => return check_statuses(peer, &statuses),
+                    Err(status) => FailureCause::Failed(status.to_string()),
+                }
+            } else {
+                FailureCause::Timeout
+            };
+            // The cause that has paused a node is more precise, for example a refused connection.
+            failures.push(peer.health.current_failure().unwrap_or_else(|| peer.health.failure(cause)));
+        }
+        let failures = NodeFailures::from_list(failures, None).expect("each target has added a failure");
+        Err(CallError::Unknown(failures))
+    }
+
+    /// Returns why the client knows no node that is up.
+    fn no_node_failures(&self, lookup: &LookupResult) -> NodeFailures {
+        if let Some(LookupError::Unanswered(failures)) = lookup.error() {
+            return failures.clone();
+        }
+        let cause = FailureCause::Unavailable("it lists no node that is up; see `hearth nodes`".to_owned());
+        self.topology.seeds()[0].health.failure(cause).into()
+    }
+}
+
+/// Whether a node has applied a retention, or keeps it for a block that appears later.
+fn is_accepted(status: BlockStatus) -> bool {
+    matches!(status, BlockStatus::Ok | BlockStatus::Miss)
+}
+
+fn check_statuses(peer: &DataPeer, statuses: &[BlockStatus]) -> Result<(), CallError> {
+    let refused_count = statuses.iter().filter(|status| !is_accepted(**status)).count();
+    if refused_count == 0 {
+        return Ok(());
+    }
+    let detail = format!(
+        "{} cannot keep the retention of {refused_count} more blocks that it does not store; repeat the call when \
+         they are stored, or put them with the retention",
+        peer.health.describe()
+    );
+    Err(CallError::Refused { reason: v1::RefusalReason::Limit, detail })
+}

@@ -1,0 +1,109 @@
+//! The rule by which a node gives up its copy of a block without evicting the block from the cluster.
+
+use hearth_proto::NodeId;
+
+/// The copy that a node wants to release.
+#[derive(Clone, Copy, Debug)]
+pub struct OwnCopy {
+    /// The node that has it.
+    pub node: NodeId,
+    /// Whether it is on a disk.
+    pub is_durable: bool,
+    /// Whether it is pinned there.
+    pub is_pinned: bool,
+    /// Whether it was moved here so recently that the directory may still list the source, which releases its own copy.
+    pub has_just_arrived: bool,
+}
+
+/// A copy on another node, as the directory lists it.
+#[derive(Clone, Copy, Debug)]
+pub struct OtherCopy {
+    /// The node that has it.
+    pub node: NodeId,
+    /// Whether it is on a disk.
+    pub is_durable: bool,
+    /// Whether that node is up and is not being drained.
+    pub is_staying: bool,
+}
+
+/// The target of a move, which has acknowledged a copy that it did not have before.
+#[derive(Clone, Copy, Debug)]
+pub struct Successor {
+    /// The target.
+    pub node: NodeId,
+    /// Whether the copy was to be written to a disk.
+    pub is_durable: bool,
+}
+
+/// Whether a node may release its copy of a block that needs `replicas` copies.
+///
+/// After a move, the directory must list the successor, so that every lookup finds the block. Otherwise enough other
+/// copies must remain. Of equally durable copies only those on nodes with lower ids count, because two nodes could
+/// otherwise each rely on the copy of the other.
+pub fn may_release(
+    own: &OwnCopy,
+    others: &[OtherCopy],
+    replicas: usize,
+    successor: Option<Successor>,
+) -> bool {
+    if own.is_pinned {
+        return false;
+    }
+    if let Some(successor) = successor {
+        return others
+            .iter()
+            .any(|other| other.node == successor.node && other.is_durable >= successor.is_durable);
+    }
+    if own.has_just_arrived {
+        return false;
+    }
+    let remaining = others.iter().filter(|other| other.is_staying && takes_precedence(other, own));
+    remaining.count() >= replicas
+}
+
+fn takes_precedence(other: &OtherCopy, own: &OwnCopy) -> bool {
+    if other.is_durable == own.is_durable {
+        return other.node < own.node;
+    }
+    other.is_durable
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: OwnCopy =
+        OwnCopy { node: NodeId(5), is_durable: true, is_pinned: false, has_just_arrived: false };
+
+    fn on_disk(node: u64) -> OtherCopy {
+        OtherCopy { node: NodeId(node), is_durable: true, is_staying: true }
+    }
+
+    fn in_memory(node: u64) -> OtherCopy {
+        OtherCopy { is_durable: false, ..on_disk(node) }
+    }
+
+    #[test]
+    fn a_surplus_copy_needs_enough_others_that_do_not_rely_on_it() {
+        for (own, others, replicas, expected) in [
+            (OWN, vec![on_disk(4)], 1, true),
+            (OWN, vec![on_disk(6)], 1, false),
+            (OWN, vec![on_disk(4)], 2, false),
+            (OWN, vec![in_memory(4)], 1, false),
+            (OWN, vec![OtherCopy { is_staying: false, ..on_disk(4) }], 1, false),
+            (OwnCopy { is_durable: false, ..OWN }, vec![on_disk(6)], 1, true),
+            (OwnCopy { is_pinned: true, ..OWN }, vec![on_disk(4)], 1, false),
+            (OwnCopy { has_just_arrived: true, ..OWN }, vec![on_disk(4)], 1, false),
+        ] {
+            assert_eq!(may_release(&own, &others, replicas, None), expected, "{own:?} with {others:?}");
+        }
+    }
+
+    #[test]
+    fn a_moved_copy_needs_its_successor_in_the_directory() {
+        let successor = Some(Successor { node: NodeId(6), is_durable: true });
+        assert!(may_release(&OWN, &[on_disk(6)], 2, successor));
+        assert!(!may_release(&OWN, &[in_memory(6), on_disk(4)], 1, successor));
+        assert!(!may_release(&OwnCopy { is_pinned: true, ..OWN }, &[on_disk(6)], 1, successor));
+    }
+}

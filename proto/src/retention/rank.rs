@@ -1,0 +1,52 @@
+//! The rank of a block, and the purposes for which nodes send each other copies.
+
+use super::{Priority, Retention};
+use crate::v1::{BlockRank, EvictionQueue};
+
+/// Why a node sends a copy of a block to another node. Transfers wait in this order, the first one shortest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[repr(u8)]
+pub enum CopyPurpose {
+    /// A client expects that an engine will read the block on the receiver.
+    Prefetch = 1,
+    /// The engines of the receiver read the block often. The copy stays in memory, and only while they do.
+    Popular = 2,
+    /// The sender is about to leave the cluster.
+    Drain = 3,
+    /// The block has fewer replicas than the policy requires.
+    Replica = 4,
+    /// The sender needs the space, and releases its own copy afterwards.
+    Move = 5,
+}
+
+impl CopyPurpose {
+    /// Reads the wire number; `None` if a newer version added the number.
+    pub const fn from_wire(number: u8) -> Option<Self> {
+        match number {
+            1 => Some(Self::Prefetch),
+            2 => Some(Self::Popular),
+            3 => Some(Self::Drain),
+            4 => Some(Self::Replica),
+            5 => Some(Self::Move),
+            _ => None,
+        }
+    }
+}
+
+impl BlockRank {
+    /// Creates the rank of a block whose last use was `idle_ms` ago. `retention` is what remains of its retention.
+    pub fn new(retention: Retention, queue: EvictionQueue, idle_ms: u64) -> Self {
+        Self {
+            priority: retention.priority.value().into(),
+            queue: queue.into(),
+            idle_ms,
+            retention_ms: retention.duration_ms,
+        }
+    }
+
+    /// Returns the remaining retention. A priority above the highest one counts as the highest.
+    pub fn retention(&self) -> Retention {
+        let priority = u8::try_from(self.priority).ok().and_then(|value| Priority::new(value).ok());
+        Retention { priority: priority.unwrap_or(Priority::MAX), duration_ms: self.retention_ms }
+    }
+}

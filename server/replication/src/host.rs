@@ -1,0 +1,91 @@
+//! The interface to the cluster: membership, directory and network.
+
+use std::time::Duration;
+
+use hearth_cluster::ReplicationPolicy;
+use hearth_cluster::assignment::{NodeReplica, ReplicaAssignment};
+use hearth_proto::frame::BlockStatus;
+use hearth_proto::{BlockId, NodeId, v1};
+use tokio::time::Instant;
+
+use crate::transfer::OutgoingCopy;
+
+/// The process in which a [`PoolNode`](crate::PoolNode) runs.
+///
+/// Synchronous methods answer from the node's copy of the control state, which may be outdated. Every asynchronous
+/// method ends within a time limit of its own, is cancel safe, and returns `None` if it has no answer by then.
+pub trait Host: Send + Sync + 'static {
+    /// The id of this node.
+    fn node_id(&self) -> NodeId;
+
+    /// Whether this node has registered with its cluster, so that the directory can list its blocks.
+    fn is_registered(&self) -> bool;
+
+    /// A member of the cluster.
+    fn node(&self, id: NodeId) -> Option<v1::Node>;
+
+    /// All members.
+    fn nodes(&self) -> Vec<v1::Node>;
+
+    /// A number that changes whenever [`Host::nodes`] does.
+    fn nodes_revision(&self) -> u64;
+
+    /// The node that receives the reports of free space.
+    fn coordinator(&self) -> Option<NodeId>;
+
+    /// The number of replicas, and the rate of transfers.
+    fn policy(&self) -> ReplicationPolicy;
+
+    /// The nodes that can store replicas now.
+    fn assignment(&self) -> ReplicaAssignment;
+
+    /// The namespaces with a quota.
+    fn quotas(&self) -> Vec<v1::NamespaceSpec>;
+
+    /// The interval at which each node may do something that all nodes together may do `per_second` times.
+    fn paced_interval(&self, per_second: u32) -> Duration;
+
+    /// Gives stored blocks the pins that the cluster has for them.
+    fn apply_pins(&self, ids: &[BlockId]);
+
+    /// Runs work that may hold the locks of the store for milliseconds, without delaying transfers.
+    fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> + Send;
+
+    /// The replicas that the directory lists for each block, on nodes that are not down.
+    fn find_replicas(&self, ids: &[BlockId]) -> impl Future<Output = Option<Vec<Vec<NodeReplica>>>> + Send;
+
+    /// Sends a report to the coordinator, which is another node.
+    fn report_space(
+        &self,
+        report: v1::ReportSpaceRequest,
+    ) -> impl Future<Output = Option<v1::ReportSpaceResponse>> + Send;
+
+    /// Stores a copy on another node by `deadline`. Returns whether that node had the block before.
+    fn send_copy(
+        &self,
+        copy: OutgoingCopy,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<bool, BlockStatus>> + Send;
+
+    /// Calls [`PoolNode::update_ranks`](crate::PoolNode::update_ranks) on another node.
+    fn update_ranks(
+        &self,
+        target: NodeId,
+        source: v1::RankSource,
+        updates: &[(BlockId, v1::BlockRank)],
+    ) -> impl Future<Output = Option<Vec<u32>>> + Send;
+
+    /// Calls [`PoolNode::remove_withdrawn`](crate::PoolNode::remove_withdrawn) on another node.
+    fn withdraw_copies(&self, target: NodeId, ids: &[BlockId]) -> impl Future<Output = ()> + Send;
+
+    /// Calls [`PoolNode::send_popular_copies`](crate::PoolNode::send_popular_copies) on another node.
+    fn request_popular_copies(
+        &self,
+        source: NodeId,
+        ids: &[BlockId],
+        bytes_max: u64,
+    ) -> impl Future<Output = ()> + Send;
+}

@@ -1,0 +1,14 @@
+//! Planted bugs of transfers and ranks, for `chaos/tests/planted_bugs.rs`.
+
+hearth_planted_bugs::planted_bugs! {
+    /// The source of a move releases a block before the directory lists it on the target.
+    ReleasedBeforeListed,
+    /// The source of a move releases a block that the target has not acknowledged.
+    ReleasedWithoutAck,
+    /// The copy of a block that a client removed during the transfer stays on the target.
+    RemovedBlockKept,
+    /// A copy arrives as if it had just been used.
+    RankNotSent,
+    /// The uses of a replica do not reach the other replicas.
+    UsesNotShared,
+}

@@ -1,0 +1,267 @@
+//! Additional copies of popular blocks, in the memory of the nodes whose clients read them.
+//!
+//! A node requests a copy when its clients look up a remote block repeatedly. The node with the block sends it only if the
+//! block is in fact read often, so copies cost less traffic than they save. They are not written to disk. A copy is
+//! removed when the clients of its own node no longer look it up, unless the cluster needs it by then.
+
+use std::hash::BuildHasher;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use hearth_cluster::assignment::NodeReplica;
+use hearth_proto::{AckLevel, BlockId, BlockKey, CopyPurpose, NamespaceId, NodeId, v1};
+use parking_lot::Mutex;
+use rustc_hash::{FxBuildHasher, FxHashMap};
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::Instant;
+
+use crate::CALL_BLOCKS_MAX;
+use crate::host::Host;
+use crate::node::PoolNode;
+use crate::transfer::{CopyOutcome, Transfer};
+
+/// Recent reads over the network from which a block is popular.
+const READS_MIN: u8 = 4;
+/// Lookups of a remote block after which a node requests a copy.
+const LOOKUPS_MIN: u8 = 2;
+/// Counters of reads and of lookups. A large host serves about as many blocks between two halvings.
+const COUNTERS: usize = 1 << 18;
+/// Time without a lookup after which a copy is removed. The counters are halved at the same interval.
+const COOL_DOWN: Duration = Duration::from_secs(30);
+/// Interval at which the copies are reviewed.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
+/// Copies may displace 1/N of an arena above a disk, where N is this value. Beyond that they take only free memory.
+const CACHE_ARENA_DIVISOR: u64 = 4;
+/// That divisor for an arena that is the last tier, where copies cost capacity.
+const LAST_TIER_ARENA_DIVISOR: u64 = 32;
+/// Requests that a node serves at a time. Further ones are refused, and find the new copies later.
+const REQUESTS_MAX: usize = 2;
+/// Blocks of one request that are in flight at a time.
+const IN_FLIGHT_MAX: usize = 4;
+
+/// The copies on this node, and the counters that decide about them.
+pub(crate) struct PopularCopies {
+    reads: PopularityCounters,
+    lookups: PopularityCounters,
+    /// The time of the last lookup of each copy.
+    copies: Mutex<FxHashMap<BlockId, Instant>>,
+    /// The next request. A later lookup replaces it.
+    wanted: Mutex<Option<(NodeId, Vec<BlockId>)>>,
+    has_wanted: Notify,
+    requests: Semaphore,
+}
+
+/// Approximate counts of blocks. Blocks may share a counter, which costs at most a needless copy.
+struct PopularityCounters(Box<[AtomicU8]>);
+
+impl PopularCopies {
+    pub(crate) fn new() -> Self {
+        Self {
+            reads: PopularityCounters::new(),
+            lookups: PopularityCounters::new(),
+            copies: Mutex::default(),
+            wanted: Mutex::default(),
+            has_wanted: Notify::new(),
+            requests: Semaphore::new(REQUESTS_MAX),
+        }
+    }
+
+    /// Records that a copy is about to be stored.
+    pub(crate) fn record_copy(&self, id: BlockId) {
+        self.copies.lock().insert(id, Instant::now());
+    }
+}
+
+impl<H: Host> PoolNode<H> {
+    /// Records that a client has read a block over the network.
+    pub fn record_remote_read(&self, id: &BlockId) {
+        self.popular.reads.increment(id);
+    }
+
+    /// Whether a block is only an additional copy here. It is not pinned, or a pinned prompt would stay on every host.
+    pub fn is_popular_copy(&self, id: &BlockId) -> bool {
+        let is_copy = self.popular.copies.lock().contains_key(id);
+        is_copy && !self.store.contains(id).nvme
+    }
+
+    /// Sends the popular ones of some blocks to `target`, up to `bytes_max`.
+    ///
+    /// *Cancel safety*: the target may have stored some copies.
+    pub async fn send_popular_copies(&self, target: NodeId, mut ids: Vec<BlockId>, bytes_max: u64) {
+        if !self.config.is_pooled {
+            return;
+        }
+        let Ok(_permit) = self.popular.requests.try_acquire() else { return };
+        ids.retain(|id| self.popular.reads.count(id) >= READS_MIN);
+        ids.truncate(self.count_fitting(&ids, bytes_max));
+        let copies = stream::iter(ids).map(|id| self.send_popular_copy(target, id));
+        let mut copies = copies.buffered(IN_FLIGHT_MAX);
+        while let Some(outcome) = copies.next().await {
+            // A block is useless without those before it.
+            if !matches!(outcome, CopyOutcome::Stored | CopyOutcome::AlreadyThere) {
+                return;
+            }
+        }
+    }
+
+    /// Keeps the copies that a lookup has found here, and requests those that it has found elsewhere repeatedly.
+    pub(crate) fn record_demand(
+        &self,
+        namespace: NamespaceId,
+        keys: &[BlockKey],
+        blocks: &[v1::BlockReplicas],
+    ) {
+        if !self.config.is_pooled {
+            return;
+        }
+        let own = self.host.node_id().0;
+        let now = Instant::now();
+        let mut copies = self.popular.copies.lock();
+        let mut source = None;
+        let mut wanted = Vec::new();
+        for (&key, v1::BlockReplicas { replicas }) in keys.iter().zip(blocks) {
+            let id = BlockId { namespace, key };
+            if replicas.iter().any(|replica| replica.node_id == own) {
+                copies.entry(id).and_modify(|used_at| *used_at = now);
+                continue;
+            }
+            if replicas.is_empty() || self.popular.lookups.increment(&id) < LOOKUPS_MIN {
+                continue;
+            }
+            // Any replica may be asked, so that new copies serve further ones.
+            let choice = (now - self.started_at).subsec_micros() as usize;
+            let source = *source.get_or_insert(replicas[choice % replicas.len()].node_id);
+            if wanted.len() < CALL_BLOCKS_MAX && replicas.iter().any(|replica| replica.node_id == source) {
+                self.popular.lookups.counter(&id).store(0, Ordering::Relaxed);
+                wanted.push(id);
+            }
+        }
+        if let Some(source) = source {
+            *self.popular.wanted.lock() = Some((NodeId(source), wanted));
+            self.popular.has_wanted.notify_one();
+        }
+    }
+
+    /// The payload bytes of the copies on this node.
+    pub(crate) fn popular_copy_bytes(&self) -> u64 {
+        let ids: Vec<BlockId> = self.popular.copies.lock().keys().copied().collect();
+        ids.iter().filter_map(|id| self.store.payload_len(id)).map(u64::from).sum()
+    }
+
+    pub(crate) async fn run_popular_copies(self: Arc<Self>) {
+        tokio::join!(self.request_copies(), self.review_copies());
+    }
+
+    async fn send_popular_copy(&self, target: NodeId, id: BlockId) -> CopyOutcome {
+        let Some(block) = self.store.ranked(&id) else { return CopyOutcome::Unneeded };
+        let transfer = Transfer { block, target, purpose: CopyPurpose::Popular, ack: AckLevel::Host };
+        let outcome = self.copy_block(&transfer).await;
+        if self.was_removed(&id) {
+            self.withdraw(&[transfer]).await;
+        }
+        outcome
+    }
+
+    async fn request_copies(self: &Arc<Self>) {
+        loop {
+            self.popular.has_wanted.notified().await;
+            let Some((source, mut ids)) = self.popular.wanted.lock().take() else { continue };
+            ids.retain(|id| !self.store.contains(id).any());
+            if ids.is_empty() {
+                continue;
+            }
+            let node = Arc::clone(self);
+            let bytes_max = self.host.run_blocking(move || node.copy_budget_bytes()).await;
+            if bytes_max > 0 {
+                self.host.request_popular_copies(source, &ids, bytes_max).await;
+            }
+        }
+    }
+
+    /// The bytes of further copies that this node may hold.
+    fn copy_budget_bytes(&self) -> u64 {
+        if self.accepting_node().is_none() {
+            return 0;
+        }
+        let stats = self.store.stats();
+        let divisor = if self.store.has_nvme() { CACHE_ARENA_DIVISOR } else { LAST_TIER_ARENA_DIVISOR };
+        let unused_share_bytes =
+            (stats.host_capacity_bytes / divisor).saturating_sub(self.popular_copy_bytes());
+        let free_bytes = stats.host_capacity_bytes.saturating_sub(stats.host_used_bytes);
+        unused_share_bytes.max(free_bytes / 2)
+    }
+
+    async fn review_copies(&self) {
+        let mut halved_at = Instant::now();
+        loop {
+            tokio::time::sleep(REVIEW_INTERVAL).await;
+            // Old reads count less with time, so that a block does not stay popular for ever.
+            if halved_at.elapsed() >= COOL_DOWN {
+                self.popular.reads.halve();
+                self.popular.lookups.halve();
+                halved_at = Instant::now();
+            }
+            let ids: Vec<BlockId> = self.popular.copies.lock().keys().copied().collect();
+            for ids in ids.chunks(CALL_BLOCKS_MAX) {
+                let replicas = self.host.find_replicas(ids).await.unwrap_or_default();
+                for (id, replicas) in ids.iter().zip(&replicas) {
+                    self.review_copy(id, replicas);
+                }
+            }
+        }
+    }
+
+    /// Removes a copy that has cooled down. A copy that the cluster needs becomes an ordinary block.
+    fn review_copy(&self, id: &BlockId, replicas: &[NodeReplica]) {
+        let Some(used_at) = self.popular.copies.lock().get(id).copied() else { return };
+        let is_cold = used_at.elapsed() >= COOL_DOWN;
+        let Some(block) = self.store.ranked(id) else {
+            // The copy was evicted, or is still on its way.
+            if is_cold {
+                self.popular.copies.lock().remove(id);
+            }
+            return;
+        };
+        let is_surplus = !self.store.contains(id).nvme && self.may_release(&block, replicas, None);
+        if is_surplus && !is_cold {
+            return;
+        }
+        self.popular.copies.lock().remove(id);
+        if is_surplus {
+            self.store.release_popular_copy(id);
+        } else {
+            self.store.write_to_nvme(id);
+            self.host.apply_pins(&[*id]);
+        }
+    }
+}
+
+impl PopularityCounters {
+    fn new() -> Self {
+        Self((0..COUNTERS).map(|_| AtomicU8::new(0)).collect())
+    }
+
+    fn counter(&self, id: &BlockId) -> &AtomicU8 {
+        &self.0[FxBuildHasher.hash_one(id) as usize % COUNTERS]
+    }
+
+    fn count(&self, id: &BlockId) -> u8 {
+        self.counter(id).load(Ordering::Relaxed)
+    }
+
+    /// Returns the new count. It stops at a small value, so that two halvings end a block's popularity. Concurrent calls
+    /// may count once.
+    fn increment(&self, id: &BlockId) -> u8 {
+        let count = (self.count(id) + 1).min(2 * READS_MIN);
+        self.counter(id).store(count, Ordering::Relaxed);
+        count
+    }
+
+    fn halve(&self) {
+        for counter in &self.0 {
+            counter.store(counter.load(Ordering::Relaxed) / 2, Ordering::Relaxed);
+        }
+    }
+}

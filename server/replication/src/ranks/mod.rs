@@ -1,0 +1,309 @@
+//! The exchange of ranks, which gives all replicas of a block the same one (INV-RANK).
+//!
+//! A rank changes on the node that serves a read, answers a lookup or receives a retention. That node collects its changes
+//! for a small share of its eviction age, looks the blocks up, and sends one batch to each node with a replica. A receiver
+//! does not pass on what it has from another replica, so no batch echoes. Additional copies receive nothing, and age.
+
+mod awaited;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use hearth_cluster::assignment::NodeReplica;
+use hearth_proto::limits::CHAIN_BLOCKS_MAX;
+use hearth_proto::v1::{BlockRank, EvictionQueue, RankSource};
+use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, NodeId, Retention, v1};
+use hearth_store::Store;
+use parking_lot::Mutex;
+use rustc_hash::{FxHashMap, FxHashSet};
+use tokio::time::Instant;
+
+use self::awaited::AwaitedRetentions;
+use crate::CALL_BLOCKS_MAX;
+use crate::host::Host;
+use crate::node::PoolNode;
+use crate::planted_bugs::PlantedBug;
+
+/// Changes are sent after 1/N of the eviction age, where N is this value, within the two limits.
+const SHARE_AGE_DIVISOR: u32 = 32;
+/// Shorter intervals would only send the blocks of one request several times.
+const SHARE_INTERVAL_MIN: Duration = Duration::from_millis(200);
+/// A used block that lacks a replica waits this long for its repair at most.
+const SHARE_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// Changes are saved after 1/N of the eviction age, where N is this value. A crash makes blocks that much older.
+const SAVE_AGE_DIVISOR: u32 = 16;
+/// Each save costs one synced write, and about 100 bytes for each block that was used since the last one.
+const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// A cache that is not full yet has very old blocks.
+const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(300);
+/// Number of remote blocks whose lookups are collected: 200,000 per second. Further ones count when they are read.
+const LOOKED_UP_MAX: usize = 1 << 20;
+/// Number of awaited blocks that each round looks for.
+const AWAITED_PER_ROUND: usize = 65_536;
+/// Number of rounds in which a change is sent. A node may have failed, or may just have moved the block.
+const ATTEMPTS_MAX: u32 = 3;
+
+/// The changes that wait for the next round, apart from those that the store has recorded.
+#[derive(Default)]
+pub(crate) struct RankExchange {
+    /// When an engine has last looked up each block whose replicas are on other nodes.
+    looked_up: Mutex<FxHashMap<BlockId, Instant>>,
+    awaited: Mutex<AwaitedRetentions>,
+}
+
+/// The result of setting a retention on one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetainOutcome {
+    /// The node has the block, which now has the retention.
+    Applied,
+    /// The node applies the retention when the block appears on any node.
+    Awaited,
+    /// The namespace has too many retentions that wait for their blocks.
+    Refused,
+}
+
+/// A use or a retention that other nodes need to know of.
+#[derive(Clone, Copy)]
+struct RankChange {
+    id: BlockId,
+    /// The time of a lookup of a remote block. `None` if the store of this node has the rank.
+    looked_up_at: Option<Instant>,
+    attempts: u32,
+}
+
+/// A rank for the copy of a block on a node.
+pub(crate) type AddressedRank = (NodeId, BlockId, BlockRank);
+
+impl<H: Host> PoolNode<H> {
+    /// Sets the retention of a block for a client.
+    pub fn retain(&self, id: BlockId, retention: Retention) -> RetainOutcome {
+        // The lock is held across both steps, so that a block that arrives in between finds the retention.
+        let mut awaited = self.ranks.awaited.lock();
+        if self.store.retain(&id, retention) {
+            awaited.remove(&id);
+            return RetainOutcome::Applied;
+        }
+        if awaited.insert(id, retention, Instant::now()) {
+            return RetainOutcome::Awaited;
+        }
+        RetainOutcome::Refused
+    }
+
+    /// Applies ranks from another node. Returns the positions of the blocks that this node does not store.
+    pub fn update_ranks(&self, source: RankSource, updates: &[(BlockId, BlockRank)]) -> Vec<u32> {
+        let mut absent = Vec::new();
+        for (position, (id, rank)) in (0..).zip(updates) {
+            if !self.store.update_rank(id, rank, source) {
+                absent.push(position);
+            }
+        }
+        absent
+    }
+
+    /// Counts the stored blocks of a lookup as used, wherever they are.
+    pub(crate) fn record_uses(
+        &self,
+        namespace: NamespaceId,
+        keys: &[BlockKey],
+        blocks: &[v1::BlockReplicas],
+    ) {
+        let own = self.host.node_id().0;
+        let mut remote = Vec::new();
+        for (&key, block) in keys.iter().zip(blocks) {
+            let id = BlockId { namespace, key };
+            if block.replicas.iter().any(|replica| replica.node_id == own) {
+                self.store.mark_used(&id);
+            }
+            // A replica here passes the use on by itself.
+            if block.replicas.iter().any(|replica| replica.node_id != own) && !self.has_replica(&id) {
+                remote.push(id);
+            }
+        }
+        let now = Instant::now();
+        let mut looked_up = self.ranks.looked_up.lock();
+        remote.truncate(LOOKED_UP_MAX - looked_up.len());
+        looked_up.extend(remote.into_iter().map(|id| (id, now)));
+    }
+
+    /// Gives new blocks of this node the retentions that have waited for them.
+    pub(crate) fn apply_awaited_retentions(&self, added: &[&BlockDelta]) {
+        let now = Instant::now();
+        let mut awaited = self.ranks.awaited.lock();
+        for delta in added {
+            if let Some(retention) = awaited.find(&delta.id, now)
+                && self.store.retain(&delta.id, retention)
+                // The original of a popular copy needs the retention too.
+                && !self.is_popular_copy(&delta.id)
+            {
+                awaited.remove(&delta.id);
+            }
+        }
+    }
+
+    pub(crate) async fn run_rank_exchange(self: Arc<Self>) {
+        tokio::join!(self.share_changes(), self.save_changes());
+    }
+
+    /// Sends ranks to their nodes. Returns the blocks for which a node has failed, or no longer has its copy.
+    pub(crate) async fn send_ranks(
+        &self,
+        source: RankSource,
+        ranks: Vec<AddressedRank>,
+    ) -> FxHashSet<BlockId> {
+        let mut by_node: BTreeMap<NodeId, Vec<(BlockId, BlockRank)>> = BTreeMap::new();
+        for (node, id, rank) in ranks {
+            by_node.entry(node).or_default().push((id, rank));
+        }
+        let mut calls = Vec::new();
+        for (node, updates) in &by_node {
+            for updates in updates.chunks(CALL_BLOCKS_MAX) {
+                calls.push(self.send_rank_batch(*node, source, updates));
+            }
+        }
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    async fn send_rank_batch(
+        &self,
+        node: NodeId,
+        source: RankSource,
+        updates: &[(BlockId, BlockRank)],
+    ) -> Vec<BlockId> {
+        if !self.transfers.is_paused(node) {
+            if let Some(absent) = self.host.update_ranks(node, source, updates).await {
+                return absent.iter().filter_map(|at| updates.get(*at as usize)).map(|(id, _)| *id).collect();
+            }
+            self.transfers.record_failure(node);
+        }
+        updates.iter().map(|(id, _)| *id).collect()
+    }
+
+    /// Whether this node has a block on its last tier, and not only as an additional copy.
+    fn has_replica(&self, id: &BlockId) -> bool {
+        let here = self.store.contains(id);
+        if self.store.has_nvme() {
+            return here.nvme;
+        }
+        here.host && !self.is_popular_copy(id)
+    }
+
+    async fn save_changes(&self) {
+        let mut saved_at = Instant::now();
+        loop {
+            // The interval is checked often, because the eviction age falls when the cache becomes full.
+            tokio::time::sleep(SAVE_INTERVAL_MIN).await;
+            if saved_at.elapsed() >= (self.eviction_age() / SAVE_AGE_DIVISOR).min(SAVE_INTERVAL_MAX) {
+                self.store.save_ranks();
+                saved_at = Instant::now();
+            }
+        }
+    }
+
+    async fn share_changes(self: &Arc<Self>) {
+        let mut unsent = Vec::new();
+        loop {
+            let interval = self.eviction_age() / SHARE_AGE_DIVISOR;
+            tokio::time::sleep(interval.clamp(SHARE_INTERVAL_MIN, SHARE_INTERVAL_MAX)).await;
+            let node = Arc::clone(self);
+            let mut changes = self.host.run_blocking(move || node.take_changes()).await;
+            changes.append(&mut unsent);
+            for changes in changes.chunks(CHAIN_BLOCKS_MAX) {
+                let failed = self.share_batch(changes).await;
+                for change in changes.iter().filter(|change| failed.contains(&change.id)) {
+                    if change.attempts + 1 < ATTEMPTS_MAX {
+                        unsent.push(RankChange { attempts: change.attempts + 1, ..*change });
+                    }
+                }
+            }
+            self.forward_awaited_retentions().await;
+        }
+    }
+
+    fn take_changes(&self) -> Vec<RankChange> {
+        let looked_up = std::mem::take(&mut *self.ranks.looked_up.lock());
+        let mut changes = Vec::new();
+        for (id, at) in looked_up {
+            changes.push(RankChange { id, looked_up_at: Some(at), attempts: 0 });
+        }
+        if !self.repairs.is_active() || PlantedBug::UsesNotShared.is_on() {
+            return changes;
+        }
+        for shard in 0..Store::SHARDS {
+            for id in self.store.take_changed_ranks(shard) {
+                if self.repairs.needs_other_replicas(id.namespace) {
+                    changes.push(RankChange { id, looked_up_at: None, attempts: 0 });
+                }
+            }
+        }
+        changes
+    }
+
+    /// Sends changes to the replicas of their blocks, and has missing replicas created. Returns the blocks that need
+    /// another attempt.
+    async fn share_batch(&self, changes: &[RankChange]) -> FxHashSet<BlockId> {
+        let ids: Vec<BlockId> = changes.iter().map(|change| change.id).collect();
+        let Some(replicas) = self.host.find_replicas(&ids).await else { return ids.into_iter().collect() };
+        let mut of_lookups = Vec::new();
+        let mut of_copies = Vec::new();
+        for (change, replicas) in changes.iter().zip(&replicas) {
+            let required = self.repairs.replicas_of(change.id.namespace);
+            if let Some(at) = change.looked_up_at {
+                let idle_ms = at.elapsed().as_millis() as u64;
+                let rank = BlockRank::new(Retention::default(), EvictionQueue::Protected, idle_ms);
+                of_lookups.extend(self.replica_nodes(replicas, required).map(|node| (node, change.id, rank)));
+            } else if let Some(block) = self.store.ranked(&change.id) {
+                let is_counted = self.has_replica(&block.id) && !self.repairs.is_draining();
+                let others = self.replica_nodes(replicas, required - usize::from(is_counted));
+                of_copies.extend(others.map(|node| (node, block.id, block.rank)));
+                self.replicate_used_block(&block, replicas);
+            }
+        }
+        let (mut failed, failed_copies) = tokio::join!(
+            self.send_ranks(RankSource::Lookup, of_lookups),
+            self.send_ranks(RankSource::Copy, of_copies)
+        );
+        failed.extend(failed_copies);
+        failed
+    }
+
+    /// The other nodes whose copies are the replicas of a block: `count` of them, durable ones and low ids first, and those
+    /// that are being drained. A popular block has copies on hundreds of nodes, which need no uses from here.
+    fn replica_nodes(&self, replicas: &[NodeReplica], count: usize) -> impl Iterator<Item = NodeId> + use<H> {
+        let mut others: Vec<&NodeReplica> =
+            replicas.iter().filter(|replica| replica.node != self.host.node_id()).collect();
+        others.sort_by_key(|replica| (!replica.nvme, replica.node));
+        let mut nodes = Vec::new();
+        let mut staying_count = 0;
+        for replica in others {
+            if self.repairs.is_being_drained(replica.node) {
+                nodes.push(replica.node);
+            } else if staying_count < count {
+                nodes.push(replica.node);
+                staying_count += 1;
+            }
+        }
+        nodes.into_iter()
+    }
+
+    /// Sends awaited retentions to the other nodes on which their blocks have appeared.
+    async fn forward_awaited_retentions(&self) {
+        let awaited = self.ranks.awaited.lock().next_batch(AWAITED_PER_ROUND, Instant::now());
+        for ids in awaited.chunks(CHAIN_BLOCKS_MAX) {
+            let replicas = self.host.find_replicas(ids).await.unwrap_or_default();
+            let mut ranks = Vec::new();
+            for (id, replicas) in ids.iter().zip(&replicas) {
+                let Some(retention) = self.ranks.awaited.lock().find(id, Instant::now()) else { continue };
+                let rank = BlockRank::new(retention, EvictionQueue::Protected, 0);
+                ranks.extend(self.replica_nodes(replicas, usize::MAX).map(|node| (node, *id, rank)));
+            }
+            let sent: Vec<BlockId> = ranks.iter().map(|(_, id, _)| *id).collect();
+            let failed = self.send_ranks(RankSource::Retention, ranks).await;
+            let mut awaited = self.ranks.awaited.lock();
+            for id in sent.iter().filter(|id| !failed.contains(id)) {
+                awaited.remove(id);
+            }
+        }
+    }
+}

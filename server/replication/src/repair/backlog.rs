@@ -1,0 +1,271 @@
+//! The blocks that need further replicas from this node, the most valuable first. It has no clock: callers pass the time.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use hearth_proto::BlockId;
+use rustc_hash::FxHashSet;
+use tokio::time::Instant;
+
+/// Largest number of blocks that wait. A later search finds the others.
+pub(super) const BACKLOG_MAX: usize = 65_536;
+/// Delay before a new block is copied, so that the directory has time to record the replicas that other nodes already
+/// store.
+const NEW_BLOCK_DELAY: Duration = Duration::from_millis(200);
+/// Pause before the second attempt to copy a block. It doubles with each further one.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+/// Longest pause between two attempts.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// How a node has learned that a block may lack replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RepairCause {
+    /// A client has just stored the block here.
+    NewBlock,
+    /// An engine has used the block here.
+    Use,
+    /// A search has found it. The other replica nodes search too, so only the responsible one acts.
+    Search,
+}
+
+/// The greatest value is copied first: the priority, the time of the last use, and the position in the chain.
+pub(super) type RepairOrder = (u32, i64, Reverse<u32>);
+
+/// A block that may lack replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RepairTask {
+    pub(super) id: BlockId,
+    pub(super) payload_len: u32,
+    pub(super) cause: RepairCause,
+    order: RepairOrder,
+    failed_attempts: u32,
+    ready_at: Instant,
+}
+
+/// Number and size of blocks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct MissingTotals {
+    pub(super) blocks: u64,
+    pub(super) bytes: u64,
+}
+
+/// Each block is in the backlog once, from its insertion until [`RepairBacklog::finish`].
+#[derive(Debug, Default)]
+pub(super) struct RepairBacklog {
+    ready: BTreeMap<(RepairOrder, BlockId), RepairTask>,
+    delayed: BTreeMap<(Instant, BlockId), RepairTask>,
+    known: FxHashSet<BlockId>,
+    /// The new blocks whose first attempt has not ended.
+    new_blocks: BTreeSet<(Instant, BlockId)>,
+    /// All other known blocks.
+    missing: MissingTotals,
+    /// The blocks that were dropped since the last search began.
+    omitted: MissingTotals,
+}
+
+impl RepairTask {
+    pub(super) fn new(
+        id: BlockId,
+        payload_len: u32,
+        cause: RepairCause,
+        order: RepairOrder,
+        now: Instant,
+    ) -> Self {
+        let ready_at = if cause == RepairCause::NewBlock { now + NEW_BLOCK_DELAY } else { now };
+        Self { id, payload_len, cause, order, failed_attempts: 0, ready_at }
+    }
+
+    fn is_new(&self) -> bool {
+        self.cause == RepairCause::NewBlock && self.failed_attempts == 0
+    }
+}
+
+impl RepairBacklog {
+    /// Adds a block unless it is known. A full backlog drops its least valuable block.
+    pub(super) fn insert(&mut self, task: RepairTask, now: Instant) {
+        if !self.known.insert(task.id) {
+            return;
+        }
+        if task.is_new() {
+            self.new_blocks.insert((task.ready_at, task.id));
+        } else {
+            self.missing.add(&task);
+        }
+        if task.ready_at > now {
+            self.delayed.insert((task.ready_at, task.id), task);
+        } else {
+            self.ready.insert((task.order, task.id), task);
+        }
+        if self.ready.len() + self.delayed.len() > BACKLOG_MAX {
+            let least = self.ready.pop_first().map(|(_, task)| task);
+            let dropped = least.or_else(|| self.delayed.pop_last().map(|(_, task)| task));
+            let dropped = dropped.expect("the backlog is not empty");
+            self.finish(&dropped);
+            self.omitted.add(&dropped);
+        }
+    }
+
+    /// Takes up to `count_max` of the most valuable blocks whose delay has passed.
+    pub(super) fn take_batch(&mut self, count_max: usize, now: Instant) -> Vec<RepairTask> {
+        while let Some(first) = self.delayed.first_entry()
+            && first.get().ready_at <= now
+        {
+            let task = first.remove();
+            self.ready.insert((task.order, task.id), task);
+        }
+        let mut batch = Vec::new();
+        while batch.len() < count_max
+            && let Some((_, task)) = self.ready.pop_last()
+        {
+            batch.push(task);
+        }
+        batch
+    }
+
+    /// When the next delay ends.
+    pub(super) fn next_ready_at(&self) -> Option<Instant> {
+        self.delayed.first_key_value().map(|((at, _), _)| *at)
+    }
+
+    /// Ends a task that was taken.
+    pub(super) fn finish(&mut self, task: &RepairTask) {
+        self.known.remove(&task.id);
+        if task.is_new() {
+            self.new_blocks.remove(&(task.ready_at, task.id));
+        } else {
+            self.missing.blocks -= 1;
+            self.missing.bytes -= u64::from(task.payload_len);
+        }
+    }
+
+    /// Schedules another attempt for a task that was taken. Its block counts as missing a replica until it succeeds.
+    pub(super) fn retry(&mut self, task: &RepairTask, now: Instant) {
+        self.finish(task);
+        let delay = RETRY_DELAY_MIN.saturating_mul(2_u32.saturating_pow(task.failed_attempts));
+        let ready_at = now + delay.min(RETRY_DELAY_MAX);
+        self.insert(
+            RepairTask { failed_attempts: task.failed_attempts.saturating_add(1), ready_at, ..*task },
+            now,
+        );
+    }
+
+    /// Ends the delays of failed attempts, because the cluster has changed.
+    pub(super) fn retry_now(&mut self) {
+        for task in self.delayed.values().filter(|task| !task.is_new()) {
+            self.ready.insert((task.order, task.id), *task);
+        }
+        self.delayed.retain(|_, task| task.is_new());
+    }
+
+    /// Drops the blocks that have not been taken.
+    pub(super) fn clear(&mut self) {
+        let ready = std::mem::take(&mut self.ready);
+        let delayed = std::mem::take(&mut self.delayed);
+        for task in ready.values().chain(delayed.values()) {
+            self.finish(task);
+        }
+        self.omitted = MissingTotals::default();
+    }
+
+    /// Records that blocks may lack replicas which the backlog has never seen.
+    pub(super) fn record_unknown_omission(&mut self) {
+        self.omitted.blocks += 1;
+    }
+
+    /// Forgets the dropped blocks, because a search finds them again.
+    pub(super) fn begin_search(&mut self) {
+        self.omitted = MissingTotals::default();
+    }
+
+    pub(super) fn has_omitted(&self) -> bool {
+        self.omitted.blocks > 0
+    }
+
+    /// Number of blocks that wait or are being copied.
+    pub(super) fn len(&self) -> usize {
+        self.known.len()
+    }
+
+    /// The blocks that are known to lack a replica.
+    pub(super) fn missing(&self) -> MissingTotals {
+        MissingTotals {
+            blocks: self.missing.blocks + self.omitted.blocks,
+            bytes: self.missing.bytes + self.omitted.bytes,
+        }
+    }
+
+    /// For how long the oldest new block has been ready for its first attempt.
+    pub(super) fn lag(&self, now: Instant) -> Duration {
+        self.new_blocks
+            .first()
+            .map_or(Duration::ZERO, |(ready_at, _)| now.saturating_duration_since(*ready_at))
+    }
+}
+
+impl MissingTotals {
+    fn add(&mut self, task: &RepairTask) {
+        self.blocks += 1;
+        self.bytes += u64::from(task.payload_len);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_proto::{BlockKey, NamespaceId};
+
+    use super::*;
+
+    fn task(number: u32, cause: RepairCause, priority: u32, now: Instant) -> RepairTask {
+        let mut key = [0; 32];
+        key[..4].copy_from_slice(&number.to_be_bytes());
+        let id = BlockId { namespace: NamespaceId::DEFAULT, key: BlockKey(key) };
+        RepairTask::new(id, number, cause, (priority, number.into(), Reverse(0)), now)
+    }
+
+    fn numbers(batch: &[RepairTask]) -> Vec<u32> {
+        batch.iter().map(|task| task.payload_len).collect()
+    }
+
+    #[test]
+    fn the_highest_priority_is_copied_first_and_then_the_latest_use() {
+        let mut backlog = RepairBacklog::default();
+        let now = Instant::now();
+        for (number, priority) in [(2, 35), (1, 80), (3, 35), (4, 0), (3, 35)] {
+            backlog.insert(task(number, RepairCause::Search, priority, now), now);
+        }
+        assert_eq!(numbers(&backlog.take_batch(9, now)), [1, 3, 2, 4]);
+    }
+
+    #[test]
+    fn a_block_counts_as_missing_from_its_first_failure_until_it_is_copied() {
+        let mut backlog = RepairBacklog::default();
+        let mut now = Instant::now();
+        backlog.insert(task(7, RepairCause::NewBlock, 35, now), now);
+        assert_eq!(backlog.take_batch(9, now), []);
+        assert_eq!(backlog.missing().blocks, 0);
+        for _ in 0..100 {
+            now = backlog.next_ready_at().expect("the block waits");
+            let batch = backlog.take_batch(9, now);
+            backlog.retry(&batch[0], now);
+            assert_eq!(backlog.missing(), MissingTotals { blocks: 1, bytes: 7 });
+        }
+        backlog.retry_now();
+        let batch = backlog.take_batch(9, now);
+        backlog.finish(&batch[0]);
+        assert_eq!(backlog.missing(), MissingTotals::default());
+        assert_eq!(backlog.len(), 0);
+    }
+
+    #[test]
+    fn a_full_backlog_drops_the_lowest_rank_and_still_counts_it() {
+        let mut backlog = RepairBacklog::default();
+        let now = Instant::now();
+        for number in 0..=BACKLOG_MAX as u32 {
+            backlog.insert(task(number, RepairCause::Search, 35, now), now);
+        }
+        assert!(backlog.has_omitted());
+        assert_eq!(backlog.missing().blocks, BACKLOG_MAX as u64 + 1);
+        assert_eq!(numbers(&backlog.take_batch(usize::MAX, now)).last(), Some(&1));
+    }
+}

@@ -1,0 +1,221 @@
+//! The creation of the missing replicas of a block.
+
+use futures::future::join_all;
+use hearth_cluster::assignment::{NodeList, NodeReplica, ReplicaShortage};
+use hearth_pool::{TARGETS_MAX, would_accept};
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, Fingerprint, NodeId};
+use hearth_store::RankedBlock;
+
+use super::ReplicationPlan;
+use super::backlog::{RepairCause, RepairTask};
+use crate::host::Host;
+use crate::node::PoolNode;
+use crate::transfer::{CopyOutcome, Transfer};
+
+/// Number of further nodes that one attempt tries if nodes refuse the block or fail.
+const SPARE_TARGETS: usize = 2;
+
+/// The result of one attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RepairOutcome {
+    /// The block has its replicas, or needs none from this node.
+    Done,
+    /// Replicas are still missing that another attempt may create.
+    Retry,
+}
+
+/// The state of one attempt.
+struct RepairAttempt {
+    purpose: CopyPurpose,
+    ack: AckLevel,
+    /// The nodes whose replicas count.
+    settled: NodeList,
+    wanted: usize,
+    avoided: Vec<NodeId>,
+    /// Whether a node was full of more valuable blocks.
+    is_outranked: bool,
+    /// Whether a node could not be asked, or may take the block later.
+    may_succeed_later: bool,
+    /// The transfers after which the target has, or may have, the block.
+    sent: Vec<(Transfer, CopyOutcome)>,
+}
+
+impl<H: Host> PoolNode<H> {
+    /// Copies blocks to the nodes that need a replica. A block is done when the directory lists its copies.
+    ///
+    /// This checks the directory again, because replicas may have appeared while a task waited. Two nodes may act on the
+    /// same block. That is harmless: they choose the same target, or one copy is surplus and ages.
+    pub(super) async fn repair_batch(&self, tasks: &[RepairTask]) -> Vec<RepairOutcome> {
+        let ids: Vec<BlockId> = tasks.iter().map(|task| task.id).collect();
+        let Some(replicas) = self.host.find_replicas(&ids).await else {
+            return vec![RepairOutcome::Retry; tasks.len()];
+        };
+        let plan = self.repairs.plan();
+        let repairs =
+            tasks.iter().zip(replicas).map(|(task, replicas)| self.repair_block(&plan, task, replicas));
+        let mut outcomes = Vec::new();
+        let mut sent = Vec::new();
+        let mut stored = Vec::new();
+        let mut positions = Vec::new();
+        for (position, (outcome, transfers)) in join_all(repairs).await.into_iter().enumerate() {
+            outcomes.push(outcome);
+            for (transfer, copy_outcome) in transfers {
+                sent.push(transfer);
+                if copy_outcome != CopyOutcome::Unacknowledged {
+                    stored.push(transfer);
+                    positions.push(position);
+                }
+            }
+        }
+        let listed = self.await_listing(&stored).await;
+        for ((transfer, replicas), position) in stored.iter().zip(&listed).zip(positions) {
+            if !transfer.is_listed_in(replicas) && self.store.contains(&transfer.block.id).any() {
+                outcomes[position] = RepairOutcome::Retry;
+            }
+        }
+        self.correct_copies(&sent).await;
+        outcomes
+    }
+
+    async fn repair_block(
+        &self,
+        plan: &ReplicationPlan,
+        task: &RepairTask,
+        mut replicas: Vec<NodeReplica>,
+    ) -> (RepairOutcome, Vec<(Transfer, CopyOutcome)>) {
+        let own = self.host.node_id();
+        let Some(block) = self.store.ranked(&task.id) else { return (RepairOutcome::Done, Vec::new()) };
+        // The store is more recent than the directory.
+        let here = self.store.contains(&task.id);
+        replicas.retain(|replica| replica.node != own);
+        replicas.push(NodeReplica { node: own, host: here.host, nvme: here.nvme });
+        let Some(shortage) = plan.find_shortage(&task.id, &replicas) else {
+            return (RepairOutcome::Done, Vec::new());
+        };
+        if task.cause == RepairCause::Search && shortage.responsible != own {
+            return (RepairOutcome::Done, Vec::new());
+        }
+        let mut attempt = self.begin_attempt(plan, &block, &shortage);
+        if self.is_outranked_everywhere(plan, &block) {
+            attempt.is_outranked = true;
+        } else {
+            self.send_replicas(plan, &block, &mut attempt).await;
+        }
+        (self.conclude_attempt(&block, &attempt), attempt.sent)
+    }
+
+    fn begin_attempt(
+        &self,
+        plan: &ReplicationPlan,
+        block: &RankedBlock,
+        shortage: &ReplicaShortage,
+    ) -> RepairAttempt {
+        let purpose = if shortage.settled.is_empty() { CopyPurpose::Drain } else { CopyPurpose::Replica };
+        let is_durable = shortage.durable && plan.assignment.has_durable();
+        let mut avoided = self.transfers.paused_nodes();
+        if purpose == CopyPurpose::Replica && !block.is_pinned {
+            // These nodes would refuse the copy after its transfer.
+            self.with_member(|member, _, _| {
+                let over_budget = member.targets().iter().filter(|target| target.is_over_budget);
+                avoided.extend(over_budget.map(|target| NodeId(target.node_id)));
+            });
+        }
+        let may_succeed_later = avoided.iter().any(|node| plan.assignment.keeps_blocks(*node));
+        avoided.push(self.host.node_id());
+        RepairAttempt {
+            purpose,
+            ack: if is_durable { AckLevel::Durable } else { AckLevel::Host },
+            settled: shortage.settled.clone(),
+            wanted: shortage.settled.len() + shortage.missing,
+            avoided,
+            is_outranked: false,
+            may_succeed_later,
+            sent: Vec::new(),
+        }
+    }
+
+    /// Whether the reports show that every node would refuse a block, which saves its transfer.
+    fn is_outranked_everywhere(&self, plan: &ReplicationPlan, block: &RankedBlock) -> bool {
+        !block.is_pinned
+            && self.with_member(|member, _, _| {
+                // The targets include the best node, unless one has not reported yet.
+                let are_complete = member.targets().len() >= plan.peer_count.clamp(1, TARGETS_MAX);
+                are_complete && !member.targets().iter().any(|target| would_accept(target, &block.rank))
+            })
+    }
+
+    async fn send_replicas(&self, plan: &ReplicationPlan, block: &RankedBlock, attempt: &mut RepairAttempt) {
+        let tries = attempt.wanted - attempt.settled.len() + SPARE_TARGETS;
+        for _ in 0..tries {
+            if attempt.settled.len() == attempt.wanted {
+                return;
+            }
+            let Some(target) = self.choose_replica_node(plan, block, attempt) else { return };
+            let transfer = Transfer { block: *block, target, purpose: attempt.purpose, ack: attempt.ack };
+            let outcome = self.copy_block(&transfer).await;
+            attempt.avoided.push(target);
+            match outcome {
+                CopyOutcome::Stored | CopyOutcome::AlreadyThere => {
+                    self.counters.copied_blocks.add(1);
+                    self.counters.copied_bytes.add(block.payload_len.into());
+                    attempt.settled.push(target);
+                    attempt.sent.push((transfer, outcome));
+                }
+                CopyOutcome::Unneeded => return,
+                CopyOutcome::Outranked => attempt.is_outranked = true,
+                CopyOutcome::Full | CopyOutcome::Refused => {
+                    self.counters.copy_failures.add(1);
+                    attempt.may_succeed_later = true;
+                }
+                CopyOutcome::Unacknowledged => {
+                    self.counters.copy_failures.add(1);
+                    attempt.may_succeed_later = true;
+                    attempt.sent.push((transfer, outcome));
+                }
+            }
+        }
+    }
+
+    fn choose_replica_node(
+        &self,
+        plan: &ReplicationPlan,
+        block: &RankedBlock,
+        attempt: &RepairAttempt,
+    ) -> Option<NodeId> {
+        if attempt.is_outranked {
+            // The assignment knows nothing of ranks. The coordinator names the nodes with the least valuable blocks.
+            let known = self.with_member(|member, _, _| {
+                let mut targets = member.targets().iter();
+                let taker = targets.find(|target| {
+                    let node = NodeId(target.node_id);
+                    let is_new = !attempt.avoided.contains(&node) && !attempt.settled.contains(&node);
+                    is_new
+                        && (target.is_durable || attempt.ack == AckLevel::Host)
+                        && would_accept(target, &block.rank)
+                });
+                taker.map(|target| NodeId(target.node_id))
+            });
+            if known.is_some() {
+                return known;
+            }
+        }
+        let count = attempt.settled.len() + 1;
+        let chosen =
+            plan.assignment.choose(&Fingerprint::of(&block.id), &attempt.settled, count, &attempt.avoided);
+        chosen.into_iter().find(|node| !attempt.settled.contains(node))
+    }
+
+    fn conclude_attempt(&self, block: &RankedBlock, attempt: &RepairAttempt) -> RepairOutcome {
+        if attempt.settled.len() == attempt.wanted || !self.store.contains(&block.id).any() {
+            return RepairOutcome::Done;
+        }
+        if !attempt.is_outranked || attempt.may_succeed_later {
+            return RepairOutcome::Retry;
+        }
+        // One cache of the remaining nodes would evict the block. If it was used meanwhile, its rank may suffice now.
+        if attempt.settled.is_empty() && !self.store.evict(block) {
+            return RepairOutcome::Retry;
+        }
+        RepairOutcome::Done
+    }
+}

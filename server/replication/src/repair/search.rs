@@ -1,0 +1,148 @@
+//! Searches of the directory for the missing replicas for which this node is responsible.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_proto::BlockId;
+use hearth_store::Store;
+use tokio::time::Instant;
+
+use super::TICK;
+use super::backlog::{BACKLOG_MAX, RepairCause};
+use crate::host::Host;
+use crate::node::PoolNode;
+
+/// Number of blocks that are checked at a time.
+const BATCH_BLOCKS: usize = 1_024;
+/// Batches that all nodes together check per second. All nodes search after the same event, and together they look up the
+/// whole directory.
+const BATCHES_PER_SECOND: u32 = 5_000;
+/// Number of searches after a change. Blocks that nodes reported just before the change may be missing in the directory at
+/// the first one.
+const SEARCHES_MIN: u32 = 4;
+/// Pause between two of those searches. It doubles while they find no fewer missing replicas.
+const SEARCH_PAUSE_MIN: Duration = Duration::from_secs(2);
+/// Longest such pause.
+const SEARCH_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Interval of periodic searches. They find replicas that were lost without a change of the nodes, for example by disk
+/// errors.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// The blocks that a search covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SearchScope {
+    /// All blocks.
+    All,
+    /// Only blocks whose replicas are all on draining nodes.
+    OnlyOnDraining,
+}
+
+impl<H: Host> PoolNode<H> {
+    pub(super) async fn run_searches(self: &Arc<Self>) {
+        loop {
+            // A change ends the search in progress, whose results would be outdated.
+            tokio::select! {
+                biased;
+                () = self.repairs.cluster_changed.notified() => {}
+                () = self.search_and_rest() => {}
+            }
+        }
+    }
+
+    /// Searches until no work is unknown, and then waits until another search is due.
+    async fn search_and_rest(self: &Arc<Self>) {
+        let mut pause = SEARCH_PAUSE_MIN;
+        let mut found_before = u64::MAX;
+        for number in 1.. {
+            let scope = self.await_search().await;
+            let found = self.search(scope).await;
+            self.counters.searches.add(1);
+            pause = if found < found_before { SEARCH_PAUSE_MIN } else { (pause * 2).min(SEARCH_PAUSE_MAX) };
+            found_before = found;
+            let has_omitted = self.repairs.backlog.lock().has_omitted();
+            if number >= SEARCHES_MIN && !has_omitted && !self.repairs.is_draining() {
+                break;
+            }
+            tokio::time::sleep(pause).await;
+        }
+        let due_at = Instant::now() + SEARCH_INTERVAL;
+        while Instant::now() < due_at && !self.repairs.backlog.lock().has_omitted() {
+            tokio::time::sleep(SEARCH_PAUSE_MIN).await;
+        }
+    }
+
+    /// Waits until a search can be useful, and returns its scope.
+    async fn await_search(&self) -> SearchScope {
+        loop {
+            let has_capacity = self.repairs.backlog.lock().len() < BACKLOG_MAX / 2;
+            if has_capacity && self.repairs.is_active() {
+                if self.repairs.is_stable() {
+                    self.repairs.stabilization.lock().reset();
+                    return SearchScope::All;
+                }
+                // A drain does not wait for the stabilization period, because an operator requested it.
+                if self.repairs.is_draining() {
+                    return SearchScope::OnlyOnDraining;
+                }
+            }
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    /// Checks every block of this node once. Returns how many lack replicas.
+    async fn search(self: &Arc<Self>, scope: SearchScope) -> u64 {
+        self.repairs.backlog.lock().begin_search();
+        let mut found = 0;
+        let mut next_shard = 0;
+        while next_shard < Store::SHARDS {
+            let store = self.store.clone();
+            let (ids, end_shard) = self.host.run_blocking(move || list_blocks(&store, next_shard)).await;
+            next_shard = end_shard;
+            for batch in ids.chunks(BATCH_BLOCKS) {
+                if !self.repairs.is_draining() {
+                    tokio::time::sleep(self.host.paced_interval(BATCHES_PER_SECOND)).await;
+                }
+                found += self.search_batch(batch, scope).await;
+            }
+        }
+        found
+    }
+
+    async fn search_batch(&self, ids: &[BlockId], scope: SearchScope) -> u64 {
+        let Some(replicas) = self.host.find_replicas(ids).await else {
+            self.repairs.backlog.lock().record_unknown_omission();
+            return 0;
+        };
+        let own = self.host.node_id();
+        let plan = self.repairs.plan();
+        let mut found = 0;
+        for (id, replicas) in ids.iter().zip(&replicas) {
+            // New blocks may be missing in the directory. They reach the backlog when they are stored.
+            if replicas.iter().all(|replica| replica.node != own) {
+                continue;
+            }
+            let Some(shortage) = plan.find_shortage(id, replicas) else { continue };
+            let is_in_scope = scope == SearchScope::All || shortage.settled.is_empty();
+            if is_in_scope
+                && shortage.responsible == own
+                && let Some(block) = self.store.ranked(id)
+            {
+                self.queue_repair(&block, RepairCause::Search);
+                found += 1;
+            }
+        }
+        // A directory node answers without waiting, and must not keep its thread for the whole search.
+        tokio::task::yield_now().await;
+        found
+    }
+}
+
+/// Lists shards of the store from `shard` on, until there are blocks for a batch. Returns them with the next shard.
+fn list_blocks(store: &Store, mut shard: usize) -> (Vec<BlockId>, usize) {
+    let mut ids = Vec::new();
+    while shard < Store::SHARDS && ids.len() < BATCH_BLOCKS {
+        ids.extend(store.blocks_in_shard(shard));
+        shard += 1;
+    }
+    (ids, shard)
+}

@@ -1,0 +1,196 @@
+//! The engines of the simulation. A request looks its chain up, reads the stored start, and puts the rest, with the same
+//! decisions as the client library.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use hearth_proto::v1::NodeState;
+use hearth_proto::{AckLevel, BlockId, BlockKey, NamespaceId, NodeId, Retention, v1};
+use hearth_store::PutMeta;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::host::LATENCY;
+use super::world::{PAYLOAD_BYTES, SimulatedPoolNode, World};
+use super::{RequestOutcome, SimulatedRequest};
+
+/// Time limit of a put.
+const PUT_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Runs all requests, and returns their outcomes in order. `started` receives the index of each when it starts.
+pub(super) async fn run_requests(world: &Arc<World>, started: watch::Sender<usize>) -> Vec<RequestOutcome> {
+    let scenario = &world.scenario;
+    let first_at = Instant::now();
+    let started = &started;
+    let requests = stream::iter(scenario.requests.iter().enumerate()).map(async |(index, request)| {
+        tokio::time::sleep_until(first_at + scenario.request_interval * index as u32).await;
+        started.send_modify(|latest| *latest = index.max(*latest));
+        (index, run_request(world, request).await)
+    });
+    let mut outcomes: Vec<(usize, RequestOutcome)> =
+        requests.buffer_unordered(scenario.concurrency).collect().await;
+    outcomes.sort_by_key(|(index, _)| *index);
+    outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+}
+
+/// Removes a block from the nodes on which the directory lists it.
+pub(super) async fn remove_block(world: &World, id: &BlockId) {
+    let stores: Vec<_> = world.listed(id).into_iter().filter_map(|node| world.running(node)).collect();
+    let has_unlisted_copy = {
+        let state = world.state();
+        state.nodes.iter().filter(|node| node.store.contains(id).any()).count() > stores.len()
+    };
+    for node in &stores {
+        node.store.remove(id).await;
+    }
+    // A client cannot remove what the directory does not list yet.
+    if !has_unlisted_copy {
+        world.state().removed.insert(*id);
+    }
+}
+
+async fn run_request(world: &World, request: &SimulatedRequest) -> RequestOutcome {
+    let Some(home) = world.running(NodeId(request.home as u64 + 1)) else { return RequestOutcome::default() };
+    let chain: Vec<BlockId> = request.blocks.iter().map(|number| block_id(*number)).collect();
+    let locations = look_up(world, &home, &chain).await;
+    let space_bytes = home.put_space_bytes();
+    let held_count = locations.iter().take_while(|nodes| !nodes.is_empty()).count();
+    let reads =
+        chain[..held_count].iter().zip(&locations).map(|(id, nodes)| read_block(world, &home, id, nodes));
+    let sources: Vec<NodeId> = join_all(reads).await.into_iter().map_while(|source| source).collect();
+    let mut outcome = RequestOutcome {
+        requested_blocks: chain.len() as u64,
+        hit_blocks: sources.len() as u64,
+        orphan_blocks: locations[held_count..].iter().filter(|nodes| !nodes.is_empty()).count() as u64,
+        local_blocks: sources.iter().filter(|source| **source == home.host.id).count() as u64,
+        ..RequestOutcome::default()
+    };
+    let rest: Vec<usize> = (sources.len()..chain.len()).collect();
+    if rest.is_empty() {
+        return outcome;
+    }
+    let was_missed = rest.iter().all(|depth| locations[*depth].is_empty());
+    let is_direct = was_missed && (rest.len() * PAYLOAD_BYTES) as u64 <= space_bytes;
+    let targets = if is_direct {
+        rest.iter().map(|depth| (*depth, home.host.id)).collect()
+    } else {
+        plan_put(world, &home, &chain, rest).await
+    };
+    tokio::time::sleep(LATENCY).await;
+    for (depth, target) in targets {
+        if let Some(node) = put_block(world, target, &chain[depth], depth as u32).await {
+            outcome.put_blocks += 1;
+            outcome.overflow_blocks += u64::from(node != home.host.id);
+        }
+    }
+    outcome
+}
+
+/// Returns the nodes of each block, the engine's own first. The lookup counts as a use.
+async fn look_up(world: &World, home: &SimulatedPoolNode, chain: &[BlockId]) -> Vec<Vec<NodeId>> {
+    tokio::time::sleep(LATENCY).await;
+    let locations: Vec<Vec<NodeId>> = chain.iter().map(|id| locate(world, home, id)).collect();
+    let mut blocks = Vec::new();
+    for (id, nodes) in chain.iter().zip(&locations) {
+        let replicas = nodes.iter().map(|node| v1::Replica { node_id: node.0, ..Default::default() });
+        blocks.push(v1::BlockReplicas { replicas: replicas.collect() });
+        let mut state = world.state();
+        state.used_at.insert(*id, Instant::now());
+        state.removed.remove(id);
+    }
+    let keys: Vec<BlockKey> = chain.iter().map(|id| id.key).collect();
+    home.record_lookup(NamespaceId::DEFAULT, &keys, &blocks);
+    tokio::time::sleep(LATENCY).await;
+    locations
+}
+
+fn locate(world: &World, home: &SimulatedPoolNode, id: &BlockId) -> Vec<NodeId> {
+    let mut nodes = world.listed(id);
+    nodes.retain(|node| *node != home.host.id);
+    if home.store.contains(id).any() {
+        nodes.insert(0, home.host.id);
+    }
+    nodes
+}
+
+/// Reads a block, with a second lookup if it has moved. Returns the node that has served it.
+async fn read_block(
+    world: &World,
+    home: &SimulatedPoolNode,
+    id: &BlockId,
+    nodes: &[NodeId],
+) -> Option<NodeId> {
+    for node in nodes.iter().copied().chain(locate(world, home, id)) {
+        let Some(source) = world.running(node) else { continue };
+        let Some(lease) = source.store.get_host(id) else { continue };
+        if lease[..id.key.0.len()] != id.key.0 {
+            world.fail(format!("INV-BYTES: node {node} has served other bytes for {}", id.key));
+        }
+        if node != home.host.id {
+            if world.disturbances.has_remote_reads {
+                source.record_remote_read(id);
+            }
+            world.send_block_from(node).await;
+        }
+        return Some(node);
+    }
+    None
+}
+
+/// Looks the rest of a chain up again, and returns the depth and the node of each block that is not stored.
+async fn plan_put(
+    world: &World,
+    home: &SimulatedPoolNode,
+    chain: &[BlockId],
+    rest: Vec<usize>,
+) -> Vec<(usize, NodeId)> {
+    let locations = look_up(world, home, &chain[rest[0]..]).await;
+    let new = rest.into_iter().zip(locations).filter(|(_, nodes)| nodes.is_empty());
+    let mut targets: Vec<(usize, NodeId)> = new.map(|(depth, _)| (depth, home.host.id)).collect();
+    let mut end = targets.len();
+    for part in home.overflow(NamespaceId::DEFAULT, targets.len() as u64, PAYLOAD_BYTES as u64) {
+        let start = end.saturating_sub(part.bytes as usize / PAYLOAD_BYTES);
+        for (_, target) in &mut targets[start..end] {
+            *target = NodeId(part.node_id);
+        }
+        end = start;
+    }
+    targets
+}
+
+/// Puts a block on a node, or on another one if that node takes none. Returns the node, unless it had the block before.
+async fn put_block(world: &World, preferred: NodeId, id: &BlockId, depth: u32) -> Option<NodeId> {
+    let node = writable_node(world, preferred)?;
+    let deadline = (Instant::now() + PUT_TIMEOUT).into_std();
+    let mut slot = node.store.reserve(PAYLOAD_BYTES, deadline).await.ok()?;
+    slot.fill(0);
+    slot[..id.key.0.len()].copy_from_slice(&id.key.0);
+    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth };
+    let outcome = node.store.put(*id, slot, meta, AckLevel::Host, deadline).await.ok()?;
+    let mut state = world.state();
+    state.removed.remove(id);
+    // The node announces a new block before it answers.
+    state.directory.entry(*id).or_default().insert(node.host.id);
+    (!outcome.existed).then_some(node.host.id)
+}
+
+fn writable_node(world: &World, preferred: NodeId) -> Option<SimulatedPoolNode> {
+    let state = world.state();
+    let start = preferred.0 as usize - 1;
+    let mut in_turn = state.nodes[start..].iter().chain(&state.nodes[..start]);
+    let node = in_turn.find(|node| node.process.is_some() && node.record.state() == NodeState::Up)?;
+    node.process.as_ref().map(|process| Arc::clone(&process.pool))
+}
+
+/// The id of a block. Its bits are well distributed, as those of a hash are.
+fn block_id(number: u32) -> BlockId {
+    let mut key = [0; 32];
+    let mut word = u64::from(number);
+    for bytes in key.chunks_mut(8) {
+        word = (word ^ word >> 29).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        bytes.copy_from_slice(&word.to_be_bytes());
+    }
+    BlockId { namespace: NamespaceId::DEFAULT, key: BlockKey(key) }
+}

@@ -1,0 +1,147 @@
+//! A cluster in one thread, with the code of this crate and real stores in memory.
+//!
+//! The simulation replaces only the [`Host`](crate::Host) and the clients. Its directory lags, its transfers take time
+//! and share links, and its nodes stop, return, are drained and join. Time is virtual, so a run is fast, and equal
+//! scenarios have equal results. A block takes one sector whatever size it stands for, and all rates are scaled down alike.
+//! Nodes have no disk tier, and therefore no write budget.
+//!
+//! ```text
+//! clients   requests as an engine makes them: lookup, reads, put
+//! world     the nodes, the directory and the events
+//! host      the network and the control state, as one node sees them
+//! checks    the invariants
+//! seeded    scenarios with faults, from a seed
+//! ```
+
+mod checks;
+mod clients;
+mod host;
+mod seeded;
+mod world;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use self::seeded::simulate_seed;
+use self::world::World;
+
+/// One prompt of an engine.
+#[derive(Clone, Debug)]
+pub struct SimulatedRequest {
+    /// The index of the engine's own node. The request is skipped if that node does not run.
+    pub home: usize,
+    /// The numbers of the blocks of its chain.
+    pub blocks: Vec<u32>,
+}
+
+/// A change of the cluster. Nodes are named by their index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterEvent {
+    /// The node stops, and returns with its blocks after a moment.
+    Restart(usize),
+    /// The node stops for ever.
+    Kill(usize),
+    /// The node is drained and then removed.
+    Drain(usize),
+    /// An empty node joins.
+    AddNode {
+        /// Its size.
+        capacity_blocks: usize,
+    },
+}
+
+/// A cluster with its load.
+#[derive(Clone, Debug)]
+pub struct Scenario {
+    /// The size of each node.
+    pub capacity_blocks: Vec<usize>,
+    /// The size that a block stands for.
+    pub block_bytes: u64,
+    /// Number of replicas of each block.
+    pub replicas: u32,
+    /// False if the nodes are separate caches.
+    pub is_pooled: bool,
+    /// The rate of each node's transfers; zero is the default.
+    pub transfer_bytes_per_second: u64,
+    /// The rate at which each node can send.
+    pub link_bytes_per_second: u64,
+    /// Number of requests at a time.
+    pub concurrency: usize,
+    /// Request `i` starts no earlier than `i` times this interval.
+    pub request_interval: Duration,
+    /// The requests, in the order of their starts.
+    pub requests: Vec<SimulatedRequest>,
+    /// Each event begins when the request with its index starts, but not before the previous event has ended.
+    pub events: Vec<(usize, ClusterEvent)>,
+    /// Seed of all random decisions.
+    pub seed: u64,
+}
+
+/// What one request has found and stored, in blocks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequestOutcome {
+    /// The length of its chain.
+    pub requested_blocks: u64,
+    /// Blocks that were read, together with all blocks before them.
+    pub hit_blocks: u64,
+    /// Blocks that were stored behind a hole in the chain.
+    pub orphan_blocks: u64,
+    /// Hits on the engine's own node.
+    pub local_blocks: u64,
+    /// New blocks.
+    pub put_blocks: u64,
+    /// New blocks that went to another node.
+    pub overflow_blocks: u64,
+}
+
+/// The result of a simulation.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SimulationReport {
+    /// The outcome of each request; all zero if it was skipped.
+    pub requests: Vec<RequestOutcome>,
+    /// Blocks that nodes have moved.
+    pub moved_blocks: u64,
+    /// Blocks that nodes have stored: puts and copies.
+    pub written_blocks: u64,
+}
+
+/// What happens beside the requests and events of a scenario.
+#[derive(Clone, Copy, Debug, Default)]
+struct Disturbances {
+    /// Probability that a call between nodes, or its answer, is lost.
+    loss: f64,
+    /// Probability that a client removes one of the blocks that are being transferred, for each transfer.
+    removal: f64,
+    /// Whether reads from other nodes use the network, so that blocks become popular.
+    has_remote_reads: bool,
+}
+
+/// Runs a scenario. Blocks the caller, who must not be a task of a tokio runtime.
+///
+/// # Errors
+/// The first violated invariant.
+pub fn simulate(scenario: &Scenario) -> Result<SimulationReport, String> {
+    simulate_with(scenario, Disturbances::default())
+}
+
+fn simulate_with(scenario: &Scenario, disturbances: Disturbances) -> Result<SimulationReport, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.map_err(|error| error.to_string())?.block_on(async {
+        let world = World::new(scenario.clone(), disturbances);
+        let report = run(&world).await;
+        world.stop_all();
+        report
+    })
+}
+
+async fn run(world: &Arc<World>) -> Result<SimulationReport, String> {
+    for capacity_blocks in &world.scenario.capacity_blocks {
+        world.add_node(*capacity_blocks);
+    }
+    world.await_first_reports().await;
+    let (started, next_request) = tokio::sync::watch::channel(0);
+    let (requests, ()) = tokio::join!(clients::run_requests(world, started), world.run_events(next_request));
+    let report = SimulationReport { requests, ..world.count_transfers() };
+    checks::check_at_rest(world).await;
+    world.violation().map_or(Ok(report), Err)
+}

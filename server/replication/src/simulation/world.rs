@@ -1,0 +1,303 @@
+//! The nodes of the simulated cluster, its directory, and the events that change them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_pool::REPORT_INTERVAL;
+use hearth_proto::limits::{RECORD_FOOTER_BYTES, SECTOR_BYTES};
+use hearth_proto::v1::NodeState;
+use hearth_proto::{BlockDelta, BlockId, NodeId, v1};
+use hearth_store::Store;
+use parking_lot::{Mutex, MutexGuard};
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use rustc_hash::FxHashMap;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::host::SimulatedHost;
+use super::{ClusterEvent, Disturbances, Scenario, SimulationReport, checks};
+use crate::node::{PoolConfig, PoolNode};
+
+/// The payload of every block: with its footer, one sector.
+pub(super) const PAYLOAD_BYTES: usize = SECTOR_BYTES - RECORD_FOOTER_BYTES;
+/// The defaults of `hearthd`: the time until a silent node counts as down, and then until its replicas are repaired.
+const FAILURE_DETECTION: Duration = Duration::from_secs(3);
+const REPAIR_GRACE: Duration = Duration::from_secs(10);
+/// Time for which a restarting node does not run, and then until the next event.
+const RESTART_TIME: Duration = Duration::from_secs(1);
+/// Time in which a drain must end.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
+/// Range of the milliseconds after which the directory has a change of a store.
+const DIRECTORY_LAG_MS: std::ops::Range<u64> = 5..40;
+
+pub(super) type SimulatedPoolNode = Arc<PoolNode<SimulatedHost>>;
+
+pub(super) struct World {
+    pub(super) scenario: Scenario,
+    pub(super) disturbances: Disturbances,
+    state: Mutex<WorldState>,
+}
+
+pub(super) struct WorldState {
+    pub(super) rng: ChaCha8Rng,
+    /// The node with the id `n` has the index `n - 1`.
+    pub(super) nodes: Vec<SimulatedNode>,
+    pub(super) nodes_revision: u64,
+    /// The nodes that have reported each block, including those that are down.
+    pub(super) directory: FxHashMap<BlockId, BTreeSet<NodeId>>,
+    /// When a request has last contained each block.
+    pub(super) used_at: BTreeMap<BlockId, Instant>,
+    /// The blocks that a client has removed, and that no request has contained since.
+    pub(super) removed: BTreeSet<BlockId>,
+    pub(super) moved_blocks: u64,
+    violation: Option<String>,
+}
+
+pub(super) struct SimulatedNode {
+    pub(super) record: v1::Node,
+    /// Outlives the process, as a disk does.
+    pub(super) store: Store,
+    pub(super) process: Option<NodeProcess>,
+    pub(super) up_since: Instant,
+    /// When the link has sent everything that waits for it.
+    pub(super) link_free_at: Instant,
+}
+
+pub(super) struct NodeProcess {
+    pub(super) pool: SimulatedPoolNode,
+    /// Aborted when the process is dropped.
+    _tasks: JoinSet<()>,
+}
+
+impl World {
+    pub(super) fn new(scenario: Scenario, disturbances: Disturbances) -> Arc<Self> {
+        let state = WorldState {
+            rng: ChaCha8Rng::seed_from_u64(scenario.seed),
+            nodes: Vec::new(),
+            nodes_revision: 0,
+            directory: FxHashMap::default(),
+            used_at: BTreeMap::new(),
+            removed: BTreeSet::new(),
+            moved_blocks: 0,
+            violation: None,
+        };
+        Arc::new(Self { scenario, disturbances, state: Mutex::new(state) })
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, WorldState> {
+        self.state.lock()
+    }
+
+    /// Records a violated invariant, unless an earlier one is known.
+    pub(super) fn fail(&self, violation: String) {
+        self.state().violation.get_or_insert(violation);
+    }
+
+    pub(super) fn violation(&self) -> Option<String> {
+        self.state().violation.clone()
+    }
+
+    /// Converts real bytes to those of the simulation.
+    pub(super) fn scale(&self, bytes: u64) -> u64 {
+        (u128::from(bytes) * PAYLOAD_BYTES as u128).div_ceil(self.scenario.block_bytes.into()) as u64
+    }
+
+    /// The node with this id, if its process runs.
+    pub(super) fn running(&self, id: NodeId) -> Option<SimulatedPoolNode> {
+        let state = self.state();
+        let node = state.nodes.get(id.0 as usize - 1)?;
+        node.process.as_ref().map(|process| Arc::clone(&process.pool))
+    }
+
+    /// The nodes on which the directory lists a block, without those that are down.
+    pub(super) fn listed(&self, id: &BlockId) -> Vec<NodeId> {
+        let state = self.state();
+        let nodes = state.directory.get(id).into_iter().flatten().copied();
+        nodes
+            .filter(|node| matches!(state.node(*node).record.state(), NodeState::Up | NodeState::Draining))
+            .collect()
+    }
+
+    /// Waits until the link of a node has sent one more block.
+    pub(super) async fn send_block_from(&self, node: NodeId) {
+        let seconds = self.scenario.block_bytes as f64 / self.scenario.link_bytes_per_second as f64;
+        let sent_at = {
+            let mut state = self.state();
+            let link_free_at = &mut state.nodes[node.0 as usize - 1].link_free_at;
+            *link_free_at = Instant::now().max(*link_free_at) + Duration::from_secs_f64(seconds);
+            *link_free_at
+        };
+        tokio::time::sleep_until(sent_at).await;
+    }
+
+    pub(super) fn add_node(self: &Arc<Self>, capacity_blocks: usize) {
+        let mut state = self.state();
+        let index = state.nodes.len();
+        let store =
+            Store::open_seeded(capacity_blocks, state.rng.random()).expect("the memory can be mapped");
+        let record = v1::Node {
+            node_id: index as u64 + 1,
+            // The real size, so that a small node is not taken for one that only votes.
+            nvme_capacity_bytes: capacity_blocks as u64 * self.scenario.block_bytes,
+            ..Default::default()
+        };
+        let now = Instant::now();
+        state.nodes.push(SimulatedNode { record, store, process: None, up_since: now, link_free_at: now });
+        drop(state);
+        self.start_process(index);
+    }
+
+    /// Waits until every node has reported, and knows the reports of the others.
+    pub(super) async fn await_first_reports(&self) {
+        tokio::time::sleep(3 * REPORT_INTERVAL).await;
+    }
+
+    /// Runs the events. `next_request` has the index of the latest request, and closes after the last one.
+    pub(super) async fn run_events(self: &Arc<Self>, mut next_request: watch::Receiver<usize>) {
+        for (at_request, event) in self.scenario.events.clone() {
+            next_request.wait_for(|index| *index >= at_request).await.ok();
+            match event {
+                ClusterEvent::Restart(index) => {
+                    self.stop_process(index);
+                    tokio::time::sleep(RESTART_TIME).await;
+                    self.start_process(index);
+                    tokio::time::sleep(RESTART_TIME).await;
+                }
+                ClusterEvent::Kill(index) => {
+                    self.stop_process(index);
+                    tokio::time::sleep(FAILURE_DETECTION).await;
+                    self.set_node_state(index, NodeState::Down);
+                }
+                ClusterEvent::Drain(index) => self.drain(index).await,
+                ClusterEvent::AddNode { capacity_blocks } => self.add_node(capacity_blocks),
+            }
+        }
+    }
+
+    /// A report with the totals so far, and without requests.
+    pub(super) fn count_transfers(&self) -> SimulationReport {
+        let state = self.state();
+        let written_blocks = state.nodes.iter().map(|node| node.store.stats().puts).sum();
+        SimulationReport { requests: Vec::new(), moved_blocks: state.moved_blocks, written_blocks }
+    }
+
+    /// Ends all processes, which refer to this world.
+    pub(super) fn stop_all(&self) {
+        let count = self.state().nodes.len();
+        for index in 0..count {
+            self.stop_process(index);
+        }
+    }
+
+    async fn drain(&self, index: usize) {
+        self.set_node_state(index, NodeState::Draining);
+        let store = self.state().nodes[index].store.clone();
+        let own = NodeId(index as u64 + 1);
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            let inventory = store.inventory();
+            let left = inventory
+                .iter()
+                .filter(|block| self.listed(&block.id).iter().all(|node| *node == own))
+                .count();
+            if left == 0 {
+                break;
+            }
+            if Instant::now() >= deadline {
+                return self.fail(format!("the drain of node {own} does not end: {left} blocks are left"));
+            }
+        }
+        self.stop_process(index);
+        self.set_node_state(index, NodeState::Removed);
+    }
+
+    fn set_node_state(&self, index: usize, node_state: NodeState) {
+        let mut state = self.state();
+        state.nodes[index].record.set_state(node_state);
+        state.nodes_revision += 1;
+    }
+
+    fn start_process(self: &Arc<Self>, index: usize) {
+        self.set_node_state(index, NodeState::Up);
+        let mut state = self.state();
+        let node = &mut state.nodes[index];
+        node.record.incarnation += 1;
+        node.up_since = Instant::now();
+        let config = PoolConfig {
+            zone: String::new(),
+            is_pooled: self.scenario.is_pooled,
+            repair_grace: REPAIR_GRACE,
+            window_bytes: self.scale(PoolConfig::window_bytes_for(node.record.nvme_capacity_bytes)),
+        };
+        let id = NodeId(node.record.node_id);
+        let host = SimulatedHost { world: Arc::clone(self), id };
+        let pool = PoolNode::new(host, node.store.clone(), config);
+        pool.notify_pins_applied();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(Arc::clone(self).run_pool(Arc::clone(&pool)));
+        tasks.spawn(Arc::clone(self).report_blocks(Arc::clone(&pool)));
+        node.process = Some(NodeProcess { pool, _tasks: tasks });
+        // A node that registers compares its inventory with the directory.
+        let inventory = node.store.inventory();
+        for nodes in state.directory.values_mut() {
+            nodes.remove(&id);
+        }
+        state.apply_deltas(id, &inventory);
+    }
+
+    fn stop_process(&self, index: usize) {
+        let process = self.state().nodes[index].process.take();
+        drop(process);
+    }
+
+    async fn run_pool(self: Arc<Self>, pool: SimulatedPoolNode) {
+        let mut task = JoinSet::new();
+        task.spawn(pool.run());
+        let ended = task.join_next().await;
+        self.fail(format!("the tasks of a node have ended: {ended:?}"));
+    }
+
+    /// Passes the changes of a store to its pool at once, and to the directory after a delay.
+    async fn report_blocks(self: Arc<Self>, pool: SimulatedPoolNode) {
+        let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel();
+        let take = async {
+            loop {
+                pool.store.deltas_ready().await;
+                let mut deltas = Vec::new();
+                pool.store.take_deltas(usize::MAX, &mut deltas);
+                pool.observe_deltas(&deltas);
+                checks::check_releases(&self, &pool, &deltas);
+                let lag = Duration::from_millis(self.state().rng.random_range(DIRECTORY_LAG_MS));
+                sender.send((Instant::now() + lag, deltas)).expect("both halves run together");
+            }
+        };
+        let apply = async {
+            while let Some((due_at, deltas)) = reports.recv().await {
+                tokio::time::sleep_until(due_at).await;
+                self.state().apply_deltas(pool.host.id, &deltas);
+            }
+        };
+        tokio::join!(take, apply);
+    }
+}
+
+impl WorldState {
+    pub(super) fn node(&self, id: NodeId) -> &SimulatedNode {
+        &self.nodes[id.0 as usize - 1]
+    }
+
+    fn apply_deltas(&mut self, node: NodeId, deltas: &[BlockDelta]) {
+        for delta in deltas {
+            let nodes = self.directory.entry(delta.id).or_default();
+            if delta.added {
+                nodes.insert(node);
+            } else {
+                nodes.remove(&node);
+            }
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! The transfer of a copy to another node, which is the same for all purposes.
+//!
+//! A transfer waits in the one queue, reads its block behind all reads of clients, and sends it with its purpose and its
+//! rank. It counts as a use on neither node (INV-RANK). What happens to the block meanwhile reaches the target afterwards.
+
+mod prefetch;
+mod queue;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_cluster::assignment::NodeReplica;
+use hearth_proto::frame::BlockStatus;
+use hearth_proto::limits::COPY_PAUSE_MS;
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, v1};
+use hearth_store::{BlockCopy, EvictionReason, GetError, Lease, RankedBlock};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use self::prefetch::PrefetchPermits;
+pub use self::prefetch::PrefetchTarget;
+pub(crate) use self::queue::TARGET_BLOCKS_MAX;
+use self::queue::TransferQueue;
+use crate::CALL_BLOCKS_MAX;
+use crate::host::Host;
+use crate::node::PoolNode;
+use crate::planted_bugs::PlantedBug;
+
+/// Longest time for reading a block, and again for sending it.
+const COPY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time for which nothing is sent to a node that has failed.
+const FAILURE_PAUSE: Duration = Duration::from_millis(COPY_PAUSE_MS);
+/// Time for which such a node is no target of moves and overflowing puts.
+const UNREACHABLE_PAUSE: Duration = Duration::from_secs(10);
+/// Longest wait for the directory to list copies.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
+/// First pause between two checks of the directory. It doubles, because each check of a storage node is a call.
+const LISTING_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The state that all transfers share.
+pub(crate) struct Transfers {
+    queue: TransferQueue,
+    /// The nodes that have not answered, with the time of the failure.
+    failed_at: Mutex<BTreeMap<NodeId, Instant>>,
+    prefetch_permits: PrefetchPermits,
+}
+
+/// A block that is to be copied.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Transfer {
+    pub(crate) block: RankedBlock,
+    pub(crate) target: NodeId,
+    pub(crate) purpose: CopyPurpose,
+    pub(crate) ack: AckLevel,
+}
+
+/// A copy that is ready to be sent.
+#[derive(Debug)]
+pub struct OutgoingCopy {
+    /// The receiver.
+    pub target: NodeId,
+    /// Why the copy is made.
+    pub purpose: CopyPurpose,
+    /// What the receiver waits for before it answers.
+    pub ack: AckLevel,
+    /// The block with its rank.
+    pub block: RankedBlock,
+    /// Its bytes.
+    pub lease: Lease,
+}
+
+/// The result of a transfer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CopyOutcome {
+    /// The target has stored a new copy.
+    Stored,
+    /// The target had the block before.
+    AlreadyThere,
+    /// Nothing was sent, because this node no longer has the block, or because the block of a move has changed.
+    Unneeded,
+    /// The target is full of more valuable blocks.
+    Outranked,
+    /// The target takes no such block now: it is beyond its write budget or the quota, or lacks memory.
+    Full,
+    /// The target can never store this block.
+    Refused,
+    /// A disk or the network has failed. The target may have the copy.
+    Unacknowledged,
+}
+
+impl Transfer {
+    /// Whether the replicas of the block in the directory include the copy.
+    pub(crate) fn is_listed_in(&self, replicas: &[NodeReplica]) -> bool {
+        replicas
+            .iter()
+            .any(|replica| replica.node == self.target && (replica.nvme || self.ack == AckLevel::Host))
+    }
+}
+
+impl Transfers {
+    pub(crate) fn new(window_bytes: u64) -> Self {
+        Self {
+            queue: TransferQueue::new(window_bytes),
+            failed_at: Mutex::default(),
+            prefetch_permits: PrefetchPermits::new(),
+        }
+    }
+
+    /// Changes the rate of all transfers. Zero is the default.
+    pub(crate) fn set_rate(&self, bytes_per_second: u64) {
+        self.queue.set_rate(bytes_per_second);
+    }
+
+    /// Number of the waiting transfers that are no replicas or drains.
+    pub(crate) fn count_other_than_repairs(&self) -> usize {
+        self.queue.count_waiting(&[CopyPurpose::Prefetch, CopyPurpose::Popular, CopyPurpose::Move])
+    }
+
+    pub(crate) fn record_failure(&self, node: NodeId) {
+        self.failed_at.lock().insert(node, Instant::now());
+    }
+
+    pub(crate) fn is_paused(&self, node: NodeId) -> bool {
+        self.failed_at.lock().get(&node).is_some_and(|at| at.elapsed() < FAILURE_PAUSE)
+    }
+
+    pub(crate) fn paused_nodes(&self) -> Vec<NodeId> {
+        let failed_at = self.failed_at.lock();
+        failed_at.iter().filter(|(_, at)| at.elapsed() < FAILURE_PAUSE).map(|(node, _)| *node).collect()
+    }
+
+    /// The nodes that the coordinator should not name as targets.
+    pub(crate) fn unreachable_node_ids(&self) -> Vec<u64> {
+        let mut failed_at = self.failed_at.lock();
+        failed_at.retain(|_, at| at.elapsed() < UNREACHABLE_PAUSE);
+        failed_at.keys().map(|node| node.0).collect()
+    }
+}
+
+impl<H: Host> PoolNode<H> {
+    pub(crate) async fn run_transfer_queue(self: Arc<Self>) {
+        self.transfers.queue.run().await;
+    }
+
+    /// Copies a block to another node when it is its turn.
+    ///
+    /// *Cancel safety*: the target may have stored the copy.
+    pub(crate) async fn copy_block(&self, transfer: &Transfer) -> CopyOutcome {
+        let Transfer { block: chosen, target, purpose, ack } = *transfer;
+        let _permit = self.transfers.queue.acquire(purpose, target, chosen.payload_len.into()).await;
+        if self.transfers.is_paused(target) {
+            return CopyOutcome::Unacknowledged;
+        }
+        let read = self.store.read_copy(&chosen.id, (Instant::now() + COPY_TIMEOUT).into_std()).await;
+        let BlockCopy { lease, mut block } = match read {
+            Ok(Some(copy)) => copy,
+            Ok(None) | Err(GetError::Closed) => return CopyOutcome::Unneeded,
+            Err(_) => return CopyOutcome::Unacknowledged,
+        };
+        if purpose == CopyPurpose::Move && !chosen.is_unchanged_in(&block) {
+            return CopyOutcome::Unneeded;
+        }
+        if PlantedBug::RankNotSent.is_on() {
+            block.rank.idle_ms = 0;
+        }
+        let copy = OutgoingCopy { target, purpose, ack, block, lease };
+        let status = match self.host.send_copy(copy, Instant::now() + COPY_TIMEOUT).await {
+            Ok(false) => return CopyOutcome::Stored,
+            Ok(true) => return CopyOutcome::AlreadyThere,
+            Err(status) => status,
+        };
+        tracing::debug!(node = %target, block = %chosen.id.key, ?purpose, ?status, "cannot copy a block");
+        match status {
+            BlockStatus::Outranked => CopyOutcome::Outranked,
+            BlockStatus::Full | BlockStatus::Overloaded => CopyOutcome::Full,
+            BlockStatus::BadRequest | BlockStatus::TooLarge | BlockStatus::Corrupt => CopyOutcome::Refused,
+            _ => {
+                self.transfers.record_failure(target);
+                CopyOutcome::Unacknowledged
+            }
+        }
+    }
+
+    /// Waits for the directory to list copies. Returns the replicas of each block at the end, which may lack the copy.
+    pub(crate) async fn await_listing(&self, copies: &[Transfer]) -> Vec<Vec<NodeReplica>> {
+        let until = Instant::now() + LISTING_TIMEOUT;
+        let mut pause = LISTING_INTERVAL;
+        let mut replicas = vec![Vec::new(); copies.len()];
+        let mut unlisted: Vec<usize> = (0..copies.len()).collect();
+        while !unlisted.is_empty() && Instant::now() < until {
+            tokio::time::sleep_until(until.min(Instant::now() + pause)).await;
+            pause *= 2;
+            let ids: Vec<BlockId> = unlisted.iter().map(|at| copies[*at].block.id).collect();
+            let found = self.host.find_replicas(&ids).await.unwrap_or_default();
+            for (at, found) in unlisted.iter().zip(found) {
+                replicas[*at] = found;
+            }
+            // A block that this node no longer has need not wait.
+            unlisted.retain(|at| {
+                !copies[*at].is_listed_in(&replicas[*at]) && self.store.contains(&copies[*at].block.id).any()
+            });
+        }
+        replicas
+    }
+
+    /// Passes on what has happened to blocks since they were chosen, because clients could not know of their copies.
+    pub(crate) async fn correct_copies(&self, copies: &[Transfer]) {
+        let mut removed = Vec::new();
+        let mut used = Vec::new();
+        let mut retained = Vec::new();
+        for copy in copies {
+            match self.store.ranked(&copy.block.id) {
+                Some(now) if copy.block.is_unchanged_in(&now) => {}
+                Some(now) => {
+                    used.push((copy.target, now.id, now.rank));
+                    if copy.block.is_retained_in(&now) {
+                        retained.push((copy.target, now.id, now.rank));
+                    }
+                }
+                None if self.was_removed(&copy.block.id) => removed.push(*copy),
+                None => {}
+            }
+        }
+        self.withdraw(&removed).await;
+        self.send_ranks(v1::RankSource::Retention, retained).await;
+        self.send_ranks(v1::RankSource::Copy, used).await;
+    }
+
+    /// Removes copies from their targets.
+    pub(crate) async fn withdraw(&self, copies: &[Transfer]) {
+        let mut by_target: BTreeMap<NodeId, Vec<BlockId>> = BTreeMap::new();
+        for copy in copies {
+            by_target.entry(copy.target).or_default().push(copy.block.id);
+        }
+        for (target, ids) in by_target {
+            for ids in ids.chunks(CALL_BLOCKS_MAX) {
+                self.host.withdraw_copies(target, ids).await;
+            }
+        }
+    }
+
+    /// Whether a client has removed a block from this node.
+    pub(crate) fn was_removed(&self, id: &BlockId) -> bool {
+        let record = self.store.eviction_records(&[*id]).pop().flatten();
+        record.is_some_and(|record| record.reason == EvictionReason::Removed)
+            && !PlantedBug::RemovedBlockKept.is_on()
+    }
+}

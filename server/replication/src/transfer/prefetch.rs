@@ -1,0 +1,163 @@
+//! Prefetch: brings blocks to memory or to another node before an engine requests them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::{StreamExt, stream};
+use hearth_proto::v1::PrefetchOutcome;
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, NamespaceId, NodeId, v1};
+use hearth_store::{GetOutcome, LocalTier};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+use super::{CopyOutcome, Transfer};
+use crate::host::Host;
+use crate::node::PoolNode;
+
+/// Maximum number of blocks that this node prefetches at a time for all callers. The limit leaves most of the disk and
+/// network bandwidth to engines.
+const IN_FLIGHT_MAX: usize = 8;
+/// Blocks that this node prefetches at a time for one namespace, so that its slow or numerous calls do not delay those
+/// of other namespaces (INV-TENANT).
+const NAMESPACE_IN_FLIGHT_MAX: usize = IN_FLIGHT_MAX / 2;
+/// One prefetch call may fill at most 1/N of a tier, where N is this value. A larger call would evict the blocks that
+/// it has just loaded.
+const TIER_DIVISOR: u64 = 2;
+
+/// Where blocks will be needed.
+#[derive(Clone, Debug)]
+pub struct PrefetchTarget {
+    /// This node or another one.
+    pub node: v1::Node,
+    /// The slowest tier that is good enough.
+    pub tier: LocalTier,
+}
+
+impl<H: Host> PoolNode<H> {
+    /// Brings blocks of this node to a target in the order of their chain, and returns the result for each.
+    ///
+    /// *Cancel safety*: a dropped call stops. Blocks that have arrived stay where they are.
+    pub async fn prefetch(
+        &self,
+        blocks: Vec<BlockId>,
+        target: &PrefetchTarget,
+        deadline: Instant,
+    ) -> Vec<PrefetchOutcome> {
+        let capacity_bytes = match target.tier {
+            LocalTier::Host => target.node.host_capacity_bytes,
+            LocalTier::Nvme => target.node.nvme_capacity_bytes,
+        };
+        // A block is useless without those before it, so the start of the chain is taken.
+        let fitting = blocks[..self.count_fitting(&blocks, capacity_bytes / TIER_DIVISOR)].to_vec();
+        let prefetches = stream::iter(fitting).map(|id| self.prefetch_by(id, target, deadline));
+        let mut outcomes: Vec<PrefetchOutcome> = prefetches.buffered(NAMESPACE_IN_FLIGHT_MAX).collect().await;
+        outcomes.resize(blocks.len(), PrefetchOutcome::Full);
+        outcomes
+    }
+
+    /// Returns how many of the first blocks fit into `space_bytes` together. Blocks that are not stored take no space.
+    pub(crate) fn count_fitting(&self, ids: &[BlockId], space_bytes: u64) -> usize {
+        let mut total_bytes = 0;
+        for (index, id) in ids.iter().enumerate() {
+            total_bytes += u64::from(self.store.payload_len(id).unwrap_or(0));
+            if total_bytes > space_bytes {
+                return index;
+            }
+        }
+        ids.len()
+    }
+
+    async fn prefetch_by(&self, id: BlockId, target: &PrefetchTarget, deadline: Instant) -> PrefetchOutcome {
+        let prefetch = self.prefetch_block(id, target, deadline);
+        tokio::time::timeout_at(deadline, prefetch).await.unwrap_or(PrefetchOutcome::Failed)
+    }
+
+    async fn prefetch_block(
+        &self,
+        id: BlockId,
+        target: &PrefetchTarget,
+        deadline: Instant,
+    ) -> PrefetchOutcome {
+        let _permits = self.transfers.prefetch_permits.acquire(id.namespace).await;
+        // An engine is about to need the block.
+        if !self.store.mark_used(&id) {
+            return PrefetchOutcome::NotStored;
+        }
+        if NodeId(target.node.node_id) != self.host.node_id() {
+            return self.prefetch_elsewhere(id, target).await;
+        }
+        if target.tier == LocalTier::Nvme {
+            // Memory is faster than requested.
+            return PrefetchOutcome::Ready;
+        }
+        match self.store.prefetch(&id, deadline.into_std()).await {
+            Ok(GetOutcome::Hit(_)) => PrefetchOutcome::Ready,
+            Ok(GetOutcome::Miss(_)) => PrefetchOutcome::NotStored,
+            Err(_) => PrefetchOutcome::Failed,
+        }
+    }
+
+    async fn prefetch_elsewhere(&self, id: BlockId, target: &PrefetchTarget) -> PrefetchOutcome {
+        let Some(block) = self.store.ranked(&id) else { return PrefetchOutcome::NotStored };
+        let ack = if target.tier == LocalTier::Nvme { AckLevel::Durable } else { AckLevel::Host };
+        let transfer =
+            Transfer { block, target: NodeId(target.node.node_id), purpose: CopyPurpose::Prefetch, ack };
+        let outcome = self.copy_block(&transfer).await;
+        self.correct_copies(&[transfer]).await;
+        match outcome {
+            CopyOutcome::Stored | CopyOutcome::AlreadyThere => PrefetchOutcome::Ready,
+            CopyOutcome::Unneeded => PrefetchOutcome::NotStored,
+            CopyOutcome::Full | CopyOutcome::Outranked => PrefetchOutcome::Full,
+            CopyOutcome::Refused | CopyOutcome::Unacknowledged => PrefetchOutcome::Failed,
+        }
+    }
+}
+
+/// Limits the blocks in flight. A block first waits among those of its namespace, so only a few blocks of each namespace are
+/// ahead of it in the queue of the node.
+pub(super) struct PrefetchPermits {
+    node: Semaphore,
+    /// Only operators create namespaces, so entries are not removed.
+    namespaces: Mutex<BTreeMap<NamespaceId, Arc<Semaphore>>>,
+}
+
+impl PrefetchPermits {
+    pub(super) fn new() -> Self {
+        Self { node: Semaphore::new(IN_FLIGHT_MAX), namespaces: Mutex::default() }
+    }
+
+    async fn acquire(&self, namespace: NamespaceId) -> Option<(OwnedSemaphorePermit, SemaphorePermit<'_>)> {
+        let own = {
+            let mut namespaces = self.namespaces.lock();
+            let new = || Arc::new(Semaphore::new(NAMESPACE_IN_FLIGHT_MAX));
+            Arc::clone(namespaces.entry(namespace).or_insert_with(new))
+        };
+        Some((own.acquire_owned().await.ok()?, self.node.acquire().await.ok()?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_namespace_cannot_take_all_permits() {
+        let permits = PrefetchPermits::new();
+        let take_all = |namespace| -> Vec<_> {
+            std::iter::from_fn(|| permits.acquire(NamespaceId(namespace)).now_or_never().flatten()).collect()
+        };
+        let greedy = take_all(1);
+        let mut waiting = Box::pin(permits.acquire(NamespaceId(1)));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        let other = take_all(2);
+        assert_eq!(
+            [greedy.len(), other.len(), take_all(3).len()],
+            [NAMESPACE_IN_FLIGHT_MAX, NAMESPACE_IN_FLIGHT_MAX, 0]
+        );
+        drop(greedy);
+        assert!(waiting.now_or_never().is_some());
+    }
+}

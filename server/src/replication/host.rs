@@ -1,0 +1,233 @@
+//! The cluster as the pool uses it: the control state, the directory, and the connections to other nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hearth_cluster::assignment::{NodeReplica, ReplicaAssignment};
+use hearth_cluster::{Cluster, ReplicationPolicy};
+use hearth_fabric::{BlockStatus, Connection, PutItem, Transport};
+use hearth_proto::frame::CopyHead;
+use hearth_proto::v1::pool_client::PoolClient;
+use hearth_proto::{BlockId, NodeId, v1};
+use hearth_replication::{Host, OutgoingCopy};
+use hearth_service_common::peers::open_channel;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use crate::peers::{BlockPeers, OwnRails, PEERS_MAX};
+
+/// Time limit of a call that transfers no blocks, and of a lookup on a storage node.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit of one request for copies of popular blocks. The next lookups request the rest.
+const POPULAR_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The [`Host`] of `hearthd`.
+pub(crate) struct ClusterHost {
+    cluster: Cluster,
+    /// The one pool of connections for all transfers.
+    peers: BlockPeers,
+    /// The gRPC channels by their address.
+    channels: Mutex<BTreeMap<String, Channel>>,
+}
+
+impl ClusterHost {
+    pub(crate) fn new(cluster: Cluster, own_rails: Option<OwnRails>) -> Self {
+        Self { cluster, peers: BlockPeers::new(own_rails), channels: Mutex::default() }
+    }
+
+    pub(crate) fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    fn client_for(&self, node: NodeId) -> Option<PoolClient<Channel>> {
+        let address = self.cluster.node(node)?.control_address;
+        let mut channels = self.channels.lock();
+        if let Some(channel) = channels.get(&address) {
+            return Some(PoolClient::new(channel.clone()));
+        }
+        // A node calls few others at a time, but they change.
+        if channels.len() >= PEERS_MAX {
+            channels.clear();
+        }
+        let channel = open_channel(&self.cluster, &address, CALL_TIMEOUT)?;
+        channels.insert(address, channel.clone());
+        Some(PoolClient::new(channel))
+    }
+
+    fn cluster_id(&self) -> Bytes {
+        self.cluster.cluster_id().0.to_vec().into()
+    }
+}
+
+impl Host for ClusterHost {
+    fn node_id(&self) -> NodeId {
+        self.cluster.node_id()
+    }
+
+    fn is_registered(&self) -> bool {
+        self.cluster.incarnation().is_some()
+    }
+
+    fn node(&self, id: NodeId) -> Option<v1::Node> {
+        self.cluster.node(id)
+    }
+
+    fn nodes(&self) -> Vec<v1::Node> {
+        let nodes = self.cluster.nodes();
+        // The pool asks after each change of the nodes, which is also when connections become outdated.
+        self.peers.retain(&nodes);
+        nodes
+    }
+
+    fn nodes_revision(&self) -> u64 {
+        self.cluster.nodes_revision()
+    }
+
+    fn coordinator(&self) -> Option<NodeId> {
+        self.cluster.control_leader()
+    }
+
+    fn policy(&self) -> ReplicationPolicy {
+        self.cluster.replication_policy()
+    }
+
+    fn assignment(&self) -> ReplicaAssignment {
+        self.cluster.assignment()
+    }
+
+    fn quotas(&self) -> Vec<v1::NamespaceSpec> {
+        let specs = self.cluster.namespaces().into_iter().filter_map(|namespace| namespace.spec);
+        specs.filter(|spec| spec.quota_bytes > 0).collect()
+    }
+
+    fn paced_interval(&self, per_second: u32) -> Duration {
+        self.cluster.paced_interval(per_second)
+    }
+
+    fn apply_pins(&self, ids: &[BlockId]) {
+        self.cluster.blocks_stored(ids);
+    }
+
+    async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        hearth_service_common::run_blocking(work).await
+    }
+
+    async fn find_replicas(&self, ids: &[BlockId]) -> Option<Vec<Vec<NodeReplica>>> {
+        self.cluster.block_copies(ids, (Instant::now() + CALL_TIMEOUT).into_std()).await.ok()
+    }
+
+    async fn report_space(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
+        let mut client = PoolClient::new(self.cluster.control_leader_channel()?);
+        let report = v1::ReportSpaceRequest { cluster_id: self.cluster_id(), ..report };
+        await_answer(client.report_space(report), CALL_TIMEOUT).await
+    }
+
+    /// If RDMA fails or takes half of the time, the copy is repeated over TCP.
+    async fn send_copy(&self, copy: OutgoingCopy, deadline: Instant) -> Result<bool, BlockStatus> {
+        if !self.cluster.may_copy(&copy.block.id) {
+            return Err(BlockStatus::BadRequest);
+        }
+        let target = self.cluster.node(copy.target).ok_or(BlockStatus::Disconnected)?;
+        let peer = self.peers.get(copy.target, &target.data_address);
+        let item = put_item(copy);
+        if let Some(rail) = peer.next_rail(&self.cluster) {
+            let started_at = Instant::now();
+            let halfway = started_at + deadline.saturating_duration_since(started_at) / 2;
+            match put(&rail, item.clone(), halfway).await {
+                // The device itself reports a lost cable, so a late copy is no reason to close the connection.
+                Err(BlockStatus::Disconnected | BlockStatus::DeadlineExceeded) => {}
+                answered => return answered,
+            }
+        }
+        let connection = peer.connect(&self.cluster, deadline.into_std()).await;
+        put(&connection.ok_or(BlockStatus::Disconnected)?, item, deadline).await
+    }
+
+    async fn update_ranks(
+        &self,
+        target: NodeId,
+        source: v1::RankSource,
+        updates: &[(BlockId, v1::BlockRank)],
+    ) -> Option<Vec<u32>> {
+        let updates = updates
+            .iter()
+            .map(|(id, rank)| v1::RankUpdate { id: Some(block_identity(id)), rank: Some(*rank) });
+        let request = v1::UpdateRanksRequest {
+            cluster_id: self.cluster_id(),
+            node_id: self.node_id().0,
+            source: source.into(),
+            updates: updates.collect(),
+        };
+        let answer = await_answer(self.client_for(target)?.update_ranks(request), CALL_TIMEOUT).await?;
+        Some(answer.absent)
+    }
+
+    async fn withdraw_copies(&self, target: NodeId, ids: &[BlockId]) {
+        let Some(mut client) = self.client_for(target) else { return };
+        let request = v1::WithdrawCopiesRequest {
+            cluster_id: self.cluster_id(),
+            node_id: self.node_id().0,
+            blocks: ids.iter().map(block_identity).collect(),
+            target_id: target.0,
+        };
+        await_answer(client.withdraw_copies(request), CALL_TIMEOUT).await;
+    }
+
+    async fn request_popular_copies(&self, source: NodeId, ids: &[BlockId], bytes_max: u64) {
+        let Some(mut client) = self.client_for(source) else { return };
+        let mut request = Request::new(v1::CopyPopularBlocksRequest {
+            cluster_id: self.cluster_id(),
+            node_id: self.node_id().0,
+            blocks: ids.iter().map(block_identity).collect(),
+            bytes_max,
+        });
+        request.set_timeout(POPULAR_TIMEOUT);
+        await_answer(client.copy_popular_blocks(request), POPULAR_TIMEOUT).await;
+    }
+}
+
+/// Returns the answer of a call; `None` if the call fails or takes longer than `timeout`.
+async fn await_answer<A>(
+    call: impl Future<Output = Result<Response<A>, Status>>,
+    timeout: Duration,
+) -> Option<A> {
+    match tokio::time::timeout(timeout, call).await {
+        Ok(Ok(answer)) => return Some(answer.into_inner()),
+        Ok(Err(status)) => tracing::debug!(%status, "a call of the pool failed"),
+        Err(_) => tracing::debug!("a call of the pool was not answered in time"),
+    }
+    None
+}
+
+fn put_item(copy: OutgoingCopy) -> PutItem {
+    let OutgoingCopy { purpose, ack, block, lease, .. } = copy;
+    let head = CopyHead {
+        namespace: block.id.namespace,
+        purpose,
+        queue: block.rank.queue(),
+        idle_ms: block.rank.idle_ms,
+        is_pinned: block.is_pinned,
+    };
+    PutItem {
+        crc32: Some(lease.crc32()),
+        ack,
+        retention: block.rank.retention(),
+        depth: block.depth,
+        copy_of: Some(head),
+        ..PutItem::new(block.id.key, Bytes::from_owner(lease))
+    }
+}
+
+/// Returns whether the node had the block before.
+async fn put(connection: &Connection, item: PutItem, deadline: Instant) -> Result<bool, BlockStatus> {
+    let mut completions = connection.put(vec![item], deadline.into_std());
+    let completion = completions.next().await.ok_or(BlockStatus::Disconnected)?;
+    Ok(completion.result?.existed)
+}
+
+fn block_identity(id: &BlockId) -> v1::BlockIdentity {
+    v1::BlockIdentity { namespace_id: id.namespace.0, key: id.key.0.to_vec().into() }
+}

@@ -1,0 +1,69 @@
+//! The time in which the index on disk records the last uses of blocks.
+//!
+//! The store's clock starts again with each process, and the wall clock can jump. The saved time continues from one process
+//! to the next and never runs backwards, so blocks keep their order (INV-RANK). The wall clock only estimates how long
+//! the store was closed.
+
+use crate::eviction::Tick;
+use crate::nvme::disk_index::SavedClock;
+use crate::sync::Clock;
+
+/// Longest time that passes between two commits, as far as ranks are concerned: 30 days. After a larger jump of the wall
+/// clock, all blocks would be older than the store's clock can express, and would lose their order.
+const GAP_MS_MAX: u64 = 30 * 86_400_000;
+
+/// Converts between the store's clock and the saved time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SavedTime {
+    /// How far the saved time is ahead of the store's clock, in microseconds.
+    offset_us: u64,
+}
+
+impl SavedTime {
+    /// Continues the time of the last commit, if there was one.
+    pub(crate) fn resume(last_commit: Option<SavedClock>, clock: &Clock) -> Self {
+        let Some(last_commit) = last_commit else { return Self { offset_us: 0 } };
+        let gap_ms = clock.unix_ms().saturating_sub(last_commit.unix_ms).min(GAP_MS_MAX);
+        let saved_now_us = last_commit.saved_us.saturating_add(gap_ms * 1_000);
+        Self { offset_us: saved_now_us.saturating_sub(clock.now_us()) }
+    }
+
+    /// The current time, for a commit.
+    pub(crate) fn now(self, clock: &Clock) -> SavedClock {
+        SavedClock { saved_us: clock.now_us().saturating_add(self.offset_us), unix_ms: clock.unix_ms() }
+    }
+
+    pub(crate) fn to_saved_us(self, tick: Tick) -> u64 {
+        tick.begin_us().saturating_add(self.offset_us)
+    }
+
+    /// The tick of a saved time. A time in the future counts as the present.
+    pub(crate) fn to_tick(self, saved_us: u64, clock: &Clock) -> Tick {
+        Tick::from_us(saved_us.saturating_sub(self.offset_us).min(clock.now_us()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sync::SimulatedTime;
+
+    #[test]
+    fn blocks_keep_their_order_whatever_the_wall_clock_does() {
+        const HOUR_MS: u64 = 3_600_000;
+        let clock = Clock::simulated(SimulatedTime::new());
+        let saved_us = Clock::OPENED_US + 5 * HOUR_MS * 1_000;
+        for (unix_ms, expected_gap_ms) in [
+            (clock.unix_ms() - HOUR_MS, HOUR_MS),
+            (clock.unix_ms() + HOUR_MS, 0),
+            (0, GAP_MS_MAX),
+            (u64::MAX, 0),
+        ] {
+            let time = SavedTime::resume(Some(SavedClock { saved_us, unix_ms }), &clock);
+            let newer = time.to_tick(saved_us, &clock);
+            assert_eq!(newer, Tick::from_us(clock.now_us() - expected_gap_ms * 1_000));
+            assert!(time.to_tick(saved_us - 1_000_000, &clock) < newer);
+            assert_eq!(time.to_tick(u64::MAX, &clock), Tick::from_us(clock.now_us()));
+        }
+    }
+}
