@@ -148,6 +148,14 @@ pub trait BlockService: Send + Sync + 'static {
         deadline: Instant,
     ) -> impl Future<Output = Result<GetHit<Self::Lease>, BlockStatus>> + Send;
 
+    /// Decides whether a put of `len` bytes is wanted, before memory is reserved for it. Does no I/O.
+    ///
+    /// # Errors
+    /// The status with which the put is refused.
+    fn admit(&self, _namespace: NamespaceId, _request: &PutRequest, _len: usize) -> Result<(), BlockStatus> {
+        Ok(())
+    }
+
     /// Reserves exactly `len` bytes of memory for a block, and waits until that memory is free. `ack` is the
     /// acknowledgement level that the put requested.
     fn reserve(

@@ -15,7 +15,7 @@ use rustc_hash::FxHashMap;
 /// Pause between two attempts to connect to the RDMA devices of a node that have no connection.
 const RAIL_PAUSE: Duration = Duration::from_secs(5);
 /// Nodes to which connections stay open. Beyond that number, those without a call in flight are closed.
-pub(crate) const PEERS_MAX: usize = 128;
+const PEERS_MAX: usize = 128;
 
 /// The RDMA devices of this node, which have registered its arena for other nodes to read.
 #[derive(Clone)]

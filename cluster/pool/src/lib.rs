@@ -33,5 +33,5 @@ pub use coordinator::{PoolCoordinator, TARGETS_MAX};
 pub use decaying_sum::DecayingSum;
 pub use member::{PoolMember, REPORT_INTERVAL, TierSpace, is_only_voter, would_accept};
 pub use rank::{is_clearly_below, is_outranked};
-pub use release::{OtherCopy, OwnCopy, Successor, may_release};
+pub use release::{OtherCopy, OwnCopy, ReleaseReason, Successor, may_release};
 pub use summary::PoolSummary;

@@ -35,30 +35,36 @@ pub struct Successor {
     pub is_durable: bool,
 }
 
+/// Why a node wants to release its copy.
+#[derive(Clone, Copy, Debug)]
+pub enum ReleaseReason {
+    /// It has moved the block.
+    Moved(Successor),
+    /// It needs the space, and other nodes seem to have enough copies.
+    Surplus,
+    /// The copy was made because the block was popular, and was never meant as a replica.
+    Additional,
+}
+
 /// Whether a node may release its copy of a block that needs `replicas` copies.
 ///
 /// After a move, the directory must list the successor, so that every lookup finds the block. Otherwise enough other
-/// copies must remain. Of equally durable copies only those on nodes with lower ids count, because two nodes could
-/// otherwise each rely on the copy of the other.
-pub fn may_release(
-    own: &OwnCopy,
-    others: &[OtherCopy],
-    replicas: usize,
-    successor: Option<Successor>,
-) -> bool {
+/// copies must remain. Of equally durable replicas only those on nodes with lower ids count, because two nodes could
+/// otherwise each rely on the replica of the other.
+pub fn may_release(own: &OwnCopy, others: &[OtherCopy], replicas: usize, reason: ReleaseReason) -> bool {
     if own.is_pinned {
         return false;
     }
-    if let Some(successor) = successor {
-        return others
-            .iter()
-            .any(|other| other.node == successor.node && other.is_durable >= successor.is_durable);
+    let staying = others.iter().filter(|other| other.is_staying);
+    match reason {
+        ReleaseReason::Moved(successor) => {
+            let listed = others.iter().find(|other| other.node == successor.node);
+            listed.is_some_and(|listed| listed.is_durable || !successor.is_durable)
+        }
+        _ if own.has_just_arrived => false,
+        ReleaseReason::Surplus => staying.filter(|other| takes_precedence(other, own)).count() >= replicas,
+        ReleaseReason::Additional => staying.count() >= replicas,
     }
-    if own.has_just_arrived {
-        return false;
-    }
-    let remaining = others.iter().filter(|other| other.is_staying && takes_precedence(other, own));
-    remaining.count() >= replicas
 }
 
 fn takes_precedence(other: &OtherCopy, own: &OwnCopy) -> bool {
@@ -95,13 +101,24 @@ mod tests {
             (OwnCopy { is_pinned: true, ..OWN }, vec![on_disk(4)], 1, false),
             (OwnCopy { has_just_arrived: true, ..OWN }, vec![on_disk(4)], 1, false),
         ] {
-            assert_eq!(may_release(&own, &others, replicas, None), expected, "{own:?} with {others:?}");
+            assert_eq!(
+                may_release(&own, &others, replicas, ReleaseReason::Surplus),
+                expected,
+                "{own:?} with {others:?}"
+            );
         }
     }
 
     #[test]
+    fn an_additional_copy_yields_to_any_replica() {
+        let own = OwnCopy { is_durable: false, ..OWN };
+        assert!(may_release(&own, &[in_memory(6)], 1, ReleaseReason::Additional));
+        assert!(!may_release(&own, &[in_memory(6)], 2, ReleaseReason::Additional));
+    }
+
+    #[test]
     fn a_moved_copy_needs_its_successor_in_the_directory() {
-        let successor = Some(Successor { node: NodeId(6), is_durable: true });
+        let successor = ReleaseReason::Moved(Successor { node: NodeId(6), is_durable: true });
         assert!(may_release(&OWN, &[on_disk(6)], 2, successor));
         assert!(!may_release(&OWN, &[in_memory(6), on_disk(4)], 1, successor));
         assert!(!may_release(&OwnCopy { is_pinned: true, ..OWN }, &[on_disk(6)], 1, successor));

@@ -5,10 +5,31 @@ use std::time::Duration;
 use hearth_cluster::ReplicationPolicy;
 use hearth_cluster::assignment::{NodeReplica, ReplicaAssignment};
 use hearth_proto::frame::BlockStatus;
-use hearth_proto::{BlockId, NodeId, v1};
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, v1};
+use hearth_store::{Lease, RankedBlock};
 use tokio::time::Instant;
 
-use crate::transfer::OutgoingCopy;
+/// A copy that is ready to be sent.
+#[derive(Debug)]
+pub struct OutgoingCopy {
+    /// The receiver.
+    pub target: NodeId,
+    /// Why the copy is made.
+    pub purpose: CopyPurpose,
+    /// What the receiver waits for before it answers.
+    pub ack: AckLevel,
+    /// The block with its rank.
+    pub block: RankedBlock,
+    /// Its bytes.
+    pub lease: Lease,
+}
+
+/// The answer of a node that has acknowledged a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CopyAck {
+    /// Whether the node had the block before.
+    pub existed: bool,
+}
 
 /// The process in which a [`PoolNode`](crate::PoolNode) runs.
 ///
@@ -63,14 +84,14 @@ pub trait Host: Send + Sync + 'static {
         report: v1::ReportSpaceRequest,
     ) -> impl Future<Output = Option<v1::ReportSpaceResponse>> + Send;
 
-    /// Stores a copy on another node by `deadline`. Returns whether that node had the block before.
+    /// Stores a copy on another node by `deadline`.
     fn send_copy(
         &self,
         copy: OutgoingCopy,
         deadline: Instant,
-    ) -> impl Future<Output = Result<bool, BlockStatus>> + Send;
+    ) -> impl Future<Output = Result<CopyAck, BlockStatus>> + Send;
 
-    /// Calls [`PoolNode::update_ranks`](crate::PoolNode::update_ranks) on another node.
+    /// Calls [`RankExchange::update_ranks`](crate::RankExchange::update_ranks) on another node.
     fn update_ranks(
         &self,
         target: NodeId,
@@ -78,10 +99,10 @@ pub trait Host: Send + Sync + 'static {
         updates: &[(BlockId, v1::BlockRank)],
     ) -> impl Future<Output = Option<Vec<u32>>> + Send;
 
-    /// Calls [`PoolNode::remove_withdrawn`](crate::PoolNode::remove_withdrawn) on another node.
+    /// Calls [`IncomingCopies::remove_withdrawn`](crate::IncomingCopies::remove_withdrawn) on another node.
     fn withdraw_copies(&self, target: NodeId, ids: &[BlockId]) -> impl Future<Output = ()> + Send;
 
-    /// Calls [`PoolNode::send_popular_copies`](crate::PoolNode::send_popular_copies) on another node.
+    /// Calls [`PopularCopies::send_copies`](crate::PopularCopies::send_copies) on another node.
     fn request_popular_copies(
         &self,
         source: NodeId,

@@ -10,10 +10,12 @@
 //! reports  exchanges free space and quotas with the coordinator
 //! ```
 //!
-//! [`PoolNode`] owns the tasks. It uses the node's [`Store`](hearth_store::Store), and reaches the cluster only through
-//! [`Host`]. `hearthd` implements that interface with Raft, gRPC and the fabric, and the module `simulation` with a model
+//! [`PoolNode`] owns these parts and their tasks, and `context` has what they share. It uses the node's
+//! [`Store`](hearth_store::Store), and reaches the cluster only through [`Host`].
+//! `hearthd` implements that interface with Raft, gRPC and the fabric, and the module `simulation` with a model
 //! of them. All times are those of tokio, which the simulation controls. The pure decisions are in [`hearth_pool`].
 
+mod context;
 mod counters;
 mod host;
 mod incoming;
@@ -22,18 +24,25 @@ mod node;
 #[doc(hidden)]
 pub mod planted_bugs;
 mod popular;
+mod prefetch;
 mod ranks;
 mod repair;
+mod reports;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 mod transfer;
+mod usage;
 
+pub use context::PoolConfig;
 pub use counters::{ReplicationCounters, SharedCount};
-pub use host::Host;
-pub use incoming::IncomingCopy;
-pub use node::{PoolConfig, PoolNode};
-pub use ranks::RetainOutcome;
-pub use transfer::{OutgoingCopy, PrefetchTarget};
+pub use host::{CopyAck, Host, OutgoingCopy};
+pub use incoming::{IncomingCopies, IncomingCopy};
+pub use node::PoolNode;
+pub use popular::PopularCopies;
+pub use prefetch::{PrefetchTarget, Prefetcher};
+pub use ranks::{RankExchange, RetainOutcome};
+pub use reports::SpaceReports;
+pub use usage::PoolUsage;
 
 /// Largest number of blocks in one call between nodes.
 pub const CALL_BLOCKS_MAX: usize = 1_024;

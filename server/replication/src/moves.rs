@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use hearth_cluster::assignment::NodeReplica;
-use hearth_pool::{PoolMember, REPORT_INTERVAL, Successor, TierSpace};
+use hearth_pool::{PoolMember, REPORT_INTERVAL, ReleaseReason, Successor, TierSpace};
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, NamespaceId, NodeId, v1};
 use hearth_store::RankedBlock;
 use parking_lot::Mutex;
@@ -23,11 +23,11 @@ use rustc_hash::FxHashSet;
 use tokio::sync::{Notify, mpsc};
 
 use crate::CALL_BLOCKS_MAX;
+use crate::context::NodeContext;
 use crate::counters::SharedCount;
 use crate::host::Host;
-use crate::node::PoolNode;
 use crate::planted_bugs::PlantedBug;
-use crate::transfer::{CopyOutcome, TARGET_BLOCKS_MAX, Transfer};
+use crate::transfer::{CopyOutcome, LISTING_TIMEOUT, TARGET_BLOCKS_MAX, Transfer, Transfers};
 
 /// Number of pieces that are moved at a time. Some are being copied while others wait for the directory.
 const PIECES_MAX: usize = 4;
@@ -35,15 +35,18 @@ const PIECES_MAX: usize = 4;
 const PIECE_WINDOWS_MAX: u64 = 4;
 /// Time for the other nodes to apply the changes of the directory that this node has seen. A heartbeat of Raft brings them.
 const LISTING_GRACE: Duration = Duration::from_millis(100);
-/// Pause of a mover that has found nothing to do, so that a stream of puts causes few checks.
+/// Pause after a check that has found nothing to move, so that a stream of puts causes few checks.
 const IDLE_PAUSE: Duration = Duration::from_millis(50);
 
 /// The moves of a node.
-#[derive(Default)]
-pub(crate) struct Moves {
+pub(crate) struct Moves<H> {
+    node: Arc<NodeContext<H>>,
+    transfers: Arc<Transfers<H>>,
     /// Payload bytes that targets have stored.
     pub(crate) moved_bytes: SharedCount,
     chosen: Mutex<ChosenBlocks>,
+    /// Held while a piece is chosen, which takes too long to hold `chosen`.
+    choosing: Mutex<()>,
     wakeup: Notify,
 }
 
@@ -57,8 +60,19 @@ struct ChosenBlocks {
 /// The targets that take no further blocks of a namespace in one piece.
 type ClosedTargets = Mutex<BTreeSet<(NodeId, NamespaceId)>>;
 
-impl Moves {
-    /// Makes a mover check whether the node lacks space.
+impl<H: Host> Moves<H> {
+    pub(crate) fn new(node: Arc<NodeContext<H>>, transfers: Arc<Transfers<H>>) -> Self {
+        Self {
+            node,
+            transfers,
+            moved_bytes: SharedCount::default(),
+            chosen: Mutex::default(),
+            choosing: Mutex::default(),
+            wakeup: Notify::new(),
+        }
+    }
+
+    /// Causes a check whether the node lacks space.
     pub(crate) fn wake(&self) {
         self.wakeup.notify_one();
     }
@@ -68,41 +82,40 @@ impl Moves {
         assert!(chosen.ids.remove(&block.id), "a block is in one piece, and finishes once");
         chosen.bytes -= u64::from(block.payload_len);
     }
-}
 
-impl<H: Host> PoolNode<H> {
-    pub(crate) async fn run_moves(self: Arc<Self>) {
-        join_all((0..PIECES_MAX).map(|_| self.run_mover())).await;
+    pub(crate) async fn run(self: Arc<Self>) {
+        join_all((0..PIECES_MAX).map(|_| self.move_pieces())).await;
     }
 
-    async fn run_mover(self: &Arc<Self>) {
+    async fn move_pieces(self: &Arc<Self>) {
         loop {
-            self.moves.wakeup.notified().await;
-            let node = Arc::clone(self);
-            let piece = self.host.run_blocking(move || node.choose_piece()).await;
+            self.wakeup.notified().await;
+            let this = Arc::clone(self);
+            let piece = self.node.host.run_blocking(move || this.choose_piece()).await;
             if piece.is_empty() {
                 tokio::time::sleep(IDLE_PAUSE).await;
                 continue;
             }
             // The node may need more than this piece.
-            self.moves.wake();
+            self.wake();
             if self.move_piece(piece).await == 0 {
                 // The same blocks would fail again before the next report.
                 tokio::time::sleep(REPORT_INTERVAL).await;
             }
-            self.moves.wake();
+            self.wake();
         }
     }
 
     /// Chooses the next blocks, in the order in which they are sent. Empty if nothing needs to move or can move.
     fn choose_piece(&self) -> Vec<RankedBlock> {
-        let mut chosen = self.moves.chosen.lock();
-        let bytes_max = PIECE_WINDOWS_MAX * self.config.window_bytes;
-        let piece = if self.store.last_tier().has_deferred_writes {
-            self.choose_deferred(&chosen, bytes_max)
+        let _choosing = self.choosing.lock();
+        let bytes_max = PIECE_WINDOWS_MAX * self.node.config.window_bytes;
+        let piece = if self.node.store.last_tier().has_deferred_writes {
+            self.choose_deferred(bytes_max)
         } else {
-            self.choose_coldest(&chosen, bytes_max)
+            self.choose_coldest(bytes_max)
         };
+        let mut chosen = self.chosen.lock();
         for block in &piece {
             chosen.ids.insert(block.id);
             chosen.bytes += u64::from(block.payload_len);
@@ -110,25 +123,27 @@ impl<H: Host> PoolNode<H> {
         piece
     }
 
-    fn choose_deferred(&self, chosen: &ChosenBlocks, bytes_max: u64) -> Vec<RankedBlock> {
-        if self.with_member(|member, _, _| member.targets().iter().all(|target| target.is_over_budget)) {
+    fn choose_deferred(&self, bytes_max: u64) -> Vec<RankedBlock> {
+        if self.node.with_member(|member, _, _| member.targets().iter().all(|target| target.is_over_budget)) {
             return Vec::new();
         }
-        self.store.deferred(bytes_max, |id| chosen.ids.contains(id))
+        self.node.store.deferred(bytes_max, |id| self.chosen.lock().ids.contains(id))
     }
 
-    fn choose_coldest(&self, chosen: &ChosenBlocks, bytes_max: u64) -> Vec<RankedBlock> {
-        let bytes = self.with_member(|member, space, now| {
-            member.bytes_to_move(TierSpace { free_bytes: space.free_bytes + chosen.bytes, ..space }, now)
+    fn choose_coldest(&self, bytes_max: u64) -> Vec<RankedBlock> {
+        let chosen_bytes = self.chosen.lock().bytes;
+        let bytes = self.node.with_member(|member, space, now| {
+            member.bytes_to_move(TierSpace { free_bytes: space.free_bytes + chosen_bytes, ..space }, now)
         });
         if bytes == 0 {
             return Vec::new();
         }
-        let Some(lowest) = self.lowest_rank() else { return Vec::new() };
-        if self.with_member(|member, _, _| member.target_for(&lowest, |_| true).is_none()) {
+        let Some(lowest) = self.node.lowest_rank() else { return Vec::new() };
+        if self.node.with_member(|member, _, _| member.target_for(&lowest, |_| true).is_none()) {
             return Vec::new();
         }
-        let mut piece = self.store.coldest(bytes.min(bytes_max), |id| chosen.ids.contains(id));
+        let mut piece =
+            self.node.store.coldest(bytes.min(bytes_max), |id| self.chosen.lock().ids.contains(id));
         for request in piece.chunk_by_mut(RankedBlock::is_used_with) {
             request.sort_by_key(|block| block.depth);
         }
@@ -138,31 +153,58 @@ impl<H: Host> PoolNode<H> {
     /// Moves blocks, or releases them if enough other nodes have them. Returns how many have left this node.
     async fn move_piece(&self, piece: Vec<RankedBlock>) -> usize {
         let ids: Vec<BlockId> = piece.iter().map(|block| block.id).collect();
-        let Some(replicas) = self.host.find_replicas(&ids).await else {
+        let Some(replicas) = self.node.host.find_replicas(&ids).await else {
             for block in &piece {
-                self.moves.finish(block);
+                self.finish(block);
             }
             return 0;
         };
-        let mut surplus_count = 0;
+        let mut surplus = Vec::new();
         let mut transfers: Vec<Transfer> = Vec::new();
         for (block, replicas) in piece.iter().zip(&replicas) {
-            if self.may_release(block, replicas, None) {
-                surplus_count += usize::from(self.store.release_moved(block));
-                self.moves.finish(block);
+            if self.node.may_release(block, replicas, ReleaseReason::Surplus) {
+                surplus.push(*block);
                 continue;
             }
             let previous = transfers.last().map(|transfer| transfer.target);
-            match self.with_member(|member, _, _| self.plan_move(member, block, replicas, previous)) {
+            match self.node.with_member(|member, _, _| self.plan_move(member, block, replicas, previous)) {
                 Some(transfer) => transfers.push(transfer),
-                None => self.moves.finish(block),
+                None => self.finish(block),
             }
         }
         // Blocks are released while later ones are still being copied. The piece bounds the channel.
         let (sender, receiver) = mpsc::unbounded_channel();
-        let ((), moved_count) =
-            tokio::join!(self.copy_piece(transfers, sender), self.release_piece(receiver));
+        let (surplus_count, (), moved_count) = tokio::join!(
+            self.release_surplus(surplus),
+            self.copy_piece(transfers, sender),
+            self.release_piece(receiver)
+        );
         surplus_count + moved_count
+    }
+
+    /// Releases blocks of which other nodes have enough copies, and returns their number.
+    async fn release_surplus(&self, blocks: Vec<RankedBlock>) -> usize {
+        if blocks.is_empty() {
+            return 0;
+        }
+        // The directory lists a replica twice while it moves. Such a move has ended before the second lookup.
+        if blocks.iter().any(|block| self.node.replicas_of(block.id.namespace) > 1) {
+            tokio::time::sleep(LISTING_TIMEOUT + 2 * LISTING_GRACE).await;
+        }
+        let ids: Vec<BlockId> = blocks.iter().map(|block| block.id).collect();
+        let replicas = self.node.host.find_replicas(&ids).await.unwrap_or_default();
+        let mut released_count = 0;
+        for (block, replicas) in blocks.iter().zip(&replicas) {
+            if self.node.may_release(block, replicas, ReleaseReason::Surplus)
+                && self.node.store.release_moved(block)
+            {
+                released_count += 1;
+            }
+        }
+        for block in &blocks {
+            self.finish(block);
+        }
+        released_count
     }
 
     /// Chooses the target of a block: that of the previous block if possible, so that a chain stays on one node.
@@ -187,7 +229,7 @@ impl<H: Host> PoolNode<H> {
     fn may_move_to(&self, target: &v1::NodeSpace, block: &RankedBlock, replicas: &[NodeReplica]) -> bool {
         // Replicas are in different zones, and stay so if each moves within its own.
         let keeps_zones =
-            target.zone == self.config.zone || self.repairs.replicas_of(block.id.namespace) == 1;
+            target.zone == self.node.config.zone || self.node.replicas_of(block.id.namespace) == 1;
         keeps_zones && replicas.iter().all(|replica| replica.node.0 != target.node_id)
     }
 
@@ -208,17 +250,18 @@ impl<H: Host> PoolNode<H> {
         let destination = (transfer.target, transfer.block.id.namespace);
         let bytes = u64::from(transfer.block.payload_len);
         let is_closed = closed.lock().contains(&destination);
-        let outcome = if is_closed { CopyOutcome::Unneeded } else { self.copy_block(&transfer).await };
+        let outcome =
+            if is_closed { CopyOutcome::Unneeded } else { self.transfers.copy_block(&transfer).await };
         match outcome {
-            CopyOutcome::Stored => self.moves.moved_bytes.add(bytes),
+            CopyOutcome::Stored => self.moved_bytes.add(bytes),
             CopyOutcome::AlreadyThere | CopyOutcome::Refused => {}
-            CopyOutcome::Unneeded => self.with_member(|member, _, _| member.cancel_move(bytes)),
+            CopyOutcome::Unneeded => self.node.with_member(|member, _, _| member.cancel_move(bytes)),
             CopyOutcome::Full => {
                 closed.lock().insert(destination);
             }
             CopyOutcome::Outranked | CopyOutcome::Unacknowledged => {
                 closed.lock().insert(destination);
-                self.with_member(|member, _, _| member.drop_target(transfer.target.0));
+                self.node.with_member(|member, _, _| member.drop_target(transfer.target.0));
             }
         }
         (transfer, outcome)
@@ -238,14 +281,14 @@ impl<H: Host> PoolNode<H> {
                     continue;
                 }
                 if outcome == CopyOutcome::Unacknowledged && PlantedBug::ReleasedWithoutAck.is_on() {
-                    self.store.release_moved(&transfer.block);
+                    self.node.store.release_moved(&transfer.block);
                 }
-                if outcome == CopyOutcome::Unacknowledged && self.was_removed(&transfer.block.id) {
+                if outcome == CopyOutcome::Unacknowledged && self.node.was_removed(&transfer.block.id) {
                     removed.push(transfer);
                 }
-                self.moves.finish(&transfer.block);
+                self.finish(&transfer.block);
             }
-            self.withdraw(&removed).await;
+            self.transfers.withdraw(&removed).await;
             released_count += self.release_stored(&stored).await;
         }
         released_count
@@ -257,10 +300,10 @@ impl<H: Host> PoolNode<H> {
         }
         if PlantedBug::ReleasedBeforeListed.is_on() {
             for transfer in stored {
-                self.store.release_moved(&transfer.block);
+                self.node.store.release_moved(&transfer.block);
             }
         }
-        let replicas = self.await_listing(stored).await;
+        let replicas = self.transfers.await_listing(stored).await;
         tokio::time::sleep(LISTING_GRACE).await;
         let mut released_count = 0;
         let mut withdrawn = Vec::new();
@@ -268,25 +311,27 @@ impl<H: Host> PoolNode<H> {
             let block = &transfer.block;
             let successor =
                 Successor { node: transfer.target, is_durable: transfer.ack == AckLevel::Durable };
-            if self.may_release(block, replicas, Some(successor)) && self.store.release_moved(block) {
+            if self.node.may_release(block, replicas, ReleaseReason::Moved(successor))
+                && self.node.store.release_moved(block)
+            {
                 released_count += 1;
             } else if self.has_changed(block) {
                 withdrawn.push(*transfer);
             }
         }
-        self.withdraw(&withdrawn).await;
+        self.transfers.withdraw(&withdrawn).await;
         // Only now, so that the withdrawal cannot hit the copy of a later move.
         for transfer in stored {
-            self.moves.finish(&transfer.block);
+            self.finish(&transfer.block);
         }
         released_count
     }
 
     /// Whether a block was used, pinned, replaced or removed since it was chosen. The copy of an evicted block stays.
     fn has_changed(&self, block: &RankedBlock) -> bool {
-        match self.store.ranked(&block.id) {
+        match self.node.store.ranked(&block.id) {
             Some(now) => !block.is_unchanged_in(&now),
-            None => self.was_removed(&block.id),
+            None => self.node.was_removed(&block.id),
         }
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use hearth_cluster::assignment::NodeReplica;
+use hearth_pool::ReleaseReason;
 use hearth_proto::{AckLevel, BlockId, BlockKey, CopyPurpose, NamespaceId, NodeId, v1};
 use parking_lot::Mutex;
 use rustc_hash::{FxBuildHasher, FxHashMap};
@@ -18,9 +19,9 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use crate::CALL_BLOCKS_MAX;
+use crate::context::NodeContext;
 use crate::host::Host;
-use crate::node::PoolNode;
-use crate::transfer::{CopyOutcome, Transfer};
+use crate::transfer::{CopyOutcome, Transfer, Transfers};
 
 /// Recent reads over the network from which a block is popular.
 const READS_MIN: u8 = 4;
@@ -42,7 +43,9 @@ const REQUESTS_MAX: usize = 2;
 const IN_FLIGHT_MAX: usize = 4;
 
 /// The copies on this node, and the counters that decide about them.
-pub(crate) struct PopularCopies {
+pub struct PopularCopies<H> {
+    node: Arc<NodeContext<H>>,
+    transfers: Arc<Transfers<H>>,
     reads: PopularityCounters,
     lookups: PopularityCounters,
     /// The time of the last lookup of each copy.
@@ -56,9 +59,11 @@ pub(crate) struct PopularCopies {
 /// Approximate counts of blocks. Blocks may share a counter, which costs at most a needless copy.
 struct PopularityCounters(Box<[AtomicU8]>);
 
-impl PopularCopies {
-    pub(crate) fn new() -> Self {
+impl<H: Host> PopularCopies<H> {
+    pub(crate) fn new(node: Arc<NodeContext<H>>, transfers: Arc<Transfers<H>>) -> Self {
         Self {
+            node,
+            transfers,
             reads: PopularityCounters::new(),
             lookups: PopularityCounters::new(),
             copies: Mutex::default(),
@@ -72,31 +77,29 @@ impl PopularCopies {
     pub(crate) fn record_copy(&self, id: BlockId) {
         self.copies.lock().insert(id, Instant::now());
     }
-}
 
-impl<H: Host> PoolNode<H> {
     /// Records that a client has read a block over the network.
     pub fn record_remote_read(&self, id: &BlockId) {
-        self.popular.reads.increment(id);
+        self.reads.increment(id);
     }
 
     /// Whether a block is only an additional copy here. It is not pinned, or a pinned prompt would stay on every host.
-    pub fn is_popular_copy(&self, id: &BlockId) -> bool {
-        let is_copy = self.popular.copies.lock().contains_key(id);
-        is_copy && !self.store.contains(id).nvme
+    pub fn is_copy(&self, id: &BlockId) -> bool {
+        let is_listed = self.copies.lock().contains_key(id);
+        is_listed && !self.node.store.contains(id).nvme
     }
 
     /// Sends the popular ones of some blocks to `target`, up to `bytes_max`.
     ///
     /// *Cancel safety*: the target may have stored some copies.
-    pub async fn send_popular_copies(&self, target: NodeId, mut ids: Vec<BlockId>, bytes_max: u64) {
-        if !self.config.is_pooled {
+    pub async fn send_copies(&self, target: NodeId, mut ids: Vec<BlockId>, bytes_max: u64) {
+        if !self.node.config.is_pooled {
             return;
         }
-        let Ok(_permit) = self.popular.requests.try_acquire() else { return };
-        ids.retain(|id| self.popular.reads.count(id) >= READS_MIN);
-        ids.truncate(self.count_fitting(&ids, bytes_max));
-        let copies = stream::iter(ids).map(|id| self.send_popular_copy(target, id));
+        let Ok(_permit) = self.requests.try_acquire() else { return };
+        ids.retain(|id| self.reads.count(id) >= READS_MIN);
+        ids.truncate(self.node.count_fitting(&ids, bytes_max));
+        let copies = stream::iter(ids).map(|id| self.send_copy(target, id));
         let mut copies = copies.buffered(IN_FLIGHT_MAX);
         while let Some(outcome) = copies.next().await {
             // A block is useless without those before it.
@@ -113,12 +116,12 @@ impl<H: Host> PoolNode<H> {
         keys: &[BlockKey],
         blocks: &[v1::BlockReplicas],
     ) {
-        if !self.config.is_pooled {
+        if !self.node.config.is_pooled {
             return;
         }
-        let own = self.host.node_id().0;
+        let own = self.node.host.node_id().0;
         let now = Instant::now();
-        let mut copies = self.popular.copies.lock();
+        let mut copies = self.copies.lock();
         let mut source = None;
         let mut wanted = Vec::new();
         for (&key, v1::BlockReplicas { replicas }) in keys.iter().zip(blocks) {
@@ -127,68 +130,67 @@ impl<H: Host> PoolNode<H> {
                 copies.entry(id).and_modify(|used_at| *used_at = now);
                 continue;
             }
-            if replicas.is_empty() || self.popular.lookups.increment(&id) < LOOKUPS_MIN {
+            if replicas.is_empty() || self.lookups.increment(&id) < LOOKUPS_MIN {
                 continue;
             }
             // Any replica may be asked, so that new copies serve further ones.
-            let choice = (now - self.started_at).subsec_micros() as usize;
+            let choice = (now - self.node.started_at).subsec_micros() as usize;
             let source = *source.get_or_insert(replicas[choice % replicas.len()].node_id);
             if wanted.len() < CALL_BLOCKS_MAX && replicas.iter().any(|replica| replica.node_id == source) {
-                self.popular.lookups.counter(&id).store(0, Ordering::Relaxed);
+                self.lookups.counter(&id).store(0, Ordering::Relaxed);
                 wanted.push(id);
             }
         }
         if let Some(source) = source {
-            *self.popular.wanted.lock() = Some((NodeId(source), wanted));
-            self.popular.has_wanted.notify_one();
+            *self.wanted.lock() = Some((NodeId(source), wanted));
+            self.has_wanted.notify_one();
         }
     }
 
     /// The payload bytes of the copies on this node.
-    pub(crate) fn popular_copy_bytes(&self) -> u64 {
-        let ids: Vec<BlockId> = self.popular.copies.lock().keys().copied().collect();
-        ids.iter().filter_map(|id| self.store.payload_len(id)).map(u64::from).sum()
+    pub(crate) fn copy_bytes(&self) -> u64 {
+        let ids: Vec<BlockId> = self.copies.lock().keys().copied().collect();
+        ids.iter().filter_map(|id| self.node.store.payload_len(id)).map(u64::from).sum()
     }
 
-    pub(crate) async fn run_popular_copies(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(self.request_copies(), self.review_copies());
     }
 
-    async fn send_popular_copy(&self, target: NodeId, id: BlockId) -> CopyOutcome {
-        let Some(block) = self.store.ranked(&id) else { return CopyOutcome::Unneeded };
+    async fn send_copy(&self, target: NodeId, id: BlockId) -> CopyOutcome {
+        let Some(block) = self.node.store.ranked(&id) else { return CopyOutcome::Unneeded };
         let transfer = Transfer { block, target, purpose: CopyPurpose::Popular, ack: AckLevel::Host };
-        let outcome = self.copy_block(&transfer).await;
-        if self.was_removed(&id) {
-            self.withdraw(&[transfer]).await;
+        let outcome = self.transfers.copy_block(&transfer).await;
+        if self.node.was_removed(&id) {
+            self.transfers.withdraw(&[transfer]).await;
         }
         outcome
     }
 
     async fn request_copies(self: &Arc<Self>) {
         loop {
-            self.popular.has_wanted.notified().await;
-            let Some((source, mut ids)) = self.popular.wanted.lock().take() else { continue };
-            ids.retain(|id| !self.store.contains(id).any());
+            self.has_wanted.notified().await;
+            let Some((source, mut ids)) = self.wanted.lock().take() else { continue };
+            ids.retain(|id| !self.node.store.contains(id).any());
             if ids.is_empty() {
                 continue;
             }
-            let node = Arc::clone(self);
-            let bytes_max = self.host.run_blocking(move || node.copy_budget_bytes()).await;
+            let this = Arc::clone(self);
+            let bytes_max = self.node.host.run_blocking(move || this.copy_budget_bytes()).await;
             if bytes_max > 0 {
-                self.host.request_popular_copies(source, &ids, bytes_max).await;
+                self.node.host.request_popular_copies(source, &ids, bytes_max).await;
             }
         }
     }
 
     /// The bytes of further copies that this node may hold.
     fn copy_budget_bytes(&self) -> u64 {
-        if self.accepting_node().is_none() {
+        if self.node.accepting_node().is_none() {
             return 0;
         }
-        let stats = self.store.stats();
-        let divisor = if self.store.has_nvme() { CACHE_ARENA_DIVISOR } else { LAST_TIER_ARENA_DIVISOR };
-        let unused_share_bytes =
-            (stats.host_capacity_bytes / divisor).saturating_sub(self.popular_copy_bytes());
+        let stats = self.node.store.stats();
+        let divisor = if self.node.store.has_nvme() { CACHE_ARENA_DIVISOR } else { LAST_TIER_ARENA_DIVISOR };
+        let unused_share_bytes = (stats.host_capacity_bytes / divisor).saturating_sub(self.copy_bytes());
         let free_bytes = stats.host_capacity_bytes.saturating_sub(stats.host_used_bytes);
         unused_share_bytes.max(free_bytes / 2)
     }
@@ -199,13 +201,13 @@ impl<H: Host> PoolNode<H> {
             tokio::time::sleep(REVIEW_INTERVAL).await;
             // Old reads count less with time, so that a block does not stay popular for ever.
             if halved_at.elapsed() >= COOL_DOWN {
-                self.popular.reads.halve();
-                self.popular.lookups.halve();
+                self.reads.halve();
+                self.lookups.halve();
                 halved_at = Instant::now();
             }
-            let ids: Vec<BlockId> = self.popular.copies.lock().keys().copied().collect();
+            let ids: Vec<BlockId> = self.copies.lock().keys().copied().collect();
             for ids in ids.chunks(CALL_BLOCKS_MAX) {
-                let replicas = self.host.find_replicas(ids).await.unwrap_or_default();
+                let replicas = self.node.host.find_replicas(ids).await.unwrap_or_default();
                 for (id, replicas) in ids.iter().zip(&replicas) {
                     self.review_copy(id, replicas);
                 }
@@ -215,25 +217,29 @@ impl<H: Host> PoolNode<H> {
 
     /// Removes a copy that has cooled down. A copy that the cluster needs becomes an ordinary block.
     fn review_copy(&self, id: &BlockId, replicas: &[NodeReplica]) {
-        let Some(used_at) = self.popular.copies.lock().get(id).copied() else { return };
+        let Some(used_at) = self.copies.lock().get(id).copied() else { return };
         let is_cold = used_at.elapsed() >= COOL_DOWN;
-        let Some(block) = self.store.ranked(id) else {
-            // The copy was evicted, or is still on its way.
+        let Some(block) = self.node.store.ranked(id) else {
+            // The copy was evicted, or has not arrived yet.
             if is_cold {
-                self.popular.copies.lock().remove(id);
+                self.copies.lock().remove(id);
             }
             return;
         };
-        let is_surplus = !self.store.contains(id).nvme && self.may_release(&block, replicas, None);
+        // With a disk, the copy stays unless another node has the block durably.
+        let reason =
+            if self.node.store.has_nvme() { ReleaseReason::Surplus } else { ReleaseReason::Additional };
+        let is_surplus =
+            !self.node.store.contains(id).nvme && self.node.may_release(&block, replicas, reason);
         if is_surplus && !is_cold {
             return;
         }
-        self.popular.copies.lock().remove(id);
+        self.copies.lock().remove(id);
         if is_surplus {
-            self.store.release_popular_copy(id);
+            self.node.store.release_popular_copy(id);
         } else {
-            self.store.write_to_nvme(id);
-            self.host.apply_pins(&[*id]);
+            self.node.store.write_to_nvme(id);
+            self.node.host.apply_pins(&[*id]);
         }
     }
 }

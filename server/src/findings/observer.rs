@@ -157,7 +157,7 @@ impl NodeObserver {
         let disconnected_engines = samples.disconnected_engines.clone();
         drop(samples);
 
-        let slow_ids = self.pool.status().slow_node_ids;
+        let slow_ids = self.pool.usage.status().slow_node_ids;
         let slow_nodes = slow_ids.into_iter().filter_map(|id| cluster.node(NodeId(id))).map(|node| node.name);
         NodeFacts {
             holds_directory: cluster.holds_directory(),

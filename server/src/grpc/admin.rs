@@ -18,7 +18,7 @@ impl Admin for DirectoryService {
             node: self.cluster.node(self.member.node_id),
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_ms: self.started_at.elapsed().as_millis() as u64,
-            pool: Some(self.pool.status()),
+            pool: Some(self.pool.usage.status()),
             groups: self.cluster.groups(),
             purge_progress: self.purger.progress(),
             drive_faults: self.store.drive_faults().iter().map(ToString::to_string).collect(),

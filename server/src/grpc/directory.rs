@@ -68,7 +68,7 @@ impl Directory for DirectoryService {
                 v1::BlockReplicas { replicas }
             })
             .collect();
-        self.pool.record_slow_nodes(&request.slow_node_ids);
+        self.pool.usage.record_slow_nodes(&request.slow_node_ids);
         let mut put_space_bytes = 0;
         if request.is_use {
             self.pool.record_lookup(namespace, &keys, &blocks);

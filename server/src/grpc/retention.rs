@@ -81,7 +81,8 @@ impl RetentionRpc for RetentionService {
         let node = self.cluster.node(hearth_proto::NodeId(request.node_id));
         let node = node.ok_or_else(|| malformed(format!("there is no node {}", request.node_id)))?;
         let blocks = keys.into_iter().map(|key| BlockId { namespace, key }).collect();
-        let outcomes = self.pool.prefetch(blocks, &PrefetchTarget { node, tier }, deadline.into()).await;
+        let outcomes =
+            self.pool.prefetcher.prefetch(blocks, &PrefetchTarget { node, tier }, deadline.into()).await;
         Ok(Response::new(v1::PrefetchBlocksResponse {
             outcomes: outcomes.into_iter().map(Into::into).collect(),
         }))

@@ -115,7 +115,7 @@ impl BlockService for StoreService {
                 let (tier, generation, crc32) = (lease.tier(), lease.generation(), lease.crc32());
                 self.metrics.count_get(lease.len());
                 if self.transport != TransportKind::Shm {
-                    self.pool.record_remote_read(&id);
+                    self.pool.popular.record_remote_read(&id);
                 }
                 let lease = GetLease { lease, _timer: self.metrics.time_get(tier, started_at) };
                 Ok(GetHit { tier, generation, crc32, lease })
@@ -127,6 +127,13 @@ impl BlockService for StoreService {
             Err(_) => Err(BlockStatus::ShuttingDown),
         };
         found.inspect_err(|status| GET_MISSES.record(*status))
+    }
+
+    fn admit(&self, namespace: NamespaceId, request: &PutRequest, len: usize) -> Result<(), BlockStatus> {
+        match incoming_copy(BlockId { namespace, key: request.key }, request, len) {
+            Some(copy) => self.pool.incoming.admit(&copy),
+            None => Ok(()),
+        }
     }
 
     async fn reserve(
@@ -177,8 +184,14 @@ impl BlockService for StoreService {
         deadline: Instant,
     ) -> Result<PutAck, BlockStatus> {
         let id = BlockId { namespace, key: request.key };
+        // A draining node may already have copied the block, and must not promise more for it now (INV-ACK).
+        let _admitted = match request.ack {
+            AckLevel::Durable => Some(self.admission.admit().ok_or(BlockStatus::Miss)?),
+            AckLevel::Host => None,
+        };
         // A block that a purge is about to remove counts as missing.
         self.purger.check_put(&id, false).map_err(|_| BlockStatus::Miss)?;
+        self.pool.incoming.record_client_put(&id);
         let put = RepeatedPut {
             payload_len: u32::try_from(len).map_err(|_| BlockStatus::TooLarge)?,
             retention: self.retention_of(namespace, &request),
@@ -195,7 +208,7 @@ impl BlockService for StoreService {
     }
 
     fn retain(&self, namespace: NamespaceId, key: BlockKey, retention: Retention) -> BlockStatus {
-        match self.pool.retain(BlockId { namespace, key }, retention) {
+        match self.pool.ranks.retain(BlockId { namespace, key }, retention) {
             RetainOutcome::Applied => BlockStatus::Ok,
             RetainOutcome::Awaited => BlockStatus::Miss,
             RetainOutcome::Refused => BlockStatus::Overloaded,
@@ -236,6 +249,7 @@ impl StoreService {
         slot: SlotMut,
         deadline: Instant,
     ) -> Result<PutOutcome, BlockStatus> {
+        self.pool.incoming.record_client_put(&id);
         let retention = self.retention_of(id.namespace, request);
         let meta = PutMeta { crc32: request.crc32, retention, depth: request.depth };
         let outcome = self.put_block(id, slot, meta, request.ack, PutOrigin::Client, deadline).await?;
@@ -253,12 +267,10 @@ impl StoreService {
         slot: SlotMut,
         deadline: Instant,
     ) -> Result<PutOutcome, BlockStatus> {
-        self.pool.admit_copy(copy)?;
         let meta = PutMeta { crc32: request.crc32, retention: request.retention, depth: request.depth };
         let origin = PutOrigin::Copy(copy.purpose, copy.rank);
-        let put = self.put_block(copy.id, slot, meta, copy.ack, origin, deadline).await;
-        self.pool.finish_copy(copy, put.is_ok());
-        put
+        let put = self.put_block(copy.id, slot, meta, copy.ack, origin, deadline);
+        self.pool.incoming.store(copy, put).await
     }
 
     /// Stores a block. If the key is stored with other bytes of the same length, the first version stays and receives

@@ -72,7 +72,7 @@ impl PinTarget for StoreKeeper {
     }
 
     fn pin(&self, id: &BlockId, duration: Option<Duration>, quota_bytes: u64) {
-        let Some(duration) = duration.filter(|_| !self.pool.is_popular_copy(id)) else {
+        let Some(duration) = duration.filter(|_| !self.pool.popular.is_copy(id)) else {
             self.store.unpin(id);
             return;
         };
@@ -105,7 +105,7 @@ impl RemoteReplicas for DirectoryCopies {
     fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool> {
         Some(
             self.cluster.is_durable_elsewhere(id)?
-                && self.pool.upgrade().is_none_or(|pool| !pool.was_moved_here(id)),
+                && self.pool.upgrade().is_none_or(|pool| !pool.incoming.was_moved_here(id)),
         )
     }
 }

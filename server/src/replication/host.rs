@@ -1,6 +1,6 @@
 //! The cluster as the pool uses it: the control state, the directory, and the connections to other nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,14 +10,14 @@ use hearth_fabric::{BlockStatus, Connection, PutItem, Transport};
 use hearth_proto::frame::CopyHead;
 use hearth_proto::v1::pool_client::PoolClient;
 use hearth_proto::{BlockId, NodeId, v1};
-use hearth_replication::{Host, OutgoingCopy};
+use hearth_replication::{CopyAck, Host, OutgoingCopy};
 use hearth_service_common::peers::open_channel;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::peers::{BlockPeers, OwnRails, PEERS_MAX};
+use crate::peers::{BlockPeers, OwnRails};
 
 /// Time limit of a call that transfers no blocks, and of a lookup on a storage node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ pub(crate) struct ClusterHost {
     cluster: Cluster,
     /// The one pool of connections for all transfers.
     peers: BlockPeers,
-    /// The gRPC channels by their address.
+    /// The gRPC channels by their address, at most one for each member.
     channels: Mutex<BTreeMap<String, Channel>>,
 }
 
@@ -47,10 +47,6 @@ impl ClusterHost {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(&address) {
             return Some(PoolClient::new(channel.clone()));
-        }
-        // A node calls few others at a time, but they change.
-        if channels.len() >= PEERS_MAX {
-            channels.clear();
         }
         let channel = open_channel(&self.cluster, &address, CALL_TIMEOUT)?;
         channels.insert(address, channel.clone());
@@ -79,6 +75,9 @@ impl Host for ClusterHost {
         let nodes = self.cluster.nodes();
         // The pool asks after each change of the nodes, which is also when connections become outdated.
         self.peers.retain(&nodes);
+        let members = nodes.iter().filter(|node| node.state() != v1::NodeState::Removed);
+        let addresses: BTreeSet<&String> = members.map(|node| &node.control_address).collect();
+        self.channels.lock().retain(|address, _| addresses.contains(address));
         nodes
     }
 
@@ -126,7 +125,7 @@ impl Host for ClusterHost {
     }
 
     /// If RDMA fails or takes half of the time, the copy is repeated over TCP.
-    async fn send_copy(&self, copy: OutgoingCopy, deadline: Instant) -> Result<bool, BlockStatus> {
+    async fn send_copy(&self, copy: OutgoingCopy, deadline: Instant) -> Result<CopyAck, BlockStatus> {
         if !self.cluster.may_copy(&copy.block.id) {
             return Err(BlockStatus::BadRequest);
         }
@@ -221,11 +220,10 @@ fn put_item(copy: OutgoingCopy) -> PutItem {
     }
 }
 
-/// Returns whether the node had the block before.
-async fn put(connection: &Connection, item: PutItem, deadline: Instant) -> Result<bool, BlockStatus> {
+async fn put(connection: &Connection, item: PutItem, deadline: Instant) -> Result<CopyAck, BlockStatus> {
     let mut completions = connection.put(vec![item], deadline.into_std());
     let completion = completions.next().await.ok_or(BlockStatus::Disconnected)?;
-    Ok(completion.result?.existed)
+    Ok(CopyAck { existed: completion.result?.existed })
 }
 
 fn block_identity(id: &BlockId) -> v1::BlockIdentity {

@@ -8,13 +8,13 @@ use super::Pool;
 
 /// Copies the figures into the exporter.
 pub(crate) fn refresh_pool_metrics(pool: &Pool) {
-    let status = pool.status();
+    let status = pool.usage.status();
     counter!("hearth_pool_moved_bytes_total").absolute(status.moved_bytes);
-    counter!("hearth_pool_overflow_bytes_total").absolute(pool.overflow_bytes());
+    counter!("hearth_pool_overflow_bytes_total").absolute(pool.usage.overflow_bytes());
     counter!("hearth_pool_avoidable_evictions_total").absolute(status.avoidable_evictions);
     gauge!("hearth_pool_popular_copy_bytes").set(status.popular_copy_bytes as f64);
     gauge!("hearth_eviction_age_seconds").set(PoolSummary::of([&status]).eviction_age_s.unwrap_or_default());
-    for id in pool.ever_slow_node_ids() {
+    for id in pool.usage.ever_slow_node_ids() {
         if let Some(node) = pool.host().cluster().node(NodeId(id)) {
             gauge!("hearth_peer_slow", "peer" => node.name).set(u8::from(status.slow_node_ids.contains(&id)));
         }

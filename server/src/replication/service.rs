@@ -51,7 +51,7 @@ impl v1::pool_server::Pool for PoolService {
         report.namespaces.truncate(REPORT_ENTRIES_MAX);
         report.unreachable_node_ids.truncate(REPORT_ENTRIES_MAX);
         let pool = Arc::clone(&self.pool);
-        Ok(Response::new(run_blocking(move || pool.coordinate(report)).await))
+        Ok(Response::new(run_blocking(move || pool.reports.coordinate(report)).await))
     }
 
     async fn update_ranks(
@@ -70,7 +70,7 @@ impl v1::pool_server::Pool for PoolService {
             updates.push((block_id(&update.id.unwrap_or_default())?, update.rank.unwrap_or_default()));
         }
         let pool = Arc::clone(&self.pool);
-        let absent = run_blocking(move || pool.update_ranks(source, &updates)).await;
+        let absent = run_blocking(move || pool.ranks.update_ranks(source, &updates)).await;
         Ok(Response::new(v1::UpdateRanksResponse { absent }))
     }
 
@@ -84,7 +84,7 @@ impl v1::pool_server::Pool for PoolService {
             return Err(Status::failed_precondition(format!("this is not node {}", request.target_id)));
         }
         let ids: Vec<BlockId> = request.blocks.iter().map(block_id).collect::<Result<_, _>>()?;
-        self.pool.remove_withdrawn(&ids).await;
+        self.pool.incoming.remove_withdrawn(&ids).await;
         Ok(Response::new(v1::WithdrawCopiesResponse {}))
     }
 
@@ -99,7 +99,7 @@ impl v1::pool_server::Pool for PoolService {
         let pool = Arc::clone(&self.pool);
         // The threads of gRPC also serve Raft, and must not transfer blocks. The task ends by the deadline.
         let sent = self.data_threads.spawn(async move {
-            let sent = pool.send_popular_copies(NodeId(request.node_id), ids, request.bytes_max);
+            let sent = pool.popular.send_copies(NodeId(request.node_id), ids, request.bytes_max);
             tokio::time::timeout_at(deadline.into(), sent).await.ok();
         });
         sent.await.map_err(|_| Status::unavailable("the node is stopping"))?;

@@ -4,6 +4,7 @@
 //! ranks on to the copies on other nodes.
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{BlockId, Generation, NamespaceId, Priority, v1};
@@ -73,6 +74,12 @@ impl RankedBlock {
             is_demoted: entry.last_use().segment == Segment::Demoted,
             retention: entry.retention(),
         }
+    }
+
+    /// The same block after it has been unused for this much longer.
+    pub(super) fn aged_by(mut self, time: Duration) -> Self {
+        self.rank.idle_ms += time.as_millis() as u64;
+        self
     }
 
     /// Whether `later` is this block, and has not been used, demoted, retained, pinned or replaced in between.
@@ -204,7 +211,7 @@ impl Store {
         self.remove_unchanged(block, EvictionReason::LowestRank(block.rank.retention().priority))
     }
 
-    /// Evicts the `count` blocks that the last tier would evict next from every tier, but at most 4,096.
+    /// Evicts the `count` least valuable blocks from every tier, but at most 4,096 that are on the last tier.
     pub fn evict_lowest(&self, count: usize) {
         let mut lowest = Vec::new();
         self.preview(|block| {
@@ -214,6 +221,11 @@ impl Store {
             lowest.push(block);
             ControlFlow::Continue(())
         });
+        if self.has_nvme() {
+            lowest.extend(self.lowest_only_in_memory(count));
+            lowest.sort_by_key(|block| (block.rank.priority, !block.is_demoted, block.used_at));
+            lowest.truncate(count);
+        }
         for block in &lowest {
             self.evict(block);
         }
@@ -320,6 +332,24 @@ impl Store {
             }
             None => core.host_evictor.lock().preview(now_us, &HostCandidates { core, now_us }, visit_handle),
         }
+    }
+
+    /// Up to `count` of the arena's next victims that have no replica on NVMe.
+    fn lowest_only_in_memory(&self, count: usize) -> Vec<RankedBlock> {
+        let core = &**self.core();
+        let now_us = core.clock.now_us();
+        let mut lowest = Vec::new();
+        core.host_evictor.lock().preview(now_us, &HostCandidates { core, now_us }, |handle: EntryHandle| {
+            if lowest.len() >= count {
+                return ControlFlow::Break(());
+            }
+            let shard = core.index.shard_of(handle);
+            if shard.entry(handle).nvme() == NvmeReplica::Absent {
+                lowest.push(RankedBlock::of(shard.entry(handle), now_us));
+            }
+            ControlFlow::Continue(())
+        });
+        lowest
     }
 
     fn remove_unchanged(&self, block: &RankedBlock, reason: EvictionReason) -> bool {

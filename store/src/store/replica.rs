@@ -51,9 +51,13 @@ pub(super) async fn read_copy(
                 wait_for_read(core, reading, deadline).await?;
             }
             CopySource::Nvme(SingleFlight::Leader(record, ended), block) => {
+                let started_at = Instant::now();
                 let _read_guard = ReadGuard::new(core, id, ended);
                 match read_record(core, &record, Promotion::IfAwaited, deadline, deadline).await? {
-                    Some(GetOutcome::Hit(lease)) => return Ok(Some(BlockCopy { lease, block })),
+                    Some(GetOutcome::Hit(lease)) => {
+                        let block = block.aged_by(started_at.elapsed());
+                        return Ok(Some(BlockCopy { lease, block }));
+                    }
                     Some(GetOutcome::Miss(_)) => return Ok(None),
                     None => {}
                 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hearth_proto::v1::BlockRank;
-use hearth_proto::{BlockId, NamespaceId, Retention, Tier};
+use hearth_proto::{BlockId, NamespaceId, Priority, Retention, Tier};
 use parking_lot::MutexGuard;
 
 use super::nvme::write::WriterMessage;
@@ -231,11 +231,7 @@ impl Core {
             // The index on disk records the retention for the next start.
             let _ = nvme.mailbox.send(WriterMessage::RetentionChanged(*version));
         }
-        if let Some(nvme) = &self.nvme
-            && let Some(budget) = &mut *nvme.budget.lock()
-        {
-            budget.change_priority(&version.id, new_retention.priority);
-        }
+        self.reorder_deferred_write(&version.id, new_retention.priority);
     }
 
     /// Replaces the quotas of all namespaces, and evicts what exceeds them in the last tier.
@@ -284,7 +280,18 @@ impl Core {
         if let Some(handle) = shard.find(id) {
             shard.unsaved_ranks.insert(handle);
         }
+        drop(shard);
+        self.reorder_deferred_write(id, Priority::MIN);
         changed.is_some()
+    }
+
+    /// Changes the turn of a block, if it waits for the write budget.
+    fn reorder_deferred_write(&self, id: &BlockId, priority: Priority) {
+        if let Some(nvme) = &self.nvme
+            && let Some(budget) = &mut *nvme.budget.lock()
+        {
+            budget.change_priority(id, priority);
+        }
     }
 
     /// Applies the last use of a rank from another node, if it is later than that of the block here. Returns false if no
@@ -337,22 +344,27 @@ impl Core {
     /// itself cannot do this, because it holds the lock of the queues.
     fn demote_incomplete_segments(&self) {
         let is_stored = |id: &BlockId| self.index.shard(id).find(id).is_some();
-        let (mut examined, mut undecided) = (0, Vec::new());
+        let mut examined = 0;
+        let mut undecided = Vec::new();
         while examined < DEMOTED_PARTS_MAX {
             let Some(lost) = self.lost_parts.lock().pop() else { break };
             examined += 1;
-            let is_elsewhere = self
-                .remote_replicas
-                .get()
-                .map_or(Some(false), |replicas| replicas.is_durable_elsewhere(&lost));
-            undecided.extend(is_elsewhere.is_none().then_some(lost));
-            if is_elsewhere != Some(false) || is_stored(&lost) {
+            let is_elsewhere = match self.remote_replicas.get() {
+                Some(replicas) => replicas.is_durable_elsewhere(&lost),
+                None => Some(false),
+            };
+            let Some(is_elsewhere) = is_elsewhere else {
+                undecided.push(lost);
+                continue;
+            };
+            if is_elsewhere || is_stored(&lost) {
                 continue;
             }
             for id in lost.key.other_parts().map(|key| BlockId { key, ..lost }) {
                 examined += 1;
                 // Unlike the demotion, this check does not lock the eviction queues.
                 if is_stored(&id) {
+                    // The earliest time leaves the part at its own last use, so any later use on another node restores it.
                     self.demote(&id, Tick::default());
                 }
             }

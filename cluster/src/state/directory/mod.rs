@@ -383,14 +383,14 @@ impl Directory {
                 if !delta.added {
                     continue;
                 }
+                if change.after == 0 {
+                    additions.skipped += 1;
+                    continue;
+                }
                 if change.before == 0 {
                     additions.new += 1;
                 }
-                if change.after == 0 {
-                    additions.skipped += 1;
-                } else {
-                    self.expiring.block_stored(&delta.fingerprint);
-                }
+                self.expiring.block_stored(&delta.fingerprint);
             }
         }
     }

@@ -403,8 +403,9 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         let IncomingPut { block, len, source, copy_of } = put;
         let namespace = copy_of.map_or(self.namespace, |head| head.namespace);
         let deadline = deadline(block.deadline_ms);
+        let request = PutRequest { copy_of, ..put_request(&block) };
         let (mut slot, permit, held) =
-            match self.reserve_slot(namespace, len, source, block.ack, deadline).await {
+            match self.reserve_slot(namespace, &request, len, source, deadline).await {
                 Ok(slot) => slot,
                 Err(status) => {
                     self.reader.skip_payload().await?;
@@ -443,7 +444,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             _ => Either::Right(ready(Ok(slot))),
         };
         let service = Arc::clone(&self.service);
-        let request = PutRequest { computed_crc32, copy_of, ..put_request(&block) };
+        let request = PutRequest { computed_crc32, ..request };
         let reply: ReplyFuture<S::Lease> = Box::pin(async move {
             let _permit = permit;
             // No deadline ends this early: the reply confirms to the client that its memory is no longer read.
@@ -493,14 +494,16 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
     async fn reserve_slot(
         &mut self,
         namespace: NamespaceId,
+        request: &PutRequest,
         len: usize,
         source: PayloadSource,
-        ack: AckLevel,
         deadline: Instant,
     ) -> Result<(S::Slot, OwnedSemaphorePermit, Option<HeldBytes>), BlockStatus> {
         if len > self.service.peer_info().block_bytes_max {
             return Err(BlockStatus::TooLarge);
         }
+        self.service.admit(namespace, request, len)?;
+        let ack = request.ack;
         let is_shared = matches!(source, PayloadSource::SharedMemory(_));
         // A durable put does not need the longer wait, because its client sends the block again.
         let admitted = if !is_shared && ack == AckLevel::Host && len >= LARGE_PAYLOAD_BYTES_MIN {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
-use hearth_proto::{BlockId, NamespaceId, Retention};
+use hearth_proto::{BlockId, BlockKey, NamespaceId, Retention};
 use tokio::time::Instant;
 
 /// Number of awaited blocks, of about 100 bytes each: those of 500 prompts with 128,000 tokens and eight parts.
@@ -17,10 +17,16 @@ const WAIT_MAX: Duration = Duration::from_secs(3_600);
 
 #[derive(Default)]
 pub(super) struct AwaitedRetentions {
-    by_id: BTreeMap<BlockId, AwaitedRetention>,
-    counts: BTreeMap<NamespaceId, usize>,
+    /// Only operators create namespaces, so entries are not removed.
+    namespaces: BTreeMap<NamespaceId, AwaitedOfNamespace>,
+    count: usize,
+}
+
+#[derive(Default)]
+struct AwaitedOfNamespace {
+    by_key: BTreeMap<BlockKey, AwaitedRetention>,
     /// The last block of the previous batch.
-    cursor: Option<BlockId>,
+    cursor: Option<BlockKey>,
 }
 
 #[derive(Clone, Copy)]
@@ -32,7 +38,8 @@ struct AwaitedRetention {
 impl AwaitedRetentions {
     /// Adds or replaces a retention. Returns false if its namespace has used up its share.
     pub(super) fn insert(&mut self, id: BlockId, retention: Retention, now: Instant) -> bool {
-        if let Some(known) = self.by_id.get_mut(&id) {
+        let by_key = &mut self.namespaces.entry(id.namespace).or_default().by_key;
+        if let Some(known) = by_key.get_mut(&id.key) {
             // As in the store: several clients retain a shared prefix, and each relies on its own duration.
             let is_longer = known.remaining(now).is_some_and(|remaining| {
                 remaining.priority == retention.priority
@@ -45,38 +52,51 @@ impl AwaitedRetentions {
             return true;
         }
         // A namespace may take as much as stays free, so that some space always remains for the others (INV-TENANT).
-        let count = self.counts.entry(id.namespace).or_default();
-        if *count >= AWAITED_MAX - self.by_id.len() {
+        if by_key.len() >= AWAITED_MAX - self.count {
             return false;
         }
-        *count += 1;
-        self.by_id.insert(id, AwaitedRetention { retention, set_at: now });
+        by_key.insert(id.key, AwaitedRetention { retention, set_at: now });
+        self.count += 1;
         true
     }
 
     /// What remains of the retention for a block.
     pub(super) fn find(&self, id: &BlockId, now: Instant) -> Option<Retention> {
-        self.by_id.get(id)?.remaining(now)
+        self.namespaces.get(&id.namespace)?.by_key.get(&id.key)?.remaining(now)
     }
 
     pub(super) fn remove(&mut self, id: &BlockId) {
-        if self.by_id.remove(id).is_some() {
-            *self.counts.get_mut(&id.namespace).expect("each entry counts for its namespace") -= 1;
+        let Some(namespace) = self.namespaces.get_mut(&id.namespace) else { return };
+        if namespace.by_key.remove(&id.key).is_some() {
+            self.count -= 1;
         }
     }
 
-    /// Returns the next blocks to look for, in turn, and removes the retentions among them that have ended.
+    /// Returns the next blocks to look for, in turn, and removes the retentions among them that have ended. Each namespace
+    /// gets an equal share of the batch (INV-TENANT).
     pub(super) fn next_batch(&mut self, count_max: usize, now: Instant) -> Vec<BlockId> {
-        let after = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
-        let ids: Vec<BlockId> =
-            self.by_id.range((after, Bound::Unbounded)).map(|(id, _)| *id).take(count_max).collect();
-        self.cursor = if ids.len() == count_max { ids.last().copied() } else { None };
+        let waiting_count = self.namespaces.values().filter(|awaited| !awaited.by_key.is_empty()).count();
+        let share = count_max / waiting_count.max(1);
+        let mut ids = Vec::new();
+        for (&namespace, awaited) in &mut self.namespaces {
+            ids.extend(awaited.next_keys(share).into_iter().map(|key| BlockId { namespace, key }));
+        }
         let (awaited, ended): (Vec<BlockId>, Vec<BlockId>) =
             ids.iter().partition(|id| self.find(id, now).is_some());
         for id in &ended {
             self.remove(id);
         }
         awaited
+    }
+}
+
+impl AwaitedOfNamespace {
+    fn next_keys(&mut self, count_max: usize) -> Vec<BlockKey> {
+        let after = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
+        let keys: Vec<BlockKey> =
+            self.by_key.range((after, Bound::Unbounded)).map(|(key, _)| *key).take(count_max).collect();
+        self.cursor = if keys.len() == count_max { keys.last().copied() } else { None };
+        keys
     }
 }
 
@@ -94,7 +114,7 @@ impl AwaitedRetention {
 
 #[cfg(test)]
 mod tests {
-    use hearth_proto::{BlockKey, Priority};
+    use hearth_proto::Priority;
 
     use super::*;
 
@@ -116,7 +136,7 @@ mod tests {
         awaited.insert(id(0, 1), for_ms(1_000), start);
         assert_eq!(awaited.find(&id(0, 1), start + Duration::from_secs(2)), Some(for_ms(3_000)));
         assert_eq!(awaited.next_batch(10, start + Duration::from_secs(6)), []);
-        assert!(awaited.by_id.is_empty(), "INV-LEAK");
+        assert_eq!(awaited.count, 0, "INV-LEAK");
     }
 
     #[test]
@@ -130,7 +150,7 @@ mod tests {
         assert_eq!(count, AWAITED_MAX / 2);
         assert!(awaited.insert(id(2, 0), for_ms(5_000), now), "INV-TENANT");
         assert!(awaited.find(&id(1, 0), now).is_some());
-        assert_eq!(awaited.next_batch(count, now).len(), count);
-        assert_eq!(awaited.next_batch(count, now), [id(2, 0)]);
+        assert_eq!(awaited.next_batch(4, now), [id(1, 0), id(1, 1), id(2, 0)]);
+        assert_eq!(awaited.next_batch(4, now), [id(1, 2), id(1, 3), id(2, 0)], "INV-TENANT");
     }
 }

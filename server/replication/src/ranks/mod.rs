@@ -6,11 +6,9 @@
 
 mod awaited;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use hearth_cluster::assignment::NodeReplica;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::v1::{BlockRank, EvictionQueue, RankSource};
@@ -21,10 +19,12 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::time::Instant;
 
 use self::awaited::AwaitedRetentions;
-use crate::CALL_BLOCKS_MAX;
+use crate::context::NodeContext;
 use crate::host::Host;
-use crate::node::PoolNode;
 use crate::planted_bugs::PlantedBug;
+use crate::popular::PopularCopies;
+use crate::repair::Repairs;
+use crate::transfer::Transfers;
 
 /// Changes are sent after 1/N of the eviction age, where N is this value, within the two limits.
 const SHARE_AGE_DIVISOR: u32 = 32;
@@ -40,14 +40,18 @@ const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// Number of remote blocks whose lookups are collected: 200,000 per second. Further ones count when they are read.
 const LOOKED_UP_MAX: usize = 1 << 20;
-/// Number of awaited blocks that each round looks for.
-const AWAITED_PER_ROUND: usize = 65_536;
+/// Number of blocks whose ranks are sent together, so that each of 1,000 nodes gets dozens in one call. Each round looks
+/// for as many awaited blocks.
+const BATCH_BLOCKS: usize = 65_536;
 /// Number of rounds in which a change is sent. A node may have failed, or may just have moved the block.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// The changes that wait for the next round, apart from those that the store has recorded.
-#[derive(Default)]
-pub(crate) struct RankExchange {
+pub struct RankExchange<H> {
+    node: Arc<NodeContext<H>>,
+    transfers: Arc<Transfers<H>>,
+    repairs: Arc<Repairs<H>>,
+    popular: Arc<PopularCopies<H>>,
     /// When an engine has last looked up each block whose replicas are on other nodes.
     looked_up: Mutex<FxHashMap<BlockId, Instant>>,
     awaited: Mutex<AwaitedRetentions>,
@@ -73,15 +77,21 @@ struct RankChange {
     attempts: u32,
 }
 
-/// A rank for the copy of a block on a node.
-pub(crate) type AddressedRank = (NodeId, BlockId, BlockRank);
+impl<H: Host> RankExchange<H> {
+    pub(crate) fn new(
+        node: Arc<NodeContext<H>>,
+        transfers: Arc<Transfers<H>>,
+        repairs: Arc<Repairs<H>>,
+        popular: Arc<PopularCopies<H>>,
+    ) -> Self {
+        Self { node, transfers, repairs, popular, looked_up: Mutex::default(), awaited: Mutex::default() }
+    }
 
-impl<H: Host> PoolNode<H> {
     /// Sets the retention of a block for a client.
     pub fn retain(&self, id: BlockId, retention: Retention) -> RetainOutcome {
         // The lock is held across both steps, so that a block that arrives in between finds the retention.
-        let mut awaited = self.ranks.awaited.lock();
-        if self.store.retain(&id, retention) {
+        let mut awaited = self.awaited.lock();
+        if self.node.store.retain(&id, retention) {
             awaited.remove(&id);
             return RetainOutcome::Applied;
         }
@@ -95,7 +105,7 @@ impl<H: Host> PoolNode<H> {
     pub fn update_ranks(&self, source: RankSource, updates: &[(BlockId, BlockRank)]) -> Vec<u32> {
         let mut absent = Vec::new();
         for (position, (id, rank)) in (0..).zip(updates) {
-            if !self.store.update_rank(id, rank, source) {
+            if !self.node.store.update_rank(id, rank, source) {
                 absent.push(position);
             }
         }
@@ -109,12 +119,12 @@ impl<H: Host> PoolNode<H> {
         keys: &[BlockKey],
         blocks: &[v1::BlockReplicas],
     ) {
-        let own = self.host.node_id().0;
+        let own = self.node.host.node_id().0;
         let mut remote = Vec::new();
         for (&key, block) in keys.iter().zip(blocks) {
             let id = BlockId { namespace, key };
             if block.replicas.iter().any(|replica| replica.node_id == own) {
-                self.store.mark_used(&id);
+                self.node.store.mark_used(&id);
             }
             // A replica here passes the use on by itself.
             if block.replicas.iter().any(|replica| replica.node_id != own) && !self.has_replica(&id) {
@@ -122,7 +132,7 @@ impl<H: Host> PoolNode<H> {
             }
         }
         let now = Instant::now();
-        let mut looked_up = self.ranks.looked_up.lock();
+        let mut looked_up = self.looked_up.lock();
         remote.truncate(LOOKED_UP_MAX - looked_up.len());
         looked_up.extend(remote.into_iter().map(|id| (id, now)));
     }
@@ -130,63 +140,29 @@ impl<H: Host> PoolNode<H> {
     /// Gives new blocks of this node the retentions that have waited for them.
     pub(crate) fn apply_awaited_retentions(&self, added: &[&BlockDelta]) {
         let now = Instant::now();
-        let mut awaited = self.ranks.awaited.lock();
+        let mut awaited = self.awaited.lock();
         for delta in added {
             if let Some(retention) = awaited.find(&delta.id, now)
-                && self.store.retain(&delta.id, retention)
+                && self.node.store.retain(&delta.id, retention)
                 // The original of a popular copy needs the retention too.
-                && !self.is_popular_copy(&delta.id)
+                && !self.popular.is_copy(&delta.id)
             {
                 awaited.remove(&delta.id);
             }
         }
     }
 
-    pub(crate) async fn run_rank_exchange(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(self.share_changes(), self.save_changes());
-    }
-
-    /// Sends ranks to their nodes. Returns the blocks for which a node has failed, or no longer has its copy.
-    pub(crate) async fn send_ranks(
-        &self,
-        source: RankSource,
-        ranks: Vec<AddressedRank>,
-    ) -> FxHashSet<BlockId> {
-        let mut by_node: BTreeMap<NodeId, Vec<(BlockId, BlockRank)>> = BTreeMap::new();
-        for (node, id, rank) in ranks {
-            by_node.entry(node).or_default().push((id, rank));
-        }
-        let mut calls = Vec::new();
-        for (node, updates) in &by_node {
-            for updates in updates.chunks(CALL_BLOCKS_MAX) {
-                calls.push(self.send_rank_batch(*node, source, updates));
-            }
-        }
-        join_all(calls).await.into_iter().flatten().collect()
-    }
-
-    async fn send_rank_batch(
-        &self,
-        node: NodeId,
-        source: RankSource,
-        updates: &[(BlockId, BlockRank)],
-    ) -> Vec<BlockId> {
-        if !self.transfers.is_paused(node) {
-            if let Some(absent) = self.host.update_ranks(node, source, updates).await {
-                return absent.iter().filter_map(|at| updates.get(*at as usize)).map(|(id, _)| *id).collect();
-            }
-            self.transfers.record_failure(node);
-        }
-        updates.iter().map(|(id, _)| *id).collect()
     }
 
     /// Whether this node has a block on its last tier, and not only as an additional copy.
     fn has_replica(&self, id: &BlockId) -> bool {
-        let here = self.store.contains(id);
-        if self.store.has_nvme() {
+        let here = self.node.store.contains(id);
+        if self.node.store.has_nvme() {
             return here.nvme;
         }
-        here.host && !self.is_popular_copy(id)
+        here.host && !self.popular.is_copy(id)
     }
 
     async fn save_changes(&self) {
@@ -194,8 +170,8 @@ impl<H: Host> PoolNode<H> {
         loop {
             // The interval is checked often, because the eviction age falls when the cache becomes full.
             tokio::time::sleep(SAVE_INTERVAL_MIN).await;
-            if saved_at.elapsed() >= (self.eviction_age() / SAVE_AGE_DIVISOR).min(SAVE_INTERVAL_MAX) {
-                self.store.save_ranks();
+            if saved_at.elapsed() >= (self.node.eviction_age() / SAVE_AGE_DIVISOR).min(SAVE_INTERVAL_MAX) {
+                self.node.store.save_ranks();
                 saved_at = Instant::now();
             }
         }
@@ -204,12 +180,12 @@ impl<H: Host> PoolNode<H> {
     async fn share_changes(self: &Arc<Self>) {
         let mut unsent = Vec::new();
         loop {
-            let interval = self.eviction_age() / SHARE_AGE_DIVISOR;
+            let interval = self.node.eviction_age() / SHARE_AGE_DIVISOR;
             tokio::time::sleep(interval.clamp(SHARE_INTERVAL_MIN, SHARE_INTERVAL_MAX)).await;
-            let node = Arc::clone(self);
-            let mut changes = self.host.run_blocking(move || node.take_changes()).await;
+            let this = Arc::clone(self);
+            let mut changes = self.node.host.run_blocking(move || this.take_changes()).await;
             changes.append(&mut unsent);
-            for changes in changes.chunks(CHAIN_BLOCKS_MAX) {
+            for changes in changes.chunks(BATCH_BLOCKS) {
                 let failed = self.share_batch(changes).await;
                 for change in changes.iter().filter(|change| failed.contains(&change.id)) {
                     if change.attempts + 1 < ATTEMPTS_MAX {
@@ -222,17 +198,17 @@ impl<H: Host> PoolNode<H> {
     }
 
     fn take_changes(&self) -> Vec<RankChange> {
-        let looked_up = std::mem::take(&mut *self.ranks.looked_up.lock());
+        let looked_up = std::mem::take(&mut *self.looked_up.lock());
         let mut changes = Vec::new();
         for (id, at) in looked_up {
             changes.push(RankChange { id, looked_up_at: Some(at), attempts: 0 });
         }
-        if !self.repairs.is_active() || PlantedBug::UsesNotShared.is_on() {
+        if !self.node.plan().is_active || PlantedBug::UsesNotShared.is_on() {
             return changes;
         }
         for shard in 0..Store::SHARDS {
-            for id in self.store.take_changed_ranks(shard) {
-                if self.repairs.needs_other_replicas(id.namespace) {
+            for id in self.node.store.take_changed_ranks(shard) {
+                if self.node.plan().needs_other_replicas(id.namespace) {
                     changes.push(RankChange { id, looked_up_at: None, attempts: 0 });
                 }
             }
@@ -244,40 +220,51 @@ impl<H: Host> PoolNode<H> {
     /// another attempt.
     async fn share_batch(&self, changes: &[RankChange]) -> FxHashSet<BlockId> {
         let ids: Vec<BlockId> = changes.iter().map(|change| change.id).collect();
-        let Some(replicas) = self.host.find_replicas(&ids).await else { return ids.into_iter().collect() };
+        let Some(replicas) = self.find_replicas(&ids).await else { return ids.into_iter().collect() };
         let mut of_lookups = Vec::new();
         let mut of_copies = Vec::new();
         for (change, replicas) in changes.iter().zip(&replicas) {
-            let required = self.repairs.replicas_of(change.id.namespace);
+            let required = self.node.replicas_of(change.id.namespace);
             if let Some(at) = change.looked_up_at {
                 let idle_ms = at.elapsed().as_millis() as u64;
                 let rank = BlockRank::new(Retention::default(), EvictionQueue::Protected, idle_ms);
                 of_lookups.extend(self.replica_nodes(replicas, required).map(|node| (node, change.id, rank)));
-            } else if let Some(block) = self.store.ranked(&change.id) {
-                let is_counted = self.has_replica(&block.id) && !self.repairs.is_draining();
+            } else if let Some(block) = self.node.store.ranked(&change.id) {
+                let is_counted = self.has_replica(&block.id) && !self.node.plan().is_draining;
                 let others = self.replica_nodes(replicas, required - usize::from(is_counted));
                 of_copies.extend(others.map(|node| (node, block.id, block.rank)));
-                self.replicate_used_block(&block, replicas);
+                self.repairs.replicate_used_block(&block, replicas);
             }
         }
         let (mut failed, failed_copies) = tokio::join!(
-            self.send_ranks(RankSource::Lookup, of_lookups),
-            self.send_ranks(RankSource::Copy, of_copies)
+            self.transfers.send_ranks(RankSource::Lookup, of_lookups),
+            self.transfers.send_ranks(RankSource::Copy, of_copies)
         );
         failed.extend(failed_copies);
         failed
+    }
+
+    async fn find_replicas(&self, ids: &[BlockId]) -> Option<Vec<Vec<NodeReplica>>> {
+        let mut replicas = Vec::with_capacity(ids.len());
+        for ids in ids.chunks(CHAIN_BLOCKS_MAX) {
+            replicas.extend(self.node.host.find_replicas(ids).await?);
+            // A directory node answers without waiting, and must not keep its thread for all blocks.
+            tokio::task::yield_now().await;
+        }
+        Some(replicas)
     }
 
     /// The other nodes whose copies are the replicas of a block: `count` of them, durable ones and low ids first, and those
     /// that are being drained. A popular block has copies on hundreds of nodes, which need no uses from here.
     fn replica_nodes(&self, replicas: &[NodeReplica], count: usize) -> impl Iterator<Item = NodeId> + use<H> {
         let mut others: Vec<&NodeReplica> =
-            replicas.iter().filter(|replica| replica.node != self.host.node_id()).collect();
+            replicas.iter().filter(|replica| replica.node != self.node.host.node_id()).collect();
         others.sort_by_key(|replica| (!replica.nvme, replica.node));
+        let plan = self.node.plan();
         let mut nodes = Vec::new();
         let mut staying_count = 0;
         for replica in others {
-            if self.repairs.is_being_drained(replica.node) {
+            if plan.draining_nodes.contains(&replica.node) {
                 nodes.push(replica.node);
             } else if staying_count < count {
                 nodes.push(replica.node);
@@ -289,21 +276,19 @@ impl<H: Host> PoolNode<H> {
 
     /// Sends awaited retentions to the other nodes on which their blocks have appeared.
     async fn forward_awaited_retentions(&self) {
-        let awaited = self.ranks.awaited.lock().next_batch(AWAITED_PER_ROUND, Instant::now());
-        for ids in awaited.chunks(CHAIN_BLOCKS_MAX) {
-            let replicas = self.host.find_replicas(ids).await.unwrap_or_default();
-            let mut ranks = Vec::new();
-            for (id, replicas) in ids.iter().zip(&replicas) {
-                let Some(retention) = self.ranks.awaited.lock().find(id, Instant::now()) else { continue };
-                let rank = BlockRank::new(retention, EvictionQueue::Protected, 0);
-                ranks.extend(self.replica_nodes(replicas, usize::MAX).map(|node| (node, *id, rank)));
-            }
-            let sent: Vec<BlockId> = ranks.iter().map(|(_, id, _)| *id).collect();
-            let failed = self.send_ranks(RankSource::Retention, ranks).await;
-            let mut awaited = self.ranks.awaited.lock();
-            for id in sent.iter().filter(|id| !failed.contains(id)) {
-                awaited.remove(id);
-            }
+        let ids = self.awaited.lock().next_batch(BATCH_BLOCKS, Instant::now());
+        let replicas = self.find_replicas(&ids).await.unwrap_or_default();
+        let mut ranks = Vec::new();
+        for (id, replicas) in ids.iter().zip(&replicas) {
+            let Some(retention) = self.awaited.lock().find(id, Instant::now()) else { continue };
+            let rank = BlockRank::new(retention, EvictionQueue::Protected, 0);
+            ranks.extend(self.replica_nodes(replicas, usize::MAX).map(|node| (node, *id, rank)));
+        }
+        let sent: Vec<BlockId> = ranks.iter().map(|(_, id, _)| *id).collect();
+        let failed = self.transfers.send_ranks(RankSource::Retention, ranks).await;
+        let mut awaited = self.awaited.lock();
+        for id in sent.iter().filter(|id| !failed.contains(id)) {
+            awaited.remove(id);
         }
     }
 }

@@ -29,8 +29,15 @@ pub(super) enum RepairCause {
     Search,
 }
 
-/// The greatest value is copied first: the priority, the time of the last use, and the position in the chain.
-pub(super) type RepairOrder = (u32, i64, Reverse<u32>);
+/// The greatest value is copied first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RepairOrder {
+    pub(super) is_pinned: bool,
+    pub(super) priority: u32,
+    /// Grows with the time of the last use.
+    pub(super) last_use: i64,
+    pub(super) depth: Reverse<u32>,
+}
 
 /// A block that may lack replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +60,9 @@ pub(super) struct MissingTotals {
 /// Each block is in the backlog once, from its insertion until [`RepairBacklog::finish`].
 #[derive(Debug, Default)]
 pub(super) struct RepairBacklog {
-    ready: BTreeMap<(RepairOrder, BlockId), RepairTask>,
+    /// New blocks are younger than all others. They have their own queue, or repairs would wait as long as clients write.
+    ready_new: BTreeMap<(RepairOrder, BlockId), RepairTask>,
+    ready_repairs: BTreeMap<(RepairOrder, BlockId), RepairTask>,
     delayed: BTreeMap<(Instant, BlockId), RepairTask>,
     known: FxHashSet<BlockId>,
     /// The new blocks whose first attempt has not ended.
@@ -95,10 +104,12 @@ impl RepairBacklog {
         if task.ready_at > now {
             self.delayed.insert((task.ready_at, task.id), task);
         } else {
-            self.ready.insert((task.order, task.id), task);
+            self.make_ready(task);
         }
-        if self.ready.len() + self.delayed.len() > BACKLOG_MAX {
-            let least = self.ready.pop_first().map(|(_, task)| task);
+        if self.ready_new.len() + self.ready_repairs.len() + self.delayed.len() > BACKLOG_MAX {
+            let is_mostly_new = self.ready_new.len() > self.ready_repairs.len();
+            let longer = if is_mostly_new { &mut self.ready_new } else { &mut self.ready_repairs };
+            let least = longer.pop_first().map(|(_, task)| task);
             let dropped = least.or_else(|| self.delayed.pop_last().map(|(_, task)| task));
             let dropped = dropped.expect("the backlog is not empty");
             self.finish(&dropped);
@@ -106,21 +117,32 @@ impl RepairBacklog {
         }
     }
 
-    /// Takes up to `count_max` of the most valuable blocks whose delay has passed.
+    /// Takes up to `count_max` of the most valuable blocks whose delay has passed. New blocks and repairs get half each.
     pub(super) fn take_batch(&mut self, count_max: usize, now: Instant) -> Vec<RepairTask> {
         while let Some(first) = self.delayed.first_entry()
             && first.get().ready_at <= now
         {
             let task = first.remove();
-            self.ready.insert((task.order, task.id), task);
+            self.make_ready(task);
         }
+        let new_count = self.ready_new.len().min(count_max / 2);
         let mut batch = Vec::new();
+        while batch.len() < count_max - new_count
+            && let Some((_, task)) = self.ready_repairs.pop_last()
+        {
+            batch.push(task);
+        }
         while batch.len() < count_max
-            && let Some((_, task)) = self.ready.pop_last()
+            && let Some((_, task)) = self.ready_new.pop_last()
         {
             batch.push(task);
         }
         batch
+    }
+
+    fn make_ready(&mut self, task: RepairTask) {
+        let queue = if task.is_new() { &mut self.ready_new } else { &mut self.ready_repairs };
+        queue.insert((task.order, task.id), task);
     }
 
     /// When the next delay ends.
@@ -153,14 +175,15 @@ impl RepairBacklog {
     /// Ends the delays of failed attempts, because the cluster has changed.
     pub(super) fn retry_now(&mut self) {
         for task in self.delayed.values().filter(|task| !task.is_new()) {
-            self.ready.insert((task.order, task.id), *task);
+            self.ready_repairs.insert((task.order, task.id), *task);
         }
         self.delayed.retain(|_, task| task.is_new());
     }
 
     /// Drops the blocks that have not been taken.
     pub(super) fn clear(&mut self) {
-        let ready = std::mem::take(&mut self.ready);
+        let mut ready = std::mem::take(&mut self.ready_new);
+        ready.append(&mut self.ready_repairs);
         let delayed = std::mem::take(&mut self.delayed);
         for task in ready.values().chain(delayed.values()) {
             self.finish(task);
@@ -185,6 +208,11 @@ impl RepairBacklog {
     /// Number of blocks that wait or are being copied.
     pub(super) fn len(&self) -> usize {
         self.known.len()
+    }
+
+    /// That number without the new blocks.
+    pub(super) fn repair_count(&self) -> usize {
+        self.known.len() - self.new_blocks.len()
     }
 
     /// The blocks that are known to lack a replica.
@@ -220,7 +248,8 @@ mod tests {
         let mut key = [0; 32];
         key[..4].copy_from_slice(&number.to_be_bytes());
         let id = BlockId { namespace: NamespaceId::DEFAULT, key: BlockKey(key) };
-        RepairTask::new(id, number, cause, (priority, number.into(), Reverse(0)), now)
+        let order = RepairOrder { priority, last_use: number.into(), ..RepairOrder::default() };
+        RepairTask::new(id, number, cause, order, now)
     }
 
     fn numbers(batch: &[RepairTask]) -> Vec<u32> {
@@ -235,6 +264,17 @@ mod tests {
             backlog.insert(task(number, RepairCause::Search, priority, now), now);
         }
         assert_eq!(numbers(&backlog.take_batch(9, now)), [1, 3, 2, 4]);
+    }
+
+    #[test]
+    fn new_blocks_leave_half_of_a_batch_to_repairs() {
+        let mut backlog = RepairBacklog::default();
+        let now = Instant::now();
+        for number in 1..=4 {
+            backlog.insert(task(number, RepairCause::Search, 35, now), now);
+            backlog.insert(task(10 + number, RepairCause::NewBlock, 35, now), now);
+        }
+        assert_eq!(numbers(&backlog.take_batch(4, now + NEW_BLOCK_DELAY)), [4, 3, 14, 13]);
     }
 
     #[test]

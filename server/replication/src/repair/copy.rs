@@ -6,10 +6,10 @@ use hearth_pool::{TARGETS_MAX, would_accept};
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, Fingerprint, NodeId};
 use hearth_store::RankedBlock;
 
-use super::ReplicationPlan;
+use super::Repairs;
 use super::backlog::{RepairCause, RepairTask};
+use crate::context::ReplicationPlan;
 use crate::host::Host;
-use crate::node::PoolNode;
 use crate::transfer::{CopyOutcome, Transfer};
 
 /// Number of further nodes that one attempt tries if nodes refuse the block or fail.
@@ -40,17 +40,17 @@ struct RepairAttempt {
     sent: Vec<(Transfer, CopyOutcome)>,
 }
 
-impl<H: Host> PoolNode<H> {
+impl<H: Host> Repairs<H> {
     /// Copies blocks to the nodes that need a replica. A block is done when the directory lists its copies.
     ///
     /// This checks the directory again, because replicas may have appeared while a task waited. Two nodes may act on the
     /// same block. That is harmless: they choose the same target, or one copy is surplus and ages.
     pub(super) async fn repair_batch(&self, tasks: &[RepairTask]) -> Vec<RepairOutcome> {
         let ids: Vec<BlockId> = tasks.iter().map(|task| task.id).collect();
-        let Some(replicas) = self.host.find_replicas(&ids).await else {
+        let Some(replicas) = self.node.host.find_replicas(&ids).await else {
             return vec![RepairOutcome::Retry; tasks.len()];
         };
-        let plan = self.repairs.plan();
+        let plan = self.node.plan();
         let repairs =
             tasks.iter().zip(replicas).map(|(task, replicas)| self.repair_block(&plan, task, replicas));
         let mut outcomes = Vec::new();
@@ -67,13 +67,13 @@ impl<H: Host> PoolNode<H> {
                 }
             }
         }
-        let listed = self.await_listing(&stored).await;
+        let listed = self.transfers.await_listing(&stored).await;
         for ((transfer, replicas), position) in stored.iter().zip(&listed).zip(positions) {
-            if !transfer.is_listed_in(replicas) && self.store.contains(&transfer.block.id).any() {
+            if !transfer.is_listed_in(replicas) && self.node.store.contains(&transfer.block.id).any() {
                 outcomes[position] = RepairOutcome::Retry;
             }
         }
-        self.correct_copies(&sent).await;
+        self.transfers.correct_copies(&sent).await;
         outcomes
     }
 
@@ -83,10 +83,10 @@ impl<H: Host> PoolNode<H> {
         task: &RepairTask,
         mut replicas: Vec<NodeReplica>,
     ) -> (RepairOutcome, Vec<(Transfer, CopyOutcome)>) {
-        let own = self.host.node_id();
-        let Some(block) = self.store.ranked(&task.id) else { return (RepairOutcome::Done, Vec::new()) };
+        let own = self.node.host.node_id();
+        let Some(block) = self.node.store.ranked(&task.id) else { return (RepairOutcome::Done, Vec::new()) };
         // The store is more recent than the directory.
-        let here = self.store.contains(&task.id);
+        let here = self.node.store.contains(&task.id);
         replicas.retain(|replica| replica.node != own);
         replicas.push(NodeReplica { node: own, host: here.host, nvme: here.nvme });
         let Some(shortage) = plan.find_shortage(&task.id, &replicas) else {
@@ -98,6 +98,12 @@ impl<H: Host> PoolNode<H> {
         let mut attempt = self.begin_attempt(plan, &block, &shortage);
         if self.is_outranked_everywhere(plan, &block) {
             attempt.is_outranked = true;
+            // The reports leave out the space that nodes keep free. A drain uses that too before it evicts a block.
+            if attempt.purpose == CopyPurpose::Drain
+                && let Some(emptiest) = plan.assignment.emptiest()
+            {
+                self.send_replica(&block, emptiest, &mut attempt).await;
+            }
         } else {
             self.send_replicas(plan, &block, &mut attempt).await;
         }
@@ -115,13 +121,13 @@ impl<H: Host> PoolNode<H> {
         let mut avoided = self.transfers.paused_nodes();
         if purpose == CopyPurpose::Replica && !block.is_pinned {
             // These nodes would refuse the copy after its transfer.
-            self.with_member(|member, _, _| {
+            self.node.with_member(|member, _, _| {
                 let over_budget = member.targets().iter().filter(|target| target.is_over_budget);
                 avoided.extend(over_budget.map(|target| NodeId(target.node_id)));
             });
         }
         let may_succeed_later = avoided.iter().any(|node| plan.assignment.keeps_blocks(*node));
-        avoided.push(self.host.node_id());
+        avoided.push(self.node.host.node_id());
         RepairAttempt {
             purpose,
             ack: if is_durable { AckLevel::Durable } else { AckLevel::Host },
@@ -137,7 +143,7 @@ impl<H: Host> PoolNode<H> {
     /// Whether the reports show that every node would refuse a block, which saves its transfer.
     fn is_outranked_everywhere(&self, plan: &ReplicationPlan, block: &RankedBlock) -> bool {
         !block.is_pinned
-            && self.with_member(|member, _, _| {
+            && self.node.with_member(|member, _, _| {
                 // The targets include the best node, unless one has not reported yet.
                 let are_complete = member.targets().len() >= plan.peer_count.clamp(1, TARGETS_MAX);
                 are_complete && !member.targets().iter().any(|target| would_accept(target, &block.rank))
@@ -147,73 +153,82 @@ impl<H: Host> PoolNode<H> {
     async fn send_replicas(&self, plan: &ReplicationPlan, block: &RankedBlock, attempt: &mut RepairAttempt) {
         let tries = attempt.wanted - attempt.settled.len() + SPARE_TARGETS;
         for _ in 0..tries {
-            if attempt.settled.len() == attempt.wanted {
+            if attempt.settled.len() == attempt.wanted || !self.node.store.contains(&block.id).any() {
                 return;
             }
             let Some(target) = self.choose_replica_node(plan, block, attempt) else { return };
-            let transfer = Transfer { block: *block, target, purpose: attempt.purpose, ack: attempt.ack };
-            let outcome = self.copy_block(&transfer).await;
-            attempt.avoided.push(target);
-            match outcome {
-                CopyOutcome::Stored | CopyOutcome::AlreadyThere => {
-                    self.counters.copied_blocks.add(1);
-                    self.counters.copied_bytes.add(block.payload_len.into());
-                    attempt.settled.push(target);
-                    attempt.sent.push((transfer, outcome));
-                }
-                CopyOutcome::Unneeded => return,
-                CopyOutcome::Outranked => attempt.is_outranked = true,
-                CopyOutcome::Full | CopyOutcome::Refused => {
-                    self.counters.copy_failures.add(1);
-                    attempt.may_succeed_later = true;
-                }
-                CopyOutcome::Unacknowledged => {
-                    self.counters.copy_failures.add(1);
-                    attempt.may_succeed_later = true;
-                    attempt.sent.push((transfer, outcome));
-                }
+            self.send_replica(block, target, attempt).await;
+        }
+    }
+
+    async fn send_replica(&self, block: &RankedBlock, target: NodeId, attempt: &mut RepairAttempt) {
+        let transfer = Transfer { block: *block, target, purpose: attempt.purpose, ack: attempt.ack };
+        let outcome = self.transfers.copy_block(&transfer).await;
+        attempt.avoided.push(target);
+        match outcome {
+            CopyOutcome::Stored | CopyOutcome::AlreadyThere => {
+                self.node.counters.copied_blocks.add(1);
+                self.node.counters.copied_bytes.add(block.payload_len.into());
+                attempt.settled.push(target);
+                attempt.sent.push((transfer, outcome));
+            }
+            CopyOutcome::Unneeded => {}
+            CopyOutcome::Outranked => attempt.is_outranked = true,
+            CopyOutcome::Full | CopyOutcome::Refused => {
+                self.node.counters.copy_failures.add(1);
+                attempt.may_succeed_later = true;
+            }
+            CopyOutcome::Unacknowledged => {
+                self.node.counters.copy_failures.add(1);
+                attempt.may_succeed_later = true;
+                attempt.sent.push((transfer, outcome));
             }
         }
     }
 
+    /// Returns the node of the assignment. That knows nothing of ranks, so after a refusal a node with less valuable blocks
+    /// is preferred, unless the block would then be in fewer zones.
     fn choose_replica_node(
         &self,
         plan: &ReplicationPlan,
         block: &RankedBlock,
         attempt: &RepairAttempt,
     ) -> Option<NodeId> {
-        if attempt.is_outranked {
-            // The assignment knows nothing of ranks. The coordinator names the nodes with the least valuable blocks.
-            let known = self.with_member(|member, _, _| {
-                let mut targets = member.targets().iter();
-                let taker = targets.find(|target| {
-                    let node = NodeId(target.node_id);
-                    let is_new = !attempt.avoided.contains(&node) && !attempt.settled.contains(&node);
-                    is_new
-                        && (target.is_durable || attempt.ack == AckLevel::Host)
-                        && would_accept(target, &block.rank)
-                });
-                taker.map(|target| NodeId(target.node_id))
-            });
-            if known.is_some() {
-                return known;
-            }
-        }
         let count = attempt.settled.len() + 1;
         let chosen =
             plan.assignment.choose(&Fingerprint::of(&block.id), &attempt.settled, count, &attempt.avoided);
-        chosen.into_iter().find(|node| !attempt.settled.contains(node))
+        let assigned = chosen.into_iter().find(|node| !attempt.settled.contains(node))?;
+        if !attempt.is_outranked {
+            return Some(assigned);
+        }
+        let mut candidates = self.find_takers(block, attempt.ack);
+        candidates.extend(plan.assignment.emptiest());
+        candidates.push(assigned);
+        candidates.retain(|node| !attempt.avoided.contains(node) && !attempt.settled.contains(node));
+        candidates.into_iter().min_by_key(|node| plan.assignment.shares_zone(*node, &attempt.settled))
+    }
+
+    /// The nodes that would accept a block according to their reports, the best first.
+    fn find_takers(&self, block: &RankedBlock, ack: AckLevel) -> Vec<NodeId> {
+        self.node.with_member(|member, _, _| {
+            let suitable =
+                member.targets().iter().filter(|target| target.is_durable || ack == AckLevel::Host);
+            let takers = suitable.filter(|target| would_accept(target, &block.rank));
+            takers.map(|target| NodeId(target.node_id)).collect()
+        })
     }
 
     fn conclude_attempt(&self, block: &RankedBlock, attempt: &RepairAttempt) -> RepairOutcome {
-        if attempt.settled.len() == attempt.wanted || !self.store.contains(&block.id).any() {
+        if attempt.settled.len() == attempt.wanted || !self.node.store.contains(&block.id).any() {
             return RepairOutcome::Done;
         }
-        if !attempt.is_outranked || attempt.may_succeed_later {
+        // Until the store has its pins, a pinned block looks like any other.
+        if !attempt.is_outranked || attempt.may_succeed_later || !self.node.has_pins() {
             return RepairOutcome::Retry;
         }
         // One cache of the remaining nodes would evict the block. If it was used meanwhile, its rank may suffice now.
-        if attempt.settled.is_empty() && !self.store.evict(block) {
+        let must_leave = attempt.settled.is_empty() && self.node.plan().is_draining;
+        if must_leave && !self.node.store.evict(block) {
             return RepairOutcome::Retry;
         }
         RepairOutcome::Done

@@ -7,10 +7,10 @@ use hearth_proto::BlockId;
 use hearth_store::Store;
 use tokio::time::Instant;
 
+use super::Repairs;
 use super::TICK;
 use super::backlog::{BACKLOG_MAX, RepairCause};
 use crate::host::Host;
-use crate::node::PoolNode;
 
 /// Number of blocks that are checked at a time.
 const BATCH_BLOCKS: usize = 1_024;
@@ -37,13 +37,13 @@ enum SearchScope {
     OnlyOnDraining,
 }
 
-impl<H: Host> PoolNode<H> {
+impl<H: Host> Repairs<H> {
     pub(super) async fn run_searches(self: &Arc<Self>) {
         loop {
             // A change ends the search in progress, whose results would be outdated.
             tokio::select! {
                 biased;
-                () = self.repairs.cluster_changed.notified() => {}
+                () = self.cluster_changed.notified() => {}
                 () = self.search_and_rest() => {}
             }
         }
@@ -56,17 +56,17 @@ impl<H: Host> PoolNode<H> {
         for number in 1.. {
             let scope = self.await_search().await;
             let found = self.search(scope).await;
-            self.counters.searches.add(1);
+            self.node.counters.searches.add(1);
             pause = if found < found_before { SEARCH_PAUSE_MIN } else { (pause * 2).min(SEARCH_PAUSE_MAX) };
             found_before = found;
-            let has_omitted = self.repairs.backlog.lock().has_omitted();
-            if number >= SEARCHES_MIN && !has_omitted && !self.repairs.is_draining() {
+            let has_omitted = self.backlog.lock().has_omitted();
+            if number >= SEARCHES_MIN && !has_omitted && !self.node.plan().is_draining {
                 break;
             }
             tokio::time::sleep(pause).await;
         }
         let due_at = Instant::now() + SEARCH_INTERVAL;
-        while Instant::now() < due_at && !self.repairs.backlog.lock().has_omitted() {
+        while Instant::now() < due_at && !self.backlog.lock().has_omitted() {
             tokio::time::sleep(SEARCH_PAUSE_MIN).await;
         }
     }
@@ -74,14 +74,14 @@ impl<H: Host> PoolNode<H> {
     /// Waits until a search can be useful, and returns its scope.
     async fn await_search(&self) -> SearchScope {
         loop {
-            let has_capacity = self.repairs.backlog.lock().len() < BACKLOG_MAX / 2;
-            if has_capacity && self.repairs.is_active() {
-                if self.repairs.is_stable() {
-                    self.repairs.stabilization.lock().reset();
+            let has_capacity = self.backlog.lock().repair_count() < BACKLOG_MAX / 4;
+            if has_capacity && self.node.plan().is_active {
+                if self.is_stable() {
+                    self.stabilization.lock().reset();
                     return SearchScope::All;
                 }
                 // A drain does not wait for the stabilization period, because an operator requested it.
-                if self.repairs.is_draining() {
+                if self.node.plan().is_draining {
                     return SearchScope::OnlyOnDraining;
                 }
             }
@@ -91,16 +91,16 @@ impl<H: Host> PoolNode<H> {
 
     /// Checks every block of this node once. Returns how many lack replicas.
     async fn search(self: &Arc<Self>, scope: SearchScope) -> u64 {
-        self.repairs.backlog.lock().begin_search();
+        self.backlog.lock().begin_search();
         let mut found = 0;
         let mut next_shard = 0;
         while next_shard < Store::SHARDS {
-            let store = self.store.clone();
-            let (ids, end_shard) = self.host.run_blocking(move || list_blocks(&store, next_shard)).await;
+            let store = self.node.store.clone();
+            let (ids, end_shard) = self.node.host.run_blocking(move || list_blocks(&store, next_shard)).await;
             next_shard = end_shard;
             for batch in ids.chunks(BATCH_BLOCKS) {
-                if !self.repairs.is_draining() {
-                    tokio::time::sleep(self.host.paced_interval(BATCHES_PER_SECOND)).await;
+                if !self.node.plan().is_draining {
+                    tokio::time::sleep(self.node.host.paced_interval(BATCHES_PER_SECOND)).await;
                 }
                 found += self.search_batch(batch, scope).await;
             }
@@ -109,12 +109,12 @@ impl<H: Host> PoolNode<H> {
     }
 
     async fn search_batch(&self, ids: &[BlockId], scope: SearchScope) -> u64 {
-        let Some(replicas) = self.host.find_replicas(ids).await else {
-            self.repairs.backlog.lock().record_unknown_omission();
+        let Some(replicas) = self.node.host.find_replicas(ids).await else {
+            self.backlog.lock().record_unknown_omission();
             return 0;
         };
-        let own = self.host.node_id();
-        let plan = self.repairs.plan();
+        let own = self.node.host.node_id();
+        let plan = self.node.plan();
         let mut found = 0;
         for (id, replicas) in ids.iter().zip(&replicas) {
             // New blocks may be missing in the directory. They reach the backlog when they are stored.
@@ -125,7 +125,7 @@ impl<H: Host> PoolNode<H> {
             let is_in_scope = scope == SearchScope::All || shortage.settled.is_empty();
             if is_in_scope
                 && shortage.responsible == own
-                && let Some(block) = self.store.ranked(id)
+                && let Some(block) = self.node.store.ranked(id)
             {
                 self.queue_repair(&block, RepairCause::Search);
                 found += 1;

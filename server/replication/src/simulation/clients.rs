@@ -12,8 +12,7 @@ use hearth_store::PutMeta;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::host::LATENCY;
-use super::world::{PAYLOAD_BYTES, SimulatedPoolNode, World};
+use super::world::{LATENCY, PAYLOAD_BYTES, SimulatedPoolNode, World};
 use super::{RequestOutcome, SimulatedRequest};
 
 /// Time limit of a put.
@@ -35,22 +34,6 @@ pub(super) async fn run_requests(world: &Arc<World>, started: watch::Sender<usiz
     outcomes.into_iter().map(|(_, outcome)| outcome).collect()
 }
 
-/// Removes a block from the nodes on which the directory lists it.
-pub(super) async fn remove_block(world: &World, id: &BlockId) {
-    let stores: Vec<_> = world.listed(id).into_iter().filter_map(|node| world.running(node)).collect();
-    let has_unlisted_copy = {
-        let state = world.state();
-        state.nodes.iter().filter(|node| node.store.contains(id).any()).count() > stores.len()
-    };
-    for node in &stores {
-        node.store.remove(id).await;
-    }
-    // A client cannot remove what the directory does not list yet.
-    if !has_unlisted_copy {
-        world.state().removed.insert(*id);
-    }
-}
-
 async fn run_request(world: &World, request: &SimulatedRequest) -> RequestOutcome {
     let Some(home) = world.running(NodeId(request.home as u64 + 1)) else { return RequestOutcome::default() };
     let chain: Vec<BlockId> = request.blocks.iter().map(|number| block_id(*number)).collect();
@@ -64,7 +47,7 @@ async fn run_request(world: &World, request: &SimulatedRequest) -> RequestOutcom
         requested_blocks: chain.len() as u64,
         hit_blocks: sources.len() as u64,
         orphan_blocks: locations[held_count..].iter().filter(|nodes| !nodes.is_empty()).count() as u64,
-        local_blocks: sources.iter().filter(|source| **source == home.host.id).count() as u64,
+        local_blocks: sources.iter().filter(|source| **source == home.host().id).count() as u64,
         ..RequestOutcome::default()
     };
     let rest: Vec<usize> = (sources.len()..chain.len()).collect();
@@ -74,7 +57,7 @@ async fn run_request(world: &World, request: &SimulatedRequest) -> RequestOutcom
     let was_missed = rest.iter().all(|depth| locations[*depth].is_empty());
     let is_direct = was_missed && (rest.len() * PAYLOAD_BYTES) as u64 <= space_bytes;
     let targets = if is_direct {
-        rest.iter().map(|depth| (*depth, home.host.id)).collect()
+        rest.iter().map(|depth| (*depth, home.host().id)).collect()
     } else {
         plan_put(world, &home, &chain, rest).await
     };
@@ -82,7 +65,7 @@ async fn run_request(world: &World, request: &SimulatedRequest) -> RequestOutcom
     for (depth, target) in targets {
         if let Some(node) = put_block(world, target, &chain[depth], depth as u32).await {
             outcome.put_blocks += 1;
-            outcome.overflow_blocks += u64::from(node != home.host.id);
+            outcome.overflow_blocks += u64::from(node != home.host().id);
         }
     }
     outcome
@@ -108,9 +91,9 @@ async fn look_up(world: &World, home: &SimulatedPoolNode, chain: &[BlockId]) -> 
 
 fn locate(world: &World, home: &SimulatedPoolNode, id: &BlockId) -> Vec<NodeId> {
     let mut nodes = world.listed(id);
-    nodes.retain(|node| *node != home.host.id);
-    if home.store.contains(id).any() {
-        nodes.insert(0, home.host.id);
+    nodes.retain(|node| *node != home.host().id);
+    if home.store().contains(id).any() {
+        nodes.insert(0, home.host().id);
     }
     nodes
 }
@@ -124,13 +107,13 @@ async fn read_block(
 ) -> Option<NodeId> {
     for node in nodes.iter().copied().chain(locate(world, home, id)) {
         let Some(source) = world.running(node) else { continue };
-        let Some(lease) = source.store.get_host(id) else { continue };
+        let Some(lease) = source.store().get_host(id) else { continue };
         if lease[..id.key.0.len()] != id.key.0 {
             world.fail(format!("INV-BYTES: node {node} has served other bytes for {}", id.key));
         }
-        if node != home.host.id {
+        if node != home.host().id {
             if world.disturbances.has_remote_reads {
-                source.record_remote_read(id);
+                source.popular.record_remote_read(id);
             }
             world.send_block_from(node).await;
         }
@@ -148,7 +131,7 @@ async fn plan_put(
 ) -> Vec<(usize, NodeId)> {
     let locations = look_up(world, home, &chain[rest[0]..]).await;
     let new = rest.into_iter().zip(locations).filter(|(_, nodes)| nodes.is_empty());
-    let mut targets: Vec<(usize, NodeId)> = new.map(|(depth, _)| (depth, home.host.id)).collect();
+    let mut targets: Vec<(usize, NodeId)> = new.map(|(depth, _)| (depth, home.host().id)).collect();
     let mut end = targets.len();
     for part in home.overflow(NamespaceId::DEFAULT, targets.len() as u64, PAYLOAD_BYTES as u64) {
         let start = end.saturating_sub(part.bytes as usize / PAYLOAD_BYTES);
@@ -164,16 +147,17 @@ async fn plan_put(
 async fn put_block(world: &World, preferred: NodeId, id: &BlockId, depth: u32) -> Option<NodeId> {
     let node = writable_node(world, preferred)?;
     let deadline = (Instant::now() + PUT_TIMEOUT).into_std();
-    let mut slot = node.store.reserve(PAYLOAD_BYTES, deadline).await.ok()?;
+    let mut slot = node.store().reserve(PAYLOAD_BYTES, deadline).await.ok()?;
     slot.fill(0);
     slot[..id.key.0.len()].copy_from_slice(&id.key.0);
     let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth };
-    let outcome = node.store.put(*id, slot, meta, AckLevel::Host, deadline).await.ok()?;
+    node.incoming.record_client_put(id);
+    let outcome = node.store().put(*id, slot, meta, AckLevel::Host, deadline).await.ok()?;
     let mut state = world.state();
     state.removed.remove(id);
     // The node announces a new block before it answers.
-    state.directory.entry(*id).or_default().insert(node.host.id);
-    (!outcome.existed).then_some(node.host.id)
+    state.directory.entry(*id).or_default().insert(node.host().id);
+    (!outcome.existed).then_some(node.host().id)
 }
 
 fn writable_node(world: &World, preferred: NodeId) -> Option<SimulatedPoolNode> {

@@ -7,15 +7,11 @@
 //!
 //! ```text
 //! clients   requests as an engine makes them: lookup, reads, put
-//! world     the nodes, the directory and the events
-//! host      the network and the control state, as one node sees them
-//! checks    the invariants
+//! world     the nodes, the directory, the network, the events and the invariants
 //! seeded    scenarios with faults, from a seed
 //! ```
 
-mod checks;
 mod clients;
-mod host;
 mod seeded;
 mod world;
 
@@ -142,6 +138,6 @@ async fn run(world: &Arc<World>) -> Result<SimulationReport, String> {
     let (started, next_request) = tokio::sync::watch::channel(0);
     let (requests, ()) = tokio::join!(clients::run_requests(world, started), world.run_events(next_request));
     let report = SimulationReport { requests, ..world.count_transfers() };
-    checks::check_at_rest(world).await;
+    world::check_at_rest(world).await;
     world.violation().map_or(Ok(report), Err)
 }

@@ -3,8 +3,8 @@
 //! A transfer waits in the one queue, reads its block behind all reads of clients, and sends it with its purpose and its
 //! rank. It counts as a use on neither node (INV-RANK). What happens to the block meanwhile reaches the target afterwards.
 
-mod prefetch;
 mod queue;
+mod ranks;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,17 +14,15 @@ use hearth_cluster::assignment::NodeReplica;
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::COPY_PAUSE_MS;
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, v1};
-use hearth_store::{BlockCopy, EvictionReason, GetError, Lease, RankedBlock};
+use hearth_store::{BlockCopy, GetError, RankedBlock};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::prefetch::PrefetchPermits;
-pub use self::prefetch::PrefetchTarget;
 pub(crate) use self::queue::TARGET_BLOCKS_MAX;
 use self::queue::TransferQueue;
 use crate::CALL_BLOCKS_MAX;
-use crate::host::Host;
-use crate::node::PoolNode;
+use crate::context::NodeContext;
+use crate::host::{CopyAck, Host, OutgoingCopy};
 use crate::planted_bugs::PlantedBug;
 
 /// Longest time for reading a block, and again for sending it.
@@ -34,16 +32,16 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(COPY_PAUSE_MS);
 /// Time for which such a node is no target of moves and overflowing puts.
 const UNREACHABLE_PAUSE: Duration = Duration::from_secs(10);
 /// Longest wait for the directory to list copies.
-const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 /// First pause between two checks of the directory. It doubles, because each check of a storage node is a call.
 const LISTING_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The state that all transfers share.
-pub(crate) struct Transfers {
+/// The sending side of transfers.
+pub(crate) struct Transfers<H> {
+    node: Arc<NodeContext<H>>,
     queue: TransferQueue,
     /// The nodes that have not answered, with the time of the failure.
     failed_at: Mutex<BTreeMap<NodeId, Instant>>,
-    prefetch_permits: PrefetchPermits,
 }
 
 /// A block that is to be copied.
@@ -53,21 +51,6 @@ pub(crate) struct Transfer {
     pub(crate) target: NodeId,
     pub(crate) purpose: CopyPurpose,
     pub(crate) ack: AckLevel,
-}
-
-/// A copy that is ready to be sent.
-#[derive(Debug)]
-pub struct OutgoingCopy {
-    /// The receiver.
-    pub target: NodeId,
-    /// Why the copy is made.
-    pub purpose: CopyPurpose,
-    /// What the receiver waits for before it answers.
-    pub ack: AckLevel,
-    /// The block with its rank.
-    pub block: RankedBlock,
-    /// Its bytes.
-    pub lease: Lease,
 }
 
 /// The result of a transfer.
@@ -98,13 +81,9 @@ impl Transfer {
     }
 }
 
-impl Transfers {
-    pub(crate) fn new(window_bytes: u64) -> Self {
-        Self {
-            queue: TransferQueue::new(window_bytes),
-            failed_at: Mutex::default(),
-            prefetch_permits: PrefetchPermits::new(),
-        }
+impl<H: Host> Transfers<H> {
+    pub(crate) fn new(node: Arc<NodeContext<H>>) -> Self {
+        Self { queue: TransferQueue::new(node.config.window_bytes), failed_at: Mutex::default(), node }
     }
 
     /// Changes the rate of all transfers. Zero is the default.
@@ -117,11 +96,11 @@ impl Transfers {
         self.queue.count_waiting(&[CopyPurpose::Prefetch, CopyPurpose::Popular, CopyPurpose::Move])
     }
 
-    pub(crate) fn record_failure(&self, node: NodeId) {
+    fn record_failure(&self, node: NodeId) {
         self.failed_at.lock().insert(node, Instant::now());
     }
 
-    pub(crate) fn is_paused(&self, node: NodeId) -> bool {
+    fn is_paused(&self, node: NodeId) -> bool {
         self.failed_at.lock().get(&node).is_some_and(|at| at.elapsed() < FAILURE_PAUSE)
     }
 
@@ -136,11 +115,9 @@ impl Transfers {
         failed_at.retain(|_, at| at.elapsed() < UNREACHABLE_PAUSE);
         failed_at.keys().map(|node| node.0).collect()
     }
-}
 
-impl<H: Host> PoolNode<H> {
-    pub(crate) async fn run_transfer_queue(self: Arc<Self>) {
-        self.transfers.queue.run().await;
+    pub(crate) async fn run(self: Arc<Self>) {
+        self.queue.run().await;
     }
 
     /// Copies a block to another node when it is its turn.
@@ -148,11 +125,11 @@ impl<H: Host> PoolNode<H> {
     /// *Cancel safety*: the target may have stored the copy.
     pub(crate) async fn copy_block(&self, transfer: &Transfer) -> CopyOutcome {
         let Transfer { block: chosen, target, purpose, ack } = *transfer;
-        let _permit = self.transfers.queue.acquire(purpose, target, chosen.payload_len.into()).await;
-        if self.transfers.is_paused(target) {
+        let _permit = self.queue.acquire(purpose, target, chosen.payload_len.into()).await;
+        if self.is_paused(target) {
             return CopyOutcome::Unacknowledged;
         }
-        let read = self.store.read_copy(&chosen.id, (Instant::now() + COPY_TIMEOUT).into_std()).await;
+        let read = self.node.store.read_copy(&chosen.id, (Instant::now() + COPY_TIMEOUT).into_std()).await;
         let BlockCopy { lease, mut block } = match read {
             Ok(Some(copy)) => copy,
             Ok(None) | Err(GetError::Closed) => return CopyOutcome::Unneeded,
@@ -165,9 +142,9 @@ impl<H: Host> PoolNode<H> {
             block.rank.idle_ms = 0;
         }
         let copy = OutgoingCopy { target, purpose, ack, block, lease };
-        let status = match self.host.send_copy(copy, Instant::now() + COPY_TIMEOUT).await {
-            Ok(false) => return CopyOutcome::Stored,
-            Ok(true) => return CopyOutcome::AlreadyThere,
+        let status = match self.node.host.send_copy(copy, Instant::now() + COPY_TIMEOUT).await {
+            Ok(CopyAck { existed: false }) => return CopyOutcome::Stored,
+            Ok(CopyAck { existed: true }) => return CopyOutcome::AlreadyThere,
             Err(status) => status,
         };
         tracing::debug!(node = %target, block = %chosen.id.key, ?purpose, ?status, "cannot copy a block");
@@ -176,7 +153,7 @@ impl<H: Host> PoolNode<H> {
             BlockStatus::Full | BlockStatus::Overloaded => CopyOutcome::Full,
             BlockStatus::BadRequest | BlockStatus::TooLarge | BlockStatus::Corrupt => CopyOutcome::Refused,
             _ => {
-                self.transfers.record_failure(target);
+                self.record_failure(target);
                 CopyOutcome::Unacknowledged
             }
         }
@@ -192,13 +169,14 @@ impl<H: Host> PoolNode<H> {
             tokio::time::sleep_until(until.min(Instant::now() + pause)).await;
             pause *= 2;
             let ids: Vec<BlockId> = unlisted.iter().map(|at| copies[*at].block.id).collect();
-            let found = self.host.find_replicas(&ids).await.unwrap_or_default();
+            let found = self.node.host.find_replicas(&ids).await.unwrap_or_default();
             for (at, found) in unlisted.iter().zip(found) {
                 replicas[*at] = found;
             }
             // A block that this node no longer has need not wait.
             unlisted.retain(|at| {
-                !copies[*at].is_listed_in(&replicas[*at]) && self.store.contains(&copies[*at].block.id).any()
+                !copies[*at].is_listed_in(&replicas[*at])
+                    && self.node.store.contains(&copies[*at].block.id).any()
             });
         }
         replicas
@@ -210,7 +188,7 @@ impl<H: Host> PoolNode<H> {
         let mut used = Vec::new();
         let mut retained = Vec::new();
         for copy in copies {
-            match self.store.ranked(&copy.block.id) {
+            match self.node.store.ranked(&copy.block.id) {
                 Some(now) if copy.block.is_unchanged_in(&now) => {}
                 Some(now) => {
                     used.push((copy.target, now.id, now.rank));
@@ -218,7 +196,7 @@ impl<H: Host> PoolNode<H> {
                         retained.push((copy.target, now.id, now.rank));
                     }
                 }
-                None if self.was_removed(&copy.block.id) => removed.push(*copy),
+                None if self.node.was_removed(&copy.block.id) => removed.push(*copy),
                 None => {}
             }
         }
@@ -235,15 +213,8 @@ impl<H: Host> PoolNode<H> {
         }
         for (target, ids) in by_target {
             for ids in ids.chunks(CALL_BLOCKS_MAX) {
-                self.host.withdraw_copies(target, ids).await;
+                self.node.host.withdraw_copies(target, ids).await;
             }
         }
-    }
-
-    /// Whether a client has removed a block from this node.
-    pub(crate) fn was_removed(&self, id: &BlockId) -> bool {
-        let record = self.store.eviction_records(&[*id]).pop().flatten();
-        record.is_some_and(|record| record.reason == EvictionReason::Removed)
-            && !PlantedBug::RemovedBlockKept.is_on()
     }
 }

@@ -13,7 +13,9 @@ use crate::error::OpenError;
 use crate::nvme::format::{BlockEntry, ExtentEntry, StoreId};
 
 /// The format of folder, index and records that this build reads and writes.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
+/// The earliest format that this build reads. Its entries lack the last use.
+const FORMAT_MIN: u32 = 3;
 const INDEX_FOLDER: &str = "index.db";
 /// The index of builds from before version 0.1.0, which also numbered their formats from 1. The name identifies such an index
 /// without opening it, which would change its files.
@@ -130,13 +132,18 @@ impl RocksDiskIndex {
         if found > FORMAT {
             return Err(OpenError::NewerFormat { dir: self.dir.clone(), found, supported: FORMAT });
         }
-        if found < FORMAT {
+        if found < FORMAT_MIN {
             return Err(self.damaged("it has an earlier format"));
         }
         let found = self.read_u64(EXTENT_BYTES_KEY)?.ok_or_else(|| self.damaged("it has no extent size"))?;
         let configured = create_options.extent_bytes;
         if found != configured {
             return Err(OpenError::ExtentBytesChanged { dir: self.dir.clone(), found, configured });
+        }
+        if format < u64::from(FORMAT) {
+            // An earlier build must refuse the index from now on, because it cannot read new entries.
+            let put = self.db().put_opt(FORMAT_KEY, u64::from(FORMAT).to_le_bytes(), &synced());
+            put.map_err(|error| open_error(&self.dir, &error))?;
         }
         Ok(())
     }
@@ -320,7 +327,7 @@ mod tests {
         drop(disk_index);
         let error = open(dir.path()).err().unwrap();
         assert!(matches!(error, OpenError::NewerFormat { found: 9, supported: FORMAT, .. }), "{error}");
-        assert!(error.to_string().contains("format 9") && error.to_string().contains("format 3"), "{error}");
+        assert!(error.to_string().contains("format 9") && error.to_string().contains("format 4"), "{error}");
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! The write budget: a token bucket for the bytes that are written to NVMe, and the blocks that wait for it.
 //!
-//! Waiting blocks stay in the arena, where they are read and evicted like any other. They are written by priority, and
-//! then by their position in their chain. A block is therefore not written while one before it waits, so the disk has the
-//! starts of chains. Those are also the blocks that the most requests read. This module has no clock: callers pass the time.
+//! Waiting blocks stay in the arena, where they are read and evicted like any other. They are written by priority, demoted
+//! ones last, and then by their position in their chain. A block is therefore not written while one before it waits, unless
+//! a client has given it a higher priority than that one. The disk has the starts of chains, which are also the blocks that
+//! the most requests read. This module has no clock: callers pass the time.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -20,6 +20,8 @@ const FREE_STEPS: u64 = 16;
 /// The free capacity, in steps, with which a full node is weighted. It is above zero, because a full node can store a
 /// block by evicting others.
 const FULL_STEP: f64 = 0.25;
+/// Up to 1/N of a full node is unused, where N is this value: the gaps between its records.
+const GAPS_DIVISOR: u64 = 64;
 
 /// A node that serves blocks, with the properties that assignment uses.
 #[derive(Clone, Debug)]
@@ -74,6 +76,7 @@ pub struct ReplicaAssignment {
     by_id: FxHashMap<NodeId, usize>,
     /// Number of nodes that accept durable replicas, or any replicas if no node is durable.
     accepting_count: usize,
+    emptiest: Option<NodeId>,
 }
 
 #[derive(Clone, Debug)]
@@ -118,7 +121,34 @@ impl ReplicaAssignment {
         nodes.dedup_by_key(|candidate| candidate.node);
         let by_id = nodes.iter().enumerate().map(|(index, candidate)| (candidate.node, index)).collect();
         let accepting_count = nodes.iter().filter(|candidate| candidate.accepts_blocks).count();
-        Self { nodes, by_id, accepting_count }
+        let mut assignment = Self { nodes, by_id, accepting_count, emptiest: None };
+        assignment.emptiest = assignment.find_emptiest(storage_nodes);
+        assignment
+    }
+
+    fn find_emptiest(&self, storage_nodes: &[CandidateNode]) -> Option<NodeId> {
+        let mut emptiest = None;
+        let mut most_free_bytes = 0;
+        for candidate in storage_nodes {
+            let free_bytes = candidate.capacity_bytes.saturating_sub(candidate.used_bytes);
+            let is_accepting = self.find(candidate.node).is_some_and(|node| node.accepts_blocks);
+            if is_accepting && free_bytes > most_free_bytes.max(candidate.capacity_bytes / GAPS_DIVISOR) {
+                emptiest = Some(candidate.node);
+                most_free_bytes = free_bytes;
+            }
+        }
+        emptiest
+    }
+
+    /// The node with the most free space among those that accept replicas; `None` if all are full.
+    pub fn emptiest(&self) -> Option<NodeId> {
+        self.emptiest
+    }
+
+    /// Whether a node is in the zone of one of `others`.
+    pub fn shares_zone(&self, node: NodeId, others: &[NodeId]) -> bool {
+        let Some(own) = self.find(node) else { return false };
+        others.iter().filter_map(|other| self.find(*other)).any(|other| other.zone == own.zone)
     }
 
     /// Returns the nodes that should store a block. The list begins with those of `current_nodes` that can keep the

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hearth_proto::{BlockDelta, BlockId};
 use hearth_store::{EvictionReason, RankedBlock, Store};
 
-use super::world::{SimulatedPoolNode, World};
+use super::{SimulatedPoolNode, World};
 
 /// Time after the last request in which all transfers and exchanges of ranks end.
 const REST: Duration = Duration::from_secs(20);
@@ -16,14 +16,14 @@ const AGE_TOLERANCE_MS: u64 = 1_500;
 pub(super) fn check_releases(world: &World, node: &SimulatedPoolNode, deltas: &[BlockDelta]) {
     for delta in deltas.iter().filter(|delta| !delta.added) {
         let id = &delta.id;
-        if !matches!(reason_of(&node.store, id), Some(EvictionReason::Moved | EvictionReason::CopyUnused)) {
+        if !matches!(reason_of(node.store(), id), Some(EvictionReason::Moved | EvictionReason::CopyUnused)) {
             continue;
         }
         let state = world.state();
         let others: Vec<&Store> = state
             .nodes
             .iter()
-            .filter(|other| other.record.node_id != node.host.id.0)
+            .filter(|other| other.record.node_id != node.host().id.0)
             .map(|other| &other.store)
             .collect();
         // Another node may have evicted its copy by now, or a client may have removed it.
@@ -32,21 +32,22 @@ pub(super) fn check_releases(world: &World, node: &SimulatedPoolNode, deltas: &[
         });
         let is_stored = others.iter().any(|store| store.contains(id).any());
         let is_listed =
-            state.directory.get(id).is_some_and(|nodes| nodes.iter().any(|other| *other != node.host.id));
+            state.directory.get(id).is_some_and(|nodes| nodes.iter().any(|other| *other != node.host().id));
         drop(state);
         if !was_dropped && !is_stored {
-            world.fail(format!("INV-ACK: node {} has released the last copy of {}", node.host.id, id.key));
+            world.fail(format!("INV-ACK: node {} has released the last copy of {}", node.host().id, id.key));
         } else if !was_dropped && !is_listed {
             world.fail(format!(
                 "a lookup finds no copy of {}, which node {} has released",
-                id.key, node.host.id
+                id.key,
+                node.host().id
             ));
         }
     }
 }
 
 /// Lets the cluster come to rest, and checks its blocks.
-pub(super) async fn check_at_rest(world: &World) {
+pub(in crate::simulation) async fn check_at_rest(world: &World) {
     tokio::time::sleep(REST).await;
     let state = world.state();
     let nodes: Vec<SimulatedPoolNode> = state
@@ -61,7 +62,7 @@ pub(super) async fn check_at_rest(world: &World) {
     // A lost message or a stopped node may leave a copy with an older rank, or one that was to be withdrawn.
     let is_undisturbed = world.disturbances.loss == 0.0 && world.scenario.events.is_empty();
     for (id, used_at) in used_at {
-        let copies: Vec<RankedBlock> = nodes.iter().filter_map(|node| node.store.ranked(&id)).collect();
+        let copies: Vec<RankedBlock> = nodes.iter().filter_map(|node| node.store().ranked(&id)).collect();
         let idle_ms = used_at.elapsed().as_millis() as u64;
         if let Some(copy) = copies.iter().find(|copy| copy.rank.idle_ms + AGE_TOLERANCE_MS < idle_ms) {
             world.fail(format!(

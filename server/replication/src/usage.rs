@@ -1,6 +1,7 @@
 //! This node's part in the figures of the whole cache, for its status and its metrics.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_pool::DecayingSum;
@@ -8,9 +9,11 @@ use hearth_proto::{NodeId, v1};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::PoolNode;
+use crate::context::NodeContext;
 use crate::counters::SharedCount;
 use crate::host::Host;
+use crate::moves::Moves;
+use crate::popular::PopularCopies;
 
 /// Half-life of the recent figures.
 const HALF_LIFE: Duration = Duration::from_secs(300);
@@ -20,9 +23,11 @@ const SLOW_REPORT_LIFETIME: Duration = Duration::from_secs(60);
 const SLOW_NODES_MAX: usize = 8;
 
 /// Counters since the start, and recent figures.
-#[derive(Default)]
-pub(super) struct PoolUsage {
-    pub(super) overflow_bytes: SharedCount,
+pub struct PoolUsage<H> {
+    node: Arc<NodeContext<H>>,
+    moves: Arc<Moves<H>>,
+    popular: Arc<PopularCopies<H>>,
+    pub(crate) overflow_bytes: SharedCount,
     avoidable_evictions: SharedCount,
     recent: Mutex<RecentUsage>,
     /// The time of the last report about each node that was ever slow.
@@ -44,33 +49,49 @@ impl Default for RecentUsage {
     }
 }
 
-impl<H: Host> PoolNode<H> {
+impl<H: Host> PoolUsage<H> {
+    pub(crate) fn new(
+        node: Arc<NodeContext<H>>,
+        moves: Arc<Moves<H>>,
+        popular: Arc<PopularCopies<H>>,
+    ) -> Self {
+        Self {
+            node,
+            moves,
+            popular,
+            overflow_bytes: SharedCount::default(),
+            avoidable_evictions: SharedCount::default(),
+            recent: Mutex::default(),
+            slow_nodes: Mutex::default(),
+        }
+    }
+
     /// Records the nodes that a client finds slow. Ids of unknown nodes are ignored.
     pub fn record_slow_nodes(&self, node_ids: &[u64]) {
         for id in node_ids.iter().take(SLOW_NODES_MAX) {
-            if self.host.node(NodeId(*id)).is_some() {
-                self.usage.slow_nodes.lock().insert(*id, Instant::now());
+            if self.node.host.node(NodeId(*id)).is_some() {
+                self.slow_nodes.lock().insert(*id, Instant::now());
             }
         }
     }
 
     /// The nodes that a client has found slow since this node started.
     pub fn ever_slow_node_ids(&self) -> Vec<u64> {
-        self.usage.slow_nodes.lock().keys().copied().collect()
+        self.slow_nodes.lock().keys().copied().collect()
     }
 
     /// Payload bytes of the puts that this node has directed to other nodes.
     pub fn overflow_bytes(&self) -> u64 {
-        self.usage.overflow_bytes.value()
+        self.overflow_bytes.value()
     }
 
     /// This node's figures.
     pub fn status(&self) -> v1::PoolStatus {
-        let tier = self.store.last_tier();
-        let now = self.started_at.elapsed();
-        let popular_copy_bytes = self.popular_copy_bytes();
-        let recent = self.usage.recent.lock();
-        let slow_nodes = self.usage.slow_nodes.lock();
+        let tier = self.node.store.last_tier();
+        let now = self.node.started_at.elapsed();
+        let popular_copy_bytes = self.popular.copy_bytes();
+        let recent = self.recent.lock();
+        let slow_nodes = self.slow_nodes.lock();
         let still_slow = slow_nodes.iter().filter(|(_, at)| at.elapsed() < SLOW_REPORT_LIFETIME);
         v1::PoolStatus {
             capacity_bytes: tier.capacity_bytes,
@@ -78,17 +99,17 @@ impl<H: Host> PoolNode<H> {
             recent_evictions: recent.evictions.value(now),
             recent_evicted_idle_ms: recent.evicted_idle_ms.value(now),
             moved_bytes: self.moves.moved_bytes.value(),
-            avoidable_evictions: self.usage.avoidable_evictions.value(),
+            avoidable_evictions: self.avoidable_evictions.value(),
             popular_copy_bytes,
             slow_node_ids: still_slow.map(|(id, _)| *id).collect(),
         }
     }
 
     /// Counts the evictions since the previous call. They were avoidable if a target could store the next victim.
-    pub(super) fn record_evictions(&self) {
-        let tier = self.store.last_tier();
-        let now = self.started_at.elapsed();
-        let mut recent = self.usage.recent.lock();
+    pub(crate) fn record_evictions(&self) {
+        let tier = self.node.store.last_tier();
+        let now = self.node.started_at.elapsed();
+        let mut recent = self.recent.lock();
         let count = tier.evictions - recent.counted_evictions;
         let idle_ms = tier.evicted_idle_ms - recent.counted_idle_ms;
         recent.counted_evictions = tier.evictions;
@@ -97,10 +118,10 @@ impl<H: Host> PoolNode<H> {
         recent.evicted_idle_ms.add(idle_ms, now);
         drop(recent);
         if count > 0
-            && let Some(lowest) = self.lowest_rank()
-            && self.with_member(|member, _, _| member.target_for(&lowest, |_| true).is_some())
+            && let Some(lowest) = self.node.lowest_rank()
+            && self.node.with_member(|member, _, _| member.target_for(&lowest, |_| true).is_some())
         {
-            self.usage.avoidable_evictions.add(count);
+            self.avoidable_evictions.add(count);
         }
     }
 }

@@ -1,5 +1,8 @@
 //! The nodes of the simulated cluster, its directory, and the events that change them.
 
+mod checks;
+mod host;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +20,16 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::host::SimulatedHost;
-use super::{ClusterEvent, Disturbances, Scenario, SimulationReport, checks};
-use crate::node::{PoolConfig, PoolNode};
+pub(super) use self::checks::check_at_rest;
+use self::host::SimulatedHost;
+use super::{ClusterEvent, Disturbances, Scenario, SimulationReport};
+use crate::context::PoolConfig;
+use crate::node::PoolNode;
 
 /// The payload of every block: with its footer, one sector.
 pub(super) const PAYLOAD_BYTES: usize = SECTOR_BYTES - RECORD_FOOTER_BYTES;
+/// Time that a message without a block takes.
+pub(super) const LATENCY: Duration = Duration::from_millis(1);
 /// The defaults of `hearthd`: the time until a silent node counts as down, and then until its replicas are repaired.
 const FAILURE_DETECTION: Duration = Duration::from_secs(3);
 const REPAIR_GRACE: Duration = Duration::from_secs(10);
@@ -192,6 +199,22 @@ impl World {
         }
     }
 
+    /// Removes a block as a client does, from the nodes on which the directory lists it.
+    async fn remove_block(&self, id: &BlockId) {
+        let stores: Vec<_> = self.listed(id).into_iter().filter_map(|node| self.running(node)).collect();
+        let has_unlisted_copy = {
+            let state = self.state();
+            state.nodes.iter().filter(|node| node.store.contains(id).any()).count() > stores.len()
+        };
+        for node in &stores {
+            node.store().remove(id).await;
+        }
+        // A client cannot remove what the directory does not list yet.
+        if !has_unlisted_copy {
+            self.state().removed.insert(*id);
+        }
+    }
+
     async fn drain(&self, index: usize) {
         self.set_node_state(index, NodeState::Draining);
         let store = self.state().nodes[index].store.clone();
@@ -266,9 +289,9 @@ impl World {
         let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel();
         let take = async {
             loop {
-                pool.store.deltas_ready().await;
+                pool.store().deltas_ready().await;
                 let mut deltas = Vec::new();
-                pool.store.take_deltas(usize::MAX, &mut deltas);
+                pool.store().take_deltas(usize::MAX, &mut deltas);
                 pool.observe_deltas(&deltas);
                 checks::check_releases(&self, &pool, &deltas);
                 let lag = Duration::from_millis(self.state().rng.random_range(DIRECTORY_LAG_MS));
@@ -278,7 +301,7 @@ impl World {
         let apply = async {
             while let Some((due_at, deltas)) = reports.recv().await {
                 tokio::time::sleep_until(due_at).await;
-                self.state().apply_deltas(pool.host.id, &deltas);
+                self.state().apply_deltas(pool.host().id, &deltas);
             }
         };
         tokio::join!(take, apply);

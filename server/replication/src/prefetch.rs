@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use super::{CopyOutcome, Transfer};
+use crate::context::NodeContext;
 use crate::host::Host;
-use crate::node::PoolNode;
+use crate::transfer::{CopyOutcome, Transfer, Transfers};
 
 /// Maximum number of blocks that this node prefetches at a time for all callers. The limit leaves most of the disk and
 /// network bandwidth to engines.
@@ -34,7 +34,18 @@ pub struct PrefetchTarget {
     pub tier: LocalTier,
 }
 
-impl<H: Host> PoolNode<H> {
+/// Carries out the prefetches for the blocks of one node.
+pub struct Prefetcher<H> {
+    node: Arc<NodeContext<H>>,
+    transfers: Arc<Transfers<H>>,
+    permits: PrefetchPermits,
+}
+
+impl<H: Host> Prefetcher<H> {
+    pub(crate) fn new(node: Arc<NodeContext<H>>, transfers: Arc<Transfers<H>>) -> Self {
+        Self { node, transfers, permits: PrefetchPermits::new() }
+    }
+
     /// Brings blocks of this node to a target in the order of their chain, and returns the result for each.
     ///
     /// *Cancel safety*: a dropped call stops. Blocks that have arrived stay where they are.
@@ -49,23 +60,11 @@ impl<H: Host> PoolNode<H> {
             LocalTier::Nvme => target.node.nvme_capacity_bytes,
         };
         // A block is useless without those before it, so the start of the chain is taken.
-        let fitting = blocks[..self.count_fitting(&blocks, capacity_bytes / TIER_DIVISOR)].to_vec();
+        let fitting = blocks[..self.node.count_fitting(&blocks, capacity_bytes / TIER_DIVISOR)].to_vec();
         let prefetches = stream::iter(fitting).map(|id| self.prefetch_by(id, target, deadline));
         let mut outcomes: Vec<PrefetchOutcome> = prefetches.buffered(NAMESPACE_IN_FLIGHT_MAX).collect().await;
         outcomes.resize(blocks.len(), PrefetchOutcome::Full);
         outcomes
-    }
-
-    /// Returns how many of the first blocks fit into `space_bytes` together. Blocks that are not stored take no space.
-    pub(crate) fn count_fitting(&self, ids: &[BlockId], space_bytes: u64) -> usize {
-        let mut total_bytes = 0;
-        for (index, id) in ids.iter().enumerate() {
-            total_bytes += u64::from(self.store.payload_len(id).unwrap_or(0));
-            if total_bytes > space_bytes {
-                return index;
-            }
-        }
-        ids.len()
     }
 
     async fn prefetch_by(&self, id: BlockId, target: &PrefetchTarget, deadline: Instant) -> PrefetchOutcome {
@@ -79,19 +78,19 @@ impl<H: Host> PoolNode<H> {
         target: &PrefetchTarget,
         deadline: Instant,
     ) -> PrefetchOutcome {
-        let _permits = self.transfers.prefetch_permits.acquire(id.namespace).await;
+        let _permits = self.permits.acquire(id.namespace).await;
         // An engine is about to need the block.
-        if !self.store.mark_used(&id) {
+        if !self.node.store.mark_used(&id) {
             return PrefetchOutcome::NotStored;
         }
-        if NodeId(target.node.node_id) != self.host.node_id() {
+        if NodeId(target.node.node_id) != self.node.host.node_id() {
             return self.prefetch_elsewhere(id, target).await;
         }
         if target.tier == LocalTier::Nvme {
             // Memory is faster than requested.
             return PrefetchOutcome::Ready;
         }
-        match self.store.prefetch(&id, deadline.into_std()).await {
+        match self.node.store.prefetch(&id, deadline.into_std()).await {
             Ok(GetOutcome::Hit(_)) => PrefetchOutcome::Ready,
             Ok(GetOutcome::Miss(_)) => PrefetchOutcome::NotStored,
             Err(_) => PrefetchOutcome::Failed,
@@ -99,12 +98,12 @@ impl<H: Host> PoolNode<H> {
     }
 
     async fn prefetch_elsewhere(&self, id: BlockId, target: &PrefetchTarget) -> PrefetchOutcome {
-        let Some(block) = self.store.ranked(&id) else { return PrefetchOutcome::NotStored };
+        let Some(block) = self.node.store.ranked(&id) else { return PrefetchOutcome::NotStored };
         let ack = if target.tier == LocalTier::Nvme { AckLevel::Durable } else { AckLevel::Host };
         let transfer =
             Transfer { block, target: NodeId(target.node.node_id), purpose: CopyPurpose::Prefetch, ack };
-        let outcome = self.copy_block(&transfer).await;
-        self.correct_copies(&[transfer]).await;
+        let outcome = self.transfers.copy_block(&transfer).await;
+        self.transfers.correct_copies(&[transfer]).await;
         match outcome {
             CopyOutcome::Stored | CopyOutcome::AlreadyThere => PrefetchOutcome::Ready,
             CopyOutcome::Unneeded => PrefetchOutcome::NotStored,
@@ -116,14 +115,14 @@ impl<H: Host> PoolNode<H> {
 
 /// Limits the blocks in flight. A block first waits among those of its namespace, so only a few blocks of each namespace are
 /// ahead of it in the queue of the node.
-pub(super) struct PrefetchPermits {
+struct PrefetchPermits {
     node: Semaphore,
     /// Only operators create namespaces, so entries are not removed.
     namespaces: Mutex<BTreeMap<NamespaceId, Arc<Semaphore>>>,
 }
 
 impl PrefetchPermits {
-    pub(super) fn new() -> Self {
+    fn new() -> Self {
         Self { node: Semaphore::new(IN_FLIGHT_MAX), namespaces: Mutex::default() }
     }
 

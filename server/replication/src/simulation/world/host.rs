@@ -12,23 +12,19 @@ use hearth_store::{PutMeta, PutOrigin};
 use rand::Rng;
 use tokio::time::Instant;
 
-use super::clients;
-use super::world::{SimulatedPoolNode, World};
-use crate::host::Host;
+use super::{LATENCY, SimulatedPoolNode, World};
+use crate::host::{CopyAck, Host, OutgoingCopy};
 use crate::incoming::IncomingCopy;
-use crate::transfer::OutgoingCopy;
 
-/// Time that a message without a block takes.
-pub(super) const LATENCY: Duration = Duration::from_millis(1);
 /// Time after which a call without an answer fails.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for reading a block from a busy disk, and for writing it durably.
 const DISK_READ_TIME: Duration = Duration::from_millis(10);
 const DISK_WRITE_TIME: Duration = Duration::from_millis(25);
 
-pub(super) struct SimulatedHost {
+pub(in crate::simulation) struct SimulatedHost {
     pub(super) world: Arc<World>,
-    pub(super) id: NodeId,
+    pub(in crate::simulation) id: NodeId,
 }
 
 impl SimulatedHost {
@@ -48,7 +44,7 @@ impl SimulatedHost {
         target: &SimulatedPoolNode,
         copy: &OutgoingCopy,
         deadline: Instant,
-    ) -> Result<bool, BlockStatus> {
+    ) -> Result<CopyAck, BlockStatus> {
         let OutgoingCopy { block, lease, purpose, ack, .. } = copy;
         let incoming = IncomingCopy {
             id: block.id,
@@ -58,15 +54,15 @@ impl SimulatedHost {
             is_pinned: block.is_pinned,
             ack: *ack,
         };
-        target.admit_copy(&incoming)?;
+        target.incoming.admit(&incoming)?;
         let mut slot =
-            target.store.reserve(lease.len(), deadline.into_std()).await.map_err(|_| BlockStatus::Full)?;
+            target.store().reserve(lease.len(), deadline.into_std()).await.map_err(|_| BlockStatus::Full)?;
         slot.copy_from_slice(lease);
         let meta = PutMeta { crc32: lease.crc32(), retention: block.rank.retention(), depth: block.depth };
         let origin = PutOrigin::Copy(*purpose, block.rank);
-        let put = target.store.put_with(block.id, slot, meta, *ack, origin, deadline.into_std()).await;
-        target.finish_copy(&incoming, put.is_ok());
-        put.map(|outcome| outcome.existed).map_err(|_| BlockStatus::BadRequest)
+        let put = target.store().put_with(block.id, slot, meta, *ack, origin, deadline.into_std());
+        let outcome = target.incoming.store(&incoming, put).await.map_err(|_| BlockStatus::BadRequest)?;
+        Ok(CopyAck { existed: outcome.existed })
     }
 }
 
@@ -149,27 +145,27 @@ impl Host for SimulatedHost {
     }
 
     async fn report_space(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
-        let answer = self.deliver(self.coordinator()?).await?.coordinate(report);
+        let answer = self.deliver(self.coordinator()?).await?.reports.coordinate(report);
         self.deliver(self.id).await?;
         Some(answer)
     }
 
-    async fn send_copy(&self, copy: OutgoingCopy, deadline: Instant) -> Result<bool, BlockStatus> {
+    async fn send_copy(&self, copy: OutgoingCopy, deadline: Instant) -> Result<CopyAck, BlockStatus> {
         tokio::time::sleep(DISK_READ_TIME).await;
         self.world.send_block_from(self.id).await;
         let is_removed = self.world.state().rng.random_bool(self.world.disturbances.removal);
         if is_removed {
-            clients::remove_block(&self.world, &copy.block.id).await;
+            self.world.remove_block(&copy.block.id).await;
         }
         let target = self.deliver(copy.target).await.ok_or(BlockStatus::Disconnected)?;
-        let existed = Self::receive_copy(&target, &copy, deadline).await?;
-        if copy.purpose == CopyPurpose::Move && !existed {
+        let ack = Self::receive_copy(&target, &copy, deadline).await?;
+        if copy.purpose == CopyPurpose::Move && !ack.existed {
             self.world.state().moved_blocks += 1;
         }
         tokio::time::sleep(DISK_WRITE_TIME).await;
         // The target may have stopped before its answer.
         self.deliver(copy.target).await.ok_or(BlockStatus::Disconnected)?;
-        Ok(existed)
+        Ok(ack)
     }
 
     async fn update_ranks(
@@ -178,21 +174,21 @@ impl Host for SimulatedHost {
         source: v1::RankSource,
         updates: &[(BlockId, v1::BlockRank)],
     ) -> Option<Vec<u32>> {
-        let absent = self.deliver(target).await?.update_ranks(source, updates);
+        let absent = self.deliver(target).await?.ranks.update_ranks(source, updates);
         self.deliver(self.id).await?;
         Some(absent)
     }
 
     async fn withdraw_copies(&self, target: NodeId, ids: &[BlockId]) {
         if let Some(target) = self.deliver(target).await {
-            target.remove_withdrawn(ids).await;
+            target.incoming.remove_withdrawn(ids).await;
         }
     }
 
     async fn request_popular_copies(&self, source: NodeId, ids: &[BlockId], bytes_max: u64) {
         if let Some(source) = self.deliver(source).await {
             // The source may stop, and then never answers.
-            let sent = source.send_popular_copies(self.id, ids.to_vec(), bytes_max);
+            let sent = source.popular.send_copies(self.id, ids.to_vec(), bytes_max);
             tokio::time::timeout(CALL_TIMEOUT, sent).await.ok();
         }
     }

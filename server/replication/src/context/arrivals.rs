@@ -1,0 +1,87 @@
+//! The copies that have just arrived from other nodes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use hearth_proto::{BlockId, CopyPurpose, NamespaceId};
+use rustc_hash::FxHashMap;
+use tokio::time::Instant;
+
+/// Time for which an arrival is remembered. By then, the source of a move has released its copy or has given up.
+const ARRIVAL_LIFETIME: Duration = Duration::from_secs(10);
+/// Time after an arrival for which the coordinator may still count a moved block on its source.
+const STALE_REPORT_TIME: Duration = Duration::from_secs(4);
+/// Number of remembered arrivals. With more, the oldest ones are forgotten early.
+const ARRIVALS_MAX: usize = 262_144;
+
+#[derive(Default)]
+pub(crate) struct Arrivals {
+    by_id: FxHashMap<BlockId, Arrival>,
+    order: VecDeque<(Instant, BlockId)>,
+}
+
+#[derive(Clone, Copy)]
+struct Arrival {
+    at: Instant,
+    purpose: CopyPurpose,
+    charged_bytes: u64,
+    /// Whether a client has put the block here since.
+    is_claimed: bool,
+}
+
+impl Arrivals {
+    /// Why a block has just arrived; `None` if no copy of it has.
+    pub(crate) fn purpose_of(&self, id: &BlockId) -> Option<CopyPurpose> {
+        let arrival = self.by_id.get(id)?;
+        (arrival.at.elapsed() < ARRIVAL_LIFETIME).then_some(arrival.purpose)
+    }
+
+    /// The bytes of each namespace that the latest reports of other nodes may still include.
+    pub(crate) fn recently_moved_bytes(&self) -> BTreeMap<NamespaceId, u64> {
+        let now = Instant::now();
+        let mut sums = BTreeMap::new();
+        for (at, id) in self.order.iter().rev().take_while(|(at, _)| now < *at + STALE_REPORT_TIME) {
+            if let Some(arrival) = self.by_id.get(id)
+                && arrival.at == *at
+                && arrival.purpose == CopyPurpose::Move
+            {
+                *sums.entry(id.namespace).or_default() += arrival.charged_bytes;
+            }
+        }
+        sums
+    }
+
+    /// Records that a client relies on this node for a block, so that the sender of its copy cannot withdraw it.
+    pub(crate) fn claim(&mut self, id: &BlockId) {
+        if let Some(arrival) = self.by_id.get_mut(id) {
+            arrival.is_claimed = true;
+        }
+    }
+
+    pub(crate) fn is_claimed(&self, id: &BlockId) -> bool {
+        self.by_id.get(id).is_some_and(|arrival| arrival.is_claimed)
+    }
+
+    pub(crate) fn remove(&mut self, id: &BlockId) {
+        self.by_id.remove(id);
+    }
+
+    pub(crate) fn insert(&mut self, id: BlockId, purpose: CopyPurpose, charged_bytes: u64) {
+        let now = Instant::now();
+        self.forget_old(now);
+        self.by_id.insert(id, Arrival { at: now, purpose, charged_bytes, is_claimed: false });
+        self.order.push_back((now, id));
+    }
+
+    fn forget_old(&mut self, now: Instant) {
+        while let Some((at, id)) = self.order.front().copied()
+            && (now >= at + ARRIVAL_LIFETIME || self.order.len() >= ARRIVALS_MAX)
+        {
+            self.order.pop_front();
+            // The block may have arrived again since.
+            if self.by_id.get(&id).is_some_and(|arrival| arrival.at == at) {
+                self.by_id.remove(&id);
+            }
+        }
+    }
+}

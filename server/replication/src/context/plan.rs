@@ -1,0 +1,51 @@
+//! The policy and the state of the nodes, which determine which replicas are missing.
+
+use hearth_cluster::ReplicationPolicy;
+use hearth_cluster::assignment::{NodeReplica, ReplicaAssignment, ReplicaShortage};
+use hearth_proto::v1::NodeState;
+use hearth_proto::{BlockId, Fingerprint, NamespaceId, NodeId};
+
+use crate::host::Host;
+
+/// The cluster at one moment.
+#[derive(Default)]
+pub(crate) struct ReplicationPlan {
+    pub(crate) policy: ReplicationPolicy,
+    /// Empty unless the plan is active.
+    pub(crate) assignment: ReplicaAssignment,
+    /// Whether there can be work: the policy requires replicas, or this node is draining.
+    pub(crate) is_active: bool,
+    pub(crate) is_draining: bool,
+    pub(crate) draining_nodes: Vec<NodeId>,
+    /// Number of the other nodes that are up.
+    pub(crate) peer_count: usize,
+}
+
+impl ReplicationPlan {
+    pub(crate) fn new(host: &impl Host, policy: ReplicationPolicy) -> Self {
+        let own = host.node_id();
+        let mut plan = Self { policy, ..Self::default() };
+        for node in host.nodes() {
+            match node.state() {
+                NodeState::Draining => plan.draining_nodes.push(NodeId(node.node_id)),
+                NodeState::Up if node.node_id != own.0 => plan.peer_count += 1,
+                _ => {}
+            }
+        }
+        plan.is_draining = plan.draining_nodes.contains(&own);
+        plan.is_active = host.is_registered() && (plan.is_draining || plan.policy.replicas_max() > 1);
+        if plan.is_active {
+            plan.assignment = host.assignment();
+        }
+        plan
+    }
+
+    /// Whether the blocks of a namespace that this node has should have a replica on another one.
+    pub(crate) fn needs_other_replicas(&self, namespace: NamespaceId) -> bool {
+        self.is_draining || self.policy.replicas_of(namespace) > 1
+    }
+
+    pub(crate) fn find_shortage(&self, id: &BlockId, replicas: &[NodeReplica]) -> Option<ReplicaShortage> {
+        self.assignment.find_shortage(&Fingerprint::of(id), replicas, self.policy.replicas_of(id.namespace))
+    }
+}

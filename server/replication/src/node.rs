@@ -1,0 +1,172 @@
+//! One node of the pool: its parts, and the events and questions that concern several of them.
+
+use std::sync::Arc;
+
+use hearth_proto::limits::{BLOCK_BYTES_MAX, RECORD_FOOTER_BYTES, SECTOR_BYTES};
+use hearth_proto::{BlockDelta, BlockKey, NamespaceId, v1};
+use hearth_store::Store;
+
+use crate::context::{NodeContext, PoolConfig};
+use crate::counters::ReplicationCounters;
+use crate::host::Host;
+use crate::incoming::IncomingCopies;
+use crate::moves::Moves;
+use crate::popular::PopularCopies;
+use crate::prefetch::Prefetcher;
+use crate::ranks::RankExchange;
+use crate::repair::Repairs;
+use crate::reports::SpaceReports;
+use crate::transfer::Transfers;
+use crate::usage::PoolUsage;
+
+/// The part of one node in the pool of all stores.
+pub struct PoolNode<H> {
+    /// Accepts or refuses the copies of other nodes.
+    pub incoming: IncomingCopies<H>,
+    /// Copies the blocks that are read often.
+    pub popular: Arc<PopularCopies<H>>,
+    /// Brings blocks to where engines will need them.
+    pub prefetcher: Prefetcher<H>,
+    /// Takes uses and retentions, and passes them on.
+    pub ranks: Arc<RankExchange<H>>,
+    /// Exchanges free space and quotas with the coordinator.
+    pub reports: Arc<SpaceReports<H>>,
+    /// The figures for status and metrics.
+    pub usage: Arc<PoolUsage<H>>,
+    node: Arc<NodeContext<H>>,
+    transfers: Arc<Transfers<H>>,
+    repairs: Arc<Repairs<H>>,
+    moves: Arc<Moves<H>>,
+}
+
+impl<H: Host> PoolNode<H> {
+    /// Creates the node. It starts its work with [`PoolNode::run`].
+    pub fn new(host: H, store: Store, config: PoolConfig) -> Arc<Self> {
+        let node = Arc::new(NodeContext::new(host, store, config));
+        let transfers = Arc::new(Transfers::new(node.clone()));
+        let repairs = Arc::new(Repairs::new(node.clone(), transfers.clone()));
+        let moves = Arc::new(Moves::new(node.clone(), transfers.clone()));
+        let popular = Arc::new(PopularCopies::new(node.clone(), transfers.clone()));
+        let prefetcher = Prefetcher::new(node.clone(), transfers.clone());
+        let incoming = IncomingCopies::new(node.clone(), popular.clone());
+        let ranks =
+            Arc::new(RankExchange::new(node.clone(), transfers.clone(), repairs.clone(), popular.clone()));
+        let usage = Arc::new(PoolUsage::new(node.clone(), moves.clone(), popular.clone()));
+        let reports =
+            Arc::new(SpaceReports::new(node.clone(), transfers.clone(), moves.clone(), usage.clone()));
+        Arc::new(Self {
+            incoming,
+            popular,
+            prefetcher,
+            ranks,
+            reports,
+            usage,
+            node,
+            transfers,
+            repairs,
+            moves,
+        })
+    }
+
+    /// The store of this node.
+    pub fn store(&self) -> &Store {
+        &self.node.store
+    }
+
+    /// Runs all tasks until the future is dropped, which aborts the transfers in flight and loses no block.
+    pub async fn run(self: Arc<Self>) {
+        // Separate tasks, so that a long step of one does not delay the others. The set aborts them when it is dropped.
+        let mut tasks = tokio::task::JoinSet::new();
+        tasks.spawn(Arc::clone(&self.transfers).run());
+        tasks.spawn(Arc::clone(&self.reports).run());
+        tasks.spawn(Arc::clone(&self.repairs).run());
+        tasks.spawn(Arc::clone(&self.moves).run());
+        tasks.spawn(Arc::clone(&self.popular).run());
+        tasks.spawn(Arc::clone(&self.ranks).run());
+        if let Some(Err(error)) = tasks.join_next().await
+            && error.is_panic()
+        {
+            std::panic::resume_unwind(error.into_panic());
+        }
+    }
+
+    /// The process in which this node runs.
+    pub fn host(&self) -> &H {
+        &self.node.host
+    }
+
+    /// The counters of replicas and repairs.
+    pub fn counters(&self) -> &Arc<ReplicationCounters> {
+        &self.node.counters
+    }
+
+    /// Takes the changes of the store.
+    pub fn observe_deltas(&self, deltas: &[BlockDelta]) {
+        let added: Vec<&BlockDelta> = deltas.iter().filter(|delta| delta.added).collect();
+        if added.is_empty() {
+            return;
+        }
+        self.ranks.apply_awaited_retentions(&added);
+        self.repairs.replicate_new_blocks(&added);
+        self.moves.wake();
+    }
+
+    /// Records that changes of the store were lost, so that a search has to find the new blocks.
+    pub fn record_lost_deltas(&self) {
+        self.repairs.record_lost_deltas();
+    }
+
+    /// Records that the store has received the pins of the cluster.
+    pub fn notify_pins_applied(&self) {
+        self.node.record_pins_applied();
+    }
+
+    /// Evicts the `count` least valuable blocks, to make space for new ones in a full directory.
+    pub fn evict_for_directory(&self, count: usize) {
+        self.node.record_full_directory();
+        if self.node.has_pins() {
+            self.node.store.evict_lowest(count);
+        }
+    }
+
+    /// Records the lookup of an engine, which counts as a use of the stored blocks. `blocks` has the replicas of each key.
+    pub fn record_lookup(&self, namespace: NamespaceId, keys: &[BlockKey], blocks: &[v1::BlockReplicas]) {
+        self.ranks.record_uses(namespace, keys, blocks);
+        self.popular.record_demand(namespace, keys, blocks);
+    }
+
+    /// The payload bytes of new blocks that this node takes without an overflow.
+    pub fn put_space_bytes(&self) -> u64 {
+        if self.node.store.last_tier().has_deferred_writes {
+            return u64::MAX;
+        }
+        let lowest = self.node.rank_to_evict();
+        self.node.with_member(|member, space, now| member.put_space_bytes(space, &lowest, now))
+    }
+
+    /// Returns the nodes for the part of a put that would evict blocks here, with payload bytes. Empty if the put fits, or
+    /// if no other node has less valuable blocks.
+    pub fn overflow(
+        &self,
+        namespace: NamespaceId,
+        new_blocks: u64,
+        block_bytes: u64,
+    ) -> Vec<v1::PutOverflow> {
+        // The end of a chain must not reach a disk while its start waits for the write budget. Such blocks move instead.
+        if self.node.store.last_tier().has_deferred_writes {
+            return Vec::new();
+        }
+        let block_bytes = block_bytes.min(BLOCK_BYTES_MAX as u64);
+        // The store counts records, which are rounded up to sectors and have a footer.
+        let record_bytes = (block_bytes + RECORD_FOOTER_BYTES as u64).next_multiple_of(SECTOR_BYTES as u64);
+        let lowest = self.node.rank_to_evict();
+        let mut parts = self.node.with_member(|member, space, now| {
+            member.overflow(namespace, record_bytes * new_blocks, space, &lowest, now)
+        });
+        for part in &mut parts {
+            part.bytes = part.bytes.div_ceil(record_bytes) * block_bytes;
+            self.usage.overflow_bytes.add(part.bytes);
+        }
+        parts
+    }
+}

@@ -1,0 +1,125 @@
+//! Reports of this node's space to the coordinator, whose answers contain the targets and the quotas of namespaces.
+//!
+//! Without a coordinator the node keeps its last quotas and moves nothing, because the directory could not list a move.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hearth_pool::{PoolCoordinator, REPORT_INTERVAL};
+use hearth_proto::{NamespaceId, v1};
+use parking_lot::Mutex;
+use tokio::time::MissedTickBehavior;
+
+use crate::context::NodeContext;
+use crate::host::Host;
+use crate::moves::Moves;
+use crate::transfer::Transfers;
+use crate::usage::PoolUsage;
+
+/// Sends the reports of this node, and answers those of all nodes while it is the coordinator.
+pub struct SpaceReports<H> {
+    node: Arc<NodeContext<H>>,
+    transfers: Arc<Transfers<H>>,
+    moves: Arc<Moves<H>>,
+    usage: Arc<PoolUsage<H>>,
+    coordinator: Mutex<PoolCoordinator>,
+}
+
+impl<H: Host> SpaceReports<H> {
+    pub(crate) fn new(
+        node: Arc<NodeContext<H>>,
+        transfers: Arc<Transfers<H>>,
+        moves: Arc<Moves<H>>,
+        usage: Arc<PoolUsage<H>>,
+    ) -> Self {
+        Self { node, transfers, moves, usage, coordinator: Mutex::default() }
+    }
+
+    /// Answers a report as the coordinator.
+    pub fn coordinate(&self, report: v1::ReportSpaceRequest) -> v1::ReportSpaceResponse {
+        let quotas = self.node.host.quotas();
+        self.coordinator.lock().report(report, &quotas, self.node.started_at.elapsed())
+    }
+
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut ticks = tokio::time::interval(REPORT_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let this = Arc::clone(&self);
+            let report = self.node.host.run_blocking(move || this.build_report()).await;
+            let answer = self.send_report(report).await.unwrap_or_default();
+            let this = Arc::clone(&self);
+            self.node.host.run_blocking(move || this.apply_answer(answer)).await;
+            self.moves.wake();
+        }
+    }
+
+    fn build_report(&self) -> v1::ReportSpaceRequest {
+        let moved_bytes = self.node.arrivals.lock().recently_moved_bytes();
+        let mut namespaces = Vec::new();
+        for spec in self.node.host.quotas() {
+            let id = NamespaceId(spec.namespace_id);
+            let incoming_bytes = moved_bytes.get(&id).copied().unwrap_or(0);
+            namespaces.push(v1::NamespaceSpace { incoming_bytes, ..self.node.store.namespace_space(id) });
+        }
+        v1::ReportSpaceRequest {
+            space: Some(self.node_space()),
+            namespaces,
+            unreachable_node_ids: self.transfers.unreachable_node_ids(),
+            ..Default::default()
+        }
+    }
+
+    /// Describes this node to others.
+    fn node_space(&self) -> v1::NodeSpace {
+        let node_id = self.node.host.node_id().0;
+        let lowest = self.node.lowest_rank();
+        let Some(own) = self.node.accepting_node() else {
+            return v1::NodeSpace { node_id, ..Default::default() };
+        };
+        let is_over_budget = self.node.store.last_tier().is_over_budget;
+        self.node.with_member(|member, space, now| v1::NodeSpace {
+            node_id,
+            zone: own.zone,
+            is_durable: self.node.store.has_nvme(),
+            capacity_bytes: space.capacity_bytes,
+            free_bytes: if self.node.is_directory_full() { 0 } else { member.offered_bytes(space, now) },
+            lowest,
+            turnover: member.turnover(),
+            is_over_budget,
+        })
+    }
+
+    async fn send_report(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
+        if self.node.host.coordinator()? == self.node.host.node_id() {
+            return Some(self.coordinate(report));
+        }
+        self.node.host.report_space(report).await
+    }
+
+    fn apply_answer(&self, answer: v1::ReportSpaceResponse) {
+        let targets = if self.node.config.is_pooled { answer.targets } else { Vec::new() };
+        self.node.with_member(|member, _, _| member.set_targets(targets));
+        self.usage.record_evictions();
+        self.apply_shares(&answer.shares);
+    }
+
+    /// Gives the store its quotas. A namespace without a share keeps its last one, or has the quota of the whole cluster.
+    fn apply_shares(&self, shares: &[v1::NamespaceShare]) {
+        let known = self.node.quotas.lock().clone();
+        let mut quotas = BTreeMap::new();
+        for spec in self.node.host.quotas() {
+            let id = NamespaceId(spec.namespace_id);
+            let quota_bytes = match shares.iter().find(|share| share.namespace_id == id.0) {
+                Some(share) => share.quota_bytes,
+                None => known.get(&id).copied().unwrap_or(spec.quota_bytes),
+            };
+            quotas.insert(id, quota_bytes);
+        }
+        if quotas != known && self.node.has_pins() {
+            self.node.store.set_quotas(&quotas);
+            *self.node.quotas.lock() = quotas;
+        }
+    }
+}

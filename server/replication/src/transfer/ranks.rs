@@ -1,0 +1,58 @@
+//! The sending of ranks, without their blocks.
+
+use std::collections::BTreeMap;
+
+use futures::{StreamExt, stream};
+use hearth_proto::v1::{BlockRank, RankSource};
+use hearth_proto::{BlockId, NodeId};
+use rustc_hash::FxHashSet;
+
+use super::Transfers;
+use crate::CALL_BLOCKS_MAX;
+use crate::host::Host;
+
+/// Number of nodes that receive ranks at a time. The replicas of one node's blocks are spread over the whole cluster.
+const RECEIVERS_MAX: usize = 32;
+
+impl<H: Host> Transfers<H> {
+    /// Sends each rank to the copy of its block on a node. Returns the blocks for which a node has failed, or no longer has
+    /// its copy.
+    pub(crate) async fn send_ranks(
+        &self,
+        source: RankSource,
+        ranks: Vec<(NodeId, BlockId, BlockRank)>,
+    ) -> FxHashSet<BlockId> {
+        let mut by_node: BTreeMap<NodeId, Vec<(BlockId, BlockRank)>> = BTreeMap::new();
+        for (node, id, rank) in ranks {
+            by_node.entry(node).or_default().push((id, rank));
+        }
+        let calls = stream::iter(by_node).map(|(node, updates)| self.send_ranks_to(node, source, updates));
+        let mut calls = calls.buffer_unordered(RECEIVERS_MAX);
+        let mut failed = FxHashSet::default();
+        while let Some(ids) = calls.next().await {
+            failed.extend(ids);
+        }
+        failed
+    }
+
+    async fn send_ranks_to(
+        &self,
+        node: NodeId,
+        source: RankSource,
+        updates: Vec<(BlockId, BlockRank)>,
+    ) -> Vec<BlockId> {
+        let mut failed = Vec::new();
+        let mut answered_count = 0;
+        for batch in updates.chunks(CALL_BLOCKS_MAX) {
+            // A node that does not answer costs one timeout at most.
+            if self.is_paused(node) {
+                break;
+            }
+            let Some(absent) = self.node.host.update_ranks(node, source, batch).await else { break };
+            failed.extend(absent.iter().filter_map(|at| batch.get(*at as usize)).map(|(id, _)| *id));
+            answered_count += batch.len();
+        }
+        failed.extend(updates[answered_count..].iter().map(|(id, _)| *id));
+        failed
+    }
+}
