@@ -16,33 +16,25 @@
 //! of them. All times are those of tokio, which the simulation controls. The pure decisions are in [`hearth_pool`].
 
 mod context;
+mod copies;
 mod counters;
 mod host;
-mod incoming;
-mod moves;
 mod node;
 #[doc(hidden)]
 pub mod planted_bugs;
-mod popular;
-mod prefetch;
 mod ranks;
-mod repair;
-mod reports;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 mod transfer;
-mod usage;
 
 pub use context::PoolConfig;
+pub use copies::incoming::{IncomingCopies, IncomingCopy};
+pub use copies::popular::PopularCopies;
+pub use copies::prefetch::{PrefetchTarget, Prefetcher};
 pub use counters::{ReplicationCounters, SharedCount};
 pub use host::{CopyAck, Host, OutgoingCopy};
-pub use incoming::{IncomingCopies, IncomingCopy};
-pub use node::PoolNode;
-pub use popular::PopularCopies;
-pub use prefetch::{PrefetchTarget, Prefetcher};
+pub use node::{PoolNode, PoolUsage, SpaceReports};
 pub use ranks::{RankExchange, RetainOutcome};
-pub use reports::SpaceReports;
-pub use usage::PoolUsage;
 
 /// Largest number of blocks in one call between nodes.
 pub const CALL_BLOCKS_MAX: usize = 1_024;

@@ -76,7 +76,7 @@ impl RankedBlock {
         }
     }
 
-    /// The same block after it has been unused for this much longer.
+    /// Adds `time` to the time for which the block has been unused.
     pub(super) fn aged_by(mut self, time: Duration) -> Self {
         self.rank.idle_ms += time.as_millis() as u64;
         self

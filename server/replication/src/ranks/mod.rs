@@ -20,10 +20,10 @@ use tokio::time::Instant;
 
 use self::awaited::AwaitedRetentions;
 use crate::context::NodeContext;
+use crate::copies::popular::PopularCopies;
+use crate::copies::repair::Repairs;
 use crate::host::Host;
 use crate::planted_bugs::PlantedBug;
-use crate::popular::PopularCopies;
-use crate::repair::Repairs;
 use crate::transfer::Transfers;
 
 /// Changes are sent after 1/N of the eviction age, where N is this value, within the two limits.

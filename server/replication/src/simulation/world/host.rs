@@ -13,8 +13,8 @@ use rand::Rng;
 use tokio::time::Instant;
 
 use super::{LATENCY, SimulatedPoolNode, World};
+use crate::copies::incoming::IncomingCopy;
 use crate::host::{CopyAck, Host, OutgoingCopy};
-use crate::incoming::IncomingCopy;
 
 /// Time after which a call without an answer fails.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 
 use crate::context::NodeContext;
+use crate::copies::moves::Moves;
 use crate::host::Host;
-use crate::moves::Moves;
+use crate::node::usage::PoolUsage;
 use crate::transfer::Transfers;
-use crate::usage::PoolUsage;
 
 /// Sends the reports of this node, and answers those of all nodes while it is the coordinator.
 pub struct SpaceReports<H> {

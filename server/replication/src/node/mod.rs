@@ -1,23 +1,26 @@
 //! One node of the pool: its parts, and the events and questions that concern several of them.
 
+mod reports;
+mod usage;
+
 use std::sync::Arc;
 
 use hearth_proto::limits::{BLOCK_BYTES_MAX, RECORD_FOOTER_BYTES, SECTOR_BYTES};
 use hearth_proto::{BlockDelta, BlockKey, NamespaceId, v1};
 use hearth_store::Store;
 
+pub use self::reports::SpaceReports;
+pub use self::usage::PoolUsage;
 use crate::context::{NodeContext, PoolConfig};
+use crate::copies::incoming::IncomingCopies;
+use crate::copies::moves::Moves;
+use crate::copies::popular::PopularCopies;
+use crate::copies::prefetch::Prefetcher;
+use crate::copies::repair::Repairs;
 use crate::counters::ReplicationCounters;
 use crate::host::Host;
-use crate::incoming::IncomingCopies;
-use crate::moves::Moves;
-use crate::popular::PopularCopies;
-use crate::prefetch::Prefetcher;
 use crate::ranks::RankExchange;
-use crate::repair::Repairs;
-use crate::reports::SpaceReports;
 use crate::transfer::Transfers;
-use crate::usage::PoolUsage;
 
 /// The part of one node in the pool of all stores.
 pub struct PoolNode<H> {

@@ -11,8 +11,8 @@ use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, v1};
 
 use crate::context::NodeContext;
+use crate::copies::popular::PopularCopies;
 use crate::host::Host;
-use crate::popular::PopularCopies;
 
 /// A copy that another node sends.
 #[derive(Clone, Copy, Debug)]

@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::context::NodeContext;
+use crate::copies::moves::Moves;
+use crate::copies::popular::PopularCopies;
 use crate::counters::SharedCount;
 use crate::host::Host;
-use crate::moves::Moves;
-use crate::popular::PopularCopies;
 
 /// Half-life of the recent figures.
 const HALF_LIFE: Duration = Duration::from_secs(300);
