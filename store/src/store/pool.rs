@@ -263,6 +263,11 @@ impl Store {
         }
     }
 
+    /// Makes [`Store::take_changed_ranks`] return a block again.
+    pub fn mark_rank_changed(&self, id: &BlockId) {
+        self.core().mark_unshared(id);
+    }
+
     /// Returns the blocks in one part of the store that were used or retained since the last call for that part. `shard`
     /// is below [`Store::SHARDS`]. Ranks from other copies do not count as changes.
     pub fn take_changed_ranks(&self, shard: usize) -> Vec<BlockId> {

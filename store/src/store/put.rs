@@ -136,7 +136,8 @@ impl PutRequest {
             core.counters.nvme_rejected_blocks.add(1);
             return WriteTime::Never;
         }
-        if let Some(budget) = &mut *nvme.budget.lock()
+        if !self.has_purpose(CopyPurpose::Drain)
+            && let Some(budget) = &mut *nvme.budget.lock()
             && !budget.allows_write(self.now_us)
         {
             budget.defer(self.id, self.retention.priority, self.depth());

@@ -276,6 +276,21 @@ async fn a_put_without_bytes_makes_a_stored_block_durable_and_reads_nothing() {
 }
 
 #[tokio::test]
+async fn the_blocks_of_a_drain_do_not_wait_for_the_budget() {
+    let dir = tempdir().unwrap();
+    let (store, _) = open(Some(dir.path()), 2, 4);
+    store.set_write_budget(0);
+    let mut slot = store.reserve(BLOCK_BYTES, soon()).await.unwrap();
+    slot.copy_from_slice(&payload(1, BLOCK_BYTES));
+    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+    let origin = PutOrigin::Copy(CopyPurpose::Drain, v1::BlockRank { priority: 35, ..Default::default() });
+    store.put_with(id(1), slot, meta, AckLevel::Host, origin, soon()).await.unwrap();
+    store.flush().await;
+    assert_eq!(store.contains(&id(1)), BOTH);
+    store.close().await;
+}
+
+#[tokio::test]
 async fn a_budget_of_zero_writes_only_durable_puts_and_pins() {
     let dir = tempdir().unwrap();
     let (store, _) = open(Some(dir.path()), 2, 4);

@@ -66,7 +66,7 @@ impl WearEstimate {
         let capacity = format_bytes(budget.sufficient_capacity_bytes);
         Some(format!(
             "Warning: {wear:.1} drive writes per day wear out drives that endure 1 to {DRIVE_WRITES_PER_DAY_MAX}. Either\n\
-             - add --write-budget {budget_gib}GiB: {percent:.0}% of the new blocks then stay in memory only, or\n\
+             - add --write-budget {budget_gib}GiB: {percent:.0}% of the new blocks then stay in memory only, without replicas, or\n\
              - give each node {capacity} of disk, which needs no budget."
         ))
     }
@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn the_warning_states_the_budget_its_cost_and_the_capacity_that_avoids_it() {
         let expected = "Warning: 12.0 drive writes per day wear out drives that endure 1 to 3. Either\n\
-                        - add --write-budget 20162GiB: 77% of the new blocks then stay in memory only, or\n\
+                        - add --write-budget 20162GiB: 77% of the new blocks then stay in memory only, without replicas, or\n\
                         - give each node 28.1 TiB of disk, which needs no budget.";
         assert_eq!(estimate(7_201, 4).warning().unwrap(), expected);
     }

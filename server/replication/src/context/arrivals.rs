@@ -8,7 +8,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 /// Time for which an arrival is remembered. By then, the source of a move has released its copy or has given up.
-const ARRIVAL_LIFETIME: Duration = Duration::from_secs(10);
+pub(super) const ARRIVAL_LIFETIME: Duration = Duration::from_secs(10);
 /// Time after an arrival for which the coordinator may still count a moved block on its source.
 const STALE_REPORT_TIME: Duration = Duration::from_secs(4);
 /// Number of remembered arrivals. With more, the oldest ones are forgotten early.

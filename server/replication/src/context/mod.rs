@@ -15,7 +15,7 @@ use hearth_store::{EvictionReason, RankedBlock, Store};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::arrivals::Arrivals;
+use self::arrivals::{ARRIVAL_LIFETIME, Arrivals};
 pub(crate) use self::plan::ReplicationPlan;
 use crate::counters::ReplicationCounters;
 use crate::host::Host;
@@ -194,7 +194,8 @@ impl<H: Host> NodeContext<H> {
             node: self.host.node_id(),
             is_durable: self.store.contains(&block.id).nvme,
             is_pinned: block.is_pinned,
-            has_just_arrived: self.was_moved_here(&block.id),
+            // A restart loses the arrivals.
+            has_just_arrived: self.was_moved_here(&block.id) || self.started_at.elapsed() < ARRIVAL_LIFETIME,
         };
         let mut others = Vec::new();
         for replica in replicas.iter().filter(|replica| replica.node != own.node) {

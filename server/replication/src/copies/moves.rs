@@ -127,7 +127,7 @@ impl<H: Host> Moves<H> {
         if self.node.with_member(|member, _, _| member.targets().iter().all(|target| target.is_over_budget)) {
             return Vec::new();
         }
-        self.node.store.deferred(bytes_max, |id| self.chosen.lock().ids.contains(id))
+        self.node.store.deferred(bytes_max, |id| self.must_stay(id))
     }
 
     fn choose_coldest(&self, bytes_max: u64) -> Vec<RankedBlock> {
@@ -142,12 +142,17 @@ impl<H: Host> Moves<H> {
         if self.node.with_member(|member, _, _| member.target_for(&lowest, |_| true).is_none()) {
             return Vec::new();
         }
-        let mut piece =
-            self.node.store.coldest(bytes.min(bytes_max), |id| self.chosen.lock().ids.contains(id));
+        let mut piece = self.node.store.coldest(bytes.min(bytes_max), |id| self.must_stay(id));
         for request in piece.chunk_by_mut(RankedBlock::is_used_with) {
             request.sort_by_key(|block| block.depth);
         }
         piece
+    }
+
+    /// Whether a block is in another piece, or has just arrived. Its sender may still withdraw it, and looks for it here.
+    fn must_stay(&self, id: &BlockId) -> bool {
+        let is_chosen = self.chosen.lock().ids.contains(id);
+        is_chosen || self.node.arrivals.lock().purpose_of(id).is_some()
     }
 
     /// Moves blocks, or releases them if enough other nodes have them. Returns how many have left this node.
@@ -303,23 +308,30 @@ impl<H: Host> Moves<H> {
                 self.node.store.release_moved(&transfer.block);
             }
         }
-        let replicas = self.transfers.await_listing(stored).await;
+        let first_listed = self.transfers.await_listing(stored).await;
         tokio::time::sleep(LISTING_GRACE).await;
+        // The first copies were listed long before the last ones, and may be gone again.
+        let ids: Vec<BlockId> = stored.iter().map(|transfer| transfer.block.id).collect();
+        let listed = self.node.host.find_replicas(&ids).await.unwrap_or_else(|| vec![Vec::new(); ids.len()]);
         let mut released_count = 0;
         let mut withdrawn = Vec::new();
-        for (transfer, replicas) in stored.iter().zip(&replicas) {
+        for (index, transfer) in stored.iter().enumerate() {
             let block = &transfer.block;
             let successor =
                 Successor { node: transfer.target, is_durable: transfer.ack == AckLevel::Durable };
-            if self.node.may_release(block, replicas, ReleaseReason::Moved(successor))
-                && self.node.store.release_moved(block)
-            {
+            let may_release = transfer.is_listed_in(&first_listed[index])
+                && self.node.may_release(block, &listed[index], ReleaseReason::Moved(successor));
+            if may_release && self.node.store.release_moved(block) {
                 released_count += 1;
             } else if self.has_changed(block) {
                 withdrawn.push(*transfer);
             }
         }
         self.transfers.withdraw(&withdrawn).await;
+        for transfer in &withdrawn {
+            // The use may have been passed on to the withdrawn copy instead of a replica.
+            self.node.store.mark_rank_changed(&transfer.block.id);
+        }
         // Only now, so that the withdrawal cannot hit the copy of a later move.
         for transfer in stored {
             self.finish(&transfer.block);

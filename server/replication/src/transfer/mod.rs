@@ -200,9 +200,11 @@ impl<H: Host> Transfers<H> {
                 None => {}
             }
         }
-        self.withdraw(&removed).await;
-        self.send_ranks(v1::RankSource::Retention, retained).await;
-        self.send_ranks(v1::RankSource::Copy, used).await;
+        tokio::join!(
+            self.withdraw(&removed),
+            self.send_ranks(v1::RankSource::Retention, retained),
+            self.send_ranks(v1::RankSource::Copy, used)
+        );
     }
 
     /// Removes copies from their targets.

@@ -202,9 +202,11 @@ impl World {
     /// Removes a block as a client does, from the nodes on which the directory lists it.
     async fn remove_block(&self, id: &BlockId) {
         let stores: Vec<_> = self.listed(id).into_iter().filter_map(|node| self.running(node)).collect();
+        let listed = self.listed(id);
         let has_unlisted_copy = {
             let state = self.state();
-            state.nodes.iter().filter(|node| node.store.contains(id).any()).count() > stores.len()
+            let mut holders = state.nodes.iter().filter(|node| node.store.contains(id).any());
+            holders.any(|node| !listed.contains(&NodeId(node.record.node_id)))
         };
         for node in &stores {
             node.store().remove(id).await;
