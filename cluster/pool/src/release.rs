@@ -44,18 +44,20 @@ pub enum ReleaseReason {
     Surplus,
     /// The copy was made because the block was popular, and was never meant as a replica.
     Additional,
+    /// The node is draining, and the block needs no further replica from it.
+    Drained,
 }
 
 /// Whether a node may release its copy of a block that needs `replicas` copies.
 ///
 /// After a move, the directory must list the successor, so that every lookup finds the block. Otherwise enough other
 /// copies must remain. Of equally durable replicas only those on nodes with lower ids count, because two nodes could
-/// otherwise each rely on the replica of the other.
+/// otherwise each rely on the replica of the other. No node relies on a draining one, so that needs no such order.
 pub fn may_release(own: &OwnCopy, others: &[OtherCopy], replicas: usize, reason: ReleaseReason) -> bool {
     if own.is_pinned {
         return false;
     }
-    let staying = others.iter().filter(|other| other.is_staying);
+    let mut staying = others.iter().filter(|other| other.is_staying);
     match reason {
         ReleaseReason::Moved(successor) => {
             let listed = others.iter().find(|other| other.node == successor.node);
@@ -64,6 +66,7 @@ pub fn may_release(own: &OwnCopy, others: &[OtherCopy], replicas: usize, reason:
         _ if own.has_just_arrived => false,
         ReleaseReason::Surplus => staying.filter(|other| takes_precedence(other, own)).count() >= replicas,
         ReleaseReason::Additional => staying.count() >= replicas,
+        ReleaseReason::Drained => staying.any(|other| other.is_durable || !own.is_durable),
     }
 }
 
@@ -114,6 +117,13 @@ mod tests {
         let own = OwnCopy { is_durable: false, ..OWN };
         assert!(may_release(&own, &[in_memory(6)], 1, ReleaseReason::Additional));
         assert!(!may_release(&own, &[in_memory(6)], 2, ReleaseReason::Additional));
+    }
+
+    #[test]
+    fn a_drained_copy_needs_an_equally_durable_one_on_a_node_that_stays() {
+        let leaving = OtherCopy { is_staying: false, ..on_disk(4) };
+        assert!(may_release(&OWN, &[on_disk(6)], 1, ReleaseReason::Drained));
+        assert!(!may_release(&OWN, &[in_memory(6), leaving], 1, ReleaseReason::Drained));
     }
 
     #[test]

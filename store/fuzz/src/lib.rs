@@ -9,6 +9,8 @@
 mod codec;
 #[path = "../../src/nvme/format/entry.rs"]
 mod entry;
+#[path = "../../src/eviction/lirs/segment.rs"]
+mod eviction;
 #[path = "../../src/nvme/format/footer.rs"]
 mod footer;
 #[path = "../../src/nvme/format/superblock.rs"]

@@ -179,6 +179,15 @@ async fn a_drain_of_old_blocks_evicts_almost_no_young_ones_and_keeps_pinned_ones
         young_after + LOST_BLOCKS_MAX >= young_before,
         "{young_after} of {young_before} young blocks remain"
     );
+    // Otherwise, each eviction on another node would leave the last copy of a block here, and prolong the drain.
+    wait_until("the drained node has given up its copies", async || {
+        let mut nodes_by_block = Vec::new();
+        for seed in (1..30).chain(YOUNG) {
+            nodes_by_block.extend(replica_nodes(&clients[1], &chain(seed, BLOCKS)).await);
+        }
+        nodes_by_block.iter().all(|nodes| !nodes.contains(&drained))
+    })
+    .await;
 
     cluster.nodes[2].kill().expect("node 2 was running");
     assert_readable(&clients[0], [PINNED_SEED]).await;

@@ -224,7 +224,7 @@ def test_blocks_of_replaced_weights_are_evicted_before_older_ones(tmp_path: Path
             older, replaced, used = put(16), put(32), UsedBlocks()
             used.add(replaced)
             used.demote([client]).join()
-            until(lambda: put(1) and not all(client.exists(older + replaced)))
-            assert all(client.exists(older))
+            until(lambda: put(1) and not all(client.exists(older + replaced, is_use=False)))
+            assert all(client.exists(older, is_use=False))
     finally:
         node.kill()

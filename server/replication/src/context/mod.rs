@@ -190,12 +190,14 @@ impl<H: Host> NodeContext<H> {
         replicas: &[NodeReplica],
         reason: ReleaseReason,
     ) -> bool {
+        let is_durable = self.store.contains(&block.id).nvme;
+        // A restart keeps the blocks on disk, but not the times of their arrivals.
+        let may_have_arrived_before_restart = is_durable && self.started_at.elapsed() < ARRIVAL_LIFETIME;
         let own = OwnCopy {
             node: self.host.node_id(),
-            is_durable: self.store.contains(&block.id).nvme,
+            is_durable,
             is_pinned: block.is_pinned,
-            // A restart loses the arrivals.
-            has_just_arrived: self.was_moved_here(&block.id) || self.started_at.elapsed() < ARRIVAL_LIFETIME,
+            has_just_arrived: self.was_moved_here(&block.id) || may_have_arrived_before_restart,
         };
         let mut others = Vec::new();
         for replica in replicas.iter().filter(|replica| replica.node != own.node) {

@@ -27,14 +27,12 @@ use crate::context::NodeContext;
 use crate::counters::SharedCount;
 use crate::host::Host;
 use crate::planted_bugs::PlantedBug;
-use crate::transfer::{CopyOutcome, LISTING_TIMEOUT, TARGET_BLOCKS_MAX, Transfer, Transfers};
+use crate::transfer::{CopyOutcome, LISTING_GRACE, LISTING_TIMEOUT, TARGET_BLOCKS_MAX, Transfer, Transfers};
 
 /// Number of pieces that are moved at a time. Some are being copied while others wait for the directory.
 const PIECES_MAX: usize = 4;
 /// A piece ends with the request that exceeds this many windows of transfers.
 const PIECE_WINDOWS_MAX: u64 = 4;
-/// Time for the other nodes to apply the changes of the directory that this node has seen. A heartbeat of Raft brings them.
-const LISTING_GRACE: Duration = Duration::from_millis(100);
 /// Pause after a check that has found nothing to move, so that a stream of puts causes few checks.
 const IDLE_PAUSE: Duration = Duration::from_millis(50);
 

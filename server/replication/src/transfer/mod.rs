@@ -33,6 +33,8 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(COPY_PAUSE_MS);
 const UNREACHABLE_PAUSE: Duration = Duration::from_secs(10);
 /// Longest wait for the directory to list copies.
 pub(crate) const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for the other nodes to apply the changes of the directory that this node has seen. A heartbeat of Raft brings them.
+pub(crate) const LISTING_GRACE: Duration = Duration::from_millis(100);
 /// First pause between two checks of the directory. It doubles, because each check of a storage node is a call.
 const LISTING_INTERVAL: Duration = Duration::from_millis(10);
 

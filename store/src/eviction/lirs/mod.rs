@@ -31,6 +31,7 @@ mod policy;
 mod queues;
 mod recency;
 mod requests;
+mod segment;
 #[cfg(test)]
 mod tests;
 
@@ -38,6 +39,7 @@ pub(crate) use candidates::{BlockValue, CandidateState, EvictionCandidates};
 pub use policy::LirsPolicy;
 pub(crate) use queues::EvictionQueues;
 pub use requests::ChainLink;
+pub use segment::Segment;
 
 /// Blocks on probation are evicted first once they exceed 1/N of the protected blocks, where N is this value. The
 /// allowance keeps new blocks long enough for another engine to read them.
@@ -62,17 +64,6 @@ impl Tick {
     pub(crate) fn begin_us(self) -> u64 {
         u64::from(self.0) << 16
     }
-}
-
-/// The part of a priority to which a block belongs. The lowest is evicted first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Segment {
-    /// A caller has reported that it is no longer needed.
-    Demoted,
-    /// The block is new, and may never be used again.
-    Probation,
-    /// The block is expected to be used again.
-    Protected,
 }
 
 /// The place of a block in the eviction queues of a tier.

@@ -9,6 +9,7 @@
 
 mod backlog;
 mod copy;
+mod drain;
 mod search;
 mod stabilization;
 
@@ -19,7 +20,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hearth_cluster::assignment::NodeReplica;
-use hearth_proto::{BlockDelta, Tier};
+use hearth_proto::{BlockDelta, BlockId, Tier};
 use hearth_store::RankedBlock;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -204,6 +205,8 @@ impl<H: Host> Repairs<H> {
     async fn run_batch(&self, tasks: Vec<RepairTask>) {
         let outcomes = self.repair_batch(&tasks).await;
         assert_eq!(outcomes.len(), tasks.len(), "each task has an outcome");
+        let ids: Vec<BlockId> = tasks.iter().map(|task| task.id).collect();
+        self.release_drained(&ids).await;
         let is_active = self.node.plan().is_active;
         let mut backlog = self.backlog.lock();
         for (task, outcome) in tasks.iter().zip(outcomes) {

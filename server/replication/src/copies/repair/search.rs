@@ -116,12 +116,16 @@ impl<H: Host> Repairs<H> {
         let own = self.node.host.node_id();
         let plan = self.node.plan();
         let mut found = 0;
+        let mut replicated = Vec::new();
         for (id, replicas) in ids.iter().zip(&replicas) {
             // New blocks may be missing in the directory. They reach the backlog when they are stored.
             if replicas.iter().all(|replica| replica.node != own) {
                 continue;
             }
-            let Some(shortage) = plan.find_shortage(id, replicas) else { continue };
+            let Some(shortage) = plan.find_shortage(id, replicas) else {
+                replicated.push(*id);
+                continue;
+            };
             let is_in_scope = scope == SearchScope::All || shortage.settled.is_empty();
             if is_in_scope
                 && shortage.responsible == own
@@ -131,6 +135,7 @@ impl<H: Host> Repairs<H> {
                 found += 1;
             }
         }
+        self.release_drained(&replicated).await;
         // A directory node answers without waiting, and must not keep its thread for the whole search.
         tokio::task::yield_now().await;
         found

@@ -201,8 +201,8 @@ impl World {
 
     /// Removes a block as a client does, from the nodes on which the directory lists it.
     async fn remove_block(&self, id: &BlockId) {
-        let stores: Vec<_> = self.listed(id).into_iter().filter_map(|node| self.running(node)).collect();
         let listed = self.listed(id);
+        let stores: Vec<_> = listed.iter().filter_map(|node| self.running(*node)).collect();
         let has_unlisted_copy = {
             let state = self.state();
             let mut holders = state.nodes.iter().filter(|node| node.store.contains(id).any());
