@@ -1,4 +1,4 @@
-"""A tiny language model with random weights, and with the tokenizer and the template that Dynamo's frontend needs."""
+"""A tiny language model with random weights, and with a tokenizer and a chat template."""
 
 from pathlib import Path
 
@@ -10,8 +10,8 @@ SPECIAL = ["<s>", "</s>"]
 TEMPLATE = "{% for message in messages %}<s>{{ message.role }}\n{{ message.content }}\n{% endfor %}<s>assistant\n"
 
 
-def write_model(folder: Path) -> None:
-    """Writes the model. Each byte of text is a token."""
+def write_model(folder: Path, seed: int = 7) -> None:
+    """Writes the model. Each byte of text is a token. Models with different seeds differ only in their weights."""
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     vocabulary = {token: number for number, token in enumerate(SPECIAL + alphabet)}
     tokenizer = Tokenizer(models.BPE(vocabulary, merges=[]))
@@ -19,7 +19,7 @@ def write_model(folder: Path) -> None:
     tokenizer.decoder = decoders.ByteLevel()
     wrapped = PreTrainedTokenizerFast(tokenizer_object=tokenizer, bos_token="<s>", eos_token="</s>", chat_template=TEMPLATE)
     wrapped.save_pretrained(folder)
-    torch.manual_seed(7)
+    torch.manual_seed(seed)
     config = LlamaConfig(
         vocab_size=len(vocabulary),
         hidden_size=256,
