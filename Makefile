@@ -156,7 +156,7 @@ lint-dependencies: setup
 # Checks
 
 # The parts of `make check-all` that follow `make check`. Each can run alone, on a machine of its own.
-CHECK_PARTS := check-vllm-kinds check-vllm-sharing check-vllm check-neighbours check-agents check-lab check-deploy check-dist
+CHECK_PARTS := check-vllm-kinds check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-lab check-deploy check-dist
 
 .PHONY: check check-all $(CHECK_PARTS)
 check:
@@ -168,6 +168,7 @@ check-all:
 check-vllm-kinds: test-vllm-kinds test-gpu-host
 check-vllm-sharing: test-vllm-sharing
 check-vllm: test-vllm
+check-sglang: test-sglang-server
 check-neighbours: test-indexers test-lmcache test-dynamo
 check-agents: test-agents
 check-lab: test-lab test-lab-nvme

@@ -75,7 +75,7 @@ INDEXERS_DIR := $(CACHE_DIR)/engines
 AGENTS_DIR := $(CACHE_DIR)/agents
 
 .PHONY: test-vllm-kinds test-vllm-sharing test-vllm test-soak test-gpu-host gpu-host-figures test-lmcache test-indexers test-agents
-.PHONY: test-dynamo
+.PHONY: test-dynamo test-sglang-server
 # Restarts an engine with each kind of model.
 test-vllm-kinds: vllm-environment
 	$(VLLM_TESTS) test_kinds.py $(PYTEST_FLAGS)
@@ -99,6 +99,12 @@ test-gpu-host: vllm-environment
 # Prints the figures of that model. MODEL_FLAGS="--model Llama-70B decode" selects some.
 gpu-host-figures: vllm-environment
 	cd tests/engines/vllm && $(PYTHON_TEST_ENV):../../../client/python/tests "$(VLLM_DIR)/venv/bin/python" -m gpu_host $(MODEL_FLAGS)
+
+# Runs three SGLang servers under a shim for the parts that need a GPU (cpu_shim.py). They take 7 GiB of memory.
+test-sglang-server: sglang-environment
+	cd tests/engines/sglang-server && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
+		PATH="$(VLLM_DIR)/venv/bin:$$PATH" TORCH_EXTENSIONS_DIR="$(SGLANG_DIR)/extensions" \
+		$(KEEP_BYTECODE) "$(SGLANG_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
 # Tests LMCache's servers with the adapter.
 test-lmcache: lmcache-environment
