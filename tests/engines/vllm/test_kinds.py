@@ -14,6 +14,7 @@ NO_CHECKPOINTS = {"max_num_batched_tokens": 128}
 KINDS: dict[str, dict[str, Any]] = {
     "attention to all tokens": {"block_size": 32},
     "sliding windows": {"model": "gemma-3"},
+    "windows with sinks": {"model": "gpt-oss", "dtype": "bfloat16"},
     "gated delta network": {"model": "qwen3-next", "dtype": "bfloat16"},
     "Mamba 2 between layers with attention": {"model": "nemotron-h", **NO_CHECKPOINTS},
     "Mamba 2 beside attention": {"model": "falcon-h1", **NO_CHECKPOINTS},
@@ -72,12 +73,11 @@ def test_a_model_without_prefix_caching_is_refused(engine: Callable[..., Engine]
 @pytest.mark.parametrize(
     ("options", "workers", "shards"),
     [
-        ({"hf_overrides": WINDOWS}, 1, 1),
         ({"tensor_parallel_size": 2}, 2, 2),
         ({"tensor_parallel_size": 2, "hf_overrides": {"num_key_value_heads": 1}}, 2, 1),
         ({"pipeline_parallel_size": 2}, 2, 2),
     ],
-    ids=["windows", "two workers", "two workers with one KV head", "two stages"],
+    ids=["two workers", "two workers with one KV head", "two stages"],
 )
 def test_all_layers_and_workers_load_a_prompt(engine: Callable[..., Engine], options: dict[str, Any], workers: int, shards: int):
     ours, asked = engine(**options), prompt(9, 1_050)
@@ -90,6 +90,32 @@ def test_all_layers_and_workers_load_a_prompt(engine: Callable[..., Engine], opt
     assert answer["tokens"] == computed["tokens"]
     assert count_tokens(answer, "loaded") == workers * stored_tokens(asked)
     assert count_tokens(answer, "saved") == shards * stored_tokens(asked)
+    ours.end()
+
+
+@pytest.mark.parametrize("options", [{}, {"hf_overrides": WINDOWS}], ids=["attention to all tokens", "sliding windows"])
+def test_requests_with_one_prefix_load_it_once(engine: Callable[..., Engine], options: dict[str, Any]):
+    """vLLM serves `n=8` as eight requests with the same prompt."""
+    system = prompt(12, 1_050)
+    batches = [8 * [system], [system + prompt(20 + index, 40) for index in range(12)]]
+    plain = engine(with_hearth=False, max_num_seqs=12, **options)
+    plain.wait()
+    expected = [[plain.serve(asked)["tokens"] for asked in batch] for batch in batches]
+    plain.end()
+    first = engine(**options)
+    first.wait()
+    first.serve(system)
+    first.end()
+    ours = engine(max_num_seqs=12, **options)
+    ours.wait()
+    answer = ours.serve(system)
+    one_load = count_tokens(answer, "loaded")
+    assert one_load >= stored_tokens(system)
+    for number, batch in enumerate(batches, 2):
+        ours.clear_cache()
+        ours.ask_batch(batch)
+        assert ours.answer()["tokens"] == expected[number - 2]
+        assert count_tokens(ours.serve([3, 4, 5]), "loaded") == number * one_load
     ours.end()
 
 

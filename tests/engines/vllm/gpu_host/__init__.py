@@ -24,6 +24,7 @@ from unittest.mock import patch
 from nodes import Node
 
 MODELS = "Llama-70B", "DeepSeek-V3", "Qwen3-Next"
+WINDOW_MODELS = "DeepSeek-V4-Flash", "gpt-oss-120b", "Gemma-3-27B"
 RUN_SECONDS_MAX = 1_500
 """Limit of the real time for the scenarios of one model, which ends a run whose threads block each other."""
 HERE = Path(__file__).resolve().parent
@@ -49,7 +50,7 @@ def run_scenarios(model: str, scenarios: Sequence[str] = (), *, measures_cpu: bo
             "LD_PRELOAD": str(_build_runtime(Path(folder))),
             "OMP_NUM_THREADS": "1",
             "PYTHONHASHSEED": "7",
-            "PYTHONPATH": os.pathsep.join([str(HERE.parent), *sys.path]),
+            "PYTHONPATH": os.pathsep.join([str(HERE.parent), str(HERE.parent / "support"), *sys.path]),
         }
         timing = "measured" if measures_cpu else "fixed"
         node = Node(Path(os.environ["HEARTHD"]), Path(folder, "node"), None, "1GiB", "1GiB")

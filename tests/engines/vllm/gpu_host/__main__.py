@@ -6,11 +6,11 @@ Run it in `tests/engines/vllm` with vLLM's Python. `PYTHONPATH` must have the pa
 
 from argparse import ArgumentParser
 
-from . import MODELS, run_scenarios
+from . import MODELS, WINDOW_MODELS, run_scenarios
 
 parser = ArgumentParser(prog="python -m gpu_host", description=__doc__)
 parser.add_argument("scenarios", nargs="*", help="names in scenarios.py, with fill before those that load; all by default")
-parser.add_argument("--model", action="append", choices=MODELS, help="all by default")
+parser.add_argument("--model", action="append", choices=MODELS + WINDOW_MODELS, help="by default those without windows")
 parser.add_argument("--fixed-costs", action="store_true", help="do not measure the connector's CPU time, as in the tests")
 arguments = parser.parse_args()
 models = arguments.model or MODELS

@@ -8,13 +8,16 @@ import pickle
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
+from math import lcm
 from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
+from runner import Runner
 from vllm import SamplingParams
 from vllm.config import VllmConfig
 from vllm.distributed import parallel_state
@@ -82,21 +85,21 @@ class Engine:
             config,
             generate_scheduler_kv_cache_config([cache]),
             StructuredOutputManager(config),
-            block_size=config.cache_config.block_size,
+            block_size=lcm(*(group.kv_cache_spec.block_size for group in cache.kv_cache_groups)),
             hash_block_size=cache.hash_block_size,
         )
         self.scheduler.connector = TimedConnector(self.scheduler.connector, lambda: self._timed(self.step_count))
         self._aggregator = KVOutputAggregator.from_connector(self.scheduler.connector, RANKS)
 
-    def request(self, name: str, tokens: int, new_tokens: int = 4, priority: int = 0) -> Request:
-        """Returns a request whose prompt depends only on its name and length."""
-        prompt = np.random.default_rng(list(name.encode())).integers(3, 32_000, tokens).tolist()
+    def request(self, name: str, tokens: int, new_tokens: int = 4, priority: int = 0, session: str = "") -> Request:
+        """Returns a request whose prompt is the start of that of its session. By default, it has a session of its own."""
+        prompt = np.random.default_rng(list((session or name).encode())).integers(3, 32_000, tokens).tolist()
         sampling = SamplingParams(max_tokens=new_tokens, ignore_eos=True)
         return Request(name, prompt, sampling, None, priority=priority, block_hasher=self._hasher)
 
-    def add(self, name: str, tokens: int, new_tokens: int = 4, priority: int = 0) -> str:
+    def add(self, name: str, tokens: int, new_tokens: int = 4, priority: int = 0, session: str = "") -> str:
         """Adds a request, and returns its name."""
-        self.scheduler.add_request(self.request(name, tokens, new_tokens, priority))
+        self.scheduler.add_request(self.request(name, tokens, new_tokens, priority, session))
         return name
 
     def run_until(self, condition: Callable[[], object]) -> None:
@@ -165,19 +168,18 @@ class Engine:
         torch.accelerator.set_device_index(rank)
         connector = KVConnectorFactory.create_connector(self._config, KVConnectorRole.WORKER, self._cache)
         layout = self._config.cache_config.get_resolved_kv_cache_layout()
-        connector.register_kv_caches(allocate_kv_cache(self._cache, torch.device("cuda", rank), layout))
+        runner = Runner(self._config, self._cache, connector, allocate_kv_cache(self._cache, torch.device("cuda", rank), layout))
         inbox, index = self._inboxes[rank], 0
         while clock.wait(inbox.__len__) and (step := inbox.popleft()):
-            self._execute(connector, step, index, rank)
+            self._execute(runner, step, index, rank)
             index += 1
         connector.shutdown()
 
-    def _execute(self, connector: KVConnectorBase_V1, step: Step, index: int, rank: int) -> None:
-        """Calls the connector as vLLM's `KVConnectorModelRunnerMixin` does."""
+    def _execute(self, runner: Runner, step: Step, index: int, rank: int) -> None:
+        plan = copy(step.plan)
         with self._timed(index):
-            metadata = pickle.loads(step.metadata)
-            connector.handle_preemptions(metadata)
-            connector.bind_connector_metadata(metadata)
+            plan.kv_connector_metadata = pickle.loads(step.metadata)
+            runner.before_forward(plan)
         if step.forward_seconds:
             clock.sleep(PREPARE_SECONDS)
             step.prepared_ranks += 1
@@ -185,18 +187,7 @@ class Engine:
                 runtime.model_forward(step.forward_seconds)
             clock.wait(lambda: step.prepared_ranks == RANKS)
         with self._timed(index):
-            connector.start_load_kv(None)
-            connector.wait_for_save()
-            results = connector.get_transfer_results(step.plan.finished_req_ids)
-            step.outputs[rank] = KVConnectorOutput(
-                finished_sending=results.finished_sending,
-                finished_recving=results.finished_recving,
-                failed_recving=results.failed_recving,
-                invalid_block_ids=connector.get_block_ids_with_load_errors(),
-                kv_connector_stats=connector.get_kv_connector_stats(),
-                kv_connector_worker_meta=connector.build_connector_worker_meta(),
-            )
-            connector.clear_connector_metadata()
+            step.outputs[rank] = runner.after_forward(plan)
         # vLLM samples the tokens after the connector's work in the compute stream.
         step.ends_at = max(step.ends_at, now(), runtime.model_compute_idle_at(rank) if step.forward_seconds else 0)
 

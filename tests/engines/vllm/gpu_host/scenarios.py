@@ -30,6 +30,9 @@ DECODES, DECODE_STEPS = 256, 288
 BUS_BYTES_PER_SECOND = 50e9
 """The speed in `cuda_runtime.c`."""
 LOOKUPS = 15
+TURN_TOKENS = 500
+"""What the next turn adds to a long prompt."""
+SESSION_TURNS, SESSION_FIRST_TOKENS, SESSION_TURN_TOKENS = 20, 20_000, 2_000
 CLIENT_COPIES = {"get_bytes_per_second": GET_BYTES_PER_SECOND, "put_bytes_per_second": PUT_BYTES_PER_SECOND}
 
 Figures = Iterator[tuple[str, float]]
@@ -53,7 +56,7 @@ class Scenarios:
             yield from _connector_times(engine)
         entries, stored_bytes = len(self._store.sizes) / len(PROMPTS), sum(self._store.sizes.values()) / len(PROMPTS)
         yield "entries for a prompt", entries
-        yield "pages of all ranks for an entry", RANKS * (PROMPT_TOKENS // self._shape.attention.block_size) / entries
+        yield "pages of all ranks for an entry", RANKS * (PROMPT_TOKENS // self._shape.block_tokens) / entries
         yield "stored GB for a prompt", stored_bytes / 1e9
         yield "stored / distinct bytes", stored_bytes / self._shape.distinct_bytes(PROMPT_TOKENS)
 
@@ -96,6 +99,44 @@ class Scenarios:
         yield "saved / distinct bytes", (sum(store.sizes.values()) - stored_bytes) / distinct_bytes
         yield "launches in the compute stream for a step", max(gpu.compute_launches for gpu in counters) / DECODE_STEPS
         yield from connector_times
+
+    def next_turn(self) -> Figures:
+        """One engine computes a prompt beside other requests, and another engine serves its next turn."""
+        with self._engine(store := Store()) as engine:
+            # Each takes a token of every step, and they end at different times. So the steps of the prompt vary in length.
+            engine.answer(*[engine.add(f"beside {index}", 17, new_tokens=3 + 2 * index) for index in range(13)])
+            engine.answer(engine.add("first turn", PROMPT_TOKENS, session="long"))
+        with self._engine(store) as engine:
+            engine.answer(engine.add("next turn", PROMPT_TOKENS + TURN_TOKENS, session="long"))
+            loaded_tokens = PROMPT_TOKENS + TURN_TOKENS - engine.computed_tokens["next turn"]
+            yield "loaded %", 100 * loaded_tokens / PROMPT_TOKENS
+            yield "fetched / held bytes", counters[0].loaded_bytes / max(1, self._shape.held_bytes(loaded_tokens))
+
+    def session(self) -> Figures:
+        """The turns of an agent, before each of which the engine has lost its own cache."""
+        with self._engine(store := Store()) as engine:
+            store.sizes.clear()
+            reusable_tokens = loaded_tokens = 0
+            for turn in range(SESSION_TURNS):
+                tokens = SESSION_FIRST_TOKENS + turn * SESSION_TURN_TOKENS
+                engine.answer(name := engine.add(f"turn {turn}", tokens, session="agent"))
+                engine.abort_all()
+                assert engine.scheduler.reset_prefix_cache()
+                reusable_tokens += tokens - SESSION_TURN_TOKENS if turn else 0
+                loaded_tokens += tokens - engine.computed_tokens[name]
+            yield "loaded %", 100 * loaded_tokens / reusable_tokens
+            yield "fetched GB by a rank", counters[0].loaded_bytes / 1e9
+        yield "stored GB", sum(store.sizes.values()) / 1e9
+
+    def group(self) -> Figures:
+        """Eight requests with the same stored prompt arrive at once, as with `n=8`."""
+        with self._engine(store := Store()) as engine:
+            engine.answer(engine.add("first", PROMPT_TOKENS, session="group"))
+        with self._engine(store) as engine:
+            names = [engine.add(f"member {index}", PROMPT_TOKENS, session="group") for index in range(8)]
+            engine.answer(*names)
+            yield "loaded %", _loaded_percent(engine, names)
+            yield "fetched / bytes of one prompt", counters[0].loaded_bytes / self._shape.held_bytes(PROMPT_TOKENS)
 
     def urgent(self) -> Figures:
         """An urgent prompt arrives while three others load in the background."""
@@ -217,6 +258,9 @@ def main(folder: str, model: str, timing: str, node_addr: str, node_pid: str, *s
         "busy burst": scenarios.burst(is_busy=True),
         "busy burst with copies": scenarios.burst(is_busy=True, **CLIENT_COPIES),
         "decode": scenarios.decode(),
+        "next turn": scenarios.next_turn(),
+        "session": scenarios.session(),
+        "group": scenarios.group(),
         "urgent": scenarios.urgent(),
         "stall": scenarios.stall(),
         "abort": scenarios.abort(),

@@ -1,14 +1,27 @@
-"""The caches of three models on one of eight tensor parallel ranks, and vLLM's configuration for them."""
+"""The caches of some models on one of eight tensor parallel ranks, and vLLM's configuration for them."""
 
 import json
 from dataclasses import dataclass
 from pathlib import Path
 
 import torch
+from configuration import deepseek_v4_layers, first_attended
 from vllm.config import CacheConfig, KVTransferConfig, LoadConfig, ModelConfig, SchedulerConfig, VllmConfig
-from vllm.v1.core.kv_cache_utils import get_kv_cache_configs, resolve_cache_hit_alignment_tokens, resolve_kv_cache_block_sizes
+from vllm.v1.core.kv_cache_utils import (
+    generate_scheduler_kv_cache_config,
+    get_kv_cache_configs,
+    resolve_cache_hit_alignment_tokens,
+    resolve_kv_cache_block_sizes,
+)
 from vllm.v1.core.single_type_kv_cache_manager import register_all_kvcache_specs
-from vllm.v1.kv_cache_interface import AttentionSpec, FullAttentionSpec, KVCacheConfig, MambaSpec, MLAAttentionSpec
+from vllm.v1.kv_cache_interface import (
+    FullAttentionSpec,
+    KVCacheConfig,
+    KVCacheSpec,
+    MambaSpec,
+    MLAAttentionSpec,
+    SlidingWindowSpec,
+)
 
 from .clock import RANKS
 
@@ -25,16 +38,18 @@ class ModelShape:
     """Number of KV heads in the model's `config.json`."""
     shards: int
     """Number of ranks whose attention caches differ."""
-    attention_layers: int
-    attention: AttentionSpec
-    state_layers: int = 0
-    state: MambaSpec | None = None
+    block_tokens: int
+    """The engine's `--block-size`."""
+    layers: list[KVCacheSpec]
+    memory_order: str = "LBNHC"
+
+    def held_bytes(self, tokens: int) -> int:
+        """Returns the size of the pages that one rank needs to continue a prompt."""
+        return sum(_held_bytes(layer, tokens) for layer in self.layers)
 
     def distinct_bytes(self, tokens: int) -> int:
         """Returns the size of the data from which an engine can continue a prompt, without copies."""
-        pages = tokens // self.attention.block_size * self.attention_layers * self.shards
-        states = self.state_layers * RANKS * self.state.real_page_size_bytes if self.state else 0
-        return pages * self.attention.page_size_bytes + states
+        return sum(_held_bytes(layer, tokens) * (RANKS if isinstance(layer, MambaSpec) else self.shards) for layer in self.layers)
 
     def configure(self, folder: Path, role: str) -> tuple[VllmConfig, KVCacheConfig]:
         """Returns the configurations of an engine with the `kv_role` `role`, and of its cache."""
@@ -64,22 +79,29 @@ class ModelShape:
         # vLLM's build for CPUs rejects or replaces these values while it creates a configuration.
         config.parallel_config.tensor_parallel_size = config.parallel_config.world_size = RANKS
         config.scheduler_config.async_scheduling = True
-        config.cache_config.block_size, config.cache_config.kv_cache_layout = self.attention.block_size, "LBNHC"
-        if self.state:
-            config.cache_config.mamba_cache_mode, config.cache_config.mamba_block_size = "align", self.state.block_size
+        config.cache_config.block_size, config.cache_config.kv_cache_layout = self.block_tokens, self.memory_order
+        if any(isinstance(layer, MambaSpec) for layer in self.layers):
+            config.cache_config.mamba_cache_mode, config.cache_config.mamba_block_size = "align", self.block_tokens
         return config, self._configure_cache(config)
 
     def _configure_cache(self, config: VllmConfig) -> KVCacheConfig:
         """Plans the cache as vLLM's `EngineCore` does."""
         register_all_kvcache_specs(config)
-        specs = [self.state] * self.state_layers + [self.attention] * self.attention_layers
-        layers = {f"model.layers.{index}": spec for index, spec in enumerate(specs)}
-        cache_bytes = CACHE_TOKENS // self.attention.block_size * sum(spec.page_size_bytes for spec in specs)
+        layers = {f"model.layers.{index}": spec for index, spec in enumerate(self.layers)}
+        cache_bytes = sum(CACHE_TOKENS // self.block_tokens * spec.page_size_bytes for spec in self.layers)
         (cache,) = get_kv_cache_configs(config, [layers], [cache_bytes])
         config.cache_config.num_gpu_blocks, cache.kv_cache_layout = cache.num_blocks, config.cache_config.kv_cache_layout
-        block_tokens, cache.hash_block_size = resolve_kv_cache_block_sizes(cache, config)
-        cache.cache_hit_alignment_tokens = resolve_cache_hit_alignment_tokens(cache, config, block_tokens, cache.hash_block_size)
+        of_scheduler = generate_scheduler_kv_cache_config([cache])
+        block_tokens, hash_tokens = resolve_kv_cache_block_sizes(of_scheduler, config)
+        cache.hash_block_size = hash_tokens
+        cache.cache_hit_alignment_tokens = resolve_cache_hit_alignment_tokens(of_scheduler, config, block_tokens, hash_tokens)
         return cache
+
+
+def _held_bytes(layer: KVCacheSpec, tokens: int) -> int:
+    if isinstance(layer, MambaSpec):
+        return layer.real_page_size_bytes
+    return (tokens // layer.block_size - first_attended(layer, tokens) // layer.block_size) * layer.real_page_size_bytes
 
 
 _ONE_HEAD = {"num_kv_heads": 1, "dtype": torch.bfloat16}
@@ -91,8 +113,15 @@ _QWEN_STATE = MambaSpec(
     page_size_padded=_QWEN_ATTENTION.page_size_bytes,
     mamba_cache_mode="align",
 )
+_GPT_OSS = {"block_size": 16, "head_size": 64, **_ONE_HEAD}
+_GEMMA = {"block_size": 16, "head_size": 128, "num_kv_heads": 2, "dtype": torch.bfloat16}
 SHAPES = {
-    "Llama-70B": ModelShape(8, 8, 80, FullAttentionSpec(block_size=16, head_size=128, **_ONE_HEAD)),
-    "DeepSeek-V3": ModelShape(128, 1, 61, MLAAttentionSpec(block_size=16, head_size=576, max_tp_shards=1, **_ONE_HEAD)),
-    "Qwen3-Next": ModelShape(2, 2, 12, _QWEN_ATTENTION, 36, _QWEN_STATE),
+    "Llama-70B": ModelShape(8, 8, 16, 80 * [FullAttentionSpec(block_size=16, head_size=128, **_ONE_HEAD)]),
+    "DeepSeek-V3": ModelShape(128, 1, 16, 61 * [MLAAttentionSpec(block_size=16, head_size=576, max_tp_shards=1, **_ONE_HEAD)]),
+    "Qwen3-Next": ModelShape(2, 2, 144, 36 * [_QWEN_STATE] + 12 * [_QWEN_ATTENTION]),
+    "DeepSeek-V4-Flash": ModelShape(1, 1, 256, list(deepseek_v4_layers([0, 0, *20 * [4, 128], 4]).values()), "BLHNC"),
+    "gpt-oss-120b": ModelShape(8, 8, 16, 18 * [SlidingWindowSpec(**_GPT_OSS, sliding_window=128), FullAttentionSpec(**_GPT_OSS)]),
+    "Gemma-3-27B": ModelShape(
+        16, 8, 16, 52 * [SlidingWindowSpec(**_GEMMA, sliding_window=1_024)] + 10 * [FullAttentionSpec(**_GEMMA)]
+    ),
 }

@@ -9,11 +9,11 @@ import pytest
 
 from hearth.engine.settings import EngineSettings
 
-from . import MODELS, run_scenarios
+from . import MODELS, WINDOW_MODELS, run_scenarios
 
 SIZE_SCENARIOS = "fill", "burst", "busy burst", "decode"
 """The scenarios whose results depend on the sizes of a model."""
-POLICY_SCENARIOS = "busy burst with copies", "urgent", "stall", "abort", "node"
+POLICY_SCENARIOS = "busy burst with copies", "urgent", "stall", "abort", "node", "group"
 POLICY_MODELS = "Llama-70B", "Qwen3-Next"
 """One model without states and one with them suffice for the other scenarios."""
 
@@ -23,6 +23,8 @@ all_models, policy_models = pytest.mark.parametrize("model", MODELS), pytest.mar
 @cache
 def figures(model: str) -> dict[str, dict[str, float]]:
     """Returns the figures of a model by scenario."""
+    if model in WINDOW_MODELS:
+        return run_scenarios(model, ["next turn", "session", "group"])
     return run_scenarios(model, [*SIZE_SCENARIOS, *POLICY_SCENARIOS * (model in POLICY_MODELS), "contexts"])
 
 
@@ -92,3 +94,16 @@ def test_aborts_during_loads_leak_no_pages_and_no_staging_memory(model: str) -> 
 @policy_models
 def test_a_prompt_is_loaded_from_a_real_node(model: str) -> None:
     assert figures(model)["node"]["loaded %"] >= 99
+
+
+@pytest.mark.parametrize("model", WINDOW_MODELS)
+def test_the_next_turn_loads_its_prompt_and_only_the_last_windows(model: str) -> None:
+    assert figures(model)["next turn"]["loaded %"] >= 99
+    assert figures(model)["next turn"]["fetched / held bytes"] <= 1.2
+    assert figures(model)["session"]["loaded %"] >= 99
+
+
+@pytest.mark.parametrize("model", POLICY_MODELS + WINDOW_MODELS)
+def test_eight_requests_with_one_prompt_load_it_once(model: str) -> None:
+    assert figures(model)["group"]["loaded %"] >= 99
+    assert figures(model)["group"]["fetched / bytes of one prompt"] <= 1.2

@@ -2,6 +2,7 @@
 
 import json
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -19,6 +20,7 @@ from hearth.vllm.releases import HAS_GROUP_MANAGERS
 
 Layer = Any
 """vLLM's description of the cache of a layer: its `KVCacheSpec`, since 0.35 together with its manager."""
+MODEL_TOKENS_MAX = 2_048
 MODELS = TemporaryDirectory(prefix="hearth-models-")
 
 
@@ -47,14 +49,52 @@ def served(model: Path | None = None, role: str = "kv_both", **flags: Any) -> Vl
 def attention(heads: int = 1, head_size: int = 64, *, is_latent: bool = False, window: int | None = None) -> Layer:
     """Returns a layer with attention and pages of 16 tokens."""
     shape = {"block_size": 16, "num_kv_heads": heads, "head_size": head_size, "dtype": torch.bfloat16}
+    if is_latent:
+        return _latent_attention(window, **shape)
     if HAS_GROUP_MANAGERS:
-        spec = specs.MLAAttentionSpec(**shape, max_tp_shards=1) if is_latent else specs.AttentionSpec(**shape)
-        if window:
-            return managers.SlidingWindowManager.layer_config(spec, sliding_window=window)
-        return managers.FullAttentionManager.layer_config(spec)
+        return _with_manager(specs.AttentionSpec(**shape), window)
+    return specs.SlidingWindowSpec(**shape, sliding_window=window) if window else specs.FullAttentionSpec(**shape)
+
+
+def chunked_attention(chunk_tokens: int) -> Layer:
+    """Returns a layer that attends within chunks of tokens, as those of Llama 4 do."""
+    shape = {"block_size": 16, "num_kv_heads": 1, "head_size": 64, "dtype": torch.bfloat16}
+    if HAS_GROUP_MANAGERS:
+        return managers.ChunkedLocalAttentionManager.layer_config(specs.AttentionSpec(**shape), attention_chunk_size=chunk_tokens)
+    return specs.ChunkedLocalAttentionSpec(**shape, attention_chunk_size=chunk_tokens)
+
+
+def deepseek_v4_layers(compression_ratios: list[int]) -> dict[str, Layer]:
+    """Returns the caches of DeepSeek-V4, which has several in each layer. *Source*: vLLM's files of that model."""
+    packed = {"head_size": 512, "dtype": torch.uint8, "state_content_bytes": 584, "model_version": "deepseek_v4"}
+    latent = partial(_latent_attention, num_kv_heads=1, alignment=576)
+    layers = {}
+    for index, ratio in enumerate(compression_ratios):
+        name = f"model.layers.{index}"
+        layers[f"{name}.window"] = latent(128, block_size=64, **packed)
+        if ratio:
+            layers[f"{name}.compressed"] = latent(None, block_size=256, tokens_per_state=ratio, **packed)
+        if ratio == 4:
+            layers[f"{name}.indexer"] = latent(None, block_size=256, tokens_per_state=4, head_size=132, dtype=torch.uint8)
+            layers[f"{name}.compressor"] = latent(8, block_size=4, head_size=2_048, dtype=torch.float32)
+            layers[f"{name}.indexer_compressor"] = latent(8, block_size=4, head_size=512, dtype=torch.float32)
+        if ratio == 128:
+            layers[f"{name}.compressor"] = latent(128, block_size=8, head_size=1_024, dtype=torch.float32)
+    return layers
+
+
+def _latent_attention(window: int | None, **shape: Any) -> Layer:
+    if HAS_GROUP_MANAGERS:
+        return _with_manager(specs.MLAAttentionSpec(**shape, max_tp_shards=1), window)
     if window:
-        return specs.SlidingWindowSpec(**shape, sliding_window=window)
-    return specs.MLAAttentionSpec(**shape, max_tp_shards=1) if is_latent else specs.FullAttentionSpec(**shape)
+        return specs.SlidingWindowMLASpec(**shape, max_tp_shards=1, sliding_window=window)
+    return specs.MLAAttentionSpec(**shape, max_tp_shards=1)
+
+
+def _with_manager(spec: specs.KVCacheSpec, window: int | None) -> Layer:
+    if window:
+        return managers.SlidingWindowManager.layer_config(spec, sliding_window=window)
+    return managers.FullAttentionManager.layer_config(spec)
 
 
 def state() -> Layer:
@@ -70,14 +110,19 @@ def spec_of(layer: Layer) -> specs.KVCacheSpec:
     return layer.spec if HAS_GROUP_MANAGERS else layer
 
 
-def window_of(layer: Layer) -> int | None:
-    """Returns the length of the sliding window of a layer with attention, if it has one."""
-    return getattr(layer.manager_config.params if HAS_GROUP_MANAGERS else layer, "sliding_window", None)
+def first_attended(layer: Layer, token: int) -> int:
+    """Returns the first token to which a token attends in a layer with attention."""
+    parameters = layer.manager_config.params if HAS_GROUP_MANAGERS else layer
+    if window := getattr(parameters, "sliding_window", None):
+        return max(0, token + 1 - window)
+    if chunk := getattr(parameters, "attention_chunk_size", None):
+        return token - token % chunk
+    return 0
 
 
 def caches_of(config: VllmConfig, layers: dict[str, Layer], pages: int = 600) -> tuple[specs.KVCacheConfig, specs.KVCacheConfig]:
     """Returns the cache that vLLM plans for some layers, as the scheduler and as a worker knows it."""
-    config.cache_config.num_gpu_blocks_override, config.model_config.max_model_len = pages, 2_048
+    config.cache_config.num_gpu_blocks_override, config.model_config.max_model_len = pages, MODEL_TOKENS_MAX
     config.cache_config.kv_cache_layout = config.cache_config.kv_cache_layout or "LBHNC"
     if HAS_GROUP_MANAGERS:
         from vllm.v1.core.kv_cache_planning import get_global_kv_cache_groups, plan_kv_cache

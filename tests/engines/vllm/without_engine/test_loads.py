@@ -20,6 +20,7 @@ from hearth.engine.device.pages import CachePages
 from hearth.vllm.connector.plan import PlannedLoad, SegmentTransfer
 from hearth.vllm.connector.transfers.loader import LoadResult, SegmentLoader
 from hearth.vllm.connector.transfers.staging import UNIT_BYTES, CopyStream, StagingBuffer
+from hearth.vllm.layout import CacheId
 
 BLOCKS, STAGED_BLOCKS = 6, 2
 CPU = torch.device("cpu")
@@ -78,7 +79,7 @@ def loads(cluster: list[Node], request: pytest.FixtureRequest) -> Iterator[Loads
     keys, blocks = [os.urandom(32) for _ in range(BLOCKS)], torch.randint(1, 255, (BLOCKS, UNIT_BYTES), dtype=torch.uint8)
     cache, stream = torch.zeros((BLOCKS + 1, UNIT_BYTES), dtype=torch.uint8), CopyStream(CPU, UNIT_BYTES)
     staging, timeout_ms = StagingBuffer(STAGED_BLOCKS * UNIT_BYTES, CPU), getattr(request, "param", 30_000)
-    loader = SegmentLoader({0: CachePages([[cache]], [1])}, staging, stream, timeout_ms)
+    loader = SegmentLoader({CacheId(): CachePages([[cache]], [1])}, staging, stream, timeout_ms)
     with hearth.Client([node.addr for node in cluster], layout=hearth.Layout("loads"), deadline_ms=10_000) as client:
         client.put_from(keys, blocks)
         until(lambda: client.lookup(keys).prefix == BLOCKS)

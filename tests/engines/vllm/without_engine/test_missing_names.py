@@ -4,6 +4,7 @@ from the adapter's source, so that the tests also cover those that it needs in t
 
 import importlib
 import os
+import select
 from pathlib import Path
 
 import numpy as np
@@ -33,7 +34,7 @@ TIER_FILES = set(ADAPTER.glob("tier/*.py"))
 CONNECTOR_FILES = set(ADAPTER.rglob("*.py")) - TIER_FILES - {ADAPTER / "no_connector.py"}
 HOOKS = {"collective_rpc", "reset_prefix_cache", "_reset_caches", "set_weight_version", "load_weights", "driver_worker"}
 HOOK_PARAMETERS = {"reset_connector", "weight_version", "lora_int_id", "load_inplace"}
-OTHER_OWNERS = torch.Tensor, torch.Stream, np.ndarray
+OTHER_OWNERS = torch.Tensor, torch.Stream, np.ndarray, select.poll()
 WARNING = f"does not work with vLLM {vllm.__version__}, so this engine serves without the store"
 
 
@@ -186,4 +187,4 @@ def test_an_engine_with_the_tier_serves_without_a_name(cluster, stored_hashes, c
 
 def test_the_adapter_reads_no_other_name_with_a_default():
     """The comment at each of these explains why its default is safe."""
-    assert probed_names("vllm") == {"attention_chunk_size", "device", "instruction", "sliding_window"}
+    assert probed_names("vllm") == {"device", "instruction"}

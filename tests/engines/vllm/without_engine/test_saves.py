@@ -20,11 +20,11 @@ from hearth.vllm.connector.segment_format import SegmentFormat, WorkerPart
 from hearth.vllm.connector.transfers.saver import SegmentSaver
 from hearth.vllm.connector.transfers.staging import UNIT_BYTES, CopyStream, StagingBuffer
 from hearth.vllm.connector.worker import Worker
-from hearth.vllm.layout import WorkerRegistration
+from hearth.vllm.layout import CacheId, WorkerRegistration
 
 BLOCKS, STAGED_BLOCKS = 12, 5
 CPU = torch.device("cpu")
-REGISTRATION = WorkerRegistration(hearth.Layout("saves"), {}, (0,), UNIT_BYTES)
+REGISTRATION = WorkerRegistration(hearth.Layout("saves"), {}, (0,), UNIT_BYTES, segment_caches=[CacheId()])
 FORMAT = SegmentFormat.of_workers([REGISTRATION])
 
 
@@ -46,14 +46,14 @@ def mock_client() -> Mock:
 def make_saver(client: hearth.Client, layers: list[torch.Tensor], blocks: int) -> SegmentSaver:
     """Returns a saver with staging memory for some blocks."""
     staging, stream = StagingBuffer(blocks * UNIT_BYTES, CPU), CopyStream(CPU, blocks * UNIT_BYTES)
-    return SegmentSaver(client, {0: CachePages([layers], [1])}, staging, stream, HearthStats(), 10_000)
+    return SegmentSaver(client, {CacheId(): CachePages([layers], [1])}, staging, stream, HearthStats(), 10_000)
 
 
 def make_connector(saver: SegmentSaver) -> HearthConnector:
     """Returns the connector of a worker that has only a saver."""
     connector, worker = object.__new__(HearthConnector), Worker(Mock(), Mock(kv_cache_groups=[]), Mock(enable_kv_events=False))
     connector._worker = worker
-    worker.registration, worker._saver, worker._caches, worker._format = REGISTRATION, saver, {0: Mock()}, FORMAT
+    worker.registration, worker._saver, worker._caches, worker._format = REGISTRATION, saver, {CacheId(): Mock()}, FORMAT
     return connector
 
 

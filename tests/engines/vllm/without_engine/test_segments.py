@@ -5,7 +5,9 @@ identify the token, the layer and the shard, and verifies all pages that a model
 import os
 import random
 import time
+import zlib
 from collections.abc import Callable, Iterator
+from math import gcd, lcm
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,9 +15,21 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 import torch
-from configuration import Layer, attention, cache_of, caches_of, served, spec_of, state, window_of
+from configuration import (
+    Layer,
+    attention,
+    cache_of,
+    caches_of,
+    chunked_attention,
+    deepseek_v4_layers,
+    first_attended,
+    served,
+    spec_of,
+    state,
+)
 from fake_gpu import FakeGpu
 from nodes import Node, until
+from runner import Runner
 from vllm import SamplingParams
 from vllm.config import ModelConfig, VllmConfig
 from vllm.distributed import parallel_state
@@ -27,7 +41,7 @@ from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
-from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
+from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.utils import allocate_kv_cache
@@ -50,6 +64,17 @@ MODELS: dict[str, tuple[dict[str, Layer], int]] = {
     "states": ({"a": attention(), "b": STATE, "c": STATE}, 2),
 }
 """The layers of each kind of model, and the number of its distinct shards. The configuration has two KV heads."""
+WINDOW_MODELS: dict[str, tuple[dict[str, Layer], int]] = {
+    "sliding window": MODELS["sliding window"],
+    "long window": ({"a": attention(), "b": attention(window=700), "c": attention(window=700)}, 2),
+    "chunks": ({"a": attention(), "b": chunked_attention(400)}, 2),
+    "two windows": ({"a": attention(window=512), "b": attention(window=20)}, 2),
+    "DeepSeek-V4": (deepseek_v4_layers([0, 0, 4, 128]), 1),
+}
+OTHER_MODELS: dict[str, tuple[dict[str, Layer], int]] = {
+    "only a window": ({"a": attention(window=300)}, 2),
+    "window and states": ({"a": attention(), "b": attention(window=100), "c": STATE}, 2),
+}
 
 
 def prompt(tokens: int) -> list[int]:
@@ -77,31 +102,43 @@ class Engine:
     """The scheduler and the workers of an engine. A rank in `dead_ranks` saves nothing."""
 
     def __init__(
-        self, node: Node, model: str, patch: pytest.MonkeyPatch, pages: int = 600, ranks: int = RANKS, **settings: Any
+        self,
+        node: Node,
+        model: str,
+        patch: pytest.MonkeyPatch,
+        pages: int = 600,
+        ranks: int = RANKS,
+        step_tokens: int = 600,
+        **settings: Any,
     ) -> None:
-        self._layers, self._shards = MODELS[model]
+        self._layers, self._shards = (MODELS | WINDOW_MODELS | OTHER_MODELS)[model]
+        page_sizes = [spec_of(layer).block_size for layer in self._layers.values()]
+        self.block_tokens, self._hash_tokens = lcm(*page_sizes), gcd(*page_sizes)
         use_own_layers(patch)
-        config = served(block_size=PAGE_TOKENS, enable_prefix_caching=True, max_num_batched_tokens=600, max_num_seqs=8)
+        config = served(block_size=PAGE_TOKENS, enable_prefix_caching=True, max_num_batched_tokens=step_tokens, max_num_seqs=16)
+        if self.block_tokens != PAGE_TOKENS:
+            # vLLM packs pages of different sizes into one block only in this order.
+            config.cache_config.kv_cache_layout = "BLHNC"
         config.cache_config.prefix_caching_hash_algo = "sha256_cbor"
         self.model = config.model_config.served_model_name
         config.parallel_config.tensor_parallel_size, config.scheduler_config.async_scheduling = ranks, False
         if not HAS_GROUP_MANAGERS:
-            config.cache_config.mamba_cache_mode = "align" if model == "states" else "none"
+            config.cache_config.mamba_cache_mode = "align" if STATE in self._layers.values() else "none"
         timeouts = {"lookup_timeout_ms": 10_000, "load_timeout_ms": 10_000}
         config.kv_transfer_config.kv_connector_extra_config = {"addr": node.addr, **timeouts, **settings}
         cache, self._cache = caches_of(config, self._layers, pages)
-        cache.hash_block_size = self._cache.hash_block_size = PAGE_TOKENS
-        self.workers, self._tensors, self.dead_ranks = [], [], set()
+        cache.hash_block_size = self._cache.hash_block_size = self._hash_tokens
+        self.workers, self._runners, self._tensors, self.dead_ranks = [], [], [], set()
         patch.setattr(parallel_state, "_PP", SimpleNamespace(rank_in_group=0, world_size=1))
         for rank in range(ranks):
             patch.setattr(parallel_state, "_TP", SimpleNamespace(rank_in_group=rank, world_size=ranks))
             order = config.cache_config.get_resolved_kv_cache_layout()
             self._tensors.append(allocate_kv_cache(self._cache, torch.device("cpu"), order))
             self.workers.append(KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, self._cache))
-            self.workers[-1].register_kv_caches(self._tensors[-1])
+            self._runners.append(Runner(config, self._cache, self.workers[-1], self._tensors[-1]))
         init_none_hash(sha256_cbor)
         grammars = StructuredOutputManager(config)
-        self.core = StandInCore(config, lambda: Scheduler(config, cache, grammars, PAGE_TOKENS, PAGE_TOKENS))
+        self.core = StandInCore(config, lambda: Scheduler(config, cache, grammars, self.block_tokens, self._hash_tokens))
         self.scheduler = self.core.scheduler
         if part := getattr(self.scheduler.connector, "_scheduler", None):
             # These steps take no time, so that no load would be worthwhile.
@@ -110,7 +147,7 @@ class Engine:
 
     def add(self, tokens: list[int], new_tokens: int = 1, **options: Any) -> Request:
         sampling = SamplingParams(max_tokens=new_tokens, ignore_eos=True, **options)
-        hasher = get_request_block_hasher(PAGE_TOKENS, sha256_cbor)
+        hasher = get_request_block_hasher(self._hash_tokens, sha256_cbor)
         request = Request(os.urandom(8).hex(), tokens, sampling, None, block_hasher=hasher)
         self.scheduler.add_request(request)
         return request
@@ -127,8 +164,11 @@ class Engine:
     def serve(self, tokens: list[int], new_tokens: int = 1, **options: Any) -> int:
         """Like `answer`, and waits for the saves of the prompt."""
         cached = self.answer(tokens, new_tokens, **options)
-        until(lambda: self.step() or all(each._worker._saver.free_bytes == each._worker._save_bytes for each in self.workers))
+        self.finish_saves()
         return cached
+
+    def finish_saves(self) -> None:
+        until(lambda: self.step() or all(each._worker._saver.free_bytes == each._worker._save_bytes for each in self.workers))
 
     def close(self) -> None:
         for connector in (self.scheduler.connector, *self.workers):
@@ -140,20 +180,15 @@ class Engine:
         requests = [self.scheduler.requests[name] for name in names]
         sampled = [[5] * (request.num_computed_tokens >= request.num_tokens) for request in requests]
         self.computed_tokens += output.total_num_scheduled_tokens
-        for rank, worker in enumerate(self.workers):
-            worker.bind_connector_metadata(output.kv_connector_metadata)
+        for rank, runner in enumerate(self._runners):
+            runner.before_forward(output)
             for request in requests:
                 self._compute(rank, request, request.num_computed_tokens - output.num_scheduled_tokens[request.request_id])
-            if rank not in self.dead_ranks:
-                worker.wait_for_save()
-            results = worker.get_transfer_results(output.finished_req_ids)
-            report = KVConnectorOutput(
-                finished_recving=results.finished_recving,
-                failed_recving=results.failed_recving,
-                invalid_block_ids=worker.get_block_ids_with_load_errors(),
-                kv_connector_worker_meta=worker.build_connector_worker_meta(),
-            )
-            for name, count in getattr(worker.get_kv_connector_stats(), "data", {}).items():
+            if rank in self.dead_ranks:
+                self.workers[rank].wait_for_save = lambda: None
+            report = runner.after_forward(output)
+            stats, report.kv_connector_stats = report.kv_connector_stats, None
+            for name, count in getattr(stats, "data", {}).items():
                 self.counters[name] = self.counters.get(name, 0) + count
             # Newer releases derive the indices.
             indices = {} if HAS_GROUP_MANAGERS else {"req_id_to_index": {name: index for index, name in enumerate(names)}}
@@ -163,21 +198,25 @@ class Engine:
     def _compute(self, rank: int, request: Request, first: int) -> None:
         """Verifies the pages of the tokens before `first`, and writes those of the scheduled ones."""
         end, tables = request.num_computed_tokens, self.scheduler.kv_cache_manager.get_block_ids(request.request_id)
+        sums = torch.tensor(request.all_token_ids[:end]).cumsum(0)
         for group, table in zip(self._cache.kv_cache_groups, tables, strict=True):
-            positions = torch.arange(end)
             for name in group.layer_names:
-                layer = self._layers[name]
+                layer, spec = self._layers[name], spec_of(self._layers[name])
                 shard = rank if layer is STATE else rank * self._shards // RANKS
-                numbers = (torch.tensor(request.all_token_ids[:end]).cumsum(0) * 31 + ord(name) * 7 + shard).to(torch.int16)
-                cache, pages = self._tensors[rank][name].view(torch.int16), torch.tensor(table)[positions // PAGE_TOKENS]
+                numbers = (sums * 31 + zlib.crc32(name.encode()) + shard).to(torch.int16)
+                cache, pages = self._tensors[rank][name].view(torch.int16), torch.tensor(table)
                 if layer is STATE:
-                    assert not first or (cache[pages[first - 1]] == numbers[first - 1]).all(), f"state {name} at {first}"
-                    cache[pages[-1]] = numbers[-1]
+                    earlier = cache[pages[(first - 1) // PAGE_TOKENS]]
+                    assert not first or (earlier == numbers[first - 1]).all(), f"state {name} at {first}"
+                    cache[pages[(end - 1) // PAGE_TOKENS]] = numbers[-1]
                     continue
-                read = slice(max(0, first + 1 - (window_of(layer) or end)), first)
-                found = cache[pages[read], :, positions[read] % PAGE_TOKENS]
+                # A layer that compresses tokens has an entry only for the last one of each run.
+                tokens = torch.arange(spec.tokens_per_state - 1, max(end, spec.tokens_per_state - 1), spec.tokens_per_state)
+                read, written = tokens[(tokens >= first_attended(layer, first)) & (tokens < first)], tokens[tokens >= first]
+                found = cache[pages[read // spec.block_size], :, read % spec.block_size // spec.tokens_per_state]
                 assert (found == numbers[read, None, None]).all(), f"layer {name} of rank {rank} before {first}"
-                cache[pages[first:], :, positions[first:] % PAGE_TOKENS] = numbers[first:, None, None]
+                entries = written % spec.block_size // spec.tokens_per_state
+                cache[pages[written // spec.block_size], :, entries] = numbers[written, None, None]
                 assert not cache[0].any(), "page 0 is not written"
 
     @property
@@ -216,15 +255,20 @@ def own_node(tmp_path: Path) -> Iterator[Node]:
     node.kill()
 
 
-@pytest.mark.parametrize(("model", "loaded"), list(zip(MODELS, [1_280, 1_280, 1_280, 1_440, 1_488], strict=True)))
+@pytest.mark.parametrize(("model", "loaded"), list(zip(MODELS, [1_280, 1_280, 1_280, 1_488, 1_488], strict=True)))
 def test_each_shard_is_stored_once_and_loaded_by_all_of_its_ranks(engine: Callable[..., Engine], model: str, loaded: int):
-    """A segment is no longer than a sliding window. A checkpoint has the blocks behind the last segment."""
+    """A checkpoint has the blocks behind the last segment."""
     first, tokens, (layers, shards) = engine(model), prompt(1_500), MODELS[model]
     assert first.serve(tokens) == 0
     assert engine(model).serve(tokens) == loaded
-    attention_bytes = sum(spec_of(each).page_size_bytes for each in layers.values() if each is not STATE) * loaded // PAGE_TOKENS
-    state_bytes = sum(spec_of(each).page_size_bytes for each in layers.values() if each is STATE)
-    assert first.counters["saved_bytes"] == shards * attention_bytes + RANKS * state_bytes
+    expected_bytes = 0
+    for layer in layers.values():
+        if layer is STATE:
+            expected_bytes += RANKS * spec_of(layer).page_size_bytes
+        else:
+            pages = loaded // PAGE_TOKENS - first_attended(layer, loaded) // PAGE_TOKENS
+            expected_bytes += shards * pages * spec_of(layer).page_size_bytes
+    assert first.counters["saved_bytes"] == expected_bytes
 
 
 @pytest.mark.parametrize("model", MODELS)

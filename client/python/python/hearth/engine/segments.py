@@ -1,13 +1,32 @@
-"""The length of segments: the consecutive blocks of an engine that are stored together (ADR 40). Pure."""
+"""The lengths of segments, the consecutive blocks of an engine that are stored together (ADR 40), and of windows. Pure."""
 
+from dataclasses import dataclass
 from math import ceil
 
 SEGMENT_TOKENS = 256
 """Usual length of a segment. A prompt is loaded up to its last complete one, so half of this is computed on average."""
 SEGMENT_BYTES_MAX = 32 << 20
-"""Limit of one part of a segment, unless a single block exceeds it. Larger parts would save little more metadata."""
+"""Limit of one part of a segment or a checkpoint, unless it cannot be divided. Larger parts would save little more metadata."""
 CHECKPOINTED_BYTES, CHECKPOINTED_TOKENS_MAX = 10 << 20, 1_024
 """Size and longest length of a segment if checkpoints have the last, incomplete one. Its length then costs no hits."""
+
+
+@dataclass(frozen=True)
+class Window:
+    """The earlier tokens that some layers need, if these are not all."""
+
+    tokens: int
+    """Their greatest number."""
+    is_chunk: bool = False
+    """Whether the window does not slide, but restarts at each multiple of `tokens`."""
+
+    def first_token(self, end: int) -> int:
+        """Returns the first token that the layers need to continue after `end` tokens."""
+        return end - end % self.tokens if self.is_chunk else max(0, end - self.tokens)
+
+    def covers_segments(self, segment_tokens: int) -> bool:
+        """Returns whether the layers still have all tokens of a segment when they compute its last one."""
+        return self.tokens % segment_tokens == 0 if self.is_chunk else self.tokens + 1 >= segment_tokens
 
 
 def count_segment_blocks(

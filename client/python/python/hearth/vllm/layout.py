@@ -15,7 +15,7 @@ from functools import lru_cache
 from importlib.metadata import entry_points, version
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import vllm
@@ -32,6 +32,7 @@ from ..engine.classification import Classification
 from ..engine.reports.compatibility import format_traits
 from ..engine.reports.layouts import EngineLayout, PrefixHashing
 from ..engine.reports.reporter import EngineReporter
+from ..engine.segments import Window
 from ..engine.weights import without_file_keys
 from ..layout import Layout
 from .adapters import list_adapters
@@ -44,12 +45,23 @@ if TYPE_CHECKING:
 log = logging.getLogger("hearth")
 
 CLASSIFICATION = Path(__file__).with_name("classification.toml")
+SEGMENT_GROUPS = -1
+"""Stands for all groups of layers that are stored in segments."""
 LAYOUTS_MAX = 256
 """Limit of cached layouts with weights. An engine uses one for each version of its weights."""
 
 
 WorkerRank = tuple[int, ...]
 """The pipeline, prefill context and tensor parallel ranks of a worker."""
+
+
+class CacheId(NamedTuple):
+    """Names the layers of a worker that are stored as one part."""
+
+    group: int = SEGMENT_GROUPS
+    """vLLM's number of a group with a window or a state, or `SEGMENT_GROUPS`."""
+    piece: int = 0
+    """Layers that are too large for one part are divided into pieces."""
 
 
 @dataclass
@@ -62,13 +74,17 @@ class WorkerRegistration:
     """The properties in the layout, for the comparison of engines."""
     rank: WorkerRank = ()
     block_bytes: int = 0
-    """Size of a block in the layers with attention; 0 if the worker has none."""
+    """Size of a block in the layers that are stored in segments; 0 if the worker has none."""
     segment_blocks: int = 1
     """Number of blocks in the longest segment that suits this worker."""
     replicas: int = 1
     """Number of consecutive tensor parallel ranks with the same data in the layers with attention."""
-    state_caches: list[int] = field(default_factory=list)
-    """The numbers of its caches with a state."""
+    window_bytes: int = 0
+    """Greatest size of the windows in a checkpoint."""
+    segment_caches: list[CacheId] = field(default_factory=list)
+    """The parts of its layers that are stored in segments."""
+    window_caches: list[CacheId] = field(default_factory=list)
+    state_caches: list[CacheId] = field(default_factory=list)
 
 
 @lru_cache(LAYOUTS_MAX)
@@ -84,9 +100,18 @@ def _log_model(model: str) -> None:
 
 
 def worker_registration(
-    config: VllmConfig, settings: Settings, block_tokens: int, shapes: list[list[Any]], device: torch.device, *, has_states: bool
+    config: VllmConfig,
+    settings: Settings,
+    block_tokens: int,
+    shapes: list[list[Any]],
+    device: torch.device,
+    *,
+    windows: list[Window],
+    has_states: bool,
 ) -> WorkerRegistration:
-    """Returns the registration of this worker with its layout and rank. `shapes` describe the page of each layer, by group."""
+    """Returns the registration of this worker with its layout and rank. `shapes` describe the page of each layer, by group.
+    `windows` are those of the groups in checkpoints.
+    """
     tp, pp = get_tp_group(), get_pp_group()
     ranks = (tp.rank_in_group, tp.world_size), (pp.rank_in_group, pp.world_size)
     pcp_rank = get_pcp_group().rank_in_group if config.parallel_config.prefill_context_parallel_size > 1 else 0
@@ -95,6 +120,8 @@ def worker_registration(
         "layers": "; ".join(", ".join(f"{len(list(alike))} of {shape}" for shape, alike in groupby(each)) for each in shapes),
         "attention": _attention(config, device),
     }
+    if windows:
+        traits["windows in checkpoints"] = ", ".join(str(window.tokens) for window in windows)
     if not has_states:
         # vLLM sets this variable for NIXL, also if no layer has a state.
         traits.pop("VLLM_SSM_CONV_STATE_LAYOUT", None)

@@ -17,8 +17,9 @@ class RetryingLookup:
     so the lookup is retried until its timeout.
     """
 
-    def __init__(self, client: Client, keys: list[bytes], timeout_ms: int) -> None:
+    def __init__(self, client: Client, keys: list[bytes], timeout_ms: int, *, is_use: bool = True) -> None:
         self._client = client
+        self._is_use = is_use
         self._keys = keys
         self._timeout_ms = timeout_ms
         self._began = time.monotonic()
@@ -49,14 +50,16 @@ class RetryingLookup:
 
     def _submit(self, deadline_ms: int) -> Job:
         self._attempts += 1
-        return self._client.submit_lookup(self._keys, deadline_ms=deadline_ms)
+        return self._client.submit_lookup(self._keys, deadline_ms=deadline_ms, is_use=self._is_use)
 
 
 class ChainLookup:
     """A lookup of all parts of consecutive blocks, in as few calls as possible."""
 
-    def __init__(self, client: Client, keys: list[bytes], timeout_ms: int) -> None:
-        self.calls = [RetryingLookup(client, keys[batch], timeout_ms) for batch in key_batches(len(keys), client.parts)]
+    def __init__(self, client: Client, keys: list[bytes], timeout_ms: int, *, is_use: bool = True) -> None:
+        """With `is_use`, the lookup delays the eviction of the blocks."""
+        batches = key_batches(len(keys), client.parts)
+        self.calls = [RetryingLookup(client, keys[batch], timeout_ms, is_use=is_use) for batch in batches]
 
     def statuses(self) -> list[str]:
         """Returns the slowest tier with a part of each block, or the reason why a part was not found. All calls must

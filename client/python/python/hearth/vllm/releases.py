@@ -13,10 +13,12 @@ from vllm.config import VllmConfig
 from vllm.v1 import kv_cache_interface
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec, MambaSpec, MLAAttentionSpec
-from vllm.v1.request import Request
+from vllm.v1.request import Request, RequestStatus
 
 from ..engine.hints import Envelope, envelope_of
+from ..engine.interface import InterfaceError
 from ..engine.reports.compatibility import report_untested
+from ..engine.segments import Window
 
 if TYPE_CHECKING:
     from vllm.v1.kv_offload.base import ReqContext
@@ -29,6 +31,13 @@ HAS_GROUP_MANAGERS = RELEASE >= (0, 35)
 """Whether the manager of a group of layers states which tokens they attend to. Before, the kind of their cache does."""
 WITHOUT_DRAFT_MODEL = {"ngram", "ngram_gpu", "suffix"}
 """Methods of speculative decoding whose drafts need no model."""
+SLIDING_KINDS = {"SlidingWindowSpec", "SlidingWindowMLASpec", "SlidingWindowManager", "DFlashSlidingWindowManager"}
+CHUNKED_KINDS = {"ChunkedLocalAttentionSpec", "ChunkedLocalAttentionManager"}
+STATE_KINDS = {"MambaSpec", "MambaManager"}
+FULL_SPECS = {"FullAttentionSpec", "MLAAttentionSpec", "HiddenStateCacheSpec", "RSWASpec", "SinkFullAttentionSpec"}
+FULL_MANAGERS = {"FullAttentionManager", "RSWAManager", "SinkFullAttentionManager"}
+KNOWN_KINDS = SLIDING_KINDS | CHUNKED_KINDS | STATE_KINDS | FULL_SPECS | FULL_MANAGERS
+"""The kinds of caches whose use of pages is known: the classes of their descriptions, and since 0.35 of their managers."""
 
 
 def check_release() -> None:
@@ -108,20 +117,44 @@ def layer_specs(cache: KVCacheConfig, group: int) -> list[KVCacheSpec]:
     return [layers.kv_cache_spec]
 
 
-def keeps_pages_of(cache: KVCacheConfig, segment_tokens: int) -> bool:
-    """Returns whether a request has all pages of a segment when it completes it. Layers with a sliding window, and those that
-    attend within chunks of tokens, release earlier pages.
+def check_kind(cache: KVCacheConfig, group: int) -> None:
+    """Checks that the connector knows what the pages of a group contain. Others might be overwritten, or not be enough.
+
+    Raises:
+        InterfaceError: The kind of cache is unknown.
     """
-    for group in cache.prefix_cacheable_group_ids:
-        layers = cache.kv_cache_groups[group]
-        for parameters in [layers.manager_config.params] if HAS_GROUP_MANAGERS else layer_specs(cache, group):
-            # Only some kinds of layers have these parameters. A wrong default would only skip saves, because the scheduler
-            # verifies the pages of each segment.
-            window = getattr(parameters, "sliding_window", None)
-            chunk = getattr(parameters, "attention_chunk_size", None)
-            if (window and window < segment_tokens) or (chunk and chunk % segment_tokens):
-                return False
-    return True
+    if unknown := _kinds_of(cache, group) - KNOWN_KINDS:
+        raise InterfaceError(f"the kind of cache {', '.join(sorted(unknown))} is unknown")
+
+
+def window_of(cache: KVCacheConfig, group: int) -> Window | None:
+    """Returns the window of a group of layers with attention, if vLLM releases the pages behind it."""
+    kinds = _kinds_of(cache, group)
+    if not kinds <= SLIDING_KINDS and not kinds <= CHUNKED_KINDS:
+        return None
+    parameters = cache.kv_cache_groups[group].manager_config.params if HAS_GROUP_MANAGERS else layer_specs(cache, group)[0]
+    if kinds <= CHUNKED_KINDS:
+        return Window(parameters.attention_chunk_size, is_chunk=True)
+    # The window includes the token that is computed. Some draft models compute earlier tokens again.
+    return Window(parameters.sliding_window - 1 + parameters.extra_retained_tokens)
+
+
+def _kinds_of(cache: KVCacheConfig, group: int) -> set[str]:
+    if HAS_GROUP_MANAGERS:
+        return {cache.kv_cache_groups[group].manager_cls.__name__}
+    return {type(spec).__name__ for spec in layer_specs(cache, group)}
+
+
+def is_loading(request: Request) -> bool:
+    """Returns whether a request waits for a load. When that ends, vLLM has added the loaded pages to its own cache."""
+    return bool(request.status == RequestStatus.WAITING_FOR_REMOTE_KVS)
+
+
+def keep_checkpoint(request: Request, tokens: int) -> None:
+    """Makes vLLM add the windows and states of a request after `tokens` tokens to its own cache. By default, it adds only
+    those at the end of the prompt.
+    """
+    request.shared_prefix_boundary = tokens
 
 
 class PageNumbers(Protocol):

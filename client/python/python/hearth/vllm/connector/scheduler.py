@@ -1,10 +1,11 @@
 """Scheduler part of the connector: determines which blocks can be loaded, and plans all transfers."""
 
+import logging
 import time
 from dataclasses import replace
 from functools import partial
-from itertools import compress, repeat
-from math import ceil, inf, lcm
+from itertools import compress, groupby, repeat
+from math import ceil, inf
 from operator import add, ge, mul
 from typing import TYPE_CHECKING
 
@@ -25,16 +26,19 @@ from ..adapters import adapter_of, check_adapter_files, has_adapter
 from ..kv_events import BlockGeometry, StoredBlockEvents
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing, with_weights
 from ..lookup import ChainLookup
-from ..releases import LazyPageNumbers, dropped_blocks, hash_tokens, hints_of, page_tokens, reads_no_store
+from ..releases import LazyPageNumbers, dropped_blocks, hash_tokens, hints_of, reads_no_store
 from ..settings import Settings
 from ..weight_changes import EngineWeights
+from .caches import LayerGroups
 from .metrics import HearthStats
-from .plan import PlannedLoad, SegmentTransfer, TransferPlan, WorkerReport, split_groups
+from .plan import PlannedLoad, SegmentTransfer, TransferPlan, WorkerReport
 from .scheduling.admission import LoadAdmission
+from .scheduling.checkpoint_queue import CheckpointQueue, count_interval_blocks, is_branch
 from .scheduling.load_cost import STEP_TOKENS_MIN, LoadCost
 from .scheduling.prompt_counter import PromptCounter
 from .scheduling.request_state import RequestLoad, RequestLookup, TrackedRequest
 from .scheduling.save_queue import SaveQueue
+from .scheduling.shared_loads import SharedLoads
 from .scheduling.shared_prefill import SharedPrefill
 from .scheduling.steps import STEPS_MAX, EngineSteps, Step
 from .scheduling.transfer_builder import TransferBuilder
@@ -44,9 +48,11 @@ if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheBlocks, KVCacheManager
     from vllm.v1.request import Request
 
-REPAIR_SECONDS = 1
-"""Time for which a save from the engine's own cache is not repeated by other requests with the same prefix."""
-REPAIRS_MAX = 1_024
+log = logging.getLogger("hearth")
+
+RECENT_SAVE_SECONDS = 1
+"""Time for which other requests do not repeat the save of a checkpoint, or one from the engine's own cache."""
+RECENT_SAVES_MAX = 1_024
 """Limit of such saves that are remembered."""
 RETRIED_BYTES_MIN = 128 << 20
 """Size of the skipped segments that even a short step may save."""
@@ -64,10 +70,10 @@ class Scheduler:
         self._config = config
         self._settings = settings
         self._is_producer = config.kv_transfer_config.is_kv_producer
-        self._groups, self._state_groups = split_groups(cache)
-        tokens = {group: page_tokens(config, cache, group) for group in self._groups + self._state_groups}
-        self._block_tokens = lcm(*tokens.values())
-        self._pages_per_block = {group: self._block_tokens // size for group, size in tokens.items()}
+        self._groups = LayerGroups.of_cache(config, cache)
+        self._block_tokens = self._groups.block_tokens
+        # vLLM decides where it keeps states. Only without them can the connector choose the positions of checkpoints.
+        self._chooses_checkpoints = bool(self._groups.windows) and not self._groups.states
         self._dropped_blocks = dropped_blocks(config)
         self._hash_tokens = hash_tokens(config, cache) or self._block_tokens
         self._client = Client(settings.addr, tls_dir=settings.tls_dir)
@@ -93,8 +99,9 @@ class Scheduler:
         self._steps = EngineSteps()
         # Free staging memory of the workers at their last report.
         self._free_blocks = 0
-        # When a save from the engine's own cache began, by its first key.
-        self._repairs: dict[bytes, float] = {}
+        self._has_reported_released_pages = False
+        # When a save began that other requests might repeat, by its first key.
+        self._recent_saves: dict[bytes, float] = {}
         self._stored_events: StoredBlockEvents | None = None
         self._used_blocks = UsedBlocks()
         self._weights = EngineWeights(config, settings, self._use_new_weights)
@@ -122,14 +129,22 @@ class Scheduler:
             return None if self._planned_steps < STEPS_MAX else 0
         first = computed // self._block_tokens
         if self._is_producer and tracked.cached_lookup is None and tracked.save_queue is None:
-            self._look_up_cached_segments(tracked, first // self._segment_blocks)
+            self._look_up_cached_blocks(tracked, first)
         # The last token is always computed, because the next token is predicted from it.
         last = min((request.num_tokens - 1) // self._block_tokens, self._hashed(request))
         if first >= last or computed % self._block_tokens:
             return 0
+        if tracked.awaited_load and self._shared_loads.has_missed(tracked.awaited_load, tracked, first):
+            # Its own load would probably fail too, after a second deadline.
+            tracked.has_failed = True
+            return 0
         end = self._choose_end(tracked, first, last)
         if end is None or end <= first:
             return None if end is None else 0
+        if load := self._shared_loads.find(tracked, first, min(end, last)):
+            self._shared_loads.share(load)
+            tracked.awaited_load = load
+            return None
         if not self._admission.has_capacity(request.num_tokens):
             now = time.monotonic()
             tracked.deferred_at = tracked.deferred_at or now
@@ -137,13 +152,24 @@ class Scheduler:
             return None if now < tracked.deferred_at + self._settings.load_timeout_ms / 1_000 else 0
         return (min(end, last) - first) * self._block_tokens
 
-    def _look_up_cached_segments(self, tracked: TrackedRequest, count: int) -> None:
-        """Starts the lookup of the first `count` segments, which the engine has in its own cache. The store may have lost
-        them, and no later segment can be loaded without them.
+    def _look_up_cached_blocks(self, tracked: TrackedRequest, end: int) -> None:
+        """Starts the lookup of the blocks before `end`, which the engine has in its own cache. The store may have lost them,
+        and no later segment can be loaded without them.
         """
-        if count:
-            segments = self._look_up(self._segments, self._transfers.segment_keys(tracked, 0, count), tracked)
-            tracked.cached_lookup = RequestLookup(0, count * self._segment_blocks, self._segment_blocks, segments)
+        count = end // self._segment_blocks
+        if not count:
+            return
+        segments = self._look_up(self._segments, self._transfers.segment_keys(tracked, 0, count), tracked)
+        lookup = tracked.cached_lookup = RequestLookup(0, count * self._segment_blocks, self._segment_blocks, segments)
+        if self._chooses_checkpoints and end == self._prompt_end(tracked.request):
+            # The request computes no block after which it would save a checkpoint.
+            lookup.checkpoint_ends = [end]
+            lookup.checkpoints = self._look_up(self._checkpoints, self._transfers.checkpoint_keys(tracked, end - 1, end), tracked)
+
+    def _prompt_end(self, request: "Request") -> int:
+        """Returns the position of the checkpoint at the end of a prompt. The same prompt can continue there too."""
+        last = min((request.num_tokens - 1) // self._block_tokens, self._hashed(request))
+        return min(last, request.num_tokens // self._block_tokens - self._dropped_blocks)
 
     def _choose_end(self, tracked: TrackedRequest, first: int, last: int) -> int | None:
         """Returns the end of the blocks to load, of those from `first` to `last`; `None` until it is known."""
@@ -162,6 +188,8 @@ class Scheduler:
             lookup.planned_steps = -1
             ends = lookup.ends(self._dropped_blocks)
             end = ends[-1] if ends else lookup.first
+            if self._chooses_checkpoints and is_branch(end, lookup.stored_end(), self._block_tokens):
+                tracked.branch = lookup.stored_end() - self._dropped_blocks
             if self._is_producer and not self._has_turn(tracked, lookup.stored_end() // self._segment_blocks, end, last):
                 return None
             # Load only as much as saves time.
@@ -174,10 +202,11 @@ class Scheduler:
         keys = self._transfers.segment_keys(tracked, first // blocks, ceil(last / blocks))
         segments = self._look_up(self._segments, keys, tracked)
         lookup = RequestLookup(first, last, blocks, segments, began=now, planned_steps=self._steps.count)
-        if self._state_groups:
-            # Few blocks have a checkpoint, and each has many parts. So one part finds the candidates.
+        if self._groups.has_checkpoints:
+            # Few blocks have a checkpoint, and each has many parts. So one part finds the candidates. Only the one that is
+            # loaded counts as used, or those of all earlier turns would stay as long as their session.
             keys = self._transfers.checkpoint_keys(tracked, first, last)
-            lookup.checkpoints = self._look_up(self._first_parts, keys, tracked)
+            lookup.checkpoints = self._look_up(self._first_parts, keys, tracked, is_use=False)
         return lookup
 
     def _finish_lookup(self, tracked: TrackedRequest, lookup: RequestLookup, is_new: bool) -> bool:
@@ -189,7 +218,7 @@ class Scheduler:
         if lookup.checkpoints and lookup.checkpoint_ends is None and self._checkpoints.parts > 1:
             lookup.checkpoint_ends = list(lookup.ends(self._dropped_blocks)[-CHECKPOINTS_MAX:])
             keys = [key for end in lookup.checkpoint_ends for key in self._transfers.checkpoint_keys(tracked, end - 1, end)]
-            lookup.checkpoints = self._look_up(self._checkpoints, keys, tracked)
+            lookup.checkpoints = self._look_up(self._checkpoints, keys, tracked, is_use=False)
             return self._finish_lookup(tracked, lookup, is_new=True)
         return True
 
@@ -201,9 +230,8 @@ class Scheduler:
         if tracked.turn is None:
             name = tracked.request.request_id
             keys = self._transfers.segment_keys(tracked, missing_segment, last // self._segment_blocks)
-            if self._state_groups:
-                # The position at which vLLM keeps the state of a prompt.
-                position = min(last, tracked.request.num_tokens // self._block_tokens - self._dropped_blocks)
+            if self._groups.has_checkpoints:
+                position = min(last, self._prompt_end(tracked.request))
                 tracked.awaited_checkpoint = position if position > end else 0
                 keys = keys + self._transfers.checkpoint_keys(tracked, position - 1, position) if position > end else []
             tracked.turn = self._shared.begin(self._first_parts, name, keys, missing_segment, time.monotonic())
@@ -213,8 +241,10 @@ class Scheduler:
         now = time.monotonic()
         if not self._shared.may_start(turn, now):
             return False
-        if self._state_groups:
-            has_more = turn.stored == len(turn.keys) > 0 and end < tracked.awaited_checkpoint
+        if self._groups.has_checkpoints:
+            has_new_checkpoint = turn.stored == len(turn.keys) > 0 and end < tracked.awaited_checkpoint
+            # The last key is that of the checkpoint. The new segments may have earlier ones.
+            has_more = has_new_checkpoint or missing_segment < turn.first + min(turn.stored, len(turn.keys) - 1)
         else:
             has_more = missing_segment < turn.first + turn.stored
         if has_more and now < turn.load_by:
@@ -247,16 +277,17 @@ class Scheduler:
         # Only the blocks from `first` to `end` are written. Other requests may be reading the earlier ones.
         wanted, segments = range(first, end), range(first // blocks, ceil(end / blocks))
         checkpoint = []
-        if self._state_groups:
-            states = {group: pages[group][end * self._pages_per_block[group] - 1] for group in self._state_groups}
+        if self._groups.has_checkpoints:
+            states = {group: pages[group][end * self._groups.pages_per_block(group) - 1] for group in self._groups.states}
             checkpoint = self._transfers.checkpoint(tracked, pages, states, wanted)
             segments = segments[:-1] if blocks > 1 else segments
-        transfers = [self._transfers.segments(tracked, pages, segments, wanted)] if segments else []
+        transfers = [_without_unneeded_start(self._transfers.segments(tracked, pages, segments, wanted))] if segments else []
         tier = slowest_tier(tier for run_end, tier in lookup.tiers(end) if run_end > first)
         seconds = self._cost.compute.seconds(first * self._block_tokens, end * self._block_tokens)
         tracked.load = RequestLoad((transfers or checkpoint)[0].pages[0], tier, seconds and seconds / (end - first))
         urgency = tracked.hints.urgency(request.priority)
         self._loads.append(PlannedLoad(request.request_id, transfers + checkpoint, seconds, urgency))
+        self._shared_loads.add(tracked, first, end)
         for transfer in transfers + checkpoint[:1]:
             self._used_blocks.add(transfer.keys)
 
@@ -277,10 +308,11 @@ class Scheduler:
         for index in compress(range(len(names)), map(ge, ends, map(self._idle_tokens.get, names, repeat(0)))):
             if tracked := self._requests.get(names[index]):
                 transfers = self._plan_request(tracked, firsts[index], ends[index], free_segments)
-                free_segments = max(0, free_segments - sum(len(transfer.keys) for transfer in transfers))
+                planned_segments = sum(len(transfer.keys) for transfer in transfers if not transfer.is_checkpoint)
+                free_segments = max(0, free_segments - planned_segments)
                 saves += transfers
-        if self._state_groups:
-            saves += self._plan_checkpoints(output)
+        if self._groups.states:
+            saves += self._plan_states(output)
         self._steps.add(Step(time.monotonic(), output.total_num_scheduled_tokens, pairs, len(names)))
         new_format, self._is_format_sent = None if self._is_format_sent else self._format, self._format is not None
         return TransferPlan(loads, saves, new_format, self._format is None, is_empty=not output.total_num_scheduled_tokens)
@@ -294,9 +326,11 @@ class Scheduler:
     def _plan_request(
         self, tracked: TrackedRequest, first_token: int, end_token: int, free_segments: int
     ) -> list[SegmentTransfer]:
-        """Records that a step computes some tokens of a request. Returns the segments to save."""
+        """Records that a step computes some tokens of a request. Returns the segments and the windows to save."""
         request = tracked.request
         if self._admission.remove(request.request_id):
+            # The request starts, or starts again after a preemption.
+            tracked.checkpoint_queue = None
             check_adapter_files(request)
             if not tracked.is_counted:
                 tracked.is_counted = True
@@ -315,17 +349,35 @@ class Scheduler:
         is_awaited = turn is not None and self._shared.compute(turn, end_token // segment_tokens + has_checkpoint)
         is_new = tracked.save_queue is None
         save_queue = tracked.save_queue = tracked.save_queue or SaveQueue(first_token // segment_tokens)
+        if self._chooses_checkpoints and tracked.checkpoint_queue is None:
+            tracked.checkpoint_queue = self._choose_checkpoints(tracked, first_token // self._block_tokens)
         if lookup := tracked.cached_lookup:
             # A request of a prefill engine may have only this step.
             for call in lookup.calls():
                 self._wait_for(call.job, is_new)
             if lookup.is_finished():
                 tracked.cached_lookup = None
-                self._repair(tracked, save_queue, lookup.missing_segments())
-        transfers = self._plan_saves(tracked, save_queue, end_token // self._block_tokens, free_segments)
+                self._repair(tracked, save_queue, lookup)
+
+        end = min(end_token // self._block_tokens, self._hashed(request))
+        transfers = self._plan_saves(tracked, save_queue, end, free_segments)
+        if is_awaited:
+            transfers = [replace(transfer, is_awaited=True) for transfer in transfers]
+        next_save = (save_queue.end + 1) * self._segment_blocks
+        if tracked.checkpoint_queue:
+            transfers += self._plan_windows(tracked, tracked.checkpoint_queue.take(end))
+            next_save = min(next_save, tracked.checkpoint_queue.next_position)
         is_busy = save_queue.skipped or tracked.cached_lookup or is_awaited or not request.block_hashes
-        self._idle_tokens[request.request_id] = 0 if is_busy else (save_queue.end + 1) * segment_tokens
-        return [replace(transfer, is_awaited=True) for transfer in transfers] if is_awaited else transfers
+        self._idle_tokens[request.request_id] = 0 if is_busy else next_save * self._block_tokens
+        return transfers
+
+    def _choose_checkpoints(self, tracked: TrackedRequest, start: int) -> CheckpointQueue:
+        """Returns the checkpoints of a request that computes the blocks from `start` on."""
+        positions = [self._prompt_end(tracked.request), tracked.branch]
+        for hint in tracked.hints:
+            if hint.action in ("retain", "pin") and hint.token_end is not None:
+                positions.append(hint.token_end // self._block_tokens)
+        return CheckpointQueue(start, self._checkpoint_interval, positions)
 
     def take_output(self, output: KVConnectorOutput) -> None:
         """Processes the reports of workers: finished and failed loads, stored blocks, and skipped ones."""
@@ -381,11 +433,15 @@ class Scheduler:
         step_tokens = config.scheduler_config.max_num_batched_tokens
         self._shared = SharedPrefill(self._cost, step_tokens, settings.lookup_timeout_ms, blocks)
         if settings.enable_kv_events and config.kv_events_config is not None and config.kv_events_config.enable_kv_cache_events:
-            self._stored_events = StoredBlockEvents(self._geometry, self._format.shard_count, settings.locality)
-        groups = self._groups, self._state_groups
-        self._transfers = TransferBuilder(self._geometry, *groups, self._pages_per_block, self._weights)
+            self._stored_events = StoredBlockEvents(self._geometry, self._format.segment_parts, settings.locality)
+        self._transfers = TransferBuilder(self._geometry, self._groups, self._weights)
+        self._shared_loads = SharedLoads(self._geometry, has_checkpoints=self._groups.has_checkpoints)
         self._create_clients(self._format)
-        self._token_bytes = round(sum(worker.block_bytes / worker.replicas for worker in workers) / self._block_tokens)
+        # Ranks with equal data count once.
+        block_bytes = round(sum(worker.block_bytes / worker.replicas for worker in workers))
+        window_bytes = round(sum(worker.window_bytes / worker.replicas for worker in workers))
+        self._checkpoint_interval = count_interval_blocks(window_bytes, block_bytes, blocks)
+        self._token_bytes = round(block_bytes / self._block_tokens)
         self._stats.count(token_bytes=self._token_bytes)
         self._traits = workers[0].traits | {"tokens of a segment": str(self._geometry.segment_tokens)}
         self._register_layout(self._format)
@@ -406,16 +462,16 @@ class Scheduler:
         """Creates the clients for the current weights: for all parts, and for the first one."""
         client_for = partial(segment_format.client_for, self._client, self._weights.name)
         self._segments, self._first_parts = (client_for(is_checkpoint=False, part=part) for part in (None, 0))
-        if self._state_groups:
+        if self._groups.has_checkpoints:
             self._checkpoints = client_for(is_checkpoint=True)
 
     def _use_new_weights(self) -> None:
         """Switches to the layouts of the current weights. Requests that have pages keep those of the former weights."""
         if self._format:
-            self._used_blocks.demote([self._segments, self._checkpoints] if self._state_groups else [self._segments])
+            self._used_blocks.demote([self._segments, self._checkpoints] if self._groups.has_checkpoints else [self._segments])
             self._create_clients(self._format)
             self._register_layout(self._format)
-        self._repairs.clear()
+        self._recent_saves.clear()
         self._idle_tokens.clear()
         for tracked in self._requests.values():
             self._end_waits(tracked)
@@ -439,6 +495,8 @@ class Scheduler:
         if tracked is None:
             return
         self._end_waits(tracked)
+        if self._format:
+            self._shared_loads.remove(tracked)
         if request.num_computed_tokens:
             self._weights.record_prompt(request, is_stale=tracked.is_stale)
         if tracked.hints and self._format and not tracked.is_stale:
@@ -446,7 +504,7 @@ class Scheduler:
             blocks = min((request.num_tokens - 1) // self._block_tokens, self._hashed(request))
             keys = self._transfers.segment_keys(tracked, 0, blocks // self._segment_blocks)
             self._finished_hints.execute(tracked.hints, self._segments, keys, self._geometry.segment_tokens)
-            if self._state_groups:
+            if self._groups.has_checkpoints:
                 keys = self._transfers.checkpoint_keys(tracked, 0, blocks)
                 sparse = SparseBlocks(self._first_parts, tracked.saved_checkpoint)
                 self._finished_hints.execute(tracked.hints, self._checkpoints, keys, self._block_tokens, 1, sparse)
@@ -472,7 +530,7 @@ class Scheduler:
                 each.cancel()
         if tracked.turn:
             self._shared.end(tracked.turn)
-        tracked.lookup = tracked.cached_lookup = tracked.turn = None
+        tracked.lookup = tracked.cached_lookup = tracked.turn = tracked.awaited_load = None
 
     def _may_save(self, tracked: TrackedRequest) -> bool:
         is_current = not tracked.is_stale and has_adapter(tracked.request, tracked.adapter)
@@ -482,41 +540,93 @@ class Scheduler:
         """Returns the segments of a request to save in a step after which the blocks up to `end` are computed.
         `free_segments` limits the skipped segments that are passed to the workers again.
         """
-        request, transfers = tracked.request, []
-        computed = min(min(end, self._hashed(request)) // self._segment_blocks, save_queue.end + KEYS_MAX)
+        computed = min(end // self._segment_blocks, save_queue.end + KEYS_MAX)
+        transfers = []
         for first, last in save_queue.take(computed, min(free_segments, KEYS_MAX)):
-            transfer = self._transfers.segments(tracked, self._pages_of(request.request_id), range(first, last))
-            if not all(map(all, transfer.pages)):
-                # Groups with a sliding window have released the pages behind it.
-                self._count_skipped(last - first)
-                continue
-            for start, stop, retention in tracked.hints.retentions(first, last, self._geometry.segment_tokens):
-                transfers.append(replace(transfer.cut(start - first, stop - first), retention=retention))
-            self._used_blocks.add(transfer.keys)
-            if self._stored_events:
-                parent = self._transfers.segment_keys(tracked, first - 1, first)[0] if first else None
-                self._stored_events.expect_segments(request, first, transfer.keys, parent)
+            run = self._transfers.segments(tracked, self._pages_of(tracked.request.request_id), range(first, last))
+            for transfer in self._without_released_pages(run):
+                transfers += self._plan_run(tracked, transfer)
         return transfers
 
-    def _repair(self, tracked: TrackedRequest, save_queue: SaveQueue, missing: list[tuple[int, int]]) -> None:
-        """Queues the runs of segments that the engine has in its own cache and the store lacks."""
+    def _without_released_pages(self, run: SegmentTransfer) -> list[SegmentTransfer]:
+        """Returns the runs of segments whose pages the engine still has. A model with only windows releases early ones."""
+        if run.has_all_pages():
+            return [run]
+        self._report_released_pages()
+        complete = []
+        for has_pages, group in groupby(range(len(run.keys)), lambda at: run.cut(at, at + 1).has_all_pages()):
+            positions = list(group)
+            if has_pages:
+                complete.append(run.cut(positions[0], positions[-1] + 1))
+            else:
+                self._count_skipped(len(positions))
+        return complete
+
+    def _plan_run(self, tracked: TrackedRequest, run: SegmentTransfer) -> list[SegmentTransfer]:
+        """Records that consecutive segments are saved. Returns a transfer for each retention among them."""
+        first, transfers = run.depth, []
+        for start, stop, retention in tracked.hints.retentions(first, first + len(run.keys), self._geometry.segment_tokens):
+            transfers.append(replace(run.cut(start - first, stop - first), retention=retention))
+        self._used_blocks.add(run.keys)
+        if self._stored_events:
+            parent = self._transfers.segment_keys(tracked, first - 1, first)[0] if first else None
+            self._stored_events.expect_segments(tracked.request, first, run.keys, parent)
+        return transfers
+
+    def _repair(self, tracked: TrackedRequest, save_queue: SaveQueue, lookup: RequestLookup) -> None:
+        """Queues what the engine has in its own cache and the store lacks."""
+        if tracked.checkpoint_queue:
+            for end in lookup.missing_checkpoints():
+                tracked.checkpoint_queue.add(end)
+        missing = lookup.missing_segments()
         if not missing:
             return
-        first, now = missing[0][0], time.monotonic()
+        first = missing[0][0]
         segment = self._transfers.segments(tracked, self._pages_of(tracked.request.request_id), range(first, first + 1))
-        is_running = now < self._repairs.get(segment.keys[0], -inf) + REPAIR_SECONDS
-        # A group with a sliding window has no pages behind it.
-        if is_running or not all(map(all, segment.pages)):
+        # A model with only windows has no pages behind them.
+        if not segment.has_all_pages() or self._is_being_saved(segment.keys[0]):
             return
-        if len(self._repairs) >= REPAIRS_MAX:
-            self._repairs.clear()
-        self._repairs[segment.keys[0]] = now
+        self._record_save(segment.keys[0])
         for run in missing:
             save_queue.put_back(*run)
 
-    def _plan_checkpoints(self, output: SchedulerOutput) -> list[SegmentTransfer]:
-        """Returns the checkpoints to save in a step: those after blocks whose last token it computes. The engine overwrites
-        the other states.
+    def _is_being_saved(self, key: bytes) -> bool:
+        return time.monotonic() < self._recent_saves.get(key, -inf) + RECENT_SAVE_SECONDS
+
+    def _record_save(self, key: bytes) -> None:
+        if len(self._recent_saves) >= RECENT_SAVES_MAX:
+            self._recent_saves.clear()
+        self._recent_saves[key] = time.monotonic()
+
+    def _plan_windows(self, tracked: TrackedRequest, ends: list[int]) -> list[SegmentTransfer]:
+        """Returns the checkpoints of a model without states at some positions, which descend."""
+        transfers = []
+        for end in ends:
+            checkpoint = self._plan_checkpoint(tracked, {}, end)
+            if checkpoint and not self._is_being_saved(checkpoint[0].keys[0]):
+                self._record_save(checkpoint[0].keys[0])
+                transfers += checkpoint
+        if transfers:
+            tracked.saved_checkpoint = transfers[0].keys
+        return transfers
+
+    def _plan_checkpoint(self, tracked: TrackedRequest, states: dict[int, int], end: int) -> list[SegmentTransfer]:
+        """Returns the parts of the checkpoint after `end` blocks; none if the engine has released one of its pages."""
+        checkpoint = self._transfers.checkpoint(tracked, self._pages_of(tracked.request.request_id), states, range(end))
+        if not all(transfer.has_all_pages() for transfer in checkpoint):
+            self._report_released_pages()
+            return []
+        self._used_blocks.add(checkpoint[0].keys)
+        return checkpoint
+
+    def _report_released_pages(self) -> None:
+        if not self._has_reported_released_pages:
+            self._has_reported_released_pages = True
+            log.info("vLLM has released pages before they were saved to Hearth, so later prompts compute these tokens")
+
+    def _plan_states(self, output: SchedulerOutput) -> list[SegmentTransfer]:
+        """Returns the checkpoints of a model with states to save in a step: those after blocks whose last token it computes.
+        The engine overwrites the other states.
         """
         transfers = []
         for name, offered in output.kv_connector_block_state.boundary_state_offloads.items():
@@ -530,18 +640,17 @@ class Scheduler:
                 if page and not is_within_block and tokens > tracked.loaded and end <= self._hashed(tracked.request):
                     states.setdefault(end, {})[group] = page
             for end, state_pages in states.items():
-                checkpoint = self._transfers.checkpoint(tracked, self._pages_of(name), state_pages, range(end))
-                tracked.saved_checkpoint = checkpoint[0].keys
-                self._used_blocks.add(tracked.saved_checkpoint)
-                transfers += [transfer for transfer in checkpoint if all(map(all, transfer.pages))]
+                if checkpoint := self._plan_checkpoint(tracked, state_pages, end):
+                    tracked.saved_checkpoint = checkpoint[0].keys
+                    transfers += checkpoint
         return transfers
 
     def _count_skipped(self, segments: int) -> None:
         """Counts segments that will not be saved."""
         self._stats.count(save_skipped_blocks=segments * self._segment_blocks * self._segments.parts)
 
-    def _look_up(self, client: Client, keys: list[bytes], tracked: TrackedRequest) -> ChainLookup:
-        return ChainLookup(client.with_trace(tracked.traceparent), keys, self._settings.lookup_timeout_ms)
+    def _look_up(self, client: Client, keys: list[bytes], tracked: TrackedRequest, *, is_use: bool = True) -> ChainLookup:
+        return ChainLookup(client.with_trace(tracked.traceparent), keys, self._settings.lookup_timeout_ms, is_use=is_use)
 
     def _tracked(self, request: "Request") -> TrackedRequest:
         name = request.request_id
@@ -558,3 +667,11 @@ class Scheduler:
     def _hashed(self, request: "Request") -> int:
         """Returns the number of blocks whose keys are known."""
         return len(request.block_hashes) * self._hash_tokens // self._block_tokens
+
+
+def _without_unneeded_start(load: SegmentTransfer) -> SegmentTransfer:
+    """Removes the first segments of a load for which the request has no pages, because they are behind all its windows."""
+    first = 0
+    while first + 1 < len(load.keys) and not any(map(any, load.cut(first, first + 1).pages)):
+        first += 1
+    return load.cut(first, len(load.keys))

@@ -1,11 +1,11 @@
 """How the caches of an engine's workers are divided into blocks of Hearth (ADR 40). Pure.
 
-A *segment* has the layers with attention for some consecutive blocks of the engine, under the hash of the last one. It has
-one part for each distinct shard.
+A *segment* has the layers that attend to all tokens for some consecutive blocks of the engine, under the hash of the last one.
+It has one part for each distinct shard, or several if one would be too large.
 
-A model with a state, such as Mamba's, can continue only where the state was stored, which is rarely the end of a segment.
-So a *checkpoint* has everything else that such a request needs: a part for each state of each worker, and for each shard
-the blocks since the start of the last segment. Segments and checkpoints share their layout and their number of parts, of which
+A model with windows or states can continue only where these were stored, which is rarely the end of a segment. So a
+*checkpoint* has everything else that such a request needs: the states of each worker, and for each shard its windows and the
+blocks since the start of the last segment. Segments and checkpoints share their layout and their number of parts, of which
 they may use only the first ones. So one claim can wait for the segments of a prompt and then for its checkpoint.
 """
 
@@ -18,10 +18,8 @@ from ...engine.reports.layouts import KeySeries
 from ...engine.weights import digest_of
 from ...errors import ConfigError
 from ...layout import Layout
-from ..layout import WorkerRank, WorkerRegistration, with_weights
+from ..layout import CacheId, WorkerRank, WorkerRegistration, with_weights
 
-ATTENTION = 0
-"""The number of a worker's cache with all layers with attention. Each group of layers with a state has a later one."""
 CHECKPOINT_PREFIX = b"c"
 """Distinguishes the key of a checkpoint from that of a segment with the same end."""
 
@@ -31,7 +29,7 @@ class WorkerPart:
     """The part that has one cache of a worker."""
 
     index: int
-    """Position among the shards, or among the states."""
+    """Position among the parts of a segment, or among the windows and states of a checkpoint."""
     writers: int = 1
     """Number of workers with these data. They take turns to write, and all read the same part."""
     turn: int = 0
@@ -45,10 +43,12 @@ class SegmentFormat:
     layout: Layout
     segment_blocks: int
     """Number of the engine's blocks in a segment."""
-    shard_count: int
-    state_count: int
-    parts: dict[tuple[WorkerRank, int], WorkerPart]
-    """The part of each cache, by the rank of its worker and its number."""
+    segment_parts: int
+    """Number of the parts that a segment uses."""
+    window_and_state_parts: int
+    """Number of the parts of a checkpoint with a window or a state. Those with the last blocks follow them."""
+    parts: dict[tuple[WorkerRank, CacheId], WorkerPart]
+    """The part of each cache of each worker."""
 
     @classmethod
     def of_workers(cls, workers: Sequence[WorkerRegistration]) -> "SegmentFormat":
@@ -57,22 +57,26 @@ class SegmentFormat:
         Raises:
             ConfigError: There are too many parts.
         """
-        shards: dict[WorkerRank, list[WorkerRank]] = {}
+        # The ranks with each distinct part, by the first rank and the cache.
+        in_segments: dict[tuple[WorkerRank, CacheId], list[WorkerRank]] = {}
+        in_checkpoints: dict[tuple[WorkerRank, CacheId], list[WorkerRank]] = {}
         for worker in workers:
-            if worker.block_bytes:
-                *stage, tensor_rank = worker.rank
-                shards.setdefault((*stage, tensor_rank // worker.replicas), []).append(worker.rank)
-        states = [(worker.rank, cache) for worker in workers for cache in worker.state_caches]
-        if len(shards) + len(states) > PARTS_MAX:
-            raise ConfigError(f"the workers have more than {PARTS_MAX} shards and states; use fewer ranks")
-        parts = {state: WorkerPart(index) for index, state in enumerate(states)}
-        for index, ranks in enumerate(shards.values()):
-            parts |= {(rank, ATTENTION): WorkerPart(index, len(ranks), turn) for turn, rank in enumerate(ranks)}
+            *stage, tensor_rank = worker.rank
+            first_replica = (*stage, tensor_rank - tensor_rank % worker.replicas)
+            for cache in worker.segment_caches:
+                in_segments.setdefault((first_replica, cache), []).append(worker.rank)
+            for cache in worker.window_caches:
+                in_checkpoints.setdefault((first_replica, cache), []).append(worker.rank)
+            for cache in worker.state_caches:
+                in_checkpoints[worker.rank, cache] = [worker.rank]
+        if len(in_segments) + len(in_checkpoints) > PARTS_MAX:
+            raise ConfigError(f"the workers have more than {PARTS_MAX} shards, windows and states; use fewer ranks")
+        parts = _number_parts(in_segments) | _number_parts(in_checkpoints)
         # Pipeline stages may differ in their number of layers.
         blocks = min(worker.segment_blocks for worker in workers if worker.block_bytes)
         digest = digest_of([(worker.layout.id.hex(), worker.replicas) for worker in workers])
         layout = replace(workers[0].layout, block_tokens=blocks * workers[0].layout.block_tokens, page_order=digest)
-        return cls(layout, blocks, len(shards), len(states), parts)
+        return cls(layout, blocks, len(in_segments), len(in_checkpoints), parts)
 
     @property
     def has_tails(self) -> bool:
@@ -82,24 +86,24 @@ class SegmentFormat:
     @property
     def checkpoint_parts(self) -> int:
         """Number of the parts that a checkpoint uses."""
-        return self.state_count + self.shard_count * self.has_tails
+        return self.window_and_state_parts + (self.segment_parts if self.has_tails else 0)
 
     @property
     def part_count(self) -> int:
         """Number of the parts in every key."""
-        return max(self.checkpoint_parts, self.shard_count)
+        return max(self.checkpoint_parts, self.segment_parts)
 
     def client_for(self, client: Client, weights: str, *, is_checkpoint: bool, part: int | None = None) -> Client:
         """Returns a client for one part of the segments or checkpoints of these weights; by default for all parts."""
-        used = range(self.checkpoint_parts if is_checkpoint else self.shard_count)
+        used = range(self.checkpoint_parts if is_checkpoint else self.segment_parts)
         client = client.with_layout(with_weights(self.layout, weights))
         return client.with_parts(self.part_count, used if part is None else part)
 
     def key_series(self, weights: str) -> list[KeySeries]:
-        """Describes the keys of the segments of these weights, and those of the checkpoints if the model has states."""
+        """Describes the keys of the segments of these weights, and those of the checkpoints if the model has any."""
         layout_id = with_weights(self.layout, weights).id.hex()
-        segments = KeySeries(layout_id, self.layout.block_tokens, self.part_count, self.shard_count)
-        if not self.state_count:
+        segments = KeySeries(layout_id, self.layout.block_tokens, self.part_count, self.segment_parts)
+        if not self.window_and_state_parts:
             return [segments]
         checkpoints = replace(
             segments,
@@ -109,3 +113,13 @@ class SegmentFormat:
             key_prefix=CHECKPOINT_PREFIX.hex(),
         )
         return [segments, checkpoints]
+
+
+def _number_parts(
+    ranks_by_part: dict[tuple[WorkerRank, CacheId], list[WorkerRank]],
+) -> dict[tuple[WorkerRank, CacheId], WorkerPart]:
+    parts = {}
+    for index, ((_, cache), ranks) in enumerate(ranks_by_part.items()):
+        for turn, rank in enumerate(ranks):
+            parts[rank, cache] = WorkerPart(index, len(ranks), turn)
+    return parts

@@ -3,7 +3,7 @@
 import sys
 from dataclasses import replace
 from itertools import chain
-from math import ceil, lcm
+from math import ceil
 
 import torch
 from vllm.config import VllmConfig
@@ -14,14 +14,15 @@ from ...client import BLOCK_BYTES_MAX
 from ...engine.device.pages import CachePages, memory_order
 from ...engine.segments import count_segment_blocks
 from ...errors import ConfigError
-from ..layout import WorkerRegistration, engine_id_of, worker_registration
-from ..releases import has_all_pages, keeps_pages_of, page_tokens
+from ..layout import SEGMENT_GROUPS, CacheId, WorkerRegistration, engine_id_of, worker_registration
+from ..releases import has_all_pages, window_of
 from ..settings import Settings
+from .caches import LayerGroups, divide_layers
 from .metrics import HearthStats
-from .plan import LoadMeasurement, PlannedLoad, TransferPlan, WorkerReport, split_groups
+from .plan import LoadMeasurement, PlannedLoad, SegmentTransfer, TransferPlan, WorkerReport
 from .replicas import count_replicas
 from .reservation import staging_limits, take_transport
-from .segment_format import ATTENTION, SegmentFormat
+from .segment_format import SegmentFormat, WorkerPart
 from .transfers import loader, saver
 from .transfers.staging import UNIT_BYTES, CopyStream, DirectStream, StagingBuffer, count_units
 
@@ -42,7 +43,7 @@ class Worker:
         self._cache = cache
         self._settings = settings
         self._stats = HearthStats()
-        self._caches: dict[int, CachePages] = {}
+        self._caches: dict[CacheId, CachePages] = {}
         self._format: SegmentFormat | None = None
         self._needs_registration = self._is_empty_step = False
         self._loading: set[str] = set()
@@ -56,32 +57,53 @@ class Worker:
         """Registers the cache after the engine has allocated it.
 
         Raises:
-            ConfigError: The model has no attention, a block is too large, or the staging memory is too small.
+            ConfigError: The model has no attention, a layer is too large, or the staging memory is too small.
         """
-        groups, states = split_groups(self._cache)
-        if not groups:
-            raise ConfigError("HearthConnector does not support models without attention")
-        tokens = {group: page_tokens(self._config, self._cache, group) for group in groups + states}
-        block_tokens = lcm(*tokens.values())
-        tensors = {group: self._pages_of(group, layers) for group in tokens}
-        # A pipeline stage may have no layers of some groups.
-        caches = {cache: CachePages([tensors[group]], [1]) for cache, group in enumerate(states, 1) if tensors[group]}
-        if any(tensors[group] for group in groups):
-            pages_per_block = [block_tokens // tokens[group] for group in groups]
-            caches[ATTENTION] = CachePages([tensors[group] for group in groups], pages_per_block)
+        groups = LayerGroups.of_cache(self._config, self._cache)
+        tensors = {group: self._pages_of(group, layers) for group in [*groups.in_segments, *groups.windows, *groups.states]}
+        caches = divide_layers(groups, tensors)
         device = next(iter(caches.values())).device
-        shapes = [[(tuple(each.shape[1:]), each.dtype, memory_order(each)) for each in tensors[group]] for group in tokens]
-        registration = worker_registration(self._config, self._settings, block_tokens, shapes, device, has_states=bool(states))
-        self.registration: WorkerRegistration = registration
-        registration.state_caches = [cache for cache in caches if cache != ATTENTION]
-        if attention := caches.get(ATTENTION):
-            usual_tokens = self._settings.segment_tokens
-            most = count_segment_blocks(block_tokens, attention.block_bytes, usual_tokens, has_checkpoints=bool(states))
-            lengths = (blocks for blocks in range(most, 1, -1) if keeps_pages_of(self._cache, blocks * block_tokens))
-            registration.segment_blocks, registration.block_bytes = next(lengths, 1), attention.block_bytes
-            registration.replicas = count_replicas(self._config, self._cache, groups)
+        shapes = [[(tuple(each.shape[1:]), each.dtype, memory_order(each)) for each in group] for group in tensors.values()]
+        self.registration: WorkerRegistration = worker_registration(
+            self._config,
+            self._settings,
+            groups.block_tokens,
+            shapes,
+            device,
+            windows=list(groups.windows.values()),
+            has_states=bool(groups.states),
+        )
+        self._describe_caches(groups, caches)
         cache_bytes = self._cache.num_blocks * max(sum(each[0].nbytes for each in group) for group in tensors.values())
-        self._start_transfers(caches, block_tokens, cache_bytes)
+        self._start_transfers(groups, caches, cache_bytes)
+
+    def _describe_caches(self, groups: LayerGroups, caches: dict[CacheId, CachePages]) -> None:
+        """Adds the parts of this worker to its registration."""
+        registration = self.registration
+        for cache, pages in caches.items():
+            if cache.group == SEGMENT_GROUPS:
+                registration.segment_caches.append(cache)
+                registration.block_bytes += pages.block_bytes
+            elif cache.group in groups.windows:
+                registration.window_caches.append(cache)
+                registration.window_bytes += pages.block_bytes * groups.checkpoint_pages_max(cache.group)
+            else:
+                registration.state_caches.append(cache)
+        if registration.segment_caches:
+            registration.segment_blocks = self._count_segment_blocks(groups)
+        if registration.segment_caches or registration.window_caches:
+            registration.replicas = count_replicas(self._config, self._cache, [*groups.in_segments, *groups.windows])
+
+    def _count_segment_blocks(self, groups: LayerGroups) -> int:
+        """Returns the length of the longest segment that suits this worker."""
+        # Windows are also saved where a prompt leaves the stored segments, so longer segments would cost them hits.
+        blocks = count_segment_blocks(
+            groups.block_tokens, self.registration.block_bytes, self._settings.segment_tokens, has_checkpoints=bool(groups.states)
+        )
+        windows = [window for group in groups.in_segments if (window := window_of(self._cache, group))]
+        while blocks > 1 and not all(window.covers_segments(blocks * groups.block_tokens) for window in windows):
+            blocks -= 1
+        return blocks
 
     def _pages_of(self, group: int, layers: LayerCaches) -> list[torch.Tensor]:
         """Returns the caches of a group's layers. *Shape* of each: pages, and the content of a page.
@@ -92,15 +114,18 @@ class Worker:
         tensors = chain(*(layer if isinstance(layer, list | tuple) else [layer] for layer in own))
         return [tensor.unflatten(0, (self._cache.num_blocks, -1)) for tensor in tensors]
 
-    def _start_transfers(self, caches: dict[int, CachePages], block_tokens: int, cache_bytes: int) -> None:
+    def _start_transfers(self, groups: LayerGroups, caches: dict[CacheId, CachePages], cache_bytes: int) -> None:
         """Allocates the staging memory, and starts the loader and the saver."""
-        device = next(iter(caches.values())).device
-        blocks, limits = self.registration.segment_blocks, self._config.scheduler_config
-        segments = [(pages, blocks if cache == ATTENTION else 1) for cache, pages in caches.items()]
+        device, limits = next(iter(caches.values())).device, self._config.scheduler_config
+        # Each cache, with the greatest number of its blocks in a part.
+        segments = []
+        for cache, pages in caches.items():
+            is_segment = cache.group == SEGMENT_GROUPS
+            segments.append((pages, self.registration.segment_blocks if is_segment else groups.checkpoint_pages_max(cache.group)))
         sizes = [pages.block_bytes * count for pages, count in segments]
         if max(sizes) > BLOCK_BYTES_MAX:
             raise ConfigError(
-                f"{block_tokens} tokens have {max(sizes)} bytes in the cache of a worker, but the limit of a block is "
+                f"a block or the window of a single layer has {max(sizes)} bytes in a worker, but the limit is "
                 f"{BLOCK_BYTES_MAX}; reduce --block-size or use more tensor parallel ranks"
             )
         load_bytes, half_bytes = staging_limits(self._settings)
@@ -108,9 +133,9 @@ class Worker:
         if half_bytes < least_bytes:
             raise ConfigError(
                 f"staging_bytes is {self._settings.staging_bytes}, but a worker needs {2 * least_bytes} to load and to save one "
-                "segment of this model; increase it"
+                "segment and one checkpoint of this model; increase it"
             )
-        step_bytes = ceil(limits.max_num_batched_tokens / block_tokens) * self.registration.block_bytes
+        step_bytes = ceil(limits.max_num_batched_tokens / groups.block_tokens) * self.registration.block_bytes
         save_bytes = min(half_bytes, _pinned_size(STEPS_IN_FLIGHT * step_bytes + limits.max_num_seqs * least_bytes))
         self._transport = take_transport(self._config, self._settings, device)
         self._transport.register(segments, self._cache.num_blocks)
@@ -140,12 +165,22 @@ class Worker:
             self._loader.submit(map(self._own_share, plan.loads))
 
     def _own_share(self, load: PlannedLoad) -> tuple[PlannedLoad, list[Client]]:
-        """Returns the transfers of a load for which this worker has a cache, with their clients."""
+        """Returns the transfers of a load for this worker's caches, with their clients."""
         assert self._format is not None, "the scheduler plans transfers only after the format"
-        transfers = [transfer for transfer in load.transfers if transfer.cache in self._caches]
-        parts, rank = self._format.parts, self.registration.rank
-        clients = [transfer.client_for(self._load_client, self._format, parts[rank, transfer.cache]) for transfer in transfers]
-        return replace(load, transfers=transfers), clients
+        own = self._own_transfers(load.transfers)
+        clients = [transfer.client_for(self._load_client, self._format, part) for transfer, part in own]
+        return replace(load, transfers=[transfer for transfer, _ in own]), clients
+
+    def _own_transfers(self, transfers: list[SegmentTransfer]) -> list[tuple[SegmentTransfer, WorkerPart]]:
+        """Returns a transfer and its part for each piece of the layers that this worker has."""
+        assert self._format is not None, "the scheduler plans transfers only after the format"
+        own = []
+        for transfer in transfers:
+            for cache in self._caches:
+                if cache.group == transfer.cache.group:
+                    of_piece = replace(transfer, cache=cache) if cache.piece else transfer
+                    own.append((of_piece, self._format.parts[self.registration.rank, cache]))
+        return own
 
     def save(self, plan: TransferPlan) -> None:
         """Saves the blocks that this step has computed."""
@@ -155,8 +190,7 @@ class Worker:
         self._saver.process_completions()
         if plan.saves:
             assert self._format is not None, "the scheduler plans transfers only after the format"
-            parts, rank = self._format.parts, self.registration.rank
-            self._saver.save([(each, parts[rank, each.cache]) for each in plan.saves if each.cache in self._caches], self._format)
+            self._saver.save(self._own_transfers(plan.saves), self._format)
 
     def finished_loads(self, ended_requests: set[str]) -> tuple[set[str], set[str]]:
         """Returns the requests whose loads have finished, and those among them that must be computed from the start. Cancels
@@ -170,18 +204,21 @@ class Worker:
         failed, self._unplanned_loads = self._unplanned_loads, set()
         finished = set(failed)
         for result in self._loader.take_results():
-            request, transfers = result.planned.request, result.planned.transfers
+            request = result.planned.request
             by_path = self._transport.take_loaded_bytes(result.size_bytes)
             self._stats.count(**{f"loaded_{path}_bytes": size for path, size in by_path.items()})
             loaded, missing = result.planned.count_blocks(result.keys)
             self._stats.count(loaded_blocks=loaded, loaded_bytes=result.size_bytes, load_failed_blocks=missing)
-            if ATTENTION in self._caches and result.seconds is not None:
+            if self.registration.segment_caches and result.seconds is not None:
                 self._measured.append(LoadMeasurement(request, loaded, result.seconds))
             finished.add(request)
-            if missing and self._has_all_pages:
-                (transfer,) = transfers
-                self._invalid.update(filter(None, transfer.cut(result.keys, len(transfer.keys)).pages[0]))
-            elif missing:
+            missing_keys = result.planned.key_count - result.keys
+            if missing_keys and self._has_all_pages:
+                # The pieces of the layers are loaded one after the other, so the last one has the fewest segments.
+                last = result.planned.transfers[-1]
+                first_missing = max(0, len(last.keys) - missing_keys)
+                self._invalid.update(filter(None, last.cut(first_missing, len(last.keys)).pages[0]))
+            elif missing_keys:
                 failed.add(request)
         self._loading -= finished
         return finished, failed

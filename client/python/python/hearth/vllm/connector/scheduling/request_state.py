@@ -9,6 +9,7 @@ from ....engine.hints import Hints
 from ....engine.tiers import TIERS_FASTEST_FIRST
 from ...lookup import ChainLookup, RetryingLookup
 from ..plan import LoadMeasurement
+from .checkpoint_queue import CheckpointQueue
 from .save_queue import SaveQueue
 from .shared_prefill import PrefillTurn
 
@@ -26,7 +27,7 @@ class RequestLookup:
     segments: ChainLookup
     """The lookup of the segments, starting with the one that has block `first`."""
     checkpoints: ChainLookup | None = None
-    """For a model with states: at first, the lookup of one part of the checkpoint after each block. Then that of all parts
+    """For a model with checkpoints: at first, the lookup of one part of the checkpoint after each block. Then that of all parts
     at `checkpoint_ends`."""
     checkpoint_ends: list[int] | None = None
     began: float = 0
@@ -91,6 +92,13 @@ class RequestLookup:
         missing = ((start, end) for start, (end, status) in zip(starts, runs, strict=False) if status == "not_stored")
         return [(start // self.segment_blocks, end // self.segment_blocks) for start, end in missing]
 
+    def missing_checkpoints(self) -> list[int]:
+        """Returns those of `checkpoint_ends` at which the store is known to lack a checkpoint."""
+        if self.checkpoints is None or self.checkpoint_ends is None:
+            return []
+        found = zip(self.checkpoint_ends, self.checkpoints.statuses(), strict=True)
+        return [end for end, status in found if status == "not_stored"]
+
 
 @dataclass
 class RequestLoad:
@@ -104,6 +112,15 @@ class RequestLoad:
     """The time to compute one of its blocks instead, if it is known."""
     measured: list[LoadMeasurement] = field(default_factory=list)
     """The results of the workers in which it has ended."""
+
+
+@dataclass(frozen=True)
+class SharedLoad:
+    """A load for which other requests may wait."""
+
+    owner: "TrackedRequest"
+    first: int
+    end: int
 
 
 @dataclass
@@ -139,3 +156,9 @@ class TrackedRequest:
     """The key of the last checkpoint that it has saved, if any."""
     save_queue: SaveQueue | None = None
     """The segments to save, once the request runs."""
+    checkpoint_queue: CheckpointQueue | None = None
+    """For a model with windows and no states: the checkpoints to save, once the request runs."""
+    branch: int = 0
+    """The end of its stored segments, if a checkpoint is missing there."""
+    awaited_load: SharedLoad | None = None
+    """The load of another request for which it has waited last."""

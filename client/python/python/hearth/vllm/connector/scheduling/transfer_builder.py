@@ -5,8 +5,10 @@ from collections.abc import Sequence
 from functools import partial
 
 from ...kv_events import BlockGeometry
+from ...layout import CacheId
 from ...releases import PageNumbers
 from ...weight_changes import EngineWeights
+from ..caches import LayerGroups
 from ..plan import SegmentTransfer
 from ..segment_format import CHECKPOINT_PREFIX
 from .request_state import TrackedRequest
@@ -15,18 +17,9 @@ from .request_state import TrackedRequest
 class TransferBuilder:
     """Builds the transfers of one engine. `pages` are a request's page numbers in each group of layers."""
 
-    def __init__(
-        self,
-        geometry: BlockGeometry,
-        groups: list[int],
-        state_groups: list[int],
-        pages_per_block: dict[int, int],
-        weights: EngineWeights,
-    ) -> None:
-        """`groups` are the groups of layers with attention, and `pages_per_block` has an entry for every group."""
+    def __init__(self, geometry: BlockGeometry, groups: LayerGroups, weights: EngineWeights) -> None:
         self._geometry, self._segment_blocks = geometry, geometry.segment_blocks
-        self._groups, self._state_groups = groups, state_groups
-        self._pages_per_block = pages_per_block
+        self._groups = groups
         self._weights = weights
 
     def segment_keys(self, tracked: TrackedRequest, first_segment: int, end_segment: int) -> list[bytes]:
@@ -56,7 +49,7 @@ class TransferBuilder:
     def checkpoint(
         self, tracked: TrackedRequest, pages: Sequence[PageNumbers], states: dict[int, int], wanted: range
     ) -> list[SegmentTransfer]:
-        """Returns the transfers of the checkpoint after the `wanted` blocks. `states` has the page of each group with one."""
+        """Returns the transfers of the checkpoint after the `wanted` blocks. `states` has the page of each group with a state."""
         end, depth = wanted.stop, (wanted.stop - 1) // self._segment_blocks
         ((*_, retention),) = tracked.hints.retentions(end - 1, end, self._geometry.block_tokens)
         key = self.checkpoint_keys(tracked, end - 1, end)
@@ -70,19 +63,29 @@ class TransferBuilder:
             weights=self._weights.name,
             traceparent=tracked.traceparent,
         )
-        transfers = [transfer([[page]], cache=1 + self._state_groups.index(group)) for group, page in states.items()]
+        transfers = [transfer([[page]], cache=CacheId(group)) for group, page in states.items()]
+        for group in self._groups.windows:
+            window = self._groups.window_pages(group, end)
+            numbers = _select(pages[group], window, wanted.start * self._groups.pages_per_block(group), window.stop)
+            transfers.append(transfer([numbers], key_blocks=len(window), cache=CacheId(group)))
         if self._segment_blocks > 1:
             tail = range(depth * self._segment_blocks, end)
             transfers.append(transfer(self._page_numbers(pages, tail, wanted), key_blocks=len(tail)))
         return transfers
 
     def _page_numbers(self, pages: Sequence[PageNumbers], blocks: range, wanted: range) -> list[Sequence[int]]:
-        """Returns the pages of some blocks in each group with attention. Blocks that are not `wanted` have page 0."""
-        first, end = max(blocks.start, wanted.start), min(blocks.stop, wanted.stop)
-        numbers: list[Sequence[int]] = []
-        for group in self._groups:
-            per_block = self._pages_per_block[group]
-            before, after = ([0] * (count * per_block) for count in (first - blocks.start, blocks.stop - end))
-            # Unlike a list, an array reaches the workers without an object for each number.
-            numbers.append(array("i", before + pages[group][first * per_block : end * per_block] + after))
+        """Returns the pages of some blocks in each group of a segment. Blocks that are not `wanted` have page 0."""
+        numbers = []
+        for group in self._groups.in_segments:
+            per_block = self._groups.pages_per_block(group)
+            positions = range(blocks.start * per_block, blocks.stop * per_block)
+            numbers.append(_select(pages[group], positions, wanted.start * per_block, wanted.stop * per_block))
         return numbers
+
+
+def _select(pages: PageNumbers, positions: range, first_wanted: int, end_wanted: int) -> Sequence[int]:
+    """Returns the page at each position, and page 0 before `first_wanted` and from `end_wanted` on."""
+    first, end = max(positions.start, first_wanted), min(positions.stop, end_wanted)
+    before, after = [0] * (first - positions.start), [0] * (positions.stop - end)
+    # Unlike a list, an array reaches the workers without an object for each number.
+    return array("i", before + pages[first:end] + after)

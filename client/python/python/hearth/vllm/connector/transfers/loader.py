@@ -20,6 +20,7 @@ from .... import Client, CompletionQueue, Job
 from ....client import KEYS_MAX
 from ....engine.device.pages import CachePages
 from ....engine.traces import FailedLoads
+from ...layout import CacheId
 from ..plan import PlannedLoad, SegmentTransfer
 from .load_deadline import LoadDeadline
 from .staging import CopyStream, StagingBuffer
@@ -92,7 +93,7 @@ class LoadBatch:
 class SegmentLoader:
     """Loads blocks into the caches of a worker. The public methods are for the engine's thread, and only `close` waits."""
 
-    def __init__(self, caches: Mapping[int, CachePages], staging: StagingBuffer, stream: CopyStream, timeout_ms: int) -> None:
+    def __init__(self, caches: Mapping[CacheId, CachePages], staging: StagingBuffer, stream: CopyStream, timeout_ms: int) -> None:
         """`timeout_ms` is the longest time for which a load waits without progress."""
         self._caches = caches
         self._staging = staging
@@ -117,10 +118,7 @@ class SegmentLoader:
     def submit(self, loads: Iterable[tuple[PlannedLoad, list[Client]]]) -> None:
         """Starts loads after the work that the engine has queued so far. Each has a client for each of its transfers."""
         event = self._stream.record_engine_event()
-        self._submitted += [
-            RunningLoad(planned, clients, event, sum(len(transfer.keys) for transfer in planned.transfers))
-            for planned, clients in loads
-        ]
+        self._submitted += [RunningLoad(planned, clients, event, planned.key_count) for planned, clients in loads]
         os.eventfd_write(self._wake_fd, 1)
 
     def cancel(self, requests: Iterable[str]) -> None:

@@ -17,6 +17,7 @@ import torch
 from .... import Client, CompletionQueue, Job
 from ....engine.device.pages import CachePages
 from ...kv_events import StoredPart
+from ...layout import CacheId
 from ..metrics import HearthStats
 from ..plan import SegmentTransfer
 from ..scheduling.shared_prefill import SETTLE_SECONDS
@@ -61,7 +62,7 @@ class SegmentSaver:
     def __init__(
         self,
         client: Client,
-        caches: Mapping[int, CachePages],
+        caches: Mapping[CacheId, CachePages],
         staging: StagingBuffer,
         stream: CopyStream,
         stats: HearthStats,
@@ -85,9 +86,19 @@ class SegmentSaver:
         """Copies the worker's share of the blocks that a step has computed, as far as the staging memory has space, and
         stores them once the copies are complete.
         """
-        # Checkpoints come first, because the engine overwrites a state that is skipped.
-        ordered = sorted(transfers, key=lambda each: not each[0].is_checkpoint)
-        staged = [save for transfer, part in ordered for save in self._stage(transfer, part)]
+        checkpoints: dict[bytes, list[tuple[SegmentTransfer, WorkerPart]]] = {}
+        segments = []
+        for transfer, part in transfers:
+            if transfer.is_checkpoint:
+                checkpoints.setdefault(transfer.keys[0], []).append((transfer, part))
+            else:
+                segments.append((transfer, part))
+        # Checkpoints come first, because the engine overwrites a state or a window that is skipped.
+        staged = []
+        for parts in checkpoints.values():
+            staged += self._stage_checkpoint(parts)
+        for transfer, part in segments:
+            staged += self._stage(transfer, part)
         batches = [(self._stream.to_host([save.blocks for save in batch]), batch) for batch in self._batches(staged)]
         if batches:
             self._sender.submit(self._send, batches, segment_format).add_done_callback(_log_failure)
@@ -105,9 +116,9 @@ class SegmentSaver:
                 positions = compress(save.positions[put], results)
                 self._stored += [(transfer.weights, save.part.index, transfer.keys[position]) for position in positions]
             self._stats.count(
-                saved_blocks=saved * transfer.key_blocks,
+                saved_blocks=saved * transfer.counted_blocks,
                 saved_bytes=saved * save.blocks.rows.shape[1],
-                save_failed_blocks=(len(save.positions[put]) - saved) * transfer.key_blocks,
+                save_failed_blocks=(len(save.positions[put]) - saved) * transfer.counted_blocks,
             )
 
     @property
@@ -132,20 +143,34 @@ class SegmentSaver:
             job.wait()
         self.process_completions()
 
+    def _stage_checkpoint(self, parts: list[tuple[SegmentTransfer, WorkerPart]]) -> list[StagedSave]:
+        """Reserves staging memory for the parts of a checkpoint that this worker writes. They are useless unless all fit."""
+        own = [(transfer, part) for transfer, part in parts if _own_positions(transfer, part)]
+        units = sum(count_units(transfer.key_blocks * self._caches[transfer.cache].block_bytes) for transfer, _ in own)
+        if units * UNIT_BYTES > self.free_bytes:
+            self._stats.count(save_skipped_blocks=sum(transfer.counted_blocks for transfer, _ in own))
+            return []
+        staged: list[StagedSave] = []
+        for transfer, part in own:
+            staged += self._stage(transfer, part)
+        return staged
+
     def _stage(self, transfer: SegmentTransfer, part: WorkerPart) -> Iterator[StagedSave]:
         """Reserves staging memory for the keys that this worker writes."""
         cache, count = self._caches[transfer.cache], len(transfer.keys)
         key_bytes = transfer.key_blocks * cache.block_bytes
-        left = range((part.turn - transfer.depth) % part.writers, count, part.writers)
+        left = _own_positions(transfer, part)
         # The keys of a put are consecutive.
         put_keys = 1 if part.writers > 1 else max(1, PUT_BYTES // key_bytes)
         while left:
             rows = self._staging.take(min(len(left), self._stream.batch_bytes // key_bytes, self._free_jobs), key_bytes)
             if rows is None:
                 if transfer.is_checkpoint:
-                    self._stats.count(save_skipped_blocks=transfer.key_blocks)
+                    self._stats.count(save_skipped_blocks=transfer.counted_blocks)
                 else:
-                    self._skipped[transfer.request, transfer.depth + count] = transfer.depth + left[0]
+                    # Another piece of the layers may have skipped more.
+                    run, first = (transfer.request, transfer.depth + count), transfer.depth + left[0]
+                    self._skipped[run] = min(first, self._skipped.get(run, first))
                 return
             positions, left = left[: rows.shape[0]], left[rows.shape[0] :]
             alone = int(transfer.is_awaited and positions[0] == 0)
@@ -204,6 +229,11 @@ class SegmentSaver:
         )
         self._sent[job] = save, put
         job.notify(self._queue)
+
+
+def _own_positions(transfer: SegmentTransfer, part: WorkerPart) -> range:
+    """Returns the positions of the keys that this worker writes. Workers with equal data take turns."""
+    return range((part.turn - transfer.depth) % part.writers, len(transfer.keys), part.writers)
 
 
 def _log_failure(sending: Future[None]) -> None:

@@ -15,6 +15,7 @@ from nodes import Node, until
 from vllm import SamplingParams
 from vllm.config import VllmConfig
 from vllm.lora.request import LoRARequest
+from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
@@ -26,7 +27,7 @@ from hearth.vllm.adapters import adapter_of, add_adapter, forget_unknown_adapter
 from hearth.vllm.connector.plan import LoadMeasurement, SegmentTransfer, WorkerReport
 from hearth.vllm.connector.scheduler import RETRIED_BYTES_MIN, Scheduler
 from hearth.vllm.connector.segment_format import SegmentFormat
-from hearth.vllm.layout import WorkerRegistration
+from hearth.vllm.layout import CacheId, WorkerRegistration
 from hearth.vllm.lookup import ATTEMPTS_MAX
 from hearth.vllm.weight_changes import EngineWeights
 
@@ -34,16 +35,22 @@ BLOCK_TOKENS, BLOCKS, BATCH = 4, 12, 2
 STEP_TOKENS = 4 * BLOCK_TOKENS
 PROMPT = list(range(BLOCKS * BLOCK_TOKENS + 1))
 REGISTRATIONS = [
-    WorkerRegistration(hearth.Layout("scheduler", tensor_parallel=(rank, 2)), {}, (rank,), RETRIED_BYTES_MIN // BATCH)
+    WorkerRegistration(
+        hearth.Layout("scheduler", tensor_parallel=(rank, 2)), {}, (rank,), RETRIED_BYTES_MIN // BATCH, segment_caches=[CacheId()]
+    )
     for rank in range(2)
 ]
 PAGES = SimpleNamespace(get_block_ids=lambda: (list(range(1, BLOCKS + 2)),))
 
 
+class FullAttentionSpec(SimpleNamespace):
+    """Stands in for vLLM's class of this name, which newer releases lack."""
+
+
 def make_cache(config: VllmConfig, pages: int = 1_000, is_divided: bool = False) -> SimpleNamespace:
     """Returns a cache with one group of layers, in a form that all releases of vLLM accept."""
-    spec = SimpleNamespace(block_size=BLOCK_TOKENS, dcp_sharded=is_divided)
-    group = SimpleNamespace(**vars(spec), kv_cache_spec=spec, kv_cache_specs={"layer": spec})
+    spec = FullAttentionSpec(block_size=BLOCK_TOKENS, dcp_sharded=is_divided)
+    group = SimpleNamespace(**vars(spec), kv_cache_spec=spec, kv_cache_specs={"layer": spec}, manager_cls=FullAttentionManager)
     spec.page_size_bytes = 1
     spec.max_memory_usage_bytes = group.max_allocated_blocks_per_request = lambda _: 1 << 20
     hash_tokens = BLOCK_TOKENS * (config.parallel_config.decode_context_parallel_size if is_divided else 1)
@@ -275,7 +282,7 @@ class Busy:
     def with_trace(self, _traceparent: str) -> "Busy":
         return self
 
-    def submit_lookup(self, keys: list[bytes], *, deadline_ms: int) -> SimpleNamespace:
+    def submit_lookup(self, keys: list[bytes], *, deadline_ms: int, is_use: bool) -> SimpleNamespace:
         assert len(keys) * self.parts <= KEYS_MAX
         self.deadlines_ms.append(deadline_ms)
         outcome = MagicMock(prefix=len(keys), statuses=["host"] * len(keys))

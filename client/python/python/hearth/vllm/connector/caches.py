@@ -1,0 +1,120 @@
+"""Which groups of layers are stored in segments and which in checkpoints, and how a worker divides them (ADR 40, ADR 52)."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import ceil, inf, lcm
+
+import torch
+from vllm.config import VllmConfig
+from vllm.v1.kv_cache_interface import KVCacheConfig
+
+from ...engine.device.pages import CachePages
+from ...engine.segments import SEGMENT_BYTES_MAX, Window
+from ...errors import ConfigError
+from ..layout import SEGMENT_GROUPS, CacheId
+from ..releases import check_kind, has_state, page_tokens, window_of
+
+WINDOW_TOKENS_MAX = 8_192
+"""Longer windows are stored in segments, because a checkpoint in each turn would have more bytes than the turn."""
+
+
+@dataclass(frozen=True)
+class LayerGroups:
+    """The groups of layers that a request needs to continue a prompt, by vLLM's numbers. All processes derive the same."""
+
+    in_segments: list[int]
+    """The groups that attend to the most tokens, which usually is all of them."""
+    windows: dict[int, Window]
+    """The groups with a shorter window. They are stored in checkpoints."""
+    states: list[int]
+    """The groups with a state, such as Mamba's. They are stored in checkpoints."""
+    page_tokens: dict[int, int]
+
+    @classmethod
+    def of_cache(cls, config: VllmConfig, cache: KVCacheConfig) -> "LayerGroups":
+        """Classifies the groups of an engine.
+
+        Raises:
+            ConfigError: The model has no attention.
+            InterfaceError: A kind of cache is unknown.
+        """
+        tokens: dict[int, int] = {}
+        states: list[int] = []
+        attention: dict[int, Window | None] = {}
+        for group in cache.prefix_cacheable_group_ids:
+            check_kind(cache, group)
+            tokens[group] = page_tokens(config, cache, group)
+            if has_state(cache, group):
+                states.append(group)
+            else:
+                attention[group] = window_of(cache, group)
+        if not attention:
+            raise ConfigError("HearthConnector does not support models without attention")
+
+        longest = max(window.tokens if window else inf for window in attention.values())
+        in_segments: list[int] = []
+        windows: dict[int, Window] = {}
+        for group, window in attention.items():
+            if window and window.tokens < longest and window.tokens <= WINDOW_TOKENS_MAX:
+                windows[group] = window
+            else:
+                in_segments.append(group)
+        return cls(in_segments, windows, states, tokens)
+
+    @property
+    def block_tokens(self) -> int:
+        """Length of a block: the shortest run of tokens that has whole pages in every group."""
+        return lcm(*self.page_tokens.values())
+
+    @property
+    def has_checkpoints(self) -> bool:
+        """Whether a prompt can be continued only at a checkpoint."""
+        return bool(self.windows or self.states)
+
+    def pages_per_block(self, group: int) -> int:
+        """Returns the number of a group's pages in one block."""
+        return self.block_tokens // self.page_tokens[group]
+
+    def window_pages(self, group: int, end: int) -> range:
+        """Returns the positions of the pages that a group with a window needs after `end` blocks. It has at least one."""
+        end_page = end * self.pages_per_block(group)
+        first_page = self.windows[group].first_token(end * self.block_tokens) // self.page_tokens[group]
+        return range(min(first_page, end_page - 1), end_page)
+
+    def checkpoint_pages_max(self, group: int) -> int:
+        """Returns the greatest number of pages that a checkpoint has of a group with a window or a state."""
+        return ceil(self.windows[group].tokens / self.page_tokens[group]) if group in self.windows else 1
+
+
+def divide_layers(groups: LayerGroups, tensors: Mapping[int, list[torch.Tensor]]) -> dict[CacheId, CachePages]:
+    """Divides the layers of a worker into parts. A pipeline stage may have no layers of some groups.
+
+    `tensors` are the caches of each group's layers. *Shape* of each: pages, and the content of a page.
+    """
+    caches = {}
+    pages_per_block = [groups.pages_per_block(group) for group in groups.in_segments]
+    pieces = _divide([tensors[group] for group in groups.in_segments], pages_per_block)
+    for number, piece in enumerate(pieces):
+        caches[CacheId(SEGMENT_GROUPS, number)] = CachePages(piece, pages_per_block)
+    for group in [*groups.states, *groups.windows]:
+        for number, piece in enumerate(_divide([tensors[group]], [groups.checkpoint_pages_max(group)])):
+            # The number of pages differs between checkpoints, so each page is a block of this cache.
+            caches[CacheId(group, number)] = CachePages(piece, [1])
+    return caches
+
+
+def _divide(groups: Sequence[list[torch.Tensor]], page_counts: list[int]) -> list[list[list[torch.Tensor]]]:
+    """Divides the layers of some groups into pieces of at most `SEGMENT_BYTES_MAX`, or of one layer. A part has `page_counts`
+    pages of each group. Each piece lists its layers by group.
+    """
+    pieces: list[list[list[torch.Tensor]]] = []
+    free_bytes = 0
+    for index, layers in enumerate(groups):
+        for layer in layers:
+            layer_bytes = layer[0].nbytes * page_counts[index]
+            if layer_bytes > free_bytes:
+                pieces.append([[] for _ in groups])
+                free_bytes = SEGMENT_BYTES_MAX
+            pieces[-1][index].append(layer)
+            free_bytes -= layer_bytes
+    return pieces

@@ -1,0 +1,61 @@
+"""The positions at which a request saves the windows of a model (ADR 52). Pure.
+
+A later prompt can continue only at a checkpoint. So they are placed where prompts continue: at the end of the prompt, where
+it has left a stored one, and at the ends of the ranges that its caller has marked. Checkpoints at a fixed interval limit the
+loss of a prompt that branches anywhere else. Positions count the engine's blocks.
+"""
+
+from collections.abc import Iterable
+from math import ceil
+
+INTERVAL_BYTES_FACTOR = 4
+"""The segments between two periodic checkpoints have this many times the bytes of one checkpoint."""
+BRANCH_TOKENS_MIN = 1_024
+"""A branch that is closer to an earlier checkpoint gets its own only if that doubles the loaded tokens. Most of these are
+the end of the previous answer, where no other prompt continues."""
+
+
+def count_interval_blocks(window_bytes: int, block_bytes: int, segment_blocks: int) -> int:
+    """Returns the distance between periodic checkpoints, which is a whole number of segments. `window_bytes` is the size of
+    all windows, and `block_bytes` that of a block in a segment.
+    """
+    segment_bytes = segment_blocks * block_bytes
+    # A checkpoint repeats its last segment, unless that has only one block.
+    checkpoint_bytes = window_bytes + (segment_bytes if segment_blocks > 1 else 0)
+    return segment_blocks * ceil(INTERVAL_BYTES_FACTOR * checkpoint_bytes / segment_bytes)
+
+
+def is_branch(checkpoint_end: int, stored_end: int, block_tokens: int) -> bool:
+    """Returns whether a prompt gets a checkpoint at the end of its stored segments, if it has one at `checkpoint_end`."""
+    gain = stored_end - checkpoint_end
+    return gain > 0 and (gain >= checkpoint_end or gain * block_tokens >= BRANCH_TOKENS_MIN)
+
+
+class CheckpointQueue:
+    """The checkpoints that a request has not saved yet."""
+
+    def __init__(self, start: int, interval: int, positions: Iterable[int]) -> None:
+        """The request computes the blocks from `start` on. It saves a checkpoint at each multiple of `interval`, and at the
+        later ones of `positions`.
+        """
+        self._interval = interval
+        self._next_periodic = (start // interval + 1) * interval
+        self._positions = {position for position in positions if position > start}
+
+    @property
+    def next_position(self) -> int:
+        """The first position that has not been taken."""
+        return min(self._positions | {self._next_periodic})
+
+    def add(self, position: int) -> None:
+        """Adds a position, which may be the start."""
+        self._positions.add(position)
+
+    def take(self, end: int) -> list[int]:
+        """Returns the positions up to `end`. The last one is the most valuable, and comes first."""
+        due = {position for position in self._positions if position <= end}
+        self._positions -= due
+        while self._next_periodic <= end:
+            due.add(self._next_periodic)
+            self._next_periodic += self._interval
+        return sorted(due, reverse=True)

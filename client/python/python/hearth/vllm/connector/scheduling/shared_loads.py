@@ -1,0 +1,81 @@
+"""Makes the requests of one engine load a common prefix once.
+
+vLLM shares the pages of a prefix only after its load has ended. Until then, each further request would get pages of its own,
+and load the same blocks. So it waits for the first load, and then finds the prefix in the engine's own cache.
+Positions count the engine's blocks.
+"""
+
+from ....engine.hints import Urgency
+from ...kv_events import BlockGeometry
+from ...releases import is_loading, keep_checkpoint
+from .request_state import SharedLoad, TrackedRequest
+
+LENGTH_FACTOR_MAX = 4
+"""A request waits only for a load of at most this many times the blocks of its own."""
+MOST_URGENT_FIRST: tuple[Urgency, ...] = ("urgent", "normal", "background")
+
+
+class SharedLoads:
+    """The loads in flight. A load has a deadline, so a wait for one has too."""
+
+    def __init__(self, geometry: BlockGeometry, *, has_checkpoints: bool) -> None:
+        self._geometry = geometry
+        self._has_checkpoints = has_checkpoints
+        # The loads by the hash of their first block, and then by their request.
+        self._loads: dict[bytes, dict[str, SharedLoad]] = {}
+        self._first_hashes: dict[str, bytes] = {}
+
+    def add(self, owner: TrackedRequest, first: int, end: int) -> None:
+        """Records that a request loads the blocks from `first` to `end`."""
+        self.remove(owner)
+        name, first_hash = owner.request.request_id, self._hash_before(owner, first + 1)
+        self._first_hashes[name] = first_hash
+        self._loads.setdefault(first_hash, {})[name] = SharedLoad(owner, first, end)
+
+    def remove(self, owner: TrackedRequest) -> None:
+        """Forgets the load of a request, if it has one."""
+        name = owner.request.request_id
+        first_hash = self._first_hashes.pop(name, None)
+        if first_hash is None:
+            return
+        del self._loads[first_hash][name]
+        if not self._loads[first_hash]:
+            del self._loads[first_hash]
+
+    def find(self, tracked: TrackedRequest, first: int, end: int) -> SharedLoad | None:
+        """Returns a load that is worth a wait for a request that would load the blocks from `first` to `end`."""
+        for load in self._loads.get(self._hash_before(tracked, first + 1), {}).values():
+            is_short = load.end - load.first <= LENGTH_FACTOR_MAX * (end - first)
+            is_urgent = _urgency_rank(load.owner) <= _urgency_rank(tracked)
+            if is_loading(load.owner.request) and is_short and is_urgent and self._is_useful(load, tracked, end):
+                return load
+        return None
+
+    def share(self, load: SharedLoad) -> None:
+        """Makes the engine offer the pages of a load to other requests once it has ended."""
+        if self._has_checkpoints:
+            keep_checkpoint(load.owner.request, load.end * self._geometry.block_tokens)
+
+    def has_missed(self, load: SharedLoad, tracked: TrackedRequest, first: int) -> bool:
+        """Returns whether a load has failed before it delivered the block `first` of a request."""
+        if not load.owner.has_failed or first >= load.end:
+            return False
+        return self._have_same_prefix(load, tracked, first + 1)
+
+    def _is_useful(self, load: SharedLoad, tracked: TrackedRequest, end: int) -> bool:
+        """Returns whether a request can use pages of a load."""
+        if self._has_checkpoints:
+            # The load has windows and states only for its own end.
+            return load.end <= end and self._have_same_prefix(load, tracked, load.end)
+        return self._have_same_prefix(load, tracked, min(load.first + self._geometry.segment_blocks, load.end, end))
+
+    def _have_same_prefix(self, load: SharedLoad, tracked: TrackedRequest, end: int) -> bool:
+        return self._hash_before(load.owner, end) == self._hash_before(tracked, end)
+
+    def _hash_before(self, tracked: TrackedRequest, end: int) -> bytes:
+        (block_hash,) = self._geometry.hashes(tracked.request, end - 1, end)
+        return block_hash
+
+
+def _urgency_rank(tracked: TrackedRequest) -> int:
+    return MOST_URGENT_FIRST.index(tracked.hints.urgency(tracked.request.priority))
