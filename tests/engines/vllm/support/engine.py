@@ -43,6 +43,9 @@ def make_answers_telling() -> None:
             if name.endswith(".A"):
                 # The states of Mamba 2 would grow without limit.
                 weight.data.fill_(-1)
+            elif name.endswith("bias") and type(model).__name__ == "GptOssForCausalLM":
+                # The biases of its many layers would outweigh the prompt.
+                weight.data.zero_()
 
     dummy_loader.DummyModelLoader.load_weights = load_decaying
 
