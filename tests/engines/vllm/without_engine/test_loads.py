@@ -17,9 +17,9 @@ from nodes import Node, until
 
 import hearth
 from hearth.engine.device.pages import CachePages
+from hearth.engine.device.staging import UNIT_BYTES, CopyStream, StagingBuffer
 from hearth.vllm.connector.plan import PlannedLoad, SegmentTransfer
 from hearth.vllm.connector.transfers.loader import LoadResult, SegmentLoader
-from hearth.vllm.connector.transfers.staging import UNIT_BYTES, CopyStream, StagingBuffer
 from hearth.vllm.layout import CacheId
 
 BLOCKS, STAGED_BLOCKS = 6, 2

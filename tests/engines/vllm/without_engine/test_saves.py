@@ -12,13 +12,13 @@ from nodes import Node, until
 
 import hearth
 from hearth.engine.device.pages import CachePages
+from hearth.engine.device.staging import UNIT_BYTES, CopyStream, StagingBuffer
 from hearth.vllm import HearthConnector
 from hearth.vllm.connector.metrics import HearthStats
 from hearth.vllm.connector.plan import SegmentTransfer, TransferPlan, WorkerReport
 from hearth.vllm.connector.scheduling.save_queue import SaveQueue
 from hearth.vllm.connector.segment_format import SegmentFormat, WorkerPart
 from hearth.vllm.connector.transfers.saver import SegmentSaver
-from hearth.vllm.connector.transfers.staging import UNIT_BYTES, CopyStream, StagingBuffer
 from hearth.vllm.connector.worker import Worker
 from hearth.vllm.layout import CacheId, WorkerRegistration
 

@@ -48,9 +48,9 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 import hearth
 from hearth.engine.device import self_test
+from hearth.engine.device.staging import CopyStream, DirectStream
 from hearth.vllm.connector.replicas import count_replicas
 from hearth.vllm.connector.transfers.saver import SegmentSaver
-from hearth.vllm.connector.transfers.staging import CopyStream, DirectStream
 from hearth.vllm.releases import HAS_GROUP_MANAGERS
 
 PAGE_TOKENS, SEGMENT_TOKENS, RANKS = 16, 256, 4

@@ -4,8 +4,8 @@ from itertools import accumulate, groupby
 
 import pytest
 
+from hearth.engine.device.load_deadline import SLACK_SECONDS_MIN, LoadDeadline
 from hearth.vllm.connector.scheduling.load_cost import BACKOFF_SECONDS_MIN, ComputeSpeed, LoadCost, count_pairs
-from hearth.vllm.connector.transfers.load_deadline import SLACK_SECONDS_MIN, LoadDeadline
 
 BLOCK_TOKENS, BLOCKS = 16, 200
 TOKEN_SECONDS, PAIR_SECONDS = 1e-4, 1e-7

@@ -12,6 +12,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from ... import Client
 from ...client import BLOCK_BYTES_MAX
 from ...engine.device.pages import CachePages, memory_order
+from ...engine.device.staging import UNIT_BYTES, CopyStream, DirectStream, StagingBuffer, count_units
 from ...engine.segments import count_segment_blocks
 from ...errors import ConfigError
 from ..layout import SEGMENT_GROUPS, CacheId, WorkerRegistration, engine_id_of, worker_registration
@@ -24,7 +25,6 @@ from .replicas import count_replicas
 from .reservation import staging_limits, take_transport
 from .segment_format import SegmentFormat, WorkerPart
 from .transfers import loader, saver
-from .transfers.staging import UNIT_BYTES, CopyStream, DirectStream, StagingBuffer, count_units
 
 STEPS_IN_FLIGHT = 3
 """The staging memory has space for the blocks of this many steps: one is queued, one is computed, and one is stored."""

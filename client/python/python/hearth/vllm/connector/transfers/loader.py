@@ -18,12 +18,12 @@ import torch
 
 from .... import Client, CompletionQueue, Job
 from ....client import KEYS_MAX
+from ....engine.device.load_deadline import LoadDeadline
 from ....engine.device.pages import CachePages
+from ....engine.device.staging import CopyStream, StagingBuffer
 from ....engine.traces import FailedLoads
 from ...layout import CacheId
 from ..plan import PlannedLoad, SegmentTransfer
-from .load_deadline import LoadDeadline
-from .staging import CopyStream, StagingBuffer
 
 log = logging.getLogger("hearth")
 

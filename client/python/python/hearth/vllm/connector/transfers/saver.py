@@ -16,13 +16,13 @@ import torch
 
 from .... import Client, CompletionQueue, Job
 from ....engine.device.pages import CachePages
+from ....engine.device.staging import UNIT_BYTES, CopyStream, StagedBlocks, StagingBuffer, count_units
 from ...kv_events import StoredPart
 from ...layout import CacheId
 from ..metrics import HearthStats
 from ..plan import SegmentTransfer
 from ..scheduling.shared_prefill import SETTLE_SECONDS
 from ..segment_format import SegmentFormat, WorkerPart
-from .staging import UNIT_BYTES, CopyStream, StagedBlocks, StagingBuffer, count_units
 
 log = logging.getLogger("hearth")
 

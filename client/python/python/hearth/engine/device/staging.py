@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from .... import Error, Gpu, Snapshot
-from ....engine.device.pages import CachePages
+from ... import Error, Gpu, Snapshot
+from .pages import CachePages
 
 log = logging.getLogger("hearth")
 
