@@ -80,7 +80,7 @@ class Engine:
         # With any other path in its arguments, SGLang needs a real model.
         get_context().override("test", model_path=model or "dummy")
         parameters = cache_of(kind, dtype, heads, enable_metrics=has_metrics)
-        with _of_rank(*rank):
+        with of_rank(*rank):
             self.cache = UnifiedRadixCache(params=parameters)
             self.cache.init_hicache(arguments, parameters)
         self.controller = self.cache.cache_controller
@@ -162,7 +162,7 @@ def hashes_of(prompt: list[int]) -> list[str]:
     return get_storage_hash_str(RadixKey(array("q", prompt)), None, page_size=PAGE_TOKENS)
 
 
-def _of_rank(rank: int, count: int) -> AbstractContextManager[Any]:
+def of_rank(rank: int, count: int) -> AbstractContextManager[Any]:
     """Configures SGLang as one of `count` tensor-parallel ranks."""
     sizes = dict.fromkeys(("tp_size", "attn_tp_size", "moe_tp_size"), count)
-    return get_parallel().override(tp_rank=rank, attn_tp_rank=rank, pp_rank=0, pp_size=1, **sizes)
+    return get_parallel().override(tp_rank=rank, attn_tp_rank=rank, attn_dp_rank=0, pp_rank=0, pp_size=1, **sizes)

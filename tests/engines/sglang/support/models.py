@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 from sglang.srt.configs.mamba_utils import Mamba2CacheParams, Mamba2StateShape
-from sglang.srt.mem_cache.allocator import TokenToKVPoolAllocator
+from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator, TokenToKVPoolAllocator
 from sglang.srt.mem_cache.allocator.swa import SWATokenToKVPoolAllocator
 from sglang.srt.mem_cache.cache_init_params import CacheInitParams
 from sglang.srt.mem_cache.memory_pool import (
@@ -39,9 +39,9 @@ def write_checkpoint(folder: Path, value: int = 0) -> str:
     return str(folder)
 
 
-def cache_of(kind: str, dtype: torch.dtype, heads: int = 2, **options: Any) -> CacheInitParams:
+def cache_of(kind: str, dtype: torch.dtype, heads: int = 2, is_paged: bool = False, **options: Any) -> CacheInitParams:
     """Returns the cache parameters for a kind of model: `mha`, `large` (with pages of 8 MiB), `mla`, `swa`,
-    `mamba`, or `indexer` (sparse attention).
+    `mamba`, or `indexer` (sparse attention). With `is_paged`, the allocator returns whole pages, as that of a server does.
     """
     size = {"size": TOKENS, "dtype": dtype, "device": "cpu"}
     pages = size | {"page_size": PAGE_TOKENS}
@@ -68,7 +68,10 @@ def cache_of(kind: str, dtype: torch.dtype, heads: int = 2, **options: Any) -> C
             pool = MHATokenToKVPool(layer_num=32, **LARGE, **pages)
         else:
             pool = MHATokenToKVPool(layer_num=4, **SMALL | {"head_num": heads}, **pages)
-        allocator = TokenToKVPoolAllocator(kvcache=pool, need_sort=False, **size)
+        if is_paged:
+            allocator = PagedTokenToKVPoolAllocator(kvcache=pool, need_sort=False, page_size=PAGE_TOKENS, **size)
+        else:
+            allocator = TokenToKVPoolAllocator(kvcache=pool, need_sort=False, **size)
     return CacheInitParams(
         req_to_token_pool=requests,
         token_to_kv_pool_allocator=allocator,

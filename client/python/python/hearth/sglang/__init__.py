@@ -5,7 +5,8 @@ computed.
       --hicache-storage-backend-extra-config '{"backend_name": "hearth", "module_path": "hearth.sglang",
         "class_name": "HearthHiCache", "interface_v1": 1, "addr": "127.0.0.1:7400"}'
 
-`Settings` documents the further keys of the extra config.
+`Settings` documents the further keys of the extra config. `HearthLinker` is the alternative without host memory; see the
+package `linker`.
 """
 
 from importlib import import_module
@@ -13,25 +14,32 @@ from typing import TYPE_CHECKING, Any
 
 from ..engine.interface import Guard
 from ..logs import prefix_levels
-from .settings import Settings
+from .settings import LinkerSettings, Settings
 
 if TYPE_CHECKING:
+    from .linker.linker import HearthLinker
     from .storage import HearthHiCache
 
-__all__ = ["HearthHiCache", "Settings"]
+__all__ = ["HearthHiCache", "HearthLinker", "LinkerSettings", "Settings"]
 
 # SGLang configures the root logger, whose lines then have a time but no level.
 prefix_levels()
 
 
 def __getattr__(name: str) -> Any:
-    """Imports the backend when SGLang uses it. Returns a substitute that transfers nothing if this release of SGLang lacks
-    something that the backend needs.
+    """Imports the backend or the linker when SGLang uses it. Returns a substitute that transfers nothing if this release of
+    SGLang lacks something that the class needs.
     """
-    if name != "HearthHiCache":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    with Guard("SGLang"):
-        backend = import_module(".storage", __name__).HearthHiCache
-        backend._check_interface()
-        return backend
-    return import_module(".no_storage", __name__).NoStorage
+    if name == "HearthHiCache":
+        with Guard("SGLang"):
+            backend = import_module(".storage", __name__).HearthHiCache
+            backend._check_interface()
+            return backend
+        return import_module(".no_storage", __name__).NoStorage
+    if name == "HearthLinker":
+        with Guard("SGLang"):
+            linker = import_module(".linker.linker", __name__).HearthLinker
+            linker._check_interface()
+            return linker
+        return import_module(".linker.no_storage", __name__).NoLinker
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

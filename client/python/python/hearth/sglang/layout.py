@@ -17,6 +17,7 @@ from sglang.srt.runtime_context import get_context, get_lora, get_spec
 
 from ..engine.classification import Classification
 from ..engine.reports.compatibility import format_traits
+from ..engine.settings import EngineSettings
 from ..engine.weight_versions import WeightVersions
 from ..engine.weights import digest_of
 from ..layout import Layout
@@ -37,8 +38,6 @@ def traits_of(
     """Returns the traits that all ranks of a pipeline stage have in common, except those of the model's own files. `pool`
     is the pool of keys and values.
     """
-    classes = Classification(CLASSIFICATION, settings.harmless)
-    arguments = get_context().resolved_server_args_dict()
     return {
         "revision": settings.revision,
         "SGLang": sglang.__version__,
@@ -49,12 +48,21 @@ def traits_of(
         "tensor parallel ranks": "any" if config.is_rank_replicated else str(config.tp_lcm_size or config.tp_size),
         "pipeline parallel ranks": str(config.pp_size),
         "context parallel ranks": str(config.attn_cp_size),
+        **argument_traits(settings),
+    }
+
+
+def argument_traits(settings: EngineSettings) -> dict[str, str]:
+    """Returns the traits from the server's arguments and environment variables, and from the files that these name."""
+    classes = Classification(CLASSIFICATION, settings.harmless)
+    arguments = get_context().resolved_server_args_dict()
+    return {
         **dict(_file_traits({name: arguments[name] for name in FILE_ARGUMENTS if arguments[name]}, settings)),
         **classes.traits((arguments | classes.variables(os.environ, "SGLANG_", "SGL_")).items()),
     }
 
 
-def _file_traits(paths: dict[str, str], settings: Settings) -> Iterator[tuple[str, str]]:
+def _file_traits(paths: dict[str, str], settings: EngineSettings) -> Iterator[tuple[str, str]]:
     """Returns the digests of the files at `paths` and of the adapters with which the engine has started."""
     # For these adapters, SGLang's hashes distinguish only the name and the path.
     adapters = {f"adapter {digest_of(lora.lora_name)}": lora.lora_path for lora in get_lora().lora_paths or ()}

@@ -17,8 +17,8 @@ from .. import Client
 from ..engine.interface import Guard
 from ..engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
 from ..engine.reports.reporter import EngineReporter
+from ..engine.settings import EngineSettings
 from .host_pool import PagePool
-from .settings import Settings
 
 BIGRAM_ALGORITHMS = "EAGLE", "EAGLE3", "FROZEN_KV_MTP"
 """The methods of speculative decoding with which SGLang hashes each token together with the next one."""
@@ -30,7 +30,7 @@ HEALTH_CHECK_PREFIX = "HEALTH_CHECK"
 _reporters: "WeakSet[EngineReporter]" = WeakSet()
 
 
-def start_reports(client: Client, settings: Settings, attention_rank: int) -> EngineReporter:
+def start_reports(client: Client, settings: EngineSettings, attention_rank: int) -> EngineReporter:
     """Starts the reports of this scheduler, which has `attention_rank` in data-parallel attention."""
     arguments = get_context().resolved_server_args_dict()
     model = arguments["served_model_name"] or arguments["model_path"]

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from functools import wraps
 from importlib import import_module
 from threading import Lock
+from types import SimpleNamespace
 from typing import Any, TypeVar, cast
 
 import torch
@@ -23,7 +24,7 @@ from sglang.srt.observability.metrics_collector import StorageMetrics
 
 from .. import Client, Job
 from ..client import key_batches
-from ..engine.hints import FinishedHints
+from ..engine.hints import FinishedHints, Hints
 from ..engine.interface import Guard, require_overrides
 from ..engine.reports.reporter import EngineReporter
 from ..engine.weight_versions import UsedBlocks
@@ -33,7 +34,6 @@ from .layout import head_groups_of, layout_of, shard_of, traits_of
 from .prefix_hits import loadable_prefixes, prefix_length
 from .releases import check_release
 from .reports import describe_layout, start_reports
-from .request_metadata import hints_of
 from .settings import Settings
 from .weight_changes import WeightChanges
 
@@ -377,3 +377,15 @@ def _run(
         for page, is_done in enumerate(job.result(), first):
             results[name][page] &= is_done
     return results
+
+
+def hints_of(extra_info: HiCacheStorageExtraInfo | None) -> Hints:
+    """Returns the hints that accompany a lookup or a load.
+
+    `kv.demote` is omitted. SGLang does not report the end of a request, and the request's own load would cancel an
+    earlier demotion.
+    """
+    fields = extra_info.extra_info if extra_info else None
+    envelope = fields.get("kv_hints") if fields else None
+    actions = [each for each in envelope.actions if "demote" not in each.action_type.lower()] if envelope else []
+    return Hints(SimpleNamespace(actions=actions))

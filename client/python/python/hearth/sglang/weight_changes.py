@@ -1,7 +1,7 @@
 """Detection of replaced weights, which SGLang does not report to storage backends (INV-SAME).
 
 The backend runs in the process of SGLang's scheduler, which receives every request through one dispatcher. This module
-observes that dispatcher and the flushes of the host pool. A request counts as a change unless it is known to be none.
+observes that dispatcher and the flushes of a pool. A request counts as a change unless it is known to be none.
 """
 
 import logging
@@ -14,13 +14,12 @@ from typing import Any, Self
 from weakref import WeakSet
 
 import psutil  # type: ignore[import-untyped]
-from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.runtime_context import get_exec, get_model, get_serving
 
 from ..engine.interface import InterfaceError, require_members, require_parameters
+from ..engine.settings import EngineSettings
 from ..engine.weight_versions import WeightVersions
 from ..engine.weights import Checkpoint, UnknownWeightsError, identify_checkpoint
-from .settings import Settings
 
 log = logging.getLogger("hearth")
 
@@ -77,7 +76,8 @@ _observers: "WeakSet[WeightChanges]" = WeakSet()
 class WeightChanges:
     """The id of the weights of one scheduler, and whether the pages in its caches were computed with them."""
 
-    def __init__(self, host_pool: HostKVCache, settings: Settings) -> None:
+    def __init__(self, pool: Any, settings: EngineSettings) -> None:
+        """`pool` is the host pool of HiCache or the allocator of the device's pool. Each flush calls its method `clear`."""
         _require_messages()
         model = get_model()
         features = get_exec().features
@@ -94,7 +94,7 @@ class WeightChanges:
         self._recorded_version: str | None = None
         self._is_updating = self._is_in_session = self._awaits_version = False
         self._has_pages = self._has_old_pages = self._has_warned = False
-        clear = host_pool.clear
+        clear = pool.clear
         if _observe_dispatcher():
             self._new_change = "Hearth was attached to a running engine, whose weights may have been replaced"
             self._has_pages = self._has_old_pages = True
@@ -105,14 +105,14 @@ class WeightChanges:
             clear(*args, **kwargs)
             self._has_pages = self._has_old_pages = False
 
-        host_pool.clear = clear_and_record
+        pool.clear = clear_and_record
 
     @classmethod
-    def for_pool(cls, host_pool: HostKVCache, settings: Settings) -> Self:
+    def for_pool(cls, pool: Any, settings: EngineSettings) -> Self:
         """Returns the observer of a pool. It is kept when a backend is detached and another one attached."""
-        if not hasattr(host_pool, "hearth_weight_changes"):
-            host_pool.hearth_weight_changes = cls(host_pool, settings)
-        return host_pool.hearth_weight_changes
+        if not hasattr(pool, "hearth_weight_changes"):
+            pool.hearth_weight_changes = cls(pool, settings)
+        return pool.hearth_weight_changes
 
     def weights_id(self, *, is_save: bool = False) -> str | None:
         """Returns the id under which pages are loaded, or saved if `is_save`. Thread-safe.

@@ -1,0 +1,151 @@
+"""The pools on SGLang's device that the linker serves, and the ranks that have equal data in them (INV-SAME).
+
+A pool is served only if its exact class is known, because a subclass may keep further data that a prefix needs.
+"""
+
+from dataclasses import dataclass
+from typing import Any, NoReturn, Self
+
+import torch
+from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator, TokenToKVPoolAllocator
+from sglang.srt.mem_cache.memory_pool import DSATokenToKVPool, MHATokenToKVPool, MLATokenToKVPool
+from sglang.srt.mem_cache.unified_cache.component_type import ComponentType
+from sglang.srt.runtime_context import get_model, get_parallel, get_spec, process_model_config
+
+from ...engine.device.pages import CachePages, memory_order
+from ...errors import ConfigError
+
+UNIFORM_ARCHITECTURES = frozenset(
+    """Glm4MoeForCausalLM LlamaForCausalLM MiniMaxM2ForCausalLM MixtralForCausalLM Qwen2ForCausalLM Qwen2MoeForCausalLM
+    Qwen3ForCausalLM Qwen3MoeForCausalLM""".split()
+)
+"""The models whose layers all have the same number of KV heads, which SGLang's `QKVParallelLinear` divides among the ranks."""
+
+
+@dataclass(frozen=True)
+class DevicePool:
+    """The keys and values of one tensor parallel rank."""
+
+    pages: CachePages
+    page_count: int
+    page_tokens: int
+    dtype: str
+    arrangement: str
+    """Describes the order of the bytes in a page, for the layout."""
+    is_latent: bool
+    """Whether the pages are the same with any number of ranks."""
+    rank: int
+    rank_count: int
+    replicas: int
+    """Number of consecutive ranks with equal pages."""
+
+    @classmethod
+    def of_engine(cls, params: Any, components: set[Any]) -> Self:
+        """Describes the pool in SGLang's `CacheInitParams`. `components` are the kinds of data in its radix tree.
+
+        Raises:
+            ConfigError: The linker cannot serve this engine.
+        """
+        _check_engine(params, components)
+        pool = params.token_to_kv_pool_allocator.get_kvcache()
+        # Page 0 is a placeholder, which SGLang does not count.
+        page_count = pool.size // params.page_size + 1
+        layers = _layers_of(pool, page_count, params.page_size)
+        shapes = [(tuple(layer.shape[1:]), str(layer.dtype), memory_order(layer)) for layer in layers]
+        is_latent = type(pool) is not MHATokenToKVPool
+        rank_count = get_parallel().attn_tp_size
+        return cls(
+            pages=CachePages([layers], [1]),
+            page_count=page_count,
+            page_tokens=params.page_size,
+            dtype=str(pool.dtype),
+            arrangement=f"{type(pool).__name__}, {shapes}",
+            is_latent=is_latent,
+            rank=get_parallel().attn_tp_rank,
+            rank_count=rank_count,
+            replicas=rank_count if is_latent else _count_head_replicas(pool, rank_count),
+        )
+
+    @property
+    def part(self) -> int:
+        """Position of this rank's part in a segment."""
+        return self.rank // self.replicas
+
+    @property
+    def part_count(self) -> int:
+        """Number of the parts of a segment: one for each rank with distinct pages."""
+        return self.rank_count // self.replicas
+
+    def own_segments(self, depth: int, count: int) -> range:
+        """Returns which of `count` segments this rank stores, if the first is segment `depth` of its prompt. Ranks with equal
+        pages take turns.
+        """
+        return range((self.rank - depth) % self.replicas, count, self.replicas)
+
+
+def _check_engine(params: Any, components: set[Any]) -> None:
+    allocator = params.token_to_kv_pool_allocator
+    pool = allocator.get_kvcache()
+    if components != {ComponentType.FULL}:
+        _refuse("models with sliding windows or states")
+    if type(pool) not in (MHATokenToKVPool, MLATokenToKVPool, DSATokenToKVPool):
+        _refuse(f"a cache of the class {type(pool).__name__}")
+    # Only these allocators keep the tokens of a page together, at the positions that they return.
+    is_paged = type(allocator) is PagedTokenToKVPoolAllocator
+    has_single_tokens = type(allocator) is TokenToKVPoolAllocator and params.page_size == 1
+    if not is_paged and not has_single_tokens:
+        _refuse(f"an allocator of the class {type(allocator).__name__}")
+    if params.attn_cp_size > 1 or get_parallel().dcp_enabled or pool.layer_shard_enabled:
+        _refuse("context parallelism")
+    if get_spec().speculative_algorithm not in (None, "NGRAM"):
+        _refuse("speculative decoding with a draft model")
+    if pool.post_capture_active:
+        _refuse("a cache that is resized after its allocation (SGLANG_ENABLE_POST_CAPTURE_KV_SIZING)")
+
+
+def _layers_of(pool: Any, page_count: int, page_tokens: int) -> list[torch.Tensor]:
+    """Returns all tensors of a pool. *Shape* of each: pages, and the content of a page."""
+    # The first dimension of a tensor counts either tokens or pages.
+    by_token: list[torch.Tensor] = []
+    by_page: list[torch.Tensor] = []
+    if type(pool) is MHATokenToKVPool:
+        if pool.k_scale_buffer is not None or pool.native_k_scale_buffer is not None:
+            _refuse("a quantized cache with separate scales")
+        if pool.kv_cache_layout == "nhd":
+            by_token = [*pool.k_buffer, *pool.v_buffer]
+        elif pool.kv_cache_layout == "hnd":
+            by_page = [*pool.k_buffer, *pool.v_buffer]
+        else:
+            _refuse(f"a cache with the layout {pool.kv_cache_layout}")
+    else:
+        if pool.kv_scale_buffer is not None:
+            _refuse("a quantized cache with separate scales")
+        by_token = list(pool.kv_buffer)
+    if type(pool) is DSATokenToKVPool:
+        if pool.index_kpool != 1:
+            _refuse("sparse attention with pooled keys")
+        by_page = list(pool.index_k_with_scale_buffer)
+
+    token_count = page_count * page_tokens
+    if any(len(tensor) < token_count for tensor in by_token) or any(len(tensor) < page_count for tensor in by_page):
+        _refuse("a cache in which some layers have fewer pages")
+    layers = [tensor[:token_count].unflatten(0, (page_count, page_tokens)) for tensor in by_token]
+    return layers + [tensor[:page_count] for tensor in by_page]
+
+
+def _count_head_replicas(pool: Any, rank_count: int) -> int:
+    """Returns the number of consecutive ranks with the same KV head; 1 if that is not certain."""
+    if rank_count == 1 or pool.head_num > 1 or get_model().model_impl not in ("auto", "sglang"):
+        return 1
+    model = process_model_config()
+    if model.hf_config.architectures[0] not in UNIFORM_ARCHITECTURES:
+        return 1
+    head_count = model.get_total_num_kv_heads()
+    return 1 if rank_count % head_count else rank_count // head_count
+
+
+def _refuse(feature: str) -> NoReturn:
+    raise ConfigError(
+        f"HearthLinker does not support {feature}; use Hearth's backend for HiCache, whose flags "
+        "`hearth engine-config sglang` prints"
+    )

@@ -1,0 +1,161 @@
+"""`HearthLinker`, the class that SGLang calls. It leaves keys, layouts and transfers to `SegmentStore`.
+
+Loads use SGLang's mode `prefetch`, in which a request waits in the queue and a failed load is computed. In the other mode,
+`layer_wise`, a failed load would abort its request (INV-HARMLESS).
+
+SGLang combines the results of all ranks with collectives. It does not combine whether a save was accepted, so every rank accepts
+every save, also after an error.
+"""
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextlib import ExitStack
+from typing import Any
+
+from sglang.srt.mem_cache.hicache_storage import PoolTransfer
+from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
+from sglang.srt.runtime_context import get_memory
+
+from ...engine.interface import Guard, require_overrides
+from ...errors import ConfigError
+from ..settings import LinkerSettings
+from ..weight_changes import WeightChanges
+from .device_pool import DevicePool
+from .positions import observe_positions, slots_up_to_save, tokens_before_lookup
+from .segment_store import SegmentStore
+from .transfer import completed
+
+log = logging.getLogger("hearth")
+
+
+class HearthLinker(UnifiedCacheLinker):
+    """Stores pages from the device's pool, and loads them back. SGLang calls it from the scheduler's thread.
+
+    If the store is slow, full or unavailable, the pages are misses. From the first error of the adapter on, all are.
+    """
+
+    load_mode = "prefetch"
+    prefetch_async_lookup = True
+
+    def __init__(
+        self, server_args: Any, params: Any, *, components: set[Any], extra_config: dict[str, Any], forward_stream: Any
+    ) -> None:
+        """Creates the linker of one rank, which includes the self-test of the GPU transport.
+
+        Raises:
+            ConfigError: A setting is invalid, or the linker cannot serve the model.
+        """
+        self.forward_stream = forward_stream
+        # SGLang uses these two for loads layer by layer, and for windows and states.
+        self.layer_done_counter = None
+        self.pools: dict[str, object] = {}
+        # The saves that SGLang has not collected, from the oldest on.
+        self._saves: deque[Future[bool]] = deque()
+        self._store: SegmentStore | None = None
+        self._guard = Guard("SGLang")
+        self._resources = ExitStack()
+        with self._guard, ExitStack() as resources:
+            settings = LinkerSettings.read(extra_config)
+            _check_load_options()
+            pool = DevicePool.of_engine(params, components)
+            weights = WeightChanges.for_pool(params.token_to_kv_pool_allocator, settings)
+            self._store = SegmentStore(pool, weights, settings, resources)
+            self._resources = resources.pop_all()
+
+    @staticmethod
+    def _check_interface() -> None:
+        """Raises `InterfaceError` unless SGLang calls the linker as it expects."""
+        require_overrides(HearthLinker, "__init__")
+        observe_positions()
+
+    def submit_lookup(self, rid: str, transfers: list[PoolTransfer], peer_hint: str | None = None) -> Future[list[int]] | None:
+        """Starts a lookup, whose result has each number of the pages that this rank can load. `None` is a miss."""
+        if self._store and not self._guard.has_failed:
+            with self._guard:
+                (transfer,) = transfers
+                return self._store.lookup(transfer.keys, tokens_before_lookup())
+        return None
+
+    def lookup(self, rid: str, transfers: list[PoolTransfer]) -> list[int]:
+        """Confirms a shorter prefix than this rank has found, which SGLang requests if another rank has found less.
+
+        The store is not asked again, because the scheduler would have to wait. The load fails if a segment is missing.
+        """
+        with self._guard:
+            return [len(transfers[0].keys)]
+        return []
+
+    def prefetch(self, transfers: list[PoolTransfer]) -> Future[bool] | None:
+        """Starts a load, whose result is whether all pages have arrived. `None` is a miss."""
+        if self._store and not self._guard.has_failed:
+            with self._guard:
+                (transfer,) = transfers
+                return self._store.load(transfer.keys, transfer.device_indices, self._record_ready)
+        return None
+
+    def offload(self, transfers: list[PoolTransfer], session_id: str | None = None) -> bool:
+        """Starts the save of one node of the radix tree."""
+        save = completed(False)
+        if self._store and not self._guard.has_failed:
+            with self._guard:
+                (transfer,) = transfers
+                save = self._store.save(transfer.keys, slots_up_to_save(), self._record_ready)
+        self._saves.append(save)
+        return True
+
+    def num_completed_offloads(self) -> int:
+        """Returns the number of the oldest saves that no longer need their pages."""
+        for index, save in enumerate(self._saves):
+            if not save.done():
+                return index
+        return len(self._saves)
+
+    def pop_completed_offload(self) -> bool:
+        """Returns whether the oldest save has succeeded."""
+        save = self._saves.popleft()
+        if error := save.exception():
+            log.error("pages were not saved to Hearth", exc_info=error)
+            return False
+        return save.result()
+
+    def load(self, rid: str, transfers: list[PoolTransfer]) -> bool:
+        """Refuses a load layer by layer."""
+        return False
+
+    def start_layer_wise_loading(self) -> int:
+        """Returns SGLang's value for a step without loads."""
+        return -1
+
+    def finish_layer_wise_loading(self, counter_index: int) -> bool:
+        """Returns true, because no step has loads that could fail."""
+        return True
+
+    def cancel_queued_load(self, rid: str) -> bool:
+        """Returns false, because no load layer by layer is ever queued."""
+        return False
+
+    def reset(self) -> None:
+        """Ends all accesses to the device's pool, before SGLang empties it."""
+        if self._store:
+            self._store.stop_loads()
+        wait(self._saves)
+        self._saves.clear()
+
+    def close(self) -> None:
+        """Ends all transfers, the threads and the connections."""
+        self.reset()
+        self._store = None
+        self._resources.close()
+
+    def _record_ready(self) -> Callable[[], None]:
+        return self.record_transfer_ready().synchronize
+
+
+def _check_load_options() -> None:
+    """Refuses the options with which SGLang would abort a request, or wait for a lookup on the scheduler's thread."""
+    options = get_memory().unified_cache_external_linker_config
+    for name, needed in (("load_mode", "prefetch"), ("prefetch_async_lookup", True)):
+        if options.get(name) not in (None, needed):
+            raise ConfigError(f"{name} in --unified-cache-external-linker-config is {options[name]!r}; remove this key")

@@ -1,0 +1,233 @@
+"""The segments of one rank in Hearth: their keys, their layout, and the threads that transfer them (ADR 40).
+
+A segment has a fixed number of SGLang's pages under the hash of the last one, and one part for each rank with distinct pages.
+"""
+
+import logging
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import replace
+
+import sglang
+import torch
+from sglang.srt.runtime_context import get_parallel
+
+from ... import Client, Job
+from ...client import BLOCK_BYTES_MAX, key_batches
+from ...engine.device.staging import UNIT_BYTES, CopyStream, DirectStream, StagingBuffer, count_units
+from ...engine.device.transport import DeviceTransport
+from ...engine.reports.compatibility import format_traits
+from ...engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
+from ...engine.reports.reporter import EngineReporter
+from ...engine.segments import count_segment_blocks
+from ...engine.weight_versions import UsedBlocks
+from ...engine.weights import digest_of
+from ...errors import ConfigError
+from ...layout import Layout
+from ..host_pool import key_of
+from ..layout import argument_traits
+from ..releases import check_release
+from ..reports import start_reports
+from ..settings import LinkerSettings
+from ..weight_changes import WeightChanges
+from .device_pool import DevicePool
+from .loader import BATCHES_MAX, LOADS_MAX, RunLoader
+from .saver import RunSaver
+from .transfer import SegmentRun, completed
+
+log = logging.getLogger("hearth")
+
+BATCH_BYTES = 64 << 20
+"""Size of one get or put, and of one copy between the host and the device."""
+SAVE_BYTES_MAX = 2 << 30
+"""Limit of the staging memory for saves. A node maps at most 4 GiB of one client."""
+
+RecordReady = Callable[[], Callable[[], None]]
+"""Records the work that the engine has queued so far, and returns a function that waits for it."""
+
+
+class SegmentStore:
+    """Looks up, loads and saves segments. All methods are for the scheduler's thread, and none waits for a node."""
+
+    def __init__(self, pool: DevicePool, weights: WeightChanges, settings: LinkerSettings, resources: ExitStack) -> None:
+        """Opens the transport, and allocates the staging memory. Closing `resources` ends all threads and connections.
+
+        Raises:
+            ConfigError: A page is too large, or the staging memory is too small.
+        """
+        self._pool = pool
+        self._weights = weights
+        self._settings = settings
+        self._segment_pages = count_segment_blocks(pool.page_tokens, pool.pages.block_bytes, settings.segment_tokens)
+        self._segment_bytes = self._segment_pages * pool.pages.block_bytes
+        if self._segment_bytes > BLOCK_BYTES_MAX:
+            raise ConfigError(f"a page has {self._segment_bytes} bytes, but the limit is {BLOCK_BYTES_MAX}; reduce --page-size")
+        self._traits = {
+            "weights": weights.weights_id() or "",
+            "other files of the model": digest_of(weights.other_files),
+            "revision": settings.revision,
+            "SGLang": sglang.__version__,
+            "type of the cache": pool.dtype,
+            "tokens of a page": str(pool.page_tokens),
+            "pages of a segment": str(self._segment_pages),
+            "arrangement": f"linker, digest {digest_of(pool.arrangement)}",
+            "tensor parallel ranks": "any" if pool.is_latent else f"{pool.rank_count} with {pool.part_count} parts",
+            **argument_traits(settings),
+        }
+        self._used = UsedBlocks()
+        self._start_transfers(resources)
+        self._lookups = resources.enter_context(ThreadPoolExecutor(1, "hearth-lookups"))
+        self._reporter: EngineReporter | None = None
+        if pool.rank == 0:
+            check_release()
+            self._reporter = start_reports(self._load_client, settings, get_parallel().attn_dp_rank)
+            resources.callback(self._reporter.close)
+        self._set_layout()
+
+    def lookup(self, hashes: list[str], tokens_before: int) -> Future[list[int]] | None:
+        """Starts the lookup of pages that follow `tokens_before` tokens of a prompt. The result has each number of these pages
+        that this rank can load. Returns `None` if there is nothing to look up.
+        """
+        pages_before = tokens_before // self._pool.page_tokens
+        ends = self._segment_ends(pages_before, len(hashes))
+        if not ends or not self._follow_weights():
+            return None
+        keys = [key_of(hashes[end - 1]) for end in ends]
+        client = self._for_own_part(self._load_client)
+        timeout_ms = self._settings.lookup_timeout_ms
+        jobs = [client.submit_lookup(keys[batch], deadline_ms=timeout_ms) for batch in key_batches(len(keys))]
+        # All lookups have the same timeout, so one thread can wait for them in their order.
+        return self._lookups.submit(_stored_ends, jobs, ends)
+
+    def load(self, hashes: list[str], slots: torch.Tensor, record_ready: RecordReady) -> Future[bool] | None:
+        """Starts to load pages that end with a segment. `slots` are the positions of their tokens in the device's pool."""
+        if not self._follow_weights():
+            return None
+        # The engine already has the first pages of the first segment.
+        skipped_pages = -len(hashes) % self._segment_pages
+        keys = [key_of(hashes[end - 1]) for end in self._segment_ends(skipped_pages, len(hashes))]
+        pages = torch.nn.functional.pad(self._pages_of(slots), (skipped_pages, 0))
+        return self._loader.submit(self._run_of(self._load_client, keys, pages, record_ready))
+
+    def save(self, hashes: list[str], prompt_slots: torch.Tensor, record_ready: RecordReady) -> Future[bool]:
+        """Starts to save the segments that end in some pages. `prompt_slots` are the positions of all tokens of the prompt
+        up to the end of these pages.
+        """
+        if not self._follow_weights(is_save=True):
+            return completed(False)
+        pages_before = len(prompt_slots) // self._pool.page_tokens - len(hashes)
+        keys = [key_of(hashes[end - 1]) for end in self._segment_ends(pages_before, len(hashes))]
+        depth = pages_before // self._segment_pages
+        positions = self._pool.own_segments(depth, len(keys))
+        if not positions:
+            return completed(True)
+        # The first segment may begin in earlier nodes of the tree.
+        segment_tokens = self._segment_pages * self._pool.page_tokens
+        pages = self._pages_of(prompt_slots[depth * segment_tokens : (depth + len(keys)) * segment_tokens])
+        return self._saver.submit(self._run_of(self._save_client, keys, pages, record_ready), depth, positions)
+
+    def stop_loads(self) -> None:
+        """Ends all loads, and waits for the lookups, which end by their timeout."""
+        self._loader.stop_all()
+        # The thread handles lookups in their order, so an empty one ends after all others.
+        self._lookups.submit(_stored_ends, [], range(0)).result()
+
+    def _start_transfers(self, resources: ExitStack) -> None:
+        settings, cache = self._settings, self._pool.pages
+        # PyTorch rounds pinned memory up to a power of two.
+        half_bytes = (1 << settings.staging_bytes.bit_length()) // 4
+        load_bytes = min(half_bytes // LOADS_MAX, BATCHES_MAX * BATCH_BYTES)
+        save_bytes = min(half_bytes, SAVE_BYTES_MAX)
+        least_bytes = count_units(self._segment_bytes) * UNIT_BYTES
+        if load_bytes < least_bytes:
+            needed_bytes = 2 * LOADS_MAX << (least_bytes - 1).bit_length()
+            raise ConfigError(f"staging_bytes is {settings.staging_bytes}, but this model needs {needed_bytes}; increase it")
+
+        sizes = {"ring_bytes": settings.ring_bytes, "staging_bytes": LOADS_MAX * load_bytes + save_bytes}
+        transport = DeviceTransport(cache.device, settings, None if settings.gpu_transport == "portable" else sizes)
+        resources.callback(transport.close)
+        transport.register([(cache, self._segment_pages)], self._pool.page_count)
+        # Loads have connections of their own, so that no get waits behind a put.
+        self._load_client = resources.enter_context(transport.connect())
+        self._save_client = resources.enter_context(transport.connect())
+
+        batch_bytes = max(least_bytes, load_bytes // BATCHES_MAX)
+        load_stream: CopyStream
+        save_stream: CopyStream
+        if transport.gpu:
+            load_stream = DirectStream(cache.device, batch_bytes, transport.gpu)
+            save_stream = DirectStream(cache.device, batch_bytes, transport.gpu)
+            staging_device = torch.device("meta")
+        else:
+            load_stream = CopyStream(cache.device, batch_bytes)
+            save_stream = CopyStream(cache.device, batch_bytes)
+            staging_device = cache.device
+        for_loads = [StagingBuffer(load_bytes, staging_device) for _ in range(LOADS_MAX)]
+        self._loader = RunLoader(cache, self._segment_bytes, load_stream, for_loads, settings.load_timeout_ms)
+        resources.callback(self._loader.close)
+        for_saves = StagingBuffer(save_bytes, staging_device)
+        self._saver = RunSaver(cache, self._segment_bytes, save_stream, for_saves, settings.save_timeout_ms)
+        resources.callback(self._saver.close)
+
+    def _segment_ends(self, pages_before: int, page_count: int) -> range:
+        """Returns where segments end among `page_count` pages that follow `pages_before`, as numbers of the former pages."""
+        return range(self._segment_pages - pages_before % self._segment_pages, page_count + 1, self._segment_pages)
+
+    def _pages_of(self, slots: torch.Tensor) -> torch.Tensor:
+        return slots[:: self._pool.page_tokens] // self._pool.page_tokens
+
+    def _run_of(self, client: Client, keys: list[bytes], pages: torch.Tensor, record_ready: RecordReady) -> SegmentRun:
+        self._used.add(keys)
+        # The scheduler's thread does not wait for this copy. The event that is recorded next follows it.
+        on_host = pages.view(len(keys), self._segment_pages).to("cpu", non_blocking=True)
+        return SegmentRun(self._for_own_part(client), keys, on_host, record_ready())
+
+    def _for_own_part(self, client: Client) -> Client:
+        return client.with_layout(self._layout).with_parts(self._pool.part_count, self._pool.part)
+
+    def _follow_weights(self, *, is_save: bool = False) -> bool:
+        """Selects the layout of the current weights. Returns false if `WeightChanges.weights_id` has no id."""
+        weights = self._weights.weights_id(is_save=is_save)
+        if weights is None:
+            return False
+        if weights != self._traits["weights"]:
+            self._used.demote([self._for_own_part(self._save_client)])
+            self._traits = self._traits | {"weights": weights}
+            self._set_layout()
+        return True
+
+    def _set_layout(self) -> None:
+        """Derives the layout from the traits, and registers it in the cluster."""
+        pool, weights = self._pool, self._traits["weights"]
+        segment_tokens = self._segment_pages * pool.page_tokens
+        self._layout = Layout(
+            model=weights,
+            revision=self._settings.revision,
+            dtype=pool.dtype,
+            block_tokens=segment_tokens,
+            tensor_parallel=(0, pool.part_count),
+            shape=(self._segment_bytes,),
+            page_order=format_traits(self._traits),
+        )
+        if self._reporter:
+            log.info("`hearth purge --layout-model %r` erases the pages of these weights", weights)
+            description = replace(
+                EngineLayout.of_weights("SGLang", self._layout, weights),
+                block_tokens=segment_tokens,
+                token_bytes=pool.pages.block_bytes * pool.part_count // pool.page_tokens,
+                hashing=PrefixHashing("sglang_sha256", pool.page_tokens),
+                series=[KeySeries(self._layout.id.hex(), segment_tokens, pool.part_count, pool.part_count)],
+            )
+            self._reporter.set_layout(description, self._traits)
+
+
+def _stored_ends(jobs: list[Job], ends: range) -> list[int]:
+    """Waits for the lookups of consecutive segments, and returns the ends of those before the first missing one."""
+    count = 0
+    for job in jobs:
+        results = job.result()
+        count += results.prefix
+        if results.prefix < len(results):
+            break
+    return list(ends[:count])

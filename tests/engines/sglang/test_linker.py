@@ -1,0 +1,352 @@
+"""Tests of the linker with SGLang's radix tree, pools and requests, real nodes, and the fake CUDA driver."""
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from threading import Event
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import sglang
+import torch
+from cuda import Driver
+from engine import prompt
+from fake_gpu import LIBRARY, FakeGpu
+from linked import SEGMENT_TOKENS, LinkedEngine, on_all_ranks
+from models import PAGE_TOKENS, TOKENS, write_checkpoint
+from nodes import Node, until
+from renaming import PACKAGE, attribute_names, imported_names, renamed
+from scheduler import ModellessScheduler
+from sglang.srt.managers.scheduler import TypeBasedDispatcher
+from sglang.srt.mem_cache.unified_cache.unified_cache_linker import TransferReady, UnifiedCacheLinkerWrapper
+
+from hearth import Client, ConfigError, Job
+from hearth.engine.device import pages, self_test
+from hearth.sglang import weight_changes
+from hearth.sglang.linker import device_pool, saver
+from hearth.sglang.linker.linker import HearthLinker
+
+SEGMENT_PAGES = SEGMENT_TOKENS // PAGE_TOKENS
+WRAPPED = {name: vars(UnifiedCacheLinkerWrapper)[name] for name in ("prefetch", "_offload_node")}
+"""SGLang's methods before any linker has wrapped them."""
+
+
+@pytest.fixture
+def linked(cluster: list[Node], tmp_path: Path) -> Iterator[Callable[..., LinkedEngine]]:
+    """Returns a function that creates engines. By default they use one node of the shared cluster and the same checkpoint."""
+    engines: list[LinkedEngine] = []
+    checkpoint = write_checkpoint(tmp_path / "model")
+
+    def make(*kind: str, node: Node = cluster[0], model: str = checkpoint, **options: Any) -> LinkedEngine:
+        # Each engine stands for a new process.
+        weight_changes.STARTED_NS = time.time_ns()
+        weight_changes._observers.clear()
+        # A late answer is a miss, so the defaults would make results depend on the machine's load.
+        options = {"lookup_timeout_ms": 10_000, "load_timeout_ms": 20_000} | options
+        engines.append(LinkedEngine([node.addr], model, *kind, **options))
+        return engines[-1]
+
+    yield make
+    for engine in engines:
+        engine.close()
+
+
+@pytest.fixture
+def fake_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
+    """Gives later engines the GPU transport. Its self-test runs without the child process, which vLLM's tests cover."""
+    gpu = FakeGpu(monkeypatch)
+    monkeypatch.setattr(self_test, "check_in_child", lambda *_: self_test.SelfTestResult())
+    # On a GPU, PyTorch gives the saver's thread a context, and waits for its stream.
+    monkeypatch.setattr(saver, "use_own_stream", lambda _: Driver(LIBRARY))
+    monkeypatch.setattr(saver, "wait_for_device", lambda _: gpu.finish_step())
+    yield gpu
+    gpu.inject("Reset")
+
+
+class Puts:
+    """Observes the puts of all engines."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        self.jobs: list[tuple[Client, list[bytes], Job]] = []
+        submit_put = Client.submit_put
+
+        def record(client: Client, keys: list[bytes], *arguments: Any, **options: Any) -> Job:
+            job = submit_put(client, keys, *arguments, **options)
+            self.jobs.append((client, keys, job))
+            return job
+
+        patch.setattr(Client, "submit_put", record)
+
+    def wait(self) -> int:
+        """Waits until the directory lists all blocks, and returns their number."""
+        for client, keys, job in self.jobs:
+            assert all(job.result()), job.result().statuses
+            until(lambda client=client, keys=keys: all(client.exists(keys)))
+        return sum(len(keys) for _, keys, _ in self.jobs)
+
+
+@pytest.fixture
+def puts(monkeypatch: pytest.MonkeyPatch) -> Puts:
+    return Puts(monkeypatch)
+
+
+@pytest.mark.parametrize("kind", ["mha", "mla", "indexer"])
+def test_the_gpu_transport_and_the_portable_path_exchange_pages(linked, fake_gpu, puts, monkeypatch, caplog, kind):
+    with caplog.at_level(logging.INFO, "hearth"):
+        direct = linked(kind)
+    assert "loads from Hearth through shm" in caplog.text
+    portable = linked(kind, gpu_transport="portable")
+    ours, theirs = prompt(SEGMENT_TOKENS), prompt(2 * SEGMENT_TOKENS)
+    their_pages = portable.compute(theirs)
+    with monkeypatch.context() as patch:
+        # PyTorch must not copy a page of this engine.
+        patch.delattr(pages.CachePages, "gather")
+        patch.delattr(pages.CachePages, "scatter")
+        our_pages = direct.compute(ours)
+        assert puts.wait() == 3
+        direct.compute(theirs[:PAGE_TOKENS], seed=1)
+        own_page = direct.cached(theirs)
+        assert direct.load(theirs) == own_page + their_pages[1:]
+    assert portable.load(ours) == our_pages
+
+
+def test_a_gpu_without_free_memory_takes_the_portable_path(linked, fake_gpu, puts, caplog):
+    tokens = prompt(SEGMENT_TOKENS)
+    stored = linked(gpu_transport="portable").compute(tokens)
+    puts.wait()
+    fake_gpu.inject("NoMemory")
+    ours = linked()
+    assert "loads from Hearth through the portable path" in caplog.text
+    assert ours.load(tokens) == stored
+
+
+def test_segments_do_not_depend_on_the_nodes_of_the_tree(linked, puts):
+    tokens, first = prompt(14 * PAGE_TOKENS), linked()
+    for page_count in (1, 3, 6, 7, 14):
+        stored = first.compute(tokens[: page_count * PAGE_TOKENS])
+    assert puts.wait() == 3
+    for own_count in (0, 1, 4, 7, 11):
+        # The smallest staging memory holds one segment for each load.
+        second = linked(staging_bytes=4 << 20)
+        own = second.compute(tokens[: own_count * PAGE_TOKENS], seed=1) if own_count else []
+        assert second.load(tokens) == own + stored[own_count:12]
+    branch = tokens[: 6 * PAGE_TOKENS] + prompt(4 * PAGE_TOKENS)
+    assert linked().load(branch) == stored[:4]
+
+
+def test_a_cache_with_the_heads_before_the_tokens_is_loaded(linked, puts, monkeypatch):
+    monkeypatch.setenv("SGLANG_USE_HND_KVCACHE", "1")
+    tokens, first = prompt(SEGMENT_TOKENS), linked()
+    assert first.pool.kv_cache_layout == "hnd"
+    stored = first.compute(tokens)
+    puts.wait()
+    assert linked().load(tokens) == stored
+
+
+def test_a_load_waits_for_the_step_that_may_write_its_pages(linked, puts, monkeypatch):
+    tokens, ours = prompt(SEGMENT_TOKENS), linked()
+    stored = linked().compute(tokens)
+    puts.wait()
+    is_waiting, has_ended = Event(), Event()
+
+    def run_step(_: TransferReady) -> None:
+        is_waiting.set()
+        assert has_ended.wait(30)
+        for tensor in ours.pool.k_buffer:
+            tensor.zero_()
+
+    monkeypatch.setattr(TransferReady, "synchronize", run_step)
+    request = ours.enqueue(tokens)
+    until(lambda: ours.cache.check_hicache_events() or is_waiting.is_set())
+    has_ended.set()
+    ours.admit(request)
+    assert ours.cached(tokens) == stored
+
+
+def test_ranks_with_latent_attention_store_each_segment_once(linked, puts):
+    tokens, ranks = prompt(3 * SEGMENT_TOKENS), [linked("mla", rank=(rank, 2)) for rank in range(2)]
+    on_all_ranks(ranks, lambda rank: rank.compute(tokens[:SEGMENT_TOKENS]))
+    stored, _ = on_all_ranks(ranks, lambda rank: rank.compute(tokens))
+    assert puts.wait() == 3
+    assert linked("mla").load(tokens) == stored
+
+
+@pytest.mark.parametrize(("architecture", "part_count"), [("Qwen3MoeForCausalLM", 2), ("UnknownForCausalLM", 4)])
+def test_ranks_with_the_same_head_store_it_once(linked, puts, monkeypatch, architecture, part_count):
+    model = SimpleNamespace(hf_config=SimpleNamespace(architectures=[architecture]), get_total_num_kv_heads=lambda: 2)
+    monkeypatch.setattr(device_pool, "process_model_config", lambda: model)
+    tokens = prompt(2 * SEGMENT_TOKENS)
+    first = [linked(rank=(rank, 4), heads=1) for rank in range(4)]
+    stored = on_all_ranks(first, lambda rank: rank.compute(tokens, seed=first.index(rank) * part_count // 4))
+    assert puts.wait() == 2 * part_count
+    second = [linked(rank=(rank, 4), heads=1) for rank in range(4)]
+    assert on_all_ranks(second, lambda rank: rank.load(tokens)) == stored
+
+
+def test_ranks_load_only_what_all_of_them_find(linked, puts):
+    tokens = prompt(3 * SEGMENT_TOKENS)
+    longer = linked(rank=(0, 2)).compute(tokens)
+    shorter = linked(rank=(1, 2)).compute(tokens[:SEGMENT_TOKENS])
+    puts.wait()
+    ranks = [linked(rank=(rank, 2)) for rank in range(2)]
+    assert on_all_ranks(ranks, lambda rank: rank.load(tokens)) == [longer[:SEGMENT_PAGES], shorter]
+
+
+def test_ranks_stay_in_step_after_an_error_in_one_of_them(linked, puts, caplog):
+    ranks, tokens = [linked(rank=(rank, 2)) for rank in range(2)], prompt(SEGMENT_TOKENS)
+    ranks[1].linker._store.save = None
+    on_all_ranks(ranks, lambda rank: rank.compute(tokens))
+    assert "serves without the store" in caplog.text and puts.wait() == 1
+    on_all_ranks(ranks, LinkedEngine.flush)
+    assert on_all_ranks(ranks, lambda rank: rank.load(tokens)) == [[], []]
+
+
+@pytest.mark.parametrize("fault", ["eviction", "stall", "flush"])
+def test_a_load_that_fails_after_its_lookup_is_a_miss(linked, node, fake_gpu, puts, fault):
+    """INV-HARMLESS. With a stalled node, the flush would exceed the limit of the test if it waited for the load."""
+    tokens = prompt(2 * SEGMENT_TOKENS)
+    linked(node=node, gpu_transport="portable").compute(tokens)
+    puts.wait()
+    ours = linked(node=node, load_timeout_ms=600_000 if fault == "flush" else 500)
+    request = ours.enqueue(tokens)
+    (state,) = ours.cache.linker.prefetches.values()
+    assert state.lookup_future.result() == [SEGMENT_PAGES, 2 * SEGMENT_PAGES]
+    if fault == "eviction":
+        client, keys, _ = puts.jobs[-1]
+        assert client.remove(keys[-1:]) == [True]
+    else:
+        node.pause()
+    if fault == "flush":
+        ours.cache.check_hicache_events()
+        until(state.load_future.running)
+        ours.flush()
+    ours.admit(request)
+    assert ours.cached(tokens) == [] and ours.allocator.available_size() == TOKENS
+
+
+def test_a_stalled_node_holds_neither_requests_nor_pages(linked, node, puts):
+    """INV-HARMLESS. The puts would outlast the test, and the last prompt finds the staging memory full."""
+    ours = linked(node=node, staging_bytes=4 << 20, lookup_timeout_ms=100, save_timeout_ms=600_000)
+    ours.compute(prompt(SEGMENT_TOKENS))
+    puts.wait()
+    node.pause()
+    ours.compute(prompt(SEGMENT_TOKENS))
+    ours.compute(prompt(2 * SEGMENT_TOKENS))
+    assert ours.cache.evictable_size() == TOKENS
+    ours.flush()
+    assert ours.load(prompt(SEGMENT_TOKENS)) == []
+
+
+def test_pages_that_were_not_saved_are_saved_with_the_next_turn(linked, puts, monkeypatch):
+    tokens, ours = prompt(2 * SEGMENT_TOKENS), linked()
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "is_unavailable", True)
+        ours.compute(tokens[:SEGMENT_TOKENS])
+    assert puts.wait() == 0
+    stored = ours.compute(tokens)
+    assert puts.wait() == 2 and linked().load(tokens) == stored
+
+
+def test_pages_follow_the_weights(linked, puts, tmp_path):
+    """INV-SAME."""
+    tokens, other = prompt(SEGMENT_TOKENS), write_checkpoint(tmp_path / "other", 1)
+    ours = linked()
+    scheduler = ModellessScheduler(ours)
+    scheduler.inner.flush_cache = scheduler.inner.weight_updater.flush_cache = lambda **_: ours.flush() or True
+    old = ours.compute(tokens)
+    puts.wait()
+    scheduler.flush()
+    assert ours.load(tokens) == old
+    ours.compute(prompt(SEGMENT_TOKENS))
+
+    scheduler.update_from_disk(other, flush_cache=False)
+    ours.compute(tokens + prompt(SEGMENT_TOKENS))
+    assert puts.wait() == 2, "pages that were computed from those of the former weights are not stored"
+    scheduler.flush()
+    assert ours.load(tokens) == []
+    new = ours.compute(tokens, seed=1)
+    puts.wait()
+
+    scheduler.update("tensor")
+    scheduler.flush()
+    assert ours.load(tokens) == []
+    assert linked(model=other).load(tokens) == new
+    assert linked().load(tokens) == old
+
+
+def test_only_engines_with_equal_bytes_share(linked, puts):
+    tokens = prompt(SEGMENT_TOKENS)
+    stored = linked().compute(tokens)
+    puts.wait()
+    assert linked(instance="other", save_timeout_ms=9_000, served={"port": 1234}).load(tokens) == stored
+    assert linked(revision="other").load(tokens) == []
+    assert linked(served={"quantization": "fp8"}).load(tokens) == []
+    assert linked(segment_tokens=2 * PAGE_TOKENS).load(tokens) == []
+    assert linked(rank=(0, 2)).load(tokens) == []
+
+
+def test_the_router_predicts_the_tokens_that_an_engine_loads(linked, node):
+    tokens = prompt(2 * SEGMENT_TOKENS + PAGE_TOKENS)
+    for rank in range(2):
+        linked(node=node, rank=(rank, 2), served={"served_model_name": "m"}).compute(tokens)
+    until(lambda: node.stored_tokens("m", tokens + prompt()) == 2 * SEGMENT_TOKENS)
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "message"),
+    [
+        ("swa", {}, "sliding windows or states; use Hearth's backend for HiCache"),
+        ("mamba", {}, "sliding windows or states; use Hearth's backend for HiCache"),
+        ("mha", {"served": {"speculative_algorithm": "EAGLE"}}, "draft model; use Hearth's backend for HiCache"),
+        ("mha", {"options": {"load_mode": "layer_wise"}}, "load_mode .* remove this key"),
+        ("mha", {"options": {"prefetch_async_lookup": False}}, "prefetch_async_lookup .* remove this key"),
+        ("mha", {"staging_bytes": 2 << 20}, f"this model needs {4 << 20}"),
+        ("mha", {"gpu_transport": "fast"}, "gpu_transport in linker_extra_config"),
+    ],
+)
+def test_an_engine_that_cannot_be_served_is_refused_at_the_start(linked, kind, options, message):
+    with pytest.raises(ConfigError, match=message):
+        linked(kind, **options)
+
+
+FILES = set(PACKAGE.glob("sglang/linker/*.py")) - {PACKAGE / "sglang/linker/no_storage.py"}
+OVERRIDES = {name for name in vars(HearthLinker) if not name.startswith("_")} - {"close", "load", "lookup", "reset"}
+"""Other classes also have methods with the omitted names."""
+NEEDED = imported_names("sglang", FILES) | OVERRIDES | set(WRAPPED)
+
+
+@pytest.fixture(scope="module")
+def stored_prompt(cluster: list[Node], tmp_path_factory: pytest.TempPathFactory) -> tuple[str, list[int], list[bytes]]:
+    """A checkpoint, and a prompt that was stored with it, with its pages."""
+    model, tokens = write_checkpoint(tmp_path_factory.mktemp("stored") / "model"), prompt(SEGMENT_TOKENS)
+    weight_changes.STARTED_NS = time.time_ns()
+    with pytest.MonkeyPatch.context() as patch, closing(LinkedEngine([cluster[0].addr], model)) as first:
+        puts = Puts(patch)
+        stored = first.compute(tokens)
+        assert puts.wait() == 1
+    return model, tokens, stored
+
+
+@pytest.mark.parametrize("name", sorted(NEEDED | attribute_names("sglang", FILES, [torch.Tensor, Event, ThreadPoolExecutor])))
+def test_an_engine_serves_without_a_name(linked, stored_prompt, monkeypatch, caplog, name: str):
+    """Like the test of HiCache in `test_missing_names.py`."""
+    model, tokens, stored = stored_prompt
+    # The copy of the adapter installs its own hooks.
+    monkeypatch.setattr(TypeBasedDispatcher, "__call__", TypeBasedDispatcher.hearth_dispatch)
+    monkeypatch.delattr(TypeBasedDispatcher, "hearth_dispatch")
+    for method, original in WRAPPED.items():
+        monkeypatch.setattr(UnifiedCacheLinkerWrapper, method, original)
+    monkeypatch.setattr("psutil.Process.create_time", lambda _: time.time())
+    with renamed("sglang", name):
+        ours = linked(model=model)
+        loaded = ours.load(tokens)
+        ours.compute(prompt(SEGMENT_TOKENS))
+        ours.flush()
+        if f"does not work with SGLang {sglang.__version__}, so this engine serves without the store" in caplog.text:
+            assert loaded in ([], stored) and ours.load(tokens) == []
+        else:
+            assert loaded == stored and name not in NEEDED
