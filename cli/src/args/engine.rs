@@ -92,6 +92,10 @@ pub(crate) struct SglangArgs {
     /// knows its node.
     #[arg(long, value_name = "NAME")]
     pub(crate) instance: Option<String>,
+    /// Moves pages directly between the GPU and Hearth through SGLang's external linker, in place of HiCache. Not for
+    /// models with sliding windows or states.
+    #[arg(long)]
+    pub(crate) linker: bool,
     #[command(flatten)]
     pub(crate) events: KvEventsArgs,
 }

@@ -172,16 +172,25 @@ fn beside_nixl(mut hearth: Value, role: EngineRole) -> Value {
 ///
 /// *Source*: `HiCacheStorageConfig` and `KVEventsConfig` of SGLang 0.5.23.
 fn sglang(args: &SglangArgs, mut store: Value) -> Vec<(String, Value)> {
-    for (name, value) in
-        [("backend_name", "hearth"), ("module_path", "hearth.sglang"), ("class_name", "HearthHiCache")]
-    {
-        store[name] = json!(value);
-    }
     if let Some(run) = &args.run {
         store["run"] = json!(run);
     }
     if let Some(instance) = &args.instance {
         store["instance"] = json!(instance);
+    }
+    let store_flags = if args.linker { sglang_linker(store) } else { sglang_hicache(store) };
+    let mut flags = vec![("page_size".to_owned(), json!(args.page_size))];
+    flags.extend(store_flags.map(|(name, value)| (name.to_owned(), value)));
+    flags.extend(kv_events_flag(&args.events));
+    flags
+}
+
+/// The flags that select Hearth as the storage backend of SGLang's hierarchical cache.
+fn sglang_hicache(mut store: Value) -> [(&'static str, Value); 3] {
+    for (name, value) in
+        [("backend_name", "hearth"), ("module_path", "hearth.sglang"), ("class_name", "HearthHiCache")]
+    {
+        store[name] = json!(value);
     }
     store["interface_v1"] = json!(1);
     // The store needs the keys of the preceding pages to determine the eviction order.
@@ -190,17 +199,24 @@ fn sglang(args: &SglangArgs, mut store: Value) -> Vec<(String, Value)> {
     // store does not delay requests much. Its defaults are 1 and 0.25.
     store["prefetch_timeout_base"] = json!(0.1);
     store["prefetch_timeout_per_ki_token"] = json!(0.1);
-    let flags = [
-        ("page_size", json!(args.page_size)),
+    [
         ("enable_hierarchical_cache", json!(true)),
         ("hicache_storage_backend", json!("dynamic")),
         ("hicache_storage_backend_extra_config", store),
-    ];
-    flags
-        .into_iter()
-        .map(|(name, value)| (name.to_owned(), value))
-        .chain(kv_events_flag(&args.events))
-        .collect()
+    ]
+}
+
+/// The flags that select Hearth as SGLang's external linker.
+///
+/// *Source*: `UnifiedCacheLinkerConfig` of SGLang 1.0.
+fn sglang_linker(store: Value) -> [(&'static str, Value); 3] {
+    let mut config = json!({ "linker": "HearthLinker", "linker_module_path": "hearth.sglang" });
+    config["linker_extra_config"] = store;
+    [
+        ("enable_unified_cache_external_linker", json!(true)),
+        ("unified_cache_external_linker_backend", json!("dynamic")),
+        ("unified_cache_external_linker_config", config),
+    ]
 }
 
 /// The flag for `lmcache server`.
