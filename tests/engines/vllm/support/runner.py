@@ -11,7 +11,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.worker.gpu import kv_connector
 
-from hearth.vllm.releases import HAS_GROUP_MANAGERS
+from hearth.vllm.internals import HAS_GROUP_MANAGERS
 
 
 class Runner:

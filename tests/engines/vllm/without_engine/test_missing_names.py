@@ -2,6 +2,7 @@
 from the adapter's source, so that the tests also cover those that it needs in the future.
 """
 
+import ast
 import importlib
 import os
 import select
@@ -13,7 +14,7 @@ import torch
 import vllm
 from configuration import attention, cache_of, served
 from nodes import Node, until
-from renaming import PACKAGE, attribute_names, imported_names, probed_names, renamed
+from renaming import PACKAGE, attribute_names, imported_names, probed_names, renamed, syntax_of
 from test_segments import PAGE_TOKENS, Engine, StandInCore, engine, prompt
 from test_tier import STORE_OPTIONS, Memory
 from vllm import SamplingParams
@@ -35,6 +36,13 @@ CONNECTOR_FILES = set(ADAPTER.rglob("*.py")) - TIER_FILES - {ADAPTER / "no_conne
 HOOKS = {"collective_rpc", "reset_prefix_cache", "_reset_caches", "set_weight_version", "load_weights", "driver_worker"}
 HOOK_PARAMETERS = {"reset_connector", "weight_version", "lora_int_id", "load_inplace"}
 OTHER_OWNERS = torch.Tensor, torch.Stream, np.ndarray, select.poll()
+INTERFACES = "vllm.config", "vllm.distributed.kv_events", "vllm.distributed.kv_transfer", "vllm.v1.kv_offload"
+"""The packages of vLLM that are meant for connectors and tiers."""
+ARGUMENT_CLASSES = {
+    *("AttentionMetadata", "AttentionSpec", "ForwardContext", "KVCacheBlocks", "KVCacheConfig", "KVCacheManager"),
+    *("KVConnectorOutput", "LoRARequest", "Request", "SchedulerOutput"),
+}
+"""The classes of their arguments."""
 WARNING = f"does not work with vLLM {vllm.__version__}, so this engine serves without the store"
 
 
@@ -188,3 +196,11 @@ def test_an_engine_with_the_tier_serves_without_a_name(cluster, stored_hashes, c
 def test_the_adapter_reads_no_other_name_with_a_default():
     """The comment at each of these explains why its default is safe."""
     assert probed_names("vllm") == {"device", "instruction"}
+
+
+def test_only_one_module_imports_the_internals_of_vllm():
+    imported = set()
+    for node in syntax_of(set(ADAPTER.rglob("*.py")) - {ADAPTER / "internals.py"}):
+        if isinstance(node, ast.ImportFrom) and not node.level and node.module.split(".")[0] == "vllm":
+            imported |= set() if node.module.startswith(INTERFACES) else {name.name for name in node.names}
+    assert imported - ARGUMENT_CLASSES == {"envs"}

@@ -17,8 +17,8 @@ from vllm.utils.hashing import sha256_cbor
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.request import Request
 
+from hearth.vllm.internals import RELEASE
 from hearth.vllm.kv_events import BlockGeometry, StoredBlockEvents
-from hearth.vllm.releases import RELEASE
 
 __all__ = ["engine", "own_node"]
 

@@ -51,7 +51,7 @@ from hearth.engine.device import self_test
 from hearth.engine.device.staging import CopyStream, DirectStream
 from hearth.vllm.connector.replicas import count_replicas
 from hearth.vllm.connector.transfers.saver import SegmentSaver
-from hearth.vllm.releases import HAS_GROUP_MANAGERS
+from hearth.vllm.internals import HAS_GROUP_MANAGERS
 
 PAGE_TOKENS, SEGMENT_TOKENS, RANKS = 16, 256, 4
 ANSWER_SECONDS_MAX = 120

@@ -12,7 +12,7 @@ from nodes import until
 from test_segments import MODELS, PAGE_TOKENS, SEGMENT_TOKENS, WINDOW_MODELS, Engine, engine, prompt
 from vllm.v1.request import Request, RequestStatus
 
-from hearth.vllm import releases
+from hearth.vllm import internals
 from hearth.vllm.connector import caches
 from hearth.vllm.connector.scheduling.checkpoint_queue import CheckpointQueue, is_branch
 from hearth.vllm.connector.transfers.loader import SegmentLoader
@@ -171,7 +171,7 @@ def test_a_piece_of_the_layers_that_vanishes_before_its_load_is_computed(engine:
 def test_an_unknown_kind_of_cache_is_served_without_the_store(engine: MakeEngine, monkeypatch, caplog):
     tokens = prompt(600)
     engine("sliding window", ranks=1).serve(tokens)
-    monkeypatch.setattr(releases, "KNOWN_KINDS", releases.KNOWN_KINDS - releases.SLIDING_KINDS)
+    monkeypatch.setattr(internals, "KNOWN_KINDS", internals.KNOWN_KINDS - internals.SLIDING_KINDS)
     assert engine("sliding window", ranks=1).answer(tokens) == 0
     assert "the kind of cache SlidingWindow" in caplog.text
 

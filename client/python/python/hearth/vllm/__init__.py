@@ -39,9 +39,8 @@ def install_plugin() -> None:
     transport before vLLM measures the memory that is left for its cache. Other engines are not affected.
     """
     with Guard("vLLM", consequence=WITHOUT_RESERVATION):
-        from vllm.v1.worker.worker_base import WorkerWrapperBase
-
-        init_device = WorkerWrapperBase.init_device
+        wrapper_class = import_module(".internals", __name__).worker_wrapper_class()
+        init_device = wrapper_class.init_device
         if init_device.__module__ == __name__:
             # vLLM may load its plugins several times.
             return
@@ -52,7 +51,7 @@ def install_plugin() -> None:
                 _reserve(wrapper)
             return result
 
-        WorkerWrapperBase.init_device = init_device_and_reserve
+        wrapper_class.init_device = init_device_and_reserve
 
 
 def _reserve(wrapper: Any) -> None:

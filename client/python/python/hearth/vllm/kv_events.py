@@ -3,11 +3,12 @@
 from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from vllm.distributed.kv_events import MEDIUM_STORAGE, BlockStored, KVCacheEvent
-from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys, maybe_convert_block_hash, to_event_extra_keys
 from vllm.v1.kv_offload.base import Locality, Medium, OffloadingEvent, OffloadKey
+
+from .internals import event_extra_keys, event_hash
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
@@ -44,17 +45,6 @@ class BlockGeometry:
         """Returns the hash of the block before block `first`."""
         return self.hashes(request, first - 1, first)[0] if first else None
 
-    def extra_keys(self, request: "Request", first: int, end: int) -> list[tuple[Any, ...] | None] | None:
-        """Returns the further parts of the hashes of blocks as the engine publishes them; `None` if no block has any."""
-
-        def of_blocks(first: int, end: int) -> tuple[Any, ...] | None:
-            return generate_block_hash_extra_keys(request, first * self.block_tokens, end * self.block_tokens, 0)[0]
-
-        if not of_blocks(first, end):
-            return None
-        extra_keys = [of_blocks(block, block + 1) for block in range(first, end)]
-        return to_event_extra_keys(extra_keys) if any(extra_keys) else None
-
 
 @dataclass
 class PendingSegment:
@@ -88,14 +78,14 @@ class StoredBlockEvents:
             start, end = index * geometry.segment_blocks, (index + 1) * geometry.segment_blocks
             parent_hash = geometry.parent(request, start)
             event = BlockStored(
-                block_hashes=list(map(maybe_convert_block_hash, geometry.hashes(request, start, end))),
-                parent_block_hash=parent_hash and maybe_convert_block_hash(parent_hash),
+                block_hashes=list(map(event_hash, geometry.hashes(request, start, end))),
+                parent_block_hash=parent_hash and event_hash(parent_hash),
                 token_ids=list(request.all_token_ids[start * geometry.block_tokens : end * geometry.block_tokens]),
                 block_size=geometry.block_tokens,
                 lora_id=lora.adapter_id if lora else None,
                 medium=MEDIUM_STORAGE,
                 lora_name=lora.name if lora else None,
-                extra_keys=geometry.extra_keys(request, start, end),
+                extra_keys=event_extra_keys(request, start, end, geometry.block_tokens),
                 locality=self._locality,
             )
             self._pending.setdefault(key, PendingSegment(event, parent)).missing = set(range(self._part_count))

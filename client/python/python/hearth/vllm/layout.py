@@ -22,10 +22,6 @@ import vllm
 from prometheus_client import Gauge
 from vllm import envs
 from vllm.config import VllmConfig
-from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tp_group
-from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
-from vllm.utils import hashing
-from vllm.v1.core import kv_cache_utils
 
 from .. import Client
 from ..engine.classification import Classification
@@ -36,7 +32,7 @@ from ..engine.segments import Window
 from ..engine.weights import without_file_keys
 from ..layout import Layout
 from .adapters import list_adapters
-from .releases import has_draft_model, hash_lookahead_tokens, model_runner
+from .internals import attention_backends, has_draft_model, hash_lookahead_tokens, model_runner, ranks_of_worker, root_hash
 from .settings import Settings
 
 if TYPE_CHECKING:
@@ -112,9 +108,7 @@ def worker_registration(
     """Returns the registration of this worker with its layout and rank. `shapes` describe the page of each layer, by group.
     `windows` are those of the groups in checkpoints.
     """
-    tp, pp = get_tp_group(), get_pp_group()
-    ranks = (tp.rank_in_group, tp.world_size), (pp.rank_in_group, pp.world_size)
-    pcp_rank = get_pcp_group().rank_in_group if config.parallel_config.prefill_context_parallel_size > 1 else 0
+    ranks = ranks_of_worker(config)
     traits = engine_traits(config, settings) | {
         "tokens of a block": str(block_tokens),
         "layers": "; ".join(", ".join(f"{len(list(alike))} of {shape}" for shape, alike in groupby(each)) for each in shapes),
@@ -126,9 +120,9 @@ def worker_registration(
         # vLLM sets this variable for NIXL, also if no layer has a state.
         traits.pop("VLLM_SSM_CONV_STATE_LAYOUT", None)
     # The other ranks determine the rank of decode context parallelism.
-    page_order = format_traits(traits | {"prefill context parallel rank": str(pcp_rank)})
-    layout = Layout("vLLM", settings.revision, _dtype(config), block_tokens, *ranks, page_order=page_order)
-    return WorkerRegistration(layout, traits, (pp.rank_in_group, pcp_rank, tp.rank_in_group))
+    page_order = format_traits(traits | {"prefill context parallel rank": str(ranks.prefill_context)})
+    layout = Layout("vLLM", settings.revision, _dtype(config), block_tokens, ranks.tensor, ranks.pipeline, page_order=page_order)
+    return WorkerRegistration(layout, traits, (ranks.pipeline[0], ranks.prefill_context, ranks.tensor[0]))
 
 
 def tier_registration(
@@ -219,8 +213,7 @@ def _attention(config: VllmConfig, device: torch.device) -> str:
     """Describes the attention backends, which determine the arrangement of the cache. On a CPU it also depends on the
     available instructions.
     """
-    layers = config.compilation_config.static_forward_context.values()
-    backends = {layer.get_attn_backend().__name__ for layer in layers if isinstance(layer, AttentionLayerBase)}
+    backends = attention_backends(config)
     if device.type == "cpu":
         amx = ", AMX" if torch.cpu._is_amx_tile_supported() else ""
         backends.add(f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()}{amx}")
@@ -273,5 +266,5 @@ def with_hashing(description: EngineLayout, config: VllmConfig, hash_tokens: int
     algorithm = config.cache_config.prefix_caching_hash_algo
     if algorithm != "sha256_cbor":
         return replace(description, hashing_problem=f"vLLM runs with --prefix-caching-hash-algo {algorithm}")
-    root = hashing.sha256_cbor(kv_cache_utils.resolve_none_hash_seed(hashing.sha256_cbor))
-    return replace(description, hashing=PrefixHashing("vllm_sha256_cbor", hash_tokens, hash_lookahead_tokens(config), root.hex()))
+    hashing = PrefixHashing("vllm_sha256_cbor", hash_tokens, hash_lookahead_tokens(config), root_hash().hex())
+    return replace(description, hashing=hashing)

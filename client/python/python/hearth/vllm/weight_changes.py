@@ -5,7 +5,6 @@ wraps that call, and takes every method for a change unless it is known to be ha
 writes to the tensors of an engine in its own process.
 """
 
-import inspect
 import logging
 import re
 import time
@@ -23,7 +22,7 @@ from ..engine.interface import require_members, require_parameters
 from ..engine.weight_versions import WeightVersions
 from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
 from .adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
-from .releases import has_draft_model
+from .internals import has_draft_model, running_core, weight_methods_of
 from .settings import Settings
 
 log = logging.getLogger("hearth")
@@ -65,16 +64,6 @@ MODEL_WEIGHTS_FORMATS = {"runai_streamer", "runai_streamer_sharded", "sharded_st
 """Those that read the files at `model_weights` instead of `model`, if it is set."""
 PROMPTS_MAX = 1 << 16
 """Limit of the first blocks that are remembered. Beyond it, every cached prompt is suspect after a change."""
-
-
-def running_core() -> Any:
-    """Returns the `EngineCore` that is creating the caller; `None` without one. vLLM does not pass it to connectors."""
-    from vllm.v1.engine.core import EngineCore
-
-    frame = inspect.currentframe()
-    while frame and not isinstance(frame.f_locals.get("self"), EngineCore):
-        frame = frame.f_back
-    return frame.f_locals["self"] if frame else None
 
 
 @dataclass
@@ -186,20 +175,17 @@ class EngineWeights:
         self._wrapped, self._core = [], None
 
     def _watch(self, core: Any) -> None:
-        from vllm.v1.executor.uniproc_executor import UniProcExecutor
-
         # The wrappers read these names during the engine's own calls, which an error would abort.
         require_members(LoRARequest, "name", "path", "lora_int_id", "load_inplace")
-        executor = core.model_executor
+        methods = weight_methods_of(core)
         hooks: list[tuple[Any, str, Callable[..., Any]]] = [
-            (executor, "collective_rpc", self._call_workers),
-            (core, "reset_prefix_cache", self._reset_prefix_cache),
-            (core, "_reset_caches", self._reset_for_pause),
-            (core, "set_weight_version", self._set_version),
+            (*methods.call_workers, self._call_workers),
+            (*methods.reset_prefix_cache, self._reset_prefix_cache),
+            (*methods.reset_for_pause, self._reset_for_pause),
+            (*methods.set_version, self._set_version),
         ]
-        # Trainers that have the engine in their own process call its model directly.
-        if isinstance(executor, UniProcExecutor):
-            hooks.append((executor.driver_worker.get_model(), "load_weights", self._load_weights))
+        if methods.load_weights:
+            hooks.append((*methods.load_weights, self._load_weights))
         # Check all methods first, so that an error leaves the engine unchanged.
         for owner, name, wrapper in hooks:
             method = getattr(owner, name)

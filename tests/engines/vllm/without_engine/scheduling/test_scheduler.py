@@ -12,7 +12,7 @@ from unittest.mock import MagicMock
 import pytest
 from configuration import served
 from nodes import Node, until
-from vllm import SamplingParams
+from vllm import PoolingParams, SamplingParams
 from vllm.config import VllmConfig
 from vllm.lora.request import LoRARequest
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
@@ -218,6 +218,32 @@ def test_a_consumer_loads_but_neither_claims_nor_saves(cluster, asked):
     store(cluster[0], asked)
     assert loadable(scheduler, asked) == BLOCKS
     scheduler.close()
+
+
+def test_an_engine_that_returns_routed_experts_saves_but_does_not_load(cluster, asked):
+    config = served()
+    config.aux_output_config.enable_return_routed_experts = True
+    store(cluster[0], asked)
+    scheduler = make_scheduler(cluster[0], 10_000, config)
+    assert loadable(scheduler, asked) == 0
+    assert step(scheduler, asked, 0, len(PROMPT))
+    scheduler.close()
+
+
+@pytest.mark.parametrize(
+    ("sampling", "pooling", "loaded"),
+    [
+        (SamplingParams(logprobs=1), None, BLOCKS),
+        (SamplingParams(prompt_logprobs=1), None, 0),
+        (SamplingParams(skip_reading_prefix_cache=True), None, 0),
+        (None, PoolingParams(task="token_embed", skip_reading_prefix_cache=True), 0),
+    ],
+    ids=["log probabilities of the answer", "those of the prompt", "no cache", "an embedding for each token"],
+)
+def test_a_request_that_needs_more_than_the_cache_loads_nothing(cluster, scheduler, asked, sampling, pooling, loaded):
+    store(cluster[0], asked)
+    request = Request("other", PROMPT, sampling, pooling, block_hasher=lambda _: asked.block_hashes)
+    assert loadable(scheduler, request) == loaded
 
 
 def test_cached_blocks_that_the_store_lacks_are_saved_once(cluster, scheduler, asked):

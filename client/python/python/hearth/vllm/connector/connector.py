@@ -22,10 +22,9 @@ from vllm.v1.outputs import KVConnectorOutput
 
 from ...engine.interface import Guard, require_members, require_overrides
 from ...errors import ConfigError
+from ..internals import check_release, running_core, stores_states
 from ..layout import export_engine_id
-from ..releases import check_release, stores_states
 from ..settings import Settings
-from ..weight_changes import running_core
 from .metrics import HearthPromMetrics, HearthStats, NoPromMetrics
 from .plan import TransferPlan, WorkerReport
 from .scheduler import Scheduler

@@ -3,7 +3,6 @@
 from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
-from vllm.v1.metrics.utils import create_metric_per_engine
 
 COUNTERS = {
     "loaded_blocks": "Blocks loaded from Hearth.",
@@ -60,10 +59,7 @@ class HearthPromMetrics(KVConnectorPromMetrics):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._counters = {
-            name: create_metric_per_engine(
-                self._counter_cls(name=f"vllm:hearth_{name}", documentation=text, labelnames=self._labelnames),
-                self.per_engine_labelvalues,
-            )
+            name: self._by_engine(self._counter_cls(name=f"vllm:hearth_{name}", documentation=text, labelnames=self._labelnames))
             for name, text in COUNTERS.items()
         }
         gauge = self._gauge_cls(
@@ -72,7 +68,10 @@ class HearthPromMetrics(KVConnectorPromMetrics):
             multiprocess_mode="max",
             labelnames=self._labelnames,
         )
-        self._counters[TOKEN_BYTES] = create_metric_per_engine(gauge, self.per_engine_labelvalues)
+        self._counters[TOKEN_BYTES] = self._by_engine(gauge)
+
+    def _by_engine(self, metric: Any) -> dict[int, Any]:
+        return {engine: metric.labels(*values) for engine, values in self.per_engine_labelvalues.items()}
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         for name, count in transfer_stats_data.items():

@@ -8,7 +8,7 @@ from typing import Any
 from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import AttentionSpec, KVCacheConfig
 
-from ..releases import has_draft_model, layer_specs
+from ..internals import has_draft_model, layer_specs
 
 SPECS_WITH_HEADS = "AttentionSpec", "FullAttentionSpec", "SlidingWindowSpec", "ChunkedLocalAttentionSpec"
 """The kinds of caches that are known to have the KV heads of the model."""

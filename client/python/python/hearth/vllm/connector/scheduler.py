@@ -23,10 +23,10 @@ from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
 from ...engine.weight_versions import UsedBlocks
 from ..adapters import adapter_of, check_adapter_files, has_adapter
+from ..internals import LazyPageNumbers, dropped_blocks, hash_tokens, hints_of, reads_no_store, returns_routed_experts
 from ..kv_events import BlockGeometry, StoredBlockEvents
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing, with_weights
 from ..lookup import ChainLookup
-from ..releases import LazyPageNumbers, dropped_blocks, hash_tokens, hints_of, reads_no_store
 from ..settings import Settings
 from ..weight_changes import EngineWeights
 from .caches import LayerGroups
@@ -70,6 +70,9 @@ class Scheduler:
         self._config = config
         self._settings = settings
         self._is_producer = config.kv_transfer_config.is_kv_producer
+        self._is_loading_disabled = returns_routed_experts(config)
+        if self._is_loading_disabled:
+            log.warning("this engine loads nothing from Hearth, which lacks the routed experts of stored tokens")
         self._groups = LayerGroups.of_cache(config, cache)
         self._block_tokens = self._groups.block_tokens
         # vLLM decides where it keeps states. Only without them can the connector choose the positions of checkpoints.
@@ -122,7 +125,7 @@ class Scheduler:
         # With hashes of less than a block, `computed` omits the last tokens that the engine has cached.
         is_cached = computed > 0 or self._hash_tokens < self._block_tokens
         tracked.is_stale = self._weights.is_stale(request, is_cached=is_cached)
-        if not may_load or tracked.is_stale or tracked.has_failed or reads_no_store(request):
+        if not may_load or self._is_loading_disabled or tracked.is_stale or tracked.has_failed or reads_no_store(request):
             return 0
         if self._format is None:
             # The workers register after the first step, which is empty if all requests wait here.

@@ -15,8 +15,8 @@ from ...engine.device.pages import CachePages, memory_order
 from ...engine.device.staging import UNIT_BYTES, CopyStream, DirectStream, StagingBuffer, count_units
 from ...engine.segments import count_segment_blocks
 from ...errors import ConfigError
+from ..internals import has_all_pages, window_of
 from ..layout import SEGMENT_GROUPS, CacheId, WorkerRegistration, engine_id_of, worker_registration
-from ..releases import has_all_pages, window_of
 from ..settings import Settings
 from .caches import LayerGroups, divide_layers
 from .metrics import HearthStats

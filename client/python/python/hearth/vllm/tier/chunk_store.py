@@ -31,10 +31,10 @@ from ...engine.traces import FailedLoads, traceparent_of
 from ...engine.weight_versions import UsedBlocks
 from ...errors import ConfigError
 from ..adapters import adapter_of, has_adapter
+from ..internals import claim_chunks, hints_of
 from ..kv_events import PublishedChunks
 from ..layout import engine_id_of, start_reports, tier_registration, with_hashing, with_weights
 from ..lookup import RetryingLookup
-from ..releases import claim_chunks, hints_of
 from ..settings import Settings
 from ..weight_changes import EngineWeights
 from .offloading import current_request

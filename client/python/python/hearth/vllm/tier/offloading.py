@@ -16,8 +16,8 @@ from vllm.v1.request import Request
 
 from ...engine.interface import Guard, InterfaceError, require_overrides
 from ...engine.segments import count_segment_blocks
+from ..internals import begins_with_full_attention
 from ..layout import export_engine_id
-from ..releases import begins_with_full_attention
 
 
 class OffloadingConnector(offloading_connector.OffloadingConnector):

@@ -18,7 +18,7 @@ from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
 
 from ...engine.interface import Guard, InterfaceError, require_members, require_overrides
 from ...errors import ConfigError
-from ..releases import check_release
+from ..internals import check_release
 from ..settings import Settings
 from .chunk_store import ChunkStore
 from .idle_tier import IdleTier

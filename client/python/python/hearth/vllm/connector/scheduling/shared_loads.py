@@ -6,8 +6,8 @@ Positions count the engine's blocks.
 """
 
 from ....engine.hints import Urgency
+from ...internals import is_loading, keep_checkpoint
 from ...kv_events import BlockGeometry
-from ...releases import is_loading, keep_checkpoint
 from .request_state import SharedLoad, TrackedRequest
 
 LENGTH_FACTOR_MAX = 4

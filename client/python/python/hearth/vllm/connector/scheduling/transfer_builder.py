@@ -4,9 +4,9 @@ from array import array
 from collections.abc import Sequence
 from functools import partial
 
+from ...internals import PageNumbers
 from ...kv_events import BlockGeometry
 from ...layout import CacheId
-from ...releases import PageNumbers
 from ...weight_changes import EngineWeights
 from ..caches import LayerGroups
 from ..plan import SegmentTransfer

@@ -1,8 +1,10 @@
-"""All differences between the releases of vLLM that the integration supports.
+"""What the integration uses of vLLM beyond its interfaces for connectors and tiers, and all differences between its releases.
 
+To support a new release, start here. The other modules import only those interfaces, and the classes of their arguments.
 The number of the release selects the names to read. A probe with a default would take a renamed setting for its default.
 """
 
+import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil
@@ -10,6 +12,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import vllm
 from vllm.config import VllmConfig
+from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tp_group
+from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
+from vllm.utils import hashing
 from vllm.v1 import kv_cache_interface
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec, MambaSpec, MLAAttentionSpec
@@ -213,3 +218,95 @@ def stores_states(config: VllmConfig) -> bool:
     """Returns whether the engine keeps the states of layers such as Mamba's at the ends of blocks. Since 0.35, all do.
     """
     return RELEASE >= (0, 35) or config.cache_config.mamba_cache_mode == "align"
+
+
+def returns_routed_experts(config: VllmConfig) -> bool:
+    """Returns whether answers include the experts of each token. vLLM keeps these only for tokens that it has computed."""
+    return bool(config.aux_output_config.enabled)
+
+
+@dataclass(frozen=True)
+class ParallelRanks:
+    """The position of a worker in its engine. The pairs have its rank and the number of ranks."""
+
+    tensor: tuple[int, int]
+    pipeline: tuple[int, int]
+    prefill_context: int
+
+
+def ranks_of_worker(config: VllmConfig) -> ParallelRanks:
+    """Returns the ranks of the calling worker."""
+    tensor, pipeline = get_tp_group(), get_pp_group()
+    context_rank = get_pcp_group().rank_in_group if config.parallel_config.prefill_context_parallel_size > 1 else 0
+    return ParallelRanks((tensor.rank_in_group, tensor.world_size), (pipeline.rank_in_group, pipeline.world_size), context_rank)
+
+
+def attention_backends(config: VllmConfig) -> set[str]:
+    """Returns the names of the attention backends of the calling worker."""
+    layers = config.compilation_config.static_forward_context.values()
+    return {layer.get_attn_backend().__name__ for layer in layers if isinstance(layer, AttentionLayerBase)}
+
+
+def root_hash() -> bytes:
+    """Returns the parent of a prompt's first block with the hash function `sha256_cbor`."""
+    return hashing.sha256_cbor(kv_cache_utils.resolve_none_hash_seed(hashing.sha256_cbor))
+
+
+def event_hash(block_hash: bytes) -> Any:
+    """Returns a hash in the form in which the engine publishes it."""
+    return kv_cache_utils.maybe_convert_block_hash(block_hash)
+
+
+def event_extra_keys(request: Request, first: int, end: int, block_tokens: int) -> list[tuple[Any, ...] | None] | None:
+    """Returns the further parts of the hashes of blocks as the engine publishes them; `None` if no block has any."""
+    if not _extra_keys(request, first * block_tokens, end * block_tokens):
+        return None
+    extra_keys = [_extra_keys(request, block * block_tokens, (block + 1) * block_tokens) for block in range(first, end)]
+    return kv_cache_utils.to_event_extra_keys(extra_keys) if any(extra_keys) else None
+
+
+def _extra_keys(request: Request, first_token: int, end_token: int) -> tuple[Any, ...] | None:
+    return kv_cache_utils.generate_block_hash_extra_keys(request, first_token, end_token, 0)[0]
+
+
+def running_core() -> Any:
+    """Returns the `EngineCore` that is creating the caller; `None` without one. vLLM does not pass it to connectors."""
+    from vllm.v1.engine.core import EngineCore
+
+    frame = inspect.currentframe()
+    while frame and not isinstance(frame.f_locals.get("self"), EngineCore):
+        frame = frame.f_back
+    return frame.f_locals["self"] if frame else None
+
+
+@dataclass(frozen=True)
+class WeightMethods:
+    """The methods through which the weights or the caches of an engine change, each as its object and its name."""
+
+    call_workers: tuple[Any, str]
+    reset_prefix_cache: tuple[Any, str]
+    reset_for_pause: tuple[Any, str]
+    set_version: tuple[Any, str]
+    load_weights: tuple[Any, str] | None
+    """Trainers that have the engine in their own process call its model directly."""
+
+
+def weight_methods_of(core: Any) -> WeightMethods:
+    """Returns the methods of an `EngineCore` that reveal a change of its weights."""
+    from vllm.v1.executor.uniproc_executor import UniProcExecutor
+
+    executor = core.model_executor
+    return WeightMethods(
+        call_workers=(executor, "collective_rpc"),
+        reset_prefix_cache=(core, "reset_prefix_cache"),
+        reset_for_pause=(core, "_reset_caches"),
+        set_version=(core, "set_weight_version"),
+        load_weights=(executor.driver_worker.get_model(), "load_weights") if isinstance(executor, UniProcExecutor) else None,
+    )
+
+
+def worker_wrapper_class() -> Any:
+    """Returns the class whose `init_device` gives a worker its device."""
+    from vllm.v1.worker.worker_base import WorkerWrapperBase
+
+    return WorkerWrapperBase
