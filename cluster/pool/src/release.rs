@@ -44,7 +44,7 @@ pub enum ReleaseReason {
     Surplus,
     /// The copy was made because the block was popular, and was never meant as a replica.
     Additional,
-    /// The node is draining, and the block needs no further replica from it.
+    /// The node is draining, and the other nodes have had time to learn that.
     Drained,
 }
 
@@ -57,7 +57,7 @@ pub fn may_release(own: &OwnCopy, others: &[OtherCopy], replicas: usize, reason:
     if own.is_pinned {
         return false;
     }
-    let mut staying = others.iter().filter(|other| other.is_staying);
+    let staying = others.iter().filter(|other| other.is_staying);
     match reason {
         ReleaseReason::Moved(successor) => {
             let listed = others.iter().find(|other| other.node == successor.node);
@@ -66,7 +66,9 @@ pub fn may_release(own: &OwnCopy, others: &[OtherCopy], replicas: usize, reason:
         _ if own.has_just_arrived => false,
         ReleaseReason::Surplus => staying.filter(|other| takes_precedence(other, own)).count() >= replicas,
         ReleaseReason::Additional => staying.count() >= replicas,
-        ReleaseReason::Drained => staying.any(|other| other.is_durable || !own.is_durable),
+        ReleaseReason::Drained => {
+            staying.filter(|other| other.is_durable || !own.is_durable).count() >= replicas
+        }
     }
 }
 
@@ -120,10 +122,11 @@ mod tests {
     }
 
     #[test]
-    fn a_drained_copy_needs_an_equally_durable_one_on_a_node_that_stays() {
+    fn a_drained_copy_needs_enough_equally_durable_ones_on_nodes_that_stay() {
         let leaving = OtherCopy { is_staying: false, ..on_disk(4) };
         assert!(may_release(&OWN, &[on_disk(6)], 1, ReleaseReason::Drained));
         assert!(!may_release(&OWN, &[in_memory(6), leaving], 1, ReleaseReason::Drained));
+        assert!(!may_release(&OWN, &[on_disk(6)], 2, ReleaseReason::Drained));
     }
 
     #[test]

@@ -3,21 +3,35 @@
 //! A full cluster evicts blocks all the time. If a draining node kept its copies, each such eviction would leave it with
 //! the last one again, and the drain would not end while clients write.
 
-use hearth_cluster::assignment::NodeReplica;
+use std::time::Duration;
+
 use hearth_pool::ReleaseReason;
 use hearth_proto::BlockId;
 use hearth_proto::v1::RankSource;
-use hearth_store::RankedBlock;
+use tokio::time::Instant;
 
 use super::Repairs;
 use crate::host::Host;
 use crate::transfer::LISTING_GRACE;
 
+/// Time for all nodes to learn of a drain. Until then, one of them may release its own copy because this node has one.
+const DRAIN_NOTICE: Duration = Duration::from_secs(5);
+
 impl<H: Host> Repairs<H> {
+    /// Records whether this node is draining now.
+    pub(super) fn observe_drain(&self) {
+        let mut draining_since = self.draining_since.lock();
+        if !self.node.plan().is_draining {
+            *draining_since = None;
+        } else if draining_since.is_none() {
+            *draining_since = Some(Instant::now());
+        }
+    }
+
     /// Releases those of some blocks that have their replicas on other nodes, if this node is draining.
     pub(super) async fn release_drained(&self, ids: &[BlockId]) {
         // Until the store has its pins, a pinned block looks like any other.
-        if ids.is_empty() || !self.node.plan().is_draining || !self.node.has_pins() {
+        if ids.is_empty() || !self.is_drain_known() || !self.node.has_pins() {
             return;
         }
         let Some(listed) = self.node.host.find_replicas(ids).await else { return };
@@ -26,10 +40,10 @@ impl<H: Host> Repairs<H> {
         let mut ranks = Vec::new();
         for (id, replicas) in ids.iter().zip(&listed) {
             let Some(block) = self.node.store.ranked(id) else { continue };
-            if !self.is_drained(&block, replicas) {
+            if !self.node.may_release(&block, replicas, ReleaseReason::Drained) {
                 continue;
             }
-            drained.push(block);
+            drained.push((block, replicas));
             for replica in replicas.iter().filter(|replica| replica.node != own) {
                 ranks.push((replica.node, block.id, block.rank));
             }
@@ -40,15 +54,17 @@ impl<H: Host> Repairs<H> {
         tokio::time::sleep(LISTING_GRACE).await;
         // The other copies may not know of the last use here. The answers also confirm that these copies still exist.
         let unconfirmed = self.transfers.send_ranks(RankSource::Copy, ranks).await;
-        for block in &drained {
-            if !unconfirmed.contains(&block.id) && self.node.plan().is_draining {
+        for (block, replicas) in &drained {
+            // Meanwhile, the drain may have been cancelled, or the copy here may have become durable.
+            let may_release =
+                self.is_drain_known() && self.node.may_release(block, replicas, ReleaseReason::Drained);
+            if may_release && !unconfirmed.contains(&block.id) {
                 self.node.store.release_moved(block);
             }
         }
     }
 
-    fn is_drained(&self, block: &RankedBlock, replicas: &[NodeReplica]) -> bool {
-        self.node.plan().find_shortage(&block.id, replicas).is_none()
-            && self.node.may_release(block, replicas, ReleaseReason::Drained)
+    fn is_drain_known(&self) -> bool {
+        self.draining_since.lock().is_some_and(|since| since.elapsed() >= DRAIN_NOTICE)
     }
 }

@@ -50,6 +50,7 @@ pub(crate) struct Repairs<H> {
     transfers: Arc<Transfers<H>>,
     backlog: Mutex<RepairBacklog>,
     stabilization: Mutex<StabilizationPeriod>,
+    draining_since: Mutex<Option<Instant>>,
     has_work: Notify,
     /// Restarts the searches.
     cluster_changed: Notify,
@@ -62,6 +63,7 @@ impl<H: Host> Repairs<H> {
             node,
             transfers,
             backlog: Mutex::default(),
+            draining_since: Mutex::default(),
             has_work: Notify::new(),
             cluster_changed: Notify::new(),
         }
@@ -149,6 +151,7 @@ impl<H: Host> Repairs<H> {
             if has_changed {
                 self.restart_repairs();
             }
+            self.observe_drain();
             self.update_gauges();
             self.node.store.write_deferred();
         }
