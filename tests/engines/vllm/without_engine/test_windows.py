@@ -243,7 +243,7 @@ def test_requests_do_not_repeat_a_load_that_has_failed(engine: MakeEngine, monke
 
 
 @pytest.mark.parametrize("model", ["two KV heads", "sliding window", "states"])
-def test_another_request_loads_if_the_first_one_is_aborted(engine: MakeEngine, monkeypatch, model: str):
+def test_the_other_requests_wait_for_no_second_load_if_the_first_one_is_aborted(engine: MakeEngine, monkeypatch, model: str):
     ours, tokens = engine(model), prompt(1_100)
     engine(model).serve(tokens)
     loading = record_loads(monkeypatch)
@@ -252,7 +252,7 @@ def test_another_request_loads_if_the_first_one_is_aborted(engine: MakeEngine, m
     ours.scheduler.finish_requests(set(loading), RequestStatus.FINISHED_ABORTED)
     finish(ours, requests)
     until(lambda: ours.step() or not ours.used_pages)
-    assert len(loading) == 2 and ours.computed_tokens < 1_024
+    assert len(loading) == len(requests) and ours.computed_tokens < 1_024
 
 
 @pytest.mark.parametrize(("tokens", "priority"), [(300, 0), (1_900, -1)], ids=["short", "urgent"])

@@ -17,7 +17,7 @@ from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
 from vllm.utils import hashing
 from vllm.v1 import kv_cache_interface
 from vllm.v1.core import kv_cache_utils
-from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec, MambaSpec, MLAAttentionSpec
+from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec, MLAAttentionSpec
 from vllm.v1.request import Request, RequestStatus
 
 from ..engine.hints import Envelope, envelope_of
@@ -87,7 +87,8 @@ def request_pages_max(config: VllmConfig, cache: KVCacheConfig, group: int) -> i
 
 def has_state(cache: KVCacheConfig, group: int) -> bool:
     """Returns whether the layers of a group have a state, such as Mamba's, and no cache for each token."""
-    return any(isinstance(spec, MambaSpec) for spec in layer_specs(cache, group))
+    # A pipeline stage may have no layer of the group, but still knows its kind.
+    return bool(_kinds_of(cache, group) & STATE_KINDS)
 
 
 def has_all_pages(cache: KVCacheConfig) -> bool:
