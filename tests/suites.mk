@@ -100,7 +100,7 @@ test-gpu-host: vllm-environment
 gpu-host-figures: vllm-environment
 	cd tests/engines/vllm && $(PYTHON_TEST_ENV):../../../client/python/tests "$(VLLM_DIR)/venv/bin/python" -m gpu_host $(MODEL_FLAGS)
 
-# Runs three SGLang servers under a shim for the parts that need a GPU (cpu_shim.py). They take 7 GiB of memory.
+# Runs up to four SGLang servers under a shim for the parts that need a GPU (cpu_shim.py). Each takes about 2.5 GiB of memory.
 test-sglang-server: sglang-environment
 	cd tests/engines/sglang-server && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
 		PATH="$(VLLM_DIR)/venv/bin:$$PATH" TORCH_EXTENSIONS_DIR="$(SGLANG_DIR)/extensions" \
