@@ -44,7 +44,7 @@ class SharedLoads:
 
     def find(self, tracked: TrackedRequest, first: int, end: int) -> SharedLoad | None:
         """Returns a load that is worth a wait for a request that would load the blocks from `first` to `end`."""
-        if self._has_waited_in_vain(tracked, first):
+        if self._has_waited_without_result(tracked, first):
             return None
         for load in self._loads.get(self._hash_before(tracked, first + 1), {}).values():
             is_short = load.end - load.first <= LENGTH_FACTOR_MAX * (end - first)
@@ -64,7 +64,7 @@ class SharedLoads:
             return False
         return self._have_same_prefix(load, tracked, first + 1)
 
-    def _has_waited_in_vain(self, tracked: TrackedRequest, first: int) -> bool:
+    def _has_waited_without_result(self, tracked: TrackedRequest, first: int) -> bool:
         """Returns whether a load has ended without giving a request a block. Further waits would make all loads serial."""
         awaited = tracked.awaited_load
         return awaited is not None and not is_loading(awaited.owner.request) and first <= awaited.first
