@@ -247,12 +247,16 @@ def test_the_other_requests_wait_for_no_second_load_if_the_first_one_is_aborted(
     ours, tokens = engine(model), prompt(1_100)
     engine(model).serve(tokens)
     loading = record_loads(monkeypatch)
-    requests = [ours.add(tokens) for _ in range(4)]
+    first, scheduler = ours.add(tokens), ours.scheduler.connector._scheduler
     until(lambda: ours.step() or loading)
-    ours.scheduler.finish_requests(set(loading), RequestStatus.FINISHED_ABORTED)
-    finish(ours, requests)
+    # No step runs, so the first load does not end before the others wait for it.
+    others = [ours.add(tokens) for _ in range(3)]
+    for other in others:
+        until(lambda other=other: scheduler.loadable_tokens(other, 0) is None and scheduler._tracked(other).awaited_load)
+    ours.scheduler.finish_requests(first.request_id, RequestStatus.FINISHED_ABORTED)
+    finish(ours, others)
     until(lambda: ours.step() or not ours.used_pages)
-    assert len(loading) == len(requests) and ours.computed_tokens < 1_024
+    assert len(loading) == 1 + len(others) and ours.computed_tokens < 1_024
 
 
 @pytest.mark.parametrize(("tokens", "priority"), [(300, 0), (1_900, -1)], ids=["short", "urgent"])
