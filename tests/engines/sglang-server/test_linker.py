@@ -6,6 +6,7 @@ On a CPU the linker takes the portable path. One server serves all tests, and a 
 import json
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -91,6 +92,15 @@ def test_a_load_continues_a_prefix_that_ends_inside_a_segment(linked: LinkedServ
     answer = linked.check_answer(prompt, computed)
     assert answer.own_tokens == PAGE_TOKENS
     assert answer.loaded_tokens == STORED_TOKENS - PAGE_TOKENS
+
+
+def test_twelve_requests_with_one_prefix_load_it_once(linked: LinkedServer):
+    prompt = new_prompt()
+    computed = linked.store(prompt)
+    with ThreadPoolExecutor(12) as threads:
+        answers = list(threads.map(linked.check_answer, [prompt] * 12, [computed] * 12))
+    assert sum(answer.loaded_tokens for answer in answers) == STORED_TOKENS
+    assert all(answer.own_tokens + answer.loaded_tokens >= STORED_TOKENS for answer in answers)
 
 
 def test_a_prompt_is_computed_while_the_node_stalls_and_loaded_afterwards(linked: LinkedServer):

@@ -9,6 +9,7 @@ from pathlib import Path
 from threading import Event
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import sglang
@@ -21,6 +22,7 @@ from models import PAGE_TOKENS, TOKENS, write_checkpoint
 from nodes import Node, until
 from renaming import PACKAGE, attribute_names, imported_names, renamed
 from scheduler import ModellessScheduler
+from sglang.srt.managers.req import Req
 from sglang.srt.managers.scheduler import TypeBasedDispatcher
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import TransferReady, UnifiedCacheLinkerWrapper
 
@@ -130,8 +132,8 @@ def test_segments_do_not_depend_on_the_nodes_of_the_tree(linked, puts):
         stored = first.compute(tokens[: page_count * PAGE_TOKENS])
     assert puts.wait() == 3
     for own_count in (0, 1, 4, 7, 11):
-        # The smallest staging memory holds one segment for each load.
-        second = linked(staging_bytes=4 << 20)
+        # The smallest staging memory holds one segment for loads.
+        second = linked(staging_bytes=1 << 20)
         own = second.compute(tokens[: own_count * PAGE_TOKENS], seed=1) if own_count else []
         assert second.load(tokens) == own + stored[own_count:12]
     branch = tokens[: 6 * PAGE_TOKENS] + prompt(4 * PAGE_TOKENS)
@@ -151,20 +153,62 @@ def test_a_load_waits_for_the_step_that_may_write_its_pages(linked, puts, monkey
     tokens, ours = prompt(SEGMENT_TOKENS), linked()
     stored = linked().compute(tokens)
     puts.wait()
-    is_waiting, has_ended = Event(), Event()
-
-    def run_step(_: TransferReady) -> None:
-        is_waiting.set()
-        assert has_ended.wait(30)
-        for tensor in ours.pool.k_buffer:
-            tensor.zero_()
-
-    monkeypatch.setattr(TransferReady, "synchronize", run_step)
+    step = pending_step(monkeypatch)
     request = ours.enqueue(tokens)
-    until(lambda: ours.cache.check_hicache_events() or is_waiting.is_set())
-    has_ended.set()
+    until(lambda: ours.cache.check_hicache_events() or step.query.call_count > 20)
+    for tensor in ours.pool.k_buffer:
+        tensor.zero_()
+    step.query.return_value = True
     ours.admit(request)
     assert ours.cached(tokens) == stored
+
+
+def pending_step(patch: pytest.MonkeyPatch) -> Mock:
+    """Returns the event of a forward pass, which all later loads await. It has not passed yet."""
+    step = Mock(**{"query.return_value": False})
+    patch.setattr(HearthLinker, "record_transfer_ready", lambda _: TransferReady(torch.cpu.Event(), step))
+    return step
+
+
+def start_loads(ours: LinkedEngine, prompts: list[list[int]]) -> list[Req]:
+    """Receives requests, and returns them when each has started its load."""
+    requests = [ours.enqueue(tokens) for tokens in prompts]
+    states = ours.cache.linker.prefetches.values()
+    until(lambda: ours.cache.check_hicache_events() or all(state.load_future for state in states))
+    return requests
+
+
+@pytest.mark.parametrize("is_first_aborted", [False, True])
+def test_requests_with_one_prefix_load_it_once(linked, puts, monkeypatch, is_first_aborted: bool):
+    system, ours = prompt(SEGMENT_TOKENS), linked()
+    stored = linked().compute(system)
+    puts.wait()
+    gets = Mock(wraps=Client.submit_get)
+    monkeypatch.setattr(Client, "submit_get", lambda *arguments, **options: gets(*arguments, **options))
+    step = pending_step(monkeypatch)
+    first, *others = start_loads(ours, [system + prompt(PAGE_TOKENS) for _ in range(3)])
+    if is_first_aborted:
+        ours.cache.linker.release_request(first.cache_request_handle)
+    step.query.return_value = True
+    for request in others:
+        ours.admit(request)
+        assert ours.cached(system) == stored
+    assert gets.call_count == 1
+    until(lambda: ours.cache.check_hicache_events() or ours.allocator.available_size() == TOKENS - SEGMENT_TOKENS)
+
+
+def test_requests_do_not_repeat_a_load_that_has_failed(linked, puts, monkeypatch):
+    tokens, ours = prompt(SEGMENT_TOKENS), linked()
+    linked().compute(tokens)
+    puts.wait()
+    step = pending_step(monkeypatch)
+    requests = start_loads(ours, [tokens] * 3)
+    ((client, keys, _),) = puts.jobs
+    assert client.remove(keys) == [True]
+    step.query.return_value = True
+    for request in requests:
+        ours.admit(request)
+    assert ours.cached(tokens) == [] and ours.allocator.available_size() == TOKENS
 
 
 def test_ranks_with_latent_attention_store_each_segment_once(linked, puts):
@@ -205,13 +249,13 @@ def test_ranks_stay_in_step_after_an_error_in_one_of_them(linked, puts, caplog):
     assert on_all_ranks(ranks, lambda rank: rank.load(tokens)) == [[], []]
 
 
-@pytest.mark.parametrize("fault", ["eviction", "stall", "flush"])
+@pytest.mark.parametrize("fault", ["eviction", "stall", "flush", "abort"])
 def test_a_load_that_fails_after_its_lookup_is_a_miss(linked, node, fake_gpu, puts, fault):
-    """INV-HARMLESS. With a stalled node, the flush would exceed the limit of the test if it waited for the load."""
+    """INV-HARMLESS. With a stalled node, a flush or an abort would exceed the limit of the test if it waited for the load."""
     tokens = prompt(2 * SEGMENT_TOKENS)
     linked(node=node, gpu_transport="portable").compute(tokens)
     puts.wait()
-    ours = linked(node=node, load_timeout_ms=600_000 if fault == "flush" else 500)
+    ours = linked(node=node, load_timeout_ms=600_000 if fault in ("flush", "abort") else 500)
     request = ours.enqueue(tokens)
     (state,) = ours.cache.linker.prefetches.values()
     assert state.lookup_future.result() == [SEGMENT_PAGES, 2 * SEGMENT_PAGES]
@@ -220,10 +264,12 @@ def test_a_load_that_fails_after_its_lookup_is_a_miss(linked, node, fake_gpu, pu
         assert client.remove(keys[-1:]) == [True]
     else:
         node.pause()
+    ours.cache.check_hicache_events()
     if fault == "flush":
-        ours.cache.check_hicache_events()
-        until(state.load_future.running)
         ours.flush()
+    if fault == "abort":
+        ours.cache.linker.release_request(request.cache_request_handle)
+        until(lambda: ours.cache.check_hicache_events() or not ours.cache.linker.prefetches)
     ours.admit(request)
     assert ours.cached(tokens) == [] and ours.allocator.available_size() == TOKENS
 
@@ -304,7 +350,7 @@ def test_the_router_predicts_the_tokens_that_an_engine_loads(linked, node):
         ("mha", {"served": {"speculative_algorithm": "EAGLE"}}, "draft model; use Hearth's backend for HiCache"),
         ("mha", {"options": {"load_mode": "layer_wise"}}, "load_mode .* remove this key"),
         ("mha", {"options": {"prefetch_async_lookup": False}}, "prefetch_async_lookup .* remove this key"),
-        ("mha", {"staging_bytes": 2 << 20}, f"this model needs {4 << 20}"),
+        ("mha", {"staging_bytes": 512 << 10}, f"a worker needs {1 << 20}"),
         ("mha", {"gpu_transport": "fast"}, "gpu_transport in linker_extra_config"),
     ],
 )

@@ -16,11 +16,10 @@ from engine_log import client_lines
 from nodes import Node, until
 
 import hearth
+from hearth.engine.device.loader import LoadResult, SegmentLoader
 from hearth.engine.device.pages import CachePages
 from hearth.engine.device.staging import UNIT_BYTES, CopyStream, StagingBuffer
-from hearth.vllm.connector.plan import PlannedLoad, SegmentTransfer
-from hearth.vllm.connector.transfers.loader import LoadResult, SegmentLoader
-from hearth.vllm.layout import CacheId
+from hearth.engine.device.transfer import CacheId, PlannedLoad, SegmentTransfer
 
 BLOCKS, STAGED_BLOCKS = 6, 2
 CPU = torch.device("cpu")
@@ -66,11 +65,12 @@ class Loads:
         """Starts loads of all blocks, each with its request and its urgency."""
         transfer = SegmentTransfer("", keys or self.keys, [list(range(1, BLOCKS + 1))], **options)
         client = self.client.with_trace(transfer.traceparent)
-        self.loader.submit([(PlannedLoad(request, [transfer], urgency=urgency), [client]) for request, urgency in planned])
+        loads = [(PlannedLoad(request, [transfer], urgency=urgency), [client]) for request, urgency in planned]
+        self.loader.submit(loads, self.results.append)
 
     def wait(self, count: int = 1) -> list[tuple[str, int]]:
         """Returns the request and the loaded keys of all results, once there are `count`."""
-        until(lambda: self.results.extend(self.loader.take_results()) or len(self.results) >= count)
+        until(lambda: len(self.results) >= count)
         return [(result.planned.request, result.keys) for result in self.results]
 
 
@@ -116,7 +116,7 @@ def test_staging_memory_and_pages_are_released_only_after_the_copies(loads: Load
     loads.loader.cancel(["request"] * is_aborted)
     calls = event.query.call_count
     until(lambda: event.query.call_count > calls + 20)
-    assert not loads.cache[STAGED_BLOCKS + 1 :].any() and not loads.loader.take_results()
+    assert not loads.cache[STAGED_BLOCKS + 1 :].any() and not loads.results
     event.query.return_value = True
     assert loads.wait() == [("request", STAGED_BLOCKS if is_aborted else BLOCKS)]
 
@@ -187,9 +187,9 @@ def test_loads_from_a_slow_store_end_with_a_correct_prefix(loads: Loads, cluster
 
 
 def test_a_load_from_a_stalled_node_does_not_hold_back_the_others(loads: Loads, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("hearth.vllm.connector.transfers.loader.FIRST_BYTES_MAX", UNIT_BYTES)
+    monkeypatch.setattr("hearth.engine.device.loader.FIRST_BYTES_MAX", UNIT_BYTES)
     transfer = SegmentTransfer("", loads.keys, [list(range(1, BLOCKS + 1))])
-    loads.loader.submit([(PlannedLoad("stalled", [transfer], urgency="urgent"), [Mock()])])
+    loads.loader.submit([(PlannedLoad("stalled", [transfer], urgency="urgent"), [Mock()])], loads.results.append)
     loads.submit(("later", "normal"))
     assert loads.wait() == [("later", BLOCKS)]
 

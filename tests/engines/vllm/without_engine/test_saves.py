@@ -4,6 +4,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -12,15 +13,15 @@ from nodes import Node, until
 
 import hearth
 from hearth.engine.device.pages import CachePages
+from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.device.staging import UNIT_BYTES, CopyStream, StagingBuffer
+from hearth.engine.device.transfer import CacheId, SegmentTransfer, WorkerPart
 from hearth.vllm import HearthConnector
-from hearth.vllm.connector.metrics import HearthStats
-from hearth.vllm.connector.plan import SegmentTransfer, TransferPlan, WorkerReport
+from hearth.vllm.connector.plan import TransferPlan, WorkerReport
 from hearth.vllm.connector.scheduling.save_queue import SaveQueue
-from hearth.vllm.connector.segment_format import SegmentFormat, WorkerPart
-from hearth.vllm.connector.transfers.saver import SegmentSaver
+from hearth.vllm.connector.segment_format import SegmentFormat
 from hearth.vllm.connector.worker import Worker
-from hearth.vllm.layout import CacheId, WorkerRegistration
+from hearth.vllm.layout import WorkerRegistration
 
 BLOCKS, STAGED_BLOCKS = 12, 5
 CPU = torch.device("cpu")
@@ -43,30 +44,33 @@ def mock_client() -> Mock:
     return client
 
 
-def make_saver(client: hearth.Client, layers: list[torch.Tensor], blocks: int) -> SegmentSaver:
+def make_saver(layers: list[torch.Tensor], blocks: int) -> SegmentSaver:
     """Returns a saver with staging memory for some blocks."""
     staging, stream = StagingBuffer(blocks * UNIT_BYTES, CPU), CopyStream(CPU, blocks * UNIT_BYTES)
-    return SegmentSaver(client, {CacheId(): CachePages([layers], [1])}, staging, stream, HearthStats(), 10_000)
+    return SegmentSaver({CacheId(): CachePages([layers], [1])}, staging, stream, 10_000)
 
 
-def make_connector(saver: SegmentSaver) -> HearthConnector:
+def make_connector(saver: SegmentSaver, client: Mock) -> HearthConnector:
     """Returns the connector of a worker that has only a saver."""
     connector, worker = object.__new__(HearthConnector), Worker(Mock(), Mock(kv_cache_groups=[]), Mock(enable_kv_events=False))
     connector._worker = worker
-    worker.registration, worker._saver, worker._caches, worker._format = REGISTRATION, saver, {CacheId(): Mock()}, FORMAT
+    worker.registration = REGISTRATION
+    worker._transfers = Mock(saver=saver, save_client=client)
+    worker._caches = {CacheId(): Mock()}
+    worker._format = FORMAT
     return connector
 
 
 def test_blocks_wait_until_the_staging_buffer_has_space(cluster: list[Node]):
     layers, queue, keys = caches(), SaveQueue(0), [os.urandom(32) for _ in range(BLOCKS)]
     client = hearth.Client([node.addr for node in cluster], deadline_ms=10_000)
-    saver, reader = make_saver(client, layers, STAGED_BLOCKS), FORMAT.client_for(client, "", is_checkpoint=False)
+    saver, reader = make_saver(layers, STAGED_BLOCKS), FORMAT.client_for(client, "", is_checkpoint=False)
 
     def step() -> dict[tuple[str, int], int]:
         """Runs one step of the worker. Returns the skipped runs."""
         saver.process_completions()
         runs = queue.take(BLOCKS, saver.free_bytes // UNIT_BYTES)
-        saver.save([(transfer_of(keys, *run), WorkerPart(0)) for run in runs], FORMAT)
+        saver.save([(transfer_of(keys, *run), WorkerPart(0)) for run in runs], partial(FORMAT.client_for_transfer, client))
         skipped = saver.take_skipped()
         for (_, end), first in skipped.items():
             queue.put_back(first, end)
@@ -83,8 +87,7 @@ def test_blocks_wait_until_the_staging_buffer_has_space(cluster: list[Node]):
 
 def test_a_worker_reports_that_its_staging_buffer_is_full():
     """Otherwise the scheduler would use the free space of other workers, which would store blocks repeatedly."""
-    worker = make_connector(make_saver(mock_client(), caches(), STAGED_BLOCKS))._worker
-    worker._save_bytes = STAGED_BLOCKS * UNIT_BYTES
+    worker = make_connector(make_saver(caches(), STAGED_BLOCKS), mock_client())._worker
     assert [worker.take_report() for _ in range(2)] == [WorkerReport({}, STAGED_BLOCKS), None]
     worker.save(TransferPlan([], [transfer_of([os.urandom(32) for _ in range(BLOCKS)], 0, STAGED_BLOCKS)]))
     assert [worker.take_report() for _ in range(3)] == [WorkerReport({}, 0)] * 3
@@ -98,8 +101,8 @@ def test_a_block_for_which_others_wait_is_stored_last():
 
     client = mock_client()
     client.submit_put.side_effect = put
-    saver = make_saver(client, caches(), BLOCKS)
-    saver.save([(replace(transfer_of(keys, 0, BLOCKS), is_awaited=True), WorkerPart(0))], FORMAT)
+    saver = make_saver(caches(), BLOCKS)
+    saver.save([(replace(transfer_of(keys, 0, BLOCKS), is_awaited=True), WorkerPart(0))], lambda *_: client)
     saver._sender.shutdown()
     assert client.submit_put.call_args.args[0] == keys[:1]
     assert stored == keys[1:]
@@ -122,20 +125,20 @@ def step_context(connector: HearthConnector) -> Iterator[None]:
 def test_pages_are_read_after_the_whole_step_is_computed():
     """In a step with microbatches, vLLM reports a layer as computed after the first microbatch."""
     layers, client = caches(), mock_client()
-    connector = make_connector(make_saver(client, layers, BLOCKS))
+    connector = make_connector(make_saver(layers, BLOCKS), client)
     connector.bind_connector_metadata(TransferPlan([], [transfer_of([os.urandom(32) for _ in range(BLOCKS)], 0, BLOCKS)]))
     for number, cache in enumerate(layers):
         connector.save_kv_layer(str(number), cache, None)
         cache[BLOCKS // 2 :] = number
     connector.wait_for_save()
-    connector._worker._saver.close()
+    connector._worker._transfers.saver.close()
     _, rows = client.submit_put.call_args.args
     assert torch.equal(torch.from_numpy(rows), torch.cat([cache[1:] for cache in layers], dim=1))
 
 
 def test_nothing_is_saved_after_a_step_that_failed():
     saver = Mock()
-    connector = make_connector(saver)
+    connector = make_connector(saver, mock_client())
     connector.bind_connector_metadata(TransferPlan([], [transfer_of([os.urandom(32)], 0, 1)]))
     with pytest.raises(RuntimeError), step_context(connector):
         raise RuntimeError("the model failed")

@@ -48,9 +48,9 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 import hearth
 from hearth.engine.device import self_test
+from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.device.staging import CopyStream, DirectStream
 from hearth.vllm.connector.replicas import count_replicas
-from hearth.vllm.connector.transfers.saver import SegmentSaver
 from hearth.vllm.internals import HAS_GROUP_MANAGERS
 
 PAGE_TOKENS, SEGMENT_TOKENS, RANKS = 16, 256, 4
@@ -168,7 +168,7 @@ class Engine:
         return cached
 
     def finish_saves(self) -> None:
-        until(lambda: self.step() or all(each._worker._saver.free_bytes == each._worker._save_bytes for each in self.workers))
+        until(lambda: self.step() or all(each._worker._transfers.saver.is_idle for each in self.workers))
 
     def close(self) -> None:
         for connector in (self.scheduler.connector, *self.workers):
@@ -391,7 +391,7 @@ def test_an_engine_continues_after_its_gpu_transport_has_failed(engine, monkeypa
     engine(gpu_transport="portable").serve(tokens)
     ours = engine(ring_bytes=8 << 20, staging_bytes=8 << 20)
     for worker in ours.workers:
-        worker._worker._saver._stream._gpu = Mock(**{"snapshot.side_effect": hearth.DeviceError("the GPU is gone")})
+        worker._worker._transfers.saver._stream._gpu = Mock(**{"snapshot.side_effect": hearth.DeviceError("the GPU is gone")})
     fake_gpu.inject("FlippedBit")
     assert ours.serve(tokens + prompt(600)) < 512
     assert ours.counters["load_failed_blocks"] and ours.counters["save_failed_blocks"] and "the GPU is gone" in caplog.text

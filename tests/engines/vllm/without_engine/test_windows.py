@@ -12,10 +12,10 @@ from nodes import until
 from test_segments import MODELS, PAGE_TOKENS, SEGMENT_TOKENS, WINDOW_MODELS, Engine, engine, prompt
 from vllm.v1.request import Request, RequestStatus
 
+from hearth.engine.device.loader import SegmentLoader
 from hearth.vllm import internals
 from hearth.vllm.connector import caches
 from hearth.vllm.connector.scheduling.checkpoint_queue import CheckpointQueue, is_branch
-from hearth.vllm.connector.transfers.loader import SegmentLoader
 
 __all__ = ["engine"]
 
@@ -203,10 +203,10 @@ def record_loads(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """Returns a set that receives the requests for which a worker starts a load."""
     requests, submit = set(), SegmentLoader.submit
 
-    def record_and_submit(loader: SegmentLoader, loads: Any) -> None:
+    def record_and_submit(loader: SegmentLoader, loads: Any, on_result: Any) -> None:
         loads = list(loads)
         requests.update(planned.request for planned, _ in loads)
-        submit(loader, loads)
+        submit(loader, loads, on_result)
 
     monkeypatch.setattr(SegmentLoader, "submit", record_and_submit)
     return requests

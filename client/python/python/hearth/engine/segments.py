@@ -1,7 +1,8 @@
 """The lengths of segments, the consecutive blocks of an engine that are stored together (ADR 40), and of windows. Pure."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
-from math import ceil
+from math import ceil, gcd
 
 SEGMENT_TOKENS = 256
 """Usual length of a segment. A prompt is loaded up to its last complete one, so half of this is computed on average."""
@@ -37,3 +38,16 @@ def count_segment_blocks(
     if has_checkpoints:
         blocks = max(blocks, min(ceil(CHECKPOINTED_BYTES / block_bytes), CHECKPOINTED_TOKENS_MAX // block_tokens))
     return max(1, min(blocks, SEGMENT_BYTES_MAX // block_bytes))
+
+
+def count_equal_ranks(rank_count: int, shard_counts: Iterable[int]) -> int:
+    """Returns how many consecutive tensor parallel ranks have equal caches, and so take turns to store one part.
+
+    `shard_counts` has the number of distinct caches for each kind of layer: its KV heads, or 1 with latent attention.
+    """
+    replicas = rank_count
+    for shard_count in shard_counts:
+        if rank_count % shard_count:
+            return 1
+        replicas = gcd(replicas, rank_count // shard_count)
+    return replicas

@@ -7,6 +7,7 @@ from typing import Any, ClassVar, Self
 
 from ..client import DEADLINE_MS_MAX
 from ..errors import ConfigError
+from .segments import SEGMENT_TOKENS
 
 
 @dataclass(frozen=True)
@@ -63,3 +64,24 @@ class EngineSettings:
         if not addr:
             raise ConfigError(f'{cls.config_name} has no "addr"; set it to the HOST:PORT of a Hearth node')
         return cls(**{**options, "addr": addr})
+
+
+@dataclass(frozen=True)
+class DeviceSettings(EngineSettings):
+    """The further settings of adapters that transfer segments between a device and Hearth."""
+
+    staging_bytes: int = 2 << 30
+    """Limit of each worker's staging memory for blocks in flight, at most half of it for loads and half for saves. It is
+    allocated at the start of the engine. While it is full, loads wait, and saves are repeated later."""
+    gpu_transport: str = "auto"
+    """`auto` uses the GPU transport if the self-test passes at the start, and else the portable path. `portable` always
+    lets a CPU and PyTorch copy the blocks."""
+    ring_bytes: int = 256 << 20
+    """GPU memory of each worker through which the GPU transport passes blocks. It must hold four segments."""
+    segment_tokens: int = SEGMENT_TOKENS
+    """Usual length of a segment. Shorter ones suit prompts of a few hundred tokens, and need more metadata. Only engines
+    with the same length share blocks."""
+
+    def __post_init__(self) -> None:
+        if self.gpu_transport not in ("auto", "portable"):
+            raise ConfigError(f'gpu_transport in {self.config_name} is {self.gpu_transport!r}; use "auto" or "portable"')

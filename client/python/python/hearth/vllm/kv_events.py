@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from vllm.distributed.kv_events import MEDIUM_STORAGE, BlockStored, KVCacheEvent
 from vllm.v1.kv_offload.base import Locality, Medium, OffloadingEvent, OffloadKey
 
+from ..engine.device.transfer import StoredPart
 from .internals import event_extra_keys, event_hash
 
 if TYPE_CHECKING:
@@ -15,9 +16,6 @@ if TYPE_CHECKING:
 
 PENDING_SEGMENTS_MAX = 1 << 13
 """Limit of segments with an unknown storage status. The oldest are dropped, and no event is published for them."""
-
-StoredPart = tuple[str, int, bytes]
-"""A stored part of a segment: the name of its weights, its index, and the segment's key."""
 PUBLISHED_CHUNKS_MAX = 1 << 20
 """Limit of chunks whose removal is published. For older ones, routers learn of the removal later."""
 

@@ -15,7 +15,7 @@ from functools import lru_cache
 from importlib.metadata import entry_points, version
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import torch
 import vllm
@@ -25,6 +25,7 @@ from vllm.config import VllmConfig
 
 from .. import Client
 from ..engine.classification import Classification
+from ..engine.device.transfer import CacheId
 from ..engine.reports.compatibility import format_traits
 from ..engine.reports.layouts import EngineLayout, PrefixHashing
 from ..engine.reports.reporter import EngineReporter
@@ -41,23 +42,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("hearth")
 
 CLASSIFICATION = Path(__file__).with_name("classification.toml")
-SEGMENT_GROUPS = -1
-"""Stands for all groups of layers that are stored in segments."""
 LAYOUTS_MAX = 256
 """Limit of cached layouts with weights. An engine uses one for each version of its weights."""
 
 
 WorkerRank = tuple[int, ...]
 """The pipeline, prefill context and tensor parallel ranks of a worker."""
-
-
-class CacheId(NamedTuple):
-    """Names the layers of a worker that are stored as one part."""
-
-    group: int = SEGMENT_GROUPS
-    """vLLM's number of a group with a window or a state, or `SEGMENT_GROUPS`."""
-    piece: int = 0
-    """Layers that are too large for one part are divided into pieces."""
 
 
 @dataclass

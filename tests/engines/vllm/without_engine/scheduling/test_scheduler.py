@@ -21,13 +21,14 @@ from vllm.v1.request import Request
 
 import hearth
 from hearth.client import KEYS_MAX
+from hearth.engine.device.transfer import CacheId, SegmentTransfer
 from hearth.engine.weights import adapter_id
 from hearth.vllm import Settings
 from hearth.vllm.adapters import adapter_of, add_adapter, forget_unknown_adapters
-from hearth.vllm.connector.plan import LoadMeasurement, SegmentTransfer, WorkerReport
+from hearth.vllm.connector.plan import LoadMeasurement, WorkerReport
 from hearth.vllm.connector.scheduler import RETRIED_BYTES_MIN, Scheduler
 from hearth.vllm.connector.segment_format import SegmentFormat
-from hearth.vllm.layout import CacheId, WorkerRegistration
+from hearth.vllm.layout import WorkerRegistration
 from hearth.vllm.lookup import ATTEMPTS_MAX
 from hearth.vllm.weight_changes import EngineWeights
 

@@ -13,6 +13,8 @@ from sglang.srt.mem_cache.unified_cache.component_type import ComponentType
 from sglang.srt.runtime_context import get_model, get_parallel, get_spec, process_model_config
 
 from ...engine.device.pages import CachePages, memory_order
+from ...engine.device.transfer import WorkerPart
+from ...engine.segments import count_equal_ranks
 from ...errors import ConfigError
 
 UNIFORM_ARCHITECTURES = frozenset(
@@ -67,20 +69,14 @@ class DevicePool:
         )
 
     @property
-    def part(self) -> int:
-        """Position of this rank's part in a segment."""
-        return self.rank // self.replicas
+    def part(self) -> WorkerPart:
+        """This rank's part of a segment."""
+        return WorkerPart(index=self.rank // self.replicas, writers=self.replicas, turn=self.rank % self.replicas)
 
     @property
     def part_count(self) -> int:
         """Number of the parts of a segment: one for each rank with distinct pages."""
         return self.rank_count // self.replicas
-
-    def own_segments(self, depth: int, count: int) -> range:
-        """Returns which of `count` segments this rank stores, if the first is segment `depth` of its prompt. Ranks with equal
-        pages take turns.
-        """
-        return range((self.rank - depth) % self.replicas, count, self.replicas)
 
 
 def _check_engine(params: Any, components: set[Any]) -> None:
@@ -140,8 +136,7 @@ def _count_head_replicas(pool: Any, rank_count: int) -> int:
     model = process_model_config()
     if model.hf_config.architectures[0] not in UNIFORM_ARCHITECTURES:
         return 1
-    head_count = model.get_total_num_kv_heads()
-    return 1 if rank_count % head_count else rank_count // head_count
+    return count_equal_ranks(rank_count, [model.get_total_num_kv_heads()])
 
 
 def _refuse(feature: str) -> NoReturn:

@@ -9,11 +9,11 @@ every save, also after an error.
 
 import logging
 from collections import deque
-from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import ExitStack
 from typing import Any
 
+import torch
 from sglang.srt.mem_cache.hicache_storage import PoolTransfer
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
 from sglang.srt.runtime_context import get_memory
@@ -24,8 +24,8 @@ from ..settings import LinkerSettings
 from ..weight_changes import WeightChanges
 from .device_pool import DevicePool
 from .positions import observe_positions, slots_up_to_save, tokens_before_lookup
+from .saver import completed
 from .segment_store import SegmentStore
-from .transfer import completed
 
 log = logging.getLogger("hearth")
 
@@ -92,7 +92,7 @@ class HearthLinker(UnifiedCacheLinker):
         if self._store and not self._guard.has_failed:
             with self._guard:
                 (transfer,) = transfers
-                return self._store.load(transfer.keys, transfer.device_indices, self._record_ready)
+                return self._store.load(transfer.keys, transfer.device_indices, self._record_events)
         return None
 
     def offload(self, transfers: list[PoolTransfer], session_id: str | None = None) -> bool:
@@ -101,7 +101,7 @@ class HearthLinker(UnifiedCacheLinker):
         if self._store and not self._guard.has_failed:
             with self._guard:
                 (transfer,) = transfers
-                save = self._store.save(transfer.keys, slots_up_to_save(), self._record_ready)
+                save = self._store.save(transfer.keys, slots_up_to_save(), self._record_events)
         self._saves.append(save)
         return True
 
@@ -149,8 +149,9 @@ class HearthLinker(UnifiedCacheLinker):
         self._store = None
         self._resources.close()
 
-    def _record_ready(self) -> Callable[[], None]:
-        return self.record_transfer_ready().synchronize
+    def _record_events(self) -> list[torch.Event]:
+        # There is no event for the forward pass if it runs in the current stream.
+        return [event for event in self.record_transfer_ready() if event is not None]
 
 
 def _check_load_options() -> None:

@@ -1,113 +1,78 @@
-"""The saves of one rank, which run on a thread of their own.
+"""The saves of one rank as SGLang's futures. A thread of their own waits for the page numbers, which are on the device.
 
 SGLang can neither evict the pages of a save nor flush its cache until the save has ended. A save therefore ends as soon as
-its pages are in staging memory, and the puts continue from there (INV-HARMLESS).
+its pages are copied, and the puts continue from staging memory (INV-HARMLESS).
 """
 
 import time
-from collections import deque
+from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import torch
 
-from ... import Job
-from ...client import KEYS_MAX
-from ...engine.device.pages import CachePages, wait_for_device
-from ...engine.device.staging import CopyStream, StagedBlocks, StagingBuffer
-from .transfer import SegmentRun, use_own_stream
+from ... import Client
+from ...engine.device.pages import wait_for_device
+from ...engine.device.saver import SegmentSaver
+from ...engine.device.transfer import SegmentTransfer, WorkerPart
 
 WAIT_SECONDS_MAX = 1
 """Time after its submission for which a save may wait until earlier puts release staging memory."""
-PUTS_MAX = 512
-"""Limit of puts in flight. It is half of a client's limit of jobs."""
+POLL_SECONDS = 0.002
+"""Interval at which such a save checks the staging memory. A batch takes several times as long to store."""
 
 
-class RunSaver:
+class RankSaves:
     """Saves segments from the device's pool. The public methods are for the scheduler's thread, and only `close` waits."""
 
-    def __init__(
-        self, cache: CachePages, segment_bytes: int, stream: CopyStream, staging: StagingBuffer, timeout_ms: int
-    ) -> None:
-        self._cache = cache
-        self._segment_bytes = segment_bytes
-        self._stream = stream
-        self._staging = staging
-        self._timeout_ms = timeout_ms
-        # The puts with their staging memory, from the oldest on.
-        self._puts: deque[tuple[Job, torch.Tensor]] = deque()
-        self._thread = ThreadPoolExecutor(1, "hearth-saves", use_own_stream, (cache.device,))
+    def __init__(self, saver: SegmentSaver, part: WorkerPart, device: torch.device) -> None:
+        self._saver = saver
+        self._part = part
+        self._device = device
+        self._thread = ThreadPoolExecutor(1, "hearth-copies", use_own_stream, (device,))
 
-    def submit(self, run: SegmentRun, depth: int, positions: range) -> Future[bool]:
-        """Queues the save of the segments at `positions` in a run, which begins with segment `depth` of its prompt.
+    def submit(self, transfer: SegmentTransfer, client: Client, start_events: Sequence[torch.Event]) -> Future[bool]:
+        """Queues the save of this rank's share of some segments, which starts after `start_events`.
 
-        The result is whether a put has started for all of them. Otherwise SGLang passes the pages again at their next use.
+        The result is whether all of them were copied. Otherwise SGLang passes the pages again at their next use.
         """
-        return self._thread.submit(self._save, run, depth, positions, time.monotonic() + WAIT_SECONDS_MAX)
+        return self._thread.submit(self._save, transfer, client, start_events, time.monotonic() + WAIT_SECONDS_MAX)
 
     def close(self) -> None:
-        """Ends the thread, and cancels the puts that do not end within `WAIT_SECONDS_MAX`."""
+        """Ends the thread after the queued saves."""
         self._thread.shutdown()
-        deadline = time.monotonic() + WAIT_SECONDS_MAX
-        for job, _ in self._puts:
-            job.wait(max(0, deadline - time.monotonic()))
-            job.cancel()
-        self._puts.clear()
 
-    def _save(self, run: SegmentRun, depth: int, positions: range, deadline: float) -> bool:
-        if run.client.is_unavailable:
+    def _save(self, transfer: SegmentTransfer, client: Client, start_events: Sequence[torch.Event], deadline: float) -> bool:
+        if client.is_unavailable:
             return False
-        run.wait_until_ready()
-        # The keys of a put are consecutive.
-        put_keys = 1 if positions.step > 1 else min(self._stream.batch_bytes // self._segment_bytes, KEYS_MAX)
-        while positions:
-            rows = self._reserve(min(put_keys, len(positions)), deadline)
-            if rows is None:
-                return False
-            first = positions[0]
-            segments = slice(first, first + len(rows))
-            job = None
-            try:
-                job = self._put(run, segments, depth + first, rows)
-            finally:
-                if job is None:
-                    self._staging.release(rows)
-            if job is None:
-                return False
-            self._puts.append((job, rows))
-            positions = positions[len(rows) :]
-        return True
-
-    def _reserve(self, count: int, deadline: float) -> torch.Tensor | None:
-        """Returns staging memory for up to `count` segments; `None` if earlier puts release none by the deadline."""
+        for event in start_events:
+            event.synchronize()
         while True:
-            self._release_finished()
-            if len(self._puts) < PUTS_MAX:
-                rows = self._staging.take(count, self._segment_bytes)
-                if rows is not None:
-                    return rows
-            assert self._puts, "empty staging memory has space for a segment"
-            oldest, _ = self._puts[0]
-            if not oldest.wait(max(0, deadline - time.monotonic())):
-                return None
+            self._saver.process_completions()
+            try:
+                with torch.inference_mode():
+                    self._saver.save([(transfer, self._part)], lambda *_: client)
+            finally:
+                # The device reads the pages in the stream of this thread.
+                wait_for_device(self._device)
+            skipped = self._saver.take_skipped()
+            if not skipped:
+                return True
+            if time.monotonic() > deadline:
+                return False
+            (first_skipped,) = skipped.values()
+            transfer = transfer.cut(first_skipped - transfer.depth, len(transfer.keys))
+            time.sleep(POLL_SECONDS)
 
-    def _release_finished(self) -> None:
-        running: deque[tuple[Job, torch.Tensor]] = deque()
-        for job, rows in self._puts:
-            if job.done():
-                self._staging.release(rows)
-            else:
-                running.append((job, rows))
-        self._puts = running
 
-    def _put(self, run: SegmentRun, segments: slice, depth: int, rows: torch.Tensor) -> Job | None:
-        """Copies segments to staging memory, and starts their put. Returns `None` if not all could be copied."""
-        blocks = StagedBlocks(self._cache, [run.pages[segments].flatten().tolist()], rows)
-        with torch.inference_mode():
-            self._stream.to_host([blocks])
-        # The GPU transport reads the pages in the stream of this thread, and the portable path ends in its own stream.
-        wait_for_device(self._cache.device)
-        self._stream.synchronize()
-        buffers = blocks.buffers(slice(None))
-        if len(buffers) < len(rows):
-            return None
-        return run.client.submit_put(run.keys[segments], buffers, deadline_ms=self._timeout_ms, depth=depth)
+def completed(result: bool) -> Future[bool]:
+    """Returns the future of a save that has ended without any work."""
+    future: Future[bool] = Future()
+    future.set_result(result)
+    return future
+
+
+def use_own_stream(device: torch.device) -> None:
+    """Gives the calling thread a device and a stream, so that its work does not wait behind that of the engine."""
+    if device.type != "cpu":
+        torch.accelerator.set_device_index(device.index)
+        torch.accelerator.set_stream(torch.Stream(device))

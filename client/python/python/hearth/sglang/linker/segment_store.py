@@ -8,22 +8,23 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import count
 
 import sglang
 import torch
 from sglang.srt.runtime_context import get_parallel
 
 from ... import Client, Job
-from ...client import BLOCK_BYTES_MAX, key_batches
-from ...engine.device.staging import UNIT_BYTES, CopyStream, DirectStream, StagingBuffer, count_units
+from ...client import key_batches
+from ...engine.device.transfer import SEGMENT_CACHE, SegmentTransfer
 from ...engine.device.transport import DeviceTransport
+from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers, transport_sizes
 from ...engine.reports.compatibility import format_traits
 from ...engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
 from ...engine.reports.reporter import EngineReporter
 from ...engine.segments import count_segment_blocks
 from ...engine.weight_versions import UsedBlocks
 from ...engine.weights import digest_of
-from ...errors import ConfigError
 from ...layout import Layout
 from ..host_pool import key_of
 from ..layout import argument_traits
@@ -32,19 +33,13 @@ from ..reports import start_reports
 from ..settings import LinkerSettings
 from ..weight_changes import WeightChanges
 from .device_pool import DevicePool
-from .loader import BATCHES_MAX, LOADS_MAX, RunLoader
-from .saver import RunSaver
-from .transfer import SegmentRun, completed
+from .loader import RankLoad, RankLoads
+from .saver import WAIT_SECONDS_MAX, RankSaves, completed
 
 log = logging.getLogger("hearth")
 
-BATCH_BYTES = 64 << 20
-"""Size of one get or put, and of one copy between the host and the device."""
-SAVE_BYTES_MAX = 2 << 30
-"""Limit of the staging memory for saves. A node maps at most 4 GiB of one client."""
-
-RecordReady = Callable[[], Callable[[], None]]
-"""Records the work that the engine has queued so far, and returns a function that waits for it."""
+RecordEvents = Callable[[], list[torch.Event]]
+"""Returns events after the work that the engine has queued so far."""
 
 
 class SegmentStore:
@@ -61,8 +56,6 @@ class SegmentStore:
         self._settings = settings
         self._segment_pages = count_segment_blocks(pool.page_tokens, pool.pages.block_bytes, settings.segment_tokens)
         self._segment_bytes = self._segment_pages * pool.pages.block_bytes
-        if self._segment_bytes > BLOCK_BYTES_MAX:
-            raise ConfigError(f"a page has {self._segment_bytes} bytes, but the limit is {BLOCK_BYTES_MAX}; reduce --page-size")
         self._traits = {
             "weights": weights.weights_id() or "",
             "other files of the model": digest_of(weights.other_files),
@@ -76,12 +69,13 @@ class SegmentStore:
             **argument_traits(settings),
         }
         self._used = UsedBlocks()
+        self._transfer_numbers = count()
         self._start_transfers(resources)
         self._lookups = resources.enter_context(ThreadPoolExecutor(1, "hearth-lookups"))
         self._reporter: EngineReporter | None = None
         if pool.rank == 0:
             check_release()
-            self._reporter = start_reports(self._load_client, settings, get_parallel().attn_dp_rank)
+            self._reporter = start_reports(self._transfers.load_client, settings, get_parallel().attn_dp_rank)
             resources.callback(self._reporter.close)
         self._set_layout()
 
@@ -94,13 +88,13 @@ class SegmentStore:
         if not ends or not self._follow_weights():
             return None
         keys = [key_of(hashes[end - 1]) for end in ends]
-        client = self._for_own_part(self._load_client)
+        client = self._for_own_part(self._transfers.load_client)
         timeout_ms = self._settings.lookup_timeout_ms
         jobs = [client.submit_lookup(keys[batch], deadline_ms=timeout_ms) for batch in key_batches(len(keys))]
         # All lookups have the same timeout, so one thread can wait for them in their order.
         return self._lookups.submit(_stored_ends, jobs, ends)
 
-    def load(self, hashes: list[str], slots: torch.Tensor, record_ready: RecordReady) -> Future[bool] | None:
+    def load(self, hashes: list[str], slots: torch.Tensor, record_events: RecordEvents) -> Future[bool] | None:
         """Starts to load pages that end with a segment. `slots` are the positions of their tokens in the device's pool."""
         if not self._follow_weights():
             return None
@@ -108,9 +102,10 @@ class SegmentStore:
         skipped_pages = -len(hashes) % self._segment_pages
         keys = [key_of(hashes[end - 1]) for end in self._segment_ends(skipped_pages, len(hashes))]
         pages = torch.nn.functional.pad(self._pages_of(slots), (skipped_pages, 0))
-        return self._loader.submit(self._run_of(self._load_client, keys, pages, record_ready))
+        transfer = self._transfer_of(keys, pages)
+        return self._loads.submit(RankLoad(transfer, self._for_own_part(self._transfers.load_client), record_events()))
 
-    def save(self, hashes: list[str], prompt_slots: torch.Tensor, record_ready: RecordReady) -> Future[bool]:
+    def save(self, hashes: list[str], prompt_slots: torch.Tensor, record_events: RecordEvents) -> Future[bool]:
         """Starts to save the segments that end in some pages. `prompt_slots` are the positions of all tokens of the prompt
         up to the end of these pages.
         """
@@ -119,56 +114,31 @@ class SegmentStore:
         pages_before = len(prompt_slots) // self._pool.page_tokens - len(hashes)
         keys = [key_of(hashes[end - 1]) for end in self._segment_ends(pages_before, len(hashes))]
         depth = pages_before // self._segment_pages
-        positions = self._pool.own_segments(depth, len(keys))
-        if not positions:
+        if not self._pool.part.own_positions(depth, len(keys)):
             return completed(True)
         # The first segment may begin in earlier nodes of the tree.
         segment_tokens = self._segment_pages * self._pool.page_tokens
         pages = self._pages_of(prompt_slots[depth * segment_tokens : (depth + len(keys)) * segment_tokens])
-        return self._saver.submit(self._run_of(self._save_client, keys, pages, record_ready), depth, positions)
+        transfer = self._transfer_of(keys, pages, depth)
+        return self._saves.submit(transfer, self._for_own_part(self._transfers.save_client), record_events())
 
     def stop_loads(self) -> None:
         """Ends all loads, and waits for the lookups, which end by their timeout."""
-        self._loader.stop_all()
+        self._loads.stop_all()
         # The thread handles lookups in their order, so an empty one ends after all others.
         self._lookups.submit(_stored_ends, [], range(0)).result()
 
     def _start_transfers(self, resources: ExitStack) -> None:
         settings, cache = self._settings, self._pool.pages
-        # PyTorch rounds pinned memory up to a power of two.
-        half_bytes = (1 << settings.staging_bytes.bit_length()) // 4
-        load_bytes = min(half_bytes // LOADS_MAX, BATCHES_MAX * BATCH_BYTES)
-        save_bytes = min(half_bytes, SAVE_BYTES_MAX)
-        least_bytes = count_units(self._segment_bytes) * UNIT_BYTES
-        if load_bytes < least_bytes:
-            needed_bytes = 2 * LOADS_MAX << (least_bytes - 1).bit_length()
-            raise ConfigError(f"staging_bytes is {settings.staging_bytes}, but this model needs {needed_bytes}; increase it")
-
-        sizes = {"ring_bytes": settings.ring_bytes, "staging_bytes": LOADS_MAX * load_bytes + save_bytes}
-        transport = DeviceTransport(cache.device, settings, None if settings.gpu_transport == "portable" else sizes)
+        sizes = StagingSizes.of_parts(settings, [self._segment_bytes])
+        transport = DeviceTransport(cache.device, settings, transport_sizes(settings))
         resources.callback(transport.close)
         transport.register([(cache, self._segment_pages)], self._pool.page_count)
-        # Loads have connections of their own, so that no get waits behind a put.
-        self._load_client = resources.enter_context(transport.connect())
-        self._save_client = resources.enter_context(transport.connect())
-
-        batch_bytes = max(least_bytes, load_bytes // BATCHES_MAX)
-        load_stream: CopyStream
-        save_stream: CopyStream
-        if transport.gpu:
-            load_stream = DirectStream(cache.device, batch_bytes, transport.gpu)
-            save_stream = DirectStream(cache.device, batch_bytes, transport.gpu)
-            staging_device = torch.device("meta")
-        else:
-            load_stream = CopyStream(cache.device, batch_bytes)
-            save_stream = CopyStream(cache.device, batch_bytes)
-            staging_device = cache.device
-        for_loads = [StagingBuffer(load_bytes, staging_device) for _ in range(LOADS_MAX)]
-        self._loader = RunLoader(cache, self._segment_bytes, load_stream, for_loads, settings.load_timeout_ms)
-        resources.callback(self._loader.close)
-        for_saves = StagingBuffer(save_bytes, staging_device)
-        self._saver = RunSaver(cache, self._segment_bytes, save_stream, for_saves, settings.save_timeout_ms)
-        resources.callback(self._saver.close)
+        self._transfers = WorkerTransfers(transport, {SEGMENT_CACHE: cache}, sizes, settings)
+        resources.callback(self._transfers.close, WAIT_SECONDS_MAX)
+        self._loads = RankLoads(self._transfers.loader)
+        self._saves = RankSaves(self._transfers.saver, self._pool.part, cache.device)
+        resources.callback(self._saves.close)
 
     def _segment_ends(self, pages_before: int, page_count: int) -> range:
         """Returns where segments end among `page_count` pages that follow `pages_before`, as numbers of the former pages."""
@@ -177,14 +147,17 @@ class SegmentStore:
     def _pages_of(self, slots: torch.Tensor) -> torch.Tensor:
         return slots[:: self._pool.page_tokens] // self._pool.page_tokens
 
-    def _run_of(self, client: Client, keys: list[bytes], pages: torch.Tensor, record_ready: RecordReady) -> SegmentRun:
+    def _transfer_of(self, keys: list[bytes], pages: torch.Tensor, depth: int = 0) -> SegmentTransfer:
+        """Describes a transfer, whose page numbers are valid only after the events that are recorded next."""
         self._used.add(keys)
-        # The scheduler's thread does not wait for this copy. The event that is recorded next follows it.
-        on_host = pages.view(len(keys), self._segment_pages).to("cpu", non_blocking=True)
-        return SegmentRun(self._for_own_part(client), keys, on_host, record_ready())
+        # The scheduler's thread does not wait for this copy.
+        on_host = pages.to("cpu", non_blocking=True).numpy()
+        # SGLang does not name the request of a transfer.
+        name = f"transfer {next(self._transfer_numbers)}"
+        return SegmentTransfer(name, keys, [on_host], self._segment_pages, depth, weights=self._traits["weights"])
 
     def _for_own_part(self, client: Client) -> Client:
-        return client.with_layout(self._layout).with_parts(self._pool.part_count, self._pool.part)
+        return client.with_layout(self._layout).with_parts(self._pool.part_count, self._pool.part.index)
 
     def _follow_weights(self, *, is_save: bool = False) -> bool:
         """Selects the layout of the current weights. Returns false if `WeightChanges.weights_id` has no id."""
@@ -192,7 +165,7 @@ class SegmentStore:
         if weights is None:
             return False
         if weights != self._traits["weights"]:
-            self._used.demote([self._for_own_part(self._save_client)])
+            self._used.demote([self._for_own_part(self._transfers.save_client)])
             self._traits = self._traits | {"weights": weights}
             self._set_layout()
         return True
@@ -224,10 +197,10 @@ class SegmentStore:
 
 def _stored_ends(jobs: list[Job], ends: range) -> list[int]:
     """Waits for the lookups of consecutive segments, and returns the ends of those before the first missing one."""
-    count = 0
+    stored = 0
     for job in jobs:
         results = job.result()
-        count += results.prefix
+        stored += results.prefix
         if results.prefix < len(results):
             break
-    return list(ends[:count])
+    return list(ends[:stored])

@@ -9,10 +9,10 @@ from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from ...engine.device.pages import CachePages
+from ...engine.device.transfer import SEGMENT_GROUPS, CacheId
 from ...engine.segments import SEGMENT_BYTES_MAX, Window
 from ...errors import ConfigError
 from ..internals import check_kind, has_state, page_tokens, window_of
-from ..layout import SEGMENT_GROUPS, CacheId
 
 WINDOW_TOKENS_MAX = 8_192
 """Longer windows are stored in segments, because a checkpoint in each turn would have more bytes than the turn."""

@@ -8,6 +8,7 @@ from typing import Any
 from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import AttentionSpec, KVCacheConfig
 
+from ...engine.segments import count_equal_ranks
 from ..internals import has_draft_model, layer_specs
 
 SPECS_WITH_HEADS = "AttentionSpec", "FullAttentionSpec", "SlidingWindowSpec", "ChunkedLocalAttentionSpec"
@@ -39,7 +40,7 @@ def count_replicas(config: VllmConfig, cache: KVCacheConfig, groups: Iterable[in
             shard_counts = head_counts
         else:
             return 1
-        replicas = gcd(replicas, *(1 if ranks % shards else ranks // shards for shards in shard_counts))
+        replicas = gcd(replicas, count_equal_ranks(ranks, shard_counts))
     return replicas
 
 

@@ -10,13 +10,8 @@ import torch
 from vllm.config import VllmConfig
 
 from ...engine.device.transport import DeviceTransport
+from ...engine.device.worker_transfers import transport_sizes
 from ..settings import Settings
-from .transfers.loader import REQUESTED_BYTES_MAX
-
-SAVE_BYTES_MAX = 2 << 30
-"""Limit of the staging memory for saves. A node maps at most 4 GiB of one client."""
-STEP_BYTES_MAX = 1 << 30
-"""Limit of the GPU memory in which the blocks of one step wait for the bus."""
 
 _reserved: list[tuple[Settings, DeviceTransport]] = []
 
@@ -46,19 +41,8 @@ def take_transport(config: VllmConfig, settings: Settings, device: torch.device)
     return _open(config, settings, device)
 
 
-def staging_limits(settings: Settings) -> tuple[int, int]:
-    """Returns the limits of the staging memory for loads and for saves in bytes. Each is a power of two."""
-    half_bytes = (1 << settings.staging_bytes.bit_length()) // 4
-    return min(half_bytes, 2 * REQUESTED_BYTES_MAX), min(half_bytes, SAVE_BYTES_MAX)
-
-
 def _open(config: VllmConfig, settings: Settings, device: torch.device) -> DeviceTransport:
-    if settings.gpu_transport == "portable":
-        return DeviceTransport(device, settings, None)
-    limits = staging_limits(settings)
-    step_bytes = min(_estimate_step_bytes(config), STEP_BYTES_MAX, limits[1])
-    sizes = {"ring_bytes": settings.ring_bytes, "staging_bytes": sum(limits), "step_bytes": step_bytes}
-    return DeviceTransport(device, settings, sizes)
+    return DeviceTransport(device, settings, transport_sizes(settings, _estimate_step_bytes(config)))
 
 
 def _estimate_step_bytes(config: VllmConfig) -> int:

@@ -17,6 +17,7 @@ from vllm.v1.outputs import KVConnectorOutput
 
 from ... import Client, Job
 from ...client import KEYS_MAX
+from ...engine.device.transfer import PlannedLoad, SegmentTransfer
 from ...engine.hints import FinishedHints, Hints, SparseBlocks
 from ...engine.reports.layouts import EngineLayout
 from ...engine.tiers import slowest_tier
@@ -31,7 +32,7 @@ from ..settings import Settings
 from ..weight_changes import EngineWeights
 from .caches import LayerGroups
 from .metrics import HearthStats
-from .plan import PlannedLoad, SegmentTransfer, TransferPlan, WorkerReport
+from .plan import TransferPlan, WorkerReport
 from .scheduling.admission import LoadAdmission
 from .scheduling.checkpoint_queue import CheckpointQueue, count_interval_blocks, is_branch
 from .scheduling.load_cost import STEP_TOKENS_MIN, LoadCost

@@ -14,26 +14,15 @@ from dataclasses import dataclass, replace
 
 from ... import Client
 from ...client import PARTS_MAX
+from ...engine.device.transfer import SEGMENT_GROUPS, CacheId, SegmentTransfer, WorkerPart
 from ...engine.reports.layouts import KeySeries
 from ...engine.weights import digest_of
 from ...errors import ConfigError
 from ...layout import Layout
-from ..layout import CacheId, WorkerRank, WorkerRegistration, with_weights
+from ..layout import WorkerRank, WorkerRegistration, with_weights
 
 CHECKPOINT_PREFIX = b"c"
 """Distinguishes the key of a checkpoint from that of a segment with the same end."""
-
-
-@dataclass(frozen=True)
-class WorkerPart:
-    """The part that has one cache of a worker."""
-
-    index: int
-    """Position among the parts of a segment, or among the windows and states of a checkpoint."""
-    writers: int = 1
-    """Number of workers with these data. They take turns to write, and all read the same part."""
-    turn: int = 0
-    """The worker writes the segments whose position has this remainder."""
 
 
 @dataclass(frozen=True)
@@ -98,6 +87,14 @@ class SegmentFormat:
         used = range(self.checkpoint_parts if is_checkpoint else self.segment_parts)
         client = client.with_layout(with_weights(self.layout, weights))
         return client.with_parts(self.part_count, used if part is None else part)
+
+    def client_for_transfer(self, client: Client, transfer: SegmentTransfer, part: WorkerPart) -> Client:
+        """Returns the client with which a worker transfers its part."""
+        index = part.index
+        if transfer.is_checkpoint and transfer.cache.group == SEGMENT_GROUPS:
+            index += self.window_and_state_parts
+        client = self.client_for(client, transfer.weights, is_checkpoint=transfer.is_checkpoint, part=index)
+        return client.with_trace(transfer.traceparent)
 
     def key_series(self, weights: str) -> list[KeySeries]:
         """Describes the keys of the segments of these weights, and those of the checkpoints if the model has any."""

@@ -1,7 +1,9 @@
 """Worker part of the connector."""
 
 import sys
+from collections import deque
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from math import ceil
 
@@ -10,21 +12,20 @@ from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from ... import Client
-from ...client import BLOCK_BYTES_MAX
+from ...engine.device.loader import LoadResult
 from ...engine.device.pages import CachePages, memory_order
-from ...engine.device.staging import UNIT_BYTES, CopyStream, DirectStream, StagingBuffer, count_units
+from ...engine.device.transfer import SEGMENT_GROUPS, CacheId, PlannedLoad, SegmentTransfer, StoredPart, WorkerPart
+from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers, pinned_size
 from ...engine.segments import count_segment_blocks
-from ...errors import ConfigError
 from ..internals import has_all_pages, window_of
-from ..layout import SEGMENT_GROUPS, CacheId, WorkerRegistration, engine_id_of, worker_registration
+from ..layout import WorkerRegistration, engine_id_of, worker_registration
 from ..settings import Settings
 from .caches import LayerGroups, divide_layers
 from .metrics import HearthStats
-from .plan import LoadMeasurement, PlannedLoad, SegmentTransfer, TransferPlan, WorkerReport
+from .plan import LoadMeasurement, TransferPlan, WorkerReport
 from .replicas import count_replicas
-from .reservation import staging_limits, take_transport
-from .segment_format import SegmentFormat, WorkerPart
-from .transfers import loader, saver
+from .reservation import take_transport
+from .segment_format import SegmentFormat
 
 STEPS_IN_FLIGHT = 3
 """The staging memory has space for the blocks of this many steps: one is queued, one is computed, and one is stored."""
@@ -51,7 +52,10 @@ class Worker:
         self._invalid: set[int] = set()
         self._has_all_pages = has_all_pages(cache)
         self._measured: list[LoadMeasurement] = []
-        self._reported_free_bytes = 0
+        # The loader's thread appends to this queue.
+        self._load_results: deque[LoadResult] = deque()
+        self._stored: list[StoredPart] = []
+        self._has_reported_idle = False
 
     def register(self, layers: LayerCaches) -> None:
         """Registers the cache after the engine has allocated it.
@@ -116,43 +120,28 @@ class Worker:
 
     def _start_transfers(self, groups: LayerGroups, caches: dict[CacheId, CachePages], cache_bytes: int) -> None:
         """Allocates the staging memory, and starts the loader and the saver."""
-        device, limits = next(iter(caches.values())).device, self._config.scheduler_config
-        # Each cache, with the greatest number of its blocks in a part.
-        segments = []
-        for cache, pages in caches.items():
+        part_blocks = {}
+        for cache in caches:
             is_segment = cache.group == SEGMENT_GROUPS
-            segments.append((pages, self.registration.segment_blocks if is_segment else groups.checkpoint_pages_max(cache.group)))
-        sizes = [pages.block_bytes * count for pages, count in segments]
-        if max(sizes) > BLOCK_BYTES_MAX:
-            raise ConfigError(
-                f"a block or the window of a single layer has {max(sizes)} bytes in a worker, but the limit is "
-                f"{BLOCK_BYTES_MAX}; reduce --block-size or use more tensor parallel ranks"
-            )
-        load_bytes, half_bytes = staging_limits(self._settings)
-        least_bytes = _pinned_size(sum(count_units(size) * UNIT_BYTES for size in sizes))
-        if half_bytes < least_bytes:
-            raise ConfigError(
-                f"staging_bytes is {self._settings.staging_bytes}, but a worker needs {2 * least_bytes} to load and to save one "
-                "segment and one checkpoint of this model; increase it"
-            )
-        step_bytes = ceil(limits.max_num_batched_tokens / groups.block_tokens) * self.registration.block_bytes
-        save_bytes = min(half_bytes, _pinned_size(STEPS_IN_FLIGHT * step_bytes + limits.max_num_seqs * least_bytes))
-        self._transport = take_transport(self._config, self._settings, device)
-        self._transport.register(segments, self._cache.num_blocks)
-        # Loads have connections of their own, so that no get waits behind a put.
-        self._load_client, self._save_client = self._transport.connect(), self._transport.connect()
-        rank = self._config.parallel_config.data_parallel_index
-        self._load_client.report_bandwidth(self._config.model_config.served_model_name, engine_id_of(self._config), rank)
-        load_batch_bytes = max(*sizes, min(loader.BATCH_BYTES, load_bytes // 2))
+            part_blocks[cache] = self.registration.segment_blocks if is_segment else groups.checkpoint_pages_max(cache.group)
+        sizes = StagingSizes.of_parts(self._settings, [caches[cache].block_bytes * part_blocks[cache] for cache in caches])
+        sizes = self._fit_saves_to_steps(sizes, groups.block_tokens, cache_bytes)
+        transport = take_transport(self._config, self._settings, next(iter(caches.values())).device)
+        transport.register([(caches[cache], part_blocks[cache]) for cache in caches], self._cache.num_blocks)
+        self._transfers = WorkerTransfers(transport, caches, sizes, self._settings)
+        self._caches = caches
+        model, rank = self._config.model_config.served_model_name, self._config.parallel_config.data_parallel_index
+        self._transfers.load_client.report_bandwidth(model, engine_id_of(self._config), rank)
+
+    def _fit_saves_to_steps(self, sizes: StagingSizes, block_tokens: int, cache_bytes: int) -> StagingSizes:
+        """Returns the sizes with which saves take only the memory that the engine's steps need, and one copy for each step."""
+        limits = self._config.scheduler_config
+        step_bytes = ceil(limits.max_num_batched_tokens / block_tokens) * self.registration.block_bytes
+        save_bytes = min(sizes.save_bytes, pinned_size(STEPS_IN_FLIGHT * step_bytes + limits.max_num_seqs * sizes.least_bytes))
         # The worker saves only its share of a step.
-        batch_bytes = step_bytes // self.registration.replicas + least_bytes
-        save_batch_bytes = max(*sizes, min(batch_bytes, cache_bytes // DEVICE_BUFFER_DIVISOR, save_bytes))
-        gpu, streams = self._transport.gpu, (load_batch_bytes, save_batch_bytes)
-        loads, saves = (DirectStream(device, size, gpu) if gpu else CopyStream(device, size) for size in streams)
-        for_loads, for_saves = (StagingBuffer(size, torch.device("meta") if gpu else device) for size in (load_bytes, save_bytes))
-        self._loader = loader.SegmentLoader(caches, for_loads, loads, self._settings.load_timeout_ms)
-        self._saver = saver.SegmentSaver(self._save_client, caches, for_saves, saves, self._stats, self._settings.save_timeout_ms)
-        self._caches, self._save_bytes = caches, for_saves.size_bytes
+        own_step_bytes = step_bytes // self.registration.replicas + sizes.least_bytes
+        batch_bytes = min(own_step_bytes, cache_bytes // DEVICE_BUFFER_DIVISOR, save_bytes)
+        return replace(sizes, save_bytes=save_bytes, save_batch_bytes=max(sizes.part_bytes_max, batch_bytes))
 
     def begin_step(self, plan: TransferPlan) -> None:
         """Starts the planned loads before the engine queues the work of a step, so that they do not wait for it."""
@@ -162,13 +151,13 @@ class Worker:
         self._unplanned_loads |= plan.failed_loads
         if plan.loads:
             self._loading.update(load.request for load in plan.loads)
-            self._loader.submit(map(self._own_share, plan.loads))
+            self._transfers.loader.submit(map(self._own_share, plan.loads), self._load_results.append)
 
     def _own_share(self, load: PlannedLoad) -> tuple[PlannedLoad, list[Client]]:
         """Returns the transfers of a load for this worker's caches, with their clients."""
         assert self._format is not None, "the scheduler plans transfers only after the format"
         own = self._own_transfers(load.transfers)
-        clients = [transfer.client_for(self._load_client, self._format, part) for transfer, part in own]
+        clients = [self._format.client_for_transfer(self._transfers.load_client, transfer, part) for transfer, part in own]
         return replace(load, transfers=[transfer for transfer, _ in own]), clients
 
     def _own_transfers(self, transfers: list[SegmentTransfer]) -> list[tuple[SegmentTransfer, WorkerPart]]:
@@ -187,10 +176,13 @@ class Worker:
         if sys.exc_info()[0] is not None:
             # vLLM ends a step that has failed in the same way as others, but its pages are incomplete.
             return
-        self._saver.process_completions()
+        saver = self._transfers.saver
+        stored = saver.process_completions()
+        if self._settings.enable_kv_events:
+            self._stored += stored
         if plan.saves:
             assert self._format is not None, "the scheduler plans transfers only after the format"
-            self._saver.save(self._own_transfers(plan.saves), self._format)
+            saver.save(self._own_transfers(plan.saves), partial(self._format.client_for_transfer, self._transfers.save_client))
 
     def finished_loads(self, ended_requests: set[str]) -> tuple[set[str], set[str]]:
         """Returns the requests whose loads have finished, and those among them that must be computed from the start. Cancels
@@ -200,12 +192,13 @@ class Worker:
         sliding window or a state have no pages for earlier tokens, so their requests cannot continue in the middle.
         """
         if aborted := self._loading & ended_requests:
-            self._loader.cancel(aborted)
+            self._transfers.loader.cancel(aborted)
         failed, self._unplanned_loads = self._unplanned_loads, set()
         finished = set(failed)
-        for result in self._loader.take_results():
+        while self._load_results:
+            result = self._load_results.popleft()
             request = result.planned.request
-            by_path = self._transport.take_loaded_bytes(result.size_bytes)
+            by_path = self._transfers.transport.take_loaded_bytes(result.size_bytes)
             self._stats.count(**{f"loaded_{path}_bytes": size for path, size in by_path.items()})
             loaded, missing = result.planned.count_blocks(result.keys)
             self._stats.count(loaded_blocks=loaded, loaded_bytes=result.size_bytes, load_failed_blocks=missing)
@@ -230,32 +223,26 @@ class Worker:
 
     def take_report(self) -> WorkerReport | None:
         """Returns what the scheduler has to know since the last call."""
-        skipped, stored = self._saver.take_skipped(), self._saver.take_stored() * self._settings.enable_kv_events
+        saver = self._transfers.saver
+        skipped = saver.take_skipped()
+        stored, self._stored = self._stored, []
         loads, self._measured = self._measured, []
         registrations, self._needs_registration = [self.registration] * self._needs_registration, False
-        free_bytes = self._saver.free_bytes
-        is_free, self._reported_free_bytes = self._reported_free_bytes == free_bytes == self._save_bytes, free_bytes
-        if is_free and not (skipped or stored or loads or registrations or self._is_empty_step):
+        is_still_idle = self._has_reported_idle and saver.is_idle
+        self._has_reported_idle = saver.is_idle
+        if is_still_idle and not (skipped or stored or loads or registrations or self._is_empty_step):
             return None
         block_bytes = self.registration.block_bytes
-        free_blocks = free_bytes // block_bytes * self.registration.replicas if block_bytes else sys.maxsize
+        free_blocks = saver.free_bytes // block_bytes * self.registration.replicas if block_bytes else sys.maxsize
         return WorkerReport(skipped, free_blocks, loads, stored, registrations, self._is_empty_step)
 
     def take_stats(self) -> HearthStats | None:
         """Returns the counters since the last call."""
+        self._stats.count(**self._transfers.saver.take_counts())
         return self._stats.take()
 
     def close(self) -> None:
         """Ends the loads, waits for running saves until their deadlines, and closes the connections."""
         if self._caches:
             self._caches = {}
-            self._loader.close()
-            self._saver.close()
-            self._load_client.close()
-            self._save_client.close()
-            self._transport.close()
-
-
-def _pinned_size(size_bytes: int) -> int:
-    """Returns the next power of two, to which PyTorch rounds pinned memory."""
-    return 1 << (size_bytes - 1).bit_length()
+            self._transfers.close()

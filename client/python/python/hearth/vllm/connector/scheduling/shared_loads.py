@@ -5,13 +5,12 @@ and load the same blocks. So it waits for the first load, and then finds the pre
 Positions count the engine's blocks.
 """
 
+from ....engine.device.transfer import SHARED_LENGTH_FACTOR
 from ....engine.hints import Urgency
 from ...internals import is_loading, keep_checkpoint
 from ...kv_events import BlockGeometry
 from .request_state import SharedLoad, TrackedRequest
 
-LENGTH_FACTOR_MAX = 4
-"""A request waits only for a load of at most this many times the blocks of its own."""
 MOST_URGENT_FIRST: tuple[Urgency, ...] = ("urgent", "normal", "background")
 
 
@@ -47,7 +46,7 @@ class SharedLoads:
         if self._has_waited_without_result(tracked, first):
             return None
         for load in self._loads.get(self._hash_before(tracked, first + 1), {}).values():
-            is_short = load.end - load.first <= LENGTH_FACTOR_MAX * (end - first)
+            is_short = load.end - load.first <= SHARED_LENGTH_FACTOR * (end - first)
             is_urgent = _urgency_rank(load.owner) <= _urgency_rank(tracked)
             if is_loading(load.owner.request) and is_short and is_urgent and self._is_useful(load, tracked, end):
                 return load

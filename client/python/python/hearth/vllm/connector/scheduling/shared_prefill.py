@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from .... import Client, Job
 from ....client import DEADLINE_MS_MAX, KEYS_MAX
+from ....engine.device.transfer import SETTLE_SECONDS
 from .load_cost import Backoff, LoadCost
 
 SECONDS_MIN = 0.2
@@ -26,8 +27,6 @@ CLAIM_STEPS = 4
 CLAIM_SECONDS_MIN = 1.0
 SLACK = 2
 """The engine that computes may take this many times as long as the one that waits would."""
-SETTLE_SECONDS = 0.05
-"""Time in which all workers of an engine store their parts of a block."""
 ABANDONED_MAX = 64
 """Limit of claims that are remembered for repeated requests."""
 FIRST_TOKEN_SECONDS, FIRST_STEP_SECONDS_MAX = 0.001, 2

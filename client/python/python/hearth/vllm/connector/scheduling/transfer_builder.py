@@ -4,12 +4,11 @@ from array import array
 from collections.abc import Sequence
 from functools import partial
 
+from ....engine.device.transfer import CacheId, SegmentTransfer
 from ...internals import PageNumbers
 from ...kv_events import BlockGeometry
-from ...layout import CacheId
 from ...weight_changes import EngineWeights
 from ..caches import LayerGroups
-from ..plan import SegmentTransfer
 from ..segment_format import CHECKPOINT_PREFIX
 from .request_state import TrackedRequest
 

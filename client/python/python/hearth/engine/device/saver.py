@@ -6,23 +6,18 @@ and never waits for the store. A thread waits for the copies and stores the bloc
 
 import logging
 import time
-from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import chain, compress
 
 import torch
 
-from .... import Client, CompletionQueue, Job
-from ....engine.device.pages import CachePages
-from ....engine.device.staging import UNIT_BYTES, CopyStream, StagedBlocks, StagingBuffer, count_units
-from ...kv_events import StoredPart
-from ...layout import CacheId
-from ..metrics import HearthStats
-from ..plan import SegmentTransfer
-from ..scheduling.shared_prefill import SETTLE_SECONDS
-from ..segment_format import SegmentFormat, WorkerPart
+from ... import Client, CompletionQueue, Job
+from .pages import CachePages
+from .staging import UNIT_BYTES, CopyStream, StagedBlocks, StagingBuffer, count_units
+from .transfer import SETTLE_SECONDS, CacheId, SegmentTransfer, StoredPart, WorkerPart
 
 log = logging.getLogger("hearth")
 
@@ -32,6 +27,9 @@ JOBS_MAX = 512
 """Limit of puts in flight. It is half of a client's limit of jobs, so that loads always find a free one."""
 AWAITED_SECONDS_MAX = 1
 """Other saves wait no longer than this for the segments of a step for which other engines wait."""
+
+ClientFor = Callable[[SegmentTransfer, WorkerPart], Client]
+"""Returns the client for a put. The saver calls it on its own thread, because a step may have hundreds of puts."""
 
 
 @dataclass
@@ -56,33 +54,23 @@ class SegmentSaver:
     """Saves blocks from the caches of a worker. The public methods are for the engine's thread, and only `close` waits.
 
     If the staging memory has no space for all segments of a request, the first ones are saved, because later ones are useless
-    without them. The scheduler receives a report of the skipped segments and passes them again later.
+    without them. The adapter takes the skipped segments, and passes them again later.
     """
 
-    def __init__(
-        self,
-        client: Client,
-        caches: Mapping[CacheId, CachePages],
-        staging: StagingBuffer,
-        stream: CopyStream,
-        stats: HearthStats,
-        timeout_ms: int,
-    ) -> None:
-        self._client = client
+    def __init__(self, caches: Mapping[CacheId, CachePages], staging: StagingBuffer, stream: CopyStream, timeout_ms: int) -> None:
         self._caches = caches
         self._staging = staging
         self._stream = stream
-        self._stats = stats
+        self._counts: Counter[str] = Counter()
         self._timeout_ms = timeout_ms
         self._free_jobs = JOBS_MAX
         self._queue = CompletionQueue()
         self._sent: dict[Job, tuple[StagedSave, slice]] = {}
         self._unsent: deque[tuple[StagedSave, slice]] = deque()
         self._skipped: dict[tuple[str, int], int] = {}
-        self._stored: list[StoredPart] = []
         self._sender = ThreadPoolExecutor(1, "hearth-saves", initializer=stream.select_device)
 
-    def save(self, transfers: list[tuple[SegmentTransfer, WorkerPart]], segment_format: SegmentFormat) -> None:
+    def save(self, transfers: list[tuple[SegmentTransfer, WorkerPart]], client_for: ClientFor) -> None:
         """Copies the worker's share of the blocks that a step has computed, as far as the staging memory has space, and
         stores them once the copies are complete.
         """
@@ -101,25 +89,23 @@ class SegmentSaver:
             staged += self._stage(transfer, part)
         batches = [(self._stream.to_host([save.blocks for save in batch]), batch) for batch in self._batches(staged)]
         if batches:
-            self._sender.submit(self._send, batches, segment_format).add_done_callback(_log_failure)
+            self._sender.submit(self._send, batches, client_for).add_done_callback(_log_failure)
 
-    def process_completions(self) -> None:
-        """Releases the memory of completed puts, and records their results."""
-        finished = [(*self._sent.pop(job), list(job.result())) for job in self._queue.drain()]
-        for save, put, results in finished + [(*self._unsent.popleft(), []) for _ in range(len(self._unsent))]:
-            save.finished_puts += 1
-            if save.finished_puts == len(save.puts):
-                self._staging.release(save.blocks.rows)
-            self._free_jobs += 1
-            transfer, saved = save.transfer, sum(results)
-            if not transfer.is_checkpoint:
-                positions = compress(save.positions[put], results)
-                self._stored += [(transfer.weights, save.part.index, transfer.keys[position]) for position in positions]
-            self._stats.count(
-                saved_blocks=saved * transfer.counted_blocks,
-                saved_bytes=saved * save.blocks.rows.shape[1],
-                save_failed_blocks=(len(save.positions[put]) - saved) * transfer.counted_blocks,
-            )
+    def process_completions(self) -> list[StoredPart]:
+        """Releases the memory of completed puts, and counts their results. Returns the stored parts of segments."""
+        stored = []
+        for job in self._queue.drain():
+            save, put = self._sent.pop(job)
+            stored += self._finish_put(save, put, list(job.result()))
+        while self._unsent:
+            save, put = self._unsent.popleft()
+            self._finish_put(save, put, [])
+        return stored
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether `process_completions` has seen the end of all saves."""
+        return self._staging.free_bytes == self._staging.size_bytes
 
     @property
     def free_bytes(self) -> int:
@@ -131,24 +117,42 @@ class SegmentSaver:
         skipped, self._skipped = self._skipped, {}
         return skipped
 
-    def take_stored(self) -> list[StoredPart]:
-        """Returns the parts of segments that were stored since the last call."""
-        stored, self._stored = self._stored, []
-        return stored
+    def take_counts(self) -> Counter[str]:
+        """Returns the counters of saved, failed and skipped blocks and of saved bytes since the last call."""
+        counts, self._counts = self._counts, Counter()
+        return counts
 
-    def close(self) -> None:
-        """Waits until all blocks are stored or their deadlines have passed."""
+    def close(self, wait_seconds: float | None = None) -> None:
+        """Waits until all blocks are stored or their deadlines have passed. Cancels the puts that outlast `wait_seconds`."""
         self._sender.shutdown()
+        began = time.monotonic()
         for job in list(self._sent):
-            job.wait()
+            left_seconds = None if wait_seconds is None else max(0, began + wait_seconds - time.monotonic())
+            if not job.wait(left_seconds):
+                job.cancel()
         self.process_completions()
+
+    def _finish_put(self, save: StagedSave, put: slice, results: list[bool]) -> list[StoredPart]:
+        """Records the end of a put, whose `results` are missing if it was not sent. Returns the parts that it has stored."""
+        save.finished_puts += 1
+        if save.finished_puts == len(save.puts):
+            self._staging.release(save.blocks.rows)
+        self._free_jobs += 1
+        transfer = save.transfer
+        saved = list(compress(save.positions[put], results))
+        self._counts["saved_blocks"] += len(saved) * transfer.counted_blocks
+        self._counts["saved_bytes"] += len(saved) * save.blocks.rows.shape[1]
+        self._counts["save_failed_blocks"] += (len(save.positions[put]) - len(saved)) * transfer.counted_blocks
+        if transfer.is_checkpoint:
+            return []
+        return [(transfer.weights, save.part.index, transfer.keys[position]) for position in saved]
 
     def _stage_checkpoint(self, parts: list[tuple[SegmentTransfer, WorkerPart]]) -> list[StagedSave]:
         """Reserves staging memory for the parts of a checkpoint that this worker writes. They are useless unless all fit."""
         own = [(transfer, part) for transfer, part in parts if _own_positions(transfer, part)]
         units = sum(count_units(transfer.key_blocks * self._caches[transfer.cache].block_bytes) for transfer, _ in own)
         if units * UNIT_BYTES > self.free_bytes:
-            self._stats.count(save_skipped_blocks=sum(transfer.counted_blocks for transfer, _ in own))
+            self._counts["save_skipped_blocks"] += sum(transfer.counted_blocks for transfer, _ in own)
             return []
         staged: list[StagedSave] = []
         for transfer, part in own:
@@ -166,7 +170,7 @@ class SegmentSaver:
             rows = self._staging.take(min(len(left), self._stream.batch_bytes // key_bytes, self._free_jobs), key_bytes)
             if rows is None:
                 if transfer.is_checkpoint:
-                    self._stats.count(save_skipped_blocks=transfer.counted_blocks)
+                    self._counts["save_skipped_blocks"] += transfer.counted_blocks
                 else:
                     # Another piece of the layers may have skipped more.
                     run, first = (transfer.request, transfer.depth + count), transfer.depth + left[0]
@@ -192,7 +196,7 @@ class SegmentSaver:
         if batch:
             yield batch
 
-    def _send(self, batches: list[tuple[torch.Event | None, list[StagedSave]]], segment_format: SegmentFormat) -> None:
+    def _send(self, batches: list[tuple[torch.Event | None, list[StagedSave]]], client_for: ClientFor) -> None:
         """Stores the batches of a step. Runs on the saver's thread."""
         awaited = []
         for event, batch in batches:
@@ -202,7 +206,7 @@ class SegmentSaver:
                 if save.is_awaited(put):
                     awaited.append((save, put))
                 else:
-                    self._put(save, put, segment_format)
+                    self._put(save, put, client_for)
         if awaited:
             requests, end = {save.transfer.request for save, _ in awaited}, time.monotonic() + AWAITED_SECONDS_MAX
             for job, (save, _) in self._sent.copy().items():
@@ -212,14 +216,14 @@ class SegmentSaver:
                 # Other workers store the segments in between.
                 time.sleep(SETTLE_SECONDS)
             for save, put in awaited:
-                self._put(save, put, segment_format)
+                self._put(save, put, client_for)
 
-    def _put(self, save: StagedSave, put: slice, segment_format: SegmentFormat) -> None:
+    def _put(self, save: StagedSave, put: slice, client_for: ClientFor) -> None:
         transfer, buffers = save.transfer, save.blocks.buffers(put)
         if not len(buffers):
             self._unsent.append((save, put))
             return
-        job = transfer.client_for(self._client, segment_format, save.part).submit_put(
+        job = client_for(transfer, save.part).submit_put(
             [transfer.keys[position] for position in save.positions[put][: len(buffers)]],
             buffers,
             deadline_ms=self._timeout_ms,
@@ -232,8 +236,7 @@ class SegmentSaver:
 
 
 def _own_positions(transfer: SegmentTransfer, part: WorkerPart) -> range:
-    """Returns the positions of the keys that this worker writes. Workers with equal data take turns."""
-    return range((part.turn - transfer.depth) % part.writers, len(transfer.keys), part.writers)
+    return part.own_positions(transfer.depth, len(transfer.keys))
 
 
 def _log_failure(sending: Future[None]) -> None:

@@ -1,6 +1,6 @@
 """The loads of a worker, which run on a thread and a stream of their own.
 
-The engine's thread submits a load and later collects one result. A load starts after an event of the engine's stream,
+The engine's thread submits a load, which later has exactly one result. A load starts after an event of the engine's stream,
 because earlier steps may still write its pages. Its result follows the event of its last copy, so that no byte arrives after
 the engine has used or released the pages (INV-FENCE).
 """
@@ -10,20 +10,19 @@ import os
 import select
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from threading import Thread
 
 import torch
 
-from .... import Client, CompletionQueue, Job
-from ....client import KEYS_MAX
-from ....engine.device.load_deadline import LoadDeadline
-from ....engine.device.pages import CachePages
-from ....engine.device.staging import CopyStream, StagingBuffer
-from ....engine.traces import FailedLoads
-from ...layout import CacheId
-from ..plan import PlannedLoad, SegmentTransfer
+from ... import Client, CompletionQueue, Job
+from ...client import KEYS_MAX
+from ..traces import FailedLoads
+from .load_deadline import LoadDeadline
+from .pages import CachePages
+from .staging import CopyStream, StagingBuffer
+from .transfer import CacheId, PlannedLoad, SegmentTransfer
 
 log = logging.getLogger("hearth")
 
@@ -59,11 +58,13 @@ class RunningLoad:
     planned: PlannedLoad
     clients: list[Client]
     """The client of each transfer."""
-    start_event: torch.Event | None
+    on_result: Callable[[LoadResult], None]
+    start_events: list[torch.Event | None]
+    """The work of the engine that may still write the pages."""
     end: int
     """End of the keys that are loaded or may still be loaded."""
     deadline: LoadDeadline | None = None
-    """`None` until the event has passed."""
+    """`None` until these events have passed."""
     requested: int = 0
     """End of the requested keys."""
     size_bytes: int = 0
@@ -99,10 +100,9 @@ class SegmentLoader:
         self._staging = staging
         self._stream = stream
         self._timeout_ms = timeout_ms
-        # The messages between the threads: new loads, the requests to cancel, and results.
+        # The messages to the loader's thread: new loads, and the requests to cancel.
         self._submitted: deque[RunningLoad] = deque()
         self._cancelled: deque[str] = deque()
-        self._results: deque[LoadResult] = deque()
         self._is_closed = False
         self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         # The state of the loader's thread.
@@ -115,20 +115,23 @@ class SegmentLoader:
         self._thread = Thread(target=self._run, name="hearth-loads", daemon=True)
         self._thread.start()
 
-    def submit(self, loads: Iterable[tuple[PlannedLoad, list[Client]]]) -> None:
-        """Starts loads after the work that the engine has queued so far. Each has a client for each of its transfers."""
-        event = self._stream.record_engine_event()
-        self._submitted += [RunningLoad(planned, clients, event, planned.key_count) for planned, clients in loads]
+    def submit(
+        self,
+        loads: Iterable[tuple[PlannedLoad, list[Client]]],
+        on_result: Callable[[LoadResult], None],
+        other_events: Sequence[torch.Event] = (),
+    ) -> None:
+        """Starts loads, each with a client for each of its transfers. They wait for the work in the engine's current stream and
+        for `other_events`, and do not read their page numbers earlier. The loader's thread calls `on_result` once for each.
+        """
+        events = [self._stream.record_engine_event(), *other_events]
+        self._submitted += [RunningLoad(planned, clients, on_result, events, planned.key_count) for planned, clients in loads]
         os.eventfd_write(self._wake_fd, 1)
 
     def cancel(self, requests: Iterable[str]) -> None:
         """Ends the loads of these requests soon. They still have a result."""
         self._cancelled += requests
         os.eventfd_write(self._wake_fd, 1)
-
-    def take_results(self) -> list[LoadResult]:
-        """Returns the loads that have ended since the last call."""
-        return [self._results.popleft() for _ in range(len(self._results))]
 
     def close(self) -> None:
         """Ends all loads and the thread."""
@@ -169,7 +172,7 @@ class SegmentLoader:
         for load in self._loads:
             if load.planned.request in cancelled or (load.deadline and now > load.deadline.at):
                 self._stop(load, load.requested, load.jobs)
-            elif load.deadline is None and _has_passed(load.start_event):
+            elif load.deadline is None and all(map(_has_passed, load.start_events)):
                 size_bytes = sum(len(each.keys) * self._key_bytes(each) for each in load.planned.transfers)
                 load.deadline = LoadDeadline(size_bytes, load.planned.compute_seconds, self._timeout_ms / 1_000, time.monotonic())
         self._request_in_order(now)
@@ -252,7 +255,7 @@ class SegmentLoader:
         self._loads.remove(load)
         deadline = load.deadline
         seconds = time.monotonic() - deadline.began - deadline.waited_seconds if deadline and load.requested else None
-        self._results.append(LoadResult(load.planned, load.end, load.size_bytes, seconds))
+        load.on_result(LoadResult(load.planned, load.end, load.size_bytes, seconds))
 
     def _fail_all(self) -> None:
         """Ends all loads without any block, once neither the client nor the device accesses their memory."""

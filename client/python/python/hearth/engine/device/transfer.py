@@ -1,0 +1,116 @@
+"""Descriptions of the transfers between a worker's caches and Hearth, which an adapter passes to the loader and the saver."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from ..hints import Retention, Urgency
+
+SEGMENT_GROUPS = -1
+"""Stands for all groups of layers that are stored in segments."""
+SETTLE_SECONDS = 0.05
+"""Time in which all workers of an engine store their parts of a block."""
+SHARED_LENGTH_FACTOR = 4
+"""A request waits for the load of another one only if that is at most this many times as long as its own."""
+
+StoredPart = tuple[str, int, bytes]
+"""A stored part of a segment: the name of its weights, its index, and the segment's key."""
+
+
+class CacheId(NamedTuple):
+    """Names the layers of a worker that are stored as one part."""
+
+    group: int = SEGMENT_GROUPS
+    """The engine's number of a group with a window or a state, or `SEGMENT_GROUPS`."""
+    piece: int = 0
+    """Layers that are too large for one part are divided into pieces."""
+
+
+SEGMENT_CACHE = CacheId(SEGMENT_GROUPS)
+
+
+@dataclass(frozen=True)
+class WorkerPart:
+    """The part that has one cache of a worker."""
+
+    index: int
+    """Position among the parts of a segment, or among the windows and states of a checkpoint."""
+    writers: int = 1
+    """Number of workers with these data. They take turns to write, and all read the same part."""
+    turn: int = 0
+    """The worker writes the segments whose position has this remainder."""
+
+    def own_positions(self, depth: int, count: int) -> range:
+        """Returns which of `count` consecutive segments this worker writes, if the first is segment `depth` of its prompt."""
+        return range((self.turn - depth) % self.writers, count, self.writers)
+
+
+@dataclass(frozen=True)
+class SegmentTransfer:
+    """Consecutive segments of a request, or a piece of one of its checkpoints, to transfer between a cache and Hearth."""
+
+    request: str
+    keys: list[bytes]
+    pages: list[Sequence[int]]
+    """The page numbers of each group of layers, with the same number of pages per block. Page 0 stands for one that is
+    not needed."""
+    key_blocks: int = 1
+    """Number of the engine's blocks under each key, or of the pages of a window."""
+    depth: int = 0
+    """Position of the first segment in its prompt."""
+    retention: Retention = field(default_factory=Retention)
+    cache: CacheId = SEGMENT_CACHE
+    """The scheduler names only the group. A worker repeats the transfer for each of its pieces."""
+    is_checkpoint: bool = False
+    weights: str = ""
+    """Name of the weights with which the blocks are computed."""
+    is_awaited: bool = False
+    """Whether other engines wait for the first segment. It is stored last, so that they find all others."""
+    traceparent: str | None = None
+    """The trace of the request."""
+
+    @property
+    def counted_blocks(self) -> int:
+        """Number of blocks as which each key counts in metrics. A window or a state counts as one, in its first piece."""
+        if self.cache.piece:
+            return 0
+        return self.key_blocks if self.cache.group == SEGMENT_GROUPS else 1
+
+    def has_all_pages(self) -> bool:
+        """Returns whether the engine has not released any of the pages."""
+        return all(map(all, self.pages))
+
+    def cut(self, first: int, end: int) -> "SegmentTransfer":
+        """Returns the segments from `first` to `end`, counted from the first one of this transfer."""
+        if first == 0 and end >= len(self.keys):
+            return self
+        per_key = [len(numbers) // len(self.keys) for numbers in self.pages]
+        pages = [numbers[first * per : end * per] for numbers, per in zip(self.pages, per_key, strict=True)]
+        return replace(self, keys=self.keys[first:end], pages=pages, depth=self.depth + first)
+
+
+@dataclass(frozen=True)
+class PlannedLoad:
+    """Everything that one request loads: its segments, and then its checkpoint if it needs one."""
+
+    request: str
+    transfers: list[SegmentTransfer]
+    compute_seconds: float | None = None
+    """Time to compute the blocks instead, if it is known."""
+    urgency: Urgency = "normal"
+    """Its priority among the loads of a worker, and in the queues of nodes."""
+
+    @property
+    def key_count(self) -> int:
+        """Number of the keys of all transfers."""
+        return sum(len(transfer.keys) for transfer in self.transfers)
+
+    def count_blocks(self, keys: int) -> tuple[int, int]:
+        """Returns the number of the engine's blocks under the first `keys` keys of all transfers, and under the others."""
+        before = after = 0
+        for transfer in self.transfers:
+            count = min(keys, len(transfer.keys))
+            before += count * transfer.counted_blocks
+            after += (len(transfer.keys) - count) * transfer.counted_blocks
+            keys -= count
+        return before, after

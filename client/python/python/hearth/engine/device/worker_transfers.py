@@ -1,0 +1,123 @@
+"""The start of a worker's loads and saves: the sizes of its staging memory, its connections, its loader and its saver."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Self
+
+import torch
+
+from ...client import BLOCK_BYTES_MAX
+from ...errors import ConfigError
+from ..settings import DeviceSettings
+from .loader import BATCH_BYTES, REQUESTED_BYTES_MAX, SegmentLoader
+from .pages import CachePages
+from .saver import SegmentSaver
+from .staging import UNIT_BYTES, CopyStream, DirectStream, StagingBuffer, count_units
+from .transfer import CacheId
+from .transport import DeviceTransport
+
+LOAD_BYTES_MAX = 2 * REQUESTED_BYTES_MAX
+"""Limit of the staging memory for loads. One half receives blocks while the other is copied to the device."""
+SAVE_BYTES_MAX = 2 << 30
+"""Limit of the staging memory for saves. A node maps at most 4 GiB of one client."""
+STEP_BYTES_MAX = 1 << 30
+"""Limit of the GPU memory in which the blocks of one step wait for the bus."""
+
+
+@dataclass(frozen=True)
+class StagingSizes:
+    """The staging memory of one worker, and its largest copies."""
+
+    load_bytes: int
+    save_bytes: int
+    load_batch_bytes: int
+    """Size of one copy to the device."""
+    save_batch_bytes: int
+    """Size of one copy from the device."""
+    least_bytes: int
+    """The staging memory that one segment and one checkpoint take together."""
+    part_bytes_max: int
+    """Size of the largest part, which every copy must hold."""
+
+    @classmethod
+    def of_parts(cls, settings: DeviceSettings, part_sizes: Sequence[int]) -> Self:
+        """Returns the largest sizes that the settings allow. `part_sizes` has the bytes of each cache under one key.
+
+        Raises:
+            ConfigError: A part is too large, or the staging memory is too small.
+        """
+        part_bytes_max = max(part_sizes)
+        if part_bytes_max > BLOCK_BYTES_MAX:
+            raise ConfigError(
+                f"a page or a window has {part_bytes_max} bytes in a worker, but the limit is {BLOCK_BYTES_MAX}; use fewer "
+                "tokens in a page (--block-size or --page-size), or more tensor parallel ranks"
+            )
+        half_bytes = _half_of_staging(settings)
+        least_bytes = pinned_size(sum(count_units(size) * UNIT_BYTES for size in part_sizes))
+        if min(half_bytes, SAVE_BYTES_MAX) < least_bytes:
+            raise ConfigError(
+                f"staging_bytes is {settings.staging_bytes}, but a worker needs {2 * least_bytes} to load and to save one "
+                "segment and one checkpoint of this model; increase it"
+            )
+        load_bytes = min(half_bytes, LOAD_BYTES_MAX)
+        batch_bytes = max(count_units(part_bytes_max) * UNIT_BYTES, min(BATCH_BYTES, load_bytes // 2))
+        return cls(load_bytes, min(half_bytes, SAVE_BYTES_MAX), batch_bytes, batch_bytes, least_bytes, part_bytes_max)
+
+
+class WorkerTransfers:
+    """The loader and the saver of one worker, with their connections."""
+
+    def __init__(
+        self, transport: DeviceTransport, caches: Mapping[CacheId, CachePages], sizes: StagingSizes, settings: DeviceSettings
+    ) -> None:
+        """Allocates the staging memory, and starts the threads. The caches must be registered with the transport."""
+        self.transport = transport
+        device = next(iter(caches.values())).device
+        load_stream: CopyStream
+        save_stream: CopyStream
+        if transport.gpu:
+            load_stream = DirectStream(device, sizes.load_batch_bytes, transport.gpu)
+            save_stream = DirectStream(device, sizes.save_batch_bytes, transport.gpu)
+            # The GPU transport has staging memory of its own.
+            staging_device = torch.device("meta")
+        else:
+            load_stream = CopyStream(device, sizes.load_batch_bytes)
+            save_stream = CopyStream(device, sizes.save_batch_bytes)
+            staging_device = device
+        load_staging = StagingBuffer(sizes.load_bytes, staging_device)
+        save_staging = StagingBuffer(sizes.save_bytes, staging_device)
+        # Loads have connections of their own, so that no get waits behind a put.
+        self.load_client = transport.connect()
+        self.save_client = transport.connect()
+        self.loader = SegmentLoader(caches, load_staging, load_stream, settings.load_timeout_ms)
+        self.saver = SegmentSaver(caches, save_staging, save_stream, settings.save_timeout_ms)
+
+    def close(self, save_seconds: float | None = None) -> None:
+        """Ends the loads, waits for running saves until their deadlines or for `save_seconds`, and closes the connections."""
+        self.loader.close()
+        self.saver.close(save_seconds)
+        self.load_client.close()
+        self.save_client.close()
+        self.transport.close()
+
+
+def transport_sizes(settings: DeviceSettings, step_bytes: int = 0) -> dict[str, int] | None:
+    """Returns the sizes for a `DeviceTransport`. `step_bytes` is what the engine saves in its own stream after one step."""
+    if settings.gpu_transport == "portable":
+        return None
+    half_bytes = _half_of_staging(settings)
+    return {
+        "ring_bytes": settings.ring_bytes,
+        "staging_bytes": min(half_bytes, LOAD_BYTES_MAX) + min(half_bytes, SAVE_BYTES_MAX),
+        "step_bytes": min(step_bytes, STEP_BYTES_MAX, half_bytes),
+    }
+
+
+def pinned_size(size_bytes: int) -> int:
+    """Returns the next power of two, to which PyTorch rounds pinned memory."""
+    return 1 << (size_bytes - 1).bit_length()
+
+
+def _half_of_staging(settings: DeviceSettings) -> int:
+    """Returns the largest power of two within half of `staging_bytes`."""
+    return (1 << settings.staging_bytes.bit_length()) // 4
