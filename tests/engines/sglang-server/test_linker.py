@@ -10,10 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+import httpx
 import pytest
 from deployment import LOGPROB_TOLERANCE, STORED_TOKENS, new_prompt
 from nodes import Node, until
-from server import MODEL, PAGE_TOKENS, Completion, Server
+from server import ANSWER_SECONDS_MAX, MODEL, PAGE_TOKENS, Completion, Server
 from text_model import write_model
 
 SEGMENT_TOKENS = 256
@@ -132,3 +133,22 @@ def test_only_the_pages_of_the_current_weights_are_loaded(linked: LinkedServer):
     finally:
         server.update_weights(server.model)
     assert linked.check_answer(prompt, original).loaded_tokens == STORED_TOKENS
+
+
+def test_a_paused_engine_can_be_flushed(linked: LinkedServer):
+    """The pause returns the running request to the queue, where it starts a lookup. Training does this before each update."""
+    server, prompt = linked.server, new_prompt()
+    server.flush()
+    sampling = {"temperature": 0, "max_new_tokens": 3_000, "ignore_eos": True}
+    # The answer soon completes a segment, which is not in the engine's own cache after the retraction.
+    body = {"input_ids": prompt[: SEGMENT_TOKENS - 2], "sampling_params": sampling, "stream": True}
+    with httpx.stream("POST", f"{server.url}/generate", json=body, timeout=ANSWER_SECONDS_MAX) as response:
+        events = filter(None, response.iter_lines())
+        for _ in range(8):
+            next(events)
+        server.post("pause_generation", mode="retract")
+        try:
+            server.flush()
+        finally:
+            server.post("continue_generation")
+        assert next(events)

@@ -23,17 +23,20 @@ from nodes import Node, until
 from renaming import PACKAGE, attribute_names, imported_names, renamed
 from scheduler import ModellessScheduler
 from sglang.srt.managers.req import Req
-from sglang.srt.managers.scheduler import TypeBasedDispatcher
+from sglang.srt.managers.scheduler import Scheduler, TypeBasedDispatcher
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import TransferReady, UnifiedCacheLinkerWrapper
 
 from hearth import Client, ConfigError, Job
 from hearth.engine.device import pages, self_test
+from hearth.engine.device.saver import SegmentSaver
 from hearth.sglang import weight_changes
 from hearth.sglang.linker import device_pool, saver
+from hearth.sglang.linker.hooks import end_transfers
 from hearth.sglang.linker.linker import HearthLinker
 
 SEGMENT_PAGES = SEGMENT_TOKENS // PAGE_TOKENS
-WRAPPED = {name: vars(UnifiedCacheLinkerWrapper)[name] for name in ("prefetch", "_offload_node")}
+OWNERS = {"prefetch": UnifiedCacheLinkerWrapper, "_offload_node": UnifiedCacheLinkerWrapper, "pause_generation": Scheduler}
+WRAPPED = {name: vars(owner)[name] for name, owner in OWNERS.items()}
 """SGLang's methods before any linker has wrapped them."""
 
 
@@ -82,9 +85,20 @@ class Puts:
             return job
 
         patch.setattr(Client, "submit_put", record)
+        # A save ends before its puts begin, so each sender's thread is awaited.
+        self._savers: list[SegmentSaver] = []
+        save = SegmentSaver.save
+
+        def record_saver(saver: SegmentSaver, *arguments: Any) -> bool:
+            self._savers.append(saver)
+            return save(saver, *arguments)
+
+        patch.setattr(SegmentSaver, "save", record_saver)
 
     def wait(self) -> int:
         """Waits until the directory lists all blocks, and returns their number."""
+        while self._savers:
+            self._savers.pop()._sender.submit(int).result()
         for client, keys, job in self.jobs:
             assert all(job.result()), job.result().statuses
             until(lambda client=client, keys=keys: all(client.exists(keys)))
@@ -170,45 +184,85 @@ def pending_step(patch: pytest.MonkeyPatch) -> Mock:
     return step
 
 
-def start_loads(ours: LinkedEngine, prompts: list[list[int]]) -> list[Req]:
-    """Receives requests, and returns them when each has started its load."""
+def start_load(ours: LinkedEngine, prompts: list[list[int]]) -> list[Req]:
+    """Receives requests at once, and returns them when all have found their pages and the first one loads."""
     requests = [ours.enqueue(tokens) for tokens in prompts]
-    states = ours.cache.linker.prefetches.values()
-    until(lambda: ours.cache.check_hicache_events() or all(state.load_future for state in states))
+    states = list(ours.cache.linker.prefetches.values())
+    until(lambda: all(state.lookup_future._found.done() for state in states))
+    ours.cache.check_hicache_events()
+    assert states[0].load_future
     return requests
 
 
 @pytest.mark.parametrize("is_first_aborted", [False, True])
-def test_requests_with_one_prefix_load_it_once(linked, puts, monkeypatch, is_first_aborted: bool):
+def test_twelve_requests_load_their_prefix_once_and_share_its_pages(linked, puts, monkeypatch, is_first_aborted: bool):
     system, ours = prompt(SEGMENT_TOKENS), linked()
     stored = linked().compute(system)
     puts.wait()
     gets = Mock(wraps=Client.submit_get)
     monkeypatch.setattr(Client, "submit_get", lambda *arguments, **options: gets(*arguments, **options))
     step = pending_step(monkeypatch)
-    first, *others = start_loads(ours, [system + prompt(PAGE_TOKENS) for _ in range(3)])
+    first, *others = start_load(ours, [system + prompt(PAGE_TOKENS) for _ in range(12)])
+    assert ours.allocator.available_size() == TOKENS - SEGMENT_TOKENS
     if is_first_aborted:
         ours.cache.linker.release_request(first.cache_request_handle)
+        until(lambda: ours.cache.check_hicache_events() or first.cache_request_handle not in ours.cache.linker.prefetches)
     step.query.return_value = True
     for request in others:
         ours.admit(request)
         assert ours.cached(system) == stored
-    assert gets.call_count == 1
-    until(lambda: ours.cache.check_hicache_events() or ours.allocator.available_size() == TOKENS - SEGMENT_TOKENS)
+    assert (gets.call_count, ours.allocator.available_size()) == (1, TOKENS - SEGMENT_TOKENS)
 
 
 def test_requests_do_not_repeat_a_load_that_has_failed(linked, puts, monkeypatch):
     tokens, ours = prompt(SEGMENT_TOKENS), linked()
     linked().compute(tokens)
     puts.wait()
+    loads = Mock(wraps=ours.linker.prefetch)
+    monkeypatch.setattr(ours.linker, "prefetch", loads)
     step = pending_step(monkeypatch)
-    requests = start_loads(ours, [tokens] * 3)
+    requests = start_load(ours, [tokens] * 3)
     ((client, keys, _),) = puts.jobs
     assert client.remove(keys) == [True]
     step.query.return_value = True
     for request in requests:
         ours.admit(request)
-    assert ours.cached(tokens) == [] and ours.allocator.available_size() == TOKENS
+    assert (loads.call_count, ours.cached(tokens), ours.allocator.available_size()) == (1, [], TOKENS)
+
+
+def test_loads_leave_pages_for_running_requests(linked, puts, monkeypatch):
+    """INV-HARMLESS. The two prompts would fill the pool."""
+    prompts, ours = [prompt(TOKENS // 2), prompt(TOKENS // 2)], linked()
+    stored = [linked().compute(tokens) for tokens in prompts]
+    puts.wait()
+    step = pending_step(monkeypatch)
+    requests = start_load(ours, prompts)
+    assert ours.allocator.available_size() == SEGMENT_TOKENS
+    step.query.return_value = True
+    for request in requests:
+        ours.admit(request)
+    assert [ours.cached(tokens) for tokens in prompts] == [stored[0], stored[1][:SEGMENT_PAGES]]
+
+
+def test_a_save_works_after_the_device_has_had_no_memory(linked, puts, monkeypatch):
+    """The staging memory holds one segment."""
+    tokens, ours = prompt(2 * SEGMENT_TOKENS), linked(staging_bytes=1 << 20)
+    with monkeypatch.context() as patch:
+        patch.setattr(pages.CachePages, "gather", Mock(side_effect=torch.OutOfMemoryError()))
+        ours.compute(tokens[:SEGMENT_TOKENS])
+    stored = ours.compute(tokens)
+    assert puts.wait() == 2
+    assert linked().load(tokens) == stored
+
+
+def test_ranks_with_unknown_weights_load_their_own_pages(linked, puts):
+    """Each rank has a random id for such weights, so the ranks cannot take turns."""
+    tokens = prompt(2 * SEGMENT_TOKENS)
+    ranks = [linked("mla", rank=(rank, 2), served={"load_format": "dummy"}) for rank in (0, 1)]
+    stored = on_all_ranks(ranks, lambda rank: rank.compute(tokens))
+    assert puts.wait() == 4
+    on_all_ranks(ranks, LinkedEngine.flush)
+    assert on_all_ranks(ranks, lambda rank: rank.load(tokens)) == stored
 
 
 def test_ranks_with_latent_attention_store_each_segment_once(linked, puts):
@@ -249,15 +303,17 @@ def test_ranks_stay_in_step_after_an_error_in_one_of_them(linked, puts, caplog):
     assert on_all_ranks(ranks, lambda rank: rank.load(tokens)) == [[], []]
 
 
-@pytest.mark.parametrize("fault", ["eviction", "stall", "flush", "abort"])
+@pytest.mark.parametrize("fault", ["eviction", "stall", "flush", "pause", "timeout of SGLang"])
 def test_a_load_that_fails_after_its_lookup_is_a_miss(linked, node, fake_gpu, puts, fault):
-    """INV-HARMLESS. With a stalled node, a flush or an abort would exceed the limit of the test if it waited for the load."""
+    """INV-HARMLESS. With the last three faults, the load would exceed the limit of the test unless it is cancelled."""
     tokens = prompt(2 * SEGMENT_TOKENS)
     linked(node=node, gpu_transport="portable").compute(tokens)
     puts.wait()
-    ours = linked(node=node, load_timeout_ms=600_000 if fault in ("flush", "abort") else 500)
+    options = {"prefetch_policy": "timeout"} if fault == "timeout of SGLang" else {}
+    ours = linked(node=node, load_timeout_ms=500 if fault in ("eviction", "stall") else 600_000, options=options)
     request = ours.enqueue(tokens)
     (state,) = ours.cache.linker.prefetches.values()
+    until(state.lookup_future.done)
     assert state.lookup_future.result() == [SEGMENT_PAGES, 2 * SEGMENT_PAGES]
     if fault == "eviction":
         client, keys, _ = puts.jobs[-1]
@@ -267,10 +323,11 @@ def test_a_load_that_fails_after_its_lookup_is_a_miss(linked, node, fake_gpu, pu
     ours.cache.check_hicache_events()
     if fault == "flush":
         ours.flush()
-    if fault == "abort":
-        ours.cache.linker.release_request(request.cache_request_handle)
-        until(lambda: ours.cache.check_hicache_events() or not ours.cache.linker.prefetches)
+    if fault == "pause":
+        end_transfers(ours.cache)
+        assert not ours.cache.linker.prefetches
     ours.admit(request)
+    until(lambda: ours.cache.check_hicache_events() or not ours.cache.linker.prefetches)
     assert ours.cached(tokens) == [] and ours.allocator.available_size() == TOKENS
 
 
@@ -385,7 +442,7 @@ def test_an_engine_serves_without_a_name(linked, stored_prompt, monkeypatch, cap
     monkeypatch.setattr(TypeBasedDispatcher, "__call__", TypeBasedDispatcher.hearth_dispatch)
     monkeypatch.delattr(TypeBasedDispatcher, "hearth_dispatch")
     for method, original in WRAPPED.items():
-        monkeypatch.setattr(UnifiedCacheLinkerWrapper, method, original)
+        monkeypatch.setattr(OWNERS[method], method, original)
     monkeypatch.setattr("psutil.Process.create_time", lambda _: time.time())
     with renamed("sglang", name):
         ours = linked(model=model)

@@ -51,6 +51,11 @@ class WeightVersions:
         else:
             self.id, self.other_files, self._tensors = checkpoint.weights, checkpoint.other_files, checkpoint.tensors
 
+    @property
+    def is_unknown(self) -> bool:
+        """Whether `id` is random, so that no other process has it."""
+        return self._is_unknown
+
     def record_checkpoint(self, identify: Callable[[], Checkpoint]) -> None:
         """Records that the engine has successfully loaded the checkpoint that `identify` returns."""
         try:

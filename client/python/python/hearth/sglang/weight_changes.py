@@ -114,6 +114,11 @@ class WeightChanges:
             pool.hearth_weight_changes = cls(pool, settings)
         return pool.hearth_weight_changes
 
+    @property
+    def is_unknown(self) -> bool:
+        """Whether the last result of `weights_id` is random, so that no other process has it."""
+        return self._versions.is_unknown
+
     def weights_id(self, *, is_save: bool = False) -> str | None:
         """Returns the id under which pages are loaded, or saved if `is_save`. Thread-safe.
 

@@ -70,9 +70,9 @@ class SegmentSaver:
         self._skipped: dict[tuple[str, int], int] = {}
         self._sender = ThreadPoolExecutor(1, "hearth-saves", initializer=stream.select_device)
 
-    def save(self, transfers: list[tuple[SegmentTransfer, WorkerPart]], client_for: ClientFor) -> None:
+    def save(self, transfers: list[tuple[SegmentTransfer, WorkerPart]], client_for: ClientFor) -> bool:
         """Copies the worker's share of the blocks that a step has computed, as far as the staging memory has space, and
-        stores them once the copies are complete.
+        stores them once the copies are complete. Returns false if the GPU transport has refused a copy.
         """
         checkpoints: dict[bytes, list[tuple[SegmentTransfer, WorkerPart]]] = {}
         segments = []
@@ -87,9 +87,17 @@ class SegmentSaver:
             staged += self._stage_checkpoint(parts)
         for transfer, part in segments:
             staged += self._stage(transfer, part)
-        batches = [(self._stream.to_host([save.blocks for save in batch]), batch) for batch in self._batches(staged)]
+        try:
+            batches = [(self._stream.to_host([save.blocks for save in batch]), batch) for batch in self._batches(staged)]
+        except Exception:
+            # For example, the device has no memory left. Later saves need the staging memory.
+            self._stream.synchronize()
+            for save in staged:
+                self._unsent += [(save, put) for put in save.puts]
+            raise
         if batches:
             self._sender.submit(self._send, batches, client_for).add_done_callback(_log_failure)
+        return all(save.blocks.is_complete for save in staged)
 
     def process_completions(self) -> list[StoredPart]:
         """Releases the memory of completed puts, and counts their results. Returns the stored parts of segments."""

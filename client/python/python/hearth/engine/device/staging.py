@@ -28,6 +28,11 @@ class StagedBlocks:
     snapshots: list[Snapshot] | None = None
     """The copies of the first rows, if the GPU transport has made them."""
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether a copy of every row was started."""
+        return self.snapshots is None or len(self.snapshots) == len(self.rows)
+
     def buffers(self, keys: slice) -> Any:
         """Returns the buffers for the put of some rows. The last ones are missing if they could not be copied."""
         return self.rows[keys].numpy() if self.snapshots is None else self.snapshots[keys]

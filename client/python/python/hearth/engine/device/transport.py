@@ -86,12 +86,16 @@ class DeviceTransport:
         """Returns the bytes that each path has loaded since the last call, if finished loads have `total_bytes`."""
         if self.gpu is None:
             return {"portable": total_bytes}
-        if self.gpu.gpudirect_problem != self._result.gpudirect_problem:
+        self.report_changes()
+        before, self._counted_bytes = self._counted_bytes, self.gpu.loaded_bytes
+        return {path: size - before[path] for path, size in self._counted_bytes.items()}
+
+    def report_changes(self) -> None:
+        """Reports the paths again if GPUDirect has failed since the last report."""
+        if self.gpu and self.gpu.gpudirect_problem != self._result.gpudirect_problem:
             self._result.gpudirect_problem = self.gpu.gpudirect_problem
             self._result.paths = ["rdma_host" if path == "gpudirect" else path for path in self._result.paths]
             self._report()
-        before, self._counted_bytes = self._counted_bytes, self.gpu.loaded_bytes
-        return {path: size - before[path] for path, size in self._counted_bytes.items()}
 
     def close(self) -> None:
         """Removes the report for `hearth doctor`."""

@@ -12,6 +12,7 @@ from collections import deque
 from concurrent.futures import Future, wait
 from contextlib import ExitStack
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from sglang.srt.mem_cache.hicache_storage import PoolTransfer
@@ -23,7 +24,8 @@ from ...errors import ConfigError
 from ..settings import LinkerSettings
 from ..weight_changes import WeightChanges
 from .device_pool import DevicePool
-from .positions import observe_positions, slots_up_to_save, tokens_before_lookup
+from .hooks import caller_of_lookup, install_hooks, slots_up_to_save
+from .lookup import LookupFuture
 from .saver import completed
 from .segment_store import SegmentStore
 
@@ -53,6 +55,7 @@ class HearthLinker(UnifiedCacheLinker):
         self.pools: dict[str, object] = {}
         # The saves that SGLang has not collected, from the oldest on.
         self._saves: deque[Future[bool]] = deque()
+        self._lookups: WeakSet[LookupFuture] = WeakSet()
         self._store: SegmentStore | None = None
         self._guard = Guard("SGLang")
         self._resources = ExitStack()
@@ -68,14 +71,18 @@ class HearthLinker(UnifiedCacheLinker):
     def _check_interface() -> None:
         """Raises `InterfaceError` unless SGLang calls the linker as it expects."""
         require_overrides(HearthLinker, "__init__")
-        observe_positions()
+        install_hooks()
 
-    def submit_lookup(self, rid: str, transfers: list[PoolTransfer], peer_hint: str | None = None) -> Future[list[int]] | None:
+    def submit_lookup(self, rid: str, transfers: list[PoolTransfer], peer_hint: str | None = None) -> LookupFuture | None:
         """Starts a lookup, whose result has each number of the pages that this rank can load. `None` is a miss."""
         if self._store and not self._guard.has_failed:
             with self._guard:
                 (transfer,) = transfers
-                return self._store.lookup(transfer.keys, tokens_before_lookup())
+                caller = caller_of_lookup()
+                if found := self._store.lookup(transfer.keys, caller.tokens_before):
+                    lookup = LookupFuture(found, transfer.keys, caller, self._guard)
+                    self._lookups.add(lookup)
+                    return lookup
         return None
 
     def lookup(self, rid: str, transfers: list[PoolTransfer]) -> list[int]:
@@ -98,7 +105,8 @@ class HearthLinker(UnifiedCacheLinker):
     def offload(self, transfers: list[PoolTransfer], session_id: str | None = None) -> bool:
         """Starts the save of one node of the radix tree."""
         save = completed(False)
-        if self._store and not self._guard.has_failed:
+        # SGLang offers all nodes again that were not saved, so an outage must cost little for each.
+        if self._store and not self._guard.has_failed and not self._store.is_unavailable:
             with self._guard:
                 (transfer,) = transfers
                 save = self._store.save(transfer.keys, slots_up_to_save(), self._record_events)
@@ -138,6 +146,8 @@ class HearthLinker(UnifiedCacheLinker):
 
     def reset(self) -> None:
         """Ends all accesses to the device's pool, before SGLang empties it."""
+        for lookup in self._lookups:
+            lookup.cancel()
         if self._store:
             self._store.stop_loads()
         wait(self._saves)

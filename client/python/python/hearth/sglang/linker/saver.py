@@ -24,39 +24,40 @@ POLL_SECONDS = 0.002
 class RankSaves:
     """Saves segments from the device's pool. The public methods are for the scheduler's thread, and only `close` waits."""
 
-    def __init__(self, saver: SegmentSaver, part: WorkerPart, device: torch.device) -> None:
+    def __init__(self, saver: SegmentSaver, device: torch.device) -> None:
         self._saver = saver
-        self._part = part
         self._device = device
         self._thread = ThreadPoolExecutor(1, "hearth-copies", use_own_stream, (device,))
 
-    def submit(self, transfer: SegmentTransfer, client: Client, start_events: Sequence[torch.Event]) -> Future[bool]:
+    def submit(
+        self, transfer: SegmentTransfer, part: WorkerPart, client: Client, start_events: Sequence[torch.Event]
+    ) -> Future[bool]:
         """Queues the save of this rank's share of some segments, which starts after `start_events`.
 
         The result is whether all of them were copied. Otherwise SGLang passes the pages again at their next use.
         """
-        return self._thread.submit(self._save, transfer, client, start_events, time.monotonic() + WAIT_SECONDS_MAX)
+        return self._thread.submit(self._save, transfer, part, client, start_events, time.monotonic() + WAIT_SECONDS_MAX)
 
     def close(self) -> None:
         """Ends the thread after the queued saves."""
         self._thread.shutdown()
 
-    def _save(self, transfer: SegmentTransfer, client: Client, start_events: Sequence[torch.Event], deadline: float) -> bool:
-        if client.is_unavailable:
-            return False
+    def _save(
+        self, transfer: SegmentTransfer, part: WorkerPart, client: Client, start_events: Sequence[torch.Event], deadline: float
+    ) -> bool:
         for event in start_events:
             event.synchronize()
         while True:
             self._saver.process_completions()
             try:
                 with torch.inference_mode():
-                    self._saver.save([(transfer, self._part)], lambda *_: client)
+                    is_copied = self._saver.save([(transfer, part)], lambda *_: client)
             finally:
                 # The device reads the pages in the stream of this thread.
                 wait_for_device(self._device)
             skipped = self._saver.take_skipped()
-            if not skipped:
-                return True
+            if not is_copied or not skipped:
+                return is_copied
             if time.monotonic() > deadline:
                 return False
             (first_skipped,) = skipped.values()

@@ -16,7 +16,7 @@ from sglang.srt.runtime_context import get_parallel
 
 from ... import Client, Job
 from ...client import key_batches
-from ...engine.device.transfer import SEGMENT_CACHE, SegmentTransfer
+from ...engine.device.transfer import SEGMENT_CACHE, SegmentTransfer, WorkerPart
 from ...engine.device.transport import DeviceTransport
 from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers, transport_sizes
 from ...engine.reports.compatibility import format_traits
@@ -33,7 +33,7 @@ from ..reports import start_reports
 from ..settings import LinkerSettings
 from ..weight_changes import WeightChanges
 from .device_pool import DevicePool
-from .loader import RankLoad, RankLoads
+from .loader import RankLoads
 from .saver import WAIT_SECONDS_MAX, RankSaves, completed
 
 log = logging.getLogger("hearth")
@@ -79,6 +79,11 @@ class SegmentStore:
             resources.callback(self._reporter.close)
         self._set_layout()
 
+    @property
+    def is_unavailable(self) -> bool:
+        """Whether no node can be reached, so that a save would fail."""
+        return self._transfers.save_client.is_unavailable
+
     def lookup(self, hashes: list[str], tokens_before: int) -> Future[list[int]] | None:
         """Starts the lookup of pages that follow `tokens_before` tokens of a prompt. The result has each number of these pages
         that this rank can load. Returns `None` if there is nothing to look up.
@@ -103,7 +108,8 @@ class SegmentStore:
         keys = [key_of(hashes[end - 1]) for end in self._segment_ends(skipped_pages, len(hashes))]
         pages = torch.nn.functional.pad(self._pages_of(slots), (skipped_pages, 0))
         transfer = self._transfer_of(keys, pages)
-        return self._loads.submit(RankLoad(transfer, self._for_own_part(self._transfers.load_client), record_events()))
+        self._transfers.transport.report_changes()
+        return self._loads.submit(transfer, self._for_own_part(self._transfers.load_client), record_events())
 
     def save(self, hashes: list[str], prompt_slots: torch.Tensor, record_events: RecordEvents) -> Future[bool]:
         """Starts to save the segments that end in some pages. `prompt_slots` are the positions of all tokens of the prompt
@@ -114,19 +120,21 @@ class SegmentStore:
         pages_before = len(prompt_slots) // self._pool.page_tokens - len(hashes)
         keys = [key_of(hashes[end - 1]) for end in self._segment_ends(pages_before, len(hashes))]
         depth = pages_before // self._segment_pages
-        if not self._pool.part.own_positions(depth, len(keys)):
+        part = self._pool.part
+        if self._weights.is_unknown:
+            # Each rank then has a random id for its weights, and cannot load what another one has stored.
+            part = WorkerPart(part.index)
+        if not part.own_positions(depth, len(keys)):
             return completed(True)
         # The first segment may begin in earlier nodes of the tree.
         segment_tokens = self._segment_pages * self._pool.page_tokens
         pages = self._pages_of(prompt_slots[depth * segment_tokens : (depth + len(keys)) * segment_tokens])
         transfer = self._transfer_of(keys, pages, depth)
-        return self._saves.submit(transfer, self._for_own_part(self._transfers.save_client), record_events())
+        return self._saves.submit(transfer, part, self._for_own_part(self._transfers.save_client), record_events())
 
     def stop_loads(self) -> None:
-        """Ends all loads, and waits for the lookups, which end by their timeout."""
+        """Ends all loads without waiting for the store."""
         self._loads.stop_all()
-        # The thread handles lookups in their order, so an empty one ends after all others.
-        self._lookups.submit(_stored_ends, [], range(0)).result()
 
     def _start_transfers(self, resources: ExitStack) -> None:
         settings, cache = self._settings, self._pool.pages
@@ -137,7 +145,7 @@ class SegmentStore:
         self._transfers = WorkerTransfers(transport, {SEGMENT_CACHE: cache}, sizes, settings)
         resources.callback(self._transfers.close, WAIT_SECONDS_MAX)
         self._loads = RankLoads(self._transfers.loader)
-        self._saves = RankSaves(self._transfers.saver, self._pool.part, cache.device)
+        self._saves = RankSaves(self._transfers.saver, cache.device)
         resources.callback(self._saves.close)
 
     def _segment_ends(self, pages_before: int, page_count: int) -> range:

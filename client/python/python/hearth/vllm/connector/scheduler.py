@@ -236,8 +236,13 @@ class Scheduler:
             keys = self._transfers.segment_keys(tracked, missing_segment, last // self._segment_blocks)
             if self._groups.has_checkpoints:
                 position = min(last, self._prompt_end(tracked.request))
-                tracked.awaited_checkpoint = position if position > end else 0
-                keys = keys + self._transfers.checkpoint_keys(tracked, position - 1, position) if position > end else []
+                if position > end:
+                    tracked.awaited_checkpoint = position
+                    keys = keys + self._transfers.checkpoint_keys(tracked, position - 1, position)
+                else:
+                    # The request loads its last checkpoint, so there is nothing that another engine could compute for it.
+                    tracked.awaited_checkpoint = 0
+                    keys = []
             tracked.turn = self._shared.begin(self._first_parts, name, keys, missing_segment, time.monotonic())
         turn = tracked.turn
         if turn.job:

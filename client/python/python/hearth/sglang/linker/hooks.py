@@ -1,0 +1,106 @@
+"""The three methods of SGLang that the linker wraps.
+
+Segments end at fixed positions of a prompt, but a lookup begins where the engine's own cache ends, and a save has one node of
+the radix tree. SGLang does not pass these positions to a linker, so two wrappers record them. A wrong position costs only hits,
+because the key of a segment is the hash of its last page (INV-SAME).
+
+A paused scheduler does not collect the results of loads, but refuses a flush until it has them. So the third wrapper ends all
+transfers when a pause retracts the requests, which precedes most updates of the weights (INV-HARMLESS).
+"""
+
+import time
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import cache, wraps
+from typing import Any
+
+import torch
+from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
+
+from ...engine.interface import Guard, require_parameters
+
+POLL_SECONDS = 0.001
+"""Interval at which a pause checks whether the transfers have ended."""
+
+
+@dataclass(frozen=True)
+class LookupCaller:
+    """The origin of a lookup."""
+
+    wrapper: UnifiedCacheLinkerWrapper
+    tokens_before: int
+    """Number of the prompt's tokens that precede the pages of the lookup."""
+
+
+_request: ContextVar[tuple[Any, Any]] = ContextVar("the caller of a lookup, and its request")
+_node: ContextVar[tuple[Any, Any]] = ContextVar("the caller of a save, and its node")
+
+
+def caller_of_lookup() -> LookupCaller:
+    """Returns the origin of the current lookup."""
+    wrapper, request = _request.get()
+    return LookupCaller(wrapper, request.prefix_len)
+
+
+def slots_up_to_save() -> torch.Tensor:
+    """Returns the position of each token in the device's pool, from the start of the prompt to the end of the current save.
+    SGLang keeps all of them until the save has ended.
+    """
+    wrapper, node = _node.get()
+    return wrapper.cache.path_device_indices(node)
+
+
+@cache
+def install_hooks() -> None:
+    """Wraps SGLang's methods, once in a process.
+
+    Raises:
+        InterfaceError: A method has other parameters.
+    """
+    # Imported late, because the scheduler's module imports the cache.
+    from sglang.srt.managers.scheduler import Scheduler
+
+    prefetch = UnifiedCacheLinkerWrapper.prefetch
+    offload_node = UnifiedCacheLinkerWrapper._offload_node
+    pause = Scheduler.pause_generation
+
+    def prefetch_request(self: Any, req: Any, *args: Any, **kwargs: Any) -> Any:
+        token = _request.set((self, req))
+        try:
+            return prefetch(self, req, *args, **kwargs)
+        finally:
+            _request.reset(token)
+
+    def save_node(self: Any, node_id: Any, *args: Any, **kwargs: Any) -> Any:
+        token = _node.set((self, node_id))
+        try:
+            return offload_node(self, node_id, *args, **kwargs)
+        finally:
+            _node.reset(token)
+
+    def pause_and_end_transfers(self: Any, recv_req: Any) -> Any:
+        result = pause(self, recv_req)
+        with Guard("SGLang", consequence="may refuse a flush during this pause"):
+            if recv_req.mode == "retract":
+                end_transfers(self.tree_cache)
+        return result
+
+    require_parameters("UnifiedCacheLinkerWrapper.prefetch", prefetch, prefetch_request)
+    require_parameters("UnifiedCacheLinkerWrapper._offload_node", offload_node, save_node)
+    require_parameters("Scheduler.pause_generation", pause, pause_and_end_transfers)
+    UnifiedCacheLinkerWrapper.prefetch = wraps(prefetch)(prefetch_request)
+    UnifiedCacheLinkerWrapper._offload_node = wraps(offload_node)(save_node)
+    Scheduler.pause_generation = wraps(pause)(pause_and_end_transfers)
+
+
+def end_transfers(tree: Any) -> None:
+    """Discards the loads of a radix tree, and waits until its saves have copied their pages. Neither waits for the store.
+
+    All ranks have the same transfers and collect them with collectives, so all leave the loop together.
+    """
+    wrapper = tree.linker
+    for request in list(wrapper.prefetches):
+        wrapper.release_request(request)
+    while wrapper.prefetches or wrapper.pending_offloads:
+        time.sleep(POLL_SECONDS)
+        tree.check_hicache_events()
