@@ -72,6 +72,7 @@ WINDOW_MODELS: dict[str, tuple[dict[str, Layer], int]] = {
     "DeepSeek-V4": (deepseek_v4_layers([0, 0, 4, 128]), 1),
 }
 OTHER_MODELS: dict[str, tuple[dict[str, Layer], int]] = {
+    "two groups in segments": ({name: attention() for name in "abcd"} | {name: attention(window=100) for name in "ef"}, 2),
     "only a window": ({"a": attention(window=300)}, 2),
     "window and states": ({"a": attention(), "b": attention(window=100), "c": STATE}, 2),
 }

@@ -7,12 +7,16 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+import test_segments
+import torch
 from configuration import first_attended, spec_of
 from nodes import until
 from test_segments import MODELS, PAGE_TOKENS, SEGMENT_TOKENS, WINDOW_MODELS, Engine, engine, prompt
 from vllm.v1.request import Request, RequestStatus
 
 from hearth.engine.device.loader import SegmentLoader
+from hearth.engine.device.worker_transfers import StagingSizes
+from hearth.engine.settings import DeviceSettings
 from hearth.vllm import internals
 from hearth.vllm.connector import caches
 from hearth.vllm.connector.scheduling.checkpoint_queue import CheckpointQueue, is_branch
@@ -166,6 +170,31 @@ def test_a_piece_of_the_layers_that_vanishes_before_its_load_is_computed(engine:
     ours.serve([3])
     before_next_load(ours, lambda: client.remove(keys[2:3]))
     assert (ours.serve(tokens), ours.used_pages) == (loaded, 0)
+
+
+@pytest.mark.parametrize(("model", "loaded"), [("sliding window", 896), ("two groups in segments", 0)])
+def test_engines_with_other_allocations_share_only_equal_bytes(engine: MakeEngine, monkeypatch, model: str, loaded: int):
+    """INV-SAME. vLLM's extensible cache has an allocation for each layer, and settings for the size of the cache turn it off."""
+    tokens, allocate = prompt(900), test_segments.allocate_kv_cache
+    engine(model, ranks=1).serve(tokens)
+
+    def allocate_each_layer(*arguments: Any) -> dict[str, torch.Tensor]:
+        # Layers of different groups have the same memory.
+        memories: dict[int, torch.Tensor] = {}
+        layers = {}
+        for name, view in allocate(*arguments).items():
+            memory = memories.setdefault(view.storage_offset(), torch.zeros(len(view) * view.stride(0), dtype=view.dtype))
+            layers[name] = memory.as_strided(view.shape, view.stride())
+        return layers
+
+    monkeypatch.setattr(test_segments, "allocate_kv_cache", allocate_each_layer)
+    assert [engine(model, ranks=1).serve(tokens) for _ in range(2)] == [loaded, 896]
+
+
+@pytest.mark.parametrize("part_mib", [[32] + 24 * [64], [12] + 36 * [32]], ids=["Olmo 3 7B", "Llama 4"])
+def test_the_largest_checkpoints_on_one_gpu_fit_into_the_default_staging_memory(part_mib: list[int]):
+    sizes = StagingSizes.of_parts(DeviceSettings("127.0.0.1:1"), [size << 20 for size in part_mib])
+    assert sizes.save_bytes >= sum(part_mib) << 20
 
 
 def test_an_unknown_kind_of_cache_is_served_without_the_store(engine: MakeEngine, monkeypatch, caplog):

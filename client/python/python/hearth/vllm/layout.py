@@ -92,16 +92,18 @@ def worker_registration(
     shapes: list[list[Any]],
     device: torch.device,
     *,
+    order: str,
     windows: list[Window],
     has_states: bool,
 ) -> WorkerRegistration:
     """Returns the registration of this worker with its layout and rank. `shapes` describe the page of each layer, by group.
-    `windows` are those of the groups in checkpoints.
+    `order` is a digest of the order of the bytes in its parts. `windows` are those of the groups in checkpoints.
     """
     ranks = ranks_of_worker(config)
     traits = engine_traits(config, settings) | {
         "tokens of a block": str(block_tokens),
         "layers": "; ".join(", ".join(f"{len(list(alike))} of {shape}" for shape, alike in groupby(each)) for each in shapes),
+        "order of the layers in memory": f"digest {order}",
         "attention": _attention(config, device),
     }
     if windows:

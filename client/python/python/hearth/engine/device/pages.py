@@ -57,21 +57,26 @@ class CacheAllocation:
 class CachePages:
     """The layers of a worker that are stored together. A block has each of their pages in the order of its memory.
 
-    vLLM allocates all layers as one buffer, so one indexed copy serves all layers, groups and requests. Layers in separate
-    allocations take one for each. All operations are queued in the current stream.
+    One indexed copy serves all layers, groups and requests in an allocation. An engine has one allocation for all layers, or
+    one for each. All operations are queued in the current stream.
     """
 
     def __init__(self, groups: list[list[torch.Tensor]], pages_per_block: list[int]) -> None:
         """`groups` are the caches of the layers. *Shape* of each: pages, and the content of a page."""
         self._pages_per_block = pages_per_block
-        # A dictionary without values is a set with an order. Layers that share their cache are stored once.
-        allocations: dict[int, tuple[torch.UntypedStorage, dict[PageRun, None]]] = {}
+        # The runs in each allocation, each with the position of its layer in its group. A shared cache is stored once.
+        allocations: dict[int, tuple[torch.UntypedStorage, dict[PageRun, int]]] = {}
         for group, caches in enumerate(groups):
             first = sum(pages_per_block[:group])
             for column in range(first, first + pages_per_block[group]):
-                for cache in caches:
+                for layer, cache in enumerate(caches):
                     storage, self.device = cache.untyped_storage(), cache.device
-                    allocations.setdefault(storage.data_ptr(), (storage, {}))[1].update(dict.fromkeys(_runs(cache, column)))
+                    _, layers_by_run = allocations.setdefault(storage.data_ptr(), (storage, {}))
+                    for run in _runs(cache, column):
+                        layers_by_run.setdefault(run, layer)
+        self.order = [(run.column, layer, run.size) for _, runs in allocations.values() for run, layer in runs.items()]
+        """The page, the layer and the size of each run of bytes in a block. The order depends on which layers the engine has
+        allocated together, so a layout must include it (INV-SAME)."""
         unit_bytes = gcd(*(gcd(run.offset, run.stride, run.size) for _, runs in allocations.values() for run in runs))
         self._runs = [(storage, list(runs)) for storage, runs in allocations.values()]
         self._on_gpu: GpuCache | None = None

@@ -54,7 +54,12 @@ class StagingSizes:
             )
         half_bytes = _half_of_staging(settings)
         least_bytes = pinned_size(sum(count_units(size) * UNIT_BYTES for size in part_sizes))
-        if min(half_bytes, SAVE_BYTES_MAX) < least_bytes:
+        if least_bytes > SAVE_BYTES_MAX:
+            raise ConfigError(
+                f"a segment and a checkpoint of this model have {sum(part_sizes)} bytes in a worker, but the limit is "
+                f"{SAVE_BYTES_MAX}; use more tensor parallel ranks"
+            )
+        if half_bytes < least_bytes:
             raise ConfigError(
                 f"staging_bytes is {settings.staging_bytes}, but a worker needs {2 * least_bytes} to load and to save one "
                 "segment and one checkpoint of this model; increase it"

@@ -56,12 +56,13 @@ class DevicePool:
         shapes = [(tuple(layer.shape[1:]), str(layer.dtype), memory_order(layer)) for layer in layers]
         is_latent = type(pool) is not MHATokenToKVPool
         rank_count = get_parallel().attn_tp_size
+        pages = CachePages([layers], [1])
         return cls(
-            pages=CachePages([layers], [1]),
+            pages=pages,
             page_count=page_count,
             page_tokens=params.page_size,
             dtype=str(pool.dtype),
-            arrangement=f"{type(pool).__name__}, {shapes}",
+            arrangement=f"{type(pool).__name__}, {shapes}, {pages.order}",
             is_latent=is_latent,
             rank=get_parallel().attn_tp_rank,
             rank_count=rank_count,

@@ -17,6 +17,7 @@ from ...engine.device.pages import CachePages, memory_order
 from ...engine.device.transfer import SEGMENT_GROUPS, CacheId, PlannedLoad, SegmentTransfer, StoredPart, WorkerPart
 from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers, pinned_size
 from ...engine.segments import count_segment_blocks
+from ...engine.weights import digest_of
 from ..internals import has_all_pages, window_of
 from ..layout import WorkerRegistration, engine_id_of, worker_registration
 from ..settings import Settings
@@ -74,6 +75,7 @@ class Worker:
             groups.block_tokens,
             shapes,
             device,
+            order=digest_of([pages.order for pages in caches.values()]),
             windows=list(groups.windows.values()),
             has_states=bool(groups.states),
         )
