@@ -30,14 +30,20 @@ DYNAMO_DIR := $(CACHE_DIR)/dynamo
 # All engines use the packages of vLLM's environment, and one cache of their bytecode.
 KEEP_BYTECODE := env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(VLLM_DIR)/pycache"
 VLLM_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) "$(VLLM_DIR)/venv/bin/python" -m pytest
+# Two releases would replace each other's entries in vLLM's cache of models.
+VLLM_NEWEST_PYTHON = $(KEEP_BYTECODE) VLLM_CACHE_ROOT="$(VLLM_NEWEST_DIR)/cache" "$(VLLM_NEWEST_DIR)/venv/bin/python"
+VLLM_NEWEST_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(VLLM_NEWEST_PYTHON) -m pytest
 LMCACHE_TESTS = cd tests/engines/lmcache && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
 	LMCACHE_TRACK_USAGE=false $(KEEP_BYTECODE) "$(LMCACHE_DIR)/venv/bin/python" -m pytest
 
-.PHONY: vllm-environment sglang-environment lmcache-environment
+.PHONY: vllm-environment vllm-newest-environment sglang-environment lmcache-environment
 # Follows python-environment, because a parallel make must not run the package manager twice at once.
 vllm-environment: python-package python-environment
 	@scripts/setup.sh python python-dev vllm
 	tests/engines/vllm/install.sh "$(VLLM_DIR)"
+
+vllm-newest-environment: vllm-environment
+	tests/engines/vllm-newest/install.sh "$(VLLM_NEWEST_DIR)" "$(VLLM_DIR)"
 
 sglang-environment: vllm-environment
 	tests/engines/sglang/install.sh "$(SGLANG_DIR)" "$(VLLM_DIR)"
@@ -54,11 +60,9 @@ test-vllm-adapter: vllm-environment
 	$(VLLM_TESTS) without_engine --ignore without_engine/test_missing_names.py $(PYTEST_FLAGS)
 
 # The newest release computes only on GPUs, so only the tests without an engine can run. Of the GPU transport, only the
-# plugin depends on the release. Two releases would replace each other's entries in vLLM's cache of models.
-test-vllm-newest: vllm-environment
-	tests/engines/vllm-newest/install.sh "$(VLLM_NEWEST_DIR)" "$(VLLM_DIR)"
-	cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) VLLM_CACHE_ROOT="$(VLLM_NEWEST_DIR)/cache" \
-		"$(VLLM_NEWEST_DIR)/venv/bin/python" -m pytest without_engine -k "not test_gpu_transport or plugin" $(PYTEST_FLAGS)
+# plugin depends on the release.
+test-vllm-newest: vllm-newest-environment
+	$(VLLM_NEWEST_TESTS) without_engine -k "not test_gpu_transport or plugin" $(PYTEST_FLAGS)
 
 # Tests SGLang's cache and its controller. SGLang compiles a module for this in the first run.
 test-sglang: sglang-environment
@@ -93,12 +97,12 @@ test-soak: vllm-environment
 	export SOAK_SECONDS=$(or $(SOAK_SECONDS),3600) && $(VLLM_TESTS) test_faults.py -k soak -s -o faulthandler_timeout=0
 
 # Runs the connector on a model of a host with eight GPUs (docs/internals/gpu-host-model.md).
-test-gpu-host: vllm-environment
-	$(VLLM_TESTS) gpu_host $(PYTEST_FLAGS)
+test-gpu-host: vllm-newest-environment
+	$(VLLM_NEWEST_TESTS) gpu_host $(PYTEST_FLAGS)
 
 # Prints the figures of that model. MODEL_FLAGS="--model Llama-70B decode" selects some.
-gpu-host-figures: vllm-environment
-	cd tests/engines/vllm && $(PYTHON_TEST_ENV):../../../client/python/tests "$(VLLM_DIR)/venv/bin/python" -m gpu_host $(MODEL_FLAGS)
+gpu-host-figures: vllm-newest-environment
+	cd tests/engines/vllm && $(PYTHON_TEST_ENV):../../../client/python/tests $(VLLM_NEWEST_PYTHON) -m gpu_host $(MODEL_FLAGS)
 
 # Runs up to four SGLang servers under a shim for the parts that need a GPU (cpu_shim.py). Each takes about 2.5 GiB of memory.
 test-sglang-server: sglang-environment

@@ -1,4 +1,4 @@
-"""A model of a host with eight GPUs, on which vLLM's scheduler, the connector and CUDA PyTorch run in virtual time.
+"""A model of a host with eight GPUs, on which the newest vLLM's scheduler, the connector and CUDA PyTorch run in virtual time.
 
 No GPU is involved: the figures follow from the code under test and from these assumptions.
 
@@ -15,8 +15,8 @@ import json
 import os
 import subprocess
 import sys
-import sysconfig
 from collections.abc import Sequence
+from importlib.metadata import distribution
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
@@ -66,7 +66,8 @@ def _build_runtime(folder: Path) -> Path:
     """Compiles the model of the CUDA runtime. It has the name of the driver, which PyTorch also opens."""
     (folder / "crt").mkdir()
     (folder / "crt/host_defines.h").write_text(HOST_DEFINES)
-    library, headers = folder / "libcuda.so.1", Path(sysconfig.get_path("platlib"), "nvidia/cu13/include")
+    library = folder / "libcuda.so.1"
+    headers = distribution("nvidia-cuda-runtime").locate_file("nvidia/cu13/include")
     options = "-O2", "-Wall", "-shared", "-fPIC", f"-Wl,-soname,{library.name}", f"-I{folder}", f"-isystem{headers}"
     subprocess.run(["cc", *options, HERE / "cuda_runtime.c", "-o", library, "-lm"], check=True)
     return library

@@ -19,23 +19,22 @@ import numpy as np
 import torch
 from runner import Runner
 from vllm import SamplingParams
-from vllm.config import VllmConfig
 from vllm.distributed import parallel_state
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole
 from vllm.platforms import current_platform
 from vllm.utils.hashing import sha256
-from vllm.v1.core.kv_cache_utils import generate_scheduler_kv_cache_config, get_request_block_hasher, init_none_hash
+from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.output import SchedulerOutput
-from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.utils import allocate_kv_cache
 
 from .clock import RANKS, clock, contexts, now, runtime
+from .shapes import EngineConfig
 
 DECODE_SECONDS = 0.025
 """The least duration of a forward pass."""
@@ -53,6 +52,7 @@ WAIT_SECONDS_MAX = 300
 class Step:
     """A step of the engine, which the scheduler shares with the workers."""
 
+    index: int
     plan: SchedulerOutput
     metadata: bytes
     sampled: list[list[int]]
@@ -65,14 +65,17 @@ class Step:
 class Engine:
     """An engine with asynchronous scheduling. Its records have virtual times, and the names of requests as keys."""
 
-    def __init__(self, config: VllmConfig, cache: KVCacheConfig) -> None:
+    def __init__(self, config: EngineConfig, *, has_drafter: bool = False) -> None:
+        """A drafter changes the order in which the workers call the connector. It takes no time and proposes no tokens."""
         self.computed_tokens: dict[str, int] = defaultdict(int)
         self.load_ended_at: dict[str, float] = {}
         self.first_token_at: dict[str, float] = {}
         self.step_count = 0
         self.connector_seconds: dict[int, list[float]] = defaultdict(lambda: [0.0] * (RANKS + 1))
         """The time in calls of the connector, by step and process."""
-        self._config, self._cache = config, cache
+        self._config = config
+        self._has_drafter = has_drafter
+        cache = config.scheduler_cache
         ctypes.memset(contexts, 0, ctypes.sizeof(contexts))
         current_platform.is_pin_memory_available = lambda: True
         parallel_state._TP, parallel_state._PP = TensorParallelGroup(), SimpleNamespace(rank_in_group=0, world_size=1)
@@ -82,10 +85,10 @@ class Engine:
         self._inboxes: list[deque[Step | None]] = [deque() for _ in range(RANKS)]
         self._workers = [clock.spawn(partial(self._run_worker, rank), rank) for rank in range(RANKS)]
         self.scheduler = AsyncScheduler(
-            config,
-            generate_scheduler_kv_cache_config([cache]),
-            StructuredOutputManager(config),
-            block_size=lcm(*(group.kv_cache_spec.block_size for group in cache.kv_cache_groups)),
+            config.vllm,
+            cache,
+            StructuredOutputManager(config.vllm),
+            block_size=lcm(*(group.block_size for group in cache.kv_cache_groups)),
             hash_block_size=cache.hash_block_size,
         )
         self.scheduler.connector = TimedConnector(self.scheduler.connector, lambda: self._timed(self.step_count))
@@ -141,7 +144,7 @@ class Engine:
                 self.computed_tokens[name] += tokens
         with self._timed(self.step_count):
             metadata = pickle.dumps(plan.kv_connector_metadata)
-        self._steps.append(Step(plan, metadata, sampled, max(DECODE_SECONDS, seconds) if sampled else 0))
+        self._steps.append(Step(self.step_count, plan, metadata, sampled, max(DECODE_SECONDS, seconds) if sampled else 0))
         self.step_count += 1
         for inbox in self._inboxes:
             inbox.append(self._steps[-1])
@@ -155,8 +158,7 @@ class Engine:
         clock.wait(lambda: len(step.outputs) == RANKS)
         clock.sleep(step.ends_at - now())
         names = list(step.plan.num_scheduled_tokens)
-        indices = {name: index for index, name in enumerate(names)}
-        output_with = partial(ModelRunnerOutput, names, indices, step.sampled)
+        output_with = partial(ModelRunnerOutput, names, step.sampled)
         output = self._aggregator.aggregate([output_with(kv_connector_output=step.outputs[rank]) for rank in range(RANKS)])
         self.load_ended_at.update(dict.fromkeys(output.kv_connector_output.finished_recving or (), now()))
         for name, tokens in zip(names, step.sampled, strict=True):
@@ -166,28 +168,22 @@ class Engine:
 
     def _run_worker(self, rank: int) -> None:
         torch.accelerator.set_device_index(rank)
-        connector = KVConnectorFactory.create_connector(self._config, KVConnectorRole.WORKER, self._cache)
-        layout = self._config.cache_config.get_resolved_kv_cache_layout()
-        runner = Runner(self._config, self._cache, connector, allocate_kv_cache(self._cache, torch.device("cuda", rank), layout))
-        inbox, index = self._inboxes[rank], 0
+        config, cache = self._config.vllm, self._config.worker_cache
+        connector = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache)
+        tensors = allocate_kv_cache(cache, torch.device("cuda", rank), config.cache_config.get_resolved_kv_cache_layout())
+        index = 0
+        runner = Runner(config, cache, TimedConnector(connector, lambda: self._timed(index)), tensors)
+        inbox = self._inboxes[rank]
         while clock.wait(inbox.__len__) and (step := inbox.popleft()):
-            self._execute(runner, step, index, rank)
-            index += 1
+            index = step.index
+            self._execute(runner, step, rank)
         connector.shutdown()
 
-    def _execute(self, runner: Runner, step: Step, index: int, rank: int) -> None:
+    def _execute(self, runner: Runner, step: Step, rank: int) -> None:
         plan = copy(step.plan)
-        with self._timed(index):
+        with self._timed(step.index):
             plan.kv_connector_metadata = pickle.loads(step.metadata)
-            runner.before_forward(plan)
-        if step.forward_seconds:
-            clock.sleep(PREPARE_SECONDS)
-            step.prepared_ranks += 1
-            if step.prepared_ranks == RANKS:
-                runtime.model_forward(step.forward_seconds)
-            clock.wait(lambda: step.prepared_ranks == RANKS)
-        with self._timed(index):
-            step.outputs[rank] = runner.after_forward(plan)
+        step.outputs[rank] = runner.execute(plan, RankModel(step, self._has_drafter))
         # vLLM samples the tokens after the connector's work in the compute stream.
         step.ends_at = max(step.ends_at, now(), runtime.model_compute_idle_at(rank) if step.forward_seconds else 0)
 
@@ -197,6 +193,28 @@ class Engine:
             began = now()
             yield
             self.connector_seconds[step][clock.running.process] += now() - began
+
+
+@dataclass
+class RankModel:
+    """The work of one rank in a step, which `Runner` starts between its calls of the connector."""
+
+    step: Step
+    has_drafter: bool
+
+    def prepare_pages(self, plan: SchedulerOutput) -> None:
+        pass
+
+    def forward(self, plan: SchedulerOutput) -> None:
+        step = self.step
+        clock.sleep(PREPARE_SECONDS)
+        step.prepared_ranks += 1
+        if step.prepared_ranks == RANKS:
+            runtime.model_forward(step.forward_seconds)
+        clock.wait(lambda: step.prepared_ranks == RANKS)
+
+    def draft(self, plan: SchedulerOutput) -> None:
+        pass
 
 
 class TensorParallelGroup:
@@ -210,7 +228,7 @@ class TensorParallelGroup:
 
 
 class TimedConnector:
-    """The scheduler's connector, with each call inside the context that `timed` returns."""
+    """A connector, with each call inside the context that `timed` returns."""
 
     def __init__(self, connector: KVConnectorBase_V1, timed: Callable[[], Any]) -> None:
         self._connector, self._timed = connector, timed

@@ -200,7 +200,7 @@ class Scenarios:
         """Runs an engine that has computed a prompt, from which the connector knows its speed."""
         gc.collect()
         use_store(store)
-        engine = Engine(*self._shape.configure(self._folder, role))
+        engine = Engine(self._shape.configure(self._folder, role))
         engine.answer(engine.add(f"first prompt {next(self._engine_ids)}", 20_000))
         _begin_measurement(engine)
         yield engine

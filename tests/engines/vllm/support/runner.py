@@ -1,6 +1,6 @@
 """The part of vLLM's second model runner that calls the connector. Tests use it so that their order of calls is the real one."""
 
-from typing import Any
+from typing import Any, Protocol
 from unittest.mock import patch
 
 import torch
@@ -14,8 +14,23 @@ from vllm.v1.worker.gpu import kv_connector
 from hearth.vllm.internals import HAS_GROUP_MANAGERS
 
 
+class Model(Protocol):
+    """The work of a step that reads or writes the cache of one worker."""
+
+    has_drafter: bool
+
+    def prepare_pages(self, plan: SchedulerOutput) -> None:
+        """Zeroes the new pages, and copies shared pages that a request continues. A step without tokens does this too."""
+
+    def forward(self, plan: SchedulerOutput) -> None:
+        """Computes the tokens of the step."""
+
+    def draft(self, plan: SchedulerOutput) -> None:
+        """Computes the layers of the draft model. Only a model with a drafter needs this method."""
+
+
 class Runner:
-    """Calls the connector of one worker before and after each forward pass."""
+    """Executes the steps of one worker. *Source*: `execute_model` and `sample_tokens` in `v1/worker/gpu/model_runner.py`."""
 
     def __init__(
         self, config: VllmConfig, cache: KVCacheConfig, connector: KVConnectorBase_V1, tensors: dict[str, torch.Tensor]
@@ -25,13 +40,23 @@ class Runner:
         with patch.object(kv_connector, "get_kv_transfer_group", lambda: connector):
             self._calls = kv_connector.ActiveKVConnector(*arguments)
 
-    def before_forward(self, plan: SchedulerOutput) -> None:
-        """Begins a step, which may have no tokens."""
+    def execute(self, plan: SchedulerOutput, model: Model) -> KVConnectorOutput:
+        """Executes a step, and returns the output of the connector. A drafter needs the newest release."""
+        # Earlier releases do this in `pre_forward`.
         if HAS_GROUP_MANAGERS:
             self._calls.handle_preemptions(plan)
-        self._calls.pre_forward(plan)
+        model.prepare_pages(plan)
+        if not plan.total_num_scheduled_tokens:
+            return self._calls.no_forward(plan).kv_connector_output or KVConnectorOutput()
 
-    def after_forward(self, plan: SchedulerOutput) -> KVConnectorOutput:
-        """Ends a step, and returns the output of the connector."""
+        self._calls.pre_forward(plan)
+        model.forward(plan)
         self._calls.finish_forward()
-        return self._calls.post_forward(plan.finished_req_ids)
+        if not model.has_drafter:
+            return self._calls.post_forward(plan.finished_req_ids)
+
+        # The connector reports before it saves, so its output does not include the saves of this step.
+        output = self._calls.post_forward(plan.finished_req_ids, defer_finalize=True)
+        model.draft(plan)
+        self._calls.finalize_step()
+        return output

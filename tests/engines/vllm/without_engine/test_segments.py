@@ -7,6 +7,7 @@ import random
 import time
 import zlib
 from collections.abc import Callable, Iterator
+from functools import partial
 from math import gcd, lcm
 from pathlib import Path
 from types import SimpleNamespace
@@ -38,6 +39,7 @@ from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.utils.hashing import sha256_cbor
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
+from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
@@ -182,12 +184,12 @@ class Engine:
         sampled = [[5] * (request.num_computed_tokens >= request.num_tokens) for request in requests]
         self.computed_tokens += output.total_num_scheduled_tokens
         for rank, runner in enumerate(self._runners):
-            runner.before_forward(output)
-            for request in requests:
-                self._compute(rank, request, request.num_computed_tokens - output.num_scheduled_tokens[request.request_id])
             if rank in self.dead_ranks:
                 self.workers[rank].wait_for_save = lambda: None
-            report = runner.after_forward(output)
+            model = SimpleNamespace(
+                has_drafter=False, prepare_pages=partial(self._zero_pages, rank), forward=partial(self._forward, rank)
+            )
+            report = runner.execute(output, model)
             stats, report.kv_connector_stats = report.kv_connector_stats, None
             for name, count in getattr(stats, "data", {}).items():
                 self.counters[name] = self.counters.get(name, 0) + count
@@ -195,6 +197,16 @@ class Engine:
             indices = {} if HAS_GROUP_MANAGERS else {"req_id_to_index": {name: index for index, name in enumerate(names)}}
             outputs.append(ModelRunnerOutput(names, **indices, sampled_token_ids=sampled, kv_connector_output=report))
         self.scheduler.update_from_output(output, self._aggregator.aggregate(outputs))
+
+    def _zero_pages(self, rank: int, output: SchedulerOutput) -> None:
+        for name, cache in self._tensors[rank].items():
+            if output.new_block_ids_to_zero and self._layers[name] is not STATE:
+                cache[output.new_block_ids_to_zero] = 0
+
+    def _forward(self, rank: int, output: SchedulerOutput) -> None:
+        for name, tokens in output.num_scheduled_tokens.items():
+            request = self.scheduler.requests[name]
+            self._compute(rank, request, request.num_computed_tokens - tokens)
 
     def _compute(self, rank: int, request: Request, first: int) -> None:
         """Verifies the pages of the tokens before `first`, and writes those of the scheduled ones."""
