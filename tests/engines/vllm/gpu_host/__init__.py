@@ -3,10 +3,11 @@
 No GPU is involved: the figures follow from the code under test and from these assumptions.
 
 - `cuda_runtime.c`: each GPU has a bus of 50 GB/s in each direction. Kernels take time in their own stream, and do not slow
-  other streams. A stream accepts any number of launches. No bytes move, so other tests check the content of pages.
+  other streams. A stream accepts any number of launches. No bytes move.
 - `clock.py`: each rank has a processor of its own. A launch takes a fixed time, to which the report adds real CPU time.
 - `engine.py`: a decoding step takes 25 ms, and a prompt of 128,000 tokens takes 11 s, for every model.
 - `store.py`: lookups take no time. Gets and puts take none either, or the measured time of the client's copies.
+- `tags.py`: one number stands for the content of each layer's page.
 
 `python -m gpu_host` prints the figures, and `test_limits.py` asserts their limits.
 """

@@ -35,6 +35,7 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 from .clock import RANKS, clock, contexts, now, runtime
 from .shapes import EngineConfig
+from .tags import SAMPLED_TOKEN, PageAccess, PageTables, RankTags
 
 DECODE_SECONDS = 0.025
 """The least duration of a forward pass."""
@@ -57,6 +58,8 @@ class Step:
     metadata: bytes
     sampled: list[list[int]]
     forward_seconds: float
+    accesses: list[PageAccess]
+    """The pages that the step reads and writes, if the engine has tags."""
     prepared_ranks: int = 0
     ends_at: float = 0
     outputs: dict[int, KVConnectorOutput] = field(default_factory=dict)
@@ -65,14 +68,19 @@ class Step:
 class Engine:
     """An engine with asynchronous scheduling. Its records have virtual times, and the names of requests as keys."""
 
-    def __init__(self, config: EngineConfig, *, has_drafter: bool = False) -> None:
-        """A drafter changes the order in which the workers call the connector. It takes no time and proposes no tokens."""
+    def __init__(self, config: EngineConfig, *, has_tags: bool = False, has_drafter: bool = False) -> None:
+        """With `has_tags`, the steps verify their pages. With `has_drafter`, the last layer is that of a draft model, which
+        runs after the workers have collected the connector's output. It takes no time and proposes no tokens.
+        """
         self.computed_tokens: dict[str, int] = defaultdict(int)
         self.load_ended_at: dict[str, float] = {}
         self.first_token_at: dict[str, float] = {}
         self.step_count = 0
         self.connector_seconds: dict[int, list[float]] = defaultdict(lambda: [0.0] * (RANKS + 1))
         """The time in calls of the connector, by step and process."""
+        self.tags: dict[int, RankTags] = {}
+        """The tags of each rank, if the engine has any."""
+        self._tables = PageTables(config.shape, config.worker_cache) if has_tags else None
         self._config = config
         self._has_drafter = has_drafter
         cache = config.scheduler_cache
@@ -138,13 +146,15 @@ class Engine:
         for name, tokens in plan.num_scheduled_tokens.items():
             request = self.scheduler.requests[name]
             end = request.num_computed_tokens
-            sampled.append([5] * (end >= request.num_prompt_tokens))
+            sampled.append([SAMPLED_TOKEN] * (end >= request.num_prompt_tokens))
             if end - tokens < request.num_prompt_tokens:
                 seconds += tokens * (TOKEN_SECONDS + (end - tokens / 2) * PAIR_SECONDS)
                 self.computed_tokens[name] += tokens
         with self._timed(self.step_count):
             metadata = pickle.dumps(plan.kv_connector_metadata)
-        self._steps.append(Step(self.step_count, plan, metadata, sampled, max(DECODE_SECONDS, seconds) if sampled else 0))
+        forward_seconds = max(DECODE_SECONDS, seconds) if sampled else 0
+        accesses = self._tables.add_step(plan) if self._tables else []
+        self._steps.append(Step(self.step_count, plan, metadata, sampled, forward_seconds, accesses))
         self.step_count += 1
         for inbox in self._inboxes:
             inbox.append(self._steps[-1])
@@ -171,6 +181,8 @@ class Engine:
         config, cache = self._config.vllm, self._config.worker_cache
         connector = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache)
         tensors = allocate_kv_cache(cache, torch.device("cuda", rank), config.cache_config.get_resolved_kv_cache_layout())
+        if self._tables:
+            self.tags[rank] = RankTags(self._config.shape, cache, rank, tensors)
         index = 0
         runner = Runner(config, cache, TimedConnector(connector, lambda: self._timed(index)), tensors)
         inbox = self._inboxes[rank]
@@ -183,7 +195,7 @@ class Engine:
         plan = copy(step.plan)
         with self._timed(step.index):
             plan.kv_connector_metadata = pickle.loads(step.metadata)
-        step.outputs[rank] = runner.execute(plan, RankModel(step, self._has_drafter))
+        step.outputs[rank] = runner.execute(plan, RankModel(step, self.tags.get(rank), self._has_drafter))
         # vLLM samples the tokens after the connector's work in the compute stream.
         step.ends_at = max(step.ends_at, now(), runtime.model_compute_idle_at(rank) if step.forward_seconds else 0)
 
@@ -200,10 +212,12 @@ class RankModel:
     """The work of one rank in a step, which `Runner` starts between its calls of the connector."""
 
     step: Step
+    tags: RankTags | None
     has_drafter: bool
 
     def prepare_pages(self, plan: SchedulerOutput) -> None:
-        pass
+        if self.tags:
+            self.tags.prepare_pages(plan)
 
     def forward(self, plan: SchedulerOutput) -> None:
         step = self.step
@@ -212,9 +226,13 @@ class RankModel:
         if step.prepared_ranks == RANKS:
             runtime.model_forward(step.forward_seconds)
         clock.wait(lambda: step.prepared_ranks == RANKS)
+        if self.tags:
+            names = self.tags.layer_names
+            self.tags.compute(step.accesses, names[:-1] if self.has_drafter else names)
 
     def draft(self, plan: SchedulerOutput) -> None:
-        pass
+        if self.tags:
+            self.tags.compute(self.step.accesses, self.tags.layer_names[-1:])
 
 
 class TensorParallelGroup:

@@ -12,7 +12,7 @@ import sys
 import time
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -21,8 +21,9 @@ import numpy as np
 
 from .clock import RANKS, SCHEDULER, clock, contexts, counters, now
 from .engine import Engine
-from .shapes import SHAPES, ModelShape
+from .shapes import SHAPES, STEP_TOKENS, ModelShape
 from .store import GET_BYTES_PER_SECOND, PUT_BYTES_PER_SECOND, Store, use_store
+from .tags import copying_tags
 
 PROMPT_TOKENS = 128_000
 PROMPTS = [f"stored {index}" for index in range(8)]
@@ -32,6 +33,10 @@ BUS_BYTES_PER_SECOND = 50e9
 LOOKUPS = 15
 TURN_TOKENS = 500
 """What the next turn adds to a long prompt."""
+OTHER_PROMPT_TOKENS = 30_000
+"""Length of a prompt that is computed in the same steps as the start of a long one."""
+RANDOM_STEPS_MAX = 1_000
+"""Limit of the steps of random lengths for a long prompt, which needs about 60."""
 SESSION_TURNS, SESSION_FIRST_TOKENS, SESSION_TURN_TOKENS = 20, 20_000, 2_000
 CLIENT_COPIES = {"get_bytes_per_second": GET_BYTES_PER_SECOND, "put_bytes_per_second": PUT_BYTES_PER_SECOND}
 
@@ -100,17 +105,24 @@ class Scenarios:
         yield "launches in the compute stream for a step", max(gpu.compute_launches for gpu in counters) / DECODE_STEPS
         yield from connector_times
 
-    def next_turn(self) -> Figures:
-        """One engine computes a prompt beside other requests, and another engine serves its next turn."""
-        with self._engine(store := Store()) as engine:
-            # Each takes a token of every step, and they end at different times. So the steps of the prompt vary in length.
-            engine.answer(*[engine.add(f"beside {index}", 17, new_tokens=3 + 2 * index) for index in range(13)])
-            engine.answer(engine.add("first turn", PROMPT_TOKENS, session="long"))
-        with self._engine(store) as engine:
-            engine.answer(engine.add("next turn", PROMPT_TOKENS + TURN_TOKENS, session="long"))
-            loaded_tokens = PROMPT_TOKENS + TURN_TOKENS - engine.computed_tokens["next turn"]
+    def next_turn(self, *, has_drafter: bool = False) -> Figures:
+        """One engine computes a prompt beside other requests, and another engine serves its next turn. Both verify pages."""
+        with self._engine(store := Store(), has_tags=True, has_drafter=has_drafter) as first:
+            # These decode during the long prompt, and end at different times.
+            first.answer(*[first.add(f"beside {index}", 17, new_tokens=3 + 8 * index) for index in range(13)])
+            first.add("first turn", PROMPT_TOKENS, session="long")
+            first.add("other prompt", OTHER_PROMPT_TOKENS)
+            step_ends = _answer_in_random_steps(first, "first turn", seed=int(has_drafter))
+            yield "steps of the prompt", len(step_ends)
+            yield "steps that end inside a block", sum(end % self._shape.block_tokens > 0 for end in step_ends)
+        with self._engine(store, has_tags=True, has_drafter=has_drafter) as second:
+            second.answer(second.add("next turn", PROMPT_TOKENS + TURN_TOKENS, session="long"))
+            loaded_tokens = PROMPT_TOKENS + TURN_TOKENS - second.computed_tokens["next turn"]
+            held_bytes = max(1, self._shape.held_bytes(loaded_tokens))
             yield "loaded %", 100 * loaded_tokens / PROMPT_TOKENS
-            yield "fetched / held bytes", counters[0].loaded_bytes / max(1, self._shape.held_bytes(loaded_tokens))
+            yield "fetched / held bytes", counters[0].loaded_bytes / held_bytes
+            yield "verified / held bytes", min(tags.first_read_bytes["next turn"] for tags in second.tags.values()) / held_bytes
+        yield "wrong pages", sum(tags.wrong_pages for tags in [*first.tags.values(), *second.tags.values()])
 
     def session(self) -> Figures:
         """The turns of an agent, before each of which the engine has lost its own cache."""
@@ -196,17 +208,20 @@ class Scenarios:
         return replace(self._store, sizes=dict(self._store.sizes), **speeds)
 
     @contextmanager
-    def _engine(self, store: Store, role: str = "kv_both") -> Iterator[Engine]:
+    def _engine(
+        self, store: Store, role: str = "kv_both", *, has_tags: bool = False, has_drafter: bool = False
+    ) -> Iterator[Engine]:
         """Runs an engine that has computed a prompt, from which the connector knows its speed."""
         gc.collect()
         use_store(store)
-        engine = Engine(self._shape.configure(self._folder, role))
-        engine.answer(engine.add(f"first prompt {next(self._engine_ids)}", 20_000))
-        _begin_measurement(engine)
-        yield engine
-        pairs = ((process, gpu) for process in range(RANKS + 1) for gpu in range(RANKS))
-        self._foreign_contexts |= {(process, gpu) for process, gpu in pairs if process != gpu and contexts[process][gpu]}
-        engine.close()
+        engine = Engine(self._shape.configure(self._folder, role), has_tags=has_tags, has_drafter=has_drafter)
+        with copying_tags(engine.tags) if has_tags else nullcontext():
+            engine.answer(engine.add(f"first prompt {next(self._engine_ids)}", 20_000))
+            _begin_measurement(engine)
+            yield engine
+            pairs = ((process, gpu) for process in range(RANKS + 1) for gpu in range(RANKS))
+            self._foreign_contexts |= {(process, gpu) for process, gpu in pairs if process != gpu and contexts[process][gpu]}
+            engine.close()
 
 
 def _begin_measurement(engine: Engine) -> None:
@@ -220,6 +235,20 @@ def _start_decodes(engine: Engine) -> None:
     """Starts requests whose lengths are spread evenly, so that an equal number completes a segment in each step."""
     engine.answer(*[engine.add(f"decode {index}", 17 + 7 * index, new_tokens=100_000) for index in range(DECODES)])
     _begin_measurement(engine)
+
+
+def _answer_in_random_steps(engine: Engine, name: str, seed: int) -> list[int]:
+    """Computes a prompt in steps of random lengths. Returns the number of its computed tokens after each."""
+    random = np.random.default_rng(seed)
+    step_ends = []
+    while name not in engine.first_token_at:
+        assert len(step_ends) < RANDOM_STEPS_MAX, f"{name} has only {step_ends[-1]} computed tokens"
+        # Most steps are long. The others are about as long as a page, or as a window or a segment.
+        tokens_max = random.choice([16, 512, STEP_TOKENS, STEP_TOKENS])
+        engine.scheduler.scheduler_config.long_prefill_token_threshold = int(random.integers(1, tokens_max, endpoint=True))
+        engine.step()
+        step_ends.append(engine.computed_tokens[name])
+    return sorted(set(step_ends) - {0})
 
 
 def _loaded_percent(engine: Engine, names: list[str]) -> float:
@@ -259,6 +288,7 @@ def main(folder: str, model: str, timing: str, node_addr: str, node_pid: str, *s
         "busy burst with copies": scenarios.burst(is_busy=True, **CLIENT_COPIES),
         "decode": scenarios.decode(),
         "next turn": scenarios.next_turn(),
+        "next turn with a drafter": scenarios.next_turn(has_drafter=True),
         "session": scenarios.session(),
         "group": scenarios.group(),
         "urgent": scenarios.urgent(),

@@ -24,6 +24,7 @@ STEP_TOKENS, REQUESTS_MAX, MODEL_TOKENS_MAX = 8_192, 512, 131_072
 class EngineConfig:
     """The configuration of an engine, and its cache as the scheduler and as a worker knows it."""
 
+    shape: "ModelShape"
     vllm: VllmConfig
     scheduler_cache: KVCacheConfig
     worker_cache: KVCacheConfig
@@ -107,7 +108,7 @@ class ModelShape:
         for cache in of_scheduler, of_worker:
             cache.hash_block_size = hash_tokens
             cache.cache_hit_alignment_tokens = alignment_tokens
-        return EngineConfig(config, of_scheduler, of_worker)
+        return EngineConfig(self, config, of_scheduler, of_worker)
 
 
 def has_state(layer: Layer) -> bool:

@@ -14,10 +14,13 @@ from functools import partial
 from math import inf
 from typing import Any, Self
 
+import numpy as np
+
 from hearth import ClosedError, logs
 from hearth import _hearth as native
 
 from .clock import clock, now
+from .tags import staged_tags
 
 GET_BYTES_PER_SECOND, PUT_BYTES_PER_SECOND = 6e9, 3.9e9
 """The measured speeds at which the client of one rank copies blocks."""
@@ -38,6 +41,16 @@ class Store:
     put_bytes_per_second: float = inf
     sizes: dict[tuple[bytes, bytes, int], int] = field(default_factory=dict)
     """The unscaled size of each entry, by its layout, key and part."""
+    tags: dict[tuple[bytes, bytes, int], np.ndarray] = field(default_factory=dict)
+    """The content of each entry that an engine with tags has stored."""
+
+
+@dataclass(frozen=True)
+class StagingRow:
+    """The buffer of one key. It does not keep the memory alive, because the timer of a cancelled job outlasts its engine."""
+
+    address: int
+    size_bytes: int
 
 
 class Results(list[bool]):
@@ -145,20 +158,27 @@ class StoreClient:
         return self._answer(keys, claim)
 
     def submit_get(self, layout: bytes, dtype: str, keys: Any, buffers: Any, _: object, deadline_ms: int, urgency: str) -> Job:
-        def get(keys: list[bytes], sizes: list[int]) -> Results:
+        def get(keys: list[bytes], rows: list[StagingRow]) -> Results:
+            (part,) = self._parts
+            for key, row in zip(keys, rows, strict=True):
+                if (layout, key, part) in self._store.tags:
+                    staged_tags[row.address] = self._store.tags[layout, key, part]
             if not self._node:
                 return self._look_up(layout, keys)
-            return self._node.submit_get(layout, dtype, keys, _scaled(sizes), None, NODE_DEADLINE_MS, urgency).result()
+            return self._node.submit_get(layout, dtype, keys, _scaled(rows), None, NODE_DEADLINE_MS, urgency).result()
 
         return self._transfer(get, self._store.get_bytes_per_second, keys, buffers, deadline_ms)
 
     def submit_put(self, layout: bytes, dtype: str, keys: Any, buffers: Any, _: object, deadline_ms: int, *options: Any) -> Job:
-        def put(keys: list[bytes], sizes: list[int]) -> Results:
+        def put(keys: list[bytes], rows: list[StagingRow]) -> Results:
             (part,) = self._parts
-            self._store.sizes.update(((layout, key, part), size) for key, size in zip(keys, sizes, strict=True))
+            for key, row in zip(keys, rows, strict=True):
+                self._store.sizes[layout, key, part] = row.size_bytes
+                if row.address in staged_tags:
+                    self._store.tags[layout, key, part] = staged_tags.pop(row.address)
             if not self._node:
                 return Results(["stored"] * len(keys))
-            return self._node.submit_put(layout, dtype, keys, _scaled(sizes), None, NODE_DEADLINE_MS, *options).result()
+            return self._node.submit_put(layout, dtype, keys, _scaled(rows), None, NODE_DEADLINE_MS, *options).result()
 
         return self._transfer(put, self._store.put_bytes_per_second, keys, buffers, deadline_ms)
 
@@ -178,16 +198,17 @@ class StoreClient:
         with clock.counting_cpu(False):
             keys, direction = list(keys), execute.__name__
             job = Job(len(keys))
-            sizes, deadline = [buffer.nbytes for buffer in buffers], now() + deadline_ms / 1_000
-            ends_at = max(now(), self._idle_at[direction]) + sum(sizes) / speed if speed else inf
+            rows = [StagingRow(buffer.ctypes.data, buffer.nbytes) for buffer in buffers]
+            deadline = now() + deadline_ms / 1_000
+            ends_at = max(now(), self._idle_at[direction]) + sum(row.size_bytes for row in rows) / speed if speed else inf
             if speed:
                 self._idle_at[direction] = min(ends_at, deadline)
             if ends_at > deadline:
                 clock.call_at(deadline, job.cancel)
             elif speed == inf:
-                job.end(partial(execute, keys, sizes))
+                job.end(partial(execute, keys, rows))
             else:
-                clock.call_at(ends_at, partial(job.end, partial(execute, keys, sizes)))
+                clock.call_at(ends_at, partial(job.end, partial(execute, keys, rows)))
             return job
 
 
@@ -204,5 +225,5 @@ def use_store(store: Store) -> None:
             vars(module).update({name: value for name, value in replacements.items() if name in vars(module)})
 
 
-def _scaled(sizes: list[int]) -> list[bytearray]:
-    return [bytearray(size // SCALE) for size in sizes]
+def _scaled(rows: list[StagingRow]) -> list[bytearray]:
+    return [bytearray(row.size_bytes // SCALE) for row in rows]

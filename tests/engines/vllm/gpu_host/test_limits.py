@@ -14,6 +14,7 @@ from . import MODELS, WINDOW_MODELS, run_scenarios
 SIZE_SCENARIOS = "fill", "burst", "busy burst", "decode"
 """The scenarios whose results depend on the sizes of a model."""
 POLICY_SCENARIOS = "busy burst with copies", "urgent", "stall", "abort", "node", "group"
+NEXT_TURN_SCENARIOS = "next turn", "next turn with a drafter"
 POLICY_MODELS = "Llama-70B", "Qwen3-Next"
 """One model without states and one with them suffice for the other scenarios."""
 
@@ -24,7 +25,7 @@ all_models, policy_models = pytest.mark.parametrize("model", MODELS), pytest.mar
 def figures(model: str) -> dict[str, dict[str, float]]:
     """Returns the figures of a model by scenario."""
     if model in WINDOW_MODELS:
-        return run_scenarios(model, ["next turn", "session", "group"])
+        return run_scenarios(model, [*NEXT_TURN_SCENARIOS, "session", "group"])
     return run_scenarios(model, [*SIZE_SCENARIOS, *POLICY_SCENARIOS * (model in POLICY_MODELS), "contexts"])
 
 
@@ -97,9 +98,22 @@ def test_a_prompt_is_loaded_from_a_real_node(model: str) -> None:
 
 
 @pytest.mark.parametrize("model", WINDOW_MODELS)
-def test_the_next_turn_loads_its_prompt_and_only_the_last_windows(model: str) -> None:
-    assert figures(model)["next turn"]["loaded %"] >= 99
-    assert figures(model)["next turn"]["fetched / held bytes"] <= 1.2
+@pytest.mark.parametrize("scenario", NEXT_TURN_SCENARIOS)
+def test_the_next_turn_loads_its_prompt_and_only_the_last_windows(model: str, scenario: str) -> None:
+    assert figures(model)[scenario]["steps that end inside a block"] > figures(model)[scenario]["steps of the prompt"] / 2
+    assert figures(model)[scenario]["loaded %"] >= 99
+    assert figures(model)[scenario]["fetched / held bytes"] <= 1.2
+
+
+@pytest.mark.parametrize("model", WINDOW_MODELS)
+@pytest.mark.parametrize("scenario", NEXT_TURN_SCENARIOS)
+def test_every_page_of_the_next_turn_is_right(model: str, scenario: str) -> None:
+    assert figures(model)[scenario]["verified / held bytes"] == 1
+    assert figures(model)[scenario]["wrong pages"] == 0
+
+
+@pytest.mark.parametrize("model", WINDOW_MODELS)
+def test_each_turn_of_a_session_loads_the_previous_one(model: str) -> None:
     assert figures(model)["session"]["loaded %"] >= 99
 
 
