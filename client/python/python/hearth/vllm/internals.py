@@ -195,6 +195,21 @@ def reads_no_store(request: Request) -> bool:
     return request.skip_reading_external_kv if RELEASE >= (0, 34) else request.skip_reading_prefix_cache
 
 
+def computed_tokens_min(cache: KVCacheConfig) -> int:
+    """Returns the number of tokens at the end of a prompt that a load must leave to the engine.
+
+    The last token is always computed, because the next token is predicted from it. A single token runs on the kernels for
+    decoding, which round differently. So vLLM leaves two tokens after a hit in its own cache if layers with a state have to
+    give reproducible results (`VLLM_BATCH_INVARIANT`), but does not apply that limit to connectors.
+    """
+    if RELEASE < (0, 36):
+        return 1
+    for group in cache.prefix_cacheable_group_ids:
+        if has_state(cache, group) and cache.kv_cache_groups[group].manager_config.params.prefill_chunk_alignment > 1:
+            return 2
+    return 1
+
+
 def dropped_blocks(config: VllmConfig) -> int:
     """Returns the number of blocks at the end of a known prompt whose caches in a draft model are not valid. Since 0.35,
     hashes include the tokens that such a model reads ahead.

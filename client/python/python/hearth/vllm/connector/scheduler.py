@@ -24,7 +24,15 @@ from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
 from ...engine.weight_versions import UsedBlocks
 from ..adapters import adapter_of, check_adapter_files, has_adapter
-from ..internals import LazyPageNumbers, dropped_blocks, hash_tokens, hints_of, reads_no_store, returns_routed_experts
+from ..internals import (
+    LazyPageNumbers,
+    computed_tokens_min,
+    dropped_blocks,
+    hash_tokens,
+    hints_of,
+    reads_no_store,
+    returns_routed_experts,
+)
 from ..kv_events import BlockGeometry, StoredBlockEvents
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing, with_weights
 from ..lookup import ChainLookup
@@ -79,6 +87,7 @@ class Scheduler:
         # vLLM decides where it keeps states. Only without them can the connector choose the positions of checkpoints.
         self._chooses_checkpoints = bool(self._groups.windows) and not self._groups.states
         self._dropped_blocks = dropped_blocks(config)
+        self._computed_tokens_min = computed_tokens_min(cache)
         self._hash_tokens = hash_tokens(config, cache) or self._block_tokens
         self._client = Client(settings.addr, tls_dir=settings.tls_dir)
         parallel = config.parallel_config
@@ -134,8 +143,7 @@ class Scheduler:
         first = computed // self._block_tokens
         if self._is_producer and tracked.cached_lookup is None and tracked.save_queue is None:
             self._look_up_cached_blocks(tracked, first)
-        # The last token is always computed, because the next token is predicted from it.
-        last = min((request.num_tokens - 1) // self._block_tokens, self._hashed(request))
+        last = min((request.num_tokens - self._computed_tokens_min) // self._block_tokens, self._hashed(request))
         if first >= last or computed % self._block_tokens:
             return 0
         if tracked.awaited_load and self._shared_loads.has_missed(tracked.awaited_load, tracked, first):
