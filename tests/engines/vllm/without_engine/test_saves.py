@@ -17,6 +17,7 @@ from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.device.staging import UNIT_BYTES, CopyStream, StagingBuffer
 from hearth.engine.device.transfer import CacheId, SegmentTransfer, WorkerPart
 from hearth.vllm import HearthConnector
+from hearth.vllm.connector.connector import StepFailures
 from hearth.vllm.connector.plan import TransferPlan, WorkerReport
 from hearth.vllm.connector.scheduling.save_queue import SaveQueue
 from hearth.vllm.connector.segment_format import SegmentFormat
@@ -54,6 +55,7 @@ def make_connector(saver: SegmentSaver, client: Mock) -> HearthConnector:
     """Returns the connector of a worker that has only a saver."""
     connector, worker = object.__new__(HearthConnector), Worker(Mock(), Mock(kv_cache_groups=[]), Mock(enable_kv_events=False))
     connector._worker = worker
+    connector._failures = StepFailures(Mock(parallel_config=Mock(data_parallel_size=1)))
     worker.registration = REGISTRATION
     worker._transfers = Mock(saver=saver, save_client=client)
     worker._caches = {CacheId(): Mock()}

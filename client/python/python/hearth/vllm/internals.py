@@ -21,7 +21,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec, MLAAttentionS
 from vllm.v1.request import Request, RequestStatus
 
 from ..engine.hints import Envelope, envelope_of
-from ..engine.interface import InterfaceError
+from ..engine.interface import InterfaceError, require_members
 from ..engine.reports.compatibility import report_untested
 from ..engine.segments import Window
 
@@ -239,6 +239,34 @@ def stores_states(config: VllmConfig) -> bool:
 def returns_routed_experts(config: VllmConfig) -> bool:
     """Returns whether answers include the experts of each token. vLLM keeps these only for tokens that it has computed."""
     return bool(config.aux_output_config.enabled)
+
+
+def ignores_failed_experts(config: VllmConfig) -> bool:
+    """Returns whether the calling worker completes a step without the experts of a rank that has failed. vLLM raises an
+    error only when it reads the output of that step.
+
+    Raises:
+        InterfaceError: The worker cannot report such a failure.
+    """
+    if config.parallel_config.data_parallel_size == 1 or not config.model_config.is_moe:
+        return False
+    exchange = _expert_exchange()
+    if not exchange.support_fault_tolerance:
+        return False
+    require_members(type(exchange), "query_fault")
+    return True
+
+
+def have_experts_failed() -> bool:
+    """Returns whether the queued steps lack the experts of a rank. Waits until the device has computed these steps."""
+    return bool(_expert_exchange().query_fault())
+
+
+def _expert_exchange() -> Any:
+    # Only models with experts need this module, whose import is slow.
+    from vllm.model_executor.layers.fused_moe.all2all_utils import get_ep_all2all_manager
+
+    return get_ep_all2all_manager()
 
 
 @dataclass(frozen=True)

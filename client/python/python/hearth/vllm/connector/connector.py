@@ -1,7 +1,9 @@
 """The class `HearthConnector`, of which vLLM creates one instance in the scheduler and one in each worker."""
 
+import sys
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -22,7 +24,7 @@ from vllm.v1.outputs import KVConnectorOutput
 
 from ...engine.interface import Guard, require_members, require_overrides
 from ...errors import ConfigError
-from ..internals import check_release, running_core, stores_states
+from ..internals import check_release, have_experts_failed, ignores_failed_experts, running_core, stores_states
 from ..layout import export_engine_id
 from ..settings import Settings
 from .metrics import HearthPromMetrics, HearthStats, NoPromMetrics
@@ -77,6 +79,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 self._has_neighbours = transfer.kv_connector == "MultiConnector"
                 self._scheduler = Scheduler(vllm_config, kv_cache_config, settings)
             else:
+                self._failures = StepFailures(vllm_config)
                 self._worker = Worker(vllm_config, kv_cache_config, settings)
 
     @staticmethod
@@ -167,6 +170,11 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
             with self._guard:
                 self._worker.register(kv_caches)
 
+    def handle_preemptions(self, kv_connector_metadata: KVConnectorMetadata) -> None:
+        # This is vLLM's first call in each step.
+        if self._worker:
+            self._failures.begin_step()
+
     def bind_connector_metadata(self, connector_metadata: KVConnectorMetadata) -> None:
         # vLLM has queued the zeroing of new pages by now, but not the work of the step.
         super().bind_connector_metadata(connector_metadata)
@@ -187,7 +195,12 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         """Does nothing: with microbatches, a layer is incomplete at this point."""
 
     def wait_for_save(self) -> None:
-        if self._worker:
+        if self._worker is None:
+            return
+        self._failures.end_step()
+        if self._plan.saves and self._failures.may_have_wrong_pages():
+            self._worker.save(replace(self._plan, saves=[]))
+        else:
             self._worker.save(self._plan)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
@@ -219,6 +232,39 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
             export_engine_id(*args, **kwargs)
             return HearthPromMetrics(*args, **kwargs)
         return NoPromMetrics(*args, **kwargs)
+
+
+class StepFailures:
+    """Detects the steps of a worker whose pages must not be saved (INV-SAME).
+
+    A worker continues with its queued steps after one has failed, and these steps read the pages that the failed one has not
+    written. When the scheduler receives the failure, vLLM exits or evicts all of these pages from its own cache.
+    """
+
+    def __init__(self, config: VllmConfig) -> None:
+        self._queued_steps_max = config.max_concurrent_batches
+        self._ignores_failed_experts = ignores_failed_experts(config)
+        self._step = 0
+        self._is_step_complete = True
+        # The first step that the scheduler has certainly planned after it has received the last failure.
+        self._first_safe_step = 0
+
+    def begin_step(self) -> None:
+        """Records the start of a step. The previous step has failed unless it is complete."""
+        if not self._is_step_complete:
+            self._first_safe_step = self._step + self._queued_steps_max
+        self._step += 1
+        self._is_step_complete = False
+
+    def end_step(self) -> None:
+        """Records that all work of a step is queued. vLLM's first model runner also ends a step that raises an error."""
+        self._is_step_complete = sys.exc_info()[0] is None
+
+    def may_have_wrong_pages(self) -> bool:
+        """Returns whether the step that has just ended has failed, or may have read the pages of a failed step."""
+        if not self._is_step_complete or self._step < self._first_safe_step:
+            return True
+        return self._ignores_failed_experts and have_experts_failed()
 
 
 def check_supported(config: VllmConfig, cache: KVCacheConfig) -> None:

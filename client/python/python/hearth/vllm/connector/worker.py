@@ -175,9 +175,6 @@ class Worker:
 
     def save(self, plan: TransferPlan) -> None:
         """Saves the blocks that this step has computed."""
-        if sys.exc_info()[0] is not None:
-            # vLLM ends a step that has failed in the same way as others, but its pages are incomplete.
-            return
         saver = self._transfers.saver
         stored = saver.process_completions()
         if self._settings.enable_kv_events:
