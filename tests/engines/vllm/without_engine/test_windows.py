@@ -3,6 +3,7 @@
 The stand-in for the model verifies every page that a model would read.
 """
 
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -95,6 +96,17 @@ def test_a_prompt_that_branches_between_checkpoints_saves_one_for_the_next(engin
     system = prompt(600)
     loaded = [engine("sliding window").serve(system + prompt(300)) for _ in range(3)]
     assert loaded == [0, 0, 2 * SEGMENT_TOKENS]
+
+
+@pytest.mark.parametrize("model", ["sliding window", "states"])
+def test_an_engine_logs_once_that_stored_tokens_lack_a_checkpoint(engine: MakeEngine, caplog, model: str):
+    first, ours = engine(model, step_tokens=2_000), engine(model)
+    with caplog.at_level(logging.INFO, "hearth"):
+        for _ in range(2):
+            system = prompt(1_100)
+            first.serve(system + prompt(300))
+            assert ours.serve(system + prompt(300)) == 0
+    assert caplog.text.count("Hearth has 1024 tokens of a prompt, but their last checkpoint is after 0") == 1
 
 
 def test_a_prompt_that_branches_late_loads_a_periodic_checkpoint(engine: MakeEngine):

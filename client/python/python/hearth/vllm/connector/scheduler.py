@@ -113,6 +113,7 @@ class Scheduler:
         # Free staging memory of the workers at their last report.
         self._free_blocks = 0
         self._has_reported_released_pages = False
+        self._has_reported_missing_checkpoint = False
         # When a save began that other requests might repeat, by its first key.
         self._recent_saves: dict[bytes, float] = {}
         self._stored_events: StoredBlockEvents | None = None
@@ -200,13 +201,25 @@ class Scheduler:
             lookup.planned_steps = -1
             ends = lookup.ends(self._dropped_blocks)
             end = ends[-1] if ends else lookup.first
-            if self._chooses_checkpoints and is_branch(end, lookup.stored_end(), self._block_tokens):
+            if self._groups.has_checkpoints and is_branch(end, lookup.stored_end(), self._block_tokens):
+                self._report_missing_checkpoint(end, lookup.stored_end())
                 tracked.branch = lookup.stored_end() - self._dropped_blocks
             if self._is_producer and not self._has_turn(tracked, lookup.stored_end() // self._segment_blocks, end, last):
                 return None
             # Load only as much as saves time.
             lookup.chosen_end = self._cost.worthwhile(lookup.first, lookup.tiers(end), ends, time.monotonic())
         return lookup.chosen_end
+
+    def _report_missing_checkpoint(self, end: int, stored_end: int) -> None:
+        if self._has_reported_missing_checkpoint:
+            return
+        self._has_reported_missing_checkpoint = True
+        log.info(
+            "Hearth has %d tokens of a prompt, but their last checkpoint is after %d, so the engine computes the rest. The "
+            "prompt branches between two checkpoints, or one was evicted. This is logged only once",
+            stored_end * self._block_tokens,
+            end * self._block_tokens,
+        )
 
     def _begin_lookup(self, tracked: TrackedRequest, first: int, last: int) -> RequestLookup:
         """Starts the lookup of all parts of the segments that overlap the blocks from `first` to `last`."""
