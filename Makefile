@@ -52,7 +52,7 @@ dist-environment:
 
 # Programs and packages
 
-.PHONY: build gateway wheel dist gpu-bundle
+.PHONY: build gateway kernel wheel dist gpu-bundle
 # Selects packages, because the rest of the workspace enables planted bugs and the simulations.
 build: setup
 	cargo build --release $(CARGO_FLAGS) -p hearth-server -p hearth-cli -p hearth-bench
@@ -61,6 +61,10 @@ build: setup
 # Apart from the others, because its dependencies change their features.
 gateway: setup
 	cargo build --release $(CARGO_FLAGS) -p hearth-gateway
+
+# Compiles the GPU kernel. The result is committed, so that neither a build nor a user needs CUDA's compiler.
+kernel: python-environment
+	ptx="$$("$(PYTHON_DIR)/venv/bin/python" scripts/compile_kernel.py)" && echo "$$ptx" >fabric/src/drivers/cuda/move_block.ptx
 
 # The client alone is built with other features than together with the server. A separate target folder avoids rebuilds.
 wheel: python-environment

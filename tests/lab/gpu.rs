@@ -142,8 +142,8 @@ impl GpuClient {
         EngineBuf::on_gpu(&self.gpu, self.segments[segment].clone()).expect("a segment fits the ring")
     }
 
-    /// Loads a chain until both devices of the node write it into the ring. The driver stops interpreting the kernel, which
-    /// takes emulated processors half a second for each segment.
+    /// Loads a chain until both devices of the node write it into the ring. The driver replaces the kernel by plain
+    /// copies, because emulated processors take long for its checked threads.
     async fn wait_for_both_rails(&self, chain: &Chain) {
         self.driver.use_native_kernel();
         let uses_both = async || {
@@ -173,7 +173,7 @@ lab! {
         let ours = GpuClient::connect(&cluster).await;
         ours.wait_for_both_rails(&chains[0]).await;
 
-        // From here on, the driver interprets the kernel that ships.
+        // From here on, the driver runs the source of the kernel.
         FakeCuda::install();
         let direct_bytes = || ours.gpu.paths().loaded_bytes(GpuPath::GpuDirect);
         let node_registrations = async || metric(&cluster, 0, "hearth_rdma_registrations_total").await;

@@ -12,7 +12,6 @@
 use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use std::os::fd::{IntoRawFd, OwnedFd};
 use std::ptr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -22,9 +21,9 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::DriverFault;
 use crate::device::{
-    CAPTURE_MODE, CONTEXT_IS_DESTROYED, CONTEXT_STACK, Clock, DEVICE_COUNT, Driver, INVALID_DEVICE,
-    INVALID_VALUE, Memory, MemoryKind, NOT_SUPPORTED, OUT_OF_MEMORY, Object, OperationKind, Program,
-    STREAM_CAPTURE_UNSUPPORTED,
+    CAPTURE_MODE, CONTEXT_IS_DESTROYED, CONTEXT_STACK, Clock, DEVICE_COUNT, Driver, GROUP_THREADS,
+    INVALID_DEVICE, INVALID_VALUE, KERNEL_NAME, Memory, MemoryKind, NOT_SUPPORTED, OUT_OF_MEMORY, Object,
+    OperationKind, Parameters, STREAM_CAPTURE_UNSUPPORTED,
 };
 
 /// The context of a device has this number plus that of the device.
@@ -43,17 +42,15 @@ pub unsafe extern "C" fn hearth_fake_cuda_control(name: *const c_char, argument:
     match unsafe { CStr::from_ptr(name) }.to_str().expect("a name is text") {
         "Reset" => {
             driver.faults.clear();
+            driver.unflushed_writes.clear();
             driver.launch_count = 0;
             driver.resume();
         }
         "Seed" => driver.streams.random = argument,
         "ContextReferences" => return driver.context_references.iter().sum(),
         "LaunchCount" => return driver.launch_count,
-        "LastKernel" => {
-            let work = driver.last_kernel.unwrap_or_default();
-            return [work.threads, work.instructions, work.global_loads, work.shared_loads]
-                [argument as usize];
-        }
+        "KernelThreads" => return driver.last_kernel.unwrap_or_default().threads,
+        "KernelLoads" => return driver.last_kernel.unwrap_or_default().global_loads,
         "CpuNanoseconds" => return CPU_NANOSECONDS.load(Ordering::Relaxed),
         "WaitingThreads" => return driver.waiting_threads,
         "Pause" => driver.is_paused = true,
@@ -81,6 +78,17 @@ pub extern "C" fn hearth_fake_cuda_adopt(device: usize, address: u64, len: usize
 pub unsafe extern "C" fn hearth_fake_cuda_write(to: u64, from: *const u8, len: usize) {
     let bytes = unsafe { std::slice::from_raw_parts(from, len) }.to_vec();
     Driver::lock().push(0, 0, OperationKind::Write { to, bytes });
+}
+
+/// Writes to the memory of a device as an RDMA device does.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hearth_fake_cuda_peer_write(to: u64, from: *const u8, len: usize) {
+    let bytes = unsafe { std::slice::from_raw_parts(from, len) }.to_vec();
+    let mut driver = Driver::lock();
+    driver.unflushed_writes.push((to, bytes));
+    if !driver.has(DriverFault::UnorderedPeerWrites) {
+        driver.flush_peer_writes();
+    }
 }
 
 /// Executes a function that needs a context in its thread, with the number of its device. An error is the driver's result.
@@ -153,9 +161,8 @@ fn event_clock(driver: &mut Driver, device: usize, event: usize) -> &mut Clock {
     clock
 }
 
-fn program_of(driver: &mut Driver, device: usize, module: usize) -> Arc<Program> {
-    let Object::Module(program) = driver.object(device, module) else { panic!("the handle is no module") };
-    Arc::clone(program)
+fn check_module(driver: &mut Driver, device: usize, module: usize) {
+    assert!(matches!(driver.object(device, module), Object::Module), "the handle is no module");
 }
 
 #[unsafe(no_mangle)]
@@ -191,9 +198,16 @@ pub extern "C" fn cuDeviceGetPCIBusId(_: *mut c_char, _: c_int, _: c_int) -> u32
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuDeviceGetAttribute(value: *mut c_int, attribute: c_int, _: c_int) -> u32 {
     const READ_ONLY_HOST_REGISTER_SUPPORTED: c_int = 113;
-    let is_missing =
-        attribute == READ_ONLY_HOST_REGISTER_SUPPORTED && Driver::lock().has(DriverFault::NoReadOnlyPins);
-    unsafe { value.write(c_int::from(!is_missing)) };
+    const GPU_DIRECT_RDMA_WRITES_ORDERING: c_int = 118;
+    const ORDERED_FOR_OWNER: c_int = 100;
+    let driver = Driver::lock();
+    let answer = match attribute {
+        READ_ONLY_HOST_REGISTER_SUPPORTED => c_int::from(!driver.has(DriverFault::NoReadOnlyPins)),
+        GPU_DIRECT_RDMA_WRITES_ORDERING if driver.has(DriverFault::UnorderedPeerWrites) => 0,
+        GPU_DIRECT_RDMA_WRITES_ORDERING => ORDERED_FOR_OWNER,
+        _ => 1,
+    };
+    unsafe { value.write(answer) };
     0
 }
 
@@ -317,6 +331,14 @@ pub unsafe extern "C" fn cuMemGetHandleForAddressRange(
 }
 
 #[unsafe(no_mangle)]
+pub extern "C" fn cuFlushGPUDirectRDMAWrites(_: c_uint, _: c_uint) -> u32 {
+    in_context(|driver, _| {
+        driver.flush_peer_writes();
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
 pub extern "C" fn cuMemHostRegister_v2(address: u64, len: usize, flags: c_uint) -> u32 {
     in_context(|driver, device| {
         const READ_ONLY: c_uint = 8;
@@ -352,7 +374,11 @@ pub unsafe extern "C" fn cuMemHostGetDevicePointer_v2(to: *mut u64, address: u64
 pub unsafe extern "C" fn cuModuleLoadData(module: *mut usize, text: *const c_char) -> u32 {
     in_context(|driver, device| {
         let text = unsafe { CStr::from_ptr(text) }.to_str().expect("a program is text");
-        unsafe { module.write(driver.add_object(device, Object::Module(Arc::new(Program::parse(text))))) };
+        assert!(
+            text.contains(&format!(".entry {}(", KERNEL_NAME.to_string_lossy())),
+            "the program has the kernel"
+        );
+        unsafe { module.write(driver.add_object(device, Object::Module)) };
         Ok(())
     })
 }
@@ -360,10 +386,8 @@ pub unsafe extern "C" fn cuModuleLoadData(module: *mut usize, text: *const c_cha
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuModuleGetFunction(to: *mut usize, module: usize, name: *const c_char) -> u32 {
     in_context(|driver, device| {
-        assert_eq!(
-            program_of(driver, device, module).name.as_bytes(),
-            unsafe { CStr::from_ptr(name) }.to_bytes()
-        );
+        check_module(driver, device, module);
+        assert_eq!(unsafe { CStr::from_ptr(name) }, KERNEL_NAME);
         unsafe { to.write(module) };
         Ok(())
     })
@@ -385,22 +409,15 @@ pub unsafe extern "C" fn cuLaunchKernel(
     _: c_uint,
     _: c_uint,
     stream: usize,
-    given: *const *const u8,
+    given: *const *const Parameters,
     _: *const c_void,
 ) -> u32 {
     in_context(|driver, device| {
-        let program = program_of(driver, device, function);
-        let read = |(index, (_, len)): (usize, &(u8, usize))| {
-            let from = unsafe { given.wrapping_add(index).read() };
-            if *len == 8 {
-                unsafe { from.cast::<u64>().read() }
-            } else {
-                unsafe { from.cast::<u32>().read() }.into()
-            }
-        };
-        let parameters = program.parameters.iter().enumerate().map(read).collect();
+        check_module(driver, device, function);
+        assert_eq!(threads, GROUP_THREADS);
+        let parameters = unsafe { given.read().read() };
         driver.launch_count += 1;
-        driver.push(device, stream, OperationKind::Run { program, groups, threads, parameters });
+        driver.push(device, stream, OperationKind::Run { groups, parameters });
         Ok(())
     })
 }

@@ -3,7 +3,7 @@
 //!
 //! It has eight devices, whose memory is shared memory of the host, so that a software RDMA device can write there. Copies
 //! and kernels run when a thread waits for them and not before, in a seeded order among the streams
-//! (`device/streams.rs`). It interprets the text of kernels (`device/program.rs`). If a call violates a condition of the
+//! (`device/streams.rs`). It runs the source of the fabric's kernel on the CPU (`device/kernel.rs`). If a call violates a condition of the
 //! real driver, or two streams access memory without an order between them, the process ends with the reason.
 //!
 //! This crate is for tests only. It shows nothing about speed, or about how a real driver treats pinned memory.
@@ -42,6 +42,8 @@ pub enum DriverFault {
     KernelMisplaces,
     /// The next copy of at least 64 KiB flips a bit.
     FlippedBit,
+    /// The devices see the writes of an RDMA device only after a flush, and report that.
+    UnorderedPeerWrites,
 }
 
 /// The work of the busiest thread of a kernel, and the number of its threads.
@@ -49,12 +51,8 @@ pub enum DriverFault {
 pub struct KernelWork {
     /// Threads of the launch.
     pub threads: u64,
-    /// Instructions, including the loads.
-    pub instructions: u64,
     /// Loads from the memory of the device.
     pub global_loads: u64,
-    /// Loads from the memory of the thread's group.
-    pub shared_loads: u64,
 }
 
 /// The fake driver of this process.
@@ -92,7 +90,7 @@ impl FakeCuda {
         self.control(&format!("{fault:?}"), 0);
     }
 
-    /// Replaces the interpreter of the kernel by code of the CPU that verifies nothing, until the next installation.
+    /// Replaces the kernel by plain copies that verify nothing, until the next installation.
     pub fn use_native_kernel(&self) {
         self.control(NATIVE_KERNEL, 0);
     }
@@ -109,9 +107,7 @@ impl FakeCuda {
 
     /// Returns the work of the last kernel that has run.
     pub fn last_kernel(&self) -> KernelWork {
-        let [threads, instructions, global_loads, shared_loads] =
-            [0, 1, 2, 3].map(|at| self.control("LastKernel", at));
-        KernelWork { threads, instructions, global_loads, shared_loads }
+        KernelWork { threads: self.control("KernelThreads", 0), global_loads: self.control("KernelLoads", 0) }
     }
 
     /// Returns the CPU time that all threads have spent in the driver.
@@ -141,10 +137,18 @@ impl FakeCuda {
 
     /// Queues a write in the default stream of the first device, as a step of an engine does.
     pub fn queue_engine_write(&self, address: u64, bytes: &[u8]) {
+        self.write("hearth_fake_cuda_write", address, bytes);
+    }
+
+    /// Writes to the memory of a device as an RDMA device does, which has reported the completion.
+    pub fn write_as_peer(&self, address: u64, bytes: &[u8]) {
+        self.write("hearth_fake_cuda_peer_write", address, bytes);
+    }
+
+    fn write(&self, function: &str, address: u64, bytes: &[u8]) {
         type Write = unsafe extern "C" fn(u64, *const u8, usize);
         // SAFETY: `get` needs the type of the function, which `api` declares in this way.
-        let function =
-            unsafe { self.0.get::<Write>("hearth_fake_cuda_write") }.expect("the library is of this crate");
+        let function = unsafe { self.0.get::<Write>(function) }.expect("the library is of this crate");
         // SAFETY: the function needs readable bytes, and copies them before it returns.
         unsafe { function(address, bytes.as_ptr(), bytes.len()) }
     }

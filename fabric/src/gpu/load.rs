@@ -47,6 +47,8 @@ pub(crate) struct LoadJob {
     pub(super) block: ArrivedBlock,
     /// Length of the block in bytes. It is not zero, and fits into the ring and the scatter list.
     pub(super) len: usize,
+    /// The checksum with which the block was stored. Other bytes are replaced by zeros. `None` accepts any bytes.
+    pub(super) expected_crc32: Option<u32>,
     pub(super) scatter_list: ScatterList,
     pub(super) permission: Arc<WritePermission>,
     pub(super) on_placed: OnPlaced,
@@ -77,6 +79,7 @@ impl LoadQueue {
             ring: Ring::new(context, ring_bytes)?,
             launch_memory: LaunchMemory::new(context)?,
             waiter: Waiter::start(format!("gpu{ordinal}-loaded"), PlantedBug::LoadEndsBeforeKernel)?,
+            needs_flush: context.needs_flush_of_peer_writes(),
             batch: Vec::new(),
         };
         let ((queue, queued), context) = (sync_channel(QUEUED_BLOCKS_MAX), Arc::clone(context));
@@ -100,6 +103,8 @@ struct Loader {
     ring: Arc<Ring>,
     launch_memory: Arc<LaunchMemory>,
     waiter: Waiter,
+    /// Whether a kernel could otherwise read stale bytes in a slot that an RDMA device has written.
+    needs_flush: bool,
     /// Jobs that were submitted to the device and have no event yet.
     batch: Vec<SubmittedLoad>,
 }
@@ -166,7 +171,12 @@ impl Loader {
         unsafe { launch.upload(&self.uploads) }?;
         let mut address = slot.as_ref().map_or(0, RingSlot::address);
         match &job.block {
-            ArrivedBlock::InRing(slot) => address = slot.address(),
+            ArrivedBlock::InRing(slot) => {
+                address = slot.address();
+                if self.needs_flush {
+                    self.ring.region.context.flush_peer_writes()?;
+                }
+            }
             ArrivedBlock::Leased(leased) => self.upload_mapped(address, leased.position(), job.len)?,
             ArrivedBlock::Staged(staged) => self.upload_mapped(address, staged.position(), job.len)?,
             ArrivedBlock::Plain(bytes) => self.upload(address, bytes[..job.len].as_ptr(), job.len, false)?,
@@ -178,9 +188,14 @@ impl Loader {
         if in_flight.is_none() {
             return Ok(());
         }
+        // The kernel clears a damaged block itself. A later launch for that could overwrite the block of a later get.
+        let direction = match job.expected_crc32 {
+            Some(crc32) => Direction::ScatterVerified { crc32 },
+            None => Direction::Scatter,
+        };
         // SAFETY: `launch` needs valid memory, and a stream that waits for the upload of the pieces. The waiter keeps the
         // load with its slot and its scatter list, and this loader waits for its streams before it drops the kernel.
-        unsafe { self.kernel.launch(&self.kernels, launch, address, Direction::Scatter) }
+        unsafe { self.kernel.launch(&self.kernels, launch, address, direction) }
     }
 
     fn upload_mapped(

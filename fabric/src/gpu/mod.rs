@@ -7,8 +7,8 @@
 //! ```
 //!
 //! The ring belongs to this library, so a late write of a node never reaches the engine (INV-FENCE). The kernel computes
-//! the checksum of the bytes that it places, and a block completes only if that matches (INV-BYTES). After a miss, the
-//! content of the pages is undefined.
+//! the checksum of the bytes that it places, and a block completes only if that matches (INV-BYTES). Otherwise the
+//! kernel replaces these bytes by zeros, because some attention kernels read the unused slots of a page.
 //!
 //! A caller describes the memory of a block by a [`ScatterList`]. [`crate::EngineBuf::on_gpu`] receives blocks there, and
 //! [`Gpu::snapshot`] reads the payloads of puts from there. On a host without a GPU everything here fails with
@@ -202,7 +202,7 @@ impl Gpu {
                 return Err(GpuError::TooSmall { wanted: len, len: target.capacity() });
             }
             let refused =
-                target.place(ArrivedBlock::Plain(bytes), len, |result| drop(on_placed.send(result)));
+                target.place(ArrivedBlock::Plain(bytes), len, None, |result| drop(on_placed.send(result)));
             refused.map_or(Ok(()), |_| Err(GpuError::Busy))
         });
         async move {
@@ -344,21 +344,43 @@ impl GpuTarget {
     }
 
     /// Queues a block of `len` bytes, which must fit. `on_placed` receives the crc32 of the placed bytes, or `None` if the
-    /// engine has revoked the memory. Returns the job if too many are waiting.
+    /// engine has revoked the memory. The memory has zeros if that is not `expected_crc32`. Returns the job if too many are
+    /// waiting.
     pub(crate) fn place(
         self,
         block: ArrivedBlock,
         len: usize,
+        expected_crc32: Option<u32>,
         on_placed: impl FnOnce(Result<Option<u32>, GpuError>) + Send + 'static,
     ) -> Option<LoadJob> {
         let Self { gpu, scatter_list, permission } = self;
-        gpu.inner.loads.push(LoadJob { block, len, scatter_list, permission, on_placed: Box::new(on_placed) })
+        let on_placed = Box::new(on_placed);
+        gpu.inner.loads.push(LoadJob { block, len, expected_crc32, scatter_list, permission, on_placed })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use hearth_fake_cuda::{DriverFault, FakeCuda};
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_kernel_sees_the_writes_of_an_rdma_device_on_a_gpu_that_does_not_order_them() {
+        let driver = FakeCuda::install();
+        driver.inject(DriverFault::UnorderedPeerWrites);
+        let gpu = Gpu::open(0, 8 << 20).expect("the fake driver has the GPU");
+        let block = [7; 1_000];
+        let pages = gpu.allocate(block.len()).expect("the GPU has free memory");
+        let slot = gpu.remote_ring().try_allocate(block.len()).expect("the ring is empty");
+        driver.write_as_peer(slot.address(), &block);
+
+        let scatter_list = ScatterList::new(vec![pages]).expect("it is one piece");
+        let target = GpuTarget::new(&gpu, scatter_list).expect("the block fits");
+        let (on_placed, placed) = oneshot::channel();
+        target.place(ArrivedBlock::InRing(slot), block.len(), None, |result| drop(on_placed.send(result)));
+        assert_eq!(placed.await, Ok(Ok(Some(crc32fast::hash(&block)))));
+    }
 
     #[test]
     fn opening_a_missing_gpu_fails() {

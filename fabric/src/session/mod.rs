@@ -100,6 +100,11 @@ impl IncomingBlock {
         self.buffer.write(filled..self.payload_len(), write)
     }
 
+    /// Returns the checksum that the node has stored with the block.
+    pub(crate) fn crc32(&self) -> u32 {
+        self.crc32
+    }
+
     /// Whether `crc32` is the checksum that the node has stored with the block.
     pub(crate) fn has_checksum(&self, crc32: u32) -> bool {
         self.crc32 == crc32

@@ -118,21 +118,22 @@ pub(crate) async fn each_gpu_has_its_own_memory_and_streams(fixture: &GpuFixture
     assert!(bytes_of(&memory) == payload(1, 10_000));
 }
 
-/// Estimates the kernel's time for a segment of Llama-70B from the work of its busiest thread. All threads run at once,
+/// Estimates the kernel's time for a segment of Llama-70B from the loads of its busiest thread. All threads run at once,
 /// each group on a processor of its own. The figures are those of an A100, and no two accesses of a thread overlap.
 #[allow(clippy::print_stdout, reason = "the documentation states the figure")]
 pub(crate) async fn the_kernel_is_faster_than_the_bus(fixture: &GpuFixture) {
     const CYCLES_PER_SECOND: f64 = 1.4e9;
-    /// A shared load has a latency of 30 cycles, and waits for the bank conflicts of the group's other warps.
-    const CYCLES: [f64; 3] = [6.0, 600.0, 30.0 + 8.0 * 3.5];
+    const GLOBAL_LOAD_CYCLES: u64 = 600;
+    /// A thread looks up each byte in shared memory. That has a latency of 30 cycles, and waits as long again for the bank
+    /// conflicts of the group's other warps. The kernel has about seven further instructions for a byte, of 6 cycles each.
+    const BYTE_CYCLES: u64 = 2 * 30 + 7 * 6;
     const LEN: usize = 10 << 20;
     let gpu = Gpu::open(0, 4 * LEN).expect("the GPU has free memory");
     let memory = gpu.allocate(2 * LEN).expect("the GPU has free memory");
     gpu.place(vec![7; LEN], layers(&memory, &[8_192; LEN / 8_192], 8_192)).await.expect("the GPU copies");
     let work = fixture.driver().last_kernel();
-    let counts = [work.instructions, work.global_loads, work.shared_loads];
-    let seconds = counts.iter().zip(CYCLES).map(|(count, cycles)| *count as f64 * cycles).sum::<f64>()
-        / CYCLES_PER_SECOND;
+    let cycles = work.global_loads * GLOBAL_LOAD_CYCLES + LEN as u64 / work.threads * BYTE_CYCLES;
+    let seconds = cycles as f64 / CYCLES_PER_SECOND;
     println!("{work:?}: {:.0} us", seconds * 1e6);
     assert!(work.threads <= 108 * 256, "an A100 has 108 processors");
     assert!(seconds < LEN as f64 / 50e9 / 2.0, "{seconds} s for {work:?}");

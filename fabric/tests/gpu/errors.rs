@@ -56,7 +56,7 @@ pub(crate) async fn a_captured_stream_is_not_used(fixture: &GpuFixture) {
 
 pub(crate) async fn a_gpu_that_cannot_be_opened_names_the_fix(fixture: &GpuFixture) {
     for (fault, fix) in
-        [(DriverFault::NoMemory, "smaller ring"), (DriverFault::OldVersion, "CUDA 11.1 or newer")]
+        [(DriverFault::NoMemory, "smaller ring"), (DriverFault::OldVersion, "CUDA 11.8 or newer")]
     {
         fixture.driver().inject(fault);
         let refused = Gpu::open(1, RING_BYTES).expect_err("the driver has a fault");

@@ -233,6 +233,25 @@ pub(crate) async fn bytes_that_fail_verification_complete_as_corrupt(fixture: &G
     }
 }
 
+/// The block spans several groups of threads, and ends before its last piece does.
+pub(crate) async fn a_corrupt_block_leaves_zeros_in_its_pages_and_changes_nothing_else(fixture: &GpuFixture) {
+    const PIECE: usize = 50_001;
+    const GAP: usize = 15;
+    const LEN: usize = 4 * PIECE - 100;
+    let node = Node::start(fixture, TransportKind::Shm).await;
+    node.service.store(key(0), payload(1, LEN));
+    node.service.fault(key(0), Fault::WrongCrc);
+    let memory = fixture.memory(9, 4 * (PIECE + GAP));
+    let mut expected = bytes_of(&memory);
+    for offset in 0..LEN {
+        expected[offset + offset / PIECE * GAP] = 0;
+    }
+    let got = node.get(fixture, &[layers(&memory, &[PIECE; 4], GAP)]).await;
+    assert_eq!(failures(&got), [Some(BlockStatus::Corrupt)]);
+    assert!(bytes_of(&memory) == expected);
+    node.finish().await;
+}
+
 pub(crate) async fn a_bit_that_flips_on_the_bus_is_detected(fixture: &GpuFixture) {
     let (node, block) =
         (Node::start(fixture, TransportKind::Shm).await, [single_piece(&fixture.memory(9, 100_000))]);

@@ -67,6 +67,7 @@ on_both!(
         late_blocks_are_not_written_to_revoked_gpu_memory,
         small_gpu_memory_reports_the_block_length,
         bytes_that_fail_verification_complete_as_corrupt,
+        a_corrupt_block_leaves_zeros_in_its_pages_and_changes_nothing_else,
     },
 );
 

@@ -1,7 +1,7 @@
 //! State of the fake devices: contexts, memory, and the execution of operations.
 
+mod kernel;
 mod native;
-mod program;
 mod streams;
 
 use std::cell::{Cell, RefCell};
@@ -9,12 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::ptr;
-use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::{DriverFault, KernelWork, NATIVE_KERNEL};
-pub(crate) use program::Program;
+pub(crate) use kernel::{GROUP_THREADS, KERNEL_NAME, Parameters};
 pub(crate) use streams::Clock;
 use streams::{Accesses, Streams};
 
@@ -55,13 +54,15 @@ pub(crate) struct Driver {
     pub(crate) waiting_threads: u64,
     pub(crate) launch_count: u64,
     pub(crate) last_kernel: Option<KernelWork>,
+    /// The writes of RDMA devices that kernels do not see yet, each with its address.
+    pub(crate) unflushed_writes: Vec<(u64, Vec<u8>)>,
     next_handle: usize,
 }
 
 pub(crate) enum Object {
     Stream,
     Event(Clock),
-    Module(Arc<Program>),
+    Module,
 }
 
 /// The memory that devices can access, by its address.
@@ -107,10 +108,8 @@ pub(crate) enum OperationKind {
         len: usize,
     },
     Run {
-        program: Arc<Program>,
         groups: u32,
-        threads: u32,
-        parameters: Vec<u64>,
+        parameters: Parameters,
     },
 }
 
@@ -125,6 +124,7 @@ static DRIVER: Mutex<Driver> = Mutex::new(Driver {
     waiting_threads: 0,
     launch_count: 0,
     last_kernel: None,
+    unflushed_writes: Vec::new(),
     next_handle: FIRST_STREAM + DEVICE_COUNT,
 });
 static RESUMED: Condvar = Condvar::new();
@@ -149,6 +149,13 @@ impl Driver {
 
     pub(crate) fn has(&self, fault: DriverFault) -> bool {
         !self.faults.is_empty() && self.faults.contains(&format!("{fault:?}"))
+    }
+
+    /// Makes the writes of RDMA devices visible.
+    pub(crate) fn flush_peer_writes(&mut self) {
+        for (address, bytes) in std::mem::take(&mut self.unflushed_writes) {
+            copy(address, bytes.as_ptr().expose_provenance() as u64, bytes.len());
+        }
     }
 
     /// Makes all later calls in a context fail, and removes everything in it. Its memory stays mapped, because the owners
@@ -220,13 +227,12 @@ impl Driver {
                 Accesses::default()
             }
             OperationKind::Run { parameters, .. } if faults.contains(NATIVE_KERNEL) => {
-                // SAFETY: `move_block` needs valid parameters. The tests verify them with the interpreter.
+                // SAFETY: `move_block` needs valid parameters. The tests verify them with the kernel's source.
                 unsafe { native::move_block(&parameters) };
                 Accesses::default()
             }
-            OperationKind::Run { program, groups, threads, parameters } => {
-                let (work, accesses) =
-                    program.run(groups, threads, &parameters, memories, device, is_misplacing);
+            OperationKind::Run { groups, parameters } => {
+                let (work, accesses) = kernel::run(&parameters, groups, memories, device, is_misplacing);
                 *last_kernel = Some(work);
                 accesses
             }

@@ -28,7 +28,7 @@ pub(super) fn deliver_to_gpu(
     }
     // The block is queued under the session's lock. It therefore precedes the blocks of any get that follows the end of
     // its own (INV-FENCE).
-    let refused = target.place(block, len, move |placed| match placed {
+    let refused = target.place(block, len, Some(incoming.crc32()), move |placed| match placed {
         Ok(Some(crc32)) => {
             paths.record(path, len, incoming.has_checksum(crc32));
             callback_state.session().finish_block(incoming, crc32);

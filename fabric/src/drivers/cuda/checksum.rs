@@ -1,4 +1,4 @@
-//! The host's part of the crc32 that the kernel computes: its tables, and the combination of its results. Pure.
+//! The host's part of the crc32 that the kernel computes: its tables, and the factors that combine its chunks. Pure.
 //!
 //! A CRC is a polynomial over GF(2) modulo the generator, with the coefficient of x^0 in the highest bit. Appending `n`
 //! zero bytes to a message multiplies its CRC by x^(8n).
@@ -30,13 +30,21 @@ pub(super) fn kernel_tables() -> Vec<u8> {
     slices.chain(factors).flat_map(u32::to_le_bytes).collect()
 }
 
-/// Returns the crc32 of a block of `len` bytes from the results of its chunks. The last chunk is padded with zeros.
-pub(super) fn combine(sums: &[u32], chunk_bytes: usize, len: usize) -> u32 {
-    let chunk_factor = shift_factor(chunk_bytes as i64);
-    let padded = sums.iter().fold(0, |crc, sum| multiply(chunk_factor, crc) ^ sum);
-    let unpadded = multiply(shift_factor(len as i64 - (sums.len() * chunk_bytes) as i64), padded);
+/// Returns the value to which the kernel adds the CRCs of all chunks, so that the result is the crc32 of `len` bytes.
+pub(super) fn initial_sum(len: usize) -> u32 {
     // The standard crc32 starts with all bits set, and inverts its result.
-    !(unpadded ^ multiply(shift_factor(len as i64), u32::MAX))
+    !multiply(shift_factor(len as i64), u32::MAX)
+}
+
+/// Writes a factor for each chunk of a block of `len` bytes. It moves the chunk's CRC to the end of the block. The last
+/// chunk is padded with zeros, so its CRC moves back.
+pub(super) fn write_chunk_factors(factors: &mut [u32], chunk_bytes: usize, len: usize) {
+    let one_chunk = shift_factor(chunk_bytes as i64);
+    let mut factor = shift_factor(len as i64 - (factors.len() * chunk_bytes) as i64);
+    for place in factors.iter_mut().rev() {
+        *place = factor;
+        factor = multiply(one_chunk, factor);
+    }
 }
 
 /// Returns x^(8 * `bytes`).

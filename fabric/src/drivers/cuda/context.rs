@@ -87,6 +87,31 @@ impl Context {
         }
     }
 
+    /// Whether kernels see the completed writes of an RDMA device only after [`Context::flush_peer_writes`]. A GPU that
+    /// offers no such flush relies on the checksums.
+    ///
+    /// *Source*: the CUDA Driver API reference, `cuFlushGPUDirectRDMAWrites`.
+    pub(crate) fn needs_flush_of_peer_writes(&self) -> bool {
+        use sys::CUdevice_attribute as Attribute;
+        let ordering = self.attribute(Attribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING);
+        let is_ordered =
+            ordering >= sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as i32;
+        let options = self.attribute(Attribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_FLUSH_WRITES_OPTIONS);
+        let by_host =
+            sys::CUflushGPUDirectRDMAWritesOptions::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_OPTION_HOST as i32;
+        !is_ordered && options & by_host != 0
+    }
+
+    /// Waits until kernels see all completed writes of RDMA devices.
+    pub(crate) fn flush_peer_writes(&self) -> Result<(), GpuError> {
+        let _entered = self.enter()?;
+        let target =
+            sys::CUflushGPUDirectRDMAWritesTarget::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TARGET_CURRENT_CTX;
+        let scope = sys::CUflushGPUDirectRDMAWritesScope::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TO_OWNER;
+        // SAFETY: `cuFlushGPUDirectRDMAWrites` needs a current context, which was entered above.
+        check("cuFlushGPUDirectRDMAWrites", unsafe { sys::cuFlushGPUDirectRDMAWrites(target, scope) })
+    }
+
     /// Returns the name that the manufacturer gave the GPU.
     pub(crate) fn name(&self) -> String {
         // SAFETY: `cuDeviceGetName` needs a buffer of `len` bytes, which `text` passes, and ends the name with a zero.

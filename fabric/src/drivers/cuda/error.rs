@@ -11,7 +11,7 @@ pub enum GpuError {
     NoDriver,
     /// The driver lacks functions that the transport calls.
     #[error(
-        "the CUDA driver has the version {version}, which is too old: install one for CUDA 11.1 or newer"
+        "the CUDA driver has the version {version}, which is too old: install one for CUDA 11.8 or newer"
     )]
     OldDriver {
         /// A thousand times the major version, plus ten times the minor version.

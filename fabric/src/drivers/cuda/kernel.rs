@@ -1,4 +1,6 @@
 //! The GPU kernel that copies a block to or from its pieces and computes its checksum, and the memory of its launches.
+//!
+//! `move_block.cu` is its source, and declares the same structures.
 
 use std::ffi::c_void;
 use std::ptr;
@@ -7,7 +9,7 @@ use std::sync::Arc;
 use cudarc::driver::sys;
 
 use super::check;
-use super::checksum::{GROUP_THREADS, ROW_BYTES, combine, kernel_tables};
+use super::checksum::{GROUP_THREADS, ROW_BYTES, initial_sum, kernel_tables, write_chunk_factors};
 use super::context::Context;
 use super::error::GpuError;
 use super::pinned::PinnedAllocation;
@@ -20,8 +22,6 @@ use crate::drivers::range_pool::{PoolRange, RangePool};
 const GROUPS_MAX: usize = 64;
 /// A group handles at least this many bytes of a longer block, because it first copies 16 KiB of tables.
 const CHUNK_BYTES_MIN: usize = 64 << 10;
-/// The results of the groups precede the pieces in the memory of a launch.
-const SUMS_BYTES: usize = GROUPS_MAX * size_of::<u32>();
 /// Memory for the launches of one direction, on the host and on the GPU. A segment of Llama-70B needs 24 KiB.
 const LAUNCH_MEMORY_BYTES: usize = 8 << 20;
 /// Limit for the pieces of a block. They take at most half of the memory for launches.
@@ -32,6 +32,8 @@ pub(crate) const PIECES_MAX: usize = LAUNCH_MEMORY_BYTES / 2 / size_of::<Piece>(
 pub(crate) enum Direction {
     /// From contiguous memory to the pieces.
     Scatter,
+    /// As `Scatter`, but the pieces end as zeros unless the block has this checksum.
+    ScatterVerified { crc32: u32 },
     /// From the pieces to contiguous memory.
     Gather,
 }
@@ -44,6 +46,30 @@ pub(crate) struct Piece {
     pub(crate) address: u64,
     pub(crate) start: u32,
     pub(crate) end: u32,
+}
+
+/// The argument of the kernel.
+#[repr(C)]
+struct Parameters {
+    block: u64,
+    launch: u64,
+    tables: u64,
+    result: u64,
+    piece_count: u32,
+    len: u32,
+    chunk_bytes: u32,
+    mode: u32,
+    expected_crc32: u32,
+}
+
+/// Precedes the pieces in the memory of a launch.
+#[repr(C, align(16))]
+struct LaunchHeader {
+    /// On the GPU, each group adds the CRC of its chunk. The last group writes the result to the host's copy.
+    sum: u32,
+    finished_groups: u32,
+    padding: [u32; 2],
+    chunk_factors: [u32; GROUPS_MAX],
 }
 
 /// The kernel, as the driver has compiled it for this GPU.
@@ -96,13 +122,23 @@ impl Kernel {
         block: u64,
         direction: Direction,
     ) -> Result<(), GpuError> {
-        let sums = launch.host().addr() as u64;
-        let mut addresses = [block, launch.device_address(), self.tables.address, sums];
-        let gather = usize::from(direction == Direction::Gather);
-        let mut numbers = [launch.piece_count, launch.len, launch.chunk_bytes(), gather].map(|n| n as u32);
-        let mut parameters: Vec<*mut c_void> =
-            addresses.iter_mut().map(|address| ptr::from_mut(address).cast()).collect();
-        parameters.extend(numbers.iter_mut().map(|number| ptr::from_mut(number).cast::<c_void>()));
+        let (mode, expected_crc32) = match direction {
+            Direction::Scatter => (0, 0),
+            Direction::Gather => (1, 0),
+            Direction::ScatterVerified { crc32 } => (2, crc32),
+        };
+        let mut parameters = Parameters {
+            block,
+            launch: launch.device_address(),
+            tables: self.tables.address,
+            result: launch.host().addr() as u64,
+            piece_count: launch.piece_count as u32,
+            len: launch.len as u32,
+            chunk_bytes: launch.chunk_bytes() as u32,
+            mode,
+            expected_crc32,
+        };
+        let mut arguments = [ptr::from_mut(&mut parameters).cast::<c_void>()];
         // SAFETY: `cuLaunchKernel` needs the parameters that the kernel declares, and reads them before it returns. The
         // caller guarantees that the memory to which they refer is valid.
         let answer = unsafe {
@@ -116,7 +152,7 @@ impl Kernel {
                 1,
                 0,
                 stream.raw,
-                parameters.as_mut_ptr(),
+                arguments.as_mut_ptr(),
                 ptr::null_mut(),
             )
         };
@@ -165,9 +201,19 @@ impl LaunchMemory {
     ) -> Option<Launch> {
         let is_covered = pieces.last().is_some_and(|last| (1..=last.end as usize).contains(&len));
         assert!(is_covered, "the pieces cover the block, so that the kernel stays within them");
-        let range = take(&self.pool, SUMS_BYTES + size_of_val(pieces))?;
+        let range = take(&self.pool, size_of::<LaunchHeader>() + size_of_val(pieces))?;
         let launch = Launch { memory: Arc::clone(self), range, piece_count: pieces.len(), len };
-        let table = launch.host().wrapping_add(SUMS_BYTES).cast::<Piece>();
+        let mut header = LaunchHeader {
+            sum: initial_sum(len),
+            finished_groups: 0,
+            padding: [0; 2],
+            chunk_factors: [0; GROUPS_MAX],
+        };
+        write_chunk_factors(&mut header.chunk_factors[..launch.groups()], launch.chunk_bytes(), len);
+        // SAFETY: `write` needs an aligned destination without other users. The range belongs to this launch, has space
+        // for the header, and starts at a multiple of the page size.
+        unsafe { launch.host().write(header) };
+        let table = launch.host().wrapping_add(1).cast::<Piece>();
         // SAFETY: `copy_from_nonoverlapping` needs an aligned destination without other users. The range belongs to this
         // launch, has space for the pieces, and starts at a multiple of the page size.
         unsafe { table.copy_from_nonoverlapping(pieces.as_ptr(), pieces.len()) };
@@ -185,24 +231,20 @@ pub(crate) struct Launch {
 }
 
 impl Launch {
-    /// Copies the pieces to the GPU. The context must be current.
+    /// Copies the header and the pieces to the GPU. The context must be current.
     ///
     /// # Safety
     /// The launch exists until the stream has completed the copy.
     pub(crate) unsafe fn upload(&self, stream: &Stream) -> Result<(), GpuError> {
-        let table = self.host().wrapping_add(SUMS_BYTES);
+        let len = size_of::<LaunchHeader>() + self.piece_count * size_of::<Piece>();
         // SAFETY: `upload` needs memory that stays valid during the copy. Both ranges belong to the launch.
-        unsafe { stream.upload(self.device_address(), table, self.piece_count * size_of::<Piece>()) }
+        unsafe { stream.upload(self.device_address(), self.host().cast(), len) }
     }
 
     /// Returns the crc32 of the block. It is arbitrary until the kernel has completed.
     pub(crate) fn crc32(&self) -> u32 {
-        let read = |group| {
-            let sum = self.host().cast::<u32>().wrapping_add(group);
-            // SAFETY: `read_volatile` needs a valid and aligned address. The range has a word for each group.
-            unsafe { sum.read_volatile() }
-        };
-        combine(&(0..self.groups()).map(read).collect::<Vec<_>>(), self.chunk_bytes(), self.len)
+        // SAFETY: `read_volatile` needs a valid and aligned address. The range starts with the header's sum.
+        unsafe { self.host().cast::<u32>().read_volatile() }
     }
 
     fn chunk_bytes(&self) -> usize {
@@ -213,8 +255,8 @@ impl Launch {
         self.len.div_ceil(self.chunk_bytes())
     }
 
-    fn host(&self) -> *mut u8 {
-        self.memory.host.start().wrapping_add(self.range.start())
+    fn host(&self) -> *mut LaunchHeader {
+        self.memory.host.start().wrapping_add(self.range.start()).cast()
     }
 
     fn device_address(&self) -> u64 {

@@ -54,8 +54,8 @@ fn failure(call: &'static str, answer: sys::CUresult) -> GpuError {
 
 /// Loads the driver's library, once for the process.
 fn load() -> Result<(), GpuError> {
-    /// CUDA 11.1 has all functions that this crate calls without asking for them first.
-    const VERSION_MIN: i32 = 11_010;
+    /// The release that has compiled the kernel (`scripts/compile_kernel.py`). Older drivers refuse its PTX.
+    const VERSION_MIN: i32 = 11_080;
     // SAFETY: `is_culib_present` runs the initialisation code of the library, which the driver permits at any time.
     if !unsafe { sys::is_culib_present() } {
         return Err(GpuError::NoDriver);
