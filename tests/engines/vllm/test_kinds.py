@@ -64,8 +64,8 @@ def test_a_restarted_engine_loads_its_prompt(
 
 
 def test_a_model_without_prefix_caching_is_refused(engine: Callable[..., Engine]):
-    """vLLM turns it off for latent attention on a CPU, because it cannot continue such a prompt there."""
-    ours = engine(model="deepseek-v3", block_size=None, enable_prefix_caching=True)
+    """vLLM itself turns it off for latent attention on a CPU without AMX, because it cannot continue such a prompt there."""
+    ours = engine(enable_prefix_caching=False)
     with pytest.raises(AssertionError, match="does not support engines without --enable-prefix-caching"):
         ours.wait()
 
