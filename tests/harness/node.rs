@@ -38,6 +38,8 @@ pub struct NodeOptions {
     pub hosts: Option<(PathBuf, String)>,
     /// Allows [`NodeProcess::set_clock`]. Without it the node uses the system clock.
     pub clock: Option<FakeClock>,
+    /// Additional environment variables, such as those of a fake host.
+    pub environment: Vec<(String, String)>,
 }
 
 /// A network namespace and the address of a node in it. Creating one needs root.
@@ -59,6 +61,7 @@ impl Default for NodeOptions {
             network: None,
             hosts: None,
             clock: None,
+            environment: Vec::new(),
         }
     }
 }
@@ -170,6 +173,7 @@ impl NodeProcess {
                     .iter()
                     .map(|flag| flag.replace("{data}", &self.data_dir().to_string_lossy())),
             )
+            .envs(self.options.environment.clone())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);

@@ -9,12 +9,14 @@
     reason = "callers meet the conditions of the driver API"
 )]
 
-use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
+use std::ffi::{CStr, CString, c_char, c_int, c_uint, c_void};
 use std::os::fd::{IntoRawFd, OwnedFd};
 use std::ptr;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use hearth_fake_host::FakeHost;
 use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use rustix::time::{ClockId, clock_gettime};
@@ -34,6 +36,8 @@ const RELAXED: u32 = 2;
 const BYTES_MAX: usize = 1 << 30;
 
 static CPU_NANOSECONDS: AtomicU64 = AtomicU64::new(0);
+/// The described host of this process. Without one, the devices are on no bus.
+static HOST: LazyLock<Option<FakeHost>> = LazyLock::new(FakeHost::of_process);
 
 /// Executes a command or a query of a test, or starts the [`DriverFault`] with this name.
 #[unsafe(no_mangle)]
@@ -173,13 +177,17 @@ pub unsafe extern "C" fn cuDriverGetVersion(version: *mut c_int) -> u32 {
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuInit(_: c_uint) -> u32 {
+    if let Some(host) = &*HOST {
+        Driver::lock().faults.extend(host.description.driver_faults.clone());
+    }
     0
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuDeviceGet(device: *mut c_int, ordinal: c_int) -> u32 {
     unsafe { device.write(ordinal) };
-    if (0..DEVICE_COUNT as c_int).contains(&ordinal) { 0 } else { INVALID_DEVICE }
+    let count = HOST.as_ref().map_or(DEVICE_COUNT, |host| host.description.visible_gpus.len());
+    if (0..count as c_int).contains(&ordinal) { 0 } else { INVALID_DEVICE }
 }
 
 #[unsafe(no_mangle)]
@@ -189,10 +197,15 @@ pub unsafe extern "C" fn cuDeviceGetName(name: *mut c_char, _: c_int, _: c_int) 
     0
 }
 
-/// The device is on no bus.
 #[unsafe(no_mangle)]
-pub extern "C" fn cuDeviceGetPCIBusId(_: *mut c_char, _: c_int, _: c_int) -> u32 {
-    INVALID_VALUE
+pub unsafe extern "C" fn cuDeviceGetPCIBusId(address: *mut c_char, _: c_int, device: c_int) -> u32 {
+    let Some(gpu) = HOST.as_ref().and_then(|host| host.description.gpu(device as usize)) else {
+        return INVALID_VALUE;
+    };
+    // Unlike sysfs, the driver writes capital letters.
+    let own = CString::new(gpu.address().to_uppercase()).expect("an address has no zero");
+    unsafe { address.copy_from_nonoverlapping(own.as_ptr(), own.count_bytes() + 1) };
+    0
 }
 
 #[unsafe(no_mangle)]

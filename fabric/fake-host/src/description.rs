@@ -1,0 +1,128 @@
+//! The devices of a host, and how they differ from ideal ones.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use serde::{Deserialize, Serialize};
+
+/// A host, as one of its processes sees it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct HostDescription {
+    /// All GPUs on the PCI bus.
+    pub gpus: Vec<PciDevice>,
+    /// The positions in `gpus` of the GPUs that the CUDA driver offers, in its order. A container has only some.
+    pub visible_gpus: Vec<usize>,
+    /// The RDMA devices.
+    pub nics: Vec<Nic>,
+    /// Names of the `DriverFault`s that the fake CUDA driver has from its start. With `UnorderedPeerWrites`, kernels see
+    /// the writes of a NIC only after a flush.
+    pub driver_faults: Vec<String>,
+}
+
+/// The place of a device in the PCI tree.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PciDevice {
+    /// The path below `/sys/devices`: the root complex, the bridges, and the device.
+    pub path: String,
+    /// The NUMA node; -1 if the host reports none.
+    pub numa_node: i32,
+}
+
+/// An RDMA device with one port.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Nic {
+    /// The name of the RDMA device, such as `mlx5_0`.
+    pub name: String,
+    /// The place in the PCI tree.
+    pub pci: PciDevice,
+    /// The link layer and the address.
+    pub link: Link,
+    /// The rate of the link. Sending takes at least the time that follows from it.
+    pub rate_gbit_per_s: u64,
+    /// The rate of writes to the memory of a GPU, if the PCI path is slower than the link.
+    pub gpu_rate_mb_per_s: Option<u64>,
+    /// The length of the longest region that the device registers.
+    pub region_bytes_max: Option<u64>,
+    /// What else the device refuses.
+    pub refusals: Vec<Refusal>,
+}
+
+/// The link layer of a NIC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Link {
+    /// RoCE v2. The NIC reaches the NICs in its subnet, and no others.
+    Roce {
+        /// The address of the network interface.
+        address: Ipv4Addr,
+        /// The length of the subnet's prefix.
+        prefix_bits: u8,
+    },
+    /// InfiniBand without IP addresses. The NIC reaches all other InfiniBand NICs.
+    InfiniBand {
+        /// The port's first GID.
+        gid: Ipv6Addr,
+    },
+    /// Amazon's Elastic Fabric Adapter, which has neither an address nor reliable connections.
+    Efa,
+}
+
+/// An operation that a NIC refuses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Refusal {
+    /// The registration of memory of any GPU.
+    GpuMemory,
+    /// The registration of memory of a GPU below another root complex.
+    DistantGpuMemory,
+    /// Writes to the memory of a GPU, although the memory is registered.
+    GpuWrites,
+    /// Every traffic class but the default.
+    TrafficClass,
+}
+
+impl HostDescription {
+    /// Returns the GPU with this number of the CUDA driver.
+    pub fn gpu(&self, ordinal: usize) -> Option<&PciDevice> {
+        self.visible_gpus.get(ordinal).map(|position| &self.gpus[*position])
+    }
+}
+
+impl PciDevice {
+    /// Returns the address on the bus, such as `0000:3b:00.0`.
+    pub fn address(&self) -> &str {
+        self.path.rsplit('/').next().expect("a path has a part")
+    }
+
+    /// Returns the name of the root complex above the device.
+    pub fn root(&self) -> &str {
+        self.path.split('/').next().expect("a path has a part")
+    }
+}
+
+impl Nic {
+    /// The partition of all InfiniBand ports. Like that of a cloud's tenant, it is not the default one.
+    pub const PARTITION_KEY: u16 = 0x8011;
+
+    /// Returns the IP address or the GID.
+    pub fn address(&self) -> Option<IpAddr> {
+        match self.link {
+            Link::Roce { address, .. } => Some(address.into()),
+            Link::InfiniBand { gid } => Some(gid.into()),
+            Link::Efa => None,
+        }
+    }
+
+    /// Returns the name of the network interface of a RoCE device.
+    pub fn interface_name(&self) -> String {
+        format!("eth_{}", self.name)
+    }
+
+    /// Whether the NIC has a route to an address.
+    pub fn has_route_to(&self, target: IpAddr) -> bool {
+        match (self.link, target) {
+            (Link::Roce { address, prefix_bits }, IpAddr::V4(target)) => {
+                (address.to_bits() ^ target.to_bits()).leading_zeros() >= prefix_bits.into()
+            }
+            (Link::InfiniBand { .. }, IpAddr::V6(_)) => true,
+            _ => false,
+        }
+    }
+}

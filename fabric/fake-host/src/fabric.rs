@@ -1,0 +1,170 @@
+//! Hosts whose NICs are connected, as files that all their processes share.
+//!
+//! ```text
+//! events.jsonl          one `NicEvent` in each line
+//! hosts/NAME/host.json  the description
+//! hosts/NAME/sys        the host's part of sysfs
+//! hosts/NAME/lib        the fake verbs library under the names of the real ones
+//! ```
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
+
+use crate::description::{HostDescription, Nic};
+use crate::sysfs;
+
+/// The environment variable with the folder of a process's host.
+const HOST_VARIABLE: &str = "HEARTH_FAKE_HOST";
+const EVENTS_FILE: &str = "events.jsonl";
+const DESCRIPTION_FILE: &str = "host.json";
+
+/// A network of fake hosts. Dropping it deletes their files.
+pub struct FakeFabric {
+    folder: TempDir,
+}
+
+/// A host of a [`FakeFabric`].
+#[derive(Clone, Debug)]
+pub struct FakeHost {
+    folder: PathBuf,
+    /// The devices of the host.
+    pub description: HostDescription,
+}
+
+/// An operation of a NIC for a process.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NicEvent {
+    /// The name of the host.
+    pub host: String,
+    /// The process that owns the memory or the queue pair.
+    pub process_id: u32,
+    /// The name of the NIC.
+    pub nic: String,
+    /// The operation.
+    pub activity: NicActivity,
+}
+
+/// The kinds of [`NicEvent`]. `is_gpu` states that the memory is that of a GPU.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
+pub enum NicActivity {
+    /// The NIC has registered memory.
+    Registered { bytes: u64, is_gpu: bool },
+    /// The NIC has refused to register memory.
+    Refused { bytes: u64, is_gpu: bool },
+    /// A queue pair was created.
+    QueuePairCreated,
+    /// A queue pair was destroyed.
+    QueuePairDestroyed,
+    /// A connection was established, whose packets have this class and level.
+    Connected { traffic_class: u8, service_level: u8 },
+    /// The NIC has sent memory of its host, for an own RDMA write or a peer's RDMA read. Messages are not recorded.
+    Sent { bytes: u64 },
+    /// The NIC has written to memory of its host, for a peer's RDMA write or an own RDMA read.
+    Received { bytes: u64, is_gpu: bool },
+}
+
+impl FakeFabric {
+    /// Adds a host. The fake verbs library must be in the folder of this program, where Cargo puts it for a test that
+    /// depends on `hearth-fake-verbs`.
+    pub fn add_host(&self, name: &str, description: HostDescription) -> FakeHost {
+        let host = FakeHost { folder: self.folder.path().join("hosts").join(name), description };
+        sysfs::write_host(&host.sysfs(), &host.description);
+        let program = std::env::current_exe().expect("a program has a file");
+        let library = program.with_file_name("libhearth_fake_verbs.so");
+        assert!(library.exists(), "{} is built with the tests", library.display());
+        for name in ["libibverbs.so.1", "librdmacm.so.1"] {
+            sysfs::link(&host.folder.join("lib").join(name), &library);
+        }
+        // Running processes of other hosts must not read a part of the file.
+        let draft = host.folder.join("draft");
+        let text = serde_json::to_vec(&host.description).expect("a description is valid JSON");
+        fs::write(&draft, text).expect("the temporary folder is writable");
+        fs::rename(draft, host.folder.join(DESCRIPTION_FILE)).expect("the temporary folder is writable");
+        host
+    }
+
+    /// Returns the events of all NICs so far, the oldest first.
+    pub fn events(&self) -> Vec<NicEvent> {
+        let text = fs::read_to_string(self.folder.path().join(EVENTS_FILE)).unwrap_or_default();
+        let whole_lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+        whole_lines.map(|line| serde_json::from_str(line).expect("a line is an event")).collect()
+    }
+}
+
+impl Default for FakeFabric {
+    fn default() -> Self {
+        Self { folder: tempfile::tempdir().expect("there is a temporary folder") }
+    }
+}
+
+impl FakeHost {
+    /// Returns the host of this process; `None` if it was not started with the environment of one.
+    pub fn of_process() -> Option<Self> {
+        Self::read(std::env::var_os(HOST_VARIABLE)?.into())
+    }
+
+    /// Returns the environment variables with which a process runs on this host.
+    pub fn environment(&self) -> Vec<(String, String)> {
+        let folder = self.folder.display();
+        vec![
+            (HOST_VARIABLE.into(), folder.to_string()),
+            ("LD_PRELOAD".into(), format!("{folder}/lib/libibverbs.so.1")),
+            ("LD_LIBRARY_PATH".into(), format!("{folder}/lib")),
+        ]
+    }
+
+    /// Returns the name of the host.
+    pub fn name(&self) -> String {
+        self.folder.file_name().expect("a host has a name").to_string_lossy().into_owned()
+    }
+
+    /// Connects or disconnects the cable of a NIC, also while processes use it.
+    pub fn set_link(&self, nic_name: &str, is_up: bool) {
+        let nic = self.description.nics.iter().find(|nic| nic.name == nic_name);
+        sysfs::write_link(&self.sysfs(), nic.expect("the host has the NIC"), is_up);
+    }
+
+    /// Whether the cable of a NIC is connected.
+    pub fn is_link_up(&self, nic: &Nic) -> bool {
+        sysfs::is_link_up(&self.sysfs(), nic)
+    }
+
+    /// Returns the folder that stands for `/sys`.
+    pub fn sysfs(&self) -> PathBuf {
+        self.folder.join("sys")
+    }
+
+    /// Returns the folder of the fabric, which distinguishes it from those of other tests.
+    pub fn fabric_folder(&self) -> &Path {
+        self.folder.ancestors().nth(2).expect("a host is in a fabric")
+    }
+
+    /// Returns all hosts of the fabric, including this one.
+    pub fn all_hosts(&self) -> Vec<Self> {
+        let folders = fs::read_dir(self.fabric_folder().join("hosts")).into_iter().flatten().flatten();
+        folders.filter_map(|folder| Self::read(folder.path())).collect()
+    }
+
+    /// Records an operation of a NIC for this process.
+    pub fn record(&self, nic: &Nic, activity: NicActivity) {
+        let event =
+            NicEvent { host: self.name(), process_id: std::process::id(), nic: nic.name.clone(), activity };
+        let line = serde_json::to_string(&event).expect("an event is valid JSON") + "\n";
+        // A process may outlive its fabric by a moment.
+        if let Ok(mut file) =
+            File::options().create(true).append(true).open(self.fabric_folder().join(EVENTS_FILE))
+        {
+            file.write_all(line.as_bytes()).expect("the temporary folder is writable");
+        }
+    }
+
+    fn read(folder: PathBuf) -> Option<Self> {
+        let text = fs::read(folder.join(DESCRIPTION_FILE)).ok()?;
+        Some(Self { description: serde_json::from_slice(&text).expect("the file is a description"), folder })
+    }
+}

@@ -1,0 +1,130 @@
+//! Kinds of hosts on which engines run.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use crate::description::{HostDescription, Link, Nic, PciDevice, Refusal};
+
+/// A kind of host. The NIC `mlx5_N` is meant for the GPU at position N. All hosts but the pod also have a slow NIC for
+/// management, `mlx5_8`, which is the first on the bus and the last in the description.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostKind {
+    /// Eight H100, each with an InfiniBand NIC on its own root complex. The NICs have no IP addresses.
+    H100InfiniBand,
+    /// RoCE with a subnet for each rail. A GPU shares a switch with its NIC, and a root complex with another such pair.
+    RoceRails,
+    /// RoCE in one subnet, with two GPUs and two NICs on each switch.
+    RoceOneSubnet,
+    /// A virtual machine with all devices on one bus, without NUMA nodes, and with RoCE in one subnet.
+    FlatVm,
+    /// A pod on a host of the kind `RoceOneSubnet`, with the GPUs and NICs 4 and 5. It sees all GPUs on the bus.
+    Pod,
+    /// Eight B300 behind the switches of their NICs, with RoCE at 800 Gbit/s. The GPUs cannot pin read-only memory.
+    B300,
+    /// Four GB200 and four InfiniBand NICs, each in its own PCI domain. Kernels see the writes of a NIC only after a flush.
+    Gb200,
+}
+
+impl HostKind {
+    /// Describes a host of this kind. `number` distinguishes its addresses from those of other hosts, and is not 0.
+    pub fn describe(self, number: u8) -> HostDescription {
+        let count = if self == Self::Gb200 { 4 } else { 8 };
+        let mut host = HostDescription {
+            gpus: (0..count).map(|position| self.gpu_place(position)).collect(),
+            visible_gpus: (0..count.into()).collect(),
+            nics: (0..count).map(|position| self.nic(number, position)).collect(),
+            driver_faults: Vec::new(),
+        };
+        host.nics.push(management_nic(number));
+        match self {
+            Self::Pod => {
+                host.visible_gpus = vec![4, 5];
+                host.nics = host.nics[4..6].to_vec();
+            }
+            Self::B300 => host.driver_faults.push("NoReadOnlyPins".into()),
+            Self::Gb200 => host.driver_faults.push("UnorderedPeerWrites".into()),
+            _ => {}
+        }
+        host
+    }
+
+    fn gpu_place(self, position: u8) -> PciDevice {
+        self.place(position, 0)
+    }
+
+    fn nic_place(self, position: u8) -> PciDevice {
+        self.place(position, 1)
+    }
+
+    /// Returns the place of the first or the second device of the pair of a GPU and its NIC.
+    fn place(self, position: u8, member: u8) -> PciDevice {
+        let numa_node = i32::from(position / 4);
+        match self {
+            Self::H100InfiniBand | Self::B300 => {
+                PciDevice { path: below_switch(position, 0, member), numa_node }
+            }
+            Self::RoceRails => {
+                PciDevice { path: below_switch(position / 2, position % 2, member), numa_node }
+            }
+            Self::RoceOneSubnet | Self::Pod => {
+                PciDevice { path: below_switch(position / 2, 0, 2 * member + position % 2), numa_node }
+            }
+            Self::FlatVm => {
+                let slot = 4 + 8 * member + position;
+                PciDevice { path: format!("pci0000:00/0000:00:{slot:02x}.0"), numa_node: -1 }
+            }
+            Self::Gb200 => {
+                let domain = format!("{:04x}", 1 + 16 * (position / 2) + 8 * (1 - member) + position % 2);
+                let path = format!("pci{domain}:00/{domain}:00:00.0/{domain}:01:00.0");
+                PciDevice { path, numa_node: i32::from(position / 2) }
+            }
+        }
+    }
+
+    fn nic(self, number: u8, position: u8) -> Nic {
+        let link = match self {
+            Self::H100InfiniBand | Self::Gb200 => {
+                // The identifiers of real ports follow neither the order of the bus nor have short forms.
+                let (host, port) = (0x1000 + u16::from(number), 0xf000 - u16::from(position));
+                Link::InfiniBand { gid: Ipv6Addr::new(0xfe80, 0, 0, 0, 0xa088, 0xc203, host, port) }
+            }
+            Self::RoceRails => {
+                Link::Roce { address: Ipv4Addr::new(10, position, 0, number), prefix_bits: 16 }
+            }
+            _ => Link::Roce { address: Ipv4Addr::new(10, 100, number, 10 + position), prefix_bits: 16 },
+        };
+        Nic {
+            name: format!("mlx5_{position}"),
+            pci: self.nic_place(position),
+            link,
+            rate_gbit_per_s: if self == Self::B300 { 800 } else { 400 },
+            gpu_rate_mb_per_s: None,
+            region_bytes_max: None,
+            // Grace routes between its root complexes.
+            refusals: if self == Self::Gb200 { Vec::new() } else { vec![Refusal::DistantGpuMemory] },
+        }
+    }
+}
+
+fn management_nic(number: u8) -> Nic {
+    Nic {
+        name: "mlx5_8".into(),
+        pci: PciDevice { path: "pci0000:00/0000:00:02.0".into(), numa_node: 0 },
+        link: Link::Roce { address: Ipv4Addr::new(192, 168, 0, number), prefix_bits: 24 },
+        rate_gbit_per_s: 100,
+        gpu_rate_mb_per_s: None,
+        region_bytes_max: None,
+        refusals: vec![Refusal::GpuMemory],
+    }
+}
+
+/// Returns the path of the device in a slot of the switch at a port of a root complex.
+fn below_switch(root: u8, port: u8, slot: u8) -> String {
+    let root_bus = 0x10 + 0x18 * root;
+    let upstream_bus = root_bus + 1 + 8 * port;
+    let downstream_bus = upstream_bus + 1;
+    let device_bus = downstream_bus + 1 + slot;
+    format!(
+        "pci0000:{root_bus:02x}/0000:{root_bus:02x}:{port:02x}.0/0000:{upstream_bus:02x}:00.0/\
+         0000:{downstream_bus:02x}:{slot:02x}.0/0000:{device_bus:02x}:00.0"
+    )
+}

@@ -1,0 +1,404 @@
+//! The functions of librdmacm that the fabric calls.
+//!
+//! *Source*: the manual pages of rdma-core, and `drivers/infiniband/core/cma.c` of the kernel.
+
+use std::collections::VecDeque;
+use std::ffi::{c_int, c_void};
+use std::mem::zeroed;
+use std::net::SocketAddr;
+use std::ptr::{self, null_mut};
+
+use hearth_fake_host::{NicActivity, Refusal};
+use rdma_mummy_sys as sys;
+use sys::rdma_cm_event_type as event;
+
+use crate::state::{Handle, Id, Library, Notifier, Phase, QueuePair};
+use crate::verbs::context_of;
+use crate::wire::{self, Cable, ConnectionRequest, Listener, Outgoing, Packet};
+use crate::{HOST, address, allocate, fail, nic_at};
+
+/// The lengths to which the kernel pads private data. A request to an IP address loses 36 bytes to the kernel's header.
+const IP_REQUEST_BYTES: usize = 56;
+const INFINIBAND_REQUEST_BYTES: usize = 92;
+const ACCEPT_BYTES: usize = 196;
+const REJECT_BYTES: usize = 148;
+/// The local identifier of every port in a route that the subnet manager has returned.
+const LOCAL_IDENTIFIER: u16 = 7;
+
+/// An event, and the private data that it points to.
+#[repr(C)]
+struct OwnedEvent {
+    raw: sys::rdma_cm_event,
+    private_data: Vec<u8>,
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn rdma_create_event_channel() -> *mut sys::rdma_event_channel {
+    let Some(notifier) = Notifier::open() else { return null_mut() };
+    let channel = unsafe { allocate::<sys::rdma_event_channel>() };
+    channel.fd = notifier.descriptor();
+    Library::lock().event_channels.insert(ptr::from_mut(channel).addr(), notifier);
+    channel
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn rdma_destroy_event_channel(channel: Handle) {
+    let mut library = Library::lock();
+    let notifier = library.event_channels.remove(&channel).expect("the event channel exists");
+    // The caller has never seen the ids of these requests.
+    for request in notifier.items.iter().filter(|item| item.kind == event::RDMA_CM_EVENT_CONNECT_REQUEST) {
+        library.ids.remove(&request.id);
+    }
+    assert!(
+        library.ids.values().all(|id| id.channel != channel),
+        "an event channel is destroyed before its ids"
+    );
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn rdma_get_cm_event(channel: Handle, into: *mut *mut sys::rdma_cm_event) -> c_int {
+    let next = Library::lock().event_channels.get_mut(&channel).expect("the event channel exists").pop();
+    let Some(next) = next else { return fail(libc::EAGAIN) };
+    let mut owned = Box::new(OwnedEvent { raw: unsafe { zeroed() }, private_data: next.private_data });
+    owned.raw.id = ptr::with_exposed_provenance_mut(next.id);
+    owned.raw.event = next.kind;
+    owned.raw.status = next.status;
+    if !owned.private_data.is_empty() {
+        let mut parameters: sys::rdma_conn_param = unsafe { zeroed() };
+        parameters.private_data = owned.private_data.as_ptr().cast();
+        parameters.private_data_len = owned.private_data.len() as u8;
+        owned.raw.param.conn = parameters;
+    }
+    unsafe { into.write(Box::into_raw(owned).cast()) };
+    0
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn rdma_ack_cm_event(event: *mut sys::rdma_cm_event) -> c_int {
+    drop(unsafe { Box::from_raw(event.cast::<OwnedEvent>()) });
+    0
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn rdma_create_id(
+    channel: Handle,
+    into: *mut Handle,
+    _: *mut c_void,
+    space: u32,
+) -> c_int {
+    assert_eq!(space, sys::rdma_port_space::RDMA_PS_TCP, "the fake has only reliable connections");
+    unsafe { into.write(add_id(&mut Library::lock(), Id { channel, ..Id::default() })) };
+    0
+}
+
+pub(crate) fn add_id(library: &mut Library, id: Id) -> Handle {
+    let handle = ptr::from_mut(unsafe { allocate::<sys::rdma_cm_id>() }).expose_provenance();
+    publish_addresses(handle, &id);
+    library.ids.insert(handle, id);
+    handle
+}
+
+/// Copies the device and the addresses of an id to the structure that the caller reads.
+fn publish_addresses(handle: Handle, id: &Id) {
+    let raw = unsafe { &mut *raw_id(handle) };
+    raw.verbs = id.nic.map_or(null_mut(), context_of);
+    if let Some(local) = id.local {
+        raw.route.addr.src_addr_union.src_storage = address::encode(local);
+    }
+    if let Some(peer) = id.peer {
+        raw.route.addr.dst_addr_union.dst_storage = address::encode(peer);
+    }
+}
+
+fn raw_id(handle: Handle) -> *mut sys::rdma_cm_id {
+    ptr::with_exposed_provenance_mut(handle)
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn rdma_destroy_id(handle: Handle) -> c_int {
+    let mut library = Library::lock();
+    let id = library.ids.remove(&handle).expect("an id is destroyed that does not exist");
+    assert!(id.pair.is_none(), "an id is destroyed before its queue pair");
+    let channel = library.event_channels.get_mut(&id.channel).expect("the channel of an id exists");
+    channel.items.retain(|event| event.id != handle);
+    // Dropping a listener waits for its thread, which may wait for the lock.
+    drop(library);
+    drop(id);
+    0
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn rdma_migrate_id(handle: Handle, channel: Handle) -> c_int {
+    let mut library = Library::lock();
+    let previous = std::mem::replace(&mut library.id(handle).channel, channel);
+    let events = &mut library.event_channels.get_mut(&previous).expect("the channel of an id exists").items;
+    let (moved, kept): (VecDeque<_>, _) =
+        std::mem::take(events).into_iter().partition(|event| event.id == handle);
+    *events = kept;
+    for event in moved {
+        library.report(handle, event.kind, event.status, event.private_data);
+    }
+    0
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn rdma_bind_addr(handle: Handle, address: *const libc::sockaddr) -> c_int {
+    let bound = unsafe { address::decode(address) }.and_then(|address| bind(handle, address));
+    bound.map_or_else(fail, |()| 0)
+}
+
+fn bind(handle: Handle, address: SocketAddr) -> Result<(), c_int> {
+    let nic = HOST.description.nics.iter().position(|nic| nic.address() == Some(address.ip()));
+    if nic.is_none() && !address.ip().is_unspecified() {
+        return Err(libc::ENODEV);
+    }
+    let mut library = Library::lock();
+    let id = library.id(handle);
+    if id.local.is_some() {
+        return Err(libc::EINVAL);
+    }
+    id.nic = nic;
+    id.local = Some(address);
+    publish_addresses(handle, id);
+    Ok(())
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn rdma_listen(handle: Handle, _: c_int) -> c_int {
+    let address = Library::lock().id(handle).local.expect("a listener is bound");
+    // No peer knows the port that the kernel would choose.
+    if address.port() == 0 {
+        return 0;
+    }
+    let Ok(listener) = Listener::start(handle, address) else { return fail(libc::EADDRINUSE) };
+    Library::lock().id(handle).listener = Some(listener);
+    0
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn rdma_resolve_addr(
+    handle: Handle,
+    source: *const libc::sockaddr,
+    target: *const libc::sockaddr,
+    _: c_int,
+) -> c_int {
+    unsafe { resolve_address(handle, source, target) }.map_or_else(fail, |()| 0)
+}
+
+unsafe fn resolve_address(
+    handle: Handle,
+    source: *const libc::sockaddr,
+    target: *const libc::sockaddr,
+) -> Result<(), c_int> {
+    let target = unsafe { address::decode(target) }?;
+    let source = if source.is_null() {
+        // The system's routes select the first NIC in the subnet.
+        let nic = HOST.description.nics.iter().find(|nic| nic.has_route_to(target.ip()));
+        SocketAddr::new(nic.and_then(|nic| nic.address()).ok_or(libc::ENODEV)?, 0)
+    } else {
+        unsafe { address::decode(source) }?
+    };
+    if source.is_ipv4() != target.is_ipv4() {
+        return Err(libc::EINVAL);
+    }
+    bind(handle, source)?;
+    let mut library = Library::lock();
+    let id = library.id(handle);
+    id.peer = Some(target);
+    publish_addresses(handle, id);
+    // Only an IP address needs an answer of the peer.
+    if target.is_ipv4() && Cable::working(id).is_none() {
+        library.report(handle, event::RDMA_CM_EVENT_ADDR_ERROR, -libc::ETIMEDOUT, Vec::new());
+        return Ok(());
+    }
+    id.phase = Phase::AddressResolved;
+    library.report(handle, event::RDMA_CM_EVENT_ADDR_RESOLVED, 0, Vec::new());
+    Ok(())
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn rdma_resolve_route(handle: Handle, _: c_int) -> c_int {
+    let mut library = Library::lock();
+    let id = library.id(handle);
+    if id.phase != Phase::AddressResolved {
+        return fail(libc::EINVAL);
+    }
+    if Cable::working(id).is_none() {
+        library.report(handle, event::RDMA_CM_EVENT_ROUTE_ERROR, -libc::ETIMEDOUT, Vec::new());
+        return 0;
+    }
+    id.phase = Phase::RouteResolved;
+    let path = unsafe { allocate::<sys::ibv_sa_path_rec>() };
+    if let (Some(SocketAddr::V6(local)), Some(SocketAddr::V6(peer))) = (id.local, id.peer) {
+        path.sgid.raw = local.ip().octets();
+        path.dgid.raw = peer.ip().octets();
+        path.dlid = LOCAL_IDENTIFIER.to_be();
+    }
+    let route = unsafe { &mut (*raw_id(handle)).route };
+    route.path_rec = path;
+    route.num_paths = 1;
+    library.report(handle, event::RDMA_CM_EVENT_ROUTE_RESOLVED, 0, Vec::new());
+    0
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn rdma_set_option(
+    handle: Handle,
+    level: c_int,
+    name: c_int,
+    value: *const u8,
+    len: usize,
+) -> c_int {
+    const TYPE_OF_SERVICE: (c_int, c_int) = (0, 0);
+    const ACK_TIMEOUT: (c_int, c_int) = (0, 3);
+    const PATH: (c_int, c_int) = (1, 1);
+    let value = unsafe { std::slice::from_raw_parts(value, len) };
+    let mut library = Library::lock();
+    let id = library.id(handle);
+    match ((level, name), value) {
+        (ACK_TIMEOUT, [_]) => {}
+        (TYPE_OF_SERVICE, [class]) => {
+            if id.nic.is_some_and(|nic| nic_at(nic).refusals.contains(&Refusal::TrafficClass)) {
+                return fail(libc::EINVAL);
+            }
+            // The route has the class. A later change has no effect, and neither has one for a GID.
+            if matches!(id.phase, Phase::Idle | Phase::AddressResolved)
+                && id.local.is_none_or(|own| own.is_ipv4())
+            {
+                id.class.traffic_class = *class;
+            }
+        }
+        (PATH, _) if id.phase == Phase::AddressResolved => {
+            let Some(service_level) = service_level_of(value, id) else { return fail(libc::EINVAL) };
+            id.class.service_level = service_level;
+            id.phase = Phase::RouteResolved;
+            library.report(handle, event::RDMA_CM_EVENT_ROUTE_RESOLVED, 0, Vec::new());
+        }
+        _ => return fail(libc::EINVAL),
+    }
+    0
+}
+
+/// Returns the service level in the bytes of an `ibv_path_data`; `None` unless they are a route of the id.
+fn service_level_of(path: &[u8], id: &Id) -> Option<u8> {
+    /// The primary path in both directions, also for management packets.
+    const FLAGS: u32 = 0b10_1011;
+    let (SocketAddr::V6(local), SocketAddr::V6(peer)) = (id.local?, id.peer?) else { return None };
+    let is_valid = path.len() == 72
+        && path[..4] == FLAGS.to_ne_bytes()
+        && path[16..32] == peer.ip().octets()
+        && path[32..48] == local.ip().octets()
+        && path[48..50] == LOCAL_IDENTIFIER.to_be_bytes();
+    is_valid.then(|| path[61] & 0xf)
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn rdma_create_qp(
+    handle: Handle,
+    domain: Handle,
+    wanted: *const sys::ibv_qp_init_attr,
+) -> c_int {
+    let wanted = unsafe { &*wanted };
+    let mut library = Library::lock();
+    let nic = *library.domains.get(&domain).expect("the protection domain exists");
+    let id = library.id(handle);
+    if id.nic != Some(nic) || id.pair.is_some() || wanted.qp_type != sys::ibv_qp_type::IBV_QPT_RC {
+        return fail(libc::EINVAL);
+    }
+    id.pair = Some(QueuePair {
+        domain,
+        send_queue: wanted.send_cq.addr(),
+        receive_queue: wanted.recv_cq.addr(),
+        sends_max: wanted.cap.max_send_wr as usize,
+        receives_max: wanted.cap.max_recv_wr as usize,
+        sends: VecDeque::new(),
+        receives: VecDeque::new(),
+        has_failed: false,
+    });
+    let raw = unsafe { allocate::<sys::ibv_qp>() };
+    raw.context = context_of(nic);
+    raw.qp_context = raw_id(handle).cast();
+    unsafe { (*raw_id(handle)).qp = raw };
+    library.record(handle, NicActivity::QueuePairCreated);
+    0
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn rdma_destroy_qp(handle: Handle) {
+    let mut library = Library::lock();
+    library.id(handle).pair.take().expect("a queue pair is destroyed that does not exist");
+    library.record(handle, NicActivity::QueuePairDestroyed);
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn rdma_connect(handle: Handle, parameters: *const sys::rdma_conn_param) -> c_int {
+    let mut library = Library::lock();
+    let id = library.id(handle);
+    let (Phase::RouteResolved, Some(from), Some(to)) = (id.phase, id.local, id.peer) else {
+        return fail(libc::EINVAL);
+    };
+    let limit = if to.is_ipv4() { IP_REQUEST_BYTES } else { INFINIBAND_REQUEST_BYTES };
+    let parameters = unsafe { &*parameters };
+    let Some(mut private_data) =
+        (unsafe { padded(parameters.private_data, parameters.private_data_len, limit) })
+    else {
+        return fail(libc::EINVAL);
+    };
+    if to.is_ipv6() {
+        // The kernel writes the version of its header, although a request to a GID has no such header.
+        private_data[0] = 0;
+    }
+    id.phase = Phase::Connecting;
+    let Some(cable) = Cable::working(id) else {
+        library.report(handle, event::RDMA_CM_EVENT_UNREACHABLE, -libc::ETIMEDOUT, Vec::new());
+        return 0;
+    };
+    // The peer's kernel reads an IP version from the second byte, and then finds no listener for that address.
+    let is_misread = to.is_ipv6() && matches!(private_data[1] >> 4, 4 | 6);
+    let request = ConnectionRequest { from, to, class: id.class, private_data };
+    id.outgoing = if is_misread { None } else { wire::connect(handle, cable, request) };
+    if id.outgoing.is_none() {
+        library.report(handle, event::RDMA_CM_EVENT_REJECTED, 0, vec![0; REJECT_BYTES]);
+    }
+    0
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn rdma_accept(handle: Handle, parameters: *const sys::rdma_conn_param) -> c_int {
+    let parameters = unsafe { &*parameters };
+    let private_data = unsafe { padded(parameters.private_data, parameters.private_data_len, ACCEPT_BYTES) };
+    answer_request(handle, private_data.map(Packet::Accept))
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn rdma_reject(handle: Handle, private_data: *const c_void, len: u8) -> c_int {
+    answer_request(handle, unsafe { padded(private_data, len, REJECT_BYTES) }.map(Packet::Reject))
+}
+
+fn answer_request(handle: Handle, answer: Option<Packet>) -> c_int {
+    let mut library = Library::lock();
+    let id = library.id(handle);
+    let (Phase::Requested, Some(outgoing), Some(answer)) = (id.phase, &id.outgoing, answer) else {
+        return fail(libc::EINVAL);
+    };
+    let _has_ended = outgoing.send(Outgoing::Packet(answer));
+    0
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn rdma_disconnect(handle: Handle) -> c_int {
+    let mut library = Library::lock();
+    library.fail_pair(handle, sys::ibv_wc_status::IBV_WC_WR_FLUSH_ERR);
+    library.id(handle).outgoing = None;
+    0
+}
+
+/// Returns private data with zeros up to `limit`; `None` if it is longer.
+unsafe fn padded(start: *const c_void, len: u8, limit: usize) -> Option<Vec<u8>> {
+    let mut bytes = vec![0; limit];
+    if len > 0 {
+        let given = unsafe { std::slice::from_raw_parts(start.cast(), len.into()) };
+        bytes.get_mut(..given.len())?.copy_from_slice(given);
+    }
+    Some(bytes)
+}

@@ -1,0 +1,43 @@
+//! The memory of the fake CUDA driver, if the process has loaded that driver.
+
+use std::ffi::{CStr, c_int, c_void};
+use std::mem::transmute;
+
+use hearth_fake_host::PciDevice;
+
+use crate::HOST;
+
+/// Returns the GPU that has the memory at an address; `None` for memory of the host.
+pub(crate) fn owner_of(address: u64) -> Option<&'static PciDevice> {
+    type ReadAttribute = unsafe extern "C" fn(*mut u32, c_int, u64) -> u32;
+    const MEMORY_TYPE: c_int = 2;
+    const DEVICE_ORDINAL: c_int = 9;
+    const ON_DEVICE: u32 = 2;
+    let read = unsafe { transmute::<*mut c_void, ReadAttribute>(driver_function(c"cuPointerGetAttribute")?) };
+    let mut value = 0;
+    if unsafe { read(&raw mut value, MEMORY_TYPE, address) } != 0 || value != ON_DEVICE {
+        return None;
+    }
+    unsafe { read(&raw mut value, DEVICE_ORDINAL, address) };
+    HOST.description.gpu(value as usize)
+}
+
+/// Whether kernels see the writes of a NIC only after a flush.
+pub(crate) fn delays_writes() -> bool {
+    HOST.description.driver_faults.iter().any(|fault| fault == "UnorderedPeerWrites")
+}
+
+/// Passes a write to the driver, which makes it visible at the next flush.
+pub(crate) fn write_late(address: u64, bytes: &[u8]) {
+    type Write = unsafe extern "C" fn(u64, *const u8, usize);
+    let function = driver_function(c"hearth_fake_cuda_peer_write").expect("the driver has the memory");
+    unsafe { transmute::<*mut c_void, Write>(function)(address, bytes.as_ptr(), bytes.len()) }
+}
+
+fn driver_function(name: &CStr) -> Option<*mut c_void> {
+    let driver = unsafe { libc::dlopen(c"libcuda.so".as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD) };
+    if driver.is_null() {
+        return None;
+    }
+    Some(unsafe { libc::dlsym(driver, name.as_ptr()) }).filter(|function| !function.is_null())
+}

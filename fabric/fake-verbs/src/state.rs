@@ -1,0 +1,296 @@
+//! The objects of the library in this process, behind one lock. A NIC accesses memory only while it holds the lock, so
+//! that no access follows the end of a region or a queue pair.
+
+use std::collections::{HashMap, VecDeque};
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::os::fd::{AsRawFd, FromRawFd, RawFd};
+use std::ptr;
+use std::sync::LazyLock;
+use std::sync::mpsc::Sender;
+
+use hearth_fake_host::{NicActivity, Refusal};
+use parking_lot::{Mutex, MutexGuard};
+use rdma_mummy_sys as sys;
+use serde::{Deserialize, Serialize};
+use sys::ibv_wc_status as status;
+
+use crate::wire::{Listener, Outgoing};
+use crate::{HOST, gpu, nic_at};
+
+/// The address of the structure that the caller has of an object.
+pub(crate) type Handle = usize;
+
+static LIBRARY: LazyLock<Mutex<Library>> = LazyLock::new(Mutex::default);
+
+#[derive(Default)]
+pub(crate) struct Library {
+    pub(crate) event_channels: HashMap<Handle, Notifier<CmEvent>>,
+    pub(crate) ids: HashMap<Handle, Id>,
+    /// The position of the NIC of each protection domain.
+    pub(crate) domains: HashMap<Handle, usize>,
+    pub(crate) regions: HashMap<Handle, Region>,
+    /// The channels report the handles of completion queues.
+    pub(crate) completion_channels: HashMap<Handle, Notifier<Handle>>,
+    pub(crate) completion_queues: HashMap<Handle, CompletionQueue>,
+    pub(crate) key_count: u32,
+}
+
+/// A queue with a descriptor that is readable while the queue has items.
+pub(crate) struct Notifier<T> {
+    descriptor: File,
+    pub(crate) items: VecDeque<T>,
+}
+
+pub(crate) struct CmEvent {
+    pub(crate) id: Handle,
+    pub(crate) kind: sys::rdma_cm_event_type::Type,
+    pub(crate) status: i32,
+    pub(crate) private_data: Vec<u8>,
+}
+
+/// A listener, or one end of a connection.
+#[derive(Default)]
+pub(crate) struct Id {
+    pub(crate) channel: Handle,
+    pub(crate) phase: Phase,
+    /// The position of the NIC to which the id is bound.
+    pub(crate) nic: Option<usize>,
+    pub(crate) local: Option<SocketAddr>,
+    pub(crate) peer: Option<SocketAddr>,
+    pub(crate) class: PacketClass,
+    pub(crate) pair: Option<QueuePair>,
+    /// The queue of the sending thread. Dropping it ends the connection.
+    pub(crate) outgoing: Option<Sender<Outgoing>>,
+    pub(crate) listener: Option<Listener>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Phase {
+    #[default]
+    Idle,
+    AddressResolved,
+    RouteResolved,
+    /// The id has requested a connection.
+    Connecting,
+    /// A peer has requested a connection.
+    Requested,
+    Connected,
+    Closed,
+}
+
+/// The class of a connection's packets. The end that connects chooses it for both directions.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct PacketClass {
+    pub(crate) traffic_class: u8,
+    pub(crate) service_level: u8,
+}
+
+pub(crate) struct Region {
+    pub(crate) domain: Handle,
+    pub(crate) addresses: Range<u64>,
+    pub(crate) access: u32,
+    pub(crate) local_key: u32,
+    pub(crate) remote_key: u32,
+    pub(crate) is_gpu: bool,
+}
+
+/// Memory that a work request names.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Span {
+    pub(crate) address: u64,
+    pub(crate) len: u32,
+    pub(crate) key: u32,
+}
+
+/// The end of a connection whose work request names a [`Span`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Requester {
+    Local,
+    Peer,
+}
+
+pub(crate) struct QueuePair {
+    pub(crate) domain: Handle,
+    pub(crate) send_queue: Handle,
+    pub(crate) receive_queue: Handle,
+    pub(crate) sends_max: usize,
+    pub(crate) receives_max: usize,
+    /// The requests that the peer has not acknowledged, the oldest first.
+    pub(crate) sends: VecDeque<SendRequest>,
+    /// The id and the memory of each request to receive.
+    pub(crate) receives: VecDeque<(u64, Span)>,
+    pub(crate) has_failed: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct SendRequest {
+    pub(crate) request_id: u64,
+    pub(crate) local: Span,
+    pub(crate) operation: Operation,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Operation {
+    Send { immediate: u32 },
+    Write(Span),
+    Read(Span),
+}
+
+pub(crate) struct CompletionQueue {
+    pub(crate) channel: Handle,
+    pub(crate) capacity: usize,
+    pub(crate) is_armed: bool,
+    pub(crate) completions: VecDeque<Completion>,
+}
+
+pub(crate) struct Completion {
+    pub(crate) request_id: u64,
+    pub(crate) status: status::Type,
+    /// The length and the number of a message that was received.
+    pub(crate) message: Option<(u32, u32)>,
+}
+
+impl Library {
+    pub(crate) fn lock() -> MutexGuard<'static, Self> {
+        LIBRARY.lock()
+    }
+
+    pub(crate) fn id(&mut self, id: Handle) -> &mut Id {
+        self.ids.get_mut(&id).expect("an id is used that does not exist")
+    }
+
+    /// Returns the queue pair of an id, unless it has failed or was destroyed.
+    pub(crate) fn working_pair(&mut self, id: Handle) -> Option<&mut QueuePair> {
+        self.ids.get_mut(&id)?.pair.as_mut().filter(|pair| !pair.has_failed)
+    }
+
+    pub(crate) fn report(&mut self, id: Handle, kind: u32, status: i32, private_data: Vec<u8>) {
+        let channel = self.id(id).channel;
+        let channel = self.event_channels.get_mut(&channel).expect("the channel of an id exists");
+        channel.push(CmEvent { id, kind, status, private_data });
+    }
+
+    pub(crate) fn record(&mut self, id: Handle, activity: NicActivity) {
+        HOST.record(nic_at(self.id(id).nic.expect("the id is bound")), activity);
+    }
+
+    pub(crate) fn complete(&mut self, handle: Handle, completion: Completion) {
+        let queue = self.completion_queues.get_mut(&handle).expect("the queue of a queue pair exists");
+        assert!(queue.completions.len() < queue.capacity, "a completion queue overflows");
+        queue.completions.push_back(completion);
+        if std::mem::take(&mut queue.is_armed) {
+            self.completion_channels.get_mut(&queue.channel).expect("a queue has a channel").push(handle);
+        }
+    }
+
+    /// Moves the queue pair of an id to the error state. Its oldest request to send completes with `cause`, and all other
+    /// requests as flushed.
+    pub(crate) fn fail_pair(&mut self, id: Handle, mut cause: status::Type) {
+        let Some(pair) = self.ids.get_mut(&id).and_then(|id| id.pair.as_mut()) else { return };
+        pair.has_failed = true;
+        let (send_queue, receive_queue) = (pair.send_queue, pair.receive_queue);
+        let receives = std::mem::take(&mut pair.receives);
+        for SendRequest { request_id, .. } in std::mem::take(&mut pair.sends) {
+            self.complete(send_queue, Completion { request_id, status: cause, message: None });
+            cause = status::IBV_WC_WR_FLUSH_ERR;
+        }
+        for (request_id, _) in receives {
+            let status = status::IBV_WC_WR_FLUSH_ERR;
+            self.complete(receive_queue, Completion { request_id, status, message: None });
+        }
+    }
+
+    /// Reads memory for the queue pair of an id; `None` if no region permits that.
+    pub(crate) fn read(&mut self, id: Handle, span: Span, requester: Requester) -> Option<Vec<u8>> {
+        if span.len == 0 {
+            return Some(Vec::new());
+        }
+        let access = match requester {
+            Requester::Local => 0,
+            Requester::Peer => sys::ibv_access_flags::IBV_ACCESS_REMOTE_READ.0,
+        };
+        self.region(id, span, requester, access)?;
+        let start = ptr::with_exposed_provenance::<u8>(span.address as usize);
+        Some(unsafe { std::slice::from_raw_parts(start, span.len as usize) }.to_vec())
+    }
+
+    /// Writes memory for the queue pair of an id. Returns whether the memory is that of a GPU; `None` if no region permits
+    /// the write.
+    pub(crate) fn write(
+        &mut self,
+        id: Handle,
+        span: Span,
+        requester: Requester,
+        bytes: &[u8],
+    ) -> Option<bool> {
+        if bytes.len() > span.len as usize {
+            return None;
+        }
+        let access = match requester {
+            Requester::Local => sys::ibv_access_flags::IBV_ACCESS_LOCAL_WRITE,
+            Requester::Peer => sys::ibv_access_flags::IBV_ACCESS_REMOTE_WRITE,
+        };
+        let is_gpu = self.region(id, span, requester, access.0)?.is_gpu;
+        if is_gpu && nic_at(self.id(id).nic?).refusals.contains(&Refusal::GpuWrites) {
+            return None;
+        }
+        if is_gpu && gpu::delays_writes() {
+            gpu::write_late(span.address, bytes);
+        } else {
+            let start = ptr::with_exposed_provenance_mut::<u8>(span.address as usize);
+            unsafe { start.copy_from(bytes.as_ptr(), bytes.len()) };
+        }
+        Some(is_gpu)
+    }
+
+    /// Returns the region that has the key of a span, if it is in the domain of the id, contains the span, and grants `access`.
+    pub(crate) fn region(
+        &mut self,
+        id: Handle,
+        span: Span,
+        requester: Requester,
+        access: u32,
+    ) -> Option<&Region> {
+        let domain = self.working_pair(id)?.domain;
+        let region = self.regions.values().find(|region| match requester {
+            Requester::Local => region.local_key == span.key,
+            Requester::Peer => region.remote_key == span.key,
+        })?;
+        let end = span.address.checked_add(span.len.into())?;
+        let is_inside = region.addresses.start <= span.address && end <= region.addresses.end;
+        (region.domain == domain && is_inside && region.access & access == access).then_some(region)
+    }
+}
+
+impl<T> Notifier<T> {
+    /// Returns `None`, with `errno` set, if the process has no free descriptor.
+    pub(crate) fn open() -> Option<Self> {
+        let descriptor = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
+        if descriptor < 0 {
+            return None;
+        }
+        Some(Self { descriptor: unsafe { File::from_raw_fd(descriptor) }, items: VecDeque::new() })
+    }
+
+    pub(crate) fn descriptor(&self) -> RawFd {
+        self.descriptor.as_raw_fd()
+    }
+
+    pub(crate) fn push(&mut self, item: T) {
+        self.items.push_back(item);
+        self.descriptor.write_all(&1_u64.to_ne_bytes()).expect("the counter does not overflow");
+    }
+
+    pub(crate) fn pop(&mut self) -> Option<T> {
+        let flags = unsafe { libc::fcntl(self.descriptor(), libc::F_GETFL) };
+        assert!(flags & libc::O_NONBLOCK != 0, "the call would block its thread");
+        let item = self.items.pop_front();
+        if self.items.is_empty() {
+            let _was_readable = self.descriptor.read(&mut [0; 8]);
+        }
+        item
+    }
+}

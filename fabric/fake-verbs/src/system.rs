@@ -1,0 +1,77 @@
+//! Replacements for the functions of the C library through which a process finds its devices.
+
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::mem::transmute;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ptr::null_mut;
+
+use hearth_fake_host::Link;
+
+use crate::{HOST, address, allocate};
+
+/// The folders below `/sys` that the fake host replaces.
+const REPLACED_FOLDERS: [&str; 2] = ["class/infiniband", "bus/pci/devices"];
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: libc::mode_t) -> c_int {
+    type Open = unsafe extern "C" fn(*const c_char, c_int, ...) -> c_int;
+    unsafe { with_path(path, |path| transmute::<*mut c_void, Open>(original(c"open64"))(path, flags, mode)) }
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn opendir(path: *const c_char) -> *mut libc::DIR {
+    type Open = unsafe extern "C" fn(*const c_char) -> *mut libc::DIR;
+    unsafe { with_path(path, |path| transmute::<*mut c_void, Open>(original(c"opendir"))(path)) }
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn realpath(path: *const c_char, resolved: *mut c_char) -> *mut c_char {
+    type Resolve = unsafe extern "C" fn(*const c_char, *mut c_char) -> *mut c_char;
+    // The oldest version of the function, which `dlsym` may return, cannot allocate its result.
+    let mut buffer = [0; libc::PATH_MAX as usize];
+    let target = if resolved.is_null() { buffer.as_mut_ptr() } else { resolved };
+    let found = unsafe {
+        with_path(path, |path| transmute::<*mut c_void, Resolve>(original(c"realpath"))(path, target))
+    };
+    if found.is_null() || !resolved.is_null() { found } else { unsafe { libc::strdup(found) } }
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn getifaddrs(list: *mut *mut libc::ifaddrs) -> c_int {
+    let mut first = null_mut();
+    for nic in HOST.description.nics.iter().rev() {
+        let Link::Roce { address, prefix_bits } = nic.link else { continue };
+        let interface = unsafe { allocate::<libc::ifaddrs>() };
+        interface.ifa_next = first;
+        interface.ifa_name = CString::new(nic.interface_name()).expect("a name has no zero").into_raw();
+        interface.ifa_flags = (libc::IFF_UP | libc::IFF_RUNNING).cast_unsigned();
+        interface.ifa_addr = socket_address(address);
+        interface.ifa_netmask = socket_address(Ipv4Addr::from_bits(u32::MAX << (32 - prefix_bits)));
+        first = interface;
+    }
+    unsafe { list.write(first) };
+    0
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn freeifaddrs(_: *mut libc::ifaddrs) {}
+
+fn socket_address(ip: Ipv4Addr) -> *mut libc::sockaddr {
+    Box::into_raw(Box::new(address::encode(SocketAddr::from((ip, 0))))).cast()
+}
+
+fn original(name: &CStr) -> *mut c_void {
+    unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr()) }
+}
+
+/// Calls a function with a path, or with its replacement.
+unsafe fn with_path<T>(path: *const c_char, call: impl FnOnce(*const c_char) -> T) -> T {
+    let text = unsafe { CStr::from_ptr(path) }.to_str().unwrap_or_default();
+    match text.strip_prefix("/sys/") {
+        Some(rest) if REPLACED_FOLDERS.iter().any(|folder| rest.starts_with(folder)) => {
+            let replaced = HOST.sysfs().join(rest).into_os_string().into_encoded_bytes();
+            call(CString::new(replaced).expect("a path has no zero").as_ptr())
+        }
+        _ => call(path),
+    }
+}

@@ -1,0 +1,356 @@
+//! The packets between two NICs, and the threads that do a NIC's work for each end of a connection.
+//!
+//! The peer answers the requests of a queue pair in their order, each with one [`Packet::Acknowledge`].
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr};
+use std::os::fd::AsRawFd;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self, UnixListener, UnixStream};
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use hearth_fake_host::{FakeHost, Nic, NicActivity};
+use rdma_mummy_sys::{ibv_wc_status as status, rdma_cm_event_type as event};
+use serde::{Deserialize, Serialize};
+
+use crate::cm::add_id;
+use crate::state::{
+    Completion, Handle, Id, Library, Operation, PacketClass, Phase, Requester, SendRequest, Span,
+};
+use crate::{HOST, nic_at};
+
+/// How long a NIC repeats a packet before it reports that the peer does not answer: seven times a quarter of a second.
+const RETRY_TIME: Duration = Duration::from_millis(1_900);
+/// Pause before a message is offered again to a queue pair that had no memory for it.
+const RECEIVER_NOT_READY_PAUSE: Duration = Duration::from_millis(1);
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Packet {
+    Connect(ConnectionRequest),
+    Accept(Vec<u8>),
+    Reject(Vec<u8>),
+    /// The end that connects has received the acceptance.
+    Ready,
+    Send {
+        immediate: u32,
+        bytes: Vec<u8>,
+    },
+    Write {
+        target: Span,
+        bytes: Vec<u8>,
+    },
+    Read {
+        source: Span,
+    },
+    /// The result of the oldest request, with the bytes of a read.
+    Acknowledge {
+        status: u32,
+        bytes: Vec<u8>,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ConnectionRequest {
+    pub(crate) from: SocketAddr,
+    pub(crate) to: SocketAddr,
+    pub(crate) class: PacketClass,
+    pub(crate) private_data: Vec<u8>,
+}
+
+/// Work for the sending thread.
+pub(crate) enum Outgoing {
+    Packet(Packet),
+    /// The memory of a request is read only when its turn has come.
+    Request(SendRequest),
+}
+
+/// The NICs at the two ends of a connection.
+pub(crate) struct Cable {
+    own_nic: &'static Nic,
+    peer_host: FakeHost,
+    peer_nic: Nic,
+}
+
+/// The thread that accepts requests for a listening id. Dropping it frees the address.
+pub(crate) struct Listener {
+    socket: Arc<UnixListener>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Cable {
+    /// Returns the NICs of an id and its peer; `None` if packets do not arrive.
+    pub(crate) fn working(id: &Id) -> Option<Self> {
+        let (own_nic, target) = (nic_at(id.nic?), id.peer?.ip());
+        let cable = HOST.all_hosts().into_iter().find_map(|peer_host| {
+            let peer_nic =
+                peer_host.description.nics.iter().find(|nic| nic.address() == Some(target))?.clone();
+            Some(Self { own_nic, peer_host, peer_nic })
+        })?;
+        (own_nic.has_route_to(target) && cable.is_up()).then_some(cable)
+    }
+
+    fn is_up(&self) -> bool {
+        HOST.is_link_up(self.own_nic) && self.peer_host.is_link_up(&self.peer_nic)
+    }
+
+    fn transmission_time(&self, bytes: usize) -> Duration {
+        let rate_gbit_per_s = self.own_nic.rate_gbit_per_s.min(self.peer_nic.rate_gbit_per_s);
+        Duration::from_nanos(8 * bytes as u64 / rate_gbit_per_s)
+    }
+}
+
+impl Listener {
+    pub(crate) fn start(id: Handle, address: SocketAddr) -> io::Result<Self> {
+        let socket = Arc::new(UnixListener::bind_addr(&socket_name(&HOST, address))?);
+        let accepting = Arc::clone(&socket);
+        let thread = thread::spawn(move || {
+            for stream in accepting.incoming().map_while(Result::ok) {
+                if let Some(Packet::Connect(request)) = read_packet(&stream) {
+                    report_request(id, stream, request);
+                }
+            }
+        });
+        Ok(Self { socket, thread: Some(thread) })
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        unsafe { libc::shutdown(self.socket.as_raw_fd(), libc::SHUT_RDWR) };
+        if let Some(thread) = self.thread.take() {
+            thread.join().expect("the thread does not panic");
+        }
+    }
+}
+
+/// Sends a request for a connection; `None` if no process listens at its address.
+pub(crate) fn connect(id: Handle, cable: Cable, request: ConnectionRequest) -> Option<Sender<Outgoing>> {
+    let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, request.to.port()));
+    let mut stream = UnixStream::connect_addr(&socket_name(&cable.peer_host, request.to));
+    // A listener for all IP addresses receives no request to a GID.
+    if stream.is_err() && request.to.is_ipv4() {
+        stream = UnixStream::connect_addr(&socket_name(&cable.peer_host, wildcard));
+    }
+    let stream = stream.ok()?;
+    write_packet(&stream, &Packet::Connect(request)).ok()?;
+    Some(start_threads(id, stream, cable))
+}
+
+fn report_request(listener: Handle, stream: UnixStream, request: ConnectionRequest) {
+    let mut library = Library::lock();
+    let Some(listener) = library.ids.get(&listener) else { return };
+    let id = Id {
+        channel: listener.channel,
+        phase: Phase::Requested,
+        nic: HOST.description.nics.iter().position(|nic| nic.address() == Some(request.to.ip())),
+        local: Some(request.to),
+        peer: Some(request.from),
+        class: request.class,
+        ..Id::default()
+    };
+    let Some(cable) = Cable::working(&id) else { return };
+    let id = add_id(&mut library, id);
+    library.id(id).outgoing = Some(start_threads(id, stream, cable));
+    library.report(id, event::RDMA_CM_EVENT_CONNECT_REQUEST, 0, request.private_data);
+}
+
+/// Returns the name of a listener's socket in the abstract namespace, which all tests on this machine share.
+fn socket_name(host: &FakeHost, address: SocketAddr) -> net::SocketAddr {
+    let mut hasher = DefaultHasher::new();
+    (host.fabric_folder(), host.name(), address).hash(&mut hasher);
+    net::SocketAddr::from_abstract_name(format!("hearth-fake-verbs-{:x}", hasher.finish()))
+        .expect("the name is short")
+}
+
+fn start_threads(id: Handle, stream: UnixStream, cable: Cable) -> Sender<Outgoing> {
+    let (outgoing, queue) = mpsc::channel();
+    let end = Arc::new(ConnectionEnd { id, stream, cable });
+    let receiving = Arc::clone(&end);
+    thread::spawn(move || end.send_all(&queue));
+    thread::spawn(move || receiving.receive_all());
+    outgoing
+}
+
+/// The state that the two threads of an id share.
+struct ConnectionEnd {
+    id: Handle,
+    stream: UnixStream,
+    cable: Cable,
+}
+
+impl ConnectionEnd {
+    fn send_all(&self, queue: &Receiver<Outgoing>) {
+        for outgoing in queue {
+            let packet = match outgoing {
+                Outgoing::Packet(packet) => Some(packet),
+                Outgoing::Request(request) => self.packet_of(request),
+            };
+            if let Some(packet) = packet
+                && write_packet(&self.stream, &packet).is_err()
+            {
+                break;
+            }
+        }
+        let _has_ended = self.stream.shutdown(Shutdown::Both);
+    }
+
+    /// Returns the packet of a work request, after the time that it needs; `None` if the queue pair has failed.
+    fn packet_of(&self, request: SendRequest) -> Option<Packet> {
+        Library::lock().working_pair(self.id)?;
+        if !self.cable.is_up() {
+            thread::sleep(RETRY_TIME);
+            if !self.cable.is_up() {
+                Library::lock().fail_pair(self.id, status::IBV_WC_RETRY_EXC_ERR);
+                return None;
+            }
+        }
+        thread::sleep(self.cable.transmission_time(request.local.len as usize));
+        let mut library = Library::lock();
+        let Some(bytes) = library.read(self.id, request.local, Requester::Local) else {
+            library.fail_pair(self.id, status::IBV_WC_LOC_PROT_ERR);
+            return None;
+        };
+        Some(match request.operation {
+            Operation::Send { immediate } => Packet::Send { immediate, bytes },
+            Operation::Write(target) => {
+                HOST.record(self.cable.own_nic, NicActivity::Sent { bytes: bytes.len() as u64 });
+                Packet::Write { target, bytes }
+            }
+            Operation::Read(source) => Packet::Read { source },
+        })
+    }
+
+    fn receive_all(&self) {
+        while let Some(packet) = read_packet(&self.stream) {
+            match packet {
+                Packet::Connect(_) => panic!("a connection is requested twice"),
+                Packet::Accept(private_data) => self.establish(private_data),
+                Packet::Ready => self.establish(Vec::new()),
+                Packet::Reject(private_data) => return self.close(private_data),
+                Packet::Send { immediate, bytes } => {
+                    self.acknowledge(self.receive_message(immediate, &bytes))
+                }
+                Packet::Write { target, bytes } => self.acknowledge(self.serve_write(target, &bytes)),
+                Packet::Read { source } => self.acknowledge(self.serve_read(source)),
+                Packet::Acknowledge { status, bytes } => self.complete_request(status, &bytes),
+            }
+        }
+        // The end of a connection is a packet too, which a cut cable loses.
+        if self.cable.is_up() {
+            self.close(Vec::new());
+        }
+    }
+
+    fn establish(&self, private_data: Vec<u8>) {
+        let mut library = Library::lock();
+        let Some(id) = library.ids.get_mut(&self.id) else { return };
+        if let (Phase::Connecting, Some(outgoing)) = (id.phase, &id.outgoing) {
+            let _has_ended = outgoing.send(Outgoing::Packet(Packet::Ready));
+        }
+        id.phase = Phase::Connected;
+        let PacketClass { traffic_class, service_level } = id.class;
+        library.record(self.id, NicActivity::Connected { traffic_class, service_level });
+        library.report(self.id, event::RDMA_CM_EVENT_ESTABLISHED, 0, private_data);
+    }
+
+    fn close(&self, private_data: Vec<u8>) {
+        let mut library = Library::lock();
+        let Some(id) = library.ids.get_mut(&self.id) else { return };
+        let kind = match std::mem::replace(&mut id.phase, Phase::Closed) {
+            Phase::Connected => event::RDMA_CM_EVENT_DISCONNECTED,
+            _ => event::RDMA_CM_EVENT_REJECTED,
+        };
+        library.report(self.id, kind, 0, private_data);
+    }
+
+    /// Answers a request of the peer. An error also ends the queue pair of this end.
+    fn acknowledge(&self, result: Result<Vec<u8>, status::Type>) {
+        let mut library = Library::lock();
+        let packet = match result {
+            Ok(bytes) => Packet::Acknowledge { status: status::IBV_WC_SUCCESS, bytes },
+            Err(_) if library.working_pair(self.id).is_none() => {
+                Packet::Acknowledge { status: status::IBV_WC_RETRY_EXC_ERR, bytes: Vec::new() }
+            }
+            Err(status) => {
+                library.fail_pair(self.id, status::IBV_WC_WR_FLUSH_ERR);
+                Packet::Acknowledge { status, bytes: Vec::new() }
+            }
+        };
+        if let Some(outgoing) = library.ids.get(&self.id).and_then(|id| id.outgoing.as_ref()) {
+            let _has_ended = outgoing.send(Outgoing::Packet(packet));
+        }
+    }
+
+    fn receive_message(&self, immediate: u32, bytes: &[u8]) -> Result<Vec<u8>, status::Type> {
+        loop {
+            let mut library = Library::lock();
+            let pair = library.working_pair(self.id).ok_or(status::IBV_WC_RETRY_EXC_ERR)?;
+            let queue = pair.receive_queue;
+            let Some(&(request_id, target)) = pair.receives.front() else {
+                drop(library);
+                thread::sleep(RECEIVER_NOT_READY_PAUSE);
+                continue;
+            };
+            library.write(self.id, target, Requester::Local, bytes).ok_or(status::IBV_WC_REM_OP_ERR)?;
+            library.working_pair(self.id).expect("the lock was held").receives.pop_front();
+            let message = Some((bytes.len() as u32, immediate));
+            library.complete(queue, Completion { request_id, status: status::IBV_WC_SUCCESS, message });
+            return Ok(Vec::new());
+        }
+    }
+
+    fn serve_write(&self, target: Span, bytes: &[u8]) -> Result<Vec<u8>, status::Type> {
+        let written = Library::lock().write(self.id, target, Requester::Peer, bytes);
+        let is_gpu = written.ok_or(status::IBV_WC_REM_ACCESS_ERR)?;
+        let bytes = bytes.len() as u64;
+        if let Some(rate_mb_per_s) = self.cable.own_nic.gpu_rate_mb_per_s.filter(|_| is_gpu) {
+            thread::sleep(Duration::from_micros(bytes / rate_mb_per_s));
+        }
+        HOST.record(self.cable.own_nic, NicActivity::Received { bytes, is_gpu });
+        Ok(Vec::new())
+    }
+
+    fn serve_read(&self, source: Span) -> Result<Vec<u8>, status::Type> {
+        let bytes =
+            Library::lock().read(self.id, source, Requester::Peer).ok_or(status::IBV_WC_REM_ACCESS_ERR)?;
+        HOST.record(self.cable.own_nic, NicActivity::Sent { bytes: bytes.len() as u64 });
+        Ok(bytes)
+    }
+
+    fn complete_request(&self, status: status::Type, bytes: &[u8]) {
+        let mut library = Library::lock();
+        let Some(pair) = library.working_pair(self.id) else { return };
+        let queue = pair.send_queue;
+        let request = *pair.sends.front().expect("an acknowledgement answers a request");
+        if status != status::IBV_WC_SUCCESS {
+            return library.fail_pair(self.id, status);
+        }
+        if matches!(request.operation, Operation::Read(_)) {
+            let Some(is_gpu) = library.write(self.id, request.local, Requester::Local, bytes) else {
+                return library.fail_pair(self.id, status::IBV_WC_LOC_PROT_ERR);
+            };
+            library.record(self.id, NicActivity::Received { bytes: bytes.len() as u64, is_gpu });
+        }
+        library.working_pair(self.id).expect("the lock was held").sends.pop_front();
+        library.complete(queue, Completion { request_id: request.request_id, status, message: None });
+    }
+}
+
+fn write_packet(mut stream: &UnixStream, packet: &Packet) -> io::Result<()> {
+    let bytes = postcard::to_stdvec(packet).expect("a packet can be encoded");
+    stream.write_all(&bytes.len().to_ne_bytes())?;
+    stream.write_all(&bytes)
+}
+
+/// Returns `None` at the end of the connection.
+fn read_packet(mut stream: &UnixStream) -> Option<Packet> {
+    let mut len = [0; size_of::<usize>()];
+    stream.read_exact(&mut len).ok()?;
+    let mut bytes = vec![0; usize::from_ne_bytes(len)];
+    stream.read_exact(&mut bytes).ok()?;
+    Some(postcard::from_bytes(&bytes).expect("the peer is this library"))
+}

@@ -1,0 +1,178 @@
+//! A worker of an engine on a fake host: this program, started again with a test that serves commands.
+//!
+//! Each line of its input is the seed of a chain. The worker loads that chain into its GPU, verifies the bytes, and prints
+//! a [`LoadReport`].
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use hearth_client::{
+    BlockBuf, Client, ClientConfig, DeviceMemory, EngineBuf, GetOptions, GetResult, Gpu, GpuPath, PageRun,
+    PagedCache, ProcessCounters,
+};
+use hearth_fake_cuda::FakeCuda;
+use hearth_fake_host::FakeHost;
+use hearth_tests::blocks::{blocks, chain};
+use hearth_tests::{TIMEOUT, TestCluster};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+
+pub(crate) const BLOCK_BYTES: usize = 64 << 10;
+/// Blocks of each chain.
+pub(crate) const BLOCKS: usize = 4;
+
+const SEED_VARIABLE: &str = "HEARTH_TEST_SEED_NODE";
+const GPU_VARIABLE: &str = "HEARTH_TEST_GPU";
+const REPORT_PREFIX: &str = "report: ";
+
+/// The outcome of one load.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct LoadReport {
+    pub(crate) hits: usize,
+    /// The bytes by the name of their path, without the paths that were not used.
+    pub(crate) bytes_by_path: BTreeMap<String, u64>,
+    /// The bytes that a CPU of the worker has copied or checksummed.
+    pub(crate) cpu_bytes: u64,
+    pub(crate) gpudirect_problem: Option<String>,
+}
+
+/// A worker's process, which is killed when this is dropped.
+pub(crate) struct Worker {
+    process: Child,
+    output: Lines<BufReader<ChildStdout>>,
+    log_path: PathBuf,
+}
+
+impl Worker {
+    /// Starts a worker for the GPU with this number of the driver, with additional environment variables.
+    pub(crate) fn start(
+        host: &FakeHost,
+        gpu: usize,
+        cluster: &TestCluster,
+        variables: &[(&str, &str)],
+    ) -> Self {
+        let log_path = cluster.folder().join(format!("{}-gpu-{gpu}.log", host.name()));
+        let mut process = Command::new(std::env::current_exe().expect("a test has a file"))
+            .args(["worker::serves_loads", "--exact", "--ignored", "--nocapture"])
+            .envs(host.environment())
+            .envs(variables.iter().copied())
+            .env(SEED_VARIABLE, &cluster.seeds(0)[0])
+            .env(GPU_VARIABLE, gpu.to_string())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(std::fs::File::create(&log_path).expect("the folder is writable"))
+            .kill_on_drop(true)
+            .spawn()
+            .expect("this program can be started again");
+        let output = BufReader::new(process.stdout.take().expect("the output is piped")).lines();
+        Self { process, output, log_path }
+    }
+
+    pub(crate) fn process_id(&self) -> u32 {
+        self.process.id().expect("the worker runs")
+    }
+
+    /// Loads the chain with this seed, all of whose blocks must be hits.
+    pub(crate) async fn load(&mut self, seed: u64) -> LoadReport {
+        let input = self.process.stdin.as_mut().expect("the input is piped");
+        // The end of a worker is reported below, with its log.
+        let _has_ended = input.write_all(format!("{seed}\n").as_bytes()).await;
+        while let Some(line) = self.output.next_line().await.expect("the output is text") {
+            if let Some((_, report)) = line.split_once(REPORT_PREFIX) {
+                let report: LoadReport = serde_json::from_str(report).expect("the line is a report");
+                assert_eq!(report.hits, BLOCKS, "{}", self.log());
+                return report;
+            }
+        }
+        panic!("the worker has ended:\n{}", self.log());
+    }
+
+    /// Loads a chain until all its bytes take one path, and returns the report of that load.
+    pub(crate) async fn load_until(&mut self, seed: u64, path: GpuPath) -> LoadReport {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        loop {
+            let report = self.load(seed).await;
+            if report.bytes_by_path.keys().eq([path.as_str()]) {
+                return report;
+            }
+            assert!(tokio::time::Instant::now() < deadline, "not {path:?}: {report:?}\n{}", self.log());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    pub(crate) fn log(&self) -> String {
+        std::fs::read_to_string(&self.log_path).expect("the log exists")
+    }
+}
+
+/// Serves loads until its input ends, if another test has started it. Otherwise it does nothing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "serves the other tests"]
+async fn serves_loads() {
+    let Ok(seed_node) = std::env::var(SEED_VARIABLE) else { return };
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
+    let driver = FakeCuda::install();
+    driver.use_native_kernel();
+    let ordinal = std::env::var(GPU_VARIABLE).expect("a worker has a GPU").parse().expect("a number");
+    let gpu = Gpu::open(ordinal, 8 << 20).expect("the host has the GPU");
+    // The node is on another host, so its socket is not visible.
+    let config = ClientConfig { socket_dir: None, deadline: TIMEOUT, ..ClientConfig::new([seed_node]) };
+    config.memory.attach(&gpu);
+    let client = Client::connect(config).await.expect("the node answers");
+    let pages = gpu.allocate(BLOCKS * BLOCK_BYTES).expect("the GPU has free memory");
+    for line in std::io::stdin().lines() {
+        let seed = line.expect("the input is text").parse().expect("a seed is a number");
+        let report = load(&client, &gpu, &pages, seed).await;
+        println!("{REPORT_PREFIX}{}", serde_json::to_string(&report).expect("a report is valid JSON"));
+    }
+}
+
+async fn load(client: &Client, gpu: &Gpu, pages: &DeviceMemory, seed: u64) -> LoadReport {
+    let mut bytes = vec![0; pages.len()];
+    pages.write(&bytes).expect("the GPU copies");
+    let run = PageRun { allocation: 0, column: 0, offset: 0, stride: BLOCK_BYTES, len: BLOCK_BYTES };
+    let cache = PagedCache::new(vec![pages.clone()], vec![run], 1, None).expect("the run is valid");
+    let targets: Vec<_> = (0..BLOCKS as u32)
+        .map(|page| {
+            EngineBuf::on_gpu(gpu, cache.block(&[page]).expect("the page exists")).expect("a block fits")
+        })
+        .collect();
+    let loaded_before = GpuPath::ALL.map(|path| gpu.paths().loaded_bytes(path));
+    let cpu_bytes_before = ProcessCounters::read().cpu_bytes;
+
+    let chain = chain(seed, BLOCKS);
+    let lookup = client.lookup(&chain, None).await;
+    let buffers = targets.iter().map(BlockBuf::of_engine).enumerate().collect();
+    let mut hits = Vec::new();
+    let record = |index, result| match result {
+        GetResult::Hit(_) => hits.push(index),
+        GetResult::Miss { reason, .. } => eprintln!("block {index} is a miss: {reason:?}"),
+    };
+    client
+        .get(&lookup, buffers, GetOptions::with_timeout(TIMEOUT), record)
+        .await
+        .expect("the request is valid");
+    let cpu_bytes = ProcessCounters::read().cpu_bytes - cpu_bytes_before;
+    drop(targets);
+
+    pages.read(&mut bytes).expect("the GPU copies");
+    let stored = blocks(&chain, BLOCK_BYTES);
+    for index in &hits {
+        assert!(
+            bytes[index * BLOCK_BYTES..][..BLOCK_BYTES] == stored[*index].payload[..],
+            "INV-BYTES: block {index}"
+        );
+    }
+    let mut bytes_by_path = BTreeMap::new();
+    for (path, before) in GpuPath::ALL.into_iter().zip(loaded_before) {
+        let loaded = gpu.paths().loaded_bytes(path) - before;
+        if loaded > 0 {
+            bytes_by_path.insert(path.as_str().to_owned(), loaded);
+        }
+    }
+    let gpudirect_problem = gpu.paths().gpudirect_problem().map(str::to_owned);
+    LoadReport { hits: hits.len(), bytes_by_path, cpu_bytes, gpudirect_problem }
+}
