@@ -12,9 +12,11 @@ use hearth_fake_host::{NicActivity, Refusal};
 use rdma_mummy_sys as sys;
 use sys::rdma_cm_event_type as event;
 
+use crate::ids::{add_id, publish_addresses, raw_id};
+use crate::packet::{ConnectionRequest, Outgoing, Packet};
 use crate::state::{Handle, Id, Library, Notifier, Phase, QueuePair};
 use crate::verbs::context_of;
-use crate::wire::{self, Cable, ConnectionRequest, Listener, Outgoing, Packet};
+use crate::wire::{self, Cable};
 use crate::{HOST, address, allocate, fail, nic_at};
 
 /// The lengths to which the kernel pads private data. A request to an IP address loses 36 bytes to the kernel's header.
@@ -91,29 +93,6 @@ pub unsafe extern "C" fn rdma_create_id(
     0
 }
 
-pub(crate) fn add_id(library: &mut Library, id: Id) -> Handle {
-    let handle = ptr::from_mut(unsafe { allocate::<sys::rdma_cm_id>() }).expose_provenance();
-    publish_addresses(handle, &id);
-    library.ids.insert(handle, id);
-    handle
-}
-
-/// Copies the device and the addresses of an id to the structure that the caller reads.
-fn publish_addresses(handle: Handle, id: &Id) {
-    let raw = unsafe { &mut *raw_id(handle) };
-    raw.verbs = id.nic.map_or(null_mut(), context_of);
-    if let Some(local) = id.local {
-        raw.route.addr.src_addr_union.src_storage = address::encode(local);
-    }
-    if let Some(peer) = id.peer {
-        raw.route.addr.dst_addr_union.dst_storage = address::encode(peer);
-    }
-}
-
-fn raw_id(handle: Handle) -> *mut sys::rdma_cm_id {
-    ptr::with_exposed_provenance_mut(handle)
-}
-
 #[unsafe(no_mangle)]
 pub extern "C" fn rdma_destroy_id(handle: Handle) -> c_int {
     let mut library = Library::lock();
@@ -170,7 +149,7 @@ pub extern "C" fn rdma_listen(handle: Handle, _: c_int) -> c_int {
     if address.port() == 0 {
         return 0;
     }
-    let Ok(listener) = Listener::start(handle, address) else { return fail(libc::EADDRINUSE) };
+    let Ok(listener) = wire::listen(handle, address) else { return fail(libc::EADDRINUSE) };
     Library::lock().id(handle).listener = Some(listener);
     0
 }

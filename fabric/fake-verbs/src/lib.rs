@@ -22,6 +22,8 @@
 mod address;
 mod cm;
 mod gpu;
+mod ids;
+mod packet;
 mod state;
 mod system;
 mod verbs;

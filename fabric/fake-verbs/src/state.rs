@@ -7,17 +7,18 @@ use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, FromRawFd, RawFd};
+use std::os::unix::net::UnixListener;
 use std::ptr;
-use std::sync::LazyLock;
 use std::sync::mpsc::Sender;
+use std::sync::{Arc, LazyLock};
+use std::thread::JoinHandle;
 
 use hearth_fake_host::{NicActivity, Refusal};
 use parking_lot::{Mutex, MutexGuard};
 use rdma_mummy_sys as sys;
-use serde::{Deserialize, Serialize};
 use sys::ibv_wc_status as status;
 
-use crate::wire::{Listener, Outgoing};
+use crate::packet::{Outgoing, PacketClass, SendRequest, Span};
 use crate::{HOST, gpu, nic_at};
 
 /// The address of the structure that the caller has of an object.
@@ -81,11 +82,10 @@ pub(crate) enum Phase {
     Closed,
 }
 
-/// The class of a connection's packets. The end that connects chooses it for both directions.
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
-pub(crate) struct PacketClass {
-    pub(crate) traffic_class: u8,
-    pub(crate) service_level: u8,
+/// The thread that accepts requests for a listening id. Dropping it frees the address.
+pub(crate) struct Listener {
+    pub(crate) socket: Arc<UnixListener>,
+    pub(crate) thread: Option<JoinHandle<()>>,
 }
 
 pub(crate) struct Region {
@@ -95,14 +95,6 @@ pub(crate) struct Region {
     pub(crate) local_key: u32,
     pub(crate) remote_key: u32,
     pub(crate) is_gpu: bool,
-}
-
-/// Memory that a work request names.
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
-pub(crate) struct Span {
-    pub(crate) address: u64,
-    pub(crate) len: u32,
-    pub(crate) key: u32,
 }
 
 /// The end of a connection whose work request names a [`Span`].
@@ -123,20 +115,6 @@ pub(crate) struct QueuePair {
     /// The id and the memory of each request to receive.
     pub(crate) receives: VecDeque<(u64, Span)>,
     pub(crate) has_failed: bool,
-}
-
-#[derive(Clone, Copy)]
-pub(crate) struct SendRequest {
-    pub(crate) request_id: u64,
-    pub(crate) local: Span,
-    pub(crate) operation: Operation,
-}
-
-#[derive(Clone, Copy)]
-pub(crate) enum Operation {
-    Send { immediate: u32 },
-    Write(Span),
-    Read(Span),
 }
 
 pub(crate) struct CompletionQueue {
@@ -262,6 +240,15 @@ impl Library {
         let end = span.address.checked_add(span.len.into())?;
         let is_inside = region.addresses.start <= span.address && end <= region.addresses.end;
         (region.domain == domain && is_inside && region.access & access == access).then_some(region)
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        unsafe { libc::shutdown(self.socket.as_raw_fd(), libc::SHUT_RDWR) };
+        if let Some(thread) = self.thread.take() {
+            thread.join().expect("the thread does not panic");
+        }
     }
 }
 

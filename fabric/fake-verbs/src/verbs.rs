@@ -12,8 +12,8 @@ use hearth_fake_host::{Nic, NicActivity, PciDevice, Refusal};
 use rdma_mummy_sys as sys;
 use sys::{ibv_access_flags as flags, ibv_wc_status as status, ibv_wr_opcode as opcode};
 
-use crate::state::{CompletionQueue, Handle, Library, Notifier, Operation, Phase, Region, SendRequest, Span};
-use crate::wire::Outgoing;
+use crate::packet::{Operation, Outgoing, SendRequest, Span};
+use crate::state::{CompletionQueue, Handle, Library, Notifier, Phase, Region};
 use crate::{HOST, allocate, fail, gpu, nic_at};
 
 /// The kernel's internal `ENOTSUPP`, with which real NICs refuse memory of a GPU.

@@ -1,26 +1,21 @@
-//! The packets between two NICs, and the threads that do a NIC's work for each end of a connection.
-//!
-//! The peer answers the requests of a queue pair in their order, each with one [`Packet::Acknowledge`].
+//! The threads that do a NIC's work for a listener, and for each end of a connection.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr};
-use std::os::fd::AsRawFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{self, UnixListener, UnixStream};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::Duration;
 
 use hearth_fake_host::{FakeHost, Nic, NicActivity};
 use rdma_mummy_sys::{ibv_wc_status as status, rdma_cm_event_type as event};
-use serde::{Deserialize, Serialize};
 
-use crate::cm::add_id;
-use crate::state::{
-    Completion, Handle, Id, Library, Operation, PacketClass, Phase, Requester, SendRequest, Span,
-};
+use crate::ids::add_id;
+use crate::packet::{ConnectionRequest, Operation, Outgoing, Packet, PacketClass, SendRequest, Span};
+use crate::state::{Completion, Handle, Id, Library, Listener, Phase, Requester};
 use crate::{HOST, nic_at};
 
 /// How long a NIC repeats a packet before it reports that the peer does not answer: seven times a quarter of a second.
@@ -28,57 +23,11 @@ const RETRY_TIME: Duration = Duration::from_millis(1_900);
 /// Pause before a message is offered again to a queue pair that had no memory for it.
 const RECEIVER_NOT_READY_PAUSE: Duration = Duration::from_millis(1);
 
-#[derive(Serialize, Deserialize)]
-pub(crate) enum Packet {
-    Connect(ConnectionRequest),
-    Accept(Vec<u8>),
-    Reject(Vec<u8>),
-    /// The end that connects has received the acceptance.
-    Ready,
-    Send {
-        immediate: u32,
-        bytes: Vec<u8>,
-    },
-    Write {
-        target: Span,
-        bytes: Vec<u8>,
-    },
-    Read {
-        source: Span,
-    },
-    /// The result of the oldest request, with the bytes of a read.
-    Acknowledge {
-        status: u32,
-        bytes: Vec<u8>,
-    },
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct ConnectionRequest {
-    pub(crate) from: SocketAddr,
-    pub(crate) to: SocketAddr,
-    pub(crate) class: PacketClass,
-    pub(crate) private_data: Vec<u8>,
-}
-
-/// Work for the sending thread.
-pub(crate) enum Outgoing {
-    Packet(Packet),
-    /// The memory of a request is read only when its turn has come.
-    Request(SendRequest),
-}
-
 /// The NICs at the two ends of a connection.
 pub(crate) struct Cable {
     own_nic: &'static Nic,
     peer_host: FakeHost,
     peer_nic: Nic,
-}
-
-/// The thread that accepts requests for a listening id. Dropping it frees the address.
-pub(crate) struct Listener {
-    socket: Arc<UnixListener>,
-    thread: Option<JoinHandle<()>>,
 }
 
 impl Cable {
@@ -103,28 +52,18 @@ impl Cable {
     }
 }
 
-impl Listener {
-    pub(crate) fn start(id: Handle, address: SocketAddr) -> io::Result<Self> {
-        let socket = Arc::new(UnixListener::bind_addr(&socket_name(&HOST, address))?);
-        let accepting = Arc::clone(&socket);
-        let thread = thread::spawn(move || {
-            for stream in accepting.incoming().map_while(Result::ok) {
-                if let Some(Packet::Connect(request)) = read_packet(&stream) {
-                    report_request(id, stream, request);
-                }
+/// Starts to accept requests for an id.
+pub(crate) fn listen(id: Handle, address: SocketAddr) -> io::Result<Listener> {
+    let socket = Arc::new(UnixListener::bind_addr(&socket_name(&HOST, address))?);
+    let accepting = Arc::clone(&socket);
+    let thread = thread::spawn(move || {
+        for stream in accepting.incoming().map_while(Result::ok) {
+            if let Some(Packet::Connect(request)) = read_packet(&stream) {
+                report_request(id, stream, request);
             }
-        });
-        Ok(Self { socket, thread: Some(thread) })
-    }
-}
-
-impl Drop for Listener {
-    fn drop(&mut self) {
-        unsafe { libc::shutdown(self.socket.as_raw_fd(), libc::SHUT_RDWR) };
-        if let Some(thread) = self.thread.take() {
-            thread.join().expect("the thread does not panic");
         }
-    }
+    });
+    Ok(Listener { socket, thread: Some(thread) })
 }
 
 /// Sends a request for a connection; `None` if no process listens at its address.

@@ -1,0 +1,32 @@
+//! The structures that the caller has of its ids.
+
+use std::ptr::{self, null_mut};
+
+use rdma_mummy_sys as sys;
+
+use crate::state::{Handle, Id, Library};
+use crate::verbs::context_of;
+use crate::{address, allocate};
+
+pub(crate) fn add_id(library: &mut Library, id: Id) -> Handle {
+    let handle = ptr::from_mut(unsafe { allocate::<sys::rdma_cm_id>() }).expose_provenance();
+    publish_addresses(handle, &id);
+    library.ids.insert(handle, id);
+    handle
+}
+
+/// Copies the device and the addresses of an id to the structure that the caller reads.
+pub(crate) fn publish_addresses(handle: Handle, id: &Id) {
+    let raw = unsafe { &mut *raw_id(handle) };
+    raw.verbs = id.nic.map_or(null_mut(), context_of);
+    if let Some(local) = id.local {
+        raw.route.addr.src_addr_union.src_storage = address::encode(local);
+    }
+    if let Some(peer) = id.peer {
+        raw.route.addr.dst_addr_union.dst_storage = address::encode(peer);
+    }
+}
+
+pub(crate) fn raw_id(handle: Handle) -> *mut sys::rdma_cm_id {
+    ptr::with_exposed_provenance_mut(handle)
+}
