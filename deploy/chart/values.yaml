@@ -181,7 +181,8 @@ serviceMonitor:
 
 # Settings of hearthd for all nodes (docs/reference/configuration.md). Changes of log_level and http_hosts need no restart.
 # Keys: compression, directory_groups, disk_driver, election_timeout_ms, expected_block_size, http_hosts, insecure,
-# log_format, log_level, nvme_reuse_failed_extents, prefault_arena, rdma_listen, rdma_trusted, remove_down_after_s.
+# log_format, log_level, nvme_reuse_failed_extents, prefault_arena, rdma_devices, rdma_listen, rdma_service_level,
+# rdma_traffic_class, rdma_trusted, remove_down_after_s.
 # directory_groups applies only to a new cluster.
 settings: {}
 

@@ -75,7 +75,10 @@ pub use gpu::{
     ScatterList, Snapshot,
 };
 pub use hearth_proto::frame::{BlockStatus, CopyHead, TierBits};
-pub use rdma::{RdmaDevices, RdmaInterface, RdmaListener, VerbsError, measure_rdma_writes};
+pub use rdma::{
+    DeviceNames, ParseDevicesError, RdmaClass, RdmaDevices, RdmaListener, RdmaRoute, RdmaRoutes, VerbsError,
+    measure_rdma_writes,
+};
 pub use service::{BlockService, Caller, GetHit, GetRequest, PutRequest, RequestSummary};
 pub use shm::{Arena, SOCKET_DIR_VARIABLE, SocketFile, StagingBuf, default_socket_dir, socket_path};
 pub use topology::{Locality, Proximity};

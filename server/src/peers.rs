@@ -1,12 +1,16 @@
 //! Connections to the block services of other nodes.
 //!
-//! Every node is reached by TCP or TLS. Copies use RDMA instead if both nodes have it, over all devices in turns.
+//! Every node is reached by TCP or TLS. Copies use RDMA instead if both nodes have it, over two devices in turns.
+//! Each peer has another pair, so that a node uses all its devices.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
-use hearth_fabric::{Connection, ConnectionOptions, RdmaDevices, TransferMemory, Transport};
+use hearth_fabric::{
+    Connection, ConnectionOptions, RdmaClass, RdmaDevices, RdmaRoute, TransferMemory, Transport,
+};
 use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
 use hearth_proto::{NodeId, v1};
 use parking_lot::{Mutex, MutexGuard};
@@ -22,6 +26,7 @@ const PEERS_MAX: usize = 128;
 pub(crate) struct OwnRails {
     pub(crate) memory: TransferMemory,
     pub(crate) devices: RdmaDevices,
+    pub(crate) class: RdmaClass,
 }
 
 /// The other nodes to which this node has sent blocks or requests.
@@ -37,14 +42,15 @@ pub(crate) struct BlockPeer {
     /// Locked while connecting, so that concurrent callers share one connection.
     connection: tokio::sync::Mutex<Option<Connection>>,
     own_rails: Option<OwnRails>,
+    /// A random number that selects the devices for this peer.
+    spread: usize,
     rails: Mutex<PeerRails>,
 }
 
 /// The RDMA connections to a node.
 #[derive(Default)]
 struct PeerRails {
-    /// Each with the address of the node's device.
-    connections: Vec<(String, Connection)>,
+    connections: Vec<(RdmaRoute, Connection)>,
     /// Number of copies that were sent.
     turn: usize,
     /// When to look for devices without a connection again.
@@ -90,6 +96,7 @@ impl BlockPeer {
             address: address.to_owned(),
             connection: tokio::sync::Mutex::default(),
             own_rails,
+            spread: RandomState::new().hash_one(node) as usize,
             rails: Mutex::default(),
         }
     }
@@ -135,30 +142,43 @@ impl BlockPeer {
         Some(rails.connections[position].1.clone())
     }
 
+    /// Connects the best routes that work, and closes the connections on all others.
     async fn connect_rails(self: Arc<Self>, own_rails: OwnRails, cluster: Cluster, deadline: Instant) {
         let node = cluster.node(self.node).unwrap_or_default();
         let options = ConnectionOptions {
             cluster: Some(cluster.cluster_id()),
             memory: own_rails.memory,
+            rdma_class: own_rails.class,
             ..ConnectionOptions::default()
         };
         drop(cluster);
-        let is_missing = |address: &&str| {
-            !address.is_empty() && self.rails.lock().connections.iter().all(|(open, _)| open != address)
-        };
-        let connect = async |address: &str| {
-            let source = own_rails.devices.source_address(address).flatten();
-            match Connection::rdma(address, source, options.clone(), deadline).await {
-                Ok(connection) if connection.peer().node_id == self.node => {
-                    self.rails.lock().connections.push((address.to_owned(), connection));
-                }
-                other => {
-                    tracing::debug!(node = %self.node, address, error = ?other.err(), "copies do not use this RDMA device");
-                }
+        let routes = own_rails.devices.routes(&node.rdma_address, &[], self.spread);
+        let mut working = Vec::new();
+        for route in routes.ordered {
+            if working.len() < routes.wanted && self.connect_rail(&route, &options, deadline).await {
+                working.push(route);
             }
-        };
-        let connecting: Vec<_> = node.rdma_address.split(',').filter(is_missing).map(&connect).collect();
-        futures::future::join_all(connecting).await;
-        self.rails.lock().connect_at = Some(Instant::now() + RAIL_PAUSE);
+        }
+        let mut rails = self.rails.lock();
+        rails.connections.retain(|(route, _)| working.contains(route));
+        rails.connect_at = Some(Instant::now() + RAIL_PAUSE);
+    }
+
+    /// Connects a route unless it has a connection, and returns whether it has one afterwards.
+    async fn connect_rail(&self, route: &RdmaRoute, options: &ConnectionOptions, deadline: Instant) -> bool {
+        let is_open = self.rails.lock().connections.iter().any(|(open, _)| open == route);
+        if is_open {
+            return true;
+        }
+        match Connection::rdma(&route.to, route.from, options.clone(), deadline).await {
+            Ok(connection) if connection.peer().node_id == self.node => {
+                self.rails.lock().connections.push((route.clone(), connection));
+                true
+            }
+            other => {
+                tracing::debug!(node = %self.node, %route, error = ?other.err(), "copies do not use this RDMA route");
+                false
+            }
+        }
     }
 }

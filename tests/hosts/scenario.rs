@@ -15,6 +15,7 @@ pub(crate) const SEED: u64 = 1;
 pub(crate) struct Scenario {
     /// Declared before the fabric, so that the nodes end before the files of their hosts are deleted.
     pub(crate) cluster: TestCluster,
+    pub(crate) node_host: FakeHost,
     pub(crate) engine_host: FakeHost,
     pub(crate) fabric: FakeFabric,
 }
@@ -32,7 +33,8 @@ impl Scenario {
         flags: &[&str],
     ) -> Self {
         let fabric = FakeFabric::default();
-        let node = node_on(&fabric.add_host("node", node_host), flags);
+        let node_host = fabric.add_host("node", node_host);
+        let node = node_on(&node_host, flags);
         let engine_host = fabric.add_host("engine", engine_host);
         let options = ClusterOptions { nodes: 1, node, ..ClusterOptions::default() };
         let cluster = TestCluster::start(options).await.expect("the node starts");
@@ -40,12 +42,25 @@ impl Scenario {
             .put_on(0, &chain(SEED, BLOCKS), BLOCK_BYTES, AckLevel::Host)
             .await
             .expect("the chain is stored");
-        Self { cluster, engine_host, fabric }
+        Self { cluster, node_host, engine_host, fabric }
     }
 
     /// Starts a worker for a GPU of the engine's host, with additional environment variables.
     pub(crate) fn worker(&self, gpu: usize, variables: &[(&str, &str)]) -> Worker {
         Worker::start(&self.engine_host, gpu, &self.cluster, variables)
+    }
+
+    pub(crate) fn node_process_id(&self) -> u32 {
+        self.cluster.nodes[0].process_id().expect("the node runs")
+    }
+
+    /// Returns the number of queue pairs that a process has now.
+    pub(crate) fn queue_pairs_of(&self, process_id: u32) -> usize {
+        let events = self.fabric.events();
+        let count = |activity| {
+            events.iter().filter(|event| event.process_id == process_id && event.activity == activity).count()
+        };
+        count(NicActivity::QueuePairCreated) - count(NicActivity::QueuePairDestroyed)
     }
 
     /// Returns the names of the NICs that had a kind of activity for a process, each once and in order.
@@ -54,6 +69,14 @@ impl Scenario {
         let wanted = events.filter(|event| event.process_id == process_id && is_wanted(event.activity));
         wanted.map(|event| event.nic).collect::<BTreeSet<_>>().into_iter().collect()
     }
+}
+
+pub(crate) fn is_write_to_gpu(activity: NicActivity) -> bool {
+    matches!(activity, NicActivity::Received { is_gpu: true, .. })
+}
+
+pub(crate) fn is_sending(activity: NicActivity) -> bool {
+    matches!(activity, NicActivity::Sent { .. })
 }
 
 /// Returns the options of a node that uses all RDMA devices of a host, with additional flags.

@@ -24,6 +24,9 @@ pub(crate) const BLOCK_BYTES: usize = 64 << 10;
 /// Blocks of each chain.
 pub(crate) const BLOCKS: usize = 4;
 
+/// With this variable, a worker closes idle RDMA connections after a second.
+pub(crate) const SHORT_IDLE_VARIABLE: &str = "HEARTH_TEST_SHORT_IDLE";
+
 const SEED_VARIABLE: &str = "HEARTH_TEST_SEED_NODE";
 const GPU_VARIABLE: &str = "HEARTH_TEST_GPU";
 const REPORT_PREFIX: &str = "report: ";
@@ -103,6 +106,11 @@ impl Worker {
         }
     }
 
+    /// Returns the warnings in the log.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.log().lines().filter(|line| line.contains("WARN")).map(str::to_owned).collect()
+    }
+
     pub(crate) fn log(&self) -> String {
         std::fs::read_to_string(&self.log_path).expect("the log exists")
     }
@@ -119,7 +127,10 @@ async fn serves_loads() {
     let ordinal = std::env::var(GPU_VARIABLE).expect("a worker has a GPU").parse().expect("a number");
     let gpu = Gpu::open(ordinal, 8 << 20).expect("the host has the GPU");
     // The node is on another host, so its socket is not visible.
-    let config = ClientConfig { socket_dir: None, deadline: TIMEOUT, ..ClientConfig::new([seed_node]) };
+    let mut config = ClientConfig { socket_dir: None, deadline: TIMEOUT, ..ClientConfig::new([seed_node]) };
+    if std::env::var_os(SHORT_IDLE_VARIABLE).is_some() {
+        config.idle_timeout = Duration::from_millis(100);
+    }
     config.memory.attach(&gpu);
     let client = Client::connect(config).await.expect("the node answers");
     let pages = gpu.allocate(BLOCKS * BLOCK_BYTES).expect("the GPU has free memory");

@@ -13,7 +13,7 @@ use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::{BlockKey, Incarnation, NodeId, Priority, Retention, Urgency, v1};
 
 use crate::error::DiscoveryError;
-use crate::nodes::{TransferSpec, connection_options, parse_addresses};
+use crate::nodes::{TransferSpec, connection_options, parse_addresses, rdma_routes};
 use crate::rpc::ClientState;
 
 /// Number of requests that a probe sends to measure the round-trip time. The result is their median latency.
@@ -121,10 +121,8 @@ impl ClientState {
         let nodes = self.nodes().await?.nodes;
         for peer in self.topology.write_targets(0) {
             let Some(node) = nodes.iter().find(|node| node.node_id == peer.node.0) else { continue };
-            let offered = transports_of(node).filter(|(transport, _)| *transport == probe.transport);
-            let connect = |(transport, address)| self.connect_to(node, transport, address, probe.timeout);
             let (mut connections, mut refusal) = (Vec::new(), None);
-            for connected in join_all(offered.map(connect)).await.into_iter().flatten() {
+            for connected in self.connect_as_for_loads(node, probe.transport, probe.timeout).await {
                 match connected {
                     Ok(connection) => connections.push(connection),
                     // This host need not reach every device of the node.
@@ -179,6 +177,36 @@ impl ClientState {
         })
     }
 
+    /// Opens the connections that loads from a node would use on a transport, and returns the result of each attempt. For RDMA
+    /// these are the best routes that work, so that the memory is registered with no other device.
+    pub(super) async fn connect_as_for_loads(
+        &self,
+        node: &v1::Node,
+        transport: TransportKind,
+        timeout: Duration,
+    ) -> Vec<Result<Connection, ProbeError>> {
+        if transport != TransportKind::Rdma {
+            return Vec::from_iter(self.connect_to(node, transport, &node.data_address, timeout).await);
+        }
+        let routes = rdma_routes(&self.config, &node.rdma_address);
+        let mut attempts = Vec::new();
+        for route in routes.ordered {
+            let options = connection_options(&self.config);
+            attempts.push(
+                match Connection::rdma(&route.to, route.from, options, Instant::now() + timeout).await {
+                    Ok(connection) if connection.peer().node_id.0 == node.node_id => Ok(connection),
+                    Ok(connection) => Err(ProbeError::OtherNode(connection.peer().node_id)),
+                    Err(ConnectError::NoRdma(why)) if why.is_absence() => break,
+                    Err(error) => Err(error.into()),
+                },
+            );
+            if attempts.iter().flatten().count() == routes.wanted {
+                break;
+            }
+        }
+        attempts
+    }
+
     /// Returns `None` if this client or the node does not support the transport.
     async fn connect(
         &self,
@@ -198,8 +226,8 @@ impl ClientState {
                 Some(Connection::shm(&socket, options, deadline).await)
             }
             TransportKind::Rdma => {
-                match Connection::rdma(address, config.rdma.source_address(address)?, options, deadline).await
-                {
+                let source = rdma_routes(config, address).ordered.first()?.from;
+                match Connection::rdma(address, source, options, deadline).await {
                     Err(ConnectError::NoRdma(why)) if why.is_absence() => None,
                     connected => Some(connected),
                 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use hearth_fabric::{Connection, Locality, Transport, TransportKind};
+use hearth_fabric::{Connection, Locality, RdmaRoute, Transport, TransportKind};
 use tokio::task::JoinSet;
 
 /// Load of a connection, in bytes, above which calls prefer another connection. Below it calls share one connection,
@@ -19,8 +19,8 @@ const TCP_CONNECTIONS_MAX: usize = 4;
 pub(crate) enum TransportEndpoint {
     /// Shared memory.
     Shm,
-    /// RDMA to the device at this address.
-    Rdma(Arc<str>),
+    /// RDMA between two devices.
+    Rdma(RdmaRoute),
     Tcp,
 }
 
@@ -35,14 +35,14 @@ pub(crate) struct TransferSpec {
 
 /// The open connections, the oldest first.
 ///
-/// One is enough for shared memory. RDMA has one for each device of the node. TCP has extra ones while calls
+/// One is enough for shared memory. RDMA has one for each route in use. TCP has extra ones while calls
 /// would share one, because a small get would have to wait behind the blocks of a large one.
 #[derive(Default)]
 pub(crate) struct ConnectionPool {
     connections: Vec<Arc<PooledConnection>>,
     /// An extra connection is being opened, or failed to open a moment ago.
     is_growing: bool,
-    /// The tasks that each open and close an extra connection. They are aborted when the connection pool is dropped.
+    /// The tasks that each close an idle extra or RDMA connection. They are aborted when the connection pool is dropped.
     pub(crate) extra_connections: JoinSet<()>,
 }
 
@@ -101,7 +101,7 @@ impl ConnectionPool {
     }
 
     /// The connections whose devices are nearest to a location. For GPU memory these are the devices below
-    /// the same PCI Express root, then those of the same NUMA node, then all.
+    /// the same PCI Express switch or root, then those of the same NUMA node, then all.
     fn nearest_to(&self, locality: Locality) -> impl Iterator<Item = &Arc<PooledConnection>> {
         let proximity = move |pooled: &PooledConnection| pooled.connection.locality().proximity(locality);
         let nearest = self.connections.iter().map(|pooled| proximity(pooled)).max();
@@ -121,10 +121,14 @@ impl ConnectionPool {
         &self.connections[self.connections.len() - 1]
     }
 
-    /// Whether an RDMA connection to the device at `address` is open.
-    pub(crate) fn has_rail(&self, address: &str) -> bool {
-        let is_rail_to = |pooled: &&Arc<PooledConnection>| matches!(&pooled.endpoint, TransportEndpoint::Rdma(other) if **other == *address);
-        self.connections.iter().find(is_rail_to).is_some_and(|pooled| !pooled.connection.is_closed())
+    /// Whether an RDMA connection on a route is open.
+    pub(crate) fn has_rail(&self, route: &RdmaRoute) -> bool {
+        self.connections.iter().any(|pooled| pooled.route() == Some(route) && !pooled.connection.is_closed())
+    }
+
+    /// Removes the RDMA connections on all other routes. Calls in flight still finish there.
+    pub(crate) fn retain_rails(&mut self, routes: &[RdmaRoute]) {
+        self.connections.retain(|pooled| pooled.route().is_none_or(|route| routes.contains(route)));
     }
 
     /// Whether to open an extra connection, up to [`TCP_CONNECTIONS_MAX`]. After true, the caller must report the
@@ -145,13 +149,16 @@ impl ConnectionPool {
         self.connections.last().map(Arc::downgrade)
     }
 
-    /// Closes an extra connection that was idle since the last call. Returns whether it is still open and
+    /// Closes an extra or RDMA connection that was idle since the last call. Returns whether it is still open and
     /// must be checked again.
     pub(crate) fn retain_if_used(&mut self, pooled: &Weak<PooledConnection>) -> bool {
         self.remove_closed();
         let position = self.connections.iter().position(|other| Arc::as_ptr(other) == pooled.as_ptr());
-        let Some(position @ 1..) = position else { return false };
+        let Some(position) = position else { return false };
         let pooled = &self.connections[position];
+        if position == 0 && pooled.route().is_none() {
+            return false;
+        }
         let has_work =
             pooled.was_used.swap(false, Ordering::Relaxed) || pooled.load_bytes.load(Ordering::Relaxed) > 0;
         if !has_work {
@@ -186,6 +193,14 @@ impl PooledConnection {
             load_bytes: AtomicU64::new(0),
             was_used: AtomicBool::new(true),
         })
+    }
+
+    /// The route of an RDMA connection.
+    fn route(&self) -> Option<&RdmaRoute> {
+        match &self.endpoint {
+            TransportEndpoint::Rdma(route) => Some(route),
+            TransportEndpoint::Shm | TransportEndpoint::Tcp => None,
+        }
     }
 
     pub(crate) fn lease(self: &Arc<Self>, bytes: u64) -> ConnectionLease {

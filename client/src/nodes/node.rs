@@ -1,19 +1,23 @@
 //! The client's state for one node: control channel, block connections and health.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Once, Weak};
+use std::sync::{Arc, LazyLock, Once, Weak};
 use std::time::{Duration, Instant};
 
 use hearth_fabric::{
-    ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, Transport, TransportKind, socket_path,
+    ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, RdmaRoute, RdmaRoutes, Transport,
+    TransportKind, socket_path,
 };
 use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
 use hearth_proto::{ClusterLabel, NodeId};
 use hearth_tls::Tls;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 use tonic::transport::Channel;
 
-use super::connections::{ConnectionLease, ConnectionPool, TransferSpec, TransportEndpoint};
+use super::connections::{
+    ConnectionLease, ConnectionPool, PooledConnection, TransferSpec, TransportEndpoint,
+};
 use super::rdma::Rails;
 use super::service_health::ServiceHealth;
 use super::speed::NodeSpeed;
@@ -26,6 +30,11 @@ use crate::health::{
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Interval at which calls over the network look for the node's socket on this host.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// An RDMA connection may be idle this many times as long as an extra TCP connection, which is 30 s by default. It occupies
+/// a queue pair and half a MiB of locked memory at both ends, but its replacement delays a call.
+const RDMA_IDLE_FACTOR: u32 = 10;
+/// A call waits for a new RDMA connection for at most its remaining time divided by this.
+const RDMA_WAIT_DIVISOR: u32 = 20;
 
 /// The gRPC services at one address.
 pub(crate) struct ControlPeer {
@@ -62,6 +71,7 @@ pub(crate) struct DataPeer {
     used_transports: Arc<UsedTransports>,
     /// Limits the warnings about RDMA to one, because the client keeps trying it.
     rdma_warning: Once,
+    rdma_attempt_ended: Notify,
     late_blocks: Mutex<LateBlocks>,
     speed: Mutex<NodeSpeed>,
     rails: Mutex<Rails>,
@@ -88,6 +98,7 @@ impl DataPeer {
             health,
             used_transports,
             rdma_warning: Once::new(),
+            rdma_attempt_ended: Notify::new(),
             late_blocks: Mutex::default(),
             speed: Mutex::default(),
             rails: Mutex::default(),
@@ -130,8 +141,8 @@ impl DataPeer {
         match (outcome, endpoint) {
             (CallOutcome::Answered, _) => self.health.record_success(),
             (CallOutcome::Timeout, _) if !had_time_to_answer(started, until) => {}
-            (CallOutcome::Timeout | CallOutcome::Disconnected, TransportEndpoint::Rdma(address)) => {
-                self.rails.lock().record_failure(address, Instant::now());
+            (CallOutcome::Timeout | CallOutcome::Disconnected, TransportEndpoint::Rdma(route)) => {
+                self.rails.lock().record_failure(route, Instant::now());
                 self.connections.lock().remove_older(endpoint.kind(), started);
             }
             (CallOutcome::Timeout, TransportEndpoint::Shm | TransportEndpoint::Tcp) => {
@@ -169,13 +180,20 @@ impl DataPeer {
         deadline: Instant,
     ) -> Result<ConnectionLease, NodeFailure> {
         let existing = self.connections.lock().lease(spec);
-        let lease = match existing {
+        let mut lease = match existing {
             Some(lease) => lease,
             None => self.first_connection(config, spec, deadline).await?,
         };
         if *lease.endpoint() != TransportEndpoint::Shm {
             self.connect_shm(config);
             self.connect_rdma(config);
+        }
+        if *lease.endpoint() == TransportEndpoint::Tcp {
+            self.wait_for_rdma(deadline).await;
+            let mut connections = self.connections.lock();
+            if connections.uses_rdma() {
+                lease = connections.lease(spec).unwrap_or(lease);
+            }
         }
         if *lease.endpoint() == TransportEndpoint::Tcp && lease.is_busy {
             self.add_connection(config);
@@ -194,9 +212,12 @@ impl DataPeer {
         self.connections.lock().uses_shm()
     }
 
-    /// Whether calls use RDMA now.
+    /// Whether calls use RDMA now, or the next call may because it opens the first connection.
     pub(crate) fn uses_rdma(&self) -> bool {
-        self.connections.lock().uses_rdma()
+        let mut connections = self.connections.lock();
+        let has_open = connections.has_open();
+        let rails = self.rails.lock();
+        connections.uses_rdma() || rails.promising_attempt().is_some() || !has_open && rails.has_addresses()
     }
 
     /// Number of connections over which a call is distributed.
@@ -301,52 +322,87 @@ impl DataPeer {
         });
     }
 
-    /// Connects over RDMA to every device of the node that has no connection and is not paused.
-    ///
-    /// No call waits for this: calls use TCP until the connection is open, and those in flight finish on TCP
-    /// (INV-HARMLESS).
+    /// Connects the RDMA routes that are wanted and missing, in the background. Calls in flight on TCP finish there.
     fn connect_rdma(self: &Arc<Self>, config: &ClientConfig) {
-        if config.rdma == RdmaDevices::Off {
+        if config.rdma == RdmaDevices::Off || !self.rails.lock().has_addresses() {
             return;
+        }
+        let now = Instant::now();
+        let gpu_count = config.memory.gpu_localities().len();
+        let has_new_routes =
+            self.rails.lock().refresh(now, gpu_count, |addresses| rdma_routes(config, addresses));
+        if has_new_routes {
+            self.close_spare_rails();
         }
         let due = {
             let connections = self.connections.lock();
-            self.rails.lock().begin_connecting(Instant::now(), |address| connections.has_rail(address))
+            self.rails.lock().begin_connecting(now, |route| connections.has_rail(route))
         };
-        for address in due {
-            let Some(source) = config.rdma.source_address(&address) else { return };
+        for route in due {
             let (peer, options) = (Arc::clone(self), connection_options(config));
+            let idle_timeout = config.idle_timeout * RDMA_IDLE_FACTOR;
             tokio::spawn(async move {
                 let deadline = Instant::now() + Duration::from_millis(RDMA_CONNECT_MS_MAX);
-                let connected = Connection::rdma(&address, source, options, deadline).await;
-                peer.finish_rdma_attempt(&address, connected);
+                let connected = Connection::rdma(&route.to, route.from, options, deadline).await;
+                peer.finish_rdma_attempt(&route, connected, idle_timeout);
             });
         }
     }
 
-    /// Makes calls use a new RDMA connection, or pauses the device at `address`.
-    fn finish_rdma_attempt(&self, address: &Arc<str>, connected: Result<Connection, ConnectError>) {
+    /// Makes calls use a new RDMA connection, or pauses its route.
+    fn finish_rdma_attempt(
+        self: &Arc<Self>,
+        route: &RdmaRoute,
+        connected: Result<Connection, ConnectError>,
+        idle_timeout: Duration,
+    ) {
         // TCP is the normal transport of a host without RDMA.
         let has_no_device = matches!(&connected, Err(ConnectError::NoRdma(error)) if error.is_absence());
-        match self.check_node(connected) {
+        let connected = self.check_node(connected);
+        let has_succeeded = connected.is_ok();
+        match connected {
             Ok(connection) => {
                 self.log_first_use(&connection);
-                self.connections.lock().replace(connection, TransportEndpoint::Rdma(Arc::clone(address)));
+                let mut connections = self.connections.lock();
+                let pooled = Arc::downgrade(connections.replace(connection, TransportEndpoint::Rdma(route.clone())));
+                while connections.extra_connections.try_join_next().is_some() {}
+                connections.extra_connections.spawn(close_when_idle(Arc::downgrade(self), pooled, idle_timeout));
             }
-            Err(cause) => {
-                self.rails.lock().record_failure(address, Instant::now());
-                if !has_no_device {
-                    self.rdma_warning.call_once(|| {
-                        tracing::warn!(
-                            "cannot connect to the RDMA device {address} of {}: {cause}; blocks use TCP unless \
-                             another device works",
-                            self.health.describe()
-                        );
-                    });
-                }
-            }
+            Err(_) if has_no_device => {}
+            Err(cause) => self.rdma_warning.call_once(|| {
+                tracing::warn!(
+                    "cannot connect by RDMA {route} of {}: {cause}; blocks use another device, or TCP if none works; \
+                     check the links of both devices (`rdma link`), or select devices with HEARTH_RDMA",
+                    self.health.describe()
+                );
+            }),
         }
-        self.rails.lock().finish_connecting(address);
+        self.rails.lock().finish_connecting(route, has_succeeded, Instant::now());
+        self.close_spare_rails();
+        self.rdma_attempt_ended.notify_waiters();
+    }
+
+    /// Closes the RDMA connections that better routes have replaced.
+    fn close_spare_rails(&self) {
+        let mut connections = self.connections.lock();
+        let kept = self.rails.lock().routes_to_keep(|route| connections.has_rail(route));
+        if !kept.is_empty() {
+            connections.retain_rails(&kept);
+        }
+    }
+
+    /// Waits for an RDMA connection that is about to open, for a small part of the time until `deadline` (INV-HARMLESS).
+    ///
+    /// Connecting takes milliseconds. Without the wait, the first load from each node would pass through TCP and a CPU, and so
+    /// would the first one after an idle period.
+    async fn wait_for_rdma(&self, deadline: Instant) {
+        let attempt_ended = self.rdma_attempt_ended.notified();
+        let Some(began) = self.rails.lock().promising_attempt() else { return };
+        let now = Instant::now();
+        let until = began + deadline.saturating_duration_since(now) / RDMA_WAIT_DIVISOR;
+        if now < until {
+            let _is_late = tokio::time::timeout_at(until.into(), attempt_ended).await;
+        }
     }
 
     /// Connects over shared memory if the node is on this host, and over the network otherwise.
@@ -387,12 +443,24 @@ async fn keep_extra_connection(peer: Weak<DataPeer>, address: String, config: Cl
     else {
         return;
     };
+    close_when_idle(peer, pooled, config.idle_timeout).await;
+}
+
+/// Closes a connection that no call has used for `idle_timeout`, and returns when it is closed.
+async fn close_when_idle(peer: Weak<DataPeer>, pooled: Weak<PooledConnection>, idle_timeout: Duration) {
     loop {
-        tokio::time::sleep(config.idle_timeout).await;
+        tokio::time::sleep(idle_timeout).await;
         if !peer.upgrade().is_some_and(|peer| peer.connections.lock().retain_if_used(&pooled)) {
             return;
         }
     }
+}
+
+/// Returns the RDMA routes of this client to a node with these comma-separated addresses.
+pub(crate) fn rdma_routes(config: &ClientConfig, addresses: &str) -> RdmaRoutes {
+    // Without a GPU, a process uses the same NICs for all nodes, so that it registers its memory only with those.
+    static SPREAD: LazyLock<usize> = LazyLock::new(|| uuid::Uuid::new_v4().as_u128() as usize);
+    config.rdma.routes(addresses, &config.memory.gpu_localities(), *SPREAD)
 }
 
 /// The options of all connections to nodes.
@@ -449,12 +517,9 @@ mod tests {
         let peer = peer_at("127.0.0.1:1");
         peer.set_rdma_addresses("127.0.0.1:2");
         let started = Instant::now();
-        peer.record_call(
-            &TransportEndpoint::Rdma("127.0.0.1:2".into()),
-            CallOutcome::Disconnected,
-            started,
-            started,
-        );
+        let route = RdmaRoute { from: None, to: "127.0.0.1:2".into() };
+        peer.rails.lock().refresh(started, 0, |_| RdmaRoutes { ordered: vec![route.clone()], wanted: 1 });
+        peer.record_call(&TransportEndpoint::Rdma(route), CallOutcome::Disconnected, started, started);
         assert!(peer.admits(started), "the node is still reachable over TCP");
         assert!(peer.rails.lock().begin_connecting(Instant::now(), |_| false).is_empty(), "RDMA is paused");
     }

@@ -1,7 +1,8 @@
-//! The RDMA devices of one node, and when to connect to them. Pure: time is passed in.
+//! The RDMA routes to one node, and when to connect them. Pure: time is passed in.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use hearth_fabric::{RdmaRoute, RdmaRoutes};
 
 /// Pause after an RDMA failure; doubles with each failure.
 const RDMA_PAUSE_MS_MIN: u64 = 1_000;
@@ -16,19 +17,32 @@ const RAILS_MAX: usize = 16;
 const PAUSE_MIN: Duration = Duration::from_millis(RDMA_PAUSE_MS_MIN);
 const PAUSE_MAX: Duration = Duration::from_millis(RDMA_PAUSE_MS_MAX);
 
-/// The RDMA devices of one node, in the order that the node reports.
-#[derive(Debug, Default)]
-pub(crate) struct Rails(Vec<Rail>);
+/// How long routes are used before they are chosen again, because the links of this host may have changed.
+const ROUTES_AGE_MAX: Duration = Duration::from_secs(30);
 
-/// One device of a node.
+/// The RDMA routes to one node. The best ones that work are connected, and the others are spares.
+#[derive(Debug, Default)]
+pub(crate) struct Rails {
+    /// The comma-separated addresses that the node reports.
+    addresses: String,
+    /// When the routes were chosen, and for how many GPUs.
+    chosen: Option<(Instant, usize)>,
+    /// The best route first.
+    rails: Vec<Rail>,
+    /// The number of connections to keep.
+    wanted: usize,
+}
+
+/// One route to a node.
 ///
-/// One task at a time connects to it, while calls use TCP. After a failure the device is paused, twice as
-/// long as the last time unless it has worked since.
+/// One task at a time connects it. After a failure the route is paused, twice as long as the last time unless it has worked
+/// since.
 #[derive(Debug)]
 struct Rail {
-    /// `host:port`.
-    address: Arc<str>,
-    is_connecting: bool,
+    route: RdmaRoute,
+    connecting_since: Option<Instant>,
+    /// The route has failed, and was not connected since.
+    is_suspect: bool,
     failure: Option<RailFailure>,
 }
 
@@ -44,55 +58,115 @@ pub(crate) fn parse_addresses(addresses: &str) -> impl Iterator<Item = &str> {
 }
 
 impl Rails {
-    /// Replaces the addresses. Devices that keep their address keep their state.
+    /// Replaces the addresses of the node.
     pub(crate) fn update_addresses(&mut self, addresses: &str) {
-        if parse_addresses(addresses).eq(self.0.iter().map(|rail| &*rail.address)) {
-            return;
+        if self.addresses != addresses {
+            addresses.clone_into(&mut self.addresses);
+            self.chosen = None;
         }
-        let mut known = std::mem::take(&mut self.0);
-        let rail = |address: &str| match known.iter().position(|rail| &*rail.address == address) {
-            Some(position) => known.swap_remove(position),
-            None => Rail { address: address.into(), is_connecting: false, failure: None },
-        };
-        self.0 = parse_addresses(addresses).map(rail).collect();
     }
 
-    /// Returns the addresses to connect to now: devices that are not connected, connecting or paused. The
-    /// caller must report the end of each attempt with [`finish_connecting`](Self::finish_connecting).
+    /// Whether the node reports any RDMA device.
+    pub(crate) fn has_addresses(&self) -> bool {
+        !self.addresses.is_empty()
+    }
+
+    /// Replaces the routes by those that `choose` returns for the node's addresses, if they are old or were chosen for other
+    /// addresses or GPUs. Returns whether it did. Routes that remain keep their state.
+    pub(crate) fn refresh(
+        &mut self,
+        now: Instant,
+        gpu_count: usize,
+        choose: impl FnOnce(&str) -> RdmaRoutes,
+    ) -> bool {
+        if self.chosen.is_some_and(|(at, count)| count == gpu_count && now < at + ROUTES_AGE_MAX) {
+            return false;
+        }
+        let routes = choose(&self.addresses);
+        let mut known = std::mem::take(&mut self.rails);
+        for route in routes.ordered {
+            self.rails.push(match known.iter().position(|rail| rail.route == route) {
+                Some(position) => known.swap_remove(position),
+                None => Rail { route, connecting_since: None, is_suspect: false, failure: None },
+            });
+        }
+        self.wanted = routes.wanted;
+        self.chosen = Some((now, gpu_count));
+        true
+    }
+
+    /// Returns the routes to connect now. The caller must report the end of each attempt with
+    /// [`finish_connecting`](Self::finish_connecting).
+    ///
+    /// A route that has failed is tried again beside its spare, so that its timeouts do not delay the spare.
     pub(crate) fn begin_connecting(
         &mut self,
         now: Instant,
-        is_connected: impl Fn(&str) -> bool,
-    ) -> Vec<Arc<str>> {
-        let due = self
-            .0
-            .iter_mut()
-            .filter(|rail| !rail.is_connecting && !rail.is_paused(now) && !is_connected(&rail.address));
-        due.map(|rail| {
-            rail.is_connecting = true;
-            Arc::clone(&rail.address)
-        })
-        .collect()
+        is_connected: impl Fn(&RdmaRoute) -> bool,
+    ) -> Vec<RdmaRoute> {
+        let mut due = Vec::new();
+        let mut missing = self.wanted;
+        for rail in &mut self.rails {
+            if missing == 0 {
+                break;
+            }
+            let is_open = is_connected(&rail.route);
+            if !is_open && rail.connecting_since.is_none() && !rail.is_paused(now) {
+                rail.connecting_since = Some(now);
+                due.push(rail.route.clone());
+            }
+            if is_open || !rail.is_suspect {
+                missing -= 1;
+            }
+        }
+        due
     }
 
-    /// Records the end of a connection attempt, whether it succeeded or failed.
-    pub(crate) fn finish_connecting(&mut self, address: &str) {
-        self.rail(address).for_each(|rail| rail.is_connecting = false);
+    /// Records the end of a connection attempt.
+    pub(crate) fn finish_connecting(&mut self, route: &RdmaRoute, has_succeeded: bool, now: Instant) {
+        let Some(rail) = self.rail(route) else { return };
+        rail.connecting_since = None;
+        if has_succeeded {
+            rail.is_suspect = false;
+        } else {
+            rail.record_failure(now);
+        }
     }
 
-    /// Records a failed connection attempt or call. The calls of one connection fail together, so failures
-    /// during a pause are ignored.
-    pub(crate) fn record_failure(&mut self, address: &str, now: Instant) {
-        self.rail(address).for_each(|rail| rail.record_failure(now));
+    /// Records a failed call. The calls of one connection fail together, so failures during a pause are ignored.
+    pub(crate) fn record_failure(&mut self, route: &RdmaRoute, now: Instant) {
+        if let Some(rail) = self.rail(route) {
+            rail.record_failure(now);
+        }
     }
 
-    fn rail(&mut self, address: &str) -> impl Iterator<Item = &mut Rail> {
-        self.0.iter_mut().filter(move |rail| &*rail.address == address)
+    /// Returns when the oldest attempt in progress began; `None` if a route has failed, because the attempt may then fail too.
+    pub(crate) fn promising_attempt(&self) -> Option<Instant> {
+        if self.has_suspect() {
+            return None;
+        }
+        self.rails.iter().filter_map(|rail| rail.connecting_since).min()
+    }
+
+    /// Returns the best of the connected routes, as many as are wanted. Other connections are not needed.
+    pub(crate) fn routes_to_keep(&self, is_connected: impl Fn(&RdmaRoute) -> bool) -> Vec<RdmaRoute> {
+        let routes = self.rails.iter().map(|rail| &rail.route);
+        routes.filter(|route| is_connected(route)).take(self.wanted).cloned().collect()
+    }
+
+    /// Whether a route that would be in use has failed. A spare is not tried again while better routes work.
+    fn has_suspect(&self) -> bool {
+        self.rails.iter().take(self.wanted).any(|rail| rail.is_suspect)
+    }
+
+    fn rail(&mut self, route: &RdmaRoute) -> Option<&mut Rail> {
+        self.rails.iter_mut().find(|rail| rail.route == *route)
     }
 }
 
 impl Rail {
     fn record_failure(&mut self, now: Instant) {
+        self.is_suspect = true;
         if self.is_paused(now) {
             return;
         }
@@ -110,71 +184,70 @@ impl Rail {
 mod tests {
     use super::*;
 
-    const ADDRESS: &str = "10.8.0.2:7403";
+    fn route(to: &str) -> RdmaRoute {
+        RdmaRoute { from: None, to: to.into() }
+    }
 
-    fn rails(addresses: &str) -> Rails {
+    /// Chooses one of the addresses, with the others as spares.
+    fn in_order(addresses: &str) -> RdmaRoutes {
+        RdmaRoutes { ordered: parse_addresses(addresses).map(route).collect(), wanted: 1 }
+    }
+
+    fn rails(addresses: &str, now: Instant) -> Rails {
         let mut rails = Rails::default();
         rails.update_addresses(addresses);
+        rails.refresh(now, 0, in_order);
         rails
     }
 
     /// The addresses to connect to while no connection is open.
     fn connect_addresses(rails: &mut Rails, now: Instant) -> Vec<String> {
-        rails.begin_connecting(now, |_| false).iter().map(|address| address.to_string()).collect()
+        rails.begin_connecting(now, |_| false).iter().map(|route| route.to.to_string()).collect()
     }
 
     /// The length of the pause that starts at `now`.
     fn pause_after(rails: &mut Rails, now: Instant) -> Duration {
         let is_over = |pause: &Duration| !connect_addresses(rails, now + *pause).is_empty();
         let pause = (0..).map(|seconds| PAUSE_MIN * seconds).find(is_over).expect("every pause ends");
-        rails.finish_connecting(ADDRESS);
+        rails.finish_connecting(&route("a"), true, now + pause);
         pause
     }
 
     #[test]
-    fn one_connect_at_a_time_to_a_node_with_rdma() {
+    fn only_the_best_route_is_connected_and_only_once() {
         let now = Instant::now();
-        assert!(
-            connect_addresses(&mut Rails::default(), now).is_empty()
-                && connect_addresses(&mut rails(""), now).is_empty()
-        );
-        let mut rails = rails(ADDRESS);
-        assert_eq!(connect_addresses(&mut rails, now), [ADDRESS]);
+        assert!(connect_addresses(&mut rails("", now), now).is_empty());
+        let mut rails = rails("a,b", now);
+        assert_eq!(connect_addresses(&mut rails, now), ["a"]);
+        assert_eq!(rails.promising_attempt(), Some(now));
         assert!(connect_addresses(&mut rails, now + PAUSE_MAX * 2).is_empty(), "one attempt at a time");
-        rails.finish_connecting(ADDRESS);
-        assert!(
-            rails.begin_connecting(now, |address| address == ADDRESS).is_empty(),
-            "the device is connected"
-        );
-        assert_eq!(connect_addresses(&mut rails, now), [ADDRESS]);
+        rails.finish_connecting(&route("a"), true, now);
+        assert!(rails.begin_connecting(now, |open| *open == route("a")).is_empty(), "the route is connected");
+        assert_eq!(connect_addresses(&mut rails, now), ["a"]);
     }
 
     #[test]
-    fn each_device_of_a_node_has_its_own_connection() {
+    fn a_spare_replaces_a_route_until_that_works_again() {
         let now = Instant::now();
-        let mut rails = rails("10.8.0.2:7403,10.9.0.2:7403");
-        assert_eq!(connect_addresses(&mut rails, now), [ADDRESS, "10.9.0.2:7403"]);
-        rails.record_failure(ADDRESS, now);
-        rails.finish_connecting(ADDRESS);
-        rails.finish_connecting("10.9.0.2:7403");
-        assert_eq!(connect_addresses(&mut rails, now), ["10.9.0.2:7403"], "the failed device is paused");
-        rails.update_addresses("10.9.0.2:7403,10.8.0.2:7403,10.7.0.2:7403");
-        assert_eq!(
-            connect_addresses(&mut rails, now),
-            ["10.7.0.2:7403"],
-            "the state of known devices is kept"
-        );
-        let many: Vec<String> = (0..100).map(|host| format!("10.8.0.{host}:7403")).collect();
-        rails.update_addresses(&many.join(","));
-        assert_eq!(connect_addresses(&mut rails, now + PAUSE_MAX * 2).len(), RAILS_MAX);
+        let mut rails = rails("a,b,c", now);
+        rails.record_failure(&route("a"), now);
+        assert_eq!(connect_addresses(&mut rails, now), ["b"], "the failed route is paused");
+        assert_eq!(rails.promising_attempt(), None);
+        rails.finish_connecting(&route("b"), false, now + PAUSE_MIN);
+        assert_eq!(connect_addresses(&mut rails, now + PAUSE_MIN), ["a", "c"]);
+        rails.finish_connecting(&route("c"), true, now + PAUSE_MIN);
+        assert_eq!(rails.routes_to_keep(|open| *open == route("c")), [route("c")]);
+        rails.finish_connecting(&route("a"), true, now + PAUSE_MIN);
+        assert_eq!(rails.routes_to_keep(|open| *open != route("b")), [route("a")]);
     }
 
     #[test]
     fn repeated_failures_lengthen_the_pause() {
-        let (mut now, mut rails) = (Instant::now(), rails(ADDRESS));
+        let mut now = Instant::now();
+        let mut rails = rails("a", now);
         for expected in [1, 2, 4, 8, 16, 32, 60, 60] {
             for _ in 0..3 {
-                rails.record_failure(ADDRESS, now);
+                rails.record_failure(&route("a"), now);
             }
             assert_eq!(
                 pause_after(&mut rails, now),
@@ -185,20 +258,21 @@ mod tests {
             now += PAUSE_MIN * expected + PAUSE_MAX / 2;
         }
         now += PAUSE_MAX * 2;
-        rails.record_failure(ADDRESS, now);
+        rails.record_failure(&route("a"), now);
         assert_eq!(pause_after(&mut rails, now), PAUSE_MIN, "a long time without failures resets the pause");
     }
 
     #[test]
-    fn addresses_are_kept_replaced_and_removed() {
-        let (now, mut rails) = (Instant::now(), rails(ADDRESS));
-        rails.record_failure(ADDRESS, now);
-        rails.update_addresses(ADDRESS);
-        assert!(connect_addresses(&mut rails, now).is_empty(), "a known address does not end the pause");
-        rails.update_addresses("10.8.0.3:7403");
-        assert_eq!(connect_addresses(&mut rails, now), ["10.8.0.3:7403"]);
-        rails.finish_connecting("10.8.0.3:7403");
-        rails.update_addresses("");
-        assert!(connect_addresses(&mut rails, now).is_empty());
+    fn routes_are_chosen_again_for_other_addresses_or_gpus_and_keep_their_state() {
+        let now = Instant::now();
+        let mut rails = rails("a", now);
+        rails.record_failure(&route("a"), now);
+        rails.update_addresses("a");
+        assert!(!rails.refresh(now, 0, in_order));
+        assert!(rails.refresh(now, 1, in_order));
+        rails.update_addresses("a,b");
+        assert!(rails.refresh(now, 1, in_order));
+        assert_eq!(connect_addresses(&mut rails, now), ["b"], "a known route stays paused");
+        assert!(rails.refresh(now + ROUTES_AGE_MAX, 1, in_order));
     }
 }

@@ -1,7 +1,7 @@
 //! The paths on which blocks reach a GPU, and which of them are in use.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 /// GPUDirect is given up after this many corrupt blocks or failed connections without an intact block. A single failure may
 /// be that of a node.
@@ -41,6 +41,10 @@ pub struct GpuPaths {
     loaded_bytes: [AtomicU64; GpuPath::ALL.len()],
     direct_failures: AtomicU32,
     direct_problem: OnceLock<String>,
+    /// Why the first RDMA device that could not register the ring has failed.
+    ring_refusal: OnceLock<String>,
+    /// At least one RDMA device has registered the ring.
+    is_ring_registered: AtomicBool,
 }
 
 impl GpuPaths {
@@ -51,7 +55,26 @@ impl GpuPaths {
 
     /// Returns why GPUDirect is not used, and how to fix that; `None` if nothing is known against it.
     pub fn gpudirect_problem(&self) -> Option<&str> {
-        self.direct_problem.get().map(String::as_str)
+        self.direct_problem.get().map(String::as_str).or(self.ring_problem())
+    }
+
+    /// Returns the refusal of an RDMA device to register the ring, unless another device has registered it.
+    fn ring_problem(&self) -> Option<&str> {
+        self.ring_refusal
+            .get()
+            .filter(|_| !self.is_ring_registered.load(Ordering::Relaxed))
+            .map(String::as_str)
+    }
+
+    /// Records that an RDMA device has registered the ring.
+    pub(crate) fn record_ring_registration(&self) {
+        self.is_ring_registered.store(true, Ordering::Relaxed);
+    }
+
+    /// Records and logs why an RDMA device cannot register the ring.
+    pub(crate) fn record_ring_refusal(&self, reason: String) {
+        tracing::warn!("gpu: RDMA through this device passes through host memory: {reason}");
+        self.ring_refusal.get_or_init(|| reason);
     }
 
     /// Makes all later RDMA transfers pass through staging memory. The first reason is kept and logged.

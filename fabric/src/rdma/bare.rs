@@ -9,7 +9,7 @@ use bytes::Bytes;
 use hearth_proto::ClusterId;
 use hearth_proto::limits::STAGING_BYTES;
 
-use super::{RdmaListener, RdmaTransfers, RegisteredDevice, connect, resolve};
+use super::{RdmaClass, RdmaListener, RdmaTransfers, RegisteredDevice, connect, resolve};
 use crate::drivers::verbs::Access;
 use crate::shm::StagingMemory;
 
@@ -23,7 +23,9 @@ const WRITES_IN_FLIGHT: usize = 4;
 /// The host has no RDMA device at that address, or the connection fails.
 pub async fn measure_rdma_writes(address: SocketAddr, len: usize, count: usize) -> io::Result<Duration> {
     let (listener, staging) = (RdmaListener::bind(address)?, StagingMemory::new(STAGING_BYTES)?);
-    let id = resolve(address, None).await.map_err(io::Error::other)?;
+    // The system has no routes for GIDs.
+    let source = address.is_ipv6().then(|| SocketAddr::new(address.ip(), 0));
+    let id = resolve(address, source, RdmaClass::default()).await.map_err(io::Error::other)?;
     let mut device = RegisteredDevice::open(id.local_address().unwrap_or(address))?;
     device.add_staging(Arc::clone(&staging))?;
     let target = staging.try_allocate(len).ok_or(io::ErrorKind::InvalidInput)?;

@@ -1,7 +1,7 @@
 //! Establishes RDMA connections: resolves the peer's address to a device, and performs the handshake.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,10 +13,12 @@ use hearth_proto::limits::RDMA_RESOLVE_MS_MAX;
 use parking_lot::Mutex;
 
 use super::channel::RdmaChannel;
+use super::class::RdmaClass;
 use super::handshake::{Handshake, decode_refusal, encode_refusal};
+use super::source::warn_once;
 use crate::drivers::verbs::{
-    Access, CmEvent, CmEventChannel, CmId, CmIdKey, ProtectionDomain, VerbsError, close_removed_devices,
-    find_device,
+    Access, CmEvent, CmEventChannel, CmId, CmIdKey, ProtectionDomain, RdmaPort, VerbsError,
+    close_removed_devices, find_device,
 };
 
 /// Maximum number of RDMA connections that wait to be accepted.
@@ -45,19 +47,52 @@ pub(crate) enum RdmaConnectError {
 }
 
 /// Finds the device and the route to `address`, through the device with the address `source` if one is given.
+///
+/// If the device refuses the `class`, the connection has the default one.
 pub(crate) async fn resolve(
     address: SocketAddr,
     source: Option<SocketAddr>,
+    class: RdmaClass,
 ) -> Result<Arc<CmId>, RdmaConnectError> {
     find_device()?;
-    let events = CmEventChannel::open()?;
-    let id = Arc::new(CmId::new(&events)?);
-    let timeout_ms = RDMA_RESOLVE_MS_MAX as i32;
-    id.resolve_address(source, address, timeout_ms)?;
-    wait_for_event(&events, |event| matches!(event, CmEvent::AddressResolved)).await?;
+    let id = resolve_address(address, source).await?;
+    let port = id.local_address().and_then(|local| RdmaPort::with_address(local.ip()));
+    let is_infiniband = port.as_ref().is_some_and(|port| port.gid().is_some());
+    let device = port.map_or_else(|| "the RDMA device".to_owned(), |port| port.device_name);
+    if let Some(traffic_class) = class.traffic_class.filter(|_| !is_infiniband)
+        && id.set_traffic_class(traffic_class).is_err()
+    {
+        warn_once(format!(
+            "{device} refuses the traffic class {traffic_class}, so its packets use the default class, which may lose \
+             them; check HEARTH_RDMA_TRAFFIC_CLASS, NCCL_IB_TC or --rdma-traffic-class"
+        ));
+    }
+    id.resolve_route(RDMA_RESOLVE_MS_MAX as i32)?;
+    wait_for_event(id.events(), |event| matches!(event, CmEvent::RouteResolved)).await?;
+    let Some(service_level) = class.service_level.filter(|_| is_infiniband) else { return Ok(id) };
+
+    // The subnet manager has chosen the service level, and the route of an id cannot be changed.
+    let with_level = resolve_address(address, source).await?;
+    if with_level.copy_route(&id, service_level).is_err() {
+        warn_once(format!(
+            "{device} refuses the service level {service_level}, so the subnet manager chooses it; check \
+             HEARTH_RDMA_SERVICE_LEVEL, NCCL_IB_SL or --rdma-service-level"
+        ));
+        return Ok(id);
+    }
+    wait_for_event(with_level.events(), |event| matches!(event, CmEvent::RouteResolved)).await?;
+    Ok(with_level)
+}
+
+/// Returns a new id that is bound to the device for `address`, and has no route yet.
+async fn resolve_address(
+    address: SocketAddr,
+    source: Option<SocketAddr>,
+) -> Result<Arc<CmId>, RdmaConnectError> {
+    let id = Arc::new(CmId::new(&CmEventChannel::open()?)?);
+    id.resolve_address(source, address, RDMA_RESOLVE_MS_MAX as i32)?;
+    wait_for_event(id.events(), |event| matches!(event, CmEvent::AddressResolved)).await?;
     id.set_ack_timeout(ACK_TIMEOUT);
-    id.resolve_route(timeout_ms)?;
-    wait_for_event(&events, |event| matches!(event, CmEvent::RouteResolved)).await?;
     Ok(id)
 }
 
@@ -119,7 +154,7 @@ struct ListenerState {
 }
 
 impl RdmaListener {
-    /// Listens at `address`. It belongs to a network device with an RDMA device, or it is unspecified, for all of them.
+    /// Listens at `address`. It is the IP address or the GID of an RDMA device, or unspecified, for all IP addresses.
     ///
     /// # Errors
     /// [`VerbsError`]: the host has no RDMA, or the address is in use.
@@ -138,6 +173,11 @@ impl RdmaListener {
         let id = self.listen(address)?;
         self.state.lock().listeners.push((address, Some(id)));
         Ok(())
+    }
+
+    /// Stops listening at one of its addresses.
+    pub fn remove(&mut self, address: SocketAddr) {
+        self.state.lock().listeners.retain(|(own, _)| *own != address);
     }
 
     /// Registers the arena of the service with the device that has a local address, so that no transfer has to. The call
@@ -249,6 +289,17 @@ pub(crate) struct ConnectionRequest {
 impl ConnectionRequest {
     pub(crate) fn peer_address(&self) -> Option<SocketAddr> {
         self.id.peer_address()
+    }
+
+    /// Returns an address that distinguishes the peer from others by its first 64 bits. All GIDs of a subnet begin alike, so
+    /// the halves of a GID are swapped.
+    pub(crate) fn peer_identity(&self) -> Option<IpAddr> {
+        match self.peer_address()?.ip() {
+            IpAddr::V6(gid) if self.id.uses_gids() => {
+                Some(Ipv6Addr::from_bits(gid.to_bits().rotate_left(64)).into())
+            }
+            address => Some(address),
+        }
     }
 
     /// Refuses the connection with a reason.

@@ -46,7 +46,8 @@ impl RegisteredDevice {
         self.domain.register_arena()
     }
 
-    /// Lets nodes write to the ring of a GPU. If the device cannot, blocks for that GPU pass through staging memory.
+    /// Lets nodes write to the ring of a GPU. If the device cannot, its blocks for that GPU pass through staging memory.
+    /// Other devices are not affected.
     pub(crate) fn add_gpu(&self, gpu: &Gpu) {
         let ring = Arc::clone(gpu.remote_ring());
         let dmabuf = ring.region.dmabuf();
@@ -54,13 +55,17 @@ impl RegisteredDevice {
             (ring.region.address, ring.region.len, dmabuf.as_ref().ok().map(AsFd::as_fd));
         // SAFETY: `register_gpu` needs allocated memory, which is kept with the region. The descriptor refers to it.
         match unsafe { MemoryRegion::register_gpu(&self.domain, address, len, fd) } {
-            Ok(region) => self.rings.write().push((region, ring)),
+            Ok(region) => {
+                gpu.paths().record_ring_registration();
+                self.rings.write().push((region, ring));
+            }
             Err(error) => {
                 let device = self.domain.device_name();
                 let export = dmabuf.err().map_or_else(String::new, |error| format!(", and {error}"));
-                gpu.paths().disable_gpudirect(&format!(
-                    "{device} cannot register memory of the GPU ({error}){export}; install NVIDIA's open kernel \
-                     modules with Linux 5.12 and rdma-core 34 or newer, or run `modprobe nvidia-peermem`"
+                gpu.paths().record_ring_refusal(format!(
+                    "{device} cannot register memory of the GPU ({error}){export}; use a NIC on the GPU's PCI \
+                     switch, and install NVIDIA's open kernel modules with Linux 5.12 and rdma-core 34 or newer, \
+                     or run `modprobe nvidia-peermem`"
                 ));
             }
         }

@@ -6,11 +6,12 @@
 
 mod bare;
 mod channel;
+mod class;
 mod connect;
 mod credit;
 mod device;
 mod handshake;
-mod interfaces;
+mod routes;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -19,9 +20,10 @@ mod transfers;
 pub use crate::drivers::verbs::VerbsError;
 pub use bare::measure_rdma_writes;
 pub(crate) use channel::RdmaChannel;
+pub use class::RdmaClass;
 pub use connect::RdmaListener;
 pub(crate) use connect::{ConnectionRequest, RdmaConnectError, connect, resolve};
 pub(crate) use device::RegisteredDevice;
-pub use interfaces::RdmaInterface;
-pub use source::RdmaDevices;
+pub use routes::{RdmaRoute, RdmaRoutes};
+pub use source::{DeviceNames, ParseDevicesError, RdmaDevices};
 pub(crate) use transfers::{ExposedMemory, RdmaTransfers};

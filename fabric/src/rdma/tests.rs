@@ -13,6 +13,7 @@ use hearth_proto::{BlockKey, ClusterId};
 use tokio::sync::oneshot;
 
 use super::channel::RdmaChannel;
+use super::class::RdmaClass;
 use super::connect::{RdmaConnectError, RdmaListener, connect, resolve};
 use super::transfers::{ExposedMemory, RdmaTransfers};
 use crate::buffer::{BlockBuf, TransitMemory};
@@ -37,7 +38,7 @@ fn client_address() -> SocketAddr {
 static MEMORY: LazyLock<TransferMemory> = LazyLock::new(TransferMemory::default);
 
 async fn connect_client(address: SocketAddr) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
-    let id = resolve(address, Some(client_address())).await?;
+    let id = resolve(address, Some(client_address()), RdmaClass::default()).await?;
     connect(id, MEMORY.device_at(client_address())?.domain(), CLUSTER).await
 }
 

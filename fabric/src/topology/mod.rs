@@ -3,10 +3,14 @@
 
 mod numa;
 
-use std::fs::{canonicalize, read_to_string};
-use std::path::Path;
+use std::fs::{canonicalize, read_dir, read_to_string};
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 pub(crate) use numa::NumaNode;
+
+/// Maximum number of bridges and devices in the path from a root complex. Each switch has two.
+const PCI_DEPTH_MAX: usize = 12;
 
 /// Location of memory or of a device, as far as it is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -14,6 +18,8 @@ pub struct Locality {
     numa_node: Option<NumaNode>,
     /// The root complex above a device.
     pcie_root: Option<PciRoot>,
+    /// The bridges from there to the device, and the device. Each is given by its bus, slot and function.
+    pci_path: [Option<u16>; PCI_DEPTH_MAX],
 }
 
 /// What two locations have in common. Greater values are closer.
@@ -25,6 +31,8 @@ pub enum Proximity {
     NumaNode,
     /// The root complex of PCI Express, below which devices reach each other without a processor.
     PcieRoot,
+    /// This number of bridges below the root complex. Devices on the same switch have at least two in common.
+    PcieBridges(usize),
 }
 
 /// A root complex of PCI Express, by the numbers of its first bus.
@@ -42,7 +50,7 @@ impl Locality {
 
     /// Returns the location of some memory, or the expected one if the memory was never touched.
     pub(crate) fn of_address(address: *const u8) -> Self {
-        Self { numa_node: NumaNode::of_address(address), pcie_root: None }
+        Self { numa_node: NumaNode::of_address(address), ..Self::default() }
     }
 
     /// Returns the location of the RDMA device with this name.
@@ -55,19 +63,36 @@ impl Locality {
         Self::of_sysfs_device(&Path::new("/sys/bus/pci/devices").join(address.to_lowercase()))
     }
 
+    /// Returns the locations of the NVIDIA GPUs of this host, in the order of the bus. A container sees all of them here, also
+    /// those that it may not use.
+    pub(crate) fn of_all_gpus() -> &'static [Self] {
+        static GPUS: LazyLock<Vec<Locality>> = LazyLock::new(|| {
+            let devices = read_dir("/sys/bus/pci/devices").into_iter().flatten().flatten();
+            let mut gpus: Vec<PathBuf> =
+                devices.map(|device| device.path()).filter(|path| is_gpu(path)).collect();
+            gpus.sort();
+            gpus.iter().map(|gpu| Locality::of_sysfs_device(gpu)).collect()
+        });
+        &GPUS
+    }
+
     /// Returns the location of the device to which a link in sysfs leads.
     ///
     /// *Source*: `Documentation/ABI/stable/sysfs-bus-pci` of the kernel, `numa_node`.
     fn of_sysfs_device(sysfs_link: &Path) -> Self {
         let number =
             read_to_string(sysfs_link.join("numa_node")).ok().and_then(|text| text.trim().parse().ok());
-        let pcie_root = canonicalize(sysfs_link).ok().and_then(|path| PciRoot::above(&path));
-        Self { numa_node: number.and_then(NumaNode::new), pcie_root }
+        Self::at_path(&canonicalize(sysfs_link).unwrap_or_default(), number.and_then(NumaNode::new))
     }
 
-    #[cfg(test)]
-    pub(crate) fn on_numa_node(number: i32) -> Self {
-        Self { numa_node: NumaNode::new(number), pcie_root: None }
+    /// Returns the location of a device, given by its path in sysfs.
+    fn at_path(device: &Path, numa_node: Option<NumaNode>) -> Self {
+        let mut functions = device.iter().filter_map(|part| parse_pci_function(part.to_str()?));
+        Self {
+            numa_node,
+            pcie_root: PciRoot::above(device),
+            pci_path: std::array::from_fn(|_| functions.next()),
+        }
     }
 
     /// Returns the system's number of the NUMA node, if it is known.
@@ -77,8 +102,15 @@ impl Locality {
 
     /// Returns what the two locations are known to have in common.
     pub fn proximity(self, other: Self) -> Proximity {
-        if self.pcie_root.is_some() && self.pcie_root == other.pcie_root {
-            Proximity::PcieRoot
+        // A virtual machine may show the devices of all its NUMA nodes below one root complex.
+        if self.numa_node.zip(other.numa_node).is_some_and(|(own, other)| own != other) {
+            Proximity::Machine
+        } else if self.pcie_root.is_some() && self.pcie_root == other.pcie_root {
+            let steps = self.pci_path.iter().zip(other.pci_path);
+            match steps.take_while(|(own, other)| own.is_some() && *own == other).count() {
+                0 => Proximity::PcieRoot,
+                count => Proximity::PcieBridges(count),
+            }
         } else if self.numa_node.is_some() && self.numa_node == other.numa_node {
             Proximity::NumaNode
         } else {
@@ -96,6 +128,22 @@ impl PciRoot {
             Some(Self { domain: number(domain)?, bus: number(bus)? })
         })
     }
+}
+
+/// Whether a PCI device is a display or 3D controller of NVIDIA.
+fn is_gpu(device: &Path) -> bool {
+    let starts_with =
+        |file, prefix| read_to_string(device.join(file)).is_ok_and(|text| text.starts_with(prefix));
+    starts_with("vendor", "0x10de") && starts_with("class", "0x03")
+}
+
+/// Parses an address such as `0000:3b:00.0`, and returns its bus, slot and function as one number.
+fn parse_pci_function(address: &str) -> Option<u16> {
+    let (_domain, rest) = address.split_once(':')?;
+    let (bus, rest) = rest.split_once(':')?;
+    let (slot, function) = rest.split_once('.')?;
+    let number = |digits| u8::from_str_radix(digits, 16).ok().map(u16::from);
+    Some(number(bus)? << 8 | number(slot)? << 3 | number(function)?)
 }
 
 #[cfg(test)]
@@ -126,6 +174,7 @@ mod tests {
         let locality = |numa_node, bus| Locality {
             numa_node: NumaNode::new(numa_node),
             pcie_root: u32::try_from(bus).ok().map(|bus| PciRoot { domain: 0, bus }),
+            ..Locality::default()
         };
         let gpu = locality(0, 0x3a);
         let rails = [locality(0, 0x3a), locality(0, 0x17), locality(1, 0x85), locality(-1, -1)];
@@ -141,6 +190,18 @@ mod tests {
             Proximity::PcieRoot,
             "hosts with one NUMA node report no number"
         );
+    }
+
+    #[test]
+    fn devices_below_more_common_bridges_are_nearer() {
+        let at = |path: &str, node| {
+            Locality::at_path(&Path::new("/sys/devices/pci0000:10").join(path), NumaNode::new(node))
+        };
+        let gpu = at("0000:10:01.0/0000:11:00.0/0000:12:00.0/0000:13:00.0", 0);
+        let on_switch = at("0000:10:01.0/0000:11:00.0/0000:12:01.0/0000:14:00.0", 0);
+        assert_eq!(gpu.proximity(on_switch), Proximity::PcieBridges(2));
+        assert_eq!(gpu.proximity(at("0000:10:02.0/0000:21:00.0", 0)), Proximity::PcieRoot);
+        assert_eq!(gpu.proximity(at("0000:10:02.0", 1)), Proximity::Machine);
     }
 
     #[test]

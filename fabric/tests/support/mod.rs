@@ -387,7 +387,12 @@ pub fn payload(number: u32, len: usize) -> Bytes {
 pub fn rdma_options() -> ConnectionOptions {
     static MEMORY: LazyLock<TransferMemory> = LazyLock::new(TransferMemory::default);
     let timeouts = ConnectionTimeouts { stall: TEST_TIMEOUT, ..ConnectionTimeouts::default() };
-    ConnectionOptions { cluster: Some(CLUSTER), memory: MEMORY.clone(), timeouts }
+    ConnectionOptions {
+        cluster: Some(CLUSTER),
+        memory: MEMORY.clone(),
+        timeouts,
+        ..ConnectionOptions::default()
+    }
 }
 
 pub fn test_deadline() -> Instant {

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 
 use clap::builder::{OsStringValueParser, PathBufValueParser, TypedValueParser};
 use clap::{ArgAction, value_parser};
-use hearth_fabric::{SOCKET_DIR_VARIABLE, default_socket_dir};
+use hearth_fabric::{RdmaDevices, SOCKET_DIR_VARIABLE, default_socket_dir};
 use hearth_proto::limits::{NODE_DOWN_AFTER_MS, NODES_MAX, RAFT_ELECTION_MS_MAX, VOTER_LOST_AFTER_MS};
 use hearth_proto::{ClusterId, ClusterName, DirectoryGroups, size};
 use hearth_tls::TLS_DIR_VARIABLE;
@@ -70,11 +70,23 @@ pub struct Config {
     #[arg(long, env = "HEARTH_DATA_LISTEN", value_name = "IP:PORT")]
     #[arg(default_value = "127.0.0.1:7401", value_parser = parse::address)]
     pub data_listen: SocketAddr,
-    /// Addresses of the block service over RDMA, one for each network device, separated by commas; 0.0.0.0 selects all
-    /// RDMA devices. `off` disables it.
+    /// Addresses of the block service over RDMA, one for each network device, separated by commas; 0.0.0.0 selects those
+    /// of --rdma-devices, also InfiniBand ports without an IP address. `off` disables it.
     #[arg(long, env = "HEARTH_RDMA_LISTEN", value_name = "IP:PORT[,IP:PORT]...")]
     #[arg(default_value = "off", value_parser = parse::rdma_addresses)]
     pub rdma_listen: CommaList<SocketAddr>,
+    /// The devices that 0.0.0.0 selects in --rdma-listen: names such as `mlx5_0,mlx5_1`, or `^mlx5_8` for all others. `auto`
+    /// leaves out the devices with at most half the rate of the fastest.
+    #[arg(long, env = "HEARTH_RDMA_DEVICES", value_name = "NAME[,NAME]...", default_value = "auto")]
+    pub rdma_devices: RdmaDevices,
+    /// Traffic class of copies to other nodes over RoCE, from 0 to 255. Clients choose the class of their own connections.
+    /// Default: $NCCL_IB_TC, or else that of the system.
+    #[arg(long, env = "HEARTH_RDMA_TRAFFIC_CLASS", value_name = "N")]
+    pub rdma_traffic_class: Option<u8>,
+    /// Service level of copies to other nodes over InfiniBand, from 0 to 15. Clients choose the level of their own
+    /// connections. Default: $NCCL_IB_SL, or else that of the subnet manager.
+    #[arg(long, env = "HEARTH_RDMA_SERVICE_LEVEL", value_name = "N", value_parser = value_parser!(u8).range(..=15))]
+    pub rdma_service_level: Option<u8>,
     /// Declares that only hosts which may read and write the blocks of all tenants can reach the RDMA network. RDMA has
     /// no TLS, so a node with --tls-dir uses it only with this flag.
     #[arg(long, env = "HEARTH_RDMA_TRUSTED", value_name = "BOOL", num_args = 0..=1)]

@@ -1,11 +1,11 @@
 //! Listening sockets of a node, and the addresses that the node advertises for them.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::ops::Range;
 use std::time::Duration;
 
 use hearth_cluster::NodeAddresses;
-use hearth_fabric::{RdmaDevices, RdmaInterface, RdmaListener, TransferMemory, VerbsError};
+use hearth_fabric::{RdmaClass, RdmaDevices, RdmaListener, TransferMemory};
 use hearth_proto::limits::CONNECTIONS_MAX;
 use tokio::net::{TcpListener, TcpSocket};
 
@@ -33,43 +33,68 @@ pub(crate) struct BlockListeners {
 }
 
 impl BlockListeners {
-    /// Registers the arena with the advertised RDMA devices, for clients and for copies to other nodes. If a device cannot
-    /// register it, the node uses TCP alone and removes the devices from `addresses`.
+    /// Registers the arena with the RDMA devices, for clients and for copies to other nodes. A device that cannot register it
+    /// is removed from the listener and from `addresses`.
     pub(crate) async fn register_rdma(
         &mut self,
+        config: &Config,
         data_plane: &DataPlane,
         arena: Range<usize>,
         addresses: &mut NodeAddresses,
     ) -> Option<OwnRails> {
-        let (listener, advertised) = (self.rdma.take()?, addresses.rdma.take()?);
+        let mut listener = self.rdma.take()?;
+        addresses.rdma = None;
+        let memory = TransferMemory::of_arena(arena.clone());
+        let memory_for_copies = memory.clone();
         let register = move || {
-            let (memory, mut devices) = (TransferMemory::of_arena(arena.clone()), Vec::new());
-            for address in advertised.split(',').flat_map(ToSocketAddrs::to_socket_addrs).flatten() {
-                match listener.register_arena(address, arena.clone()) {
-                    Ok(()) => devices.push(address),
-                    Err(error @ VerbsError::Registration { .. }) => {
-                        tracing::warn!(%error, %address, "blocks use TCP instead of RDMA");
-                        return None;
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, %address, "no RDMA device has this advertised address");
-                    }
-                }
-            }
-            if let Err(error) = devices.iter().try_for_each(|address| memory.register_rdma(*address)) {
-                tracing::warn!(%error, "copies to other nodes use TCP instead of RDMA");
-                return Some((listener, advertised, None));
-            }
-            let devices = match devices.is_empty() {
-                true => RdmaDevices::Auto,
-                false => RdmaDevices::Addresses(devices.iter().map(SocketAddr::ip).collect()),
-            };
-            Some((listener, advertised, Some(OwnRails { memory, devices })))
+            register_for_clients(&mut listener, &arena);
+            let devices = register_for_copies(&listener, &memory_for_copies);
+            (listener, devices)
         };
-        let (listener, advertised, own_rails) = data_plane.handle().spawn_blocking(register).await.ok()??;
-        (self.rdma, addresses.rdma) = (Some(listener), Some(advertised));
-        own_rails
+        let (listener, devices) = data_plane.handle().spawn_blocking(register).await.ok()?;
+        addresses.rdma = Some(advertised_rdma_addresses(&listener)?);
+        self.rdma = Some(listener);
+        if devices.is_empty() {
+            return None;
+        }
+        let default_class = RdmaClass::default();
+        let class = RdmaClass {
+            traffic_class: config.rdma_traffic_class.or(default_class.traffic_class),
+            service_level: config.rdma_service_level.or(default_class.service_level),
+        };
+        Some(OwnRails { memory, devices: RdmaDevices::Addresses(devices), class })
     }
+}
+
+/// Registers the arena with each device of a listener, and stops listening on the devices that refuse.
+fn register_for_clients(listener: &mut RdmaListener, arena: &Range<usize>) {
+    let addresses: Vec<SocketAddr> = listener.addresses().collect();
+    for address in addresses {
+        if let Err(error) = listener.register_arena(address, arena.clone()) {
+            tracing::warn!(%error, %address, "this RDMA device is not used; blocks use the other devices, or else TCP");
+            listener.remove(address);
+        }
+    }
+}
+
+/// Registers the arena for copies to other nodes, and returns the addresses of the devices that have accepted it.
+fn register_for_copies(listener: &RdmaListener, memory: &TransferMemory) -> Vec<IpAddr> {
+    let mut devices = Vec::new();
+    for address in listener.addresses() {
+        match memory.register_rdma(address) {
+            Ok(()) => devices.push(address.ip()),
+            Err(error) => {
+                tracing::warn!(%error, %address, "copies to other nodes do not use this RDMA device")
+            }
+        }
+    }
+    devices
+}
+
+/// Returns the comma-separated addresses of a listener; `None` if it has none.
+fn advertised_rdma_addresses(listener: &RdmaListener) -> Option<String> {
+    let addresses: Vec<String> = listener.addresses().map(|address| address.to_string()).collect();
+    (!addresses.is_empty()).then(|| addresses.join(","))
 }
 
 impl Listeners {
@@ -114,11 +139,7 @@ impl Listeners {
         let data = advertised_address(config, endpoints.data).await?;
         Ok(NodeAddresses {
             control: advertised_address(config, endpoints.control).await?,
-            rdma: self.blocks.rdma.as_ref().map(|rdma| {
-                let own: Vec<_> = RdmaInterface::all().iter().map(|interface| interface.address).collect();
-                let addresses = rdma.addresses().map(|address| advertised_rdma_address(address, &own, &data));
-                addresses.collect::<Vec<_>>().join(",")
-            }),
+            rdma: self.blocks.rdma.as_ref().and_then(advertised_rdma_addresses),
             data,
         })
     }
@@ -142,8 +163,20 @@ fn bind_rdma(data_plane: &DataPlane, config: &Config) -> Option<RdmaListener> {
         );
         return None;
     }
+    let mut addresses = config.rdma_listen.clone();
+    if let [wildcard] = addresses[..]
+        && wildcard.ip().is_unspecified()
+    {
+        addresses = config.rdma_devices.listen_addresses(wildcard);
+        if addresses.is_empty() {
+            tracing::warn!(
+                "blocks use TCP: this host has no InfiniBand port that is up, and no RoCE device with an IP address; \
+                 check `rdma link` and --rdma-devices"
+            );
+        }
+    }
     let mut listener = None;
-    for address in &config.rdma_listen {
+    for address in &addresses {
         if let Err(error) = data_plane.listen_rdma(&mut listener, *address) {
             tracing::warn!(
                 error = &error as &dyn std::error::Error, %address,
@@ -190,38 +223,4 @@ fn source_address(target: SocketAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(target).ok()?;
     Some(socket.local_addr().ok()?.ip()).filter(|own| !own.is_unspecified())
-}
-
-/// Returns the advertised address of an RDMA listener. A wildcard listener is advertised with the addresses
-/// of all RDMA devices in `own`, and without any with the host of the block service.
-fn advertised_rdma_address(address: SocketAddr, own: &[IpAddr], data_address: &str) -> String {
-    if !address.ip().is_unspecified() {
-        return address.to_string();
-    }
-    let own = own.iter().filter(|ip| ip.is_ipv4() == address.is_ipv4());
-    let own: Vec<_> = own.map(|ip| SocketAddr::new(*ip, address.port()).to_string()).collect();
-    if !own.is_empty() {
-        return own.join(",");
-    }
-    let host = data_address.rsplit_once(':').map_or(data_address, |(host, _)| host);
-    format!("{host}:{}", address.port())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn wildcard_rdma_address_is_advertised_with_the_nodes_host() {
-        let address =
-            |listens: &str, data| advertised_rdma_address(listens.parse().expect("an address"), &[], data);
-        let own = [[10, 8, 0, 2], [10, 9, 0, 2]].map(IpAddr::from);
-        assert_eq!(
-            advertised_rdma_address(([0; 4], 7403).into(), &own, "node-2:7401"),
-            "10.8.0.2:7403,10.9.0.2:7403"
-        );
-        assert_eq!(address("10.8.0.2:7403", "node-2:7401"), "10.8.0.2:7403");
-        assert_eq!(address("0.0.0.0:7403", "node-2:7401"), "node-2:7403");
-        assert_eq!(address("[::]:7403", "[fd00::2]:7401"), "[fd00::2]:7403");
-    }
 }

@@ -188,7 +188,8 @@ impl Node {
 
         let mut data_dir = open_data_dir(&config, &endpoints)?;
         let store = open_store(&config, &data_dir).await?;
-        let own_rails = listeners.blocks.register_rdma(&data_plane, store.arena().1, &mut addresses).await;
+        let own_rails =
+            listeners.blocks.register_rdma(&config, &data_plane, store.arena().1, &mut addresses).await;
 
         let member =
             find_member(&config, &mut data_dir, &addresses, tls.as_ref(), &mut listeners.control, &frontend)

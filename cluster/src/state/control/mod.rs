@@ -305,9 +305,16 @@ impl Control {
 
     fn register(&mut self, stamp_ms: u64, register: &v1::RegisterNode) -> v1::Outcome {
         let v1::RegisterNode { name, control_address, data_address, rdma_address, zone, .. } = register;
-        let texts = [name, control_address, data_address, rdma_address, zone];
-        if let Some(refused) = check_texts(texts) {
+        if let Some(refused) = check_texts([name, control_address, data_address, zone]) {
             return refused;
+        }
+        // A node lists up to 16 devices, whose GIDs or IPv6 addresses need up to 48 bytes each.
+        let rdma_limit = 4 * limits::NODE_TEXT_BYTES_MAX;
+        if rdma_address.len() > rdma_limit {
+            return refused(
+                RefusalReason::Malformed,
+                format!("the RDMA addresses are longer than {rdma_limit} bytes"),
+            );
         }
         if register.boot_id.len() != ID_BYTES {
             return refused(RefusalReason::Malformed, "a boot id must be 16 bytes");

@@ -158,6 +158,11 @@ impl TransferMemory {
         self.device_at(address).map(drop)
     }
 
+    /// Returns the locations of the attached GPUs, by which [`crate::RdmaDevices::routes`] selects devices.
+    pub fn gpu_localities(&self) -> Vec<Locality> {
+        self.0.gpus.lock().iter().map(Gpu::locality).collect()
+    }
+
     /// Releases the RDMA devices that were removed from the host. Some drivers wait for that before a device can return.
     pub fn release_removed_devices(&self) {
         // A registration in progress has done the same.

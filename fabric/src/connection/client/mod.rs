@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 
 use super::frame_reader::FrameReader;
 use super::{ConnectError, ConnectionError, ConnectionTimeouts, ReadHalf, WriteBatch, WriteHalf};
-use crate::rdma::ExposedMemory;
+use crate::rdma::{ExposedMemory, RdmaClass};
 use crate::shm::ShmClient;
 use crate::topology::Locality;
 use crate::transport::{
@@ -50,6 +50,8 @@ pub struct ConnectionOptions {
     pub timeouts: ConnectionTimeouts,
     /// The memory that blocks pass through. All connections of a client should share it, so that it is registered once.
     pub memory: TransferMemory,
+    /// The class of the packets of an RDMA connection.
+    pub rdma_class: RdmaClass,
 }
 
 /// The client end of a connection to a node. Clones share the connection, which closes when the last clone and the last

@@ -18,7 +18,7 @@ use crate::connection::{
 };
 use crate::drivers::verbs::{Access, CmId, ProtectionDomain, VerbsError};
 use crate::rdma::{
-    ConnectionRequest, ExposedMemory, RdmaChannel, RdmaConnectError, RdmaInterface, RdmaListener,
+    ConnectionRequest, ExposedMemory, RdmaChannel, RdmaConnectError, RdmaDevices, RdmaListener,
     RdmaTransfers, connect, resolve,
 };
 use crate::service::{BlockService, Caller};
@@ -68,7 +68,7 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
     type WriteHalf = RdmaWriteHalf;
 
     fn owner(request: &ConnectionRequest) -> ConnectionOwner {
-        request.peer_address().map_or(ConnectionOwner::Host, |peer| ConnectionOwner::Address(peer.ip()))
+        request.peer_identity().map_or(ConnectionOwner::Host, ConnectionOwner::Address)
     }
 
     async fn accept(&self) -> io::Result<ConnectionRequest> {
@@ -109,8 +109,8 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
 }
 
 impl Connection {
-    /// Connects to `addr` (`host:port`) by RDMA and performs the handshake. `from` is the address of the network device
-    /// to use, if several lead to the node.
+    /// Connects to `addr` (`host:port`) by RDMA and performs the handshake. `from` is the IP address or the GID of the
+    /// device to use; `None` selects the best device for this address.
     ///
     /// # Errors
     /// [`ConnectError`]; its kind states whether to retry, re-route or stop. After [`ConnectError::NoRdma`] the node
@@ -126,14 +126,11 @@ impl Connection {
         let connecting = async {
             let address = tokio::net::lookup_host(addr).await?.next();
             let address = address.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
-            let near_gpu = || {
-                options
-                    .memory
-                    .gpu_locality()
-                    .and_then(|gpu| RdmaInterface::nearest_to(&RdmaInterface::all(), gpu, address.ip()))
-            };
-            let source = from.or_else(near_gpu).map(|ip| (ip, 0).into());
-            let id = resolve(address, source).await?;
+            let gpus = options.memory.gpu_localities();
+            let best_source =
+                || RdmaDevices::Auto.routes(&address.to_string(), &gpus, 0).ordered.first()?.from;
+            let source = from.or_else(best_source).map(|ip| (ip, 0).into());
+            let id = resolve(address, source, options.rdma_class).await?;
             let (memory, local) = (options.memory.clone(), id.local_address().unwrap_or(address));
             let device = tokio::task::spawn_blocking(move || memory.device_at(local)).await;
             let device = device.map_err(io::Error::other)?.map_err(ConnectError::NoRdma)?;

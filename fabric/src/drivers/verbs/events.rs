@@ -8,15 +8,25 @@ use std::ptr::{NonNull, null_mut};
 use std::sync::Arc;
 
 use rdma_mummy_sys as sys;
-use socket2::{SockAddr, SockAddrStorage};
 use sys::rdma_cm_event_type as kind;
 use tokio::io::unix::AsyncFd;
 
+use super::address::{AF_IB, CmAddress, socket_address};
 use super::{VerbsError, check_errno, check_pointer, set_nonblocking};
 
-/// `RDMA_OPTION_ID` and `RDMA_OPTION_ID_ACK_TIMEOUT` of rdma_cma.h, which the binding lacks.
-const OPTION_LEVEL_ID: libc::c_int = 0;
-const OPTION_ACK_TIMEOUT: libc::c_int = 3;
+/// Options of an id, each with its level and its name. The binding lacks these numbers of rdma_cma.h.
+const OPTION_TYPE_OF_SERVICE: (libc::c_int, libc::c_int) = (0, 0);
+const OPTION_ACK_TIMEOUT: (libc::c_int, libc::c_int) = (0, 3);
+const OPTION_PATH: (libc::c_int, libc::c_int) = (1, 1);
+/// `IBV_PATH_FLAG_GMP`, `_PRIMARY` and `_BIDIRECTIONAL` of sa.h. The kernel accepts only a path with exactly these flags.
+const PATH_FLAGS: u32 = 0b10_1011;
+/// The bits of a path's MTU, rate and lifetime which state that the value is exact.
+const PATH_EXACTLY: u8 = 2 << 6;
+/// Zeros before the private data of a request to a GID. The kernels of both ends treat these bytes as their header for IP
+/// addresses: one overwrites its version, and the other drops a request that seems to name an IP address.
+///
+/// *Source*: `cma_format_hdr` and `cma_save_ip_info` in drivers/infiniband/core/cma.c of the kernel.
+const GID_REQUEST_HEADER_BYTES: usize = 36;
 
 struct RawEventChannel(NonNull<sys::rdma_event_channel>);
 
@@ -125,7 +135,10 @@ impl CmEventChannel {
             kind::RDMA_CM_EVENT_ROUTE_RESOLVED => CmEvent::RouteResolved,
             kind::RDMA_CM_EVENT_CONNECT_REQUEST => match NonNull::new(event.id) {
                 Some(raw) => {
-                    CmEvent::ConnectionRequest(CmId { raw, events: Arc::clone(self) }, private_data(event))
+                    let id = CmId { raw, events: Arc::clone(self) };
+                    let after_header =
+                        private_data(event).into_iter().skip(id.request_header_bytes()).collect();
+                    CmEvent::ConnectionRequest(id, after_header)
                 }
                 None => CmEvent::Other,
             },
@@ -224,9 +237,9 @@ impl CmId {
 
     /// Binds the id to a local address, and thereby to the device that has the address.
     pub(super) fn bind(&self, address: SocketAddr) -> Result<(), VerbsError> {
-        let address = SockAddr::from(address);
+        let address = CmAddress::new(address, Some(address));
         // SAFETY: `rdma_bind_addr` needs an existing id and a complete address, which it only reads.
-        let answer = unsafe { sys::rdma_bind_addr(self.raw.as_ptr(), address.as_ptr().cast_mut().cast()) };
+        let answer = unsafe { sys::rdma_bind_addr(self.raw.as_ptr(), address.as_ptr()) };
         check_errno("rdma_bind_addr", answer)
     }
 
@@ -244,14 +257,13 @@ impl CmId {
         address: SocketAddr,
         timeout_ms: i32,
     ) -> Result<(), VerbsError> {
-        let source = source.map(SockAddr::from);
-        let source = source.as_ref().map_or(null_mut(), |source| source.as_ptr().cast_mut());
-        let address = SockAddr::from(address);
-        let address = address.as_ptr().cast_mut();
+        let address = CmAddress::new(address, source);
+        let source = source.map(|source| CmAddress::new(source, Some(source)));
+        let source = source.as_ref().map_or(null_mut(), CmAddress::as_ptr);
         // SAFETY: `rdma_resolve_addr` needs an existing id and complete addresses, which it only reads. The source may
         // be null.
         let answer =
-            unsafe { sys::rdma_resolve_addr(self.raw.as_ptr(), source.cast(), address.cast(), timeout_ms) };
+            unsafe { sys::rdma_resolve_addr(self.raw.as_ptr(), source, address.as_ptr(), timeout_ms) };
         check_errno("rdma_resolve_addr", answer)
     }
 
@@ -263,11 +275,56 @@ impl CmId {
 
     /// Sets how long the device waits for an acknowledgement before it sends again: 4.096 us times two to the power of
     /// `exponent`. Kernels without this option keep their default.
-    pub(crate) fn set_ack_timeout(&self, mut exponent: u8) {
-        let (id, value) = (self.raw.as_ptr(), (&raw mut exponent).cast());
-        // SAFETY: `rdma_set_option` needs an existing id and a value of the stated length. This option is one byte,
-        // which the library reads before it returns.
-        let _optional = unsafe { sys::rdma_set_option(id, OPTION_LEVEL_ID, OPTION_ACK_TIMEOUT, value, 1) };
+    pub(crate) fn set_ack_timeout(&self, exponent: u8) {
+        let _optional = self.set_option(OPTION_ACK_TIMEOUT, &exponent);
+    }
+
+    /// Sets the traffic class of a RoCE connection in both directions, before its route is resolved.
+    pub(crate) fn set_traffic_class(&self, traffic_class: u8) -> Result<(), VerbsError> {
+        self.set_option(OPTION_TYPE_OF_SERVICE, &traffic_class)
+    }
+
+    /// Takes the InfiniBand route of another id to the same address, with another service level. This replaces
+    /// [`CmId::resolve_route`], and an event reports the result.
+    ///
+    /// *Source*: `ucma_set_ib_path` in drivers/infiniband/core/ucma.c of the kernel.
+    pub(crate) fn copy_route(&self, resolved: &Self, service_level: u8) -> Result<(), VerbsError> {
+        // SAFETY: `as_ref` needs a valid pointer. The id exists as long as `resolved`.
+        let route = unsafe { resolved.raw.as_ref() }.route.path_rec;
+        let Some(route) = NonNull::new(route) else {
+            return Err(VerbsError::Call {
+                call: "rdma_resolve_route",
+                source: io::ErrorKind::NotFound.into(),
+            });
+        };
+        // SAFETY: `as_ref` needs a valid pointer. The library keeps the route until the id is destroyed.
+        let route = unsafe { route.as_ref() };
+        let path = sys::ibv_path_record {
+            service_id: 0,
+            dgid: route.dgid,
+            sgid: route.sgid,
+            dlid: route.dlid,
+            slid: route.slid,
+            flowlabel_hoplimit: (u32::from_be(route.flow_label) << 8 | u32::from(route.hop_limit)).to_be(),
+            tclass: route.traffic_class,
+            reversible_numpath: u8::from(route.reversible != 0) << 7 | 1,
+            pkey: route.pkey,
+            qosclass_sl: u16::from(service_level).to_be(),
+            mtu: PATH_EXACTLY | route.mtu,
+            rate: PATH_EXACTLY | route.rate,
+            packetlifetime: PATH_EXACTLY | route.packet_life_time,
+            preference: 0,
+            reserved: [0; 6],
+        };
+        self.set_option(OPTION_PATH, &sys::ibv_path_data { flags: PATH_FLAGS, reserved: 0, path })
+    }
+
+    fn set_option<T>(&self, (level, name): (libc::c_int, libc::c_int), value: &T) -> Result<(), VerbsError> {
+        let value = std::ptr::from_ref(value).cast_mut().cast();
+        // SAFETY: `rdma_set_option` needs an existing id and a value of the stated length, which it only reads. The kernel
+        // verifies the length for the option.
+        let answer = unsafe { sys::rdma_set_option(self.raw.as_ptr(), level, name, value, size_of::<T>()) };
+        check_errno("rdma_set_option", answer)
     }
 
     /// Refuses the connection that a peer requested, with this private data.
@@ -295,8 +352,23 @@ impl CmId {
         socket_address(unsafe { id.route.addr.src_addr_union.src_storage })
     }
 
+    /// Whether the addresses of the id are GIDs.
+    pub(crate) fn uses_gids(&self) -> bool {
+        // SAFETY: `as_ref` needs a valid pointer. The id exists as long as `self`.
+        let id = unsafe { self.raw.as_ref() };
+        // SAFETY: reading a union needs an initialised member, as in `peer_address`.
+        let storage = unsafe { id.route.addr.src_addr_union.src_storage };
+        storage.ss_family == AF_IB
+    }
+
+    fn request_header_bytes(&self) -> usize {
+        if self.uses_gids() { GID_REQUEST_HEADER_BYTES } else { 0 }
+    }
+
     pub(super) fn connect(&self, private_data: &[u8]) -> Result<(), VerbsError> {
-        let mut param = connection_parameters(private_data);
+        let mut with_header = vec![0; self.request_header_bytes()];
+        with_header.extend(private_data);
+        let mut param = connection_parameters(&with_header);
         // SAFETY: `rdma_connect` needs an existing id and valid parameters. It reads them, and the private data, before
         // it returns.
         check_errno("rdma_connect", unsafe { sys::rdma_connect(self.raw.as_ptr(), &raw mut param) })
@@ -314,15 +386,6 @@ impl CmId {
         // intended state.
         unsafe { sys::rdma_disconnect(self.raw.as_ptr()) };
     }
-}
-
-fn socket_address(storage: libc::sockaddr_storage) -> Option<SocketAddr> {
-    let mut address_storage = SockAddrStorage::zeroed();
-    // SAFETY: `view_as` needs a type of the same layout. Both are the system's storage for an address of any family.
-    *unsafe { address_storage.view_as::<libc::sockaddr_storage>() } = storage;
-    let len = address_storage.size_of();
-    // SAFETY: `SockAddr::new` needs an address in the first `len` bytes of the storage, which is all of it.
-    unsafe { SockAddr::new(address_storage, len) }.as_socket()
 }
 
 /// Returns the parameters of a connection for both ends: as many concurrent reads as the devices support, and seven

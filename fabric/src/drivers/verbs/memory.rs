@@ -18,8 +18,8 @@ use super::{VerbsError, check_pointer};
 use crate::drivers::counters::count_registration;
 
 /// Distance between the pieces in which an arena is registered, by several threads. Each piece is longer by the longest
-/// block, so that every block lies within one.
-const ARENA_PIECE_BYTES: usize = 2 << 30;
+/// block, so that every block lies within one. Some NICs register no region of more than 2 GiB.
+const ARENA_PIECE_BYTES: usize = (2 << 30) - BLOCK_BYTES_MAX;
 /// Maximum number of attempts to deregister memory from an RDMA device.
 const DEREGISTER_ATTEMPTS_MAX: u32 = 20;
 /// Pause between two attempts to deregister memory from an RDMA device.

@@ -8,10 +8,12 @@
 
 #![allow(unsafe_code)]
 
+mod address;
 mod completions;
 mod events;
 mod memory;
 mod message;
+mod ports;
 mod queue_pair;
 
 use std::io;
@@ -22,6 +24,7 @@ use rdma_mummy_sys as sys;
 pub(crate) use events::{CmEvent, CmEventChannel, CmId, CmIdKey};
 pub(crate) use memory::{Access, MemoryRegion, ProtectionDomain};
 pub(crate) use message::Message;
+pub(crate) use ports::{LinkLayer, RdmaPort};
 pub(crate) use queue_pair::{
     PostOutcome, QueueDepths, QueuePair, WithheldMemory, WorkCompletion, WorkError, WorkRequest,
 };

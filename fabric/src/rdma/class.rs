@@ -1,0 +1,41 @@
+//! The class of service in which the packets of RDMA connections travel.
+
+use std::sync::LazyLock;
+
+/// The highest service level of InfiniBand.
+const SERVICE_LEVEL_MAX: u8 = 15;
+
+/// The class of a connection's packets. The end that connects chooses it for both directions.
+///
+/// The default has the values of `HEARTH_RDMA_TRAFFIC_CLASS` and `HEARTH_RDMA_SERVICE_LEVEL`, or else those of `NCCL_IB_TC`
+/// and `NCCL_IB_SL`. `None` leaves the choice to the system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RdmaClass {
+    /// On RoCE: the byte of the IP header with DSCP and ECN, by which switches select the lossless queue.
+    pub traffic_class: Option<u8>,
+    /// On InfiniBand: the service level, from 0 to 15.
+    pub service_level: Option<u8>,
+}
+
+impl Default for RdmaClass {
+    fn default() -> Self {
+        static FROM_ENVIRONMENT: LazyLock<RdmaClass> = LazyLock::new(|| RdmaClass {
+            traffic_class: read_number(["HEARTH_RDMA_TRAFFIC_CLASS", "NCCL_IB_TC"], u8::MAX),
+            service_level: read_number(["HEARTH_RDMA_SERVICE_LEVEL", "NCCL_IB_SL"], SERVICE_LEVEL_MAX),
+        });
+        *FROM_ENVIRONMENT
+    }
+}
+
+/// Returns the first valid value of some environment variables. As for NCCL, -1 selects the system's default.
+fn read_number(variables: [&str; 2], limit: u8) -> Option<u8> {
+    for variable in variables {
+        let Ok(text) = std::env::var(variable) else { continue };
+        match text.trim().parse::<u8>() {
+            Ok(number) if number <= limit => return Some(number),
+            _ if text.trim() == "-1" => return None,
+            _ => tracing::warn!("ignored {variable}={text}: set it to a decimal number from 0 to {limit}"),
+        }
+    }
+    None
+}

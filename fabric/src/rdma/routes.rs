@@ -1,0 +1,237 @@
+//! The choice of the NICs at both ends of the connections to a node (ADR 53). Pure: the devices are passed in.
+//!
+//! Each NIC of this host is paired with a device of the node, and each GPU gets its share of the NICs that are nearest to
+//! it. The processes of a host reach the same result without communication, because all see the same PCI tree.
+
+use std::cmp::Reverse;
+use std::fmt;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use crate::drivers::verbs::RdmaPort;
+use crate::topology::Locality;
+
+/// Maximum number of devices of one node that are used.
+pub(super) const RAILS_MAX: usize = 16;
+/// Maximum number of NICs for one GPU, or for a process without a GPU. Two NICs are faster than the bus of a GPU, and than
+/// the copies of a CPU. Each further one would cost every node a queue pair.
+const NICS_IN_USE_MAX: usize = 2;
+/// Maximum number of other NICs that are tried if those fail.
+const SPARE_NICS_MAX: usize = 3;
+
+/// The two ends of an RDMA connection to a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RdmaRoute {
+    /// The IP address or GID of the device of this host; `None` if the system's routes decide.
+    pub from: Option<IpAddr>,
+    /// `host:port` of the node's device.
+    pub to: Arc<str>,
+}
+
+/// The routes to one node.
+#[derive(Clone, Debug, Default)]
+pub struct RdmaRoutes {
+    /// All routes, the best first.
+    pub ordered: Vec<RdmaRoute>,
+    /// The number of routes to use at a time. The later routes replace those that fail.
+    pub wanted: usize,
+}
+
+/// A NIC of this host.
+pub(super) struct LocalNic {
+    /// The addresses, the preferred one first.
+    pub(super) addresses: Vec<NicAddress>,
+    pub(super) locality: Locality,
+    /// `None` if the rate is unknown, or is no reason to leave the NIC out.
+    pub(super) rate_gbit_per_s: Option<u32>,
+}
+
+/// An IP address or a GID, and the length of its subnet's prefix.
+#[derive(Clone, Copy)]
+pub(super) struct NicAddress {
+    pub(super) ip: IpAddr,
+    pub(super) prefix_bits: u8,
+    pub(super) is_gid: bool,
+}
+
+/// A NIC, and the devices of a node that suit it best.
+struct Pairing<'a> {
+    nic: &'a LocalNic,
+    from: IpAddr,
+    /// The targets in the NIC's subnet, or else those with the longest common prefix. In a routed network these are usually
+    /// on the NIC's rail.
+    targets: Vec<SocketAddr>,
+    is_in_subnet: bool,
+}
+
+/// Returns the routes from `nics` to the `targets` of a node, for some of the `host_gpus`. Without a GPU whose place is
+/// known, `spread` selects the NICs.
+pub(super) fn plan_routes(
+    nics: &[LocalNic],
+    targets: &[SocketAddr],
+    gpus: &[Locality],
+    host_gpus: &[Locality],
+    spread: usize,
+) -> RdmaRoutes {
+    let pairings = pair_nics(nics, targets);
+    if pairings.is_empty() {
+        return RdmaRoutes::default();
+    }
+    let places: Vec<Locality> = pairings.iter().map(|pairing| pairing.nic.locality).collect();
+    let mut in_use: Vec<usize> = gpus.iter().flat_map(|gpu| nics_of_gpu(&places, *gpu, host_gpus)).collect();
+    in_use.sort_unstable();
+    in_use.dedup();
+    let count = pairings.len();
+    if in_use.is_empty() {
+        // NICs that are far apart on the bus are on different NUMA nodes.
+        let wanted = NICS_IN_USE_MAX.min(count);
+        in_use = (0..wanted).map(|turn| (spread % count + turn * count / wanted) % count).collect();
+    }
+    // Of equally near NICs the next one is first, so that each GPU has another spare.
+    let mut spares: Vec<usize> =
+        (0..count).map(|step| (in_use[0] + step) % count).filter(|nic| !in_use.contains(nic)).collect();
+    spares.sort_by_key(|nic| Reverse(gpus.iter().map(|gpu| gpu.proximity(places[*nic])).max()));
+    spares.truncate(SPARE_NICS_MAX);
+
+    let mut ordered: Vec<RdmaRoute> = in_use.iter().map(|nic| route_of(&pairings, *nic, 0)).collect();
+    // If the node's device fails, a GPU keeps its own NIC.
+    let with_second_target = in_use.iter().filter(|nic| pairings[**nic].targets.len() > 1);
+    ordered.extend(with_second_target.map(|nic| route_of(&pairings, *nic, 1)));
+    ordered.extend(spares.iter().map(|nic| route_of(&pairings, *nic, 0)));
+    RdmaRoutes { ordered, wanted: in_use.len() }
+}
+
+/// Removes the devices that have at most half the rate of the fastest.
+pub(super) fn retain_fastest<T>(devices: &mut Vec<T>, rate_of: impl Fn(&T) -> Option<u32>) {
+    let Some(fastest) = devices.iter().filter_map(&rate_of).max() else { return };
+    devices.retain(|device| rate_of(device).is_none_or(|rate| rate == fastest || rate > fastest / 2));
+}
+
+/// Returns the NICs that are worth using for a node, each with its targets.
+fn pair_nics<'a>(nics: &'a [LocalNic], targets: &[SocketAddr]) -> Vec<Pairing<'a>> {
+    let mut pairings = Vec::new();
+    for nic in nics {
+        let candidates = nic.addresses.iter().filter_map(|address| pair_address(nic, *address, targets));
+        pairings.extend(candidates.min_by_key(|pairing| !pairing.is_in_subnet));
+    }
+    if pairings.iter().any(|pairing| pairing.is_in_subnet) {
+        pairings.retain(|pairing| pairing.is_in_subnet);
+    }
+    retain_fastest(&mut pairings, |pairing| pairing.nic.rate_gbit_per_s);
+    pairings
+}
+
+fn pair_address<'a>(nic: &'a LocalNic, address: NicAddress, targets: &[SocketAddr]) -> Option<Pairing<'a>> {
+    let prefix_bits = u32::from(address.prefix_bits);
+    let matching_bits = |target: &SocketAddr| Some(common_bits(address, target.ip())?.min(prefix_bits));
+    let longest = targets.iter().filter_map(matching_bits).max()?;
+    let is_in_subnet = longest == prefix_bits;
+    if address.is_gid && !is_in_subnet {
+        return None;
+    }
+    let targets = targets.iter().filter(|target| matching_bits(target) == Some(longest)).copied().collect();
+    Some(Pairing { nic, from: address.ip, targets, is_in_subnet })
+}
+
+/// Returns the length of the common prefix in bits; `None` if the target is of another kind. A link-local target is a GID.
+fn common_bits(address: NicAddress, target: IpAddr) -> Option<u32> {
+    match (address.ip, target) {
+        (IpAddr::V4(own), IpAddr::V4(target)) => Some((own.to_bits() ^ target.to_bits()).leading_zeros()),
+        (IpAddr::V6(own), IpAddr::V6(target)) if address.is_gid || !target.is_unicast_link_local() => {
+            Some((own.to_bits() ^ target.to_bits()).leading_zeros())
+        }
+        _ => None,
+    }
+}
+
+/// Returns the route from the NIC at a position to its first or a later target.
+///
+/// NICs with the same targets take them in order, which keeps the traffic of two equal hosts on its rails.
+fn route_of(pairings: &[Pairing<'_>], position: usize, attempt: usize) -> RdmaRoute {
+    let Pairing { from, targets, .. } = &pairings[position];
+    let rivals: Vec<IpAddr> =
+        pairings.iter().filter(|pairing| pairing.targets == *targets).map(|pairing| pairing.from).collect();
+    let mut turn =
+        attempt + pairings[..position].iter().filter(|pairing| pairing.targets == *targets).count();
+    if rivals.len() != targets.len() {
+        // Otherwise all pods with two NICs would use the first two devices of the node.
+        turn += BuildHasherDefault::<DefaultHasher>::default().hash_one(rivals[0]) as usize % targets.len();
+    }
+    RdmaRoute { from: Some(*from), to: targets[turn % targets.len()].to_string().into() }
+}
+
+/// Returns the positions of the NICs of a GPU; none if it is not among the `host_gpus`.
+///
+/// GPUs that are equally near to the same NICs take turns at them, in the order of the bus.
+fn nics_of_gpu(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> Vec<usize> {
+    let nearest_nics = |gpu: Locality| {
+        let proximity = nics.iter().map(|nic| nic.proximity(gpu)).max();
+        let positions: Vec<usize> =
+            (0..nics.len()).filter(|nic| Some(nics[*nic].proximity(gpu)) == proximity).collect();
+        (proximity, positions)
+    };
+    let nearest = nearest_nics(gpu);
+    let rivals: Vec<Locality> =
+        host_gpus.iter().copied().filter(|other| nearest_nics(*other) == nearest).collect();
+    let Some(turn) = rivals.iter().position(|rival| *rival == gpu) else { return Vec::new() };
+    let (_, positions) = nearest;
+    let shares = rivals.len().min(positions.len());
+    positions.into_iter().skip(turn % shares).step_by(shares).take(NICS_IN_USE_MAX).collect()
+}
+
+impl fmt::Display for RdmaRoute {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(from) = self.from else { return write!(f, "to {}", self.to) };
+        match RdmaPort::with_address(from) {
+            Some(port) => write!(f, "from {} to {}", port.device_name, self.to),
+            None => write!(f, "from {from} to {}", self.to),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the routes of a process without a GPU, as `FROM>TO`, those in use before a `|`.
+    fn plan(own: &[&str], prefix_bits: u8, targets: &[&str], spread: usize) -> String {
+        let nic = |ip: &&str| LocalNic {
+            addresses: vec![NicAddress { ip: ip.parse().expect("an address"), prefix_bits, is_gid: false }],
+            locality: Locality::default(),
+            rate_gbit_per_s: None,
+        };
+        let nics: Vec<_> = own.iter().map(nic).collect();
+        let targets: Vec<_> =
+            targets.iter().map(|ip| SocketAddr::new(ip.parse().expect("an address"), 1)).collect();
+        let routes = plan_routes(&nics, &targets, &[], &[], spread);
+        let describe =
+            |route: &RdmaRoute| format!("{}>{}", route.from.expect("a source"), route.to.replace(":1", ""));
+        let mut words: Vec<_> = routes.ordered.iter().map(describe).collect();
+        words.insert(routes.wanted, "|".to_owned());
+        words.join(" ")
+    }
+
+    #[test]
+    fn only_nics_in_a_subnet_of_the_node_are_used() {
+        assert_eq!(plan(&["10.8.0.1", "10.9.0.1"], 24, &["10.9.0.2"], 0), "10.9.0.1>10.9.0.2 |");
+        assert_eq!(plan(&["10.8.0.1"], 24, &["10.8.0.2", "10.9.0.2"], 0), "10.8.0.1>10.8.0.2 |");
+        assert_eq!(plan(&["fd00::5"], 64, &["10.8.0.2", "fe80::2"], 0), "|");
+    }
+
+    #[test]
+    fn a_routed_network_is_crossed_on_the_rails() {
+        let by_rail = plan(&["10.8.1.0", "10.9.1.0"], 31, &["10.9.2.0", "10.8.2.0"], 0);
+        assert_eq!(by_rail, "10.8.1.0>10.8.2.0 10.9.1.0>10.9.2.0 |");
+        let by_host = plan(&["10.1.8.0", "10.1.9.0"], 31, &["10.2.8.0", "10.2.9.0"], 0);
+        assert_eq!(by_host, "10.1.8.0>10.2.8.0 10.1.9.0>10.2.9.0 | 10.1.8.0>10.2.9.0 10.1.9.0>10.2.8.0");
+    }
+
+    #[test]
+    fn a_process_without_a_gpu_uses_two_distant_nics() {
+        let own = ["10.0.0.1", "10.1.0.1", "10.2.0.1", "10.3.0.1"];
+        let targets = ["10.0.0.2", "10.1.0.2", "10.2.0.2", "10.3.0.2"];
+        let expected = "10.1.0.1>10.1.0.2 10.3.0.1>10.3.0.2 | 10.2.0.1>10.2.0.2 10.0.0.1>10.0.0.2";
+        assert_eq!(plan(&own, 16, &targets, 5), expected);
+    }
+}

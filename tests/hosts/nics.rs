@@ -1,0 +1,130 @@
+//! The NICs, registrations and queue pairs that workers and nodes use while nothing fails.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use hearth_client::{GpuPath, PrefetchResult, PrefetchTarget};
+use hearth_fake_host::{FakeFabric, HostKind, NicActivity};
+use hearth_proto::{AckLevel, NodeId, Tier};
+use hearth_tests::blocks::chain;
+use hearth_tests::{ClusterOptions, TIMEOUT, TestCluster};
+
+use crate::scenario::{SEED, Scenario, is_sending, is_write_to_gpu, node_on};
+use crate::worker::{BLOCK_BYTES, BLOCKS, SHORT_IDLE_VARIABLE, Worker};
+
+/// Starts a worker for each GPU of a host, and verifies that each uses its own NIC and another NIC of the node.
+async fn assert_each_gpu_uses_its_own_nic(node_kind: HostKind, engine_kind: HostKind) {
+    let scenario = Scenario::start_with(node_kind.describe(1), engine_kind.describe(2), &[]).await;
+    let gpus = &scenario.engine_host.description.visible_gpus;
+    let mut workers: Vec<Worker> = (0..gpus.len()).map(|ordinal| scenario.worker(ordinal, &[])).collect();
+    for (worker, position) in workers.iter_mut().zip(gpus) {
+        let report = worker.load_until(SEED, GpuPath::GpuDirect).await;
+        assert_eq!((report.cpu_bytes, report.gpudirect_problem), (0, None));
+        let own_nic = [format!("mlx5_{position}")];
+        assert_eq!(scenario.nics_of(worker.process_id(), is_write_to_gpu), own_nic);
+        assert_eq!(
+            scenario.nics_of(worker.process_id(), |_| true),
+            own_nic,
+            "no other NIC has done anything"
+        );
+        assert_eq!(worker.warnings(), [""; 0]);
+    }
+    let node = scenario.node_process_id();
+    assert_eq!(scenario.nics_of(node, is_sending).len(), gpus.len());
+    assert_eq!(scenario.queue_pairs_of(node), gpus.len());
+    assert!(
+        !scenario.nics_of(node, |_| true).contains(&"mlx5_8".to_owned()),
+        "the NIC for management is unused"
+    );
+}
+
+#[tokio::test]
+async fn each_gpu_uses_its_own_nic_on_infiniband_without_ip_addresses() {
+    assert_each_gpu_uses_its_own_nic(HostKind::H100InfiniBand, HostKind::H100InfiniBand).await;
+}
+
+#[tokio::test]
+async fn each_gpu_uses_its_own_nic_with_a_subnet_for_each_rail() {
+    assert_each_gpu_uses_its_own_nic(HostKind::RoceRails, HostKind::RoceRails).await;
+}
+
+#[tokio::test]
+async fn each_gpu_uses_its_own_nic_with_two_gpus_on_a_switch() {
+    assert_each_gpu_uses_its_own_nic(HostKind::RoceOneSubnet, HostKind::RoceOneSubnet).await;
+}
+
+#[tokio::test]
+async fn each_gpu_uses_its_own_nic_in_a_flat_virtual_machine() {
+    assert_each_gpu_uses_its_own_nic(HostKind::FlatVm, HostKind::FlatVm).await;
+}
+
+#[tokio::test]
+async fn each_gpu_uses_its_own_nic_in_a_pod_with_two_nics() {
+    assert_each_gpu_uses_its_own_nic(HostKind::RoceOneSubnet, HostKind::Pod).await;
+}
+
+#[tokio::test]
+async fn each_gpu_uses_its_own_nic_on_a_b300() {
+    assert_each_gpu_uses_its_own_nic(HostKind::B300, HostKind::B300).await;
+}
+
+#[tokio::test]
+async fn each_gpu_uses_its_own_nic_on_a_gb200() {
+    assert_each_gpu_uses_its_own_nic(HostKind::Gb200, HostKind::Gb200).await;
+}
+
+#[tokio::test]
+async fn an_idle_connection_closes_and_the_next_load_is_direct_again() {
+    let scenario = Scenario::start(HostKind::RoceRails).await;
+    let mut worker = scenario.worker(3, &[(SHORT_IDLE_VARIABLE, "1")]);
+    worker.load_until(SEED, GpuPath::GpuDirect).await;
+    let processes = [worker.process_id(), scenario.node_process_id()];
+    let are_closed = async || processes.iter().all(|process| scenario.queue_pairs_of(*process) == 0);
+    TestCluster::wait_until("both ends have no queue pair", TIMEOUT, are_closed)
+        .await
+        .expect("idle connections close");
+
+    let report = worker.load(SEED).await;
+    assert_eq!(
+        (report.cpu_bytes, report.bytes_by_path.get("gpudirect")),
+        (0, Some(&((BLOCKS * BLOCK_BYTES) as u64)))
+    );
+    let events = scenario.fabric.events();
+    let rings =
+        events.iter().filter(|event| matches!(event.activity, NicActivity::Registered { is_gpu: true, .. }));
+    assert_eq!(rings.count(), 1, "the ring stays registered");
+}
+
+#[tokio::test]
+async fn copies_between_nodes_use_two_rails_and_the_service_level() {
+    let fabric = FakeFabric::default();
+    let hosts = [1, 2]
+        .map(|number| fabric.add_host(&format!("node-{number}"), HostKind::H100InfiniBand.describe(number)));
+    let options = ClusterOptions { nodes: 2, ..ClusterOptions::default() };
+    let node = |index: usize| node_on(&hosts[index], &["--rdma-service-level", "3"]);
+    let cluster = TestCluster::start_each(options, node).await.expect("the nodes start");
+    let node = Some(NodeId(cluster.node_id(1).await.expect("the node answers")));
+    let nics_of = |host: &str, is_wanted: fn(NicActivity) -> bool| -> BTreeSet<String> {
+        let events = fabric.events().into_iter();
+        events
+            .filter(|event| event.host == host && is_wanted(event.activity))
+            .map(|event| event.nic)
+            .collect()
+    };
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    for seed in 1.. {
+        let chain = chain(seed, BLOCKS);
+        let client =
+            cluster.put_on(0, &chain, BLOCK_BYTES, AckLevel::Host).await.expect("the chain is stored");
+        let results = client.prefetch(&chain, PrefetchTarget { node, tier: Tier::Host }, Some(TIMEOUT)).await;
+        assert_eq!(results.expect("the request is valid"), [PrefetchResult::Ready; BLOCKS]);
+        if nics_of("node-1", is_sending).len() == 2 {
+            break;
+        }
+        assert!(tokio::time::Instant::now() < deadline, "{}", cluster.nodes[0].log_tail());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let has_level = |activity| matches!(activity, NicActivity::Connected { service_level: 3, .. });
+    assert_eq!(nics_of("node-2", has_level), nics_of("node-1", is_sending));
+    assert_eq!(nics_of("node-1", |activity| activity == NicActivity::QueuePairCreated).len(), 2);
+}

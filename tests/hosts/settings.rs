@@ -1,0 +1,77 @@
+//! The settings that select devices and the class of packets, with valid and invalid values.
+
+use hearth_client::GpuPath;
+use hearth_fake_host::{HostKind, NicActivity, Refusal};
+
+use crate::faults::assert_one_warning;
+use crate::scenario::{SEED, Scenario, is_write_to_gpu};
+
+/// Returns the traffic class and the service level of the node's newest connection. The node sends the blocks.
+fn class_at_node(scenario: &Scenario) -> (u8, u8) {
+    let mut events = scenario.fabric.events().into_iter().rev().filter(|event| event.host == "node");
+    let class = events.find_map(|event| match event.activity {
+        NicActivity::Connected { traffic_class, service_level } => Some((traffic_class, service_level)),
+        _ => None,
+    });
+    class.expect("the node has a connection")
+}
+
+#[tokio::test]
+async fn device_names_restrict_a_worker_and_wrong_ones_are_reported() {
+    let scenario = Scenario::start(HostKind::FlatVm).await;
+    for (variables, nic, is_wrong) in [
+        (&[("HEARTH_RDMA", "mlx5_6")][..], "mlx5_6", false),
+        (&[("NCCL_IB_HCA", "^mlx5_0,mlx5_1")][..], "mlx5_3", false),
+        (&[("NCCL_IB_HCA", "mlx5_5:1"), ("HEARTH_RDMA", "auto")][..], "mlx5_1", false),
+        (&[("HEARTH_RDMA", "mlx4_9")][..], "mlx5_1", true),
+    ] {
+        let mut worker = scenario.worker(1, variables);
+        worker.load_until(SEED, GpuPath::GpuDirect).await;
+        assert_eq!(scenario.nics_of(worker.process_id(), is_write_to_gpu), [nic], "{variables:?}");
+        if is_wrong {
+            assert_one_warning(&worker, &["no RDMA device mlx4_9", "mlx5_0, mlx5_1"]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_node_registers_its_arena_only_with_the_named_devices() {
+    let kind = HostKind::RoceRails;
+    let scenario =
+        Scenario::start_with(kind.describe(1), kind.describe(2), &["--rdma-devices", "mlx5_2,mlx5_8"]).await;
+    assert_eq!(scenario.nics_of(scenario.node_process_id(), |_| true), ["mlx5_2", "mlx5_8"]);
+    scenario.worker(3, &[]).load_until(SEED, GpuPath::GpuDirect).await;
+}
+
+#[tokio::test]
+async fn roce_uses_the_traffic_class_unless_the_nic_refuses_it() {
+    let mut engine_host = HostKind::RoceRails.describe(2);
+    engine_host.nics[7].refusals.push(Refusal::TrafficClass);
+    let scenario = Scenario::start_with(HostKind::RoceRails.describe(1), engine_host, &[]).await;
+    for (gpu, own_class, expected, warning) in [
+        (0, None, 106, None),
+        (1, Some("160"), 160, None),
+        (2, Some("256"), 106, Some("from 0 to 255")),
+        (7, None, 0, Some("mlx5_7 refuses the traffic class 106")),
+    ] {
+        let mut variables = vec![("NCCL_IB_TC", "106"), ("NCCL_IB_SL", "1")];
+        variables.extend(own_class.map(|class| ("HEARTH_RDMA_TRAFFIC_CLASS", class)));
+        let mut worker = scenario.worker(gpu, &variables);
+        worker.load_until(SEED, GpuPath::GpuDirect).await;
+        assert_eq!(class_at_node(&scenario), (expected, 0));
+        match warning {
+            Some(text) => assert_one_warning(&worker, &[text, "HEARTH_RDMA_TRAFFIC_CLASS"]),
+            None => assert_eq!(worker.warnings(), [""; 0]),
+        }
+    }
+}
+
+#[tokio::test]
+async fn infiniband_uses_the_service_level() {
+    let scenario = Scenario::start(HostKind::H100InfiniBand).await;
+    scenario
+        .worker(0, &[("NCCL_IB_SL", "5"), ("NCCL_IB_TC", "106")])
+        .load_until(SEED, GpuPath::GpuDirect)
+        .await;
+    assert_eq!(class_at_node(&scenario), (0, 5));
+}
