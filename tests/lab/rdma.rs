@@ -85,6 +85,8 @@ fn client_config(cluster: &TestCluster, devices: &[[u8; 4]]) -> ClientConfig {
         socket_dir: None,
         rdma: RdmaDevices::Addresses(devices.iter().copied().map(Into::into).collect()),
         deadline: CALL_TIMEOUT,
+        // Emulated processors take long between two calls, and tests count the registrations of new connections.
+        idle_timeout: STARTUP_TIMEOUT,
         ..ClientConfig::new(cluster.seeds(0))
     }
 }
