@@ -428,7 +428,8 @@ pub unsafe extern "C" fn cuLaunchKernel(
     in_context(|driver, device| {
         check_module(driver, device, function);
         assert_eq!(threads, GROUP_THREADS);
-        let parameters = unsafe { given.read().read() };
+        let first = unsafe { given.read() };
+        let parameters = unsafe { first.read() };
         driver.launch_count += 1;
         driver.push(device, stream, OperationKind::Run { groups, parameters });
         Ok(())

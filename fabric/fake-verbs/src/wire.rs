@@ -171,7 +171,7 @@ impl ConnectionEnd {
                 Packet::Ready => self.establish(Vec::new()),
                 Packet::Reject(private_data) => return self.close(private_data),
                 Packet::Send { immediate, bytes } => {
-                    self.acknowledge(self.receive_message(immediate, &bytes))
+                    self.acknowledge(self.receive_message(immediate, &bytes));
                 }
                 Packet::Write { target, bytes } => self.acknowledge(self.serve_write(target, &bytes)),
                 Packet::Read { source } => self.acknowledge(self.serve_read(source)),

@@ -84,7 +84,7 @@ fn register_for_copies(listener: &RdmaListener, memory: &TransferMemory) -> Vec<
         match memory.register_rdma(address) {
             Ok(()) => devices.push(address.ip()),
             Err(error) => {
-                tracing::warn!(%error, %address, "copies to other nodes do not use this RDMA device")
+                tracing::warn!(%error, %address, "copies to other nodes do not use this RDMA device");
             }
         }
     }
