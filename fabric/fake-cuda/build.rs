@@ -12,7 +12,7 @@ fn main() {
         .cpp_link_stdlib(None)
         .file(KERNEL_ON_CPU)
         .compile("kernel_on_cpu");
-    println!("cargo::rustc-cdylib-link-arg=-Wl,-soname,libcuda.so");
+    println!("cargo::rustc-cdylib-link-arg=-Wl,-soname,libcuda.so.1");
     println!("cargo::rerun-if-changed={KERNEL_ON_CPU}");
     println!("cargo::rerun-if-changed=../src/drivers/cuda/move_block.cu");
 }

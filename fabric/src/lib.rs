@@ -72,7 +72,7 @@ pub use connection::{
 pub use drivers::counters::ProcessCounters;
 pub use gpu::{
     DeviceMemory, Gpu, GpuError, GpuPath, GpuPaths, PageRun, PagedCache, PlantedBug, RING_BYTES_DEFAULT,
-    ScatterList, Snapshot,
+    ScatterList, Snapshot, copy_thread_count,
 };
 pub use hearth_proto::frame::{BlockStatus, CopyHead, TierBits};
 pub use rdma::{RdmaDevices, RdmaInterface, RdmaListener, VerbsError, measure_rdma_writes};

@@ -1,5 +1,6 @@
 //! Every path between a node and the pages of an engine's cache on a GPU. Each is checked for the right bytes. Its rate is
 //! compared with `cudaMemcpy` or a bare RDMA write, and its CPU time with that of the portable path, on which a CPU copies.
+//! CPUs also copy a local load, which is therefore compared with `memcpy` by as many threads.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,7 +12,7 @@ use clap::Args;
 use hearth_fabric::{
     BlockBuf, Connection, ConnectionOptions, DeviceMemory, EngineBuf, GetItem, Gpu, GpuPath, PageRun,
     PagedCache, ProcessCounters, PutItem, RING_BYTES_DEFAULT, ScatterList, TransferMemory, Transport,
-    default_socket_dir, measure_rdma_writes, socket_path,
+    copy_thread_count, default_socket_dir, measure_rdma_writes, socket_path,
 };
 use hearth_fake_cuda::FakeCuda;
 use hearth_proto::{Incarnation, Urgency};
@@ -32,8 +33,10 @@ const ROUND_BYTES: usize = SEGMENTS * SEGMENT_BYTES;
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Goal for the rate of a path, as a share of the physical limit.
 const RATE_GOAL: f64 = 0.8;
-/// Goals for the CPU time of local loads and saves, as a share of that of the portable path.
-const CPU_GOALS: [f64; 2] = [0.1, 0.5];
+/// Goal for the CPU time of local loads, relative to that of `memcpy`.
+const LOAD_CPU_GOAL: f64 = 1.25;
+/// Goal for the CPU time of local saves, as a share of that of the portable path.
+const SAVE_CPU_GOAL: f64 = 0.5;
 
 #[derive(Debug, Args)]
 pub(super) struct GpuArgs {
@@ -103,6 +106,7 @@ impl GpuBench {
             TestCluster::start(ClusterOptions { nodes: 1, node, ..ClusterOptions::default() }).await?;
         let (memory, cache) = (TransferMemory::new(2 * ROUND_BYTES), gpu.allocate(ROUND_BYTES)?);
         memory.attach(&gpu);
+        memory.check_pinned()?;
         let layer_bytes = ROUND_BYTES / LAYERS;
         let run = |layer| PageRun {
             allocation: 0,
@@ -137,9 +141,6 @@ impl GpuBench {
         if let Some(problem) = self.gpu.paths().gpudirect_problem().filter(|_| path == GpuPath::GpuDirect) {
             return Err(anyhow!("{problem}"));
         }
-        if path == GpuPath::Shm {
-            self.memory.wait_until_pinned(deadline)?;
-        }
         Ok(connection)
     }
 
@@ -162,7 +163,8 @@ impl GpuBench {
                 "blocks took another path, or memory was registered"
             );
             let limits = self.measure_limits(rdma.filter(|_| is_rdma)).await?;
-            samples.push([direct, self.run_round(connection, false).await?, limits]);
+            let portable = self.run_round(connection, false).await?;
+            samples.push([direct, portable, limits, [self.measure_memcpy().await?; 2]]);
         }
         let median = |side: usize, direction: usize, value: fn(&TransferSample) -> f64| {
             let values: Vec<f64> = samples[1..].iter().map(|sides| value(&sides[side][direction])).collect();
@@ -171,19 +173,29 @@ impl GpuBench {
         let mut figures = Vec::new();
         for (direction, verb) in ["load", "save"].into_iter().enumerate() {
             let name = format!("gpu, {verb} by {}", path.as_str());
-            let [rate, limit] = [0, 2].map(|side| median(side, direction, TransferSample::gb_per_s));
-            let rate = Figure::new(&name, "GB/s", rate)
-                .with_peer(if is_rdma { "bare RDMA write" } else { "cudaMemcpy" }, limit);
+            let is_local_load = path == GpuPath::Shm && direction == 0;
+            let [rate, limit, memcpy_rate] =
+                [0, 2, 3].map(|side| median(side, direction, TransferSample::gb_per_s));
+            let rate = Figure::new(&name, "GB/s", rate);
+            let rate = if is_rdma {
+                rate.with_peer("bare RDMA write", limit)
+            } else if is_local_load && memcpy_rate < limit {
+                rate.with_peer("memcpy", memcpy_rate)
+            } else {
+                rate.with_peer("cudaMemcpy", limit)
+            };
             let has_goal = direction == 0 && path != GpuPath::Tcp;
             let rate = if has_goal { rate.with_goal(Goal::RatioAtLeast(RATE_GOAL)) } else { rate };
             figures.extend(self.fake_cuda.is_none().then_some(rate));
-            let [cost, portable] =
-                [0, 1].map(|side| 1_000.0 * median(side, direction, TransferSample::cpu_s_per_gb));
-            let cost = Figure::new(name, "CPU ms per GB", cost).with_peer("portable path", portable);
-            figures.push(if path == GpuPath::Shm {
-                cost.with_goal(Goal::RatioAtMost(CPU_GOALS[direction]))
+            let [cost, portable, memcpy_cost] =
+                [0, 1, 3].map(|side| 1_000.0 * median(side, direction, TransferSample::cpu_s_per_gb));
+            let cost = Figure::new(name, "CPU ms per GB", cost);
+            figures.push(if is_local_load {
+                cost.with_peer("memcpy", memcpy_cost).with_goal(Goal::RatioAtMost(LOAD_CPU_GOAL))
+            } else if path == GpuPath::Shm {
+                cost.with_peer("portable path", portable).with_goal(Goal::RatioAtMost(SAVE_CPU_GOAL))
             } else {
-                cost
+                cost.with_peer("portable path", portable)
             });
         }
         Ok(figures)
@@ -285,6 +297,22 @@ impl GpuBench {
         let mut pinned = self.memory.staging_buf(ROUND_BYTES).context("no staging memory")?;
         let load = self.time(async { Ok(self.cache.write(pinned.as_ref())?) }).await?;
         Ok([load, self.time(async { Ok(self.cache.read(pinned.as_mut())?) }).await?])
+    }
+
+    /// Measures a plain copy of a round into pinned memory, by as many threads as copy a local load.
+    async fn measure_memcpy(&self) -> anyhow::Result<TransferSample> {
+        let source = vec![7; ROUND_BYTES];
+        let mut pinned = self.memory.staging_buf(ROUND_BYTES).context("no staging memory")?;
+        let share_bytes = ROUND_BYTES.div_ceil(copy_thread_count());
+        self.time(async {
+            std::thread::scope(|scope| {
+                for (to, from) in pinned.as_mut().chunks_mut(share_bytes).zip(source.chunks(share_bytes)) {
+                    scope.spawn(|| to.copy_from_slice(from));
+                }
+            });
+            Ok(())
+        })
+        .await
     }
 
     /// Measures the transfer of a round. The CPU time is that of this process without the fake driver, and of the node's

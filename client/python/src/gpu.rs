@@ -2,7 +2,6 @@
 #![allow(unsafe_code)] // Trusts the engine's addresses and streams.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use hearth_client::{
     GpuPath, PageRun, PagedCache, ProcessCounters, RING_BYTES_DEFAULT, ScatterList, TransferMemory,
@@ -18,8 +17,9 @@ use crate::logs::forward_logs;
 /// A CUDA GPU with the memory that its blocks pass through: a ring on the GPU, and pinned staging memory on the host.
 ///
 /// A client opens one by itself for the first buffer on a GPU. An engine opens it before it sizes its cache, and passes it
-/// to its clients. A block may take a quarter of `ring_bytes`. The ring grows if the `step_bytes` that the engine saves at once
-/// exceed that. Raises `DeviceError` with the cause and the fix.
+/// to its clients, because pinning the staging memory blocks all CUDA calls of the process for up to 0.2 s for each GB.
+/// A block may take a quarter of `ring_bytes`. The ring grows if the `step_bytes` that the engine saves at once exceed
+/// that. Raises `DeviceError` with the cause and the fix.
 #[pyclass(frozen, module = "hearth")]
 pub(crate) struct Gpu {
     pub(crate) gpu: hearth_client::Gpu,
@@ -43,7 +43,7 @@ impl Gpu {
             let memory = TransferMemory::new(staging_bytes);
             memory.attach(&gpu);
             // Copies to memory that is not pinned would make the engine's thread wait for its stream.
-            memory.wait_until_pinned(Instant::now())?;
+            memory.check_pinned()?;
             Ok(Self { gpu, memory })
         })
     }
@@ -79,14 +79,6 @@ impl Gpu {
     fn write(&self, py: Python<'_>, block: &GpuBlock, content: &[u8]) -> Result<u32, ClientError> {
         let placed = self.gpu.place(content.to_vec(), block.list.clone());
         Ok(py.detach(|| futures::executor::block_on(placed))?)
-    }
-
-    /// Waits for at most `timeout` seconds until the memory of the connected nodes on this host is pinned, and returns
-    /// whether it is. Raises `DeviceError` if the driver has refused to pin memory.
-    fn wait_until_pinned(&self, py: Python<'_>, timeout: f64) -> Result<bool, ClientError> {
-        self.gpu.check_process()?;
-        let deadline = Instant::now() + Duration::from_secs_f64(timeout.max(0.0).min(u32::MAX.into()));
-        Ok(py.detach(|| self.memory.wait_until_pinned(deadline))?)
     }
 
     /// Makes all later RDMA transfers pass through staging memory.

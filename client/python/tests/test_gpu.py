@@ -72,18 +72,19 @@ def test_the_self_test_of_a_worker_passes(hearthd: Path, tmp_path: Path):
         node.kill()
 
 
-def test_pages_of_a_cache_come_back_without_a_copy_by_the_cpu(cluster: list[Node], driver):
+def test_pages_of_a_cache_come_back_with_one_copy_by_the_cpu(cluster: list[Node], driver):
     """Two layers have four pages each."""
     gpu, pages, keys = hearth.Gpu(0, ring_bytes=8 << 20), [os.urandom(8_192) for _ in range(8)], [os.urandom(32)]
     memory = Memory(driver, b"".join(pages))
     assert bytes(memory) == b"".join(pages)
     cache = hearth.GpuCache(gpu, [(memory.address, memory.length, memory)], [(0, 0, at, 8_192, 8_192) for at in (0, 32_768)])
     with hearth.Client(cluster[0].addr, gpu=gpu, deadline_ms=10_000) as client:
-        assert client.probe_gpu("shm", *cache.blocks([0, 0], 2)) == "shm" and gpu.wait_until_pinned(60)
+        assert client.probe_gpu("shm", *cache.blocks([0, 0], 2)) == "shm"
         counters = hearth.process_counters()
         assert client.put_from(keys, gpu.snapshot(cache.blocks([3, 0], 1), 0)).prefix == 1
-        assert client.get_into(keys, cache.blocks([1, 2], 1)).prefix == 1
         assert hearth.process_counters() == counters
+        assert client.get_into(keys, cache.blocks([1, 2], 1)).prefix == 1
+        assert hearth.process_counters() == {**counters, "cpu_bytes": counters["cpu_bytes"] + 4 * 8_192}
     assert bytes(memory) == b"".join(pages[number] for number in (0, 3, 0, 3, 4, 7, 4, 7))
     with pytest.raises(hearth.BufferError, match="bytes were requested"):
         cache.blocks([4], 1)

@@ -136,7 +136,7 @@ impl ClientState {
             let nearest = connections.iter().map(proximity).max();
             let mut result = refusal;
             for connection in connections.iter().filter(|connection| Some(proximity(connection)) == nearest) {
-                // The connection that later calls use keeps the node's arena pinned.
+                // This opens the connections that later calls use.
                 let deadline = Instant::now() + probe.timeout;
                 let _logged = peer.connection(&self.config, TransferSpec::default(), deadline).await;
                 result = Some(round_trip(connection, &self.config.memory, probe).await);

@@ -19,12 +19,12 @@ use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::DriverFault;
 use crate::device::{
-    CAPTURE_MODE, CONTEXT_IS_DESTROYED, CONTEXT_STACK, Clock, DEVICE_COUNT, Driver, GROUP_THREADS,
-    INVALID_DEVICE, INVALID_VALUE, KERNEL_NAME, Memory, MemoryKind, NOT_SUPPORTED, OUT_OF_MEMORY, Object,
-    OperationKind, Parameters, STREAM_CAPTURE_UNSUPPORTED,
+    CAPTURE_MODE, CONTEXT_IS_DESTROYED, CONTEXT_STACK, Clock, DEVICE_BYTES, DEVICE_COUNT, Driver,
+    GROUP_THREADS, INVALID_DEVICE, INVALID_VALUE, KERNEL_NAME, Memory, MemoryKind, NOT_SUPPORTED,
+    OUT_OF_MEMORY, Object, OperationKind, Parameters, STREAM_CAPTURE_UNSUPPORTED,
 };
+use crate::{BlockedTime, DriverFault};
 
 /// The context of a device has this number plus that of the device.
 const FIRST_CONTEXT: usize = 0xc0de;
@@ -44,6 +44,8 @@ pub unsafe extern "C" fn hearth_fake_cuda_control(name: *const c_char, argument:
             driver.faults.clear();
             driver.unflushed_writes.clear();
             driver.launch_count = 0;
+            driver.device_bytes = DEVICE_BYTES;
+            driver.blocked = BlockedTime::default();
             driver.resume();
         }
         "Seed" => driver.streams.random = argument,
@@ -53,6 +55,11 @@ pub unsafe extern "C" fn hearth_fake_cuda_control(name: *const c_char, argument:
         "KernelLoads" => return driver.last_kernel.unwrap_or_default().global_loads,
         "CpuNanoseconds" => return CPU_NANOSECONDS.load(Ordering::Relaxed),
         "WaitingThreads" => return driver.waiting_threads,
+        "TakeBlockedNanoseconds" => return std::mem::take(&mut driver.blocked.total).as_nanos() as u64,
+        "TakeLongestNanoseconds" => return std::mem::take(&mut driver.blocked.longest).as_nanos() as u64,
+        "LeaveFreeBytes" => {
+            driver.device_bytes = driver.device_bytes - driver.free_bytes(0) + argument as usize
+        }
         "Pause" => driver.is_paused = true,
         "Resume" => driver.resume(),
         "DestroyContexts" => {
@@ -89,6 +96,17 @@ pub unsafe extern "C" fn hearth_fake_cuda_peer_write(to: u64, from: *const u8, l
     if !driver.has(DriverFault::UnorderedPeerWrites) {
         driver.flush_peer_writes();
     }
+}
+
+/// Pins memory for the first device and unpins it again. Returns the result of `cuMemHostRegister`.
+#[unsafe(no_mangle)]
+pub extern "C" fn hearth_fake_cuda_try_pinning(address: u64, len: usize, is_writable: bool) -> u32 {
+    let mut driver = Driver::lock();
+    if let Err(result) = driver.register(0, address, len, is_writable) {
+        return result;
+    }
+    driver.memories.0.remove(&address);
+    0
 }
 
 /// Executes a function that needs a context in its thread, with the number of its device. An error is the driver's result.
@@ -259,6 +277,9 @@ pub unsafe extern "C" fn cuStreamIsCapturing(_: usize, status: *mut c_uint) -> u
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuMemAlloc_v2(address: *mut u64, len: usize) -> u32 {
     in_context(|driver, device| {
+        if len > driver.free_bytes(device) {
+            return Err(OUT_OF_MEMORY);
+        }
         allocate(driver, device, len, MemoryKind::Device).map(|start| unsafe { address.write(start) })
     })
 }
@@ -271,6 +292,7 @@ pub extern "C" fn cuMemFree_v2(address: u64) -> u32 {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuMemHostAlloc(address: *mut u64, len: usize, _: c_uint) -> u32 {
     in_context(|driver, device| {
+        driver.pay_for_pinning(device, len)?;
         let allocated = allocate(driver, device, len, |file| MemoryKind::Allocated { _file: file });
         allocated.map(|start| unsafe { address.write(start) })
     })
@@ -340,17 +362,8 @@ pub extern "C" fn cuFlushGPUDirectRDMAWrites(_: c_uint, _: c_uint) -> u32 {
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemHostRegister_v2(address: u64, len: usize, flags: c_uint) -> u32 {
-    in_context(|driver, device| {
-        const READ_ONLY: c_uint = 8;
-        if driver.has(DriverFault::NoPins)
-            || driver.has(DriverFault::NoReadOnlyPins) && flags & READ_ONLY != 0
-        {
-            return Err(NOT_SUPPORTED);
-        }
-        let kind = MemoryKind::Registered { is_writable: flags & READ_ONLY == 0 };
-        driver.memories.insert(address, Memory { device, len, kind });
-        Ok(())
-    })
+    const READ_ONLY: c_uint = 8;
+    in_context(|driver, device| driver.register(device, address, len, flags & READ_ONLY == 0))
 }
 
 #[unsafe(no_mangle)]
@@ -466,6 +479,7 @@ pub unsafe extern "C" fn cuMemcpyHtoDAsync_v2(to: u64, from: *const u8, len: usi
         let kind = if driver.memories.is_pinned(address) {
             OperationKind::Copy { to, from: address, len }
         } else {
+            driver.pay_for_pageable_copy(len);
             OperationKind::Write { to, bytes: unsafe { std::slice::from_raw_parts(from, len) }.to_vec() }
         };
         driver.push(device, stream, kind);
@@ -482,6 +496,7 @@ pub unsafe extern "C" fn cuMemcpyDtoHAsync_v2(to: *mut u8, from: u64, len: usize
             return Ok(());
         }
         // The driver waits for copies to memory that is not pinned.
+        driver.pay_for_pageable_copy(len);
         driver.push(device, stream, OperationKind::Read { to, from, len });
         let stream = driver.stream(device, stream);
         let point = driver.streams.clock(stream);

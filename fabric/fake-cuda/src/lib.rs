@@ -6,7 +6,9 @@
 //! (`device/streams.rs`). It runs the source of the fabric's kernel on the CPU (`device/kernel.rs`). If a call violates a condition of the
 //! real driver, or two streams access memory without an order between them, the process ends with the reason.
 //!
-//! This crate is for tests only. It shows nothing about speed, or about how a real driver treats pinned memory.
+//! Pinning takes the time and the GPU memory that users report, and blocks all other calls (`device/pinning.rs`).
+//!
+//! This crate is for tests only. It shows nothing about the speed of copies and kernels.
 #![allow(unsafe_code)] // Implements the C interface of a driver.
 
 mod api;
@@ -30,7 +32,7 @@ pub enum DriverFault {
     NoDmabufs,
     /// The driver refuses to pin memory.
     NoPins,
-    /// The devices can pin only writable memory.
+    /// The devices can pin only writable memory, as is reported of the B300.
     NoReadOnlyPins,
     /// The devices have no free memory.
     NoMemory,
@@ -53,6 +55,16 @@ pub struct KernelWork {
     pub threads: u64,
     /// Loads from the memory of the device.
     pub global_loads: u64,
+}
+
+/// The time for which the driver has blocked the calls of all threads, to pin memory or to copy memory that is not pinned.
+/// It is computed from the bytes, so it does not depend on the load of the machine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BlockedTime {
+    /// The time of all calls together.
+    pub total: Duration,
+    /// The time of the longest call.
+    pub longest: Duration,
 }
 
 /// The fake driver of this process.
@@ -113,6 +125,34 @@ impl FakeCuda {
     /// Returns the CPU time that all threads have spent in the driver.
     pub fn cpu_time(&self) -> Duration {
         Duration::from_nanos(self.control("CpuNanoseconds", 0))
+    }
+
+    /// Returns for how long the driver has blocked an engine's calls since the installation, or since the last call of this.
+    pub fn take_blocked_time(&self) -> BlockedTime {
+        BlockedTime {
+            total: Duration::from_nanos(self.control("TakeBlockedNanoseconds", 0)),
+            longest: Duration::from_nanos(self.control("TakeLongestNanoseconds", 0)),
+        }
+    }
+
+    /// Takes all memory of the first device except for `free_bytes`, as an engine's cache does, until the next installation.
+    pub fn leave_free_bytes(&self, free_bytes: u64) {
+        self.control("LeaveFreeBytes", free_bytes);
+    }
+
+    /// Pins `len` bytes from an address, and unpins them again.
+    ///
+    /// # Errors
+    /// The result of `cuMemHostRegister`.
+    pub fn try_pinning(&self, address: usize, len: usize, is_writable: bool) -> Result<(), u32> {
+        type TryPinning = extern "C" fn(u64, usize, bool) -> u32;
+        // SAFETY: `get` needs the type of the function, which `api` declares in this way.
+        let function = unsafe { self.0.get::<TryPinning>("hearth_fake_cuda_try_pinning") }
+            .expect("the library is of this crate");
+        match function(address as u64, len, is_writable) {
+            0 => Ok(()),
+            result => Err(result),
+        }
     }
 
     /// Returns the number of threads that wait for a device.

@@ -101,6 +101,11 @@ impl PoolRange {
     pub(crate) fn start(&self) -> usize {
         self.start
     }
+
+    /// Returns the offset of the byte after it.
+    pub(crate) fn end(&self) -> usize {
+        self.end
+    }
 }
 
 impl Drop for PoolRange {

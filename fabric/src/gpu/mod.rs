@@ -1,8 +1,9 @@
 //! The transport of blocks to and from the memory of a GPU (ADR 42).
 //!
 //! ```text
-//! load:  arena or staging memory ── copy engine ──► ring ── kernel ──► the engine's pages
-//!        a node's RDMA device ────────────────────► ring
+//! load:  arena ── CPUs ──► upload buffer ── copy engine ──► ring ── kernel ──► the engine's pages
+//!                         staging memory ── copy engine ──► ring
+//!        a node's RDMA device ────────────────────────────► ring
 //! save:  the engine's pages ── kernel ──► ring ── copy engine ──► staging memory ──► node
 //! ```
 //!
@@ -21,6 +22,7 @@ mod planted_bugs;
 mod revocation;
 mod ring;
 mod save;
+mod upload_buffer;
 mod waiter;
 
 use std::any::Any;
@@ -45,6 +47,7 @@ pub use paths::{GpuPath, GpuPaths};
 pub use planted_bugs::PlantedBug;
 pub(crate) use ring::{Ring, RingSlot};
 pub use save::Snapshot;
+pub use upload_buffer::copy_thread_count;
 
 /// Default size of the ring of a GPU. It allows the longest block, and 2.6 ms of RDMA writes at 50 GB/s in flight.
 pub const RING_BYTES_DEFAULT: usize = 4 * BLOCK_BYTES_MAX;
@@ -73,12 +76,14 @@ struct GpuInner {
 
 impl Gpu {
     /// Opens the GPU with this number of the driver, in the context that the CUDA runtime uses as well. It allocates a ring
-    /// of `ring_bytes`, rounded up to 8 MiB, and 16 MiB for launches. A block may take a quarter of the ring.
+    /// of `ring_bytes`, rounded up to 8 MiB, and 16 MiB for launches. A block may take a quarter of the ring. On the
+    /// host it pins as much memory as that quarter has.
     ///
     /// The call blocks the thread until the driver has started and compiled the kernel, which may take a second.
     ///
     /// # Errors
-    /// `NoDriver`, `OldDriver` and `NoDevice` if this host lacks the driver or the GPU; `OutOfMemory`; `NoKernel`.
+    /// `NoDriver`, `StubDriver`, `OldDriver`, `IncompleteDriver` and `NoDevice` if this host lacks the driver or the GPU;
+    /// `OutOfMemory`; `NoPins`; `NoKernel`.
     pub fn open(ordinal: u32, ring_bytes: usize) -> Result<Self, GpuError> {
         Self::open_for_steps(ordinal, ring_bytes, 0)
     }
@@ -344,8 +349,8 @@ impl GpuTarget {
     }
 
     /// Queues a block of `len` bytes, which must fit. `on_placed` receives the crc32 of the placed bytes, or `None` if the
-    /// engine has revoked the memory. The memory has zeros if that is not `expected_crc32`. Returns the job if too many are
-    /// waiting.
+    /// engine has revoked the memory or the block's lease has ended. The memory has zeros if the crc32 is not
+    /// `expected_crc32`. Returns the job if too many are waiting.
     pub(crate) fn place(
         self,
         block: ArrivedBlock,

@@ -10,7 +10,7 @@ const FAILURES_MAX: u32 = 8;
 /// How a block reaches the ring of a GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GpuPath {
-    /// The GPU's copy engine reads the arena of a node on this host.
+    /// CPUs copy the block from the arena of a node on this host into pinned memory, which the copy engine reads.
     Shm,
     /// The RDMA device of a node writes into the ring.
     GpuDirect,

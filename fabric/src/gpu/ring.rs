@@ -1,5 +1,6 @@
 //! GPU memory of this library, through which blocks pass to or from an engine's pages.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::drivers::cuda::{Context, DeviceRegion, GpuError};
@@ -36,6 +37,11 @@ impl Ring {
 impl RingSlot {
     pub(crate) fn is_in(&self, ring: &Arc<Ring>) -> bool {
         Arc::ptr_eq(&self.ring, ring)
+    }
+
+    /// Returns the offsets of its bytes in the ring.
+    pub(super) fn range(&self) -> Range<usize> {
+        self.range.start()..self.range.end()
     }
 
     /// Returns its address on the GPU.

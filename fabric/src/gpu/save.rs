@@ -114,9 +114,7 @@ impl Saver {
         let launch = self.launch_memory.prepare(scatter_list.pieces(), len, RangePool::try_take)?;
         // With a full ring the kernel writes across the bus. That takes no longer than waiting for a slot would.
         let slot = self.ring.try_allocate(len);
-        let (mapping, offset) = staged.position();
-        let on_host = || mapping.pinned().device_address(offset..offset + len);
-        let address = slot.as_ref().map(RingSlot::address).or_else(on_host)?;
+        let address = slot.as_ref().map(RingSlot::address).or_else(|| staged.device_address())?;
         let (copied, receiver) = oneshot::channel();
         let save = SubmittedSave { scatter_list, staged, launch, slot, address, copied };
         Some((save, Snapshot { len, copied: receiver }))
@@ -140,8 +138,8 @@ impl Saver {
             self.downloads.wait_for(stream)?;
         }
         for save in saves.iter_mut().filter(|save| save.slot.is_some()) {
-            let ((mapping, offset), len) = (save.staged.position(), save.scatter_list.len());
-            if mapping.pinned().parts(offset..offset + len).any(|(_, is_pinned)| !is_pinned) {
+            let len = save.scatter_list.len();
+            if !save.staged.is_pinned() {
                 // The driver copies the bytes through pinned memory of its own.
                 count_cpu_bytes(len);
             }

@@ -12,7 +12,8 @@ use rustix::fs::fstat;
 use super::lease::{LeaseReturns, LeasedBytes};
 use super::mapping::Mapping;
 
-/// The arenas that the connections of a client have mapped, by their inode. Each is mapped and pinned only once.
+/// The arenas that the connections of a client have mapped, by their inode. Each is mapped only once, so that they share its
+/// page tables.
 #[derive(Default)]
 pub(crate) struct ArenaMappings(Mutex<Vec<(u64, Weak<Mapping>)>>);
 
@@ -29,10 +30,6 @@ impl ArenaMappings {
         let mapping = Arc::new(Mapping::read_only(arena.as_fd())?);
         mappings.push((inode, Arc::downgrade(&mapping)));
         Ok(mapping)
-    }
-
-    pub(crate) fn all(&self) -> Vec<Weak<Mapping>> {
-        self.0.lock().iter().map(|(_, mapping)| Weak::clone(mapping)).collect()
     }
 }
 
@@ -68,8 +65,8 @@ impl ShmClient {
         )
     }
 
-    /// Ends the connection's use of the arena, and returns the mapping to the first caller.
-    pub(crate) fn close(&self) -> Option<Arc<Mapping>> {
-        self.arena.write().take()
+    /// Ends the connection's use of the arena.
+    pub(crate) fn close(&self) {
+        *self.arena.write() = None;
     }
 }

@@ -48,11 +48,6 @@ impl LeasedBytes {
         self.arena.bytes(self.offset, self.len).expect("`new` has verified the range")
     }
 
-    /// Returns the mapping of the arena, and the offset of the bytes in it.
-    pub(crate) fn position(&self) -> (&Mapping, usize) {
-        (&self.arena, self.offset)
-    }
-
     /// Whether the lease has not ended, so that the bytes were valid until now (INV-FENCE).
     pub(crate) fn is_current(&self) -> bool {
         self.returns.is_open() && Instant::now() < self.expires_at

@@ -1,20 +1,21 @@
 //! Mappings of memory that is shared with another process.
 #![allow(unsafe_code)] // Mapping memory is unsafe.
 
-use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::{self, NonNull};
+use std::{io, thread};
 
-use hearth_proto::limits::{EXTENT_BYTES, STAGING_BYTES_MAX};
+use hearth_proto::limits::STAGING_BYTES_MAX;
 use rustix::fs::{
     MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, fstatfs, ftruncate, memfd_create,
 };
 use rustix::mm::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
 
-use crate::drivers::cuda::PinnedRegion;
-
 /// Size of a huge page. The kernel can map one only if the address and the offset in the file are multiples of it.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
+/// Bytes that one system call unmaps. The engine's calls of `mmap` wait for it, and it removes up to 8,192 entries of the
+/// page tables. A terabyte at once would take seconds.
+const UNMAP_PIECE_BYTES: usize = 16 * HUGE_PAGE_BYTES;
 /// File system type of plain shared memory, which no full disk can affect. *Source*: `TMPFS_MAGIC` of linux/magic.h.
 const TMPFS: i64 = 0x0102_1994;
 
@@ -22,8 +23,6 @@ const TMPFS: i64 = 0x0102_1994;
 pub(crate) struct Mapping {
     base: NonNull<u8>,
     len: usize,
-    /// The parts that GPUs can access directly.
-    pinned: PinnedRegion,
 }
 
 // SAFETY: a mapping is an address and a length, which belong to no thread.
@@ -32,7 +31,7 @@ unsafe impl Send for Mapping {}
 unsafe impl Sync for Mapping {}
 
 /// Verifies that a process which receives the memory cannot shrink it. The owner adds the seal against writes together with
-/// that one, unless its operator permits them.
+/// that one.
 pub(crate) fn check_sealed(memory: BorrowedFd<'_>) -> io::Result<()> {
     if fcntl_get_seals(memory)?.contains(SealFlags::SHRINK) {
         return Ok(());
@@ -96,13 +95,7 @@ impl Mapping {
         }
         let base = mapped?;
         let base = NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mapped at the null address"))?;
-        // Staging memory is pinned as a whole, so that a kernel can write to any range of it.
-        let is_writable = protection.contains(ProtFlags::WRITE);
-        let piece_bytes = if is_writable { len } else { EXTENT_BYTES };
-        // SAFETY: `PinnedRegion::new` needs memory that stays mapped until its pieces are dropped. Dropping the mapping
-        // does that first.
-        let pinned = unsafe { PinnedRegion::new(base, len, piece_bytes, is_writable) };
-        Ok(Self { base, len, pinned })
+        Ok(Self { base, len })
     }
 
     /// Returns the whole mapping, for a registration with a device.
@@ -112,11 +105,6 @@ impl Mapping {
 
     pub(super) fn len(&self) -> usize {
         self.len
-    }
-
-    /// Returns the parts that GPUs can access directly.
-    pub(crate) fn pinned(&self) -> &PinnedRegion {
-        &self.pinned
     }
 
     /// Returns the offset of `bytes` in the mapping, if they lie in it.
@@ -155,20 +143,23 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        let (pieces, address) = (self.pinned.take_pieces(), self.base.as_ptr().expose_provenance());
-        let (is_long, mapped_len) = (pieces.len() > 1, self.len.next_multiple_of(HUGE_PAGE_BYTES));
+        let start = self.base.as_ptr().expose_provenance();
+        let end = start + self.len.next_multiple_of(HUGE_PAGE_BYTES);
         let unmap = move || {
-            drop(pieces);
-            // SAFETY: `munmap` needs a range without references. `map` has mapped or reserved it, and all references have
-            // borrowed `self`.
-            let unmapped = unsafe { munmap(ptr::with_exposed_provenance_mut(address), mapped_len) };
-            debug_assert!(unmapped.is_ok(), "a range that was mapped can be unmapped");
+            for address in (start..end).step_by(UNMAP_PIECE_BYTES) {
+                let len = UNMAP_PIECE_BYTES.min(end - address);
+                // SAFETY: `munmap` needs a range without references. `map` has mapped or reserved it, and all references
+                // have borrowed `self`.
+                let unmapped = unsafe { munmap(ptr::with_exposed_provenance_mut(address), len) };
+                debug_assert!(unmapped.is_ok(), "a range that was mapped can be unmapped");
+            }
         };
-        if !is_long {
-            return unmap();
+        // The last process that unmaps the arena of a stopped node also frees its pages, which takes long. The last
+        // reference may belong to the thread that completes loads.
+        let is_large = self.len > STAGING_BYTES_MAX;
+        if is_large && thread::Builder::new().name("hearth-unmap".to_owned()).spawn(unmap).is_ok() {
+            return;
         }
-        // Unpinning a terabyte takes long, and the last reference may belong to the thread that completes loads. If no thread
-        // starts, the memory is unpinned here and stays mapped.
-        let _started = std::thread::Builder::new().name("hearth-unpin".to_owned()).spawn(unmap);
+        unmap();
     }
 }

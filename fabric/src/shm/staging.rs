@@ -3,13 +3,16 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::mapping::Mapping;
+use crate::drivers::cuda::{Context, GpuError, PinnedPages};
 use crate::drivers::range_pool::{PoolRange, RangePool};
 
 /// The staging memory, and which parts of it are free.
 pub(crate) struct StagingMemory {
+    /// Empty until a GPU is attached. It precedes the mapping, so that the memory is unpinned before it is unmapped.
+    pinned: OnceLock<Result<PinnedPages, GpuError>>,
     mapping: Mapping,
     memfd: OwnedFd,
     pool: Arc<RangePool>,
@@ -25,7 +28,26 @@ pub struct StagingBuf {
 impl StagingMemory {
     pub(crate) fn new(len: usize) -> io::Result<Arc<Self>> {
         let (mapping, memfd) = Mapping::create("hearth-staging", len)?;
-        Ok(Arc::new(Self { mapping, memfd, pool: RangePool::new(len) }))
+        Ok(Arc::new(Self { pinned: OnceLock::new(), mapping, memfd, pool: RangePool::new(len) }))
+    }
+
+    /// Pins the memory for all GPUs, unless that was tried before. It is one piece, so that a kernel can write to any range.
+    pub(crate) fn pin(&self, context: &Arc<Context>) {
+        self.pinned.get_or_init(|| {
+            // SAFETY: `PinnedPages::new` needs writable memory that stays mapped and is not pinned yet. The mapping is
+            // writable and is dropped after the result, and this closure runs once.
+            unsafe { PinnedPages::new(context, self.mapping.memory()) }
+                .inspect_err(|error| tracing::warn!(%error, "gpu: a CPU copies each block once more"))
+        });
+    }
+
+    /// Returns why the driver has refused to pin the memory, if it has.
+    pub(crate) fn pinning_error(&self) -> Option<&GpuError> {
+        self.pinned.get()?.as_ref().err()
+    }
+
+    fn pinned_pages(&self) -> Option<&PinnedPages> {
+        self.pinned.get()?.as_ref().ok()
     }
 
     /// Returns the descriptor by which a node maps the memory.
@@ -59,9 +81,15 @@ impl StagingMemory {
 }
 
 impl StagingBuf {
-    /// Returns the mapping of the staging memory, and the offset of the buffer in it.
-    pub(crate) fn position(&self) -> (&Mapping, usize) {
-        (&self.memory.mapping, self.range.start())
+    /// Whether GPUs can access the buffer directly.
+    pub(crate) fn is_pinned(&self) -> bool {
+        self.memory.pinned_pages().is_some()
+    }
+
+    /// Returns the address at which kernels access the buffer; `None` unless it is pinned. The context of their GPU must be
+    /// current.
+    pub(crate) fn device_address(&self) -> Option<u64> {
+        self.memory.pinned_pages()?.device_address(self.range.start()).ok()
     }
 }
 

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use hearth_fabric::{
     BlockBuf, BlockStatus, Connection, ConnectionOptions, ConnectionTimeouts, EngineBuf, GetCompletion,
-    GetItem, GpuPath, ProcessCounters, PutItem, ScatterList, Transport, TransportKind, serve_shm, serve_tcp,
+    GetItem, GpuError, GpuPath, ProcessCounters, PutItem, ScatterList, Transport, TransportKind, serve_shm,
+    serve_tcp,
 };
-use hearth_fake_cuda::DriverFault;
+use hearth_fake_cuda::{BlockedTime, DriverFault};
 use hearth_proto::{Incarnation, Urgency};
 use tempfile::TempDir;
 use tokio::sync::Semaphore;
@@ -18,17 +19,25 @@ use crate::support::*;
 use crate::test_gpu::{GpuFixture, bytes_of, layers, single_piece, until};
 
 /// A node in this process, and a connection to it.
-struct Node {
-    service: Arc<MemoryService>,
-    connection: Connection,
+pub(crate) struct Node {
+    pub(crate) service: Arc<MemoryService>,
+    pub(crate) connection: Connection,
     shutdown: CancellationToken,
     server: JoinHandle<()>,
-    folder: TempDir,
+    _folder: TempDir,
 }
 
 impl Node {
-    async fn start(fixture: &GpuFixture, transport_kind: TransportKind) -> Self {
-        let service = Arc::new(MemoryService::default());
+    pub(crate) async fn start(fixture: &GpuFixture, transport_kind: TransportKind) -> Self {
+        Self::serve(fixture, transport_kind, MemoryService::default()).await
+    }
+
+    pub(crate) async fn serve(
+        fixture: &GpuFixture,
+        transport_kind: TransportKind,
+        service: MemoryService,
+    ) -> Self {
+        let service = Arc::new(service);
         let shutdown = CancellationToken::new();
         let folder = TempDir::new().expect("there is a temporary folder");
         let (node, token) = (Arc::clone(&service), shutdown.clone());
@@ -47,17 +56,16 @@ impl Node {
         };
         let connection = connection.expect("the server is there");
         assert_eq!(connection.transport_kind(), transport_kind);
-        assert_ne!(fixture.transfer_memory.wait_until_pinned(test_deadline()), Ok(false));
-        Self { service, connection, shutdown, server, folder }
+        Self { service, connection, shutdown, server, _folder: folder }
     }
 
     /// Gets the blocks from number 0 on.
-    async fn get(&self, fixture: &GpuFixture, blocks: &[ScatterList]) -> Vec<GetCompletion> {
+    pub(crate) async fn get(&self, fixture: &GpuFixture, blocks: &[ScatterList]) -> Vec<GetCompletion> {
         let bufs: Vec<_> = blocks.iter().map(|block| engine_buf(fixture, block)).collect();
         get_all(&self.connection, (0..).zip(&bufs).map(item).collect(), test_deadline()).await
     }
 
-    async fn finish(self) {
+    pub(crate) async fn finish(self) {
         self.service.leased.reaches(0).await;
         self.connection.close().await;
         self.shutdown.cancel();
@@ -65,11 +73,11 @@ impl Node {
     }
 }
 
-fn engine_buf(fixture: &GpuFixture, block: &ScatterList) -> EngineBuf {
+pub(crate) fn engine_buf(fixture: &GpuFixture, block: &ScatterList) -> EngineBuf {
     EngineBuf::on_gpu(&fixture.gpu, block.clone()).expect("it is on this GPU")
 }
 
-fn item((number, buf): (u32, &EngineBuf)) -> GetItem {
+pub(crate) fn item((number, buf): (u32, &EngineBuf)) -> GetItem {
     GetItem { key: key(number), buffer: BlockBuf::of_engine(buf) }
 }
 
@@ -83,9 +91,11 @@ async fn gets_land(fixture: &GpuFixture, transport_kind: TransportKind, path: Gp
         .zip(&blocks)
         .for_each(|(number, block)| node.service.store(key(number), payload(number, block.len())));
     let before = ProcessCounters::read();
+    fixture.take_blocked_time();
     let got = node.get(fixture, &blocks).await;
     let after = ProcessCounters::read();
     assert_eq!(after.registrations, before.registrations, "nothing is registered during a load");
+    assert_eq!(fixture.take_blocked_time(), BlockedTime::default(), "the driver reads only pinned memory");
     for ((number, block), got) in (0..).zip(&blocks).zip(&got) {
         assert_eq!(got.result.map(|got| got.len), Ok(block.len()));
         assert_eq!(
@@ -101,8 +111,9 @@ async fn gets_land(fixture: &GpuFixture, transport_kind: TransportKind, path: Gp
     (bytes, after.cpu_bytes - before.cpu_bytes)
 }
 
-pub(crate) async fn no_cpu_reads_a_get_by_shared_memory(fixture: &GpuFixture) {
-    assert_eq!(gets_land(fixture, TransportKind::Shm, GpuPath::Shm).await.1, 0);
+pub(crate) async fn cpus_copy_a_get_by_shared_memory_once(fixture: &GpuFixture) {
+    let (bytes, cpu_bytes) = gets_land(fixture, TransportKind::Shm, GpuPath::Shm).await;
+    assert_eq!(cpu_bytes, bytes);
 }
 
 pub(crate) async fn a_cpu_copies_a_get_by_tcp_once(fixture: &GpuFixture) {
@@ -110,22 +121,10 @@ pub(crate) async fn a_cpu_copies_a_get_by_tcp_once(fixture: &GpuFixture) {
     assert_eq!(cpu_bytes, bytes);
 }
 
-pub(crate) async fn memory_that_is_not_pinned_is_copied_and_reported(fixture: &GpuFixture) {
-    let (bytes, cpu_bytes) = gets_land(fixture, TransportKind::Shm, GpuPath::Shm).await;
-    assert_eq!(cpu_bytes, bytes);
-    assert!(fixture.transfer_memory.wait_until_pinned(test_deadline()).is_err());
-}
-
-pub(crate) async fn a_new_connection_finds_the_arena_pinned(fixture: &GpuFixture) {
-    let node = Node::start(fixture, TransportKind::Shm).await;
-    node.connection.close().await;
-    let before = ProcessCounters::read();
-    let options =
-        ConnectionOptions { memory: fixture.transfer_memory.clone(), ..ConnectionOptions::default() };
-    let connection = Connection::shm(&node.folder.path().join("socket"), options, test_deadline()).await;
-    assert_eq!(fixture.transfer_memory.wait_until_pinned(test_deadline()), Ok(true));
-    assert_eq!(ProcessCounters::read(), before);
-    Node { connection: connection.expect("the server is there"), ..node }.finish().await;
+pub(crate) async fn staging_memory_that_is_not_pinned_is_copied_and_reported(fixture: &GpuFixture) {
+    let (bytes, cpu_bytes) = gets_land(fixture, TransportKind::Tcp, GpuPath::Tcp).await;
+    assert_eq!(cpu_bytes, 2 * bytes);
+    assert!(matches!(fixture.transfer_memory.check_pinned(), Err(GpuError::NoPins { .. })));
 }
 
 /// Puts blocks. Returns their bytes, and those that the CPUs of client and node have read or copied meanwhile.

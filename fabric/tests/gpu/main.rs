@@ -5,8 +5,10 @@
 mod support;
 
 mod copies;
+mod driver_library;
 mod errors;
 mod gets_and_puts;
+mod pinning;
 #[cfg(feature = "planted-bugs")]
 mod planted_bugs;
 mod test_gpu;
@@ -59,9 +61,8 @@ on_both!(
         a_block_that_is_too_long_for_the_ring_is_refused,
     },
     gets_and_puts::{
-        no_cpu_reads_a_get_by_shared_memory,
+        cpus_copy_a_get_by_shared_memory_once,
         a_cpu_copies_a_get_by_tcp_once,
-        a_new_connection_finds_the_arena_pinned,
         a_put_by_shared_memory_is_copied_once,
         a_put_by_tcp_is_copied_once_at_each_end,
         late_blocks_are_not_written_to_revoked_gpu_memory,
@@ -69,6 +70,7 @@ on_both!(
         bytes_that_fail_verification_complete_as_corrupt,
         a_corrupt_block_leaves_zeros_in_its_pages_and_changes_nothing_else,
     },
+    pinning::{local_loads_need_no_staging_memory_and_may_exceed_the_ring},
 );
 
 cases!(
@@ -76,18 +78,28 @@ cases!(
     copies::{each_gpu_has_its_own_memory_and_streams, the_kernel_is_faster_than_the_bus},
     errors::{a_gpu_that_cannot_be_opened_names_the_fix, a_destroyed_context_fails_calls_and_leaks_nothing},
     gets_and_puts::{a_stalled_gpu_keeps_the_lease_and_delays_the_revocation, a_bit_that_flips_on_the_bus_is_detected},
+    pinning::{
+        a_large_node_starts_and_restarts_without_blocking_the_engine,
+        a_block_whose_lease_has_ended_is_not_placed,
+        the_fake_driver_charges_and_refuses_pinning,
+    },
+);
+
+cases!(
+    without_read_only_pins, GpuFixture::fake_cuda(|driver| driver.inject(DriverFault::NoReadOnlyPins)), ,
+    pinning::{a_large_node_starts_and_restarts_without_blocking_the_engine},
 );
 
 cases!(
     without_pins, GpuFixture::fake_cuda(|driver| driver.inject(DriverFault::NoPins)), ,
     copies::{blocks_are_scattered_to_layers_and_gathered},
-    gets_and_puts::{memory_that_is_not_pinned_is_copied_and_reported},
+    gets_and_puts::{cpus_copy_a_get_by_shared_memory_once, staging_memory_that_is_not_pinned_is_copied_and_reported},
 );
 
 cases!(
     during_a_graph_capture, GpuFixture::fake_cuda(|driver| driver.inject(DriverFault::Capturing)), ,
     errors::{a_captured_stream_is_not_used},
-    gets_and_puts::{no_cpu_reads_a_get_by_shared_memory, a_put_by_shared_memory_is_copied_once},
+    gets_and_puts::{cpus_copy_a_get_by_shared_memory_once, a_put_by_shared_memory_is_copied_once},
 );
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,7 +1,7 @@
 //! A GPU or the fake driver, for one test at a time.
 
 use hearth_fabric::{DeviceMemory, Gpu, ScatterList, Snapshot, StagingBuf, TransferMemory};
-use hearth_fake_cuda::FakeCuda;
+use hearth_fake_cuda::{BlockedTime, FakeCuda};
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::support::{in_time, payload};
@@ -43,6 +43,11 @@ impl GpuFixture {
 
     pub(crate) fn driver(&self) -> &FakeCuda {
         self.fake_cuda.as_ref().expect("the test uses the fake driver")
+    }
+
+    /// As [`FakeCuda::take_blocked_time`]. A real driver does not report that time.
+    pub(crate) fn take_blocked_time(&self) -> BlockedTime {
+        self.fake_cuda.as_ref().map(FakeCuda::take_blocked_time).unwrap_or_default()
     }
 
     /// Ends everything and waits until the GPU is unused. The fake driver then verifies that nothing is left

@@ -12,7 +12,7 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
 /// More than any test stores. Pages are allocated when they are used.
-const ARENA_BYTES: usize = 1 << 30;
+pub const ARENA_BYTES: usize = 1 << 30;
 
 pub struct TestArena {
     memory: Arc<Memory>,
@@ -22,6 +22,7 @@ pub struct TestArena {
 struct Memory {
     memfd: OwnedFd,
     base: NonNull<u8>,
+    len: usize,
 }
 
 // SAFETY: the memory belongs to no thread.
@@ -37,22 +38,22 @@ struct ArenaBytes {
 }
 
 impl TestArena {
-    pub fn new() -> Self {
+    pub fn new(len: usize) -> Self {
         let memfd = memfd_create("test-arena", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)
             .expect("there are descriptors");
-        ftruncate(&memfd, ARENA_BYTES as u64).expect("the file can have any size");
+        ftruncate(&memfd, len as u64).expect("the file can have any size");
         let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED);
         // SAFETY: `mmap` must not replace an existing mapping. The kernel chooses an unused address.
-        let base = unsafe { mmap(ptr::null_mut(), ARENA_BYTES, protection, flags, &memfd, 0) };
+        let base = unsafe { mmap(ptr::null_mut(), len, protection, flags, &memfd, 0) };
         let base = NonNull::new(base.expect("memory can be mapped").cast()).expect("not at zero");
         fcntl_add_seals(&memfd, SealFlags::SHRINK | SealFlags::FUTURE_WRITE).expect("the kernel seals");
-        Self { memory: Arc::new(Memory { memfd, base }), used: AtomicUsize::new(0) }
+        Self { memory: Arc::new(Memory { memfd, base, len }), used: AtomicUsize::new(0) }
     }
 
     /// Copies a block into the arena, where it stays.
     pub fn copy_in(&self, bytes: &[u8]) -> Bytes {
         let offset = self.used.fetch_add(bytes.len().next_multiple_of(64), Ordering::Relaxed);
-        assert!(offset + bytes.len() <= ARENA_BYTES, "a test stores less than its arena");
+        assert!(offset + bytes.len() <= self.memory.len, "a test stores less than its arena");
         let to = self.memory.base.as_ptr().wrapping_add(offset);
         // SAFETY: `copy_nonoverlapping` needs a valid target that does not overlap the source. The range is within the
         // mapping, and no other call gets it.
@@ -62,7 +63,7 @@ impl TestArena {
 
     pub fn shared(&self) -> Arena<'_> {
         let address = self.memory.base.as_ptr().addr();
-        Arena { memfd: self.memory.memfd.as_fd(), address, len: ARENA_BYTES }
+        Arena { memfd: self.memory.memfd.as_fd(), address, len: self.memory.len }
     }
 }
 
@@ -79,6 +80,6 @@ impl Drop for Memory {
     fn drop(&mut self) {
         // SAFETY: `munmap` needs a range without references. `new` has mapped it, and every block in it keeps this
         // value.
-        unsafe { munmap(self.base.as_ptr().cast(), ARENA_BYTES) }.expect("it was mapped");
+        unsafe { munmap(self.base.as_ptr().cast(), self.len) }.expect("it was mapped");
     }
 }

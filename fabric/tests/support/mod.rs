@@ -165,7 +165,7 @@ impl Default for MemoryService {
             block_bytes_max: hearth_proto::limits::BLOCK_BYTES_MAX,
         };
         Self {
-            arena: arena::TestArena::new(),
+            arena: arena::TestArena::new(arena::ARENA_BYTES),
             blocks: Mutex::default(),
             faults: Mutex::default(),
             urgencies: Mutex::default(),
@@ -187,6 +187,11 @@ impl Default for MemoryService {
 }
 
 impl MemoryService {
+    /// Creates a service with an arena of `len` bytes, whose pages are allocated when they are used.
+    pub fn with_arena_bytes(len: usize) -> Self {
+        Self { arena: arena::TestArena::new(len), ..Self::default() }
+    }
+
     pub fn with_slots(count: usize) -> Self {
         Self { slots: Arc::new(Semaphore::new(count)), ..Self::default() }
     }

@@ -86,10 +86,6 @@ pub struct Config {
     #[arg(default_value = DEFAULT_SOCKET_DIR.as_os_str())]
     #[arg(value_parser = PathBufValueParser::new().map(parse::folder_or_off), hide_default_value = true)]
     pub socket_dir: OrOff<PathBuf>,
-    /// Lets the clients of that socket write to the node's memory. Set it only if an engine reports that its GPU cannot
-    /// pin read-only memory. Checksums still find damaged blocks.
-    #[arg(long, env = "HEARTH_WRITABLE_ARENA", value_name = "BOOL", num_args = 0..=1)]
-    pub writable_arena: bool,
     /// Address of the HTTP service: /livez, /readyz, /metrics, /version and the router API (/register, /query and
     /// others).
     #[arg(long, env = "HEARTH_HTTP_LISTEN", value_name = "IP:PORT")]

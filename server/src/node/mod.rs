@@ -493,7 +493,6 @@ async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeEr
     let store_config = StoreConfig {
         nvme,
         numa_nodes: NumaNode::detect(),
-        is_arena_writable: config.writable_arena,
         is_arena_prefaulted: config.prefault_arena,
         ..StoreConfig::in_memory(config.host_capacity_bytes)
     };

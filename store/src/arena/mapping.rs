@@ -31,11 +31,10 @@ unsafe impl Sync for Mapping {}
 
 impl Mapping {
     /// Maps `len_bytes` of zeroed memory, in reserved huge pages if the system has enough. Other processes with the
-    /// descriptor cannot truncate it, and can write to it only if `is_writable` is true.
-    pub(super) fn new(len_bytes: usize, is_writable: bool) -> io::Result<Self> {
+    /// descriptor can neither truncate it nor write to it.
+    pub(super) fn new(len_bytes: usize) -> io::Result<Self> {
         let mapping = Self::map_huge(len_bytes)?;
-        let mut seals = SealFlags::SHRINK | SealFlags::GROW;
-        seals.set(SealFlags::FUTURE_WRITE, !is_writable);
+        let seals = SealFlags::SHRINK | SealFlags::GROW | SealFlags::FUTURE_WRITE;
         if let Err(error) = fcntl_add_seals(&mapping.memfd, seals) {
             tracing::debug!(%error, "the kernel does not seal the arena");
         }

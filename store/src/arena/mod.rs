@@ -56,7 +56,7 @@ impl Arena {
     /// An arena that the system places.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn new(arena_bytes: u64, extent_bytes: usize) -> Result<Arc<Self>, OpenError> {
-        Self::on_nodes(arena_bytes, extent_bytes, &[], false)
+        Self::on_nodes(arena_bytes, extent_bytes, &[])
     }
 
     /// An arena that is divided among NUMA nodes, if it is large enough.
@@ -64,13 +64,11 @@ impl Arena {
         arena_bytes: u64,
         extent_bytes: usize,
         nodes: &[NumaNode],
-        is_writable: bool,
     ) -> Result<Arc<Self>, OpenError> {
         let extents = arena_bytes / extent_bytes as u64;
         let bytes = usize::try_from(extents * extent_bytes as u64)
             .map_err(|_| OpenError::Config { detail: "arena_bytes exceeds the address space".into() })?;
-        let mapping = Mapping::new(bytes, is_writable)
-            .map_err(OpenError::io(format!("map an arena of {bytes} bytes")))?;
+        let mapping = Mapping::new(bytes).map_err(OpenError::io(format!("map an arena of {bytes} bytes")))?;
         let extent_sectors =
             u32::try_from(extent_bytes / SECTOR_BYTES).expect("checked with the configuration");
         let extents = bytes / extent_bytes;

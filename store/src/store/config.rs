@@ -30,8 +30,6 @@ pub struct StoreConfig {
     /// The NUMA nodes among which the arena is divided, usually from [`NumaNode::detect`]. The threads of a slab run on the
     /// node of its device. If empty, the system places memory and threads.
     pub numa_nodes: Vec<NumaNode>,
-    /// Whether processes with the descriptor of the arena can write to it. Some GPUs cannot pin read-only memory.
-    pub is_arena_writable: bool,
     /// Whether all pages of the arena are allocated at the start. Otherwise the first put to each page allocates it.
     pub is_arena_prefaulted: bool,
 }
@@ -91,7 +89,6 @@ impl StoreConfig {
             nvme: None,
             extent_bytes: EXTENT_BYTES,
             numa_nodes: Vec::new(),
-            is_arena_writable: false,
             is_arena_prefaulted: true,
         }
     }

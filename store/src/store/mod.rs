@@ -92,7 +92,7 @@ impl Store {
         let bytes = blocks * hearth_proto::limits::SECTOR_BYTES;
         let config = StoreConfig { extent_bytes: bytes, ..StoreConfig::in_memory(bytes as u64) };
         config.check()?;
-        let arena = Arena::on_nodes(config.arena_bytes, config.extent_bytes, &[], false)?;
+        let arena = Arena::on_nodes(config.arena_bytes, config.extent_bytes, &[])?;
         Ok(Self::new(Arc::new(recovery::new_core(&config, arena, Clock::real(), seed)), None))
     }
 

@@ -38,7 +38,6 @@ pub(crate) fn config(dir: Option<&Path>, arena_extents: u64, nvme_extents: u64) 
         nvme: dir.map(|dir| NvmeConfig::one_file(dir, nvme_extents * extent_bytes)),
         extent_bytes: EXTENT_BYTES,
         numa_nodes: Vec::new(),
-        is_arena_writable: false,
         is_arena_prefaulted: true,
     }
 }

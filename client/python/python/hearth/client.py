@@ -40,7 +40,7 @@ class Client:
     any other type is treated as bytes.
 
     **On a GPU**, copies start after the earlier work in the buffer's stream, which is the current stream for torch.
-    When the job has ended, the blocks are visible to all streams. No CPU copies them unless they arrive by TCP. For a
+    When the job has ended, the blocks are visible to all streams. No CPU copies them if they arrive by RDMA. For a
     paged cache, `GpuCache` makes the buffers from page numbers.
 
     **If the store is unavailable**, blocks are misses by the deadline. After the first call without a response, the

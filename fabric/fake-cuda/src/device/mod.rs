@@ -2,6 +2,7 @@
 
 mod kernel;
 mod native;
+mod pinning;
 mod streams;
 
 use std::cell::{Cell, RefCell};
@@ -9,10 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::ptr;
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::{DriverFault, KernelWork, NATIVE_KERNEL};
+use crate::{BlockedTime, DriverFault, KernelWork, NATIVE_KERNEL};
 pub(crate) use kernel::{GROUP_THREADS, KERNEL_NAME, Parameters};
 pub(crate) use streams::Clock;
 use streams::{Accesses, Streams};
@@ -23,10 +25,13 @@ pub(crate) const OUT_OF_MEMORY: u32 = 2;
 pub(crate) const INVALID_DEVICE: u32 = 101;
 pub(crate) const ILLEGAL_ADDRESS: u32 = 700;
 pub(crate) const CONTEXT_IS_DESTROYED: u32 = 709;
+pub(crate) const ALREADY_REGISTERED: u32 = 712;
 pub(crate) const NOT_SUPPORTED: u32 = 801;
 pub(crate) const STREAM_CAPTURE_UNSUPPORTED: u32 = 900;
 
 pub(crate) const DEVICE_COUNT: usize = 8;
+/// The memory of each device, unless a test sets less.
+pub(crate) const DEVICE_BYTES: usize = 80 << 30;
 /// The handles up to this one name the default stream of the current device.
 const DEFAULT_STREAM_MAX: usize = 2;
 /// The default stream of a device has this number plus that of the device. Handles of objects follow.
@@ -56,6 +61,9 @@ pub(crate) struct Driver {
     pub(crate) last_kernel: Option<KernelWork>,
     /// The writes of RDMA devices that kernels do not see yet, each with its address.
     pub(crate) unflushed_writes: Vec<(u64, Vec<u8>)>,
+    /// The size of the memory of each device.
+    pub(crate) device_bytes: usize,
+    pub(crate) blocked: BlockedTime,
     next_handle: usize,
 }
 
@@ -125,6 +133,8 @@ static DRIVER: Mutex<Driver> = Mutex::new(Driver {
     launch_count: 0,
     last_kernel: None,
     unflushed_writes: Vec::new(),
+    device_bytes: DEVICE_BYTES,
+    blocked: BlockedTime { total: Duration::ZERO, longest: Duration::ZERO },
     next_handle: FIRST_STREAM + DEVICE_COUNT,
 });
 static RESUMED: Condvar = Condvar::new();

@@ -33,7 +33,7 @@ pub(super) fn deliver_to_gpu(
             paths.record(path, len, incoming.has_checksum(crc32));
             callback_state.session().finish_block(incoming, crc32);
         }
-        // No caller awaits a block whose destination the engine has revoked.
+        // No caller awaits a block whose destination the engine has revoked, or whose lease has ended.
         Ok(None) => {}
         Err(error) => {
             tracing::debug!(%error, "fabric: a block could not be placed on the GPU");

@@ -3,28 +3,24 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
-use std::{fmt, io, thread};
+use std::sync::Arc;
+use std::{fmt, io};
 
 use hearth_proto::limits::{SECTOR_BYTES, STAGING_BYTES, STAGING_BYTES_MAX};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 
-use crate::drivers::cuda::{Context, GpuError};
+use crate::drivers::cuda::GpuError;
 use crate::drivers::verbs::{VerbsError, close_removed_devices};
 use crate::gpu::Gpu;
 use crate::rdma::RegisteredDevice;
 use crate::shm::{ArenaMappings, Mapping, StagingBuf, StagingMemory};
 use crate::topology::Locality;
 
-/// How long a pinned arena stays mapped after this end has closed its connection. A client replaces a connection after a
-/// timeout, and pinning a terabyte again would take minutes.
-const ARENA_LINGER: Duration = Duration::from_secs(10);
-
 /// Memory through which the blocks of one client pass. Clones share it.
 ///
-/// It has staging memory, which is allocated when it is first used. That memory, the arenas of nodes on this host and the
-/// rings of [attached](TransferMemory::attach) GPUs are registered with each device once, and never for a single block.
+/// It has staging memory, which is allocated when it is first used. That memory and the rings of
+/// [attached](TransferMemory::attach) GPUs are registered with each device once, and never for a single block. The arenas of
+/// nodes on this host are mapped, and registered with no device (ADR 54).
 ///
 /// A forked process must not use the memory of its parent.
 #[derive(Clone)]
@@ -40,22 +36,6 @@ struct SharedMemory {
     /// Locked during a registration, and before `gpus`.
     devices: Mutex<Vec<Arc<RegisteredDevice>>>,
     gpus: Mutex<Vec<Gpu>>,
-    pinning: Arc<PinningProgress>,
-}
-
-/// The threads that pin and unpin arenas.
-#[derive(Default)]
-struct PinningProgress {
-    state: Mutex<PinningState>,
-    changed: Condvar,
-}
-
-#[derive(Default)]
-struct PinningState {
-    running_threads: usize,
-    error: Option<GpuError>,
-    /// The last clone of the memory was dropped.
-    is_closed: bool,
 }
 
 impl TransferMemory {
@@ -80,7 +60,6 @@ impl TransferMemory {
             arenas: ArenaMappings::default(),
             devices: Mutex::default(),
             gpus: Mutex::default(),
-            pinning: Arc::default(),
         }))
     }
 
@@ -107,12 +86,13 @@ impl TransferMemory {
         self.staging().ok()?.allocate_all(lens).await
     }
 
-    /// Prepares transfers to and from a GPU: pins the staging memory, registers the GPU's ring with the RDMA devices, and
-    /// starts to pin the arenas of nodes on this host. Later connections do the same for their device or arena. The call
-    /// blocks the thread.
+    /// Prepares transfers to and from a GPU: pins the staging memory, and registers the GPU's ring with the RDMA devices,
+    /// also with those of later connections.
     ///
-    /// Memory that the driver refuses to pin is still used, with a copy by the CPU: see
-    /// [`TransferMemory::wait_until_pinned`].
+    /// Call this before the engine serves. Pinning blocks this thread, and all calls of the driver in this process, for up to
+    /// 0.2 s for each GB of staging memory. Nothing is pinned later.
+    ///
+    /// Memory that the driver refuses to pin is still used, with a copy by the CPU: see [`TransferMemory::check_pinned`].
     pub fn attach(&self, gpu: &Gpu) {
         // This check spares callers the wait for a registration of another device.
         if self.0.gpus.lock().contains(gpu) {
@@ -127,26 +107,20 @@ impl TransferMemory {
         for device in devices.iter() {
             device.add_gpu(gpu);
         }
-        if let Ok(staging) = self.staging()
-            && let Err(error) = staging.mapping().pinned().pin_next(gpu.context())
-        {
-            self.0.pinning.fail(error);
+        if let Ok(staging) = self.staging() {
+            staging.pin(gpu.context());
         }
-        self.0.arenas.all().into_iter().for_each(|arena| self.start_pinning(arena, gpu.context()));
     }
 
-    /// Waits until the arenas of all connections so far are pinned. Returns false if they are not by the deadline.
+    /// Verifies that the driver has not refused to pin the staging memory.
     ///
     /// # Errors
-    /// The first refusal of the driver to pin memory.
-    pub fn wait_until_pinned(&self, deadline: Instant) -> Result<bool, GpuError> {
-        let PinningProgress { state, changed } = &*self.0.pinning;
-        let mut state = state.lock();
-        changed.wait_while_until(&mut state, |state| state.running_threads > 0, deadline);
-        if let Some(error) = &state.error {
-            return Err(error.clone());
+    /// The refusal, usually `NoPins`.
+    pub fn check_pinned(&self) -> Result<(), GpuError> {
+        match self.0.staging.lock().as_ref().and_then(|staging| staging.pinning_error()) {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
         }
-        Ok(state.running_threads == 0)
     }
 
     /// Registers the memory with the RDMA device that has a local address, ahead of the first connection through it. The
@@ -195,10 +169,6 @@ impl TransferMemory {
         }
     }
 
-    pub(super) fn has_gpu(&self) -> bool {
-        !self.0.gpus.lock().is_empty()
-    }
-
     /// Returns the location of the first GPU that was attached.
     pub(crate) fn gpu_locality(&self) -> Option<Locality> {
         self.0.gpus.lock().first().map(Gpu::locality)
@@ -206,40 +176,7 @@ impl TransferMemory {
 
     /// Maps the arena of a node on this host.
     pub(crate) fn map_arena(&self, arena: &OwnedFd) -> io::Result<Arc<Mapping>> {
-        let mapping = self.0.arenas.map(arena)?;
-        if let Some(gpu) = self.0.gpus.lock().first() {
-            self.start_pinning(Arc::downgrade(&mapping), gpu.context());
-        }
-        Ok(mapping)
-    }
-
-    /// Takes the arena of a connection that has ended. If it is pinned, a thread keeps it for the next connection.
-    pub(super) fn release_arena(&self, arena: Arc<Mapping>, may_reconnect: bool) {
-        if !self.has_gpu() || !may_reconnect {
-            return;
-        }
-        let pinning = Arc::clone(&self.0.pinning);
-        // A thread that does not start drops the arena here.
-        let _started = thread::Builder::new().name("hearth-linger".to_owned()).spawn(move || {
-            let mut state = pinning.state.lock();
-            pinning.changed.wait_while_for(&mut state, |state| !state.is_closed, ARENA_LINGER);
-            drop(state);
-            drop(arena);
-        });
-    }
-
-    fn start_pinning(&self, arena: Weak<Mapping>, context: &Arc<Context>) {
-        let (running, context) = (RunningPinner::new(&self.0.pinning), Arc::clone(context));
-        // Without the thread, blocks are copied through memory of the driver.
-        let _started = thread::Builder::new().name("hearth-pin".to_owned()).spawn(move || {
-            while let Some(arena) = arena.upgrade() {
-                match arena.pinned().pin_next(&context) {
-                    Ok(true) => {}
-                    Ok(false) => return,
-                    Err(error) => return running.0.fail(error),
-                }
-            }
-        });
+        self.0.arenas.map(arena)
     }
 }
 
@@ -260,36 +197,7 @@ impl Drop for SharedMemory {
         if self.process_id != std::process::id() {
             // A forked process shares the descriptors of the devices, and would end the registrations of its parent.
             std::mem::forget(std::mem::take(&mut self.devices));
-            return;
         }
-        self.pinning.state.lock().is_closed = true;
-        self.pinning.changed.notify_all();
-    }
-}
-
-impl PinningProgress {
-    fn fail(&self, error: GpuError) {
-        self.state.lock().error.get_or_insert_with(|| {
-            tracing::warn!(%error, "gpu: memory is not pinned, so a CPU copies each block");
-            error
-        });
-    }
-}
-
-/// Counts a thread that pins an arena, until this is dropped.
-struct RunningPinner(Arc<PinningProgress>);
-
-impl RunningPinner {
-    fn new(pinning: &Arc<PinningProgress>) -> Self {
-        pinning.state.lock().running_threads += 1;
-        Self(Arc::clone(pinning))
-    }
-}
-
-impl Drop for RunningPinner {
-    fn drop(&mut self) {
-        self.0.state.lock().running_threads -= 1;
-        self.0.changed.notify_all();
     }
 }
 

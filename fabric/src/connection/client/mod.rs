@@ -123,7 +123,7 @@ struct ConnectionInner {
 
 impl Drop for ConnectionInner {
     fn drop(&mut self) {
-        self.state.close();
+        self.state.end(BlockStatus::Disconnected);
     }
 }
 
@@ -219,7 +219,7 @@ impl Connection {
     /// Closes the connection for all its users, and returns when its tasks have ended. All open requests complete with
     /// `Disconnected`.
     pub async fn close(&self) {
-        self.inner.state.close();
+        self.inner.state.end(BlockStatus::Disconnected);
         self.inner.tasks.wait().await;
     }
 

@@ -112,18 +112,8 @@ impl SharedState {
         self.ended.cancel();
         // A node that still reads a payload rejects changed bytes by their checksum.
         self.offered().clear();
-        self.release_arena(false);
-    }
-
-    /// Ends the connection although the node may be healthy, so that a new one may follow.
-    pub(super) fn close(&self) {
-        self.release_arena(true);
-        self.end(BlockStatus::Disconnected);
-    }
-
-    fn release_arena(&self, may_reconnect: bool) {
-        if let Some(arena) = self.shm.as_ref().and_then(ShmClient::close) {
-            self.memory.release_arena(arena, may_reconnect);
+        if let Some(shm) = &self.shm {
+            shm.close();
         }
     }
 

@@ -37,10 +37,6 @@ const LEASE_RETURN_BYTES: usize = 4 << 20;
 /// these bytes in the CPU cache until the write.
 const CHECKSUM_AHEAD_BYTES: usize = 512 << 10;
 
-/// Interval of frames on an idle connection whose arena is pinned. The node would otherwise close it after ten minutes, and
-/// the next load would find the arena unpinned.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
-
 /// Ends the connection when its task ends, also by a panic.
 struct CloseOnDrop<'a>(&'a SharedState, BlockStatus);
 
@@ -303,9 +299,6 @@ pub(super) async fn run_writer(
                         let mut block = waiting.take().expect("the memory is for a waiting block");
                         stage(&mut block.item, staged);
                         waiting = push_block(&state, &mut batch, block, Instant::now());
-                    }
-                    () = tokio::time::sleep(KEEPALIVE_INTERVAL), if state.shm.is_some() && state.memory.has_gpu() => {
-                        batch.push(0, &Body::Received(ReceivedBytes { bytes: 0 }), None);
                     }
                     () = wait_for_durable_block(&state), if waiting.is_none() => {}
                 }

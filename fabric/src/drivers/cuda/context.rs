@@ -5,10 +5,8 @@ use std::marker::PhantomData;
 use std::ptr;
 use std::sync::Arc;
 
-use cudarc::driver::sys;
-
 use super::error::GpuError;
-use super::{check, load};
+use super::{check, sys};
 
 /// The primary context of a GPU. The CUDA runtime uses it, and therefore every engine in this process. The objects in
 /// it keep it alive.
@@ -35,7 +33,7 @@ pub(crate) struct CurrentContext<'a> {
 
 impl Context {
     pub(crate) fn open(ordinal: u32) -> Result<Arc<Self>, GpuError> {
-        load()?;
+        sys::load()?;
         let missing = |error| match error {
             GpuError::Call { code, .. } => GpuError::NoDevice { ordinal, code },
             other => other,

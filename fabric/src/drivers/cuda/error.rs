@@ -7,8 +7,21 @@ use hearth_proto::{Classified, ErrorKind};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GpuError {
     /// The library of the CUDA driver is not installed.
-    #[error("no CUDA driver is installed: libcuda.so was not found")]
+    #[error(
+        "no CUDA driver is installed: libcuda.so.1 was not found, and the toolkit's libcuda.so is only a stub"
+    )]
     NoDriver,
+    /// The library with the driver's name is the toolkit's stub, which serves only for linking.
+    #[error(
+        "libcuda.so.1 is the toolkit's stub: remove its folder `stubs` from LD_LIBRARY_PATH, and install a CUDA driver"
+    )]
+    StubDriver,
+    /// The library with the driver's name lacks a function that every supported driver has.
+    #[error("libcuda.so.1 lacks the function {function}: install a driver for CUDA 11.8 or newer")]
+    IncompleteDriver {
+        /// The name of the function.
+        function: &'static str,
+    },
     /// The driver lacks functions that the transport calls.
     #[error(
         "the CUDA driver has the version {version}, which is too old: install one for CUDA 11.8 or newer"
@@ -25,9 +38,6 @@ pub enum GpuError {
         /// The driver's error code.
         code: String,
     },
-    /// The GPU can pin only writable memory, and the arena of the node is read-only for clients.
-    #[error("this GPU cannot pin read-only memory: start hearthd with --writable-arena")]
-    NoReadOnlyPins,
     /// The driver cannot compile the kernel for this GPU.
     #[error(
         "the driver cannot compile the kernel ({code}): it needs a GPU with compute capability 7.5 or higher"
@@ -137,8 +147,9 @@ impl Classified for GpuError {
             | Self::PieceCount { .. } => ErrorKind::FixRequest,
             Self::NoDmabuf { .. } => ErrorKind::Reroute,
             Self::NoDriver
+            | Self::StubDriver
+            | Self::IncompleteDriver { .. }
             | Self::NoPins { .. }
-            | Self::NoReadOnlyPins
             | Self::NoKernel { .. }
             | Self::OldDriver { .. }
             | Self::Forked

@@ -6,15 +6,13 @@ use std::ffi::c_void;
 use std::ptr;
 use std::sync::Arc;
 
-use cudarc::driver::sys;
-
-use super::check;
 use super::checksum::{GROUP_THREADS, ROW_BYTES, initial_sum, kernel_tables, write_chunk_factors};
 use super::context::Context;
 use super::error::GpuError;
 use super::pinned::PinnedAllocation;
 use super::region::DeviceRegion;
 use super::stream::Stream;
+use super::{check, sys};
 use crate::drivers::range_pool::{PoolRange, RangePool};
 
 /// Limit for the groups of threads of one launch. That many are several times faster than the bus, and take a few

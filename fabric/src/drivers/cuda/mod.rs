@@ -14,13 +14,12 @@ mod kernel;
 mod pinned;
 mod region;
 mod stream;
-
-use cudarc::driver::sys;
+mod sys;
 
 pub(crate) use context::Context;
 pub use error::GpuError;
 pub(crate) use kernel::{Direction, Kernel, Launch, LaunchMemory, PIECES_MAX, Piece};
-pub(crate) use pinned::PinnedRegion;
+pub(crate) use pinned::{PinnedAllocation, PinnedPages};
 pub(crate) use region::{DeviceRegion, ordinal_of};
 pub(crate) use stream::{CudaEvent, Stream};
 
@@ -33,6 +32,7 @@ fn failure(call: &'static str, answer: sys::CUresult) -> GpuError {
     use sys::CUresult as Code;
     let code = format!("{answer:?}");
     match answer {
+        Code::CUDA_ERROR_STUB_LIBRARY => GpuError::StubDriver,
         // After any of these errors the driver refuses every other call in this context.
         Code::CUDA_ERROR_DEINITIALIZED
         | Code::CUDA_ERROR_INVALID_CONTEXT
@@ -50,18 +50,4 @@ fn failure(call: &'static str, answer: sys::CUresult) -> GpuError {
         | Code::CUDA_ERROR_LAUNCH_TIMEOUT => GpuError::ContextGone { call, code },
         _ => GpuError::Call { call, code },
     }
-}
-
-/// Loads the driver's library, once for the process.
-fn load() -> Result<(), GpuError> {
-    /// The release that has compiled the kernel (`scripts/compile_kernel.py`). Older drivers refuse its PTX.
-    const VERSION_MIN: i32 = 11_080;
-    // SAFETY: `is_culib_present` runs the initialisation code of the library, which the driver permits at any time.
-    if !unsafe { sys::is_culib_present() } {
-        return Err(GpuError::NoDriver);
-    }
-    let mut version = 0;
-    // SAFETY: `cuDriverGetVersion` may be called at any time, and writes a number.
-    check("cuDriverGetVersion", unsafe { sys::cuDriverGetVersion(&raw mut version) })?;
-    if version < VERSION_MIN { Err(GpuError::OldDriver { version }) } else { Ok(()) }
 }

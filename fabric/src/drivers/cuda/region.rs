@@ -4,13 +4,11 @@ use std::any::Any;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::Arc;
 
-use cudarc::driver::sys;
-use cudarc::driver::sys::CUpointer_attribute as Attribute;
-
 use super::context::Context;
 use super::error::GpuError;
 use super::stream::Stream;
-use super::{check, load};
+use super::sys::CUpointer_attribute as Attribute;
+use super::{check, sys};
 
 /// Memory on a GPU. Every copy to it or from it keeps it alive.
 pub(crate) struct DeviceRegion {
@@ -119,7 +117,7 @@ fn is_on_device(context: &Context, address: u64) -> bool {
 /// Returns the number of the GPU on which an engine in this process has the memory at `address`. The thread that
 /// allocated the memory must call this, because it has a current context.
 pub(crate) fn ordinal_of(address: u64) -> Result<u32, GpuError> {
-    load()?;
+    sys::load()?;
     attribute(ORDINAL, address).ok_or(GpuError::NotDeviceMemory)
 }
 

@@ -4,11 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{ptr, thread};
 
-use cudarc::driver::sys;
-
-use super::check;
 use super::context::Context;
 use super::error::GpuError;
+use super::{check, sys};
 
 /// Pause between two attempts to wait for an event, while the driver refuses because of a graph capture.
 const CAPTURE_RETRY_PAUSE: Duration = Duration::from_millis(1);

@@ -308,7 +308,6 @@ impl World {
             }),
             extent_bytes: self.shape.extent_bytes,
             numa_nodes: Vec::new(),
-            is_arena_writable: false,
             is_arena_prefaulted: true,
         }
     }

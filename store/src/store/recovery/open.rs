@@ -82,12 +82,7 @@ pub(crate) fn open(
 }
 
 fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<OpenedStore, OpenError> {
-    let arena = Arena::on_nodes(
-        config.arena_bytes,
-        config.extent_bytes,
-        &config.numa_nodes,
-        config.is_arena_writable,
-    )?;
+    let arena = Arena::on_nodes(config.arena_bytes, config.extent_bytes, &config.numa_nodes)?;
     let clock = Clock::real();
     let seed = random_seed()?;
     let Some(nvme) = &config.nvme else {

@@ -62,7 +62,6 @@ fn config(dir: &TempDir, arena_extents: u64, nvme_extents: u64) -> StoreConfig {
         }),
         extent_bytes: EXTENT_BYTES as usize,
         numa_nodes: Vec::new(),
-        is_arena_writable: false,
         is_arena_prefaulted: true,
     }
 }

@@ -73,8 +73,10 @@ def test_both_paths_store_the_same_bytes_in_every_layout(start, layout: str):
         cache.gather([[1, 4, 2, 3]], portable.view(-1))
         counters = hearth.process_counters()
         assert client.put_from(keys, ours.gpu.snapshot(cache.gpu_blocks([[1, 4, 2, 3]], 2), 0), deadline_ms=30_000).prefix == 2
-        assert client.get_into(keys, cache.gpu_blocks([[0, 8, 5, 7]], 2), deadline_ms=30_000).prefix == 2
         assert hearth.process_counters() == counters, "no CPU has copied a byte, and nothing was registered"
+        assert client.get_into(keys, cache.gpu_blocks([[0, 8, 5, 7]], 2), deadline_ms=30_000).prefix == 2
+        counters["cpu_bytes"] += portable.numel()
+        assert hearth.process_counters() == counters, "a local load is copied once, and registers nothing"
         assert client.get_into(keys, stored.numpy(), deadline_ms=30_000).prefix == 2 and torch.equal(stored, portable)
     before[:, [8, 5, 7]] = before[:, [4, 2, 3]]
     assert torch.equal(layers, before)
@@ -121,29 +123,19 @@ def test_a_failure_in_the_child_selects_the_portable_path(start, monkeypatch, ca
 
 
 @pytest.mark.parametrize(
-    ("fault", "blocks", "is_direct", "text"),
-    [
-        ("NoMemory", 1, False, "smaller ring"),
-        ("NoPins", 1, False, "ulimit -l"),
-        ("NoReadOnlyPins", 1, True, "--writable-arena"),
-        ("Reset", 200, False, "four times its size"),
-    ],
+    ("fault", "blocks", "text"),
+    [("NoMemory", 1, "smaller ring"), ("NoPins", 1, "ulimit -l"), ("Reset", 200, "four times its size")],
 )
-def test_a_lack_of_memory_names_the_fix(start, fake_gpu: FakeGpu, caplog, fault: str, blocks: int, is_direct: bool, text: str):
+def test_a_lack_of_memory_names_the_fix(start, fake_gpu: FakeGpu, caplog, fault: str, blocks: int, text: str):
     fake_gpu.inject(fault)
-    assert (start(blocks=blocks).gpu is not None) == is_direct
+    assert start(blocks=blocks).gpu is None
     (line,) = transport_lines(caplog)
     assert text in line and text in reports()[0]["problem"]
 
 
-def test_a_gpu_without_read_only_pins_reads_a_writable_arena(start, fake_gpu: FakeGpu, monkeypatch, tmp_path: Path, caplog):
+def test_a_gpu_without_read_only_pins_needs_no_setting(start, fake_gpu: FakeGpu, caplog):
     fake_gpu.inject("NoReadOnlyPins")
-    monkeypatch.setenv("HEARTH_WRITABLE_ARENA", "true")
-    node = Node(Path(os.environ["HEARTHD"]), tmp_path / "node")
-    try:
-        assert start(addr=node.addr).gpu.wait_until_pinned(0) and not transport_lines(caplog)
-    finally:
-        node.kill()
+    assert start().gpu.loaded_bytes["shm"] and not transport_lines(caplog)
 
 
 def test_wrong_bytes_by_gpudirect_select_the_next_path(fake_gpu: FakeGpu):
@@ -193,7 +185,7 @@ def test_the_plugin_reserves_the_ring_before_vllm_measures_the_free_memory(monke
     wrapper.vllm_config, wrapper.worker, calls.worker.device = config, calls.worker, torch.device("cuda:3")
     wrapper.init_device()
     wrapper.determine_available_memory()
-    between = ["open", "open().wait_until_pinned"] if connector else []
+    between = ["open"] if connector else []
     assert [name for name, *_ in calls.mock_calls] == ["worker.init_device", *between, "worker.determine_available_memory"]
     if connector:
         assert reservation.take_transport(config, Settings.read(options), CPU) and calls.open.call_count == 1

@@ -11,8 +11,6 @@ be loaded with `"kv_connector_module_path": "hearth.vllm"`, and its `secondary_t
 `Settings` documents the keys of `kv_connector_extra_config` and of the tier.
 """
 
-from collections.abc import Callable
-from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -62,15 +60,7 @@ def _reserve(wrapper: Any) -> None:
     if device is None or device.type != "cuda":
         return
     reservation = import_module(".connector.reservation", __name__)
-    measure = wrapper.worker.determine_available_memory
     reservation.reserve_transports(wrapper.vllm_config, device)
-    # The wrapper forwards the methods that it lacks to its worker.
-    wrapper.determine_available_memory = partial(_call_after, reservation.wait_until_pinned, measure)
-
-
-def _call_after(wait: Callable[[], None], call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    wait()
-    return call(*args, **kwargs)
 
 
 def _checked_class(name: str) -> Any:

@@ -166,7 +166,7 @@ def main() -> None:
         logging.disable()
         print(str(error).partition("\n")[0], file=sys.stderr, flush=True)
         os._exit(1)
-    # An orderly end would wait until a large arena is pinned and unpinned.
+    # An orderly end would only delay the worker, which waits for this process.
     os._exit(0)
 
 

@@ -11,17 +11,13 @@ from typing import TextIO
 
 import torch
 
-from ... import Client, DeviceError, Error, Gpu
+from ... import Client, Error, Gpu
 from ..._hearth import socket_dir
 from ..settings import EngineSettings
 from . import self_test
 from .pages import CachePages
 
 log = logging.getLogger("hearth")
-
-PINNING_SECONDS_MAX = 300
-"""How long the start of an engine waits for the rest of a local arena to be pinned, which has begun before the model was
-loaded. Until then, a CPU copies the blocks in that rest."""
 
 
 class DeviceTransport:
@@ -38,7 +34,6 @@ class DeviceTransport:
         self._counted_bytes: dict[str, int] = {}
         self._status: tuple[Path, TextIO] | None = None
         self._first_client: Client | None = None
-        self._is_pinning = True
         if sizes and is_nvidia(device):
             try:
                 self._open(sizes)
@@ -51,15 +46,6 @@ class DeviceTransport:
         """Returns a client with connections of its own, which the caller closes."""
         client, self._first_client = self._first_client, None
         return client or Client(self._settings.addr, tls_dir=self._settings.tls_dir, gpu=self.gpu)
-
-    def wait_until_pinned(self) -> None:
-        """Waits for the memory of a local node to be pinned, for which the GPU takes page tables from its own memory."""
-        is_pinning, self._is_pinning = self._is_pinning, False
-        try:
-            if is_pinning and self.gpu and not self.gpu.wait_until_pinned(PINNING_SECONDS_MAX):
-                self._result.problems.append("The node's memory is still being pinned; reserve huge pages for it")
-        except DeviceError as error:
-            self._result.problems.append(f"A CPU copies local blocks, because {error}")
 
     def register(self, caches: Sequence[tuple[CachePages, int]], page_count: int) -> None:
         """Checks the engine's caches before their first use, and reports the paths. Each cache comes with the number of the
@@ -78,7 +64,6 @@ class DeviceTransport:
             for cache, _ in caches:
                 cache.use_gpu(None)
             return self._use_portable_path(str(error))
-        self.wait_until_pinned()
         self._counted_bytes = self.gpu.loaded_bytes
         self._report()
 
@@ -110,7 +95,7 @@ class DeviceTransport:
         self.gpu = Gpu(self._device.index or 0, **sizes)
         if in_child.gpudirect_problem:
             self.gpu.disable_gpudirect(in_child.gpudirect_problem)
-        # The connections of this client keep the arena pinned, and register the ring with the RDMA devices.
+        # The connections of this client register the ring with the RDMA devices.
         self._first_client = self.connect()
         self._result = self_test.check_paths(self.gpu, self._first_client, self._device)
 

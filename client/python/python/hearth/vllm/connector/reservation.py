@@ -27,12 +27,6 @@ def reserve_transports(config: VllmConfig, device: torch.device) -> None:
         _reserved.append((settings, _open(config, settings, device)))
 
 
-def wait_until_pinned() -> None:
-    """Waits until the reserved transports take no more memory of the GPU."""
-    for _, transport in _reserved:
-        transport.wait_until_pinned()
-
-
 def take_transport(config: VllmConfig, settings: Settings, device: torch.device) -> DeviceTransport:
     """Returns the reserved transport. Without the plugin it opens one, for which the GPU may have no memory left."""
     for position, (reserved_for, _) in enumerate(_reserved):

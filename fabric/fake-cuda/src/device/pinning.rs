@@ -1,0 +1,105 @@
+//! The cost of pinned memory, and the refusals to pin it.
+//!
+//! *Source*: vllm#51414 and vllm#42632 for the time and the page tables; the CUDA Driver API reference,
+//! `cuMemHostRegister`, for the refusals.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use super::{
+    ALREADY_REGISTERED, Driver, INVALID_VALUE, Memories, Memory, MemoryKind, NOT_SUPPORTED, OUT_OF_MEMORY,
+};
+use crate::{BlockedTime, DriverFault};
+
+/// Pinning takes 0.2 s for each GB, the upper end of what users report.
+const PINNED_BYTES_PER_SECOND: f64 = 5e9;
+/// The driver copies memory that is not pinned with one thread, through pinned memory of its own.
+const PAGEABLE_BYTES_PER_SECOND: f64 = 10e9;
+/// A device has an entry of 8 bytes in its own memory for each pinned page of 4 KiB.
+const PAGE_TABLE_DIVISOR: usize = 4_096 / 8;
+
+impl Driver {
+    /// Pins memory of the host as `cuMemHostRegister` does.
+    pub(crate) fn register(
+        &mut self,
+        device: usize,
+        address: u64,
+        len: usize,
+        is_writable: bool,
+    ) -> Result<(), u32> {
+        if self.has(DriverFault::NoPins) || (self.has(DriverFault::NoReadOnlyPins) && !is_writable) {
+            return Err(NOT_SUPPORTED);
+        }
+        let addresses = address..address + len as u64;
+        if len == 0 || !is_mapped(&addresses, is_writable) {
+            return Err(INVALID_VALUE);
+        }
+        if self.memories.overlaps(&addresses) {
+            return Err(ALREADY_REGISTERED);
+        }
+        self.pay_for_pinning(device, len)?;
+        self.memories.insert(address, Memory { device, len, kind: MemoryKind::Registered { is_writable } });
+        Ok(())
+    }
+
+    /// Verifies that a device has memory for the page tables of `len` pinned bytes, and takes the time to pin them. The
+    /// thread holds the driver's lock meanwhile, so the calls of all other threads wait.
+    pub(crate) fn pay_for_pinning(&mut self, device: usize, len: usize) -> Result<(), u32> {
+        if len / PAGE_TABLE_DIVISOR > self.free_bytes(device) {
+            return Err(OUT_OF_MEMORY);
+        }
+        let time = Duration::from_secs_f64(len as f64 / PINNED_BYTES_PER_SECOND);
+        self.blocked.add(time);
+        std::thread::sleep(time);
+        Ok(())
+    }
+
+    /// Records a copy between a device and memory that is not pinned, during which the calls of other threads wait.
+    pub(crate) fn pay_for_pageable_copy(&mut self, len: usize) {
+        self.blocked.add(Duration::from_secs_f64(len as f64 / PAGEABLE_BYTES_PER_SECOND));
+    }
+
+    /// Returns the memory of a device that neither allocations nor page tables use.
+    pub(crate) fn free_bytes(&self, device: usize) -> usize {
+        let mut used_bytes = 0;
+        for memory in self.memories.0.values().filter(|memory| memory.device == device) {
+            used_bytes += if memory.is_on_device() { memory.len } else { memory.len / PAGE_TABLE_DIVISOR };
+        }
+        self.device_bytes.saturating_sub(used_bytes)
+    }
+}
+
+impl Memories {
+    /// Whether allocated or pinned memory has any of the addresses. Adopted memory may have been freed without notice.
+    fn overlaps(&self, addresses: &Range<u64>) -> bool {
+        self.0.range(..addresses.end).any(|(start, memory)| {
+            addresses.start < start + memory.len as u64 && !matches!(memory.kind, MemoryKind::Adopted)
+        })
+    }
+}
+
+impl BlockedTime {
+    fn add(&mut self, time: Duration) {
+        self.total += time;
+        self.longest = self.longest.max(time);
+    }
+}
+
+/// Whether this process can read all the addresses, and write to them if `is_writable` is true.
+///
+/// *Source*: proc_pid_maps(5).
+fn is_mapped(addresses: &Range<u64>, is_writable: bool) -> bool {
+    let needed = if is_writable { "rw" } else { "r" };
+    let mappings = std::fs::read_to_string("/proc/self/maps").expect("the system lists the mappings");
+    let mut next = addresses.start;
+    for line in mappings.lines() {
+        let (range, permissions) = line.split_once(' ').expect("a line has several fields");
+        let (start, end) = range.split_once('-').expect("a line begins with two addresses");
+        let [start, end] =
+            [start, end].map(|digits| u64::from_str_radix(digits, 16).expect("it is a number"));
+        if (start..end).contains(&next) && permissions.starts_with(needed) {
+            next = end;
+        }
+    }
+    next >= addresses.end
+}

@@ -1,0 +1,76 @@
+//! Pinned memory through which blocks pass whose own memory is not pinned, and the threads that copy them there.
+#![allow(unsafe_code)] // Writes to memory that the driver has allocated.
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::thread::available_parallelism;
+
+use rayon::iter::{IntoParallelIterator, ParallelIterator};
+use rayon::{ThreadPool, ThreadPoolBuilder};
+
+use super::ring::{Ring, RingSlot};
+use crate::drivers::counters::count_cpu_bytes;
+use crate::drivers::cuda::{GpuError, PinnedAllocation};
+
+/// Limit for the threads that copy the blocks of one GPU. A thread copies about 8 GB/s, so the threads of eight GPUs
+/// together already exceed the bandwidth of a host's memory (ADR 54).
+const COPY_THREADS_MAX: usize = 4;
+/// Bytes that a thread copies at a time. That takes 30 µs, which is longer than waking the thread.
+const COPY_CHUNK_BYTES: usize = 256 << 10;
+
+/// The counterpart of a ring on the host. A slot of the ring also owns the bytes at its offset here, so a load that has
+/// its slot waits for no further memory.
+pub(super) struct UploadBuffer {
+    ring: Arc<Ring>,
+    memory: PinnedAllocation,
+    threads: ThreadPool,
+}
+
+/// Returns the number of threads that copy the blocks of a node on this host for one GPU.
+pub fn copy_thread_count() -> usize {
+    available_parallelism().map_or(1, NonZeroUsize::get).min(COPY_THREADS_MAX)
+}
+
+impl UploadBuffer {
+    /// Allocates and pins the memory, and starts the threads.
+    pub(super) fn new(ring: &Arc<Ring>, ordinal: u32) -> Result<Self, GpuError> {
+        let memory = PinnedAllocation::new(&ring.region.context, ring.pool.len())?;
+        let threads = ThreadPoolBuilder::new()
+            .num_threads(copy_thread_count())
+            .thread_name(move |index| format!("gpu{ordinal}-copy{index}"))
+            .build()
+            .map_err(|error| GpuError::Call { call: "pthread_create", code: error.to_string() })?;
+        Ok(Self { ring: Arc::clone(ring), memory, threads })
+    }
+
+    /// Returns the address of the bytes that belong to a slot.
+    pub(super) fn start_of(&self, slot: &RingSlot) -> *mut u8 {
+        assert!(slot.is_in(&self.ring), "the slot belongs to the ring of this buffer");
+        self.memory.start().wrapping_add(slot.range().start)
+    }
+
+    /// Copies each block to the bytes of its slot, and returns when all are copied.
+    ///
+    /// # Safety
+    /// No slot is given twice, and no upload from the bytes of these slots is in flight.
+    pub(super) unsafe fn fill(&self, blocks: &[(&RingSlot, &[u8])]) {
+        let mut chunks = Vec::new();
+        let mut total_bytes = 0;
+        for (slot, block) in blocks {
+            assert!(block.len() <= slot.range().len(), "a block fits into its slot");
+            // SAFETY: `from_raw_parts_mut` needs valid memory without other users. The allocation is as long as the ring,
+            // slots do not overlap, and the caller guarantees the rest.
+            let target = unsafe { std::slice::from_raw_parts_mut(self.start_of(slot), block.len()) };
+            chunks.extend(target.chunks_mut(COPY_CHUNK_BYTES).zip(block.chunks(COPY_CHUNK_BYTES)));
+            total_bytes += block.len();
+        }
+        count_cpu_bytes(total_bytes);
+        if total_bytes > COPY_CHUNK_BYTES {
+            self.threads.install(|| chunks.into_par_iter().for_each(|(to, from)| to.copy_from_slice(from)));
+            return;
+        }
+        for (to, from) in chunks {
+            to.copy_from_slice(from);
+        }
+    }
+}
