@@ -1,0 +1,8 @@
+//! Real nodes and workers on fake hosts with several GPUs and NICs (`fabric/fake-host`): which NIC carries which bytes,
+//! and what happens if a NIC refuses or fails.
+
+mod faults;
+mod nics;
+mod scenario;
+mod settings;
+mod worker;
