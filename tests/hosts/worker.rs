@@ -26,6 +26,8 @@ pub(crate) const BLOCKS: usize = 4;
 
 /// With this variable, a worker closes idle RDMA connections after a second.
 pub(crate) const SHORT_IDLE_VARIABLE: &str = "HEARTH_TEST_SHORT_IDLE";
+/// With this variable, a worker sees the socket of the node.
+pub(crate) const LOCAL_NODE_VARIABLE: &str = "HEARTH_TEST_LOCAL_NODE";
 
 const SEED_VARIABLE: &str = "HEARTH_TEST_SEED_NODE";
 const GPU_VARIABLE: &str = "HEARTH_TEST_GPU";
@@ -126,8 +128,10 @@ async fn serves_loads() {
     driver.use_native_kernel();
     let ordinal = std::env::var(GPU_VARIABLE).expect("a worker has a GPU").parse().expect("a number");
     let gpu = Gpu::open(ordinal, 8 << 20).expect("the host has the GPU");
-    // The node is on another host, so its socket is not visible.
-    let mut config = ClientConfig { socket_dir: None, deadline: TIMEOUT, ..ClientConfig::new([seed_node]) };
+    let mut config = ClientConfig { deadline: TIMEOUT, ..ClientConfig::new([seed_node]) };
+    if std::env::var_os(LOCAL_NODE_VARIABLE).is_none() {
+        config.socket_dir = None;
+    }
     if std::env::var_os(SHORT_IDLE_VARIABLE).is_some() {
         config.idle_timeout = Duration::from_millis(100);
     }

@@ -76,7 +76,8 @@ pub(super) async fn measure(args: &GpuArgs, rounds: usize) -> anyhow::Result<(Ve
         Err(why) => return Ok((vec![absent("all paths", &why.to_string())], 0)),
     };
     let mut figures = Vec::new();
-    for path in GpuPath::ALL {
+    // The node is on this host, so GPUDirect also stands for `loopback`.
+    for path in GpuPath::ALL.into_iter().filter(|path| *path != GpuPath::Loopback) {
         if path == GpuPath::RdmaHost {
             bench.gpu.paths().disable_gpudirect("the benchmark measures the next path");
         }
@@ -132,7 +133,7 @@ impl GpuBench {
                 let dir = default_socket_dir().context("this user has no folder for sockets")?;
                 Connection::shm(&socket_path(&dir, &address), options, deadline).await?
             }
-            GpuPath::GpuDirect | GpuPath::RdmaHost => {
+            GpuPath::Loopback | GpuPath::GpuDirect | GpuPath::RdmaHost => {
                 Connection::rdma(&rdma.context("no --rdma-address")?.to_string(), None, options, deadline)
                     .await?
             }

@@ -92,7 +92,7 @@ impl Gpu {
         self.gpu.paths().gpudirect_problem()
     }
 
-    /// The bytes that have arrived intact, by their path: `shm`, `gpudirect`, `rdma_host` and `tcp`.
+    /// The bytes that have arrived intact, by their path: `loopback`, `shm`, `gpudirect`, `rdma_host` and `tcp`.
     #[getter]
     fn loaded_bytes(&self) -> BTreeMap<&'static str, u64> {
         GpuPath::ALL.map(|path| (path.as_str(), self.gpu.paths().loaded_bytes(path))).into()

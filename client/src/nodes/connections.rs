@@ -35,7 +35,7 @@ pub(crate) struct TransferSpec {
 
 /// The open connections, the oldest first.
 ///
-/// One is enough for shared memory. RDMA has one for each route in use. TCP has extra ones while calls
+/// One is enough for shared memory. RDMA has one for each route in use, also beside shared memory. TCP has extra ones while calls
 /// would share one, because a small get would have to wait behind the blocks of a large one.
 #[derive(Default)]
 pub(crate) struct ConnectionPool {
@@ -104,19 +104,35 @@ impl ConnectionPool {
     /// the same PCI Express switch or root, then those of the same NUMA node, then all.
     fn nearest_to(&self, locality: Locality) -> impl Iterator<Item = &Arc<PooledConnection>> {
         let proximity = move |pooled: &PooledConnection| pooled.connection.locality().proximity(locality);
-        let nearest = self.connections.iter().map(|pooled| proximity(pooled)).max();
-        self.connections.iter().filter(move |pooled| Some(proximity(pooled)) == nearest)
+        let nearest = self.suited_for(locality).map(|pooled| proximity(pooled)).max();
+        self.suited_for(locality).filter(move |pooled| Some(proximity(pooled)) == nearest)
     }
 
-    /// Makes new calls use this connection, together with the RDMA connections to other devices. Calls in
-    /// flight on the replaced connections still finish there.
+    /// The connections that may carry a transfer at a location. Beside shared memory, RDMA carries only the loads that the
+    /// device on a GPU's switch writes into that GPU (ADR 54).
+    fn suited_for(&self, locality: Locality) -> impl Iterator<Item = &Arc<PooledConnection>> {
+        let uses_shm = self.uses_shm();
+        self.connections.iter().filter(move |pooled| {
+            let is_beside_shm = uses_shm && pooled.endpoint != TransportEndpoint::Shm;
+            let connection = &pooled.connection;
+            !is_beside_shm
+                || (connection.locality().shares_switch_with(locality) && connection.has_gpudirect())
+        })
+    }
+
+    /// Makes new calls use this connection, and an RDMA connection also keeps those to other devices and that of
+    /// shared memory. Calls in flight on the replaced connections still finish there.
     pub(crate) fn replace(
         &mut self,
         connection: Connection,
         endpoint: TransportEndpoint,
     ) -> &Arc<PooledConnection> {
-        let is_other_rail = |pooled: &PooledConnection| matches!((&pooled.endpoint, &endpoint), (TransportEndpoint::Rdma(one), TransportEndpoint::Rdma(other)) if one != other);
-        self.connections.retain(|pooled| is_other_rail(pooled));
+        if endpoint.kind() == TransportKind::Rdma {
+            self.connections
+                .retain(|pooled| pooled.endpoint != TransportEndpoint::Tcp && pooled.endpoint != endpoint);
+        } else {
+            self.connections.clear();
+        }
         self.connections.push(PooledConnection::new(connection, endpoint));
         &self.connections[self.connections.len() - 1]
     }

@@ -186,8 +186,8 @@ impl DataPeer {
         };
         if *lease.endpoint() != TransportEndpoint::Shm {
             self.connect_shm(config);
-            self.connect_rdma(config);
         }
+        self.connect_rdma(config);
         if *lease.endpoint() == TransportEndpoint::Tcp {
             self.wait_for_rdma(deadline).await;
             let mut connections = self.connections.lock();
@@ -309,6 +309,9 @@ impl DataPeer {
             return;
         };
         *checked_at = now;
+        if self.uses_shm() {
+            return;
+        }
         let (peer, socket, options) =
             (Arc::clone(self), socket_path(dir, &self.address), connection_options(config));
         tokio::spawn(async move {
@@ -328,9 +331,22 @@ impl DataPeer {
             return;
         }
         let now = Instant::now();
-        let gpu_count = config.memory.gpu_localities().len();
-        let has_new_routes =
-            self.rails.lock().refresh(now, gpu_count, |addresses| rdma_routes(config, addresses));
+        let gpus = config.memory.gpu_localities();
+        let is_local = self.uses_shm();
+        if is_local && gpus.is_empty() {
+            return;
+        }
+        let has_new_routes = {
+            let mut rails = self.rails.lock();
+            rails.set_local(is_local);
+            rails.refresh(now, gpus.len(), |addresses| {
+                if is_local {
+                    config.rdma.loopback_routes(addresses, &gpus)
+                } else {
+                    rdma_routes(config, addresses)
+                }
+            })
+        };
         if has_new_routes {
             self.close_spare_rails();
         }
@@ -339,7 +355,8 @@ impl DataPeer {
             self.rails.lock().begin_connecting(now, |route| connections.has_rail(route))
         };
         for route in due {
-            let (peer, options) = (Arc::clone(self), connection_options(config));
+            let peer = Arc::clone(self);
+            let options = ConnectionOptions { is_loopback: is_local, ..connection_options(config) };
             let idle_timeout = config.idle_timeout * RDMA_IDLE_FACTOR;
             tokio::spawn(async move {
                 let deadline = Instant::now() + Duration::from_millis(RDMA_CONNECT_MS_MAX);
@@ -369,6 +386,13 @@ impl DataPeer {
                 connections.extra_connections.spawn(close_when_idle(Arc::downgrade(self), pooled, idle_timeout));
             }
             Err(_) if has_no_device => {}
+            Err(cause) if self.uses_shm() => self.rdma_warning.call_once(|| {
+                tracing::warn!(
+                    "cannot connect by RDMA {route} of {}: {cause}; CPUs copy its blocks to the GPU; check the link of \
+                     the device (`rdma link`)",
+                    self.health.describe()
+                );
+            }),
             Err(cause) => self.rdma_warning.call_once(|| {
                 tracing::warn!(
                     "cannot connect by RDMA {route} of {}: {cause}; blocks use another device, or TCP if none works; \
@@ -386,7 +410,7 @@ impl DataPeer {
     fn close_spare_rails(&self) {
         let mut connections = self.connections.lock();
         let kept = self.rails.lock().routes_to_keep(|route| connections.has_rail(route));
-        if !kept.is_empty() {
+        if !kept.is_empty() || connections.uses_shm() {
             connections.retain_rails(&kept);
         }
     }

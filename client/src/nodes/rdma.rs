@@ -25,6 +25,8 @@ const ROUTES_AGE_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct Rails {
     /// The comma-separated addresses that the node reports.
     addresses: String,
+    /// The node is on this host, and shares its memory.
+    is_local: bool,
     /// When the routes were chosen, and for how many GPUs.
     chosen: Option<(Instant, usize)>,
     /// The best route first.
@@ -62,6 +64,14 @@ impl Rails {
     pub(crate) fn update_addresses(&mut self, addresses: &str) {
         if self.addresses != addresses {
             addresses.clone_into(&mut self.addresses);
+            self.chosen = None;
+        }
+    }
+
+    /// Records whether the node shares its memory. The routes to such a node are others.
+    pub(crate) fn set_local(&mut self, is_local: bool) {
+        if self.is_local != is_local {
+            self.is_local = is_local;
             self.chosen = None;
         }
     }

@@ -10,6 +10,8 @@ const FAILURES_MAX: u32 = 8;
 /// How a block reaches the ring of a GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GpuPath {
+    /// The RDMA device beside the GPU copies the block from the arena of a node on this host into the ring.
+    Loopback,
     /// CPUs copy the block from the arena of a node on this host into pinned memory, which the copy engine reads.
     Shm,
     /// The RDMA device of a node writes into the ring.
@@ -22,11 +24,12 @@ pub enum GpuPath {
 
 impl GpuPath {
     /// All paths, in the order of preference.
-    pub const ALL: [Self; 4] = [Self::Shm, Self::GpuDirect, Self::RdmaHost, Self::Tcp];
+    pub const ALL: [Self; 5] = [Self::Loopback, Self::Shm, Self::GpuDirect, Self::RdmaHost, Self::Tcp];
 
     /// Returns the name for output and metric labels.
     pub const fn as_str(self) -> &'static str {
         match self {
+            Self::Loopback => "loopback",
             Self::Shm => "shm",
             Self::GpuDirect => "gpudirect",
             Self::RdmaHost => "rdma_host",

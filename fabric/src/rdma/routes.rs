@@ -19,6 +19,9 @@ pub(super) const RAILS_MAX: usize = 16;
 const NICS_IN_USE_MAX: usize = 2;
 /// Maximum number of other NICs that are tried if those fail.
 const SPARE_NICS_MAX: usize = 3;
+/// The least rate that NICs must have for a GPU to load from a node on the same host. CPUs copy about 160 Gbit/s for each
+/// GPU while all eight load (ADR 54).
+const LOOPBACK_GBIT_PER_S_MIN: usize = 200;
 
 /// The two ends of an RDMA connection to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,6 +105,56 @@ pub(super) fn plan_routes(
     RdmaRoutes { ordered, wanted: in_use.len() }
 }
 
+/// Returns the routes to a node on this host. Each begins and ends at the same NIC, on the switch of one of the `gpus`.
+///
+/// A GPU has none if its share of those NICs is slower than a copy by CPUs. There are no spares, because shared memory
+/// replaces a route that fails.
+pub(super) fn plan_loopback_routes(
+    nics: &[LocalNic],
+    targets: &[SocketAddr],
+    gpus: &[Locality],
+    host_gpus: &[Locality],
+) -> RdmaRoutes {
+    let mut listening: Vec<(&LocalNic, SocketAddr)> = Vec::new();
+    for nic in nics {
+        let is_own = |target: &&SocketAddr| nic.addresses.iter().any(|address| address.ip == target.ip());
+        if let Some(target) = targets.iter().find(is_own) {
+            listening.push((nic, *target));
+        }
+    }
+    let places: Vec<Locality> = listening.iter().map(|(nic, _)| nic.locality).collect();
+    let users: Vec<usize> =
+        host_gpus.iter().flat_map(|gpu| nics_on_switch(&places, *gpu, host_gpus)).collect();
+    let mut ordered = Vec::new();
+    for gpu in gpus {
+        let positions = nics_on_switch(&places, *gpu, host_gpus);
+        let mut gbit_per_s = 0;
+        for position in &positions {
+            let user_count = users.iter().filter(|used| *used == position).count();
+            assert!(user_count > 0, "a GPU that has NICs is among those of the host");
+            gbit_per_s += listening[*position].0.rate_gbit_per_s.unwrap_or(0) as usize / user_count;
+        }
+        if gbit_per_s < LOOPBACK_GBIT_PER_S_MIN {
+            continue;
+        }
+        for position in positions {
+            let (_, target) = listening[position];
+            let route = RdmaRoute { from: Some(target.ip()), to: target.to_string().into() };
+            if !ordered.contains(&route) {
+                ordered.push(route);
+            }
+        }
+    }
+    RdmaRoutes { wanted: ordered.len(), ordered }
+}
+
+/// Returns the positions of the NICs of a GPU that are on its switch.
+fn nics_on_switch(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> Vec<usize> {
+    let mut positions = nics_of_gpu(nics, gpu, host_gpus);
+    positions.retain(|position| nics[*position].shares_switch_with(gpu));
+    positions
+}
+
 /// Removes the devices that have at most half the rate of the fastest.
 pub(super) fn retain_fastest<T>(devices: &mut Vec<T>, rate_of: impl Fn(&T) -> Option<u32>) {
     let Some(fastest) = devices.iter().filter_map(&rate_of).max() else { return };
@@ -176,6 +229,9 @@ fn nics_of_gpu(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> Vec<
         host_gpus.iter().copied().filter(|other| nearest_nics(*other) == nearest).collect();
     let Some(turn) = rivals.iter().position(|rival| *rival == gpu) else { return Vec::new() };
     let (_, positions) = nearest;
+    if positions.is_empty() {
+        return positions;
+    }
     let shares = rivals.len().min(positions.len());
     positions.into_iter().skip(turn % shares).step_by(shares).take(NICS_IN_USE_MAX).collect()
 }

@@ -6,7 +6,9 @@ use std::str::FromStr;
 
 use parking_lot::Mutex;
 
-use super::routes::{LocalNic, NicAddress, RAILS_MAX, RdmaRoute, RdmaRoutes, plan_routes, retain_fastest};
+use super::routes::{
+    LocalNic, NicAddress, RAILS_MAX, RdmaRoute, RdmaRoutes, plan_loopback_routes, plan_routes, retain_fastest,
+};
 use crate::drivers::verbs::{LinkLayer, RdmaPort};
 use crate::topology::Locality;
 
@@ -83,6 +85,20 @@ impl RdmaDevices {
         }
         // The system's routes may know a device that sysfs does not show. If not, the attempt reports the cause.
         RdmaRoutes { ordered: vec![RdmaRoute { from: None, to: addresses[0].into() }], wanted: 1 }
+    }
+
+    /// As [`RdmaDevices::routes`], for a node on this host. The routes are those on which a device loads blocks into one
+    /// of the `gpus` faster than CPUs copy them from shared memory.
+    pub fn loopback_routes(&self, addresses: &str, gpus: &[Locality]) -> RdmaRoutes {
+        let targets: Vec<SocketAddr> =
+            addresses.split(',').filter_map(|address| address.parse().ok()).collect();
+        let mut nics = self.nics();
+        for nic in &mut nics {
+            // The rate also counts for a device that the operator has named.
+            let port = nic.addresses.first().and_then(|address| RdmaPort::with_address(address.ip));
+            nic.rate_gbit_per_s = port.and_then(|port| port.rate_gbit_per_s);
+        }
+        plan_loopback_routes(&nics, &targets, gpus, Locality::of_all_gpus())
     }
 
     /// Returns one address of each device, in place of an unspecified address: the GID of an InfiniBand port, or else an IP

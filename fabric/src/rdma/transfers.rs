@@ -15,7 +15,7 @@ use super::device::RegisteredDevice;
 use crate::buffer::{BlockBuf, TransitMemory, TransitSlot};
 use crate::drivers::range_pool::RangePool;
 use crate::drivers::verbs::WithheldMemory;
-use crate::gpu::{GpuPath, GpuPaths, Ring};
+use crate::gpu::{Gpu, GpuPath, GpuPaths, Ring};
 use crate::shm::StagingMemory;
 use crate::transport::GetItem;
 
@@ -28,6 +28,8 @@ const RING_WAIT: Duration = Duration::from_millis(20);
 pub(crate) struct ExposedMemory {
     device: Arc<RegisteredDevice>,
     withheld: WithheldMemory,
+    /// See [`crate::ConnectionOptions::is_loopback`].
+    pub(crate) is_loopback: bool,
     /// The paths of the GPU whose ring the node was asked to write to.
     gpu_paths: OnceLock<Arc<GpuPaths>>,
 }
@@ -40,8 +42,13 @@ impl Drop for ExposedMemory {
 }
 
 impl ExposedMemory {
-    pub(crate) fn new(channel: &RdmaChannel, device: Arc<RegisteredDevice>) -> Self {
-        Self { device, withheld: channel.pair().withheld_memory(), gpu_paths: OnceLock::new() }
+    pub(crate) fn new(channel: &RdmaChannel, device: Arc<RegisteredDevice>, is_loopback: bool) -> Self {
+        Self { device, withheld: channel.pair().withheld_memory(), is_loopback, gpu_paths: OnceLock::new() }
+    }
+
+    /// Whether the node may write into the ring of a GPU.
+    pub(crate) fn has_ring_of(&self, gpu: &Gpu) -> bool {
+        self.device.ring_of(gpu).is_some()
     }
 
     /// Waits for slots for the blocks of a get, as far as they fit into their memory together. All slots are in the same
@@ -109,6 +116,8 @@ impl ExposedMemory {
         };
         let place = match &memory {
             TransitMemory::Staged(staged) => self.device.remote_bytes(staged.as_ref()),
+            // A failure within this host is no reason to give up GPUDirect for other hosts.
+            TransitMemory::InRing(slot) if self.is_loopback => self.device.remote_slot(slot),
             TransitMemory::InRing(slot) => {
                 buffer.gpu().inspect(|gpu| drop(self.gpu_paths.set(Arc::clone(gpu.paths()))));
                 self.device.remote_slot(slot)

@@ -100,6 +100,11 @@ impl Locality {
         self.numa_node.map(|node| node.0)
     }
 
+    /// Whether both locations are devices below the same switch of PCI Express.
+    pub fn shares_switch_with(self, other: Self) -> bool {
+        self.proximity(other) >= Proximity::PcieBridges(2)
+    }
+
     /// Returns what the two locations are known to have in common.
     pub fn proximity(self, other: Self) -> Proximity {
         // A virtual machine may show the devices of all its NUMA nodes below one root complex.

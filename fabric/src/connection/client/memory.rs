@@ -174,6 +174,10 @@ impl TransferMemory {
         }
     }
 
+    pub(super) fn gpus(&self) -> Vec<Gpu> {
+        self.0.gpus.lock().clone()
+    }
+
     /// Returns the location of the first GPU that was attached.
     pub(crate) fn gpu_locality(&self) -> Option<Locality> {
         self.0.gpus.lock().first().map(Gpu::locality)

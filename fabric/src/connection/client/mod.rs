@@ -52,6 +52,9 @@ pub struct ConnectionOptions {
     pub memory: TransferMemory,
     /// The class of the packets of an RDMA connection.
     pub rdma_class: RdmaClass,
+    /// An RDMA connection serves in place of shared memory. Its blocks count as [`crate::GpuPath::Loopback`], because they
+    /// show nothing about the paths from other hosts.
+    pub is_loopback: bool,
 }
 
 /// The client end of a connection to a node. Clones share the connection, which closes when the last clone and the last
@@ -200,6 +203,12 @@ impl Connection {
     /// Returns the location of the RDMA device that transfers the blocks, if there is one.
     pub fn locality(&self) -> Locality {
         self.inner.locality
+    }
+
+    /// Whether the node's RDMA device can write into the ring of an attached GPU through this connection now.
+    pub fn has_gpudirect(&self) -> bool {
+        let Some(exposed_memory) = &self.inner.state.exposed_memory else { return false };
+        self.memory().gpus().iter().any(|gpu| exposed_memory.has_ring_of(gpu))
     }
 
     /// Returns the memory that its blocks pass through.

@@ -224,12 +224,15 @@ fn receive_placed_block(
     state: &Arc<SharedState>,
     mut incoming: IncomingBlock,
 ) -> Result<(), ConnectionError> {
+    let is_loopback = state.exposed_memory.as_ref().is_some_and(|exposed| exposed.is_loopback);
     match (incoming.take_transit(), incoming.buffer().gpu_target()) {
         (Some(TransitMemory::InRing(slot)), Some(target)) => {
-            deliver_to_gpu(state, incoming, target, ArrivedBlock::InRing(slot), GpuPath::GpuDirect);
+            let path = if is_loopback { GpuPath::Loopback } else { GpuPath::GpuDirect };
+            deliver_to_gpu(state, incoming, target, ArrivedBlock::InRing(slot), path);
         }
         (Some(TransitMemory::Staged(staged)), Some(target)) => {
-            deliver_to_gpu(state, incoming, target, ArrivedBlock::Staged(staged), GpuPath::RdmaHost);
+            let path = if is_loopback { GpuPath::Loopback } else { GpuPath::RdmaHost };
+            deliver_to_gpu(state, incoming, target, ArrivedBlock::Staged(staged), path);
         }
         (Some(TransitMemory::Staged(staged)), None) => {
             let len = incoming.payload_len();

@@ -136,7 +136,7 @@ impl Connection {
             let device = device.map_err(io::Error::other)?.map_err(ConnectError::NoRdma)?;
             let channel = connect(id, device.domain(), options.cluster.unwrap_or_default()).await?;
             let (input, output) = split(&channel);
-            let exposed_memory = Some(ExposedMemory::new(&channel, device));
+            let exposed_memory = Some(ExposedMemory::new(&channel, device, options.is_loopback));
             let locality = Locality::of_rdma_device(&channel.pair().domain().device_name());
             let tasks = TaskTracker::new();
             let memory = options.memory.clone();

@@ -80,7 +80,7 @@ def test_both_paths_store_the_same_bytes_in_every_layout(start, layout: str):
         assert client.get_into(keys, stored.numpy(), deadline_ms=30_000).prefix == 2 and torch.equal(stored, portable)
     before[:, [8, 5, 7]] = before[:, [4, 2, 3]]
     assert torch.equal(layers, before)
-    assert ours.take_loaded_bytes(0) == {"shm": portable.numel(), "gpudirect": 0, "rdma_host": 0, "tcp": 0}
+    assert ours.take_loaded_bytes(0) == {"loopback": 0, "shm": portable.numel(), "gpudirect": 0, "rdma_host": 0, "tcp": 0}
 
 
 def transport_lines(caplog: pytest.LogCaptureFixture) -> list[str]:

@@ -7,6 +7,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorProm
 COUNTERS = {
     "loaded_blocks": "Blocks loaded from Hearth.",
     "loaded_bytes": "Bytes loaded from Hearth.",
+    "loaded_loopback_bytes": "Bytes that an RDMA device has copied from a node on this host into the GPU.",
     "loaded_shm_bytes": "Bytes that CPUs have copied to the GPU from the memory of a node on this host.",
     "loaded_gpudirect_bytes": "Bytes that the RDMA device of a node has written into the GPU.",
     "loaded_rdma_host_bytes": "Bytes that have reached the GPU by RDMA into host memory.",
