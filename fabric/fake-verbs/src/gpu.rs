@@ -35,7 +35,7 @@ pub(crate) fn write_late(address: u64, bytes: &[u8]) {
 }
 
 fn driver_function(name: &CStr) -> Option<*mut c_void> {
-    let driver = unsafe { libc::dlopen(c"libcuda.so".as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD) };
+    let driver = unsafe { libc::dlopen(c"libcuda.so.1".as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD) };
     if driver.is_null() {
         return None;
     }

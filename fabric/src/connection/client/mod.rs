@@ -52,6 +52,9 @@ pub struct ConnectionOptions {
     pub memory: TransferMemory,
     /// The class of the packets of an RDMA connection.
     pub rdma_class: RdmaClass,
+    /// An RDMA connection serves in place of shared memory. Its blocks count as [`crate::GpuPath::Loopback`], because they
+    /// show nothing about the paths from other hosts.
+    pub is_loopback: bool,
 }
 
 /// The client end of a connection to a node. Clones share the connection, which closes when the last clone and the last
@@ -125,7 +128,7 @@ struct ConnectionInner {
 
 impl Drop for ConnectionInner {
     fn drop(&mut self) {
-        self.state.close();
+        self.state.end(BlockStatus::Disconnected);
     }
 }
 
@@ -202,6 +205,12 @@ impl Connection {
         self.inner.locality
     }
 
+    /// Whether the node's RDMA device can write into the ring of an attached GPU through this connection now.
+    pub fn has_gpudirect(&self) -> bool {
+        let Some(exposed_memory) = &self.inner.state.exposed_memory else { return false };
+        self.memory().gpus().iter().any(|gpu| exposed_memory.has_ring_of(gpu))
+    }
+
     /// Returns the memory that its blocks pass through.
     pub fn memory(&self) -> &TransferMemory {
         &self.inner.state.memory
@@ -221,7 +230,7 @@ impl Connection {
     /// Closes the connection for all its users, and returns when its tasks have ended. All open requests complete with
     /// `Disconnected`.
     pub async fn close(&self) {
-        self.inner.state.close();
+        self.inner.state.end(BlockStatus::Disconnected);
         self.inner.tasks.wait().await;
     }
 

@@ -37,10 +37,6 @@ const LEASE_RETURN_BYTES: usize = 4 << 20;
 /// these bytes in the CPU cache until the write.
 const CHECKSUM_AHEAD_BYTES: usize = 512 << 10;
 
-/// Interval of frames on an idle connection whose arena is pinned. The node would otherwise close it after ten minutes, and
-/// the next load would find the arena unpinned.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
-
 /// Ends the connection when its task ends, also by a panic.
 struct CloseOnDrop<'a>(&'a SharedState, BlockStatus);
 
@@ -228,12 +224,15 @@ fn receive_placed_block(
     state: &Arc<SharedState>,
     mut incoming: IncomingBlock,
 ) -> Result<(), ConnectionError> {
+    let is_loopback = state.exposed_memory.as_ref().is_some_and(|exposed| exposed.is_loopback);
     match (incoming.take_transit(), incoming.buffer().gpu_target()) {
         (Some(TransitMemory::InRing(slot)), Some(target)) => {
-            deliver_to_gpu(state, incoming, target, ArrivedBlock::InRing(slot), GpuPath::GpuDirect);
+            let path = if is_loopback { GpuPath::Loopback } else { GpuPath::GpuDirect };
+            deliver_to_gpu(state, incoming, target, ArrivedBlock::InRing(slot), path);
         }
         (Some(TransitMemory::Staged(staged)), Some(target)) => {
-            deliver_to_gpu(state, incoming, target, ArrivedBlock::Staged(staged), GpuPath::RdmaHost);
+            let path = if is_loopback { GpuPath::Loopback } else { GpuPath::RdmaHost };
+            deliver_to_gpu(state, incoming, target, ArrivedBlock::Staged(staged), path);
         }
         (Some(TransitMemory::Staged(staged)), None) => {
             let len = incoming.payload_len();
@@ -303,9 +302,6 @@ pub(super) async fn run_writer(
                         let mut block = waiting.take().expect("the memory is for a waiting block");
                         stage(&mut block.item, staged);
                         waiting = push_block(&state, &mut batch, block, Instant::now());
-                    }
-                    () = tokio::time::sleep(KEEPALIVE_INTERVAL), if state.shm.is_some() && state.memory.has_gpu() => {
-                        batch.push(0, &Body::Received(ReceivedBytes { bytes: 0 }), None);
                     }
                     () = wait_for_durable_block(&state), if waiting.is_none() => {}
                 }
