@@ -96,9 +96,11 @@ impl Client {
         self.state.probe(options).await
     }
 
-    /// Sends a block from a GPU to a node and back, through each device that the node has for a transport, and returns the
-    /// path on which it has arrived. The node is the caller's own if that has the transport; the result is `None` if no
-    /// node has it. The devices have registered the client's memory afterwards.
+    /// Sends a block from a GPU to a node and back, and returns the path that loads over this transport take. RDMA and TCP
+    /// are tested with a node on another host, if the cluster has one. The result is `None` if no such node has the transport.
+    ///
+    /// The rates of the paths are afterwards in [`crate::Gpu::paths`]. GPUDirect is disabled if it fails while host memory
+    /// works, or if it is much slower.
     ///
     /// # Errors
     /// As [`Client::nodes`]. The error of the transport is inside the result.

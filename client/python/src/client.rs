@@ -133,18 +133,12 @@ impl NativeClient {
         };
         match py.detach(|| self.jobs.probe_gpu(&probe))?.transpose() {
             Ok(path) => Ok(path.map(|path| path.as_str())),
+            Err(error @ ProbeError::Gpu(_)) => Err(ClientError::Device(error.to_string())),
+            // TCP replaces RDMA that damages blocks. The other transports have no replacement.
             Err(
-                error @ (ProbeError::Gpu(_)
-                | ProbeError::Block(BlockStatus::Corrupt)
+                error @ (ProbeError::Block(BlockStatus::Corrupt)
                 | ProbeError::Load(BlockStatus::Corrupt | BlockStatus::IoError)),
-            ) => Err(ClientError::Device(error.to_string())),
-            // A NIC that cannot reach the GPU may also end the connection, or never complete its write.
-            Err(error @ ProbeError::Load(_))
-                if probe.transport == TransportKind::Rdma
-                    && probe.gpu.paths().gpudirect_problem().is_none() =>
-            {
-                Err(ClientError::Device(error.to_string()))
-            }
+            ) if probe.transport != TransportKind::Rdma => Err(ClientError::Device(error.to_string())),
             Err(error) => {
                 let causes =
                     std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());

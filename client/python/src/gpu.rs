@@ -100,6 +100,13 @@ impl Gpu {
         self.gpu.paths().gpudirect_problem()
     }
 
+    /// The rates that `Client.probe_gpu` has measured, in bytes per second, by their path.
+    #[getter]
+    fn path_rates(&self) -> BTreeMap<&'static str, f64> {
+        let rate_of = |path: GpuPath| Some((path.as_str(), self.gpu.paths().bytes_per_second(path)?));
+        GpuPath::ALL.into_iter().filter_map(rate_of).collect()
+    }
+
     /// The bytes that have arrived intact, by their path: `shm`, `gpudirect`, `rdma_host` and `tcp`.
     #[getter]
     fn loaded_bytes(&self) -> BTreeMap<&'static str, u64> {

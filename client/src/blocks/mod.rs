@@ -2,6 +2,7 @@
 
 mod change;
 mod get;
+mod gpu_probe;
 mod lookup;
 mod prefetch;
 mod probe;
@@ -10,7 +11,8 @@ mod retain;
 
 pub use change::ChangeResult;
 pub use get::{GetOptions, GetResult, Hit, MissReason};
+pub use gpu_probe::GpuProbe;
 pub use lookup::{Freshness, LookupResult, LookupSource, Replica};
 pub use prefetch::{PrefetchResult, PrefetchTarget};
-pub use probe::{GpuProbe, ProbeError, ProbeOptions, TransportProbe, TransportSpeed};
+pub use probe::{ProbeError, ProbeOptions, TransportProbe, TransportSpeed};
 pub use put::{NotStoredReason, PutBlock, PutOptions, PutResult};

@@ -5,15 +5,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::join_all;
 use hearth_fabric::{
-    BlockBuf, ConnectError, Connection, EngineBuf, GetItem, Gpu, GpuError, GpuPath, PutItem, ScatterList,
-    TransferMemory, Transport, TransportKind, socket_path,
+    BlockBuf, ConnectError, Connection, GetItem, GpuError, PutItem, Transport, TransportKind, socket_path,
 };
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::{BlockKey, Incarnation, NodeId, Priority, Retention, Urgency, v1};
 
 use crate::error::DiscoveryError;
-use crate::nodes::{TransferSpec, connection_options, parse_addresses};
+use crate::nodes::{connection_options, parse_addresses};
 use crate::rpc::ClientState;
 
 /// Number of requests that a probe sends to measure the round-trip time. The result is their median latency.
@@ -80,21 +79,6 @@ pub enum ProbeError {
     Gpu(#[from] GpuError),
 }
 
-/// A block that is sent from a GPU to a node and back.
-#[derive(Debug, Clone)]
-pub struct GpuProbe {
-    /// The transport to use.
-    pub transport: TransportKind,
-    /// The GPU with both blocks.
-    pub gpu: Gpu,
-    /// The memory that is sent. The engine must have written it.
-    pub source: ScatterList,
-    /// Memory of the same length that receives the block.
-    pub target: ScatterList,
-    /// Time limit for each connection.
-    pub timeout: Duration,
-}
-
 impl ClientState {
     pub(crate) async fn probe(&self, options: ProbeOptions) -> Result<Vec<TransportProbe>, DiscoveryError> {
         let nodes = self.nodes().await?.nodes;
@@ -114,43 +98,6 @@ impl ClientState {
         Ok(probes)
     }
 
-    pub(crate) async fn probe_gpu(
-        &self,
-        probe: &GpuProbe,
-    ) -> Result<Option<Result<GpuPath, ProbeError>>, DiscoveryError> {
-        let nodes = self.nodes().await?.nodes;
-        for peer in self.topology.write_targets(0) {
-            let Some(node) = nodes.iter().find(|node| node.node_id == peer.node.0) else { continue };
-            let offered = transports_of(node).filter(|(transport, _)| *transport == probe.transport);
-            let connect = |(transport, address)| self.connect_to(node, transport, address, probe.timeout);
-            let (mut connections, mut refusal) = (Vec::new(), None);
-            for connected in join_all(offered.map(connect)).await.into_iter().flatten() {
-                match connected {
-                    Ok(connection) => connections.push(connection),
-                    // This host need not reach every device of the node.
-                    Err(error) => refusal = Some(Err(error)),
-                }
-            }
-            // Loads use only the devices that are nearest to the GPU.
-            let proximity = |connection: &Connection| connection.locality().proximity(probe.gpu.locality());
-            let nearest = connections.iter().map(proximity).max();
-            let mut result = refusal;
-            for connection in connections.iter().filter(|connection| Some(proximity(connection)) == nearest) {
-                // The connection that later calls use keeps the node's arena pinned.
-                let deadline = Instant::now() + probe.timeout;
-                let _logged = peer.connection(&self.config, TransferSpec::default(), deadline).await;
-                result = Some(round_trip(connection, &self.config.memory, probe).await);
-                if matches!(result, Some(Err(_))) {
-                    break;
-                }
-            }
-            if result.is_some() {
-                return Ok(result);
-            }
-        }
-        Ok(None)
-    }
-
     pub(crate) async fn check_transports(
         &self,
         node: &v1::Node,
@@ -165,7 +112,7 @@ impl ClientState {
     }
 
     /// As [`Self::connect`], and checks that the connection leads to `node`.
-    async fn connect_to(
+    pub(super) async fn connect_to(
         &self,
         node: &v1::Node,
         transport: TransportKind,
@@ -212,7 +159,7 @@ impl ClientState {
 }
 
 /// Lists the transports to a node with their addresses. RDMA has one for each device of the node.
-fn transports_of(node: &v1::Node) -> impl Iterator<Item = (TransportKind, &str)> {
+pub(super) fn transports_of(node: &v1::Node) -> impl Iterator<Item = (TransportKind, &str)> {
     let devices = parse_addresses(&node.rdma_address).map(|address| (TransportKind::Rdma, address));
     let data = node.data_address.as_str();
     [(TransportKind::Shm, data)].into_iter().chain(devices).chain([(TransportKind::Tcp, data)])
@@ -271,36 +218,7 @@ async fn measure(connection: &Connection, options: ProbeOptions) -> Result<Trans
     speed
 }
 
-/// Stores the source of a probe and loads it into the target. Returns the path on which it has arrived.
-async fn round_trip(
-    connection: &Connection,
-    memory: &TransferMemory,
-    probe: &GpuProbe,
-) -> Result<GpuPath, ProbeError> {
-    let GpuProbe { gpu, source, target, timeout, .. } = probe;
-    let (key, deadline) = (random_key(), Instant::now() + *timeout);
-    let staged = memory.staging_buf(source.len()).ok_or(GpuError::Busy)?;
-    let snapshot = gpu.snapshot(vec![(source.clone(), staged)])?.pop().ok_or(GpuError::Busy)?;
-    let (payload, crc32) = snapshot.into_payload().await?;
-    let item = PutItem { crc32: Some(crc32), ..PutItem::new(key, payload) };
-    let before = GpuPath::ALL.map(|path| (path, gpu.paths().loaded_bytes(path)));
-    let moved = async {
-        let stored = connection.put(vec![item], deadline).next().await;
-        stored.expect("every block completes").result.map_err(ProbeError::Block)?;
-        let buf = EngineBuf::on_gpu(gpu, target.clone())?;
-        let items = vec![GetItem { key, buffer: BlockBuf::of_engine(&buf) }];
-        let got = connection.get(items, Incarnation(0), Urgency::Normal, deadline).next().await;
-        got.expect("every block completes").result.map_err(ProbeError::Load)
-    };
-    let moved = moved.await;
-    // A block that is not removed here is evicted in time.
-    let _ = connection.remove(vec![key], deadline).await;
-    moved?;
-    let used = before.into_iter().find(|(path, bytes)| gpu.paths().loaded_bytes(*path) > *bytes);
-    Ok(used.expect("an intact block is counted").0)
-}
-
-fn random_key() -> BlockKey {
+pub(super) fn random_key() -> BlockKey {
     let (one, other) = (uuid::Uuid::new_v4(), uuid::Uuid::new_v4());
     let mut key = [0; 32];
     key[..16].copy_from_slice(one.as_bytes());

@@ -8,7 +8,7 @@ use hearth_fabric::{
     ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, Transport, TransportKind, socket_path,
 };
 use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
-use hearth_proto::{ClusterLabel, NodeId};
+use hearth_proto::{BlockKey, ClusterLabel, NodeId};
 use hearth_tls::Tls;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::Channel;
@@ -63,6 +63,8 @@ pub(crate) struct DataPeer {
     /// Limits the warnings about RDMA to one, because the client keeps trying it.
     rdma_warning: Once,
     late_blocks: Mutex<LateBlocks>,
+    /// The last block that has arrived corrupt without RDMA. Its stored bytes are damaged, so RDMA is not at fault.
+    damaged_block: Mutex<Option<BlockKey>>,
     speed: Mutex<NodeSpeed>,
     rails: Mutex<Rails>,
     connections: Mutex<ConnectionPool>,
@@ -89,6 +91,7 @@ impl DataPeer {
             used_transports,
             rdma_warning: Once::new(),
             late_blocks: Mutex::default(),
+            damaged_block: Mutex::default(),
             speed: Mutex::default(),
             rails: Mutex::default(),
             connections: Mutex::default(),
@@ -144,6 +147,16 @@ impl DataPeer {
                 }
             }
         }
+    }
+
+    /// Records a block that has arrived corrupt through shared memory or TCP.
+    pub(crate) fn record_damaged_block(&self, key: BlockKey) {
+        *self.damaged_block.lock() = Some(key);
+    }
+
+    /// Whether a block is known to arrive corrupt on every path.
+    pub(crate) fn is_damaged_block(&self, key: BlockKey) -> bool {
+        *self.damaged_block.lock() == Some(key)
     }
 
     /// Records whether the blocks of a get arrived in time. `late` is one of its blocks if none did.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, STAGING_BYTES};
 
 use crate::copy_crc32;
-use crate::gpu::{Gpu, GpuTarget};
+use crate::gpu::{Gpu, GpuPath, GpuTarget};
 use crate::shm::LeasedBytes;
 use crate::topology::Locality;
 pub use revocable::EngineBuf;
@@ -41,6 +41,9 @@ pub struct BlockBuf {
     leased: Option<Arc<LeasedBytes>>,
     /// Destination on a GPU, if the block is copied to one.
     target: Option<GpuTarget>,
+    /// RDMA writes the block into staging memory, even if it could write into the GPU.
+    avoids_gpudirect: bool,
+    gpu_path: Option<GpuPath>,
     /// The memory into which a node's RDMA device writes the block, from its reservation to the node's answer.
     transit: NotCloned<TransitSlot>,
     /// Destination in an engine's memory, if the block is copied there.
@@ -93,6 +96,12 @@ impl BlockBuf {
             }
             EngineMemory::Gpu(target) => Self { target: Some(target.clone()), ..Self::default() },
         }
+    }
+
+    /// Makes a block for a GPU pass through staging memory if it arrives by RDMA.
+    pub fn without_gpudirect(mut self) -> Self {
+        self.avoids_gpudirect = true;
+        self
     }
 
     /// Creates a buffer with the same destination. `None` if the destination is the memory of this buffer itself.
@@ -210,6 +219,19 @@ impl BlockBuf {
     /// Returns the GPU that the block goes to.
     pub(crate) fn gpu(&self) -> Option<&Gpu> {
         self.target.as_ref().map(GpuTarget::gpu)
+    }
+
+    pub(crate) fn avoids_gpudirect(&self) -> bool {
+        self.avoids_gpudirect
+    }
+
+    /// Returns the path on which the last block has reached the GPU, intact or not.
+    pub fn gpu_path(&self) -> Option<GpuPath> {
+        self.gpu_path
+    }
+
+    pub(crate) fn set_gpu_path(&mut self, path: GpuPath) {
+        self.gpu_path = Some(path);
     }
 
     /// Whether the block may be read in the node's memory.

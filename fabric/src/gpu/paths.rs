@@ -1,11 +1,25 @@
 //! The paths on which blocks reach a GPU, and which of them are in use.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-/// GPUDirect is given up after this many corrupt blocks or failed connections without an intact block. A single failure may
-/// be that of a node.
-const FAILURES_MAX: u32 = 8;
+use parking_lot::Mutex;
+
+/// The first pause of GPUDirect after a failure. It outlasts the pause of an RDMA device after the same failures, so that
+/// the next connection uses host memory.
+const PAUSE_MIN: Duration = Duration::from_secs(4);
+const PAUSE_FACTOR: u32 = 4;
+/// Each new attempt may cost a load half of its time, and host memory is almost as fast.
+const PAUSE_MAX: Duration = Duration::from_secs(256);
+/// Consecutive connections that must end without a block in the ring before GPUDirect is paused. A single one may be the
+/// failure of a node.
+const FAILED_CONNECTIONS_MAX: u32 = 2;
+/// GPUDirect is given up if host memory is faster by this factor. A smaller difference may be noise, and GPUDirect spares
+/// the bandwidth of the host's memory.
+const HOST_SPEEDUP_MAX: f64 = 1.5;
+const FAILURE_TEXT: &str = "blocks that the RDMA device writes to the GPU do not arrive intact; GPUDirect is tried again \
+                            later; if this lasts, turn off ACS and set iommu=pt between the NIC and the GPU";
 
 /// How a block reaches the ring of a GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,11 +50,14 @@ impl GpuPath {
 }
 
 /// The use of the paths of one GPU.
+///
+/// GPUDirect is *disabled* for a cause in the configuration of the host. After a failure it is only *paused* (INV-RECOVER).
 #[derive(Default)]
 pub struct GpuPaths {
     loaded_bytes: [AtomicU64; GpuPath::ALL.len()],
-    direct_failures: AtomicU32,
-    direct_problem: OnceLock<String>,
+    bytes_per_second: Mutex<[Option<f64>; GpuPath::ALL.len()]>,
+    disabled_reason: OnceLock<String>,
+    direct_health: Mutex<DirectHealth>,
 }
 
 impl GpuPaths {
@@ -49,31 +66,121 @@ impl GpuPaths {
         self.loaded_bytes[path as usize].load(Ordering::Relaxed)
     }
 
-    /// Returns why GPUDirect is not used, and how to fix that; `None` if nothing is known against it.
+    /// Returns the rate that the last probe of a path has measured.
+    pub fn bytes_per_second(&self, path: GpuPath) -> Option<f64> {
+        self.bytes_per_second.lock()[path as usize]
+    }
+
+    /// Records the rates of the paths of one connection, in bytes per second. It disables GPUDirect if host memory is much
+    /// faster.
+    pub fn record_rates(&self, rates: &[(GpuPath, f64)]) {
+        for (path, rate) in rates {
+            self.bytes_per_second.lock()[*path as usize] = Some(*rate);
+        }
+        let rate_of = |wanted| rates.iter().find(|(path, _)| *path == wanted).map(|(_, rate)| rate / 1e9);
+        if let (Some(direct), Some(host)) = (rate_of(GpuPath::GpuDirect), rate_of(GpuPath::RdmaHost))
+            && host > HOST_SPEEDUP_MAX * direct
+        {
+            self.disable_gpudirect(&format!(
+                "GPUDirect is slower, with {direct:.2} GB/s against {host:.2} GB/s; use a NIC on the GPU's PCI switch \
+                 (`nvidia-smi topo -m`), and turn off ACS"
+            ));
+        }
+    }
+
+    /// Returns why GPUDirect is not used, and how to fix that; `None` if nothing is known against it. A failure is reported
+    /// until a block arrives intact again.
     pub fn gpudirect_problem(&self) -> Option<&str> {
-        self.direct_problem.get().map(String::as_str)
+        if let Some(reason) = self.disabled_reason.get() {
+            return Some(reason);
+        }
+        self.direct_health.lock().is_failing.then_some(FAILURE_TEXT)
+    }
+
+    /// Whether RDMA devices may write into the ring now.
+    pub fn allows_gpudirect(&self) -> bool {
+        self.disabled_reason.get().is_none() && !self.direct_health.lock().is_paused(Instant::now())
     }
 
     /// Makes all later RDMA transfers pass through staging memory. The first reason is kept and logged.
     pub fn disable_gpudirect(&self, reason: &str) {
-        if self.direct_problem.set(reason.to_owned()).is_ok() {
+        if self.disabled_reason.set(reason.to_owned()).is_ok() {
             tracing::warn!("gpu: RDMA passes through host memory: {reason}");
         }
     }
 
-    /// Records a block of `len` bytes whose checksum the kernel has computed, or that has not arrived.
+    /// Records a block of `len` bytes whose checksum the kernel has computed.
     pub(crate) fn record(&self, path: GpuPath, len: usize, is_intact: bool) {
         if is_intact {
             self.loaded_bytes[path as usize].fetch_add(len as u64, Ordering::Relaxed);
-        } else if path == GpuPath::GpuDirect
-            && self.loaded_bytes(path) == 0
-            && self.direct_failures.fetch_add(1, Ordering::Relaxed) + 1 >= FAILURES_MAX
-        {
-            self.disable_gpudirect(
-                "no block that the RDMA device was to write to the GPU has arrived intact; turn off ACS and the translation of \
-                 the IOMMU (iommu=pt) between them",
-            );
         }
+        match (path, is_intact) {
+            (GpuPath::GpuDirect, true) => self.update_health(DirectHealth::record_intact_block),
+            (GpuPath::GpuDirect, false) => self.update_health(DirectHealth::pause),
+            _ => {}
+        }
+    }
+
+    /// Records the end of a connection whose node was asked to write into the ring, where no block has arrived since.
+    pub(crate) fn record_failed_connection(&self) {
+        self.update_health(DirectHealth::record_failed_connection);
+    }
+
+    /// Applies an event, and logs the start and the end of a series of failures.
+    fn update_health(&self, event: fn(&mut DirectHealth, Instant)) {
+        let mut health = self.direct_health.lock();
+        let was_failing = health.is_failing;
+        event(&mut health, Instant::now());
+        match (was_failing, health.is_failing) {
+            (false, true) => tracing::warn!("gpu: RDMA passes through host memory: {FAILURE_TEXT}"),
+            (true, false) => tracing::info!("gpu: GPUDirect works again"),
+            _ => {}
+        }
+    }
+}
+
+/// The failures of GPUDirect, and the pause that follows them. Pure: time is passed in.
+#[derive(Default)]
+struct DirectHealth {
+    /// The end of the last pause.
+    paused_until: Option<Instant>,
+    /// The length of the last pause.
+    pause: Duration,
+    /// No block has arrived intact since the last pause.
+    is_failing: bool,
+    /// Connections that have failed since the last intact block.
+    failed_connections: u32,
+}
+
+impl DirectHealth {
+    fn is_paused(&self, now: Instant) -> bool {
+        self.paused_until.is_some_and(|until| now < until)
+    }
+
+    fn record_intact_block(&mut self, now: Instant) {
+        // A block that arrives during a pause was requested before the failure.
+        if !self.is_paused(now) {
+            self.is_failing = false;
+            self.failed_connections = 0;
+        }
+    }
+
+    fn record_failed_connection(&mut self, now: Instant) {
+        self.failed_connections = self.failed_connections.saturating_add(1);
+        if self.failed_connections >= FAILED_CONNECTIONS_MAX {
+            self.pause(now);
+        }
+    }
+
+    fn pause(&mut self, now: Instant) {
+        // The blocks in flight fail together.
+        if self.is_paused(now) {
+            return;
+        }
+        let has_failed_recently = self.paused_until.is_some_and(|until| now < until + PAUSE_MAX);
+        self.pause = if has_failed_recently { PAUSE_MAX.min(self.pause * PAUSE_FACTOR) } else { PAUSE_MIN };
+        self.paused_until = Some(now + self.pause);
+        self.is_failing = true;
     }
 }
 
@@ -82,12 +189,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gpudirect_is_given_up_only_if_it_has_never_worked() {
-        for has_worked in [false, true] {
+    fn repeated_failures_lengthen_the_pause_even_between_intact_blocks() {
+        let mut now = Instant::now();
+        let mut health = DirectHealth::default();
+        for seconds in [4, 16, 64, 256, 256] {
+            health.pause(now);
+            health.pause(now);
+            now += Duration::from_secs(seconds - 1);
+            health.record_intact_block(now);
+            assert!(health.is_paused(now) && health.is_failing, "{seconds} s");
+            now += Duration::from_secs(1);
+            health.record_intact_block(now);
+            assert!(!health.is_paused(now) && !health.is_failing, "{seconds} s");
+        }
+        now += PAUSE_MAX;
+        health.pause(now);
+        assert!(!health.is_paused(now + PAUSE_MIN), "a long time without failures resets the pause");
+    }
+
+    #[test]
+    fn only_consecutive_failed_connections_pause_gpudirect() {
+        let now = Instant::now();
+        let mut health = DirectHealth::default();
+        health.record_failed_connection(now);
+        health.record_intact_block(now);
+        health.record_failed_connection(now);
+        assert!(!health.is_paused(now));
+        health.record_failed_connection(now);
+        assert!(health.is_paused(now));
+    }
+
+    #[test]
+    fn gpudirect_is_disabled_only_if_host_memory_is_much_faster() {
+        for (direct, host, is_allowed) in [(47e9, 15e9, true), (40e9, 47e9, true), (15e9, 47e9, false)] {
             let paths = GpuPaths::default();
-            paths.record(GpuPath::GpuDirect, 1, has_worked);
-            (0..FAILURES_MAX).for_each(|_| paths.record(GpuPath::GpuDirect, 1, false));
-            assert_eq!(paths.gpudirect_problem().is_none(), has_worked);
+            paths.record_rates(&[(GpuPath::GpuDirect, direct), (GpuPath::RdmaHost, host)]);
+            assert_eq!(paths.allows_gpudirect(), is_allowed, "{direct} against {host}");
         }
     }
 }

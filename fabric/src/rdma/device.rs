@@ -75,7 +75,7 @@ impl RegisteredDevice {
         let ring = gpu.remote_ring();
         let rings = self.rings.read();
         let is_registered = rings.iter().any(|(_, known)| Arc::ptr_eq(known, ring));
-        (is_registered && gpu.paths().gpudirect_problem().is_none()).then_some(ring)
+        (is_registered && gpu.paths().allows_gpudirect()).then_some(ring)
     }
 
     /// Returns what a node needs to access bytes in the staging memory or the arena; `None` if they lie elsewhere.

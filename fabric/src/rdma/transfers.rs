@@ -28,14 +28,18 @@ const RING_WAIT: Duration = Duration::from_millis(20);
 pub(crate) struct ExposedMemory {
     device: Arc<RegisteredDevice>,
     withheld: WithheldMemory,
-    /// The paths of the GPU whose ring the node was asked to write to.
-    gpu_paths: OnceLock<Arc<GpuPaths>>,
+    /// The paths of the GPU whose ring the node was asked to write to, and the bytes that GPUDirect had loaded until then.
+    gpu_paths: OnceLock<(Arc<GpuPaths>, u64)>,
 }
 
 impl Drop for ExposedMemory {
-    /// A NIC that cannot reach the GPU ends each connection at its first write. That counts unless any block has arrived.
+    /// A NIC that cannot reach the GPU ends each connection at its first write.
     fn drop(&mut self) {
-        self.gpu_paths.get().inspect(|paths| paths.record(GpuPath::GpuDirect, 0, false));
+        if let Some((paths, loaded_before)) = self.gpu_paths.get()
+            && paths.loaded_bytes(GpuPath::GpuDirect) == *loaded_before
+        {
+            paths.record_failed_connection();
+        }
     }
 }
 
@@ -110,7 +114,8 @@ impl ExposedMemory {
         let place = match &memory {
             TransitMemory::Staged(staged) => self.device.remote_bytes(staged.as_ref()),
             TransitMemory::InRing(slot) => {
-                buffer.gpu().inspect(|gpu| drop(self.gpu_paths.set(Arc::clone(gpu.paths()))));
+                let paths = buffer.gpu()?.paths();
+                self.gpu_paths.get_or_init(|| (Arc::clone(paths), paths.loaded_bytes(GpuPath::GpuDirect)));
                 self.device.remote_slot(slot)
             }
         }?;
@@ -131,6 +136,9 @@ impl ExposedMemory {
     }
 
     fn ring_for<'a>(&self, buffer: &'a BlockBuf) -> Option<&'a Arc<Ring>> {
+        if buffer.avoids_gpudirect() {
+            return None;
+        }
         self.device.ring_of(buffer.gpu()?)
     }
 }

@@ -53,6 +53,9 @@ pub(super) struct GpuWorker {
     device: String,
     pid: u32,
     paths: Vec<String>,
+    /// The rates that the self-test has measured, by path.
+    #[serde(default)]
+    bytes_per_second: BTreeMap<String, f64>,
     /// Why a faster path is not used, and the fix.
     problem: Option<String>,
 }
@@ -80,8 +83,12 @@ impl GpuWorker {
     }
 
     pub(super) fn finding(self) -> Finding {
-        let paths =
-            list(self.paths).unwrap_or_else(|| "paths that no node could confirm at its start".to_owned());
+        let with_rate = |path: &String| match self.bytes_per_second.get(path) {
+            Some(rate) => format!("{path} ({:.1} GB/s)", rate / 1e9),
+            None => path.clone(),
+        };
+        let paths = list(self.paths.iter().map(with_rate))
+            .unwrap_or_else(|| "paths that no node could confirm at its start".to_owned());
         let message = format!("the worker {} on {} loads through {paths}", self.pid, self.device);
         // Every engine on the host can write such a file.
         let printable = |text: String| text.replace(char::is_control, " ");
@@ -173,8 +180,8 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("7.gpu");
         rustix::fs::mkfifoat(rustix::fs::CWD, folder.path().join("pipe.gpu"), Mode::RWXU).expect("created");
-        let status =
-            r#"{"device": "cuda:1", "pid": 7, "paths": ["shm", "rdma_host"], "problem": "no dma-buf"}"#;
+        let status = r#"{"device": "cuda:1", "pid": 7, "paths": ["shm", "rdma_host"],
+            "bytes_per_second": {"shm": 5.2e10}, "problem": "no dma-buf"}"#;
         std::fs::write(&path, status).expect("written");
         let findings =
             || GpuWorker::read_all(folder.path()).into_iter().map(GpuWorker::finding).collect::<Vec<_>>();
@@ -182,6 +189,6 @@ mod tests {
         let worker = File::open(&path).expect("the file exists");
         worker.lock().expect("the file is not locked");
         assert_only(findings(), Level::Warning, "no dma-buf");
-        assert_only(findings(), Level::Warning, "on cuda:1 loads through shm");
+        assert_only(findings(), Level::Warning, "on cuda:1 loads through shm (52.0 GB/s)");
     }
 }

@@ -460,11 +460,13 @@ class Client:
 
     def probe_gpu(self, transport: str, source: GpuBlock, target: GpuBlock, *, deadline_ms: int | None = None) -> str | None:
         """Stores `source` on a node by `shm`, `rdma` or `tcp`, loads it into `target`, and removes it again. Returns the path
-        on which it has arrived, or `None` if no node that answers has the transport.
+        that loads take, or `None` if no node that answers has the transport. `rdma` and `tcp` use a node on another host, if
+        the cluster has one. The rates are afterwards in `Gpu.path_rates`. GPUDirect is disabled if it fails, or if host memory
+        is much faster.
 
         Raises:
             ConfigError: The node has the transport, but cannot be reached by it.
-            DeviceError: The GPU has failed, or the block is corrupt.
+            DeviceError: The GPU has failed, or the block is corrupt after `shm` or `tcp`.
         """
         return self._native.probe_gpu(transport, source, target, self._deadline(deadline_ms))
 

@@ -2,6 +2,7 @@
 //!
 //! A get runs in rounds. A block that fails on one node is requested from another replica while the deadline
 //! allows, and is reported as a miss after that. A transfer that is much slower than another replica ends early.
+//! A block that RDMA has damaged is requested again through the next path: GPUDirect, host memory, TCP.
 
 mod batch;
 mod sources;
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
-use hearth_fabric::{BlockBuf, GetItem, Transport, TransportKind};
+use hearth_fabric::{BlockBuf, GetItem, GpuPath, Transport, TransportKind};
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::BLOCK_BYTES_MAX;
 use hearth_proto::{BlockKey, NodeId, Tier, TraceParent, Urgency};
@@ -282,6 +283,7 @@ impl ClientState {
         let mut idle_timer = pin!(tokio::time::sleep(timeout));
         let mut progress_timer = pin!(tokio::time::sleep(PROGRESS_INTERVAL));
         let mut is_abandoned = false;
+        let mut has_rdma_corrupted = false;
         loop {
             let completion = tokio::select! {
                 biased;
@@ -312,9 +314,18 @@ impl ClientState {
                 }
                 Err(status) => {
                     outcome = outcome.max(CallOutcome::from_status(status));
-                    if let Some(block) = slot {
-                        block.record_failure(status, completion.buffer);
+                    let Some(block) = slot else { continue };
+                    // A node that finds the damage itself sends no block.
+                    let has_arrived_corrupt = status == BlockStatus::Corrupt && completion.block_len > 0;
+                    let key = keys[block.index];
+                    if has_arrived_corrupt && transport != TransportKind::Rdma {
+                        peer.record_damaged_block(key);
+                    } else if has_arrived_corrupt && !peer.is_damaged_block(key) {
+                        block.last_resorts.push((peer.node, incarnation));
+                        // The fabric pauses GPUDirect by itself, and the connection remains usable.
+                        has_rdma_corrupted |= completion.buffer.gpu_path() != Some(GpuPath::GpuDirect);
                     }
+                    block.record_failure(status, completion.buffer);
                 }
             }
             if can_use_tcp {
@@ -338,6 +349,14 @@ impl ClientState {
         if transport == TransportKind::Rdma {
             // The connection may have closed after it delivered some blocks.
             outcome = if connection.is_closed() { CallOutcome::Disconnected } else { outcome };
+            if has_rdma_corrupted {
+                tracing::warn!(
+                    "a block of {} has a wrong checksum after RDMA, so TCP is used for a while; if this repeats, check \
+                     the error counters of both NICs",
+                    peer.health.describe()
+                );
+                outcome = CallOutcome::Disconnected;
+            }
             left.iter_mut().for_each(|block| block.keep_last_resort(peer.node, incarnation));
         }
         peer.record_call(connection.endpoint(), outcome, started, until);

@@ -15,11 +15,12 @@ pub(super) fn deliver_blocks(state: &SharedState, blocks: impl Iterator<Item = (
 /// Passes a block to its GPU, and completes it with the checksum that the kernel computes.
 pub(super) fn deliver_to_gpu(
     state: &Arc<SharedState>,
-    incoming: IncomingBlock,
+    mut incoming: IncomingBlock,
     target: GpuTarget,
     block: ArrivedBlock,
     path: GpuPath,
 ) {
+    incoming.buffer().set_gpu_path(path);
     let (len, paths, callback_state) =
         (incoming.payload_len(), Arc::clone(target.gpu().paths()), Arc::clone(state));
     let session = state.session();

@@ -3,8 +3,10 @@
 import json
 import logging
 import os
+import re
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,7 +21,7 @@ from vllm.config import KVTransferConfig
 from vllm.v1.worker.worker_base import WorkerWrapperBase
 
 import hearth
-from hearth.engine.device import self_test, transport
+from hearth.engine.device import remote_path, self_test, transport
 from hearth.engine.device.pages import CachePages
 from hearth.engine.device.transport import DeviceTransport
 from hearth.vllm import Settings, install_plugin
@@ -89,14 +91,68 @@ def transport_lines(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_the_log_and_the_doctor_show_the_paths(start, cluster: list[Node], caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.INFO, "hearth"):
         ours = start(has_child=True)
-    assert transport_lines(caplog) == ["cpu loads from Hearth through shm, tcp"]
+    (line,) = transport_lines(caplog)
+    assert re.fullmatch(r"cpu loads from Hearth through shm \([\d.]+ GB/s\), tcp \([\d.]+ GB/s\)", line)
     command = [Path(os.environ["HEARTHD"]).with_name("hearth"), "--addr", cluster[0].addr, "doctor"]
-    assert f"the worker {os.getpid()} on cpu loads through shm" in subprocess.run(command, capture_output=True, text=True).stdout
-    ours.gpu.disable_gpudirect("turn off ACS")
-    ours.take_loaded_bytes(0)
-    assert [report["problem"] for report in reports()] == ["RDMA passes through host memory: turn off ACS"]
+    findings = subprocess.run(command, capture_output=True, text=True).stdout
+    assert re.search(rf"the worker {os.getpid()} on cpu loads through shm \([\d.]+ GB/s\)", findings)
     ours.close()
     assert reports() == []
+
+
+class ScriptedGpu:
+    """The counters of a GPU and the clock, both of which a test advances."""
+
+    def __init__(self, patch: pytest.MonkeyPatch, tested: self_test.SelfTestResult) -> None:
+        self.now = 0.0
+        loaded_bytes = {"shm": 1, "gpudirect": 0, "rdma_host": 0, "tcp": 0}
+        self.gpu = Mock(loaded_bytes=loaded_bytes, gpudirect_problem=None, path_rates={})
+        patch.setattr(transport, "time", SimpleNamespace(monotonic=lambda: self.now))
+        patch.setattr(transport, "Gpu", Mock(return_value=self.gpu))
+        patch.setattr(transport, "Client", Mock())
+        patch.setattr(transport, "is_nvidia", lambda _: True)
+        patch.setattr(self_test, "check_in_child", lambda *_: self_test.SelfTestResult())
+        patch.setattr(self_test, "check_paths", lambda *_: tested)
+        self.transport = DeviceTransport(CPU, Settings("127.0.0.1:1"), {"ring_bytes": 8 << 20})
+        self.transport.register([], PAGES)
+
+    def load(self, **sizes: int) -> tuple[list[str], str | None]:
+        """Loads bytes during one period. Returns the paths and the problem that `hearth doctor` reads afterwards."""
+        self.now += remote_path.PERIOD_SECONDS
+        self.gpu.loaded_bytes = {path: size + sizes.get(path, 0) for path, size in self.gpu.loaded_bytes.items()}
+        self.transport.take_loaded_bytes(0)
+        (report,) = reports()
+        return report["paths"], report["problem"]
+
+
+@pytest.mark.usefixtures("cluster")
+def test_the_report_follows_the_path_that_loads_take(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
+    healthy = (["shm", "gpudirect", "tcp"], None)
+    ours = ScriptedGpu(monkeypatch, self_test.SelfTestResult(healthy[0]))
+    with closing(ours.transport):
+        assert ours.load(tcp=100) == healthy, "the first load from a node does not wait for RDMA"
+        assert ours.load(gpudirect=90, tcp=10) == ours.load(gpudirect=90, tcp=10) == healthy
+        assert ours.load(shm=1_000, gpudirect=60, tcp=40) == ours.load(shm=1_000) == healthy
+        paths, problem = ours.load(shm=1_000, tcp=100)
+        assert paths == ["shm", "tcp"] and "changed from gpudirect to tcp" in problem
+        assert ours.load(tcp=100) == (paths, problem)
+        (line,) = transport_lines(caplog)
+        assert problem in line
+        ours.load(gpudirect=100)
+        assert ours.load(gpudirect=100) == healthy
+
+        ours.gpu.gpudirect_problem = "turn off ACS"
+        assert ours.load(gpudirect=100) == (["shm", "rdma_host", "tcp"], "RDMA passes through host memory: turn off ACS")
+        ours.gpu.gpudirect_problem = None
+        assert ours.load(rdma_host=100) == healthy
+
+
+@pytest.mark.usefixtures("cluster")
+def test_a_fabric_that_was_dead_at_the_start_is_reported_until_it_works(monkeypatch: pytest.MonkeyPatch):
+    ours = ScriptedGpu(monkeypatch, self_test.SelfTestResult(["shm", "tcp"], rdma_problem="rdma does not work"))
+    with closing(ours.transport):
+        assert ours.load(tcp=100) == ours.load(gpudirect=100) == (["shm", "tcp"], "rdma does not work")
+        assert ours.load(gpudirect=100) == (["shm", "gpudirect", "tcp"], None)
 
 
 @pytest.mark.parametrize(

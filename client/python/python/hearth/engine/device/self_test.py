@@ -25,7 +25,7 @@ CHILD_COMMAND = [sys.executable, "-m", "hearth.engine.device.self_test"]
 CHILD_SECONDS_MAX = 120
 """Limit of the child process, which imports PyTorch and opens a context while all other workers do the same."""
 PROBE_TIMEOUT_MS = 5_000
-"""Limit of each connection to a node, and of the way of a pattern there and back."""
+"""Limit of each connection to a node, and of each transfer of a pattern."""
 PAGE_BYTES, ODD_PAGE_BYTES = 256 << 10, 1_001
 """The sizes of the pages of the pattern, which has three layers. The kernel divides a block of the first size among its groups of
 threads, and copies the second byte by byte."""
@@ -41,7 +41,9 @@ class SelfTestResult:
     paths: list[str] = field(default_factory=list)
     """The paths that have delivered the pattern. There are none if no node has answered."""
     problems: list[str] = field(default_factory=list)
-    """Why a node that offers a transport is not reached by it."""
+    """Why a node that offers shared memory or TCP is not reached by it."""
+    rdma_problem: str | None = None
+    """Why the nodes that offer RDMA are not reached by it."""
     gpudirect_problem: str | None = None
 
 
@@ -75,7 +77,8 @@ def check_in_child(addr: list[str], tls_dir: str | None, device: torch.device) -
 
 
 def check_paths(gpu: Gpu, client: Client, device: torch.device) -> SelfTestResult:
-    """Checks the kernel, and each transport that a node offers. It disables GPUDirect if that delivers wrong bytes.
+    """Checks the kernel, and checks and measures each transport that a node offers. RDMA and TCP are tested with a node on
+    another host, if there is one. It disables GPUDirect if that delivers wrong bytes, or is much slower than host memory.
 
     Raises:
         DeviceError: The GPU has failed, or a path without a replacement delivers wrong bytes.
@@ -91,7 +94,11 @@ def check_paths(gpu: Gpu, client: Client, device: torch.device) -> SelfTestResul
             if path := _check_transport(gpu, client, transport, memory, cache):
                 result.paths.append(path)
         except ConfigError as error:
-            result.problems.append(f"{transport} does not work: {error}")
+            problem = f"{transport} does not work: {error}; `hearth fabric probe` tests the way to each node"
+            if transport == "rdma":
+                result.rdma_problem = problem
+            else:
+                result.problems.append(problem)
     result.gpudirect_problem = gpu.gpudirect_problem
     return result
 
@@ -131,16 +138,13 @@ def _check_transport(gpu: Gpu, client: Client, transport: str, memory: torch.Ten
     expected[:, 1] = memory[:, 3]
     wait_for_device(memory.device)
     source, target = cache.gpu_blocks([[3, 2, 1, 0]], 2)
-    try:
-        path = client.probe_gpu(transport, source, target, deadline_ms=PROBE_TIMEOUT_MS)
-        if path and not torch.equal(memory, expected):
-            raise DeviceError(f"the path {path} delivers wrong bytes; {PORTABLE_FIX}")
-    except DeviceError as error:
-        if transport != "rdma" or gpu.gpudirect_problem:
-            raise
-        gpu.disable_gpudirect(f"the self-test failed ({error}); turn off ACS and set iommu=pt between the NIC and the GPU")
-        return _check_transport(gpu, client, transport, memory, cache)
-    return path
+    path = client.probe_gpu(transport, source, target, deadline_ms=PROBE_TIMEOUT_MS)
+    if path is None or torch.equal(memory, expected):
+        return path
+    if path != "gpudirect":
+        raise DeviceError(f"the path {path} delivers wrong bytes; {PORTABLE_FIX}")
+    gpu.disable_gpudirect("the self-test has received wrong bytes; turn off ACS and set iommu=pt between the NIC and the GPU")
+    return _check_transport(gpu, client, transport, memory, cache)
 
 
 def _pattern(size_bytes: int, device: torch.device) -> torch.Tensor:

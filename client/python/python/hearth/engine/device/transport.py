@@ -4,6 +4,7 @@ import fcntl
 import json
 import logging
 import os
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +17,7 @@ from ..._hearth import socket_dir
 from ..settings import EngineSettings
 from . import self_test
 from .pages import CachePages
+from .remote_path import REMOTE_PATHS, RemotePath
 
 log = logging.getLogger("hearth")
 
@@ -36,6 +38,8 @@ class DeviceTransport:
         self._device, self._settings = device, settings
         self._result = self_test.SelfTestResult()
         self._counted_bytes: dict[str, int] = {}
+        self._remote: RemotePath | None = None
+        self._reported: tuple[list[str], list[str]] | None = None
         self._status: tuple[Path, TextIO] | None = None
         self._first_client: Client | None = None
         self._is_pinning = True
@@ -80,7 +84,8 @@ class DeviceTransport:
             return self._use_portable_path(str(error))
         self.wait_until_pinned()
         self._counted_bytes = self.gpu.loaded_bytes
-        self._report()
+        self._remote = RemotePath(self._result.paths, self._counted_bytes, time.monotonic())
+        self.report_changes()
 
     def take_loaded_bytes(self, total_bytes: int) -> dict[str, int]:
         """Returns the bytes that each path has loaded since the last call, if finished loads have `total_bytes`."""
@@ -91,11 +96,25 @@ class DeviceTransport:
         return {path: size - before[path] for path, size in self._counted_bytes.items()}
 
     def report_changes(self) -> None:
-        """Reports the paths again if GPUDirect has failed since the last report."""
-        if self.gpu and self.gpu.gpudirect_problem != self._result.gpudirect_problem:
-            self._result.gpudirect_problem = self.gpu.gpudirect_problem
-            self._result.paths = ["rdma_host" if path == "gpudirect" else path for path in self._result.paths]
-            self._report()
+        """Reports the paths again if loads take other paths than at the last report."""
+        if self.gpu is None or self._remote is None:
+            return
+        loaded_bytes = self.gpu.loaded_bytes
+        self._remote.update(loaded_bytes, time.monotonic())
+        gpudirect_problem = self.gpu.gpudirect_problem
+        if gpudirect_problem != self._result.gpudirect_problem:
+            self._result.gpudirect_problem = gpudirect_problem
+            self._remote.follow_gpudirect(is_working=gpudirect_problem is None)
+        paths = [path for path, size in loaded_bytes.items() if size and path not in REMOTE_PATHS]
+        if self._remote.current:
+            paths.append(self._remote.current)
+        if "tcp" in self._result.paths and "tcp" not in paths:
+            paths.append("tcp")
+        problems = [*self._result.problems, *self._remote_problems(self._remote)]
+        if not paths and not problems:
+            problems = ["No node has answered, so only the checksums verify its paths; start Hearth before the engine"]
+        if (paths, problems) != self._reported:
+            self._report(paths, problems)
 
     def close(self) -> None:
         """Removes the report for `hearth doctor`."""
@@ -118,21 +137,33 @@ class DeviceTransport:
         if self._first_client:
             self._first_client.close()
         self.gpu = self._first_client = None
-        self._result = self_test.SelfTestResult(["the portable path"], [reason])
-        self._report()
+        self._report(["the portable path"], [reason])
 
-    def _report(self) -> None:
+    def _remote_problems(self, remote: RemotePath) -> list[str]:
+        """Returns why loads from other hosts take a slower path than they could."""
+        result = self._result
+        if result.rdma_problem and remote.fastest in (None, "tcp"):
+            return [result.rdma_problem]
+        if result.gpudirect_problem and remote.current != "tcp":
+            return [f"RDMA passes through host memory: {result.gpudirect_problem}"]
+        if remote.current != remote.fastest:
+            return [
+                f"Loads from other hosts have changed from {remote.fastest} to {remote.current}; "
+                "`hearth fabric probe` tests the way to each node"
+            ]
+        return []
+
+    def _report(self, paths: list[str], problems: list[str]) -> None:
         """Logs the paths, and writes them to a file for `hearth doctor`, which is locked as long as the worker runs."""
-        paths, problems = self._result.paths, self._result.problems
-        if self._result.gpudirect_problem:
-            problems = [*problems, f"RDMA passes through host memory: {self._result.gpudirect_problem}"]
-        if not paths and not problems:
-            problems = ["No node has answered, so only the checksums verify its paths; start Hearth before the engine"]
-        used = ", ".join(paths) or "the GPU transport"
+        self._reported = paths, problems
+        rates = self.gpu.path_rates if self.gpu else {}
+        names = [f"{path} ({rates[path] / 1e9:.1f} GB/s)" if path in rates else path for path in paths]
+        used = ", ".join(names) or "the GPU transport"
         level = logging.WARNING if problems else logging.INFO
         log.log(level, "%s loads from Hearth through %s", self._device, ". ".join([used, *problems]))
         self.close()
-        status = {"device": str(self._device), "pid": os.getpid(), "paths": paths, "problem": ". ".join(problems) or None}
+        problem = ". ".join(problems) or None
+        status = {"device": str(self._device), "pid": os.getpid(), "paths": paths, "bytes_per_second": rates, "problem": problem}
         # The folder need not exist, or be writable for an engine.
         with suppress(OSError):
             if folder := socket_dir():

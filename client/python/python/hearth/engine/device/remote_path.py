@@ -1,0 +1,48 @@
+"""The path that a worker's loads from other hosts really take, as the counters of its GPU show it. Pure: time is passed in."""
+
+from collections.abc import Mapping, Sequence
+
+REMOTE_PATHS = ("gpudirect", "rdma_host", "tcp")
+"""The fastest is first."""
+PERIOD_SECONDS = 10
+"""Two periods with loads must agree on a new path, because the first load from a node uses TCP while RDMA connects."""
+SHARE_MIN = 0.25
+"""A slower path counts from this share of the bytes on, with which TCP takes most of the time."""
+
+
+class RemotePath:
+    """The slowest path that carries a considerable share of the loads from other hosts."""
+
+    def __init__(self, tested_paths: Sequence[str], loaded_bytes: Mapping[str, int], now: float) -> None:
+        """Starts with the fastest path that the self-test has confirmed. `loaded_bytes` are the totals by path."""
+        self.current = next((path for path in REMOTE_PATHS if path in tested_paths), None)
+        """`None` until a block has arrived from another host."""
+        self.fastest = self.current
+        """The fastest path that was ever current."""
+        self._period_start = now
+        self._bytes_at_start = loaded_bytes
+        self._path_of_last_period = self.current
+
+    def update(self, loaded_bytes: Mapping[str, int], now: float) -> None:
+        """Ends the period if it is long enough and has loads from other hosts."""
+        sizes = {path: loaded_bytes[path] - self._bytes_at_start[path] for path in REMOTE_PATHS}
+        total_bytes = sum(sizes.values())
+        if now < self._period_start + PERIOD_SECONDS or not total_bytes:
+            return
+        path = next(path for path in reversed(REMOTE_PATHS) if sizes[path] >= SHARE_MIN * total_bytes)
+        if path == self._path_of_last_period:
+            self._select(path)
+        self._path_of_last_period = path
+        self._period_start = now
+        self._bytes_at_start = loaded_bytes
+
+    def follow_gpudirect(self, is_working: bool) -> None:
+        """Applies a change of GPUDirect at once. The library reports it, so no period has to confirm it."""
+        if is_working:
+            self._select("gpudirect")
+        elif self.current == "gpudirect":
+            self._select("rdma_host")
+
+    def _select(self, path: str) -> None:
+        self.current = self._path_of_last_period = path
+        self.fastest = min(path, self.fastest or path, key=REMOTE_PATHS.index)

@@ -1,0 +1,244 @@
+//! The test of one transport between a GPU and a node: a block travels there and back, and its paths are measured.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use futures::{StreamExt, TryStreamExt, stream};
+use hearth_fabric::{
+    BlockBuf, Connection, EngineBuf, GetItem, Gpu, GpuError, GpuPath, PutItem, ScatterList, Transport,
+    TransportKind, socket_path,
+};
+use hearth_proto::frame::BlockStatus;
+use hearth_proto::{BlockKey, Incarnation, Urgency, v1};
+
+use super::probe::{ProbeError, random_key, transports_of};
+use crate::error::DiscoveryError;
+use crate::nodes::{DataPeer, TransferSpec};
+use crate::rpc::ClientState;
+
+/// Nodes with which a transport must fail before the probe does. A single failure may be that of the node.
+const FAILED_NODES_MAX: usize = 2;
+/// Rounds of loads on each path. The fastest one counts, because other traffic can only slow a round down.
+const RATE_ROUNDS: usize = 6;
+/// The first round loads one block. After a round that is shorter than this, the next one is longer by [`ROUND_GROWTH`].
+const ROUND_TIME_MIN: Duration = Duration::from_millis(5);
+const ROUND_GROWTH: usize = 8;
+const ROUND_BLOCKS_MAX: usize = 256;
+const LOADS_IN_FLIGHT_MAX: usize = 32;
+
+/// A block that is sent from a GPU to a node and back.
+#[derive(Debug, Clone)]
+pub struct GpuProbe {
+    /// The transport to use.
+    pub transport: TransportKind,
+    /// The GPU with both blocks.
+    pub gpu: Gpu,
+    /// The memory that is sent. The engine must have written it. A rate is meaningful from about 1 MiB on.
+    pub source: ScatterList,
+    /// Memory of the same length that receives the block.
+    pub target: ScatterList,
+    /// Time limit for each connection and each transfer.
+    pub timeout: Duration,
+}
+
+/// Whether a load over RDMA may use GPUDirect.
+#[derive(Clone, Copy)]
+enum DirectUse {
+    Allowed,
+    Avoided,
+}
+
+impl ClientState {
+    pub(crate) async fn probe_gpu(
+        &self,
+        probe: &GpuProbe,
+    ) -> Result<Option<Result<GpuPath, ProbeError>>, DiscoveryError> {
+        let nodes = self.nodes().await?.nodes;
+        let mut failures = Vec::new();
+        for peer in self.peers_to_probe(probe.transport) {
+            let Some(node) = nodes.iter().find(|node| node.node_id == peer.node.0) else { continue };
+            match self.probe_node(node, probe).await {
+                None => {}
+                Some(Ok(path)) => {
+                    // The connection that later calls use keeps the node's arena pinned.
+                    let deadline = Instant::now() + probe.timeout;
+                    let _logged = peer.connection(&self.config, TransferSpec::default(), deadline).await;
+                    return Ok(Some(Ok(path)));
+                }
+                Some(Err(error)) => failures.push(error),
+            }
+            if failures.len() == FAILED_NODES_MAX {
+                break;
+            }
+        }
+        Ok(failures.pop().map(Err))
+    }
+
+    /// Returns the nodes with which to test a transport, in the order of the attempts.
+    fn peers_to_probe(&self, transport: TransportKind) -> Vec<Arc<DataPeer>> {
+        // The workers of a cluster start together, so they choose different nodes.
+        let peers = self.topology.write_targets(uuid::Uuid::new_v4().as_u64_pair().1);
+        let remote: Vec<_> = peers.iter().filter(|peer| !self.is_local(peer)).cloned().collect();
+        // A NIC reaches the node on its own host even without a cable.
+        if transport == TransportKind::Shm || remote.is_empty() { peers } else { remote }
+    }
+
+    fn is_local(&self, peer: &DataPeer) -> bool {
+        let socket_dir = self.config.socket_dir.as_ref();
+        self.topology.local_node() == Some(peer.node)
+            || socket_dir.is_some_and(|dir| socket_path(dir, &peer.address).exists())
+    }
+
+    /// Tests a transport with one node; `None` if either end lacks the transport.
+    async fn probe_node(&self, node: &v1::Node, probe: &GpuProbe) -> Option<Result<GpuPath, ProbeError>> {
+        let may_be_direct = probe.transport == TransportKind::Rdma && probe.gpu.paths().allows_gpudirect();
+        // A NIC that cannot reach the GPU damages the block, ends the connection, or never completes its write.
+        let status = match self.probe_connections(node, probe, DirectUse::Allowed).await? {
+            Err(ProbeError::Load(
+                status @ (BlockStatus::Corrupt
+                | BlockStatus::IoError
+                | BlockStatus::Disconnected
+                | BlockStatus::DeadlineExceeded),
+            )) if may_be_direct => status,
+            result => return Some(result),
+        };
+        let through_host = self.probe_connections(node, probe, DirectUse::Avoided).await?;
+        if through_host.is_ok() {
+            probe.gpu.paths().disable_gpudirect(&format!(
+                "the self-test of GPUDirect failed ({status:?}); turn off ACS and set iommu=pt between the NIC and the GPU"
+            ));
+        }
+        Some(through_host)
+    }
+
+    /// Tests each connection that loads from a node would use. Returns the first failure, or else the path of the last one.
+    async fn probe_connections(
+        &self,
+        node: &v1::Node,
+        probe: &GpuProbe,
+        direct_use: DirectUse,
+    ) -> Option<Result<GpuPath, ProbeError>> {
+        let offered = transports_of(node).filter(|(transport, _)| *transport == probe.transport);
+        let connect = |(transport, address)| self.connect_to(node, transport, address, probe.timeout);
+        let mut connections = Vec::new();
+        let mut result = None;
+        for connected in join_all(offered.map(connect)).await.into_iter().flatten() {
+            match connected {
+                Ok(connection) => connections.push(connection),
+                // This host need not reach every device of the node.
+                Err(error) => result = Some(Err(error)),
+            }
+        }
+        // Loads use only the devices that are nearest to the GPU.
+        let proximity = |connection: &Connection| connection.locality().proximity(probe.gpu.locality());
+        let nearest = connections.iter().map(proximity).max();
+        for connection in connections.iter().filter(|connection| Some(proximity(connection)) == nearest) {
+            result = Some(ProbeBlock { connection, probe, key: random_key() }.round_trip(direct_use).await);
+            if matches!(result, Some(Err(_))) {
+                break;
+            }
+        }
+        result
+    }
+}
+
+/// The block of a probe on one connection.
+struct ProbeBlock<'a> {
+    connection: &'a Connection,
+    probe: &'a GpuProbe,
+    key: BlockKey,
+}
+
+impl ProbeBlock<'_> {
+    /// Stores the source, loads it into the target, measures the rates, and removes the block. Returns the path that later
+    /// loads take.
+    async fn round_trip(&self, direct_use: DirectUse) -> Result<GpuPath, ProbeError> {
+        let result = async {
+            self.store().await?;
+            let path = self.load(direct_use).await?;
+            match self.measure(path).await {
+                Ok(rates) => self.probe.gpu.paths().record_rates(&rates),
+                // A busy node may refuse the loads. The path works nevertheless.
+                Err(error) => tracing::debug!(%error, "gpu: the rate of {} is unknown", path.as_str()),
+            }
+            // The caller compares the target, so the last load takes the path that the rates have selected.
+            self.load(direct_use).await
+        };
+        let result = result.await;
+        // A block that is not removed here is evicted in time.
+        let _ = self.connection.remove(vec![self.key], self.deadline()).await;
+        result
+    }
+
+    async fn store(&self) -> Result<(), ProbeError> {
+        let GpuProbe { gpu, source, .. } = self.probe;
+        let staged = self.connection.memory().staging_buf(source.len()).ok_or(GpuError::Busy)?;
+        let snapshot = gpu.snapshot(vec![(source.clone(), staged)])?.pop().ok_or(GpuError::Busy)?;
+        let (payload, crc32) = snapshot.into_payload().await?;
+        let item = PutItem { crc32: Some(crc32), ..PutItem::new(self.key, payload) };
+        let stored = self.connection.put(vec![item], self.deadline()).next().await;
+        stored.expect("every block completes").result.map_err(ProbeError::Block)?;
+        Ok(())
+    }
+
+    /// Loads the block into the target, and returns the path on which it has arrived.
+    async fn load(&self, direct_use: DirectUse) -> Result<GpuPath, ProbeError> {
+        let pages = self.pages()?;
+        let buffer = match direct_use {
+            DirectUse::Allowed => BlockBuf::of_engine(&pages),
+            DirectUse::Avoided => BlockBuf::of_engine(&pages).without_gpudirect(),
+        };
+        let mut items = vec![GetItem { key: self.key, buffer }];
+        let deadline = self.deadline();
+        if tokio::time::timeout_at(deadline.into(), self.connection.reserve(&mut items)).await.is_err() {
+            return Err(ProbeError::Load(BlockStatus::Overloaded));
+        }
+        let got = self.connection.get(items, Incarnation(0), Urgency::Normal, deadline).next().await;
+        let got = got.expect("every block completes");
+        got.result.map_err(ProbeError::Load)?;
+        Ok(got.buffer.gpu_path().expect("the block has reached the GPU"))
+    }
+
+    /// Returns the rate of a path in bytes per second, and for GPUDirect also that of host memory.
+    async fn measure(&self, path: GpuPath) -> Result<Vec<(GpuPath, f64)>, ProbeError> {
+        let mut rates = vec![(path, 0.0)];
+        if path == GpuPath::GpuDirect {
+            rates.push((GpuPath::RdmaHost, 0.0));
+        }
+        let mut block_counts = vec![1; rates.len()];
+        for _ in 0..RATE_ROUNDS {
+            // The paths take turns, so that other traffic affects both.
+            for ((path, best_rate), block_count) in rates.iter_mut().zip(&mut block_counts) {
+                let started = Instant::now();
+                let bytes = self.load_many(*path, *block_count).await?;
+                let elapsed = started.elapsed();
+                *best_rate = f64::max(*best_rate, bytes as f64 / elapsed.as_secs_f64());
+                if elapsed < ROUND_TIME_MIN {
+                    *block_count = ROUND_BLOCKS_MAX.min(*block_count * ROUND_GROWTH);
+                }
+            }
+        }
+        Ok(rates)
+    }
+
+    /// Loads the block `count` times, and returns the bytes that have arrived on `path`.
+    async fn load_many(&self, path: GpuPath, count: usize) -> Result<usize, ProbeError> {
+        let direct_use = if path == GpuPath::GpuDirect { DirectUse::Allowed } else { DirectUse::Avoided };
+        let block_bytes = self.probe.target.len();
+        // A get has two portions of this size in flight.
+        let portion_bytes = BlockBuf::of_engine(&self.pages()?).rdma_request_bytes_max();
+        let in_flight = (2 * portion_bytes / block_bytes).clamp(1, LOADS_IN_FLIGHT_MAX);
+        let loads = stream::iter(0..count).map(|_| self.load(direct_use));
+        let paths: Vec<GpuPath> = loads.buffer_unordered(in_flight).try_collect().await?;
+        Ok(block_bytes * paths.iter().filter(|taken| **taken == path).count())
+    }
+
+    fn pages(&self) -> Result<EngineBuf, GpuError> {
+        EngineBuf::on_gpu(&self.probe.gpu, self.probe.target.clone())
+    }
+
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.probe.timeout
+    }
+}
