@@ -12,14 +12,21 @@ NON_BLOCKING = 1
 
 
 class Driver:
-    """A CUDA driver, with the context of its first GPU in this thread."""
+    """A CUDA driver, with the context of one GPU in this thread."""
 
-    def __init__(self, library: str) -> None:
+    def __init__(self, library: str, ordinal: int = 0) -> None:
         self._library = ctypes.CDLL(library)
         context = c_void_p()
         self.cuInit(c_uint(0))
-        self.cuDevicePrimaryCtxRetain(byref(context), c_int(0))
+        self.cuDevicePrimaryCtxRetain(byref(context), c_int(ordinal))
         self.cuCtxPushCurrent_v2(context)
+
+    def count_gpus(self) -> int:
+        """Returns the number of GPUs that this process can use."""
+        count = 0
+        while self._library.cuDeviceGet(byref(c_int()), c_int(count)) == 0:
+            count += 1
+        return count
 
     def __getattr__(self, name: str) -> Callable[..., None]:
         return partial(self._call, name)
@@ -45,6 +52,10 @@ class Memory:
         """Starts to write other bytes."""
         self._content = content
         self.driver.cuMemcpyHtoDAsync_v2(c_uint64(self.address), content, c_size_t(self.length), self._stream)
+
+    def wait(self) -> None:
+        """Waits until the bytes are written."""
+        self.driver.cuStreamSynchronize(self._stream)
 
     def free(self) -> None:
         """Releases the memory and its stream."""
