@@ -1,7 +1,7 @@
 //! A worker of an engine on a fake host: this program, started again with a test that serves commands.
 //!
 //! Each line of its input is the seed of a chain. The worker loads that chain into its GPU, verifies the bytes, and prints
-//! a [`LoadReport`].
+//! a [`LoadReport`]. The line `probe` runs the self-test of RDMA instead.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,13 +9,14 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use hearth_client::{
-    BlockBuf, Client, ClientConfig, DeviceMemory, EngineBuf, GetOptions, GetResult, Gpu, GpuPath, PageRun,
-    PagedCache, ProcessCounters,
+    BlockBuf, Client, ClientConfig, DeviceMemory, EngineBuf, GetOptions, GetResult, Gpu, GpuPath, GpuProbe,
+    PageRun, PagedCache, ProcessCounters, ScatterList, TransportKind,
 };
 use hearth_fake_cuda::FakeCuda;
 use hearth_fake_host::FakeHost;
 use hearth_tests::blocks::{blocks, chain};
 use hearth_tests::{TIMEOUT, TestCluster};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
@@ -27,6 +28,7 @@ pub(crate) const BLOCKS: usize = 4;
 const SEED_VARIABLE: &str = "HEARTH_TEST_SEED_NODE";
 const GPU_VARIABLE: &str = "HEARTH_TEST_GPU";
 const REPORT_PREFIX: &str = "report: ";
+const PROBE_COMMAND: &str = "probe";
 
 /// The outcome of one load.
 #[derive(Debug, Serialize, Deserialize)]
@@ -77,14 +79,28 @@ impl Worker {
 
     /// Loads the chain with this seed, all of whose blocks must be hits.
     pub(crate) async fn load(&mut self, seed: u64) -> LoadReport {
+        let report = self.try_load(seed).await;
+        assert_eq!(report.hits, BLOCKS, "{}", self.log());
+        report
+    }
+
+    /// Loads the chain with this seed, which may have misses.
+    pub(crate) async fn try_load(&mut self, seed: u64) -> LoadReport {
+        self.call(&seed.to_string()).await
+    }
+
+    /// Runs the self-test of RDMA. Returns the name of the path, or the error.
+    pub(crate) async fn probe(&mut self) -> Result<String, String> {
+        self.call(PROBE_COMMAND).await
+    }
+
+    async fn call<R: DeserializeOwned>(&mut self, command: &str) -> R {
         let input = self.process.stdin.as_mut().expect("the input is piped");
         // The end of a worker is reported below, with its log.
-        let _has_ended = input.write_all(format!("{seed}\n").as_bytes()).await;
+        let _has_ended = input.write_all(format!("{command}\n").as_bytes()).await;
         while let Some(line) = self.output.next_line().await.expect("the output is text") {
             if let Some((_, report)) = line.split_once(REPORT_PREFIX) {
-                let report: LoadReport = serde_json::from_str(report).expect("the line is a report");
-                assert_eq!(report.hits, BLOCKS, "{}", self.log());
-                return report;
+                return serde_json::from_str(report).expect("the line is a report");
             }
         }
         panic!("the worker has ended:\n{}", self.log());
@@ -124,10 +140,27 @@ async fn serves_loads() {
     let client = Client::connect(config).await.expect("the node answers");
     let pages = gpu.allocate(BLOCKS * BLOCK_BYTES).expect("the GPU has free memory");
     for line in std::io::stdin().lines() {
-        let seed = line.expect("the input is text").parse().expect("a seed is a number");
-        let report = load(&client, &gpu, &pages, seed).await;
-        println!("{REPORT_PREFIX}{}", serde_json::to_string(&report).expect("a report is valid JSON"));
+        let line = line.expect("the input is text");
+        let report = if line == PROBE_COMMAND {
+            serde_json::to_string(&probe(&client, &gpu, &pages).await)
+        } else {
+            serde_json::to_string(
+                &load(&client, &gpu, &pages, line.parse().expect("a seed is a number")).await,
+            )
+        };
+        println!("{REPORT_PREFIX}{}", report.expect("a report is valid JSON"));
     }
+}
+
+async fn probe(client: &Client, gpu: &Gpu, pages: &DeviceMemory) -> Result<&'static str, String> {
+    let [source, target] = [0, BLOCK_BYTES].map(|start| {
+        let memory = pages.slice(start..start + BLOCK_BYTES).expect("there are two blocks");
+        ScatterList::new(vec![memory]).expect("it is one piece")
+    });
+    let probe =
+        GpuProbe { transport: TransportKind::Rdma, gpu: gpu.clone(), source, target, timeout: TIMEOUT };
+    let result = client.probe_gpu(&probe).await.expect("a node answers").expect("a node has RDMA");
+    result.map(GpuPath::as_str).map_err(|error| error.to_string())
 }
 
 async fn load(client: &Client, gpu: &Gpu, pages: &DeviceMemory, seed: u64) -> LoadReport {

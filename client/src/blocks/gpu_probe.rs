@@ -20,7 +20,12 @@ use crate::rpc::ClientState;
 /// Nodes with which a transport must fail before the probe does. A single failure may be that of the node.
 const FAILED_NODES_MAX: usize = 2;
 /// Rounds of loads on each path. The fastest one counts, because other traffic can only slow a round down.
-const RATE_ROUNDS: usize = 6;
+const RATE_ROUNDS_MIN: usize = 6;
+/// Rounds in which GPUDirect must stay behind host memory, so that other traffic does not disable it.
+const RATE_ROUNDS_MAX: usize = 30;
+/// GPUDirect is disabled if host memory is faster by this factor. Below it, GPUDirect is kept because it spares the bandwidth
+/// of the host's memory.
+const HOST_SPEEDUP_MAX: f64 = 1.5;
 /// The first round loads one block. After a round that is shorter than this, the next one is longer by [`ROUND_GROWTH`].
 const ROUND_TIME_MIN: Duration = Duration::from_millis(5);
 const ROUND_GROWTH: usize = 8;
@@ -61,7 +66,7 @@ impl ClientState {
             match self.probe_node(node, probe).await {
                 None => {}
                 Some(Ok(path)) => {
-                    // The connection that later calls use keeps the node's arena pinned.
+                    // This opens the connections that later calls use.
                     let deadline = Instant::now() + probe.timeout;
                     let _logged = peer.connection(&self.config, TransferSpec::default(), deadline).await;
                     return Ok(Some(Ok(path)));
@@ -157,10 +162,9 @@ impl ProbeBlock<'_> {
         let result = async {
             self.store().await?;
             let path = self.load(direct_use).await?;
-            match self.measure(path).await {
-                Ok(rates) => self.probe.gpu.paths().record_rates(&rates),
-                // A busy node may refuse the loads. The path works nevertheless.
-                Err(error) => tracing::debug!(%error, "gpu: the rate of {} is unknown", path.as_str()),
+            // A busy node may refuse the loads. The path works nevertheless.
+            if let Err(error) = self.measure(path).await {
+                tracing::debug!(%error, "gpu: the rate of {} is unknown", path.as_str());
             }
             // The caller compares the target, so the last load takes the path that the rates have selected.
             self.load(direct_use).await
@@ -200,38 +204,54 @@ impl ProbeBlock<'_> {
         Ok(got.buffer.gpu_path().expect("the block has reached the GPU"))
     }
 
-    /// Returns the rate of a path in bytes per second, and for GPUDirect also that of host memory.
-    async fn measure(&self, path: GpuPath) -> Result<Vec<(GpuPath, f64)>, ProbeError> {
-        let mut rates = vec![(path, 0.0)];
-        if path == GpuPath::GpuDirect {
-            rates.push((GpuPath::RdmaHost, 0.0));
-        }
-        let mut block_counts = vec![1; rates.len()];
-        for _ in 0..RATE_ROUNDS {
+    /// Records the rate of a path. It compares GPUDirect with host memory, and disables GPUDirect if that is much faster.
+    async fn measure(&self, path: GpuPath) -> Result<(), ProbeError> {
+        let mut rate: f64 = 0.0;
+        let mut host_rate: f64 = 0.0;
+        let mut block_count = 1;
+        for round in 1..=RATE_ROUNDS_MAX {
+            let started = Instant::now();
+            rate = rate.max(self.measure_round(path, block_count).await?);
+            let elapsed = started.elapsed();
             // The paths take turns, so that other traffic affects both.
-            for ((path, best_rate), block_count) in rates.iter_mut().zip(&mut block_counts) {
-                let started = Instant::now();
-                let bytes = self.load_many(*path, *block_count).await?;
-                let elapsed = started.elapsed();
-                *best_rate = f64::max(*best_rate, bytes as f64 / elapsed.as_secs_f64());
-                if elapsed < ROUND_TIME_MIN {
-                    *block_count = ROUND_BLOCKS_MAX.min(*block_count * ROUND_GROWTH);
-                }
+            if path == GpuPath::GpuDirect {
+                host_rate = host_rate.max(self.measure_round(GpuPath::RdmaHost, block_count).await?);
+            }
+            if round >= RATE_ROUNDS_MIN && host_rate <= HOST_SPEEDUP_MAX * rate {
+                break;
+            }
+            if elapsed < ROUND_TIME_MIN {
+                block_count = ROUND_BLOCKS_MAX.min(block_count * ROUND_GROWTH);
             }
         }
-        Ok(rates)
+        let paths = self.probe.gpu.paths();
+        paths.record_rate(path, rate);
+        if path == GpuPath::GpuDirect {
+            paths.record_rate(GpuPath::RdmaHost, host_rate);
+        }
+        if host_rate > HOST_SPEEDUP_MAX * rate {
+            paths.disable_gpudirect(&format!(
+                "GPUDirect is slower, with {:.2} GB/s against {:.2} GB/s; use a NIC on the GPU's PCI switch \
+                 (`nvidia-smi topo -m`), and turn off ACS",
+                rate / 1e9,
+                host_rate / 1e9
+            ));
+        }
+        Ok(())
     }
 
-    /// Loads the block `count` times, and returns the bytes that have arrived on `path`.
-    async fn load_many(&self, path: GpuPath, count: usize) -> Result<usize, ProbeError> {
+    /// Loads the block `count` times, and returns the bytes per second that have arrived on `path`.
+    async fn measure_round(&self, path: GpuPath, count: usize) -> Result<f64, ProbeError> {
         let direct_use = if path == GpuPath::GpuDirect { DirectUse::Allowed } else { DirectUse::Avoided };
         let block_bytes = self.probe.target.len();
         // A get has two portions of this size in flight.
         let portion_bytes = BlockBuf::of_engine(&self.pages()?).rdma_request_bytes_max();
         let in_flight = (2 * portion_bytes / block_bytes).clamp(1, LOADS_IN_FLIGHT_MAX);
+        let started = Instant::now();
         let loads = stream::iter(0..count).map(|_| self.load(direct_use));
         let paths: Vec<GpuPath> = loads.buffer_unordered(in_flight).try_collect().await?;
-        Ok(block_bytes * paths.iter().filter(|taken| **taken == path).count())
+        let bytes = block_bytes * paths.iter().filter(|taken| **taken == path).count();
+        Ok(bytes as f64 / started.elapsed().as_secs_f64())
     }
 
     fn pages(&self) -> Result<EngineBuf, GpuError> {

@@ -21,6 +21,7 @@ use crate::sysfs;
 const HOST_VARIABLE: &str = "HEARTH_FAKE_HOST";
 const EVENTS_FILE: &str = "events.jsonl";
 const DESCRIPTION_FILE: &str = "host.json";
+const WRITE_FAULT_FILE: &str = "write-fault.json";
 
 /// A network of fake hosts. Dropping it deletes their files.
 pub struct FakeFabric {
@@ -66,6 +67,17 @@ pub enum NicActivity {
     Sent { bytes: u64 },
     /// The NIC has written to memory of its host, for a peer's RDMA write or an own RDMA read.
     Received { bytes: u64, is_gpu: bool },
+}
+
+/// What happens to the RDMA writes that arrive at a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WriteFault {
+    /// Each write to the memory of a GPU has a flipped bit.
+    CorruptsGpuMemory,
+    /// Each write has a flipped bit.
+    CorruptsAllMemory,
+    /// Each write to the memory of a GPU fails, which ends its connection.
+    RefusesGpuMemory,
 }
 
 impl FakeFabric {
@@ -132,6 +144,17 @@ impl FakeHost {
     /// Whether the cable of a NIC is connected.
     pub fn is_link_up(&self, nic: &Nic) -> bool {
         sysfs::is_link_up(&self.sysfs(), nic)
+    }
+
+    /// Starts or ends a fault of all NICs, also while processes use them.
+    pub fn set_write_fault(&self, fault: Option<WriteFault>) {
+        let text = serde_json::to_vec(&fault).expect("a fault is valid JSON");
+        fs::write(self.folder.join(WRITE_FAULT_FILE), text).expect("the temporary folder is writable");
+    }
+
+    /// Returns the current fault of the NICs.
+    pub fn write_fault(&self) -> Option<WriteFault> {
+        serde_json::from_slice(&fs::read(self.folder.join(WRITE_FAULT_FILE)).ok()?).ok()?
     }
 
     /// Returns the folder that stands for `/sys`.

@@ -22,5 +22,5 @@ mod kinds;
 mod sysfs;
 
 pub use description::{HostDescription, Link, Nic, PciDevice, Refusal};
-pub use fabric::{FakeFabric, FakeHost, NicActivity, NicEvent};
+pub use fabric::{FakeFabric, FakeHost, NicActivity, NicEvent, WriteFault};
 pub use kinds::HostKind;

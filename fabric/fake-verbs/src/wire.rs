@@ -13,7 +13,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use hearth_fake_host::{FakeHost, Nic, NicActivity};
+use hearth_fake_host::{FakeHost, Nic, NicActivity, WriteFault};
 use rdma_mummy_sys::{ibv_wc_status as status, rdma_cm_event_type as event};
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ use crate::cm::add_id;
 use crate::state::{
     Completion, Handle, Id, Library, Operation, PacketClass, Phase, Requester, SendRequest, Span,
 };
-use crate::{HOST, nic_at};
+use crate::{HOST, gpu, nic_at};
 
 /// How long a NIC repeats a packet before it reports that the peer does not answer: seven times a quarter of a second.
 const RETRY_TIME: Duration = Duration::from_millis(1_900);
@@ -234,7 +234,7 @@ impl ConnectionEnd {
                 Packet::Send { immediate, bytes } => {
                     self.acknowledge(self.receive_message(immediate, &bytes))
                 }
-                Packet::Write { target, bytes } => self.acknowledge(self.serve_write(target, &bytes)),
+                Packet::Write { target, bytes } => self.acknowledge(self.serve_write(target, bytes)),
                 Packet::Read { source } => self.acknowledge(self.serve_read(source)),
                 Packet::Acknowledge { status, bytes } => self.complete_request(status, &bytes),
             }
@@ -303,8 +303,15 @@ impl ConnectionEnd {
         }
     }
 
-    fn serve_write(&self, target: Span, bytes: &[u8]) -> Result<Vec<u8>, status::Type> {
-        let written = Library::lock().write(self.id, target, Requester::Peer, bytes);
+    fn serve_write(&self, target: Span, mut bytes: Vec<u8>) -> Result<Vec<u8>, status::Type> {
+        let is_for_gpu = || gpu::owner_of(target.address).is_some();
+        match HOST.write_fault() {
+            Some(WriteFault::CorruptsAllMemory) => bytes[0] ^= 1,
+            Some(WriteFault::CorruptsGpuMemory) if is_for_gpu() => bytes[0] ^= 1,
+            Some(WriteFault::RefusesGpuMemory) if is_for_gpu() => return Err(status::IBV_WC_REM_ACCESS_ERR),
+            _ => {}
+        }
+        let written = Library::lock().write(self.id, target, Requester::Peer, &bytes);
         let is_gpu = written.ok_or(status::IBV_WC_REM_ACCESS_ERR)?;
         let bytes = bytes.len() as u64;
         if let Some(rate_mb_per_s) = self.cable.own_nic.gpu_rate_mb_per_s.filter(|_| is_gpu) {

@@ -15,9 +15,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(256);
 /// Consecutive connections that must end without a block in the ring before GPUDirect is paused. A single one may be the
 /// failure of a node.
 const FAILED_CONNECTIONS_MAX: u32 = 2;
-/// GPUDirect is given up if host memory is faster by this factor. A smaller difference may be noise, and GPUDirect spares
-/// the bandwidth of the host's memory.
-const HOST_SPEEDUP_MAX: f64 = 1.5;
 const FAILURE_TEXT: &str = "blocks that the RDMA device writes to the GPU do not arrive intact; GPUDirect is tried again \
                             later; if this lasts, turn off ACS and set iommu=pt between the NIC and the GPU";
 
@@ -71,21 +68,9 @@ impl GpuPaths {
         self.bytes_per_second.lock()[path as usize]
     }
 
-    /// Records the rates of the paths of one connection, in bytes per second. It disables GPUDirect if host memory is much
-    /// faster.
-    pub fn record_rates(&self, rates: &[(GpuPath, f64)]) {
-        for (path, rate) in rates {
-            self.bytes_per_second.lock()[*path as usize] = Some(*rate);
-        }
-        let rate_of = |wanted| rates.iter().find(|(path, _)| *path == wanted).map(|(_, rate)| rate / 1e9);
-        if let (Some(direct), Some(host)) = (rate_of(GpuPath::GpuDirect), rate_of(GpuPath::RdmaHost))
-            && host > HOST_SPEEDUP_MAX * direct
-        {
-            self.disable_gpudirect(&format!(
-                "GPUDirect is slower, with {direct:.2} GB/s against {host:.2} GB/s; use a NIC on the GPU's PCI switch \
-                 (`nvidia-smi topo -m`), and turn off ACS"
-            ));
-        }
+    /// Records the rate that a probe has measured.
+    pub fn record_rate(&self, path: GpuPath, bytes_per_second: f64) {
+        self.bytes_per_second.lock()[path as usize] = Some(bytes_per_second);
     }
 
     /// Returns why GPUDirect is not used, and how to fix that; `None` if nothing is known against it. A failure is reported
@@ -217,14 +202,5 @@ mod tests {
         assert!(!health.is_paused(now));
         health.record_failed_connection(now);
         assert!(health.is_paused(now));
-    }
-
-    #[test]
-    fn gpudirect_is_disabled_only_if_host_memory_is_much_faster() {
-        for (direct, host, is_allowed) in [(47e9, 15e9, true), (40e9, 47e9, true), (15e9, 47e9, false)] {
-            let paths = GpuPaths::default();
-            paths.record_rates(&[(GpuPath::GpuDirect, direct), (GpuPath::RdmaHost, host)]);
-            assert_eq!(paths.allows_gpudirect(), is_allowed, "{direct} against {host}");
-        }
     }
 }
