@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use hearth_fabric::{
     BlockBuf, Connection, EngineBuf, GetItem, Gpu, GpuError, GpuPath, PutItem, ScatterList, Transport,
@@ -12,7 +11,7 @@ use hearth_fabric::{
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::{BlockKey, Incarnation, Urgency, v1};
 
-use super::probe::{ProbeError, random_key, transports_of};
+use super::probe::{ProbeError, random_key};
 use crate::error::DiscoveryError;
 use crate::nodes::{DataPeer, TransferSpec};
 use crate::rpc::ClientState;
@@ -124,11 +123,9 @@ impl ClientState {
         probe: &GpuProbe,
         direct_use: DirectUse,
     ) -> Option<Result<GpuPath, ProbeError>> {
-        let offered = transports_of(node).filter(|(transport, _)| *transport == probe.transport);
-        let connect = |(transport, address)| self.connect_to(node, transport, address, probe.timeout);
         let mut connections = Vec::new();
         let mut result = None;
-        for connected in join_all(offered.map(connect)).await.into_iter().flatten() {
+        for connected in self.connect_as_for_loads(node, probe.transport, probe.timeout).await {
             match connected {
                 Ok(connection) => connections.push(connection),
                 // This host need not reach every device of the node.

@@ -12,7 +12,7 @@ use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::{BlockKey, Incarnation, NodeId, Priority, Retention, Urgency, v1};
 
 use crate::error::DiscoveryError;
-use crate::nodes::{connection_options, parse_addresses};
+use crate::nodes::{connection_options, parse_addresses, rdma_routes};
 use crate::rpc::ClientState;
 
 /// Number of requests that a probe sends to measure the round-trip time. The result is their median latency.
@@ -112,7 +112,7 @@ impl ClientState {
     }
 
     /// As [`Self::connect`], and checks that the connection leads to `node`.
-    pub(super) async fn connect_to(
+    async fn connect_to(
         &self,
         node: &v1::Node,
         transport: TransportKind,
@@ -124,6 +124,38 @@ impl ClientState {
             Ok(connection) => Err(ProbeError::OtherNode(connection.peer().node_id)),
             Err(error) => Err(error.into()),
         })
+    }
+
+    /// Opens the connections that loads from a node would use on a transport, and returns the result of each attempt. For RDMA
+    /// these are the best routes that work, so that the memory is registered with no other device.
+    pub(super) async fn connect_as_for_loads(
+        &self,
+        node: &v1::Node,
+        transport: TransportKind,
+        timeout: Duration,
+    ) -> Vec<Result<Connection, ProbeError>> {
+        if transport != TransportKind::Rdma {
+            return Vec::from_iter(self.connect_to(node, transport, &node.data_address, timeout).await);
+        }
+        let routes = rdma_routes(&self.config, &node.rdma_address);
+        let mut attempts = Vec::new();
+        // On a dead fabric each attempt may take its whole time, while an engine waits for its start.
+        let last_start = Instant::now() + 2 * timeout;
+        for route in routes.ordered {
+            let options = connection_options(&self.config);
+            attempts.push(
+                match Connection::rdma(&route.to, route.from, options, Instant::now() + timeout).await {
+                    Ok(connection) if connection.peer().node_id.0 == node.node_id => Ok(connection),
+                    Ok(connection) => Err(ProbeError::OtherNode(connection.peer().node_id)),
+                    Err(ConnectError::NoRdma(why)) if why.is_absence() => break,
+                    Err(error) => Err(error.into()),
+                },
+            );
+            if attempts.iter().flatten().count() == routes.wanted || Instant::now() >= last_start {
+                break;
+            }
+        }
+        attempts
     }
 
     /// Returns `None` if this client or the node does not support the transport.
@@ -145,8 +177,8 @@ impl ClientState {
                 Some(Connection::shm(&socket, options, deadline).await)
             }
             TransportKind::Rdma => {
-                match Connection::rdma(address, config.rdma.source_address(address)?, options, deadline).await
-                {
+                let source = rdma_routes(config, address).ordered.first()?.from;
+                match Connection::rdma(address, source, options, deadline).await {
                     Err(ConnectError::NoRdma(why)) if why.is_absence() => None,
                     connected => Some(connected),
                 }
@@ -159,7 +191,7 @@ impl ClientState {
 }
 
 /// Lists the transports to a node with their addresses. RDMA has one for each device of the node.
-pub(super) fn transports_of(node: &v1::Node) -> impl Iterator<Item = (TransportKind, &str)> {
+fn transports_of(node: &v1::Node) -> impl Iterator<Item = (TransportKind, &str)> {
     let devices = parse_addresses(&node.rdma_address).map(|address| (TransportKind::Rdma, address));
     let data = node.data_address.as_str();
     [(TransportKind::Shm, data)].into_iter().chain(devices).chain([(TransportKind::Tcp, data)])

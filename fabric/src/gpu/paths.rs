@@ -1,7 +1,7 @@
 //! The paths on which blocks reach a GPU, and which of them are in use.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -55,6 +55,10 @@ pub struct GpuPaths {
     bytes_per_second: Mutex<[Option<f64>; GpuPath::ALL.len()]>,
     disabled_reason: OnceLock<String>,
     direct_health: Mutex<DirectHealth>,
+    /// Why the first RDMA device that could not register the ring has failed.
+    ring_refusal: OnceLock<String>,
+    /// At least one RDMA device has registered the ring.
+    is_ring_registered: AtomicBool,
 }
 
 impl GpuPaths {
@@ -76,7 +80,7 @@ impl GpuPaths {
     /// Returns why GPUDirect is not used, and how to fix that; `None` if nothing is known against it. A failure is reported
     /// until a block arrives intact again.
     pub fn gpudirect_problem(&self) -> Option<&str> {
-        if let Some(reason) = self.disabled_reason.get() {
+        if let Some(reason) = self.disabled_reason.get().map(String::as_str).or(self.ring_problem()) {
             return Some(reason);
         }
         self.direct_health.lock().is_failing.then_some(FAILURE_TEXT)
@@ -85,6 +89,25 @@ impl GpuPaths {
     /// Whether RDMA devices may write into the ring now.
     pub fn allows_gpudirect(&self) -> bool {
         self.disabled_reason.get().is_none() && !self.direct_health.lock().is_paused(Instant::now())
+    }
+
+    /// Returns the refusal of an RDMA device to register the ring, unless another device has registered it.
+    fn ring_problem(&self) -> Option<&str> {
+        self.ring_refusal
+            .get()
+            .filter(|_| !self.is_ring_registered.load(Ordering::Relaxed))
+            .map(String::as_str)
+    }
+
+    /// Records that an RDMA device has registered the ring.
+    pub(crate) fn record_ring_registration(&self) {
+        self.is_ring_registered.store(true, Ordering::Relaxed);
+    }
+
+    /// Records and logs why an RDMA device cannot register the ring.
+    pub(crate) fn record_ring_refusal(&self, reason: String) {
+        tracing::warn!("gpu: RDMA through this device passes through host memory: {reason}");
+        self.ring_refusal.get_or_init(|| reason);
     }
 
     /// Makes all later RDMA transfers pass through staging memory. The first reason is kept and logged.

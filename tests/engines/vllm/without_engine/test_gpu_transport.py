@@ -130,7 +130,7 @@ def test_the_report_follows_the_path_that_loads_take(monkeypatch: pytest.MonkeyP
     healthy = (["shm", "gpudirect", "tcp"], None)
     ours = ScriptedGpu(monkeypatch, self_test.SelfTestResult(healthy[0]))
     with closing(ours.transport):
-        assert ours.load(tcp=100) == healthy, "the first load from a node does not wait for RDMA"
+        assert ours.load(tcp=100) == healthy, "one load may use TCP while RDMA connects"
         assert ours.load(gpudirect=90, tcp=10) == ours.load(gpudirect=90, tcp=10) == healthy
         assert ours.load(shm=1_000, gpudirect=60, tcp=40) == ours.load(shm=1_000) == healthy
         paths, problem = ours.load(shm=1_000, tcp=100)

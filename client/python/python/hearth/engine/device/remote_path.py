@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 REMOTE_PATHS = ("gpudirect", "rdma_host", "tcp")
 """The fastest is first."""
 PERIOD_SECONDS = 10
-"""Two periods with loads must agree on a new path, because the first load from a node uses TCP while RDMA connects."""
+"""Two periods with loads must agree on a new path, because a single load may use TCP while RDMA connects."""
 SHARE_MIN = 0.25
 """A slower path counts from this share of the bytes on, with which TCP takes most of the time."""
 
