@@ -4,6 +4,7 @@
 mod faults;
 mod local_node;
 mod nics;
+mod paths;
 mod scenario;
 mod settings;
 mod worker;
