@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+import torch
 from conftest import Engine
 from nodes import Node, until
 from test_engine import BLOCK_TOKENS, SEGMENT_TOKENS, answer_without_store, count_tokens, prompt, stalled, stored_tokens
@@ -61,6 +62,22 @@ def test_a_restarted_engine_loads_its_prompt(
             node.resume()
     assert answer["tokens"] == expected
     restarted.end()
+
+
+@pytest.mark.skipif(not torch.cpu._is_amx_tile_supported(), reason="vLLM continues prompts of this model only on a CPU with AMX")
+def test_latent_attention_answers_after_a_load_as_after_a_hit_in_the_own_cache(engine: Callable[..., Engine]):
+    """The kernel that continues a prompt rounds differently from the one that computes all of it."""
+    ours = engine(model="deepseek-v3", dtype="bfloat16", block_size=None, enable_prefix_caching=True)
+    asked = prompt(11, PROMPT_TOKENS)
+    ours.wait()
+    ours.serve(asked[: stored_tokens(asked) + 1])
+    own = ours.serve(asked)
+    assert (own["cached"], count_tokens(own, "loaded")) == (stored_tokens(asked), 0)
+    until(lambda: count_tokens(ours.serve([3, 4, 5]), "saved") > 0)
+    ours.clear_cache()
+    loaded = ours.serve(asked)
+    assert (loaded["cached"], loaded["tokens"]) == (own["cached"], own["tokens"])
+    ours.end()
 
 
 def test_a_model_without_prefix_caching_is_refused(engine: Callable[..., Engine]):
