@@ -55,6 +55,8 @@ struct PeerRails {
     turn: usize,
     /// When to look for devices without a connection again.
     connect_at: Option<Instant>,
+    /// A task is trying the routes.
+    is_connecting: bool,
 }
 
 impl BlockPeers {
@@ -132,10 +134,9 @@ impl BlockPeer {
         let mut rails = self.rails.lock();
         let now = Instant::now();
         rails.connections.retain(|(_, connection)| !connection.is_closed());
-        if rails.connect_at.is_none_or(|at| at <= now) {
-            let deadline = now + Duration::from_millis(RDMA_CONNECT_MS_MAX);
-            rails.connect_at = Some(deadline + RAIL_PAUSE);
-            tokio::spawn(Arc::clone(self).connect_rails(own_rails.clone(), cluster.clone(), deadline));
+        if !rails.is_connecting && rails.connect_at.is_none_or(|at| at <= now) {
+            rails.is_connecting = true;
+            tokio::spawn(Arc::clone(self).connect_rails(own_rails.clone(), cluster.clone()));
         }
         rails.turn += 1;
         let position = rails.turn.checked_rem(rails.connections.len())?;
@@ -143,7 +144,7 @@ impl BlockPeer {
     }
 
     /// Connects the best routes that work, and closes the connections on all others.
-    async fn connect_rails(self: Arc<Self>, own_rails: OwnRails, cluster: Cluster, deadline: Instant) {
+    async fn connect_rails(self: Arc<Self>, own_rails: OwnRails, cluster: Cluster) {
         let node = cluster.node(self.node).unwrap_or_default();
         let options = ConnectionOptions {
             cluster: Some(cluster.cluster_id()),
@@ -155,21 +156,24 @@ impl BlockPeer {
         let routes = own_rails.devices.routes(&node.rdma_address, &[], self.spread);
         let mut working = Vec::new();
         for route in routes.ordered {
-            if working.len() < routes.wanted && self.connect_rail(&route, &options, deadline).await {
+            if working.len() < routes.wanted && self.connect_rail(&route, &options).await {
                 working.push(route);
             }
         }
         let mut rails = self.rails.lock();
         rails.connections.retain(|(route, _)| working.contains(route));
         rails.connect_at = Some(Instant::now() + RAIL_PAUSE);
+        rails.is_connecting = false;
     }
 
     /// Connects a route unless it has a connection, and returns whether it has one afterwards.
-    async fn connect_rail(&self, route: &RdmaRoute, options: &ConnectionOptions, deadline: Instant) -> bool {
+    async fn connect_rail(&self, route: &RdmaRoute, options: &ConnectionOptions) -> bool {
         let is_open = self.rails.lock().connections.iter().any(|(open, _)| open == route);
         if is_open {
             return true;
         }
+        // Each route has its own deadline, because one without an answer takes all of it.
+        let deadline = Instant::now() + Duration::from_millis(RDMA_CONNECT_MS_MAX);
         match Connection::rdma(&route.to, route.from, options.clone(), deadline).await {
             Ok(connection) if connection.peer().node_id == self.node => {
                 self.rails.lock().connections.push((route.clone(), connection));

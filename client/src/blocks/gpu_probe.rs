@@ -108,11 +108,19 @@ impl ClientState {
             result => return Some(result),
         };
         let through_host = self.probe_connections(node, probe, DirectUse::Avoided).await?;
-        if through_host.is_ok() {
-            probe.gpu.paths().disable_gpudirect(&format!(
-                "the self-test of GPUDirect failed ({status:?}); turn off ACS and set iommu=pt between the NIC and the GPU"
-            ));
+        if through_host.is_err() {
+            return Some(through_host);
         }
+        // A link or the node may have failed for a moment, which must not cost GPUDirect until the engine restarts.
+        if matches!(status, BlockStatus::Disconnected | BlockStatus::DeadlineExceeded) {
+            let repeated = self.probe_connections(node, probe, DirectUse::Allowed).await?;
+            if matches!(repeated, Ok(GpuPath::GpuDirect)) {
+                return Some(repeated);
+            }
+        }
+        probe.gpu.paths().disable_gpudirect(&format!(
+            "the self-test of GPUDirect failed ({status:?}); turn off ACS and set iommu=pt between the NIC and the GPU"
+        ));
         Some(through_host)
     }
 

@@ -242,7 +242,8 @@ fn nic_with_address(ip: IpAddr) -> LocalNic {
         return LocalNic { addresses: vec![address], locality: Locality::default(), rate_gbit_per_s: None };
     };
     let mut nic = LocalNic { rate_gbit_per_s: None, ..nic_of(&port) };
-    nic.addresses.retain(|address| address.ip == ip);
+    // On InfiniBand, nodes advertise their GIDs.
+    nic.addresses.retain(|address| address.ip == ip || address.is_gid);
     nic
 }
 

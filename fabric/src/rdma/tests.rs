@@ -46,6 +46,7 @@ fn exposed_memory(client: &RdmaChannel) -> ExposedMemory {
     ExposedMemory::new(
         client,
         MEMORY.device_at(client_address()).expect("the client has connected through it"),
+        false,
     )
 }
 

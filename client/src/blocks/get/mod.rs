@@ -258,7 +258,13 @@ impl ClientState {
         let ask = |block: &mut PendingBlock| {
             // The reason if the node sends no status for the block.
             block.reason = MissReason::Deadline;
-            GetItem { key: keys[block.index], buffer: block.take_buffer() }
+            let key = keys[block.index];
+            let mut buffer = block.take_buffer();
+            // A block that is damaged in the node would pause GPUDirect again with every load.
+            if peer.is_damaged_block(key) {
+                buffer = buffer.without_gpudirect();
+            }
+            GetItem { key, buffer }
         };
         let mut items: Vec<_> = pending.iter_mut().map(ask).collect();
         // The wait is for the blocks of other gets, so it does not count against this node.
@@ -351,7 +357,7 @@ impl ClientState {
             outcome = if connection.is_closed() { CallOutcome::Disconnected } else { outcome };
             if has_rdma_corrupted {
                 tracing::warn!(
-                    "a block of {} has a wrong checksum after RDMA, so TCP is used for a while; if this repeats, check \
+                    "a block of {} has a wrong checksum after RDMA, so RDMA is paused; if this repeats, check \
                      the error counters of both NICs",
                     peer.health.describe()
                 );

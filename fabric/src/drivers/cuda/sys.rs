@@ -25,7 +25,7 @@ const VERSION_MIN: c_int = 11_080;
 
 static FUNCTIONS: OnceLock<DriverFunctions> = OnceLock::new();
 
-/// Loads the driver's library, unless that was done before. The other functions of this module panic until it succeeds.
+/// Loads the driver's library and checks its version. The other functions of this module panic until it succeeds.
 ///
 /// *Errors*: `NoDriver`, `StubDriver`, `OldDriver` and `IncompleteDriver`.
 pub(super) fn load() -> Result<(), GpuError> {
@@ -40,8 +40,10 @@ pub(super) fn load() -> Result<(), GpuError> {
     if version < VERSION_MIN {
         return Err(GpuError::OldDriver { version });
     }
-    let functions = DriverFunctions::find_all(library)?;
-    FUNCTIONS.get_or_init(|| functions);
+    if FUNCTIONS.get().is_none() {
+        let functions = DriverFunctions::find_all(library)?;
+        FUNCTIONS.get_or_init(|| functions);
+    }
     Ok(())
 }
 

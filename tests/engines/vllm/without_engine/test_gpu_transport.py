@@ -21,7 +21,7 @@ from vllm.config import KVTransferConfig
 from vllm.v1.worker.worker_base import WorkerWrapperBase
 
 import hearth
-from hearth.engine.device import remote_path, self_test, transport
+from hearth.engine.device import path_in_use, self_test, transport
 from hearth.engine.device.pages import CachePages
 from hearth.engine.device.transport import DeviceTransport
 from hearth.vllm import Settings, install_plugin
@@ -107,7 +107,7 @@ class ScriptedGpu:
 
     def __init__(self, patch: pytest.MonkeyPatch, tested: self_test.SelfTestResult) -> None:
         self.now = 0.0
-        loaded_bytes = {"shm": 1, "gpudirect": 0, "rdma_host": 0, "tcp": 0}
+        loaded_bytes = {"loopback": 0, "shm": 1, "gpudirect": 0, "rdma_host": 0, "tcp": 0}
         self.gpu = Mock(loaded_bytes=loaded_bytes, gpudirect_problem=None, path_rates={})
         patch.setattr(transport, "time", SimpleNamespace(monotonic=lambda: self.now))
         patch.setattr(transport, "Gpu", Mock(return_value=self.gpu))
@@ -120,7 +120,7 @@ class ScriptedGpu:
 
     def load(self, **sizes: int) -> tuple[list[str], str | None]:
         """Loads bytes during one period. Returns the paths and the problem that `hearth doctor` reads afterwards."""
-        self.now += remote_path.PERIOD_SECONDS
+        self.now += path_in_use.PERIOD_SECONDS
         self.gpu.loaded_bytes = {path: size + sizes.get(path, 0) for path, size in self.gpu.loaded_bytes.items()}
         self.transport.take_loaded_bytes(0)
         (report,) = reports()
@@ -147,6 +147,17 @@ def test_the_report_follows_the_path_that_loads_take(monkeypatch: pytest.MonkeyP
         assert ours.load(gpudirect=100) == (["shm", "rdma_host", "tcp"], "RDMA passes through host memory: turn off ACS")
         ours.gpu.gpudirect_problem = None
         assert ours.load(rdma_host=100) == healthy
+
+
+@pytest.mark.usefixtures("cluster")
+def test_the_report_follows_the_path_from_the_local_node(monkeypatch: pytest.MonkeyPatch):
+    ours = ScriptedGpu(monkeypatch, self_test.SelfTestResult(["shm"]))
+    with closing(ours.transport):
+        ours.load(loopback=100)
+        assert ours.load(loopback=100) == (["loopback"], None)
+        ours.load(shm=100)
+        paths, problem = ours.load(shm=100)
+        assert paths == ["shm"] and "CPUs now copy" in problem
 
 
 @pytest.mark.usefixtures("cluster")

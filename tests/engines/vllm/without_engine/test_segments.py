@@ -262,7 +262,7 @@ def engine(cluster: list[Node], monkeypatch: pytest.MonkeyPatch) -> Iterator[Cal
 
 @pytest.fixture
 def own_node(tmp_path: Path) -> Iterator[Node]:
-    """A cluster of one node. In the shared cluster, a worker also pins the arenas of the other nodes on this host."""
+    """A cluster of one node. In the shared cluster, blocks may also come from the other nodes."""
     node = Node(Path(os.environ["HEARTHD"]), tmp_path / "node", None, "1GiB", "1GiB")
     yield node
     node.kill()

@@ -17,7 +17,7 @@ from ..._hearth import socket_dir
 from ..settings import EngineSettings
 from . import self_test
 from .pages import CachePages
-from .remote_path import REMOTE_PATHS, RemotePath
+from .path_in_use import LOCAL_PATHS, REMOTE_PATHS, PathInUse
 
 log = logging.getLogger("hearth")
 
@@ -34,7 +34,8 @@ class DeviceTransport:
         self._device, self._settings = device, settings
         self._result = self_test.SelfTestResult()
         self._counted_bytes: dict[str, int] = {}
-        self._remote: RemotePath | None = None
+        self._local: PathInUse | None = None
+        self._remote: PathInUse | None = None
         self._reported: tuple[list[str], list[str]] | None = None
         self._status: tuple[Path, TextIO] | None = None
         self._first_client: Client | None = None
@@ -69,7 +70,8 @@ class DeviceTransport:
                 cache.use_gpu(None)
             return self._use_portable_path(str(error))
         self._counted_bytes = self.gpu.loaded_bytes
-        self._remote = RemotePath(self._result.paths, self._counted_bytes, time.monotonic())
+        self._local = PathInUse(LOCAL_PATHS, self._result.paths, self._counted_bytes, time.monotonic())
+        self._remote = PathInUse(REMOTE_PATHS, self._result.paths, self._counted_bytes, time.monotonic())
         self.report_changes()
 
     def take_loaded_bytes(self, total_bytes: int) -> dict[str, int]:
@@ -82,20 +84,21 @@ class DeviceTransport:
 
     def report_changes(self) -> None:
         """Reports the paths again if loads take other paths than at the last report."""
-        if self.gpu is None or self._remote is None:
+        if self.gpu is None or self._local is None or self._remote is None:
             return
         loaded_bytes = self.gpu.loaded_bytes
+        self._local.update(loaded_bytes, time.monotonic())
         self._remote.update(loaded_bytes, time.monotonic())
         gpudirect_problem = self.gpu.gpudirect_problem
         if gpudirect_problem != self._result.gpudirect_problem:
             self._result.gpudirect_problem = gpudirect_problem
             self._remote.follow_gpudirect(is_working=gpudirect_problem is None)
-        paths = [path for path, size in loaded_bytes.items() if size and path not in REMOTE_PATHS]
-        if self._remote.current:
-            paths.append(self._remote.current)
+        paths = [path for path in (self._local.current, self._remote.current) if path]
         if "tcp" in self._result.paths and "tcp" not in paths:
             paths.append("tcp")
         problems = [*self._result.problems, *self._remote_problems(self._remote)]
+        if self._local.current != self._local.fastest:
+            problems.append("CPUs now copy the blocks of the node on this host; check the link of the GPU's NIC (`rdma link`)")
         if not paths and not problems:
             problems = ["No node has answered, so only the checksums verify its paths; start Hearth before the engine"]
         if (paths, problems) != self._reported:
@@ -124,7 +127,7 @@ class DeviceTransport:
         self.gpu = self._first_client = None
         self._report(["the portable path"], [reason])
 
-    def _remote_problems(self, remote: RemotePath) -> list[str]:
+    def _remote_problems(self, remote: PathInUse) -> list[str]:
         """Returns why loads from other hosts take a slower path than they could."""
         result = self._result
         if result.rdma_problem and remote.fastest in (None, "tcp"):

@@ -1,22 +1,25 @@
-"""The path that a worker's loads from other hosts really take, as the counters of its GPU show it. Pure: time is passed in."""
+"""The path that a worker's loads really take, as the counters of its GPU show it. Pure: time is passed in."""
 
 from collections.abc import Mapping, Sequence
 
+LOCAL_PATHS = ("loopback", "shm")
+"""The paths from a node on this host, the fastest first."""
 REMOTE_PATHS = ("gpudirect", "rdma_host", "tcp")
-"""The fastest is first."""
+"""The paths from other hosts, the fastest first."""
 PERIOD_SECONDS = 10
 """Two periods with loads must agree on a new path, because a single load may use TCP while RDMA connects."""
 SHARE_MIN = 0.25
 """A slower path counts from this share of the bytes on, with which TCP takes most of the time."""
 
 
-class RemotePath:
-    """The slowest path that carries a considerable share of the loads from other hosts."""
+class PathInUse:
+    """The slowest path that carries a considerable share of the loads, among the local or the remote ones."""
 
-    def __init__(self, tested_paths: Sequence[str], loaded_bytes: Mapping[str, int], now: float) -> None:
-        """Starts with the fastest path that the self-test has confirmed. `loaded_bytes` are the totals by path."""
-        self.current = next((path for path in REMOTE_PATHS if path in tested_paths), None)
-        """`None` until a block has arrived from another host."""
+    def __init__(self, paths: Sequence[str], tested_paths: Sequence[str], loaded_bytes: Mapping[str, int], now: float) -> None:
+        """Starts with the fastest of `paths` that the self-test has confirmed. `loaded_bytes` are the totals by path."""
+        self._paths = paths
+        self.current = next((path for path in paths if path in tested_paths), None)
+        """`None` until a block has arrived on one of the paths."""
         self.fastest = self.current
         """The fastest path that was ever current."""
         self._period_start = now
@@ -24,12 +27,12 @@ class RemotePath:
         self._path_of_last_period = self.current
 
     def update(self, loaded_bytes: Mapping[str, int], now: float) -> None:
-        """Ends the period if it is long enough and has loads from other hosts."""
-        sizes = {path: loaded_bytes[path] - self._bytes_at_start[path] for path in REMOTE_PATHS}
+        """Ends the period if it is long enough and has loads on the paths."""
+        sizes = {path: loaded_bytes[path] - self._bytes_at_start[path] for path in self._paths}
         total_bytes = sum(sizes.values())
         if now < self._period_start + PERIOD_SECONDS or not total_bytes:
             return
-        path = next(path for path in reversed(REMOTE_PATHS) if sizes[path] >= SHARE_MIN * total_bytes)
+        path = next(path for path in reversed(self._paths) if sizes[path] >= SHARE_MIN * total_bytes)
         if path == self._path_of_last_period:
             self._select(path)
         self._path_of_last_period = path
@@ -45,4 +48,4 @@ class RemotePath:
 
     def _select(self, path: str) -> None:
         self.current = self._path_of_last_period = path
-        self.fastest = min(path, self.fastest or path, key=REMOTE_PATHS.index)
+        self.fastest = min(path, self.fastest or path, key=self._paths.index)
