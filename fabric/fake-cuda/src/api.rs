@@ -62,7 +62,7 @@ pub unsafe extern "C" fn hearth_fake_cuda_control(name: *const c_char, argument:
         "TakeBlockedNanoseconds" => return std::mem::take(&mut driver.blocked.total).as_nanos() as u64,
         "TakeLongestNanoseconds" => return std::mem::take(&mut driver.blocked.longest).as_nanos() as u64,
         "LeaveFreeBytes" => {
-            driver.device_bytes = driver.device_bytes - driver.free_bytes(0) + argument as usize
+            driver.device_bytes = driver.device_bytes - driver.free_bytes(0) + argument as usize;
         }
         "Pause" => driver.is_paused = true,
         "Resume" => driver.resume(),
