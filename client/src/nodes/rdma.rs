@@ -252,6 +252,12 @@ mod tests {
     }
 
     #[test]
+    fn the_addresses_that_a_node_reports_are_limited() {
+        let many: Vec<String> = (0..100).map(|host| format!("10.8.0.{host}:7403")).collect();
+        assert_eq!(parse_addresses(&many.join(",")).count(), RAILS_MAX);
+    }
+
+    #[test]
     fn repeated_failures_lengthen_the_pause() {
         let mut now = Instant::now();
         let mut rails = rails("a", now);
