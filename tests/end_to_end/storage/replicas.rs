@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hearth_client::{Chain, Client, PutOptions, PutResult};
 use hearth_proto::{AckLevel, Priority, Tier, v1};
-use hearth_tests::blocks::{blocks, chain, get_all, get_until_found};
+use hearth_tests::blocks::{blocks, chain, get_all, get_until_found, put_all};
 use hearth_tests::{NodeOptions, TIMEOUT, TestCluster};
 
 use super::small_nodes::{replica_nodes, wait_drained};
@@ -63,6 +63,26 @@ async fn read_counters(cluster: &mut TestCluster, name: &str) -> Vec<u64> {
 /// Returns the sum of a counter over all running nodes.
 async fn sum_metric(cluster: &mut TestCluster, name: &str) -> u64 {
     read_counters(cluster, name).await.iter().sum()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_block_that_is_put_right_after_a_change_of_the_policy_follows_it() {
+    // No search for missing replicas runs during the test.
+    let cluster = start(2, 600_000).await;
+    let client = cluster.client(1).await.expect("node 1 answers");
+    for seed in 0..5 {
+        client.put_policy(v1::ClusterPolicy::default()).await.expect("the policy is committed");
+        // Nodes check the policy ten times per second, and must see this one too.
+        tokio::time::sleep(Duration::from_millis(230)).await;
+        client.put_policy(two_replicas()).await.expect("the policy is committed");
+        wait_until("node 1 reports the policy", async || {
+            let answer = client.policy().await.expect("node 1 answers");
+            answer.policy.is_some_and(|policy| policy.replicas == 2)
+        })
+        .await;
+        put_all(&client, &chain(seed, 1), BLOCK, AckLevel::Durable).await.expect("stored");
+        wait_replicas(&client, &[chain(seed, 1)], 2, None).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

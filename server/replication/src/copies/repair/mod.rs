@@ -78,6 +78,12 @@ impl<H: Host> Repairs<H> {
 
     /// Queues the blocks that clients have stored on the last tier.
     pub(crate) fn replicate_new_blocks(&self, added: &[&BlockDelta]) {
+        // A client may put blocks right after it has changed the policy. They must not wait for a search.
+        let policy = self.node.host.policy();
+        if policy != self.node.plan().policy {
+            self.node.set_plan(ReplicationPlan::new(&self.node.host, policy));
+            self.restart_repairs();
+        }
         let last_tier = if self.node.store.has_nvme() { Tier::Nvme } else { Tier::Host };
         for delta in added.iter().filter(|delta| delta.tier == last_tier) {
             if !self.node.plan().needs_other_replicas(delta.id.namespace) {
