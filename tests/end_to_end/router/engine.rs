@@ -19,6 +19,7 @@ const END: [u8; 8] = [0xff; 8];
 pub(crate) struct Proxy {
     stall: watch::Sender<bool>,
     connections: Arc<AtomicUsize>,
+    open_connections: Arc<AtomicUsize>,
 }
 
 impl Proxy {
@@ -29,6 +30,11 @@ impl Proxy {
     /// Returns the number of accepted connections.
     pub(crate) fn connections(&self) -> usize {
         self.connections.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of connections that have not ended. The router's checks of a silent engine end at once.
+    pub(crate) fn open_connections(&self) -> usize {
+        self.open_connections.load(Ordering::Relaxed)
     }
 }
 
@@ -76,11 +82,19 @@ impl Engine {
         let own = std::mem::replace(&mut self.endpoint, address);
         let (stall, is_stalled) = watch::channel(false);
         let connections = Arc::<AtomicUsize>::default();
-        let proxy = Proxy { stall, connections: Arc::clone(&connections) };
+        let open_connections = Arc::<AtomicUsize>::default();
+        let proxy = Proxy {
+            stall,
+            connections: Arc::clone(&connections),
+            open_connections: Arc::clone(&open_connections),
+        };
         tokio::spawn(async move {
             while let Ok((mut outside, _)) = listener.accept().await {
                 connections.fetch_add(1, Ordering::Relaxed);
-                let (own, mut is_stalled) = (own.clone(), is_stalled.clone());
+                open_connections.fetch_add(1, Ordering::Relaxed);
+                let own = own.clone();
+                let mut is_stalled = is_stalled.clone();
+                let open_connections = Arc::clone(&open_connections);
                 tokio::spawn(async move {
                     let address = own.trim_start_matches("tcp://");
                     let mut inside = TcpStream::connect(address).await.expect("the engine listens");
@@ -91,6 +105,7 @@ impl Engine {
                         () = stalled => std::future::pending().await,
                         _ = copy_bidirectional(&mut outside, &mut inside) => {}
                     }
+                    open_connections.fetch_sub(1, Ordering::Relaxed);
                 });
             }
         });

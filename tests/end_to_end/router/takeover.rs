@@ -76,7 +76,7 @@ async fn calls_through_any_node_see_the_same_reservations() {
     register(cluster.nodes[3].http_port, &engine, "e").await;
     engine.stored(&[1, 2], None, &tokens(0..2), "GPU").await;
     wait_blocks(&cluster, 4, 2).await;
-    assert_eq!(proxy.connections(), 1, "only the router subscribes");
+    wait_until("only the router subscribes", async || proxy.open_connections() == 1).await;
 
     let placed = router(&cluster, 3).await.place_prompt(place(9)).await.expect("a worker is chosen");
     for node in nodes {
