@@ -1,5 +1,5 @@
 //! Prefetch hints to the processor.
-#![allow(unsafe_code)] // The intrinsic has no safe form.
+#![allow(unsafe_code)] // The instruction has no safe form.
 
 /// Starts loading the cache line in which a value begins, and returns without waiting.
 #[inline]
@@ -16,6 +16,16 @@ pub fn prefetch_address(address: usize) {
     unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::without_provenance(address)) };
 }
 
-/// Does nothing: Rust has no stable prefetch intrinsic for this architecture.
-#[cfg(not(all(target_arch = "x86_64", not(miri))))]
+/// Starts loading the cache line of an address, and returns without waiting. The address need not be valid.
+#[cfg(all(target_arch = "aarch64", not(miri)))]
+#[inline]
+pub fn prefetch_address(address: usize) {
+    // SAFETY: the instruction only affects caches, and never faults for any address.
+    unsafe {
+        std::arch::asm!("prfm pldl1keep, [{}]", in(reg) address, options(nostack, readonly, preserves_flags))
+    };
+}
+
+/// Does nothing on this architecture.
+#[cfg(any(miri, not(any(target_arch = "x86_64", target_arch = "aarch64"))))]
 pub fn prefetch_address(_address: usize) {}

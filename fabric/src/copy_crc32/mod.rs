@@ -77,6 +77,7 @@ mod tests {
             whole.update(from);
             let whole = whole.finalize();
             prop_assert_eq!(checksum(crc32fast::hash(before), from), whole);
+            #[cfg_attr(not(target_arch = "x86_64"), expect(unused_mut))]
             let mut implementations: Vec<CopyFn> = vec![copy, copy_by_pieces];
             #[cfg(target_arch = "x86_64")]
             if folding::narrow::is_supported() {

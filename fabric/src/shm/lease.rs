@@ -50,6 +50,8 @@ impl LeasedBytes {
 
     /// Whether the lease has not ended, so that the bytes were valid until now (INV-FENCE).
     pub(crate) fn is_current(&self) -> bool {
+        // Without the fence, an arm64 processor may read the bytes after it has checked the lease.
+        std::sync::atomic::fence(std::sync::atomic::Ordering::Acquire);
         self.returns.is_open() && Instant::now() < self.expires_at
     }
 }

@@ -7,6 +7,7 @@ use std::fs::{read_to_string, write};
 use std::path::{Path, PathBuf};
 
 use hearth_proto::limits::SECTOR_BYTES;
+use hearth_store::NumaNode;
 
 use crate::config::{ARENA_BYTES_MIN, Config};
 
@@ -27,6 +28,23 @@ pub(crate) fn prefer_for_oom_kill() {
         );
     }
 }
+
+/// Warns if the arena could take the memory of GPUs. On hosts with Grace processors, the driver adds that memory to the
+/// system as NUMA nodes without processors, and the kernel uses them before it drops cached files.
+fn warn_of_gpu_memory() {
+    let numa_nodes = NumaNode::detect_without_processors();
+    if cfg!(target_arch = "aarch64") && !numa_nodes.is_empty() {
+        tracing::warn!(
+            ?numa_nodes,
+            "the node may take memory from NUMA nodes without processors, which are GPUs on GH200, GB200 and GB300; \
+             exclude them with AllowedMemoryNodes= of systemd, or use the driver's mode CDMM"
+        );
+    }
+}
+
+/// The number of reserved huge pages of the size that the arena uses. The default size is 512 MiB on many arm64 hosts.
+const HUGE_PAGES_FILE: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages";
+const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 /// Memory that a node needs besides the arena and the router's index: buffers of transfers, both RocksDB instances,
 /// threads and code.
@@ -93,6 +111,7 @@ impl MemoryPlan {
     /// host may lack the memory for both.
     pub(crate) async fn check(&self) -> Result<(), MemoryShortage> {
         const WAIT_SECONDS_MAX: u32 = 120;
+        warn_of_gpu_memory();
         let mut system = SystemMemory::read(std::process::id());
         let needed = self.needed_bytes(&system)?;
         for waited_s in 0..WAIT_SECONDS_MAX {
@@ -143,7 +162,7 @@ pub struct SystemMemory {
     pub limit_bytes: u64,
     /// Memory of the machine that is available now.
     pub free_bytes: u64,
-    /// Memory in reserved huge pages.
+    /// Memory in reserved huge pages of 2 MiB.
     pub reserved_bytes: u64,
     /// Shared memory of all processes, which includes arenas.
     pub shared_bytes: u64,
@@ -153,13 +172,13 @@ impl SystemMemory {
     /// Reads the figures for the process with this id. Without `/proc`, there is no limit.
     pub fn read(pid: u32) -> Self {
         let groups = read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        let limit = |file| read_to_string(file).ok()?.trim().parse().ok();
-        let limit = cgroup_limit_files(&groups).into_iter().filter_map(limit).min();
-        Self::parse(&read_to_string("/proc/meminfo").unwrap_or_default(), limit)
+        let limit = cgroup_limit_files(&groups).into_iter().filter_map(read_number).min();
+        let huge_pages = read_number(HUGE_PAGES_FILE).unwrap_or(0);
+        Self::parse(&read_to_string("/proc/meminfo").unwrap_or_default(), limit, huge_pages)
     }
 
     /// Combines the figures of the kernel with the limit of a container. An unknown figure imposes no limit.
-    fn parse(meminfo: &str, limit: Option<u64>) -> Self {
+    fn parse(meminfo: &str, limit: Option<u64>, huge_pages: u64) -> Self {
         let number = |name: &str| -> Option<u64> {
             let line = meminfo.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
             line.trim().trim_end_matches(" kB").parse().ok()
@@ -168,10 +187,14 @@ impl SystemMemory {
         Self {
             limit_bytes: kib("MemTotal").min(limit.unwrap_or(u64::MAX)),
             free_bytes: kib("MemAvailable"),
-            reserved_bytes: number("Hugetlb").map_or(0, |kib| kib << 10),
+            reserved_bytes: huge_pages * HUGE_PAGE_BYTES,
             shared_bytes: number("Shmem").map_or(0, |kib| kib << 10),
         }
     }
+}
+
+fn read_number(file: impl AsRef<Path>) -> Option<u64> {
+    read_to_string(file).ok()?.trim().parse().ok()
 }
 
 /// Returns the files with the memory limits of the groups in `/proc/PID/cgroup` and of their parents, for both versions of
@@ -207,8 +230,9 @@ mod tests {
         assert_eq!(files, expected.map(|file| Path::new("/sys/fs/cgroup").join(file)));
     }
 
+    /// Of the 3 GiB in huge pages, the arena can use those in pages of 2 MiB.
     const MEMINFO: &str =
-        "MemTotal:       25165824 kB\nMemAvailable:    8388608 kB\nHugetlb:        1048576 kB\n";
+        "MemTotal:       25165824 kB\nMemAvailable:    8388608 kB\nHugetlb:        3145728 kB\n";
 
     #[test]
     fn system_and_container_limits_bound_the_memory() {
@@ -218,11 +242,11 @@ mod tests {
             free_bytes: free << 30,
             reserved_bytes: 1 << 30,
         };
-        assert_eq!(SystemMemory::parse(MEMINFO, None), gib(24, 8));
-        assert_eq!(SystemMemory::parse(MEMINFO, Some(1 << 30)), gib(1, 8));
+        assert_eq!(SystemMemory::parse(MEMINFO, None, 512), gib(24, 8));
+        assert_eq!(SystemMemory::parse(MEMINFO, Some(1 << 30), 512), gib(1, 8));
         let unknown =
             SystemMemory { limit_bytes: u64::MAX, free_bytes: u64::MAX, reserved_bytes: 0, shared_bytes: 0 };
-        assert_eq!(SystemMemory::parse("", None), unknown);
+        assert_eq!(SystemMemory::parse("", None, 0), unknown);
     }
 
     #[test]

@@ -8,10 +8,13 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr::{self, NonNull};
 
 use rustix::fs::{SealFlags, fcntl_add_seals};
+use rustix::param::page_size;
 
 const NAME: &CStr = c"hearth-arena";
 pub(super) const HUGE_PAGE_BYTES: usize = 2 << 20;
-const PAGE_BYTES: usize = 4_096;
+/// With pages of this size, a transparent huge page has 512 MiB, which a running host rarely has in one piece. A transfer
+/// also has few segments without one.
+const LARGE_PAGE_BYTES: usize = 64 << 10;
 
 /// A shared, writable mapping of a memfd, unmapped on drop.
 pub(super) struct Mapping {
@@ -89,7 +92,7 @@ impl Mapping {
 
     /// Maps the memory at an address where a huge page begins; elsewhere it would consist of single pages.
     fn map_aligned(memfd: &OwnedFd, mapped_bytes: usize) -> io::Result<NonNull<u8>> {
-        let reserved_bytes = mapped_bytes.next_multiple_of(PAGE_BYTES) + HUGE_PAGE_BYTES;
+        let reserved_bytes = mapped_bytes.next_multiple_of(page_size()) + HUGE_PAGE_BYTES;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
         // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing that exists.
         let reserved = unsafe { libc::mmap(ptr::null_mut(), reserved_bytes, libc::PROT_NONE, flags, -1, 0) };
@@ -106,7 +109,7 @@ impl Mapping {
         let error = io::Error::last_os_error();
         // If the mapping failed, another thread may have mapped a part of the range by now, so it is not
         // unmapped.
-        let kept = mapped_bytes.next_multiple_of(PAGE_BYTES);
+        let kept = mapped_bytes.next_multiple_of(page_size());
         let rests = [(reserved, before), (base.wrapping_byte_add(kept), reserved_bytes - before - kept)];
         for (rest, len) in rests.into_iter().filter(|(_, len)| *len > 0) {
             // SAFETY: that part was reserved above, and nothing is mapped there.
@@ -131,10 +134,11 @@ impl Mapping {
             offsets.try_for_each(|at| self.advise(at, len.min(range.end - at), libc::MADV_POPULATE_WRITE))
         };
         // Only huge pages of which a part is present can be collapsed. They are allocated on the NUMA node of that part.
-        populate(PAGE_BYTES)?;
-        let collapsed = match self.is_hugetlb {
-            true => Ok(()),
-            false => self.advise(range.start, range.len(), libc::MADV_COLLAPSE),
+        populate(page_size())?;
+        let collapsed = if self.is_hugetlb || page_size() >= LARGE_PAGE_BYTES {
+            Ok(())
+        } else {
+            self.advise(range.start, range.len(), libc::MADV_COLLAPSE)
         };
         populate(HUGE_PAGE_BYTES).and(collapsed)
     }

@@ -30,6 +30,18 @@ impl NumaNode {
         if has_memory_policy() { Vec::new() } else { Self::allowed(&status, cpu_list) }
     }
 
+    /// Returns the numbers of the nodes without processors whose memory this process may use.
+    pub fn detect_without_processors() -> Vec<u32> {
+        let status = read_to_string("/proc/self/status").unwrap_or_default();
+        let Ok(with_processors) = read_to_string("/sys/devices/system/node/has_cpu") else {
+            return Vec::new();
+        };
+        let with_processors = parse_list(&with_processors);
+        let mut numbers = list_in_status(&status, "Mems_allowed_list:");
+        numbers.retain(|number| !with_processors.contains(number));
+        numbers
+    }
+
     /// Restricts the calling thread, and the threads that it starts later, to the processors of this node.
     pub fn pin_thread(&self) {
         let mask = bit_mask(&self.cpus);
@@ -83,17 +95,16 @@ impl NumaNode {
         })
     }
 
-    /// *Source*: proc_pid_status(5).
     fn allowed(status: &str, cpu_list: impl Fn(u32) -> Option<String>) -> Vec<Self> {
-        let list =
-            |name| parse_list(status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default());
-        let allowed_cpus = list("Cpus_allowed_list:");
-        let node = |number| {
-            let mut cpus = parse_list(&cpu_list(number)?);
+        let allowed_cpus = list_in_status(status, "Cpus_allowed_list:");
+        let mut nodes = Vec::new();
+        for number in list_in_status(status, "Mems_allowed_list:") {
+            let mut cpus = parse_list(&cpu_list(number).unwrap_or_default());
             cpus.retain(|cpu| allowed_cpus.contains(cpu));
-            (!cpus.is_empty()).then_some(Self { number, cpus })
-        };
-        let nodes: Vec<_> = list("Mems_allowed_list:").into_iter().filter_map(node).collect();
+            if !cpus.is_empty() {
+                nodes.push(Self { number, cpus });
+            }
+        }
         if nodes.len() > 1 { nodes } else { Vec::new() }
     }
 }
@@ -105,6 +116,13 @@ fn has_memory_policy() -> bool {
         libc::syscall(libc::SYS_get_mempolicy, &raw mut mode, null::<u64>(), 0_usize, null::<u8>(), 0_usize)
     };
     mode != libc::MPOL_DEFAULT
+}
+
+/// Returns the list in the line of `/proc/PID/status` that begins with `name`.
+///
+/// *Source*: proc_pid_status(5).
+fn list_in_status(status: &str, name: &str) -> Vec<u32> {
+    parse_list(status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default())
 }
 
 /// Parses a list such as `0-3,8`.

@@ -8,6 +8,10 @@ use super::read_text;
 use crate::output::format_bytes;
 
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
+/// The counts of huge pages of that size. `vm.nr_hugepages` counts those of the default size, often 512 MiB on arm64.
+const HUGE_PAGE_FOLDER: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB";
+/// With pages of this size, the node uses no transparent huge pages, and needs none.
+const LARGE_PAGE_BYTES: usize = 64 << 10;
 /// The first version of Linux with `MADV_COLLAPSE`, which creates huge pages unless the mode is `deny`.
 const COLLAPSE_SINCE: (u32, u32) = (6, 1);
 
@@ -21,12 +25,13 @@ pub(super) struct MemoryFacts {
     /// Mode of transparent huge pages for shared memory; empty if the kernel has none.
     transparent_mode: String,
     kernel: (u32, u32),
+    page_bytes: usize,
 }
 
 impl MemoryFacts {
     pub(super) fn read(node_pid: Option<u32>) -> Self {
         let count = if node_pid.is_some() { "nr_hugepages" } else { "free_hugepages" };
-        let pages = read_text(format!("/sys/kernel/mm/hugepages/hugepages-2048kB/{count}"));
+        let pages = read_text(format!("{HUGE_PAGE_FOLDER}/{count}"));
         let modes = read_text("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
         let release = rustix::system::uname().release().to_string_lossy().into_owned();
         let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0));
@@ -36,6 +41,7 @@ impl MemoryFacts {
             huge_page_bytes: pages.parse().unwrap_or(0) * HUGE_PAGE_BYTES,
             transparent_mode: modes.split(['[', ']']).nth(1).unwrap_or_default().to_owned(),
             kernel: (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)),
+            page_bytes: rustix::param::page_size(),
         }
     }
 
@@ -64,7 +70,8 @@ impl MemoryFacts {
         if self.huge_page_bytes >= arena_bytes {
             return Finding::ok("huge-pages", "reserved huge pages cover --host-capacity");
         }
-        let reserve = format!("`sysctl vm.nr_hugepages={}`", arena_bytes.div_ceil(HUGE_PAGE_BYTES));
+        let reserve =
+            format!("`echo {} > {HUGE_PAGE_FOLDER}/nr_hugepages`", arena_bytes.div_ceil(HUGE_PAGE_BYTES));
         if self.huge_page_bytes > 0 {
             let reserved = format_bytes(self.huge_page_bytes);
             return Finding::warning(
@@ -74,6 +81,9 @@ impl MemoryFacts {
                 ),
                 format!("reserve enough with {reserve}, or release them if no other program needs them"),
             );
+        }
+        if self.page_bytes >= LARGE_PAGE_BYTES {
+            return Finding::ok("huge-pages", "the host's pages are large enough without huge pages");
         }
         let is_transparent = match &*self.transparent_mode {
             "" | "deny" => false,
@@ -110,6 +120,7 @@ mod tests {
             huge_page_bytes: huge_gib << 30,
             transparent_mode: mode.into(),
             kernel,
+            page_bytes: 4_096,
         };
         let (old, new) = ((5, 15), (6, 1));
         for (facts, level, text) in [
@@ -120,7 +131,12 @@ mod tests {
             (facts(8, 2, 0, "never", new), Level::Warning, "only 2.0 GiB is free"),
             (MemoryFacts { is_running: true, ..facts(8, 2, 0, "never", new) }, Level::Ok, "needs 4.6 GiB"),
             (facts(8, 8, 1, "never", new), Level::Warning, "uses none"),
-            (facts(8, 8, 0, "never", old), Level::Warning, "vm.nr_hugepages=2048"),
+            (
+                facts(8, 8, 0, "never", old),
+                Level::Warning,
+                "echo 2048 > /sys/kernel/mm/hugepages/hugepages-2048kB/",
+            ),
+            (MemoryFacts { page_bytes: 64 << 10, ..facts(8, 8, 0, "never", old) }, Level::Ok, "large enough"),
             (facts(8, 8, 0, "deny", new), Level::Warning, "no huge pages"),
         ] {
             assert_only(facts.findings(&test_config("--host-capacity 4GiB")), level, text);
