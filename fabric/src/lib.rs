@@ -77,7 +77,7 @@ pub use gpu::{
 pub use hearth_proto::frame::{BlockStatus, CopyHead, TierBits};
 pub use rdma::{
     DeviceNames, ParseDevicesError, RdmaClass, RdmaDevices, RdmaListener, RdmaRoute, RdmaRoutes, VerbsError,
-    measure_rdma_writes,
+    measure_rdma_writes, split_rdma_addresses,
 };
 pub use service::{BlockService, Caller, GetHit, GetRequest, PutRequest, RequestSummary};
 pub use shm::{Arena, SOCKET_DIR_VARIABLE, SocketFile, StagingBuf, default_socket_dir, socket_path};

@@ -118,6 +118,42 @@ async fn a_node_keeps_its_other_nics_if_one_refuses_the_arena() {
 }
 
 #[tokio::test]
+async fn a_pod_uses_a_distant_nic_if_it_may_open_no_other() {
+    let mut pod = HostKind::Pod.describe(2);
+    pod.visible_gpus = vec![0];
+    let scenario = Scenario::start_with(HostKind::RoceOneSubnet.describe(1), pod, &[]).await;
+    let mut worker = scenario.worker(0, &[]);
+    worker.load_until(SEED, GpuPath::RdmaHost).await;
+    assert_one_warning(&worker, &["cannot register memory of the GPU", "PCI switch"]);
+}
+
+#[tokio::test]
+async fn a_worker_without_the_connection_manager_uses_tcp_and_logs_why() {
+    let mut engine_host = HostKind::RoceRails.describe(2);
+    engine_host.nics[0].refusals.push(Refusal::ConnectionManager);
+    let scenario = Scenario::start_with(HostKind::RoceRails.describe(1), engine_host, &[]).await;
+    let mut worker = scenario.worker(0, &[]);
+    worker.probe().await.expect_err("the self-test reports the missing module");
+    worker.load_until(SEED, GpuPath::Tcp).await;
+    let has_warned = async || !worker.warnings().is_empty();
+    TestCluster::wait_until("the worker warns", TIMEOUT, has_warned).await.expect("the cause is logged");
+    assert_one_warning(&worker, &["blocks use TCP", "modprobe rdma_ucm"]);
+}
+
+#[tokio::test]
+async fn the_probe_of_the_fabric_names_the_dead_link_of_its_own_host() {
+    let scenario = Scenario::start(HostKind::RoceOneSubnet).await;
+    scenario.engine_host.set_link("mlx5_5", false);
+    let mut command = hearth_tests::hearth_command(&scenario.cluster.nodes[0].control_address());
+    command.envs(scenario.engine_host.environment()).args(["fabric", "probe", "--blocks=1", "-o", "json"]);
+    let output = command.output().expect("the program starts");
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
+    let probes = report["transports"].as_array().expect("there is a list of transports");
+    let failed = probes.iter().filter(|probe| probe.get("error").is_some());
+    assert_eq!(failed.map(|probe| &probe["device"]).collect::<Vec<_>>(), ["mlx5_5"], "{report:#}");
+}
+
+#[tokio::test]
 async fn hosts_with_efa_use_tcp_and_log_why() {
     let with_efa = |number| {
         let mut host = HostKind::RoceOneSubnet.describe(number);

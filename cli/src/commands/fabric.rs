@@ -32,7 +32,11 @@ pub(crate) async fn probe(
 }
 
 fn row(probe: &TransportProbe) -> Vec<String> {
-    let mut cells = vec![probe.node.to_string(), probe.address.clone(), probe.transport.as_str().into()];
+    let transport = match &probe.device {
+        Some(device) => format!("{} from {device}", probe.transport.as_str()),
+        None => probe.transport.as_str().to_owned(),
+    };
+    let mut cells = vec![probe.node.to_string(), probe.address.clone(), transport];
     match &probe.speed {
         Ok(TransportSpeed { round_trip, put_bytes_per_second, get_bytes_per_second }) => {
             cells.push(format!("{} us", round_trip.as_micros()));
@@ -48,6 +52,9 @@ fn row(probe: &TransportProbe) -> Vec<String> {
 fn probe_json(probe: &TransportProbe) -> serde_json::Value {
     let mut value =
         json!({ "node_id": probe.node.0, "address": probe.address, "transport": probe.transport.as_str() });
+    if let Some(device) = &probe.device {
+        value["device"] = json!(device);
+    }
     match &probe.speed {
         Ok(speed) => {
             value["round_trip_us"] = json!(speed.round_trip.as_micros() as u64);

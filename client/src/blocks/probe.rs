@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::join_all;
 use hearth_fabric::{
-    BlockBuf, ConnectError, Connection, GetItem, GpuError, PutItem, Transport, TransportKind, socket_path,
+    BlockBuf, ConnectError, Connection, GetItem, GpuError, PutItem, RdmaRoute, Transport, TransportKind,
+    VerbsError, socket_path, split_rdma_addresses,
 };
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::{BlockKey, Incarnation, NodeId, Priority, Retention, Urgency, v1};
 
 use crate::error::DiscoveryError;
-use crate::nodes::{connection_options, parse_addresses, rdma_routes};
+use crate::nodes::{connection_options, rdma_routes};
 use crate::rpc::ClientState;
 
 /// Number of requests that a probe sends to measure the round-trip time. The result is their median latency.
@@ -42,6 +43,8 @@ pub struct TransportProbe {
     pub node: NodeId,
     /// The address that was connected to.
     pub address: String,
+    /// The RDMA device of this host that was used, if it is known.
+    pub device: Option<String>,
     /// The transport whose speed the probe measured.
     pub transport: TransportKind,
     /// The measured speed.
@@ -91,8 +94,14 @@ impl ClientState {
                     Some(Err(error)) => Err(error),
                     None => continue,
                 };
-                let (node, address) = (NodeId(node.node_id), address.to_owned());
-                probes.push(TransportProbe { node, address, transport, speed });
+                let device = match transport {
+                    TransportKind::Rdma => {
+                        self.route_to(&node, address).and_then(|route| route.device_name())
+                    }
+                    TransportKind::Shm | TransportKind::Tcp => None,
+                };
+                let node = NodeId(node.node_id);
+                probes.push(TransportProbe { node, address: address.to_owned(), device, transport, speed });
             }
         }
         Ok(probes)
@@ -119,7 +128,7 @@ impl ClientState {
         address: &str,
         timeout: Duration,
     ) -> Option<Result<Connection, ProbeError>> {
-        Some(match self.connect(transport, address, timeout).await? {
+        Some(match self.connect(node, transport, address, timeout).await? {
             Ok(connection) if connection.peer().node_id.0 == node.node_id => Ok(connection),
             Ok(connection) => Err(ProbeError::OtherNode(connection.peer().node_id)),
             Err(error) => Err(error.into()),
@@ -147,7 +156,7 @@ impl ClientState {
                 match Connection::rdma(&route.to, route.from, options, Instant::now() + timeout).await {
                     Ok(connection) if connection.peer().node_id.0 == node.node_id => Ok(connection),
                     Ok(connection) => Err(ProbeError::OtherNode(connection.peer().node_id)),
-                    Err(ConnectError::NoRdma(why)) if why.is_absence() => break,
+                    Err(ConnectError::NoRdma(VerbsError::NoDevice)) => break,
                     Err(error) => Err(error.into()),
                 },
             );
@@ -158,9 +167,17 @@ impl ClientState {
         attempts
     }
 
+    /// Returns a route to one RDMA device of a node. Each device gets another NIC of this host, so that a probe of all
+    /// devices tests all rails.
+    fn route_to(&self, node: &v1::Node, address: &str) -> Option<RdmaRoute> {
+        let position = split_rdma_addresses(&node.rdma_address).position(|other| other == address)?;
+        self.config.rdma.routes(address, &[], position).ordered.into_iter().next()
+    }
+
     /// Returns `None` if this client or the node does not support the transport.
     async fn connect(
         &self,
+        node: &v1::Node,
         transport: TransportKind,
         address: &str,
         timeout: Duration,
@@ -177,9 +194,9 @@ impl ClientState {
                 Some(Connection::shm(&socket, options, deadline).await)
             }
             TransportKind::Rdma => {
-                let source = rdma_routes(config, address).ordered.first()?.from;
+                let source = self.route_to(node, address)?.from;
                 match Connection::rdma(address, source, options, deadline).await {
-                    Err(ConnectError::NoRdma(why)) if why.is_absence() => None,
+                    Err(ConnectError::NoRdma(VerbsError::NoDevice)) => None,
                     connected => Some(connected),
                 }
             }
@@ -192,7 +209,7 @@ impl ClientState {
 
 /// Lists the transports to a node with their addresses. RDMA has one for each device of the node.
 fn transports_of(node: &v1::Node) -> impl Iterator<Item = (TransportKind, &str)> {
-    let devices = parse_addresses(&node.rdma_address).map(|address| (TransportKind::Rdma, address));
+    let devices = split_rdma_addresses(&node.rdma_address).map(|address| (TransportKind::Rdma, address));
     let data = node.data_address.as_str();
     [(TransportKind::Shm, data)].into_iter().chain(devices).chain([(TransportKind::Tcp, data)])
 }

@@ -13,7 +13,6 @@ mod topology;
 pub(crate) use bandwidth::TransferLog;
 pub(crate) use connections::{TransferSpec, distribute};
 pub(crate) use node::{ControlPeer, DataPeer, connection_options, rdma_routes};
-pub(crate) use rdma::parse_addresses;
 pub(crate) use recent_misses::RecentMisses;
 pub use service_health::NODE_HEALTH_TARGET;
 pub(crate) use speed::{AVOIDED_FACTOR, ReadSource, best_rate, choose_source};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use hearth_fabric::{
     ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, RdmaRoute, RdmaRoutes, Transport,
-    TransportKind, socket_path,
+    TransportKind, VerbsError, socket_path,
 };
 use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
 use hearth_proto::{BlockKey, ClusterLabel, NodeId};
@@ -386,8 +386,13 @@ impl DataPeer {
         connected: Result<Connection, ConnectError>,
         idle_timeout: Duration,
     ) {
-        // TCP is the normal transport of a host without RDMA.
-        let has_no_device = matches!(&connected, Err(ConnectError::NoRdma(error)) if error.is_absence());
+        let mut has_no_rdma = false;
+        if let Err(ConnectError::NoRdma(error)) = &connected
+            && error.is_absence()
+        {
+            has_no_rdma = true;
+            warn_of_unusable_rdma(error);
+        }
         let connected = self.check_node(connected);
         let has_succeeded = connected.is_ok();
         match connected {
@@ -398,7 +403,7 @@ impl DataPeer {
                 while connections.extra_connections.try_join_next().is_some() {}
                 connections.extra_connections.spawn(close_when_idle(Arc::downgrade(self), pooled, idle_timeout));
             }
-            Err(_) if has_no_device => {}
+            Err(_) if has_no_rdma => {}
             Err(cause) if self.uses_shm() => self.rdma_warning.call_once(|| {
                 tracing::warn!(
                     "cannot connect by RDMA {route} of {}: {cause}; CPUs copy its blocks to the GPU; check the link of \
@@ -464,6 +469,18 @@ impl DataPeer {
         );
         Ok(connection)
     }
+}
+
+/// Logs once why this process cannot use the RDMA devices of its host. For a host without any, TCP is normal.
+fn warn_of_unusable_rdma(error: &VerbsError) {
+    static WARNING: Once = Once::new();
+    let fix = match error {
+        VerbsError::NotInstalled => "install rdma-core (Debian: librdmacm1 and ibverbs-providers)",
+        VerbsError::NoKernelSupport(_) => "run `modprobe rdma_ucm`, and give a container /dev/infiniband",
+        _ => return,
+    };
+    WARNING
+        .call_once(|| tracing::warn!("blocks use TCP although this host has RDMA devices: {error}; {fix}"));
 }
 
 /// Opens an extra connection, and returns when it has been closed as idle.

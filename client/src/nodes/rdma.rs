@@ -11,9 +11,6 @@ const RDMA_PAUSE_MS_MAX: u64 = 60_000;
 
 const _: () = assert!(RDMA_PAUSE_MS_MIN <= RDMA_PAUSE_MS_MAX);
 
-/// Maximum number of devices of one node that a client uses.
-const RAILS_MAX: usize = 16;
-
 const PAUSE_MIN: Duration = Duration::from_millis(RDMA_PAUSE_MS_MIN);
 const PAUSE_MAX: Duration = Duration::from_millis(RDMA_PAUSE_MS_MAX);
 
@@ -52,11 +49,6 @@ struct Rail {
 struct RailFailure {
     at: Instant,
     pause: Duration,
-}
-
-/// Splits the comma-separated RDMA addresses that a node reports.
-pub(crate) fn parse_addresses(addresses: &str) -> impl Iterator<Item = &str> {
-    addresses.split(',').filter(|address| !address.is_empty()).take(RAILS_MAX)
 }
 
 impl Rails {
@@ -200,7 +192,7 @@ mod tests {
 
     /// Chooses one of the addresses, with the others as spares.
     fn in_order(addresses: &str) -> RdmaRoutes {
-        RdmaRoutes { ordered: parse_addresses(addresses).map(route).collect(), wanted: 1 }
+        RdmaRoutes { ordered: hearth_fabric::split_rdma_addresses(addresses).map(route).collect(), wanted: 1 }
     }
 
     fn rails(addresses: &str, now: Instant) -> Rails {
@@ -249,12 +241,6 @@ mod tests {
         assert_eq!(rails.routes_to_keep(|open| *open == route("c")), [route("c")]);
         rails.finish_connecting(&route("a"), true, now + PAUSE_MIN);
         assert_eq!(rails.routes_to_keep(|open| *open != route("b")), [route("a")]);
-    }
-
-    #[test]
-    fn the_addresses_that_a_node_reports_are_limited() {
-        let many: Vec<String> = (0..100).map(|host| format!("10.8.0.{host}:7403")).collect();
-        assert_eq!(parse_addresses(&many.join(",")).count(), RAILS_MAX);
     }
 
     #[test]

@@ -16,6 +16,8 @@ pub struct HostDescription {
     /// Names of the `DriverFault`s that the fake CUDA driver has from its start. With `UnorderedPeerWrites`, kernels see
     /// the writes of a NIC only after a flush.
     pub driver_faults: Vec<String>,
+    /// The rate at which the CUDA driver pins memory. It holds its lock meanwhile, so all other calls wait.
+    pub pinned_bytes_per_second: f64,
 }
 
 /// The place of a device in the PCI tree.
@@ -68,6 +70,10 @@ pub enum Link {
 /// An operation that a NIC refuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
+    /// Every use. The device is in sysfs but not in `/dev`, as in a pod that was given other devices.
+    Open,
+    /// The connection manager, as without the module `rdma_ucm`. This affects all NICs of the host.
+    ConnectionManager,
     /// The registration of memory of any GPU.
     GpuMemory,
     /// The registration of memory of a GPU below another root complex.
@@ -79,6 +85,9 @@ pub enum Refusal {
 }
 
 impl HostDescription {
+    /// Pinning takes 0.2 s for each GB, the upper end of what users report.
+    pub const PINNED_BYTES_PER_SECOND: f64 = 5e9;
+
     /// Returns the GPU with this number of the CUDA driver.
     pub fn gpu(&self, ordinal: usize) -> Option<&PciDevice> {
         self.visible_gpus.get(ordinal).map(|position| &self.gpus[*position])
@@ -98,7 +107,8 @@ impl PciDevice {
 }
 
 impl Nic {
-    /// The partition of all InfiniBand ports. Like that of a cloud's tenant, it is not the default one.
+    /// The partition of all InfiniBand ports. Like that of a cloud's tenant, it is not the default one, in which the
+    /// ports are limited members.
     pub const PARTITION_KEY: u16 = 0x8011;
 
     /// Returns the IP address or the GID.

@@ -4,6 +4,7 @@
 //! events.jsonl          one `NicEvent` in each line
 //! hosts/NAME/host.json  the description
 //! hosts/NAME/sys        the host's part of sysfs
+//! hosts/NAME/dev        the device files of its NICs
 //! hosts/NAME/lib        the fake verbs library under the names of the real ones
 //! ```
 
@@ -157,6 +158,11 @@ impl FakeHost {
         serde_json::from_slice(&fs::read(self.folder.join(WRITE_FAULT_FILE)).ok()?).ok()?
     }
 
+    /// Returns the folder that stands for `/`, for the files in `/sys` and `/dev` that the host has.
+    pub fn root(&self) -> &Path {
+        &self.folder
+    }
+
     /// Returns the folder that stands for `/sys`.
     pub fn sysfs(&self) -> PathBuf {
         self.folder.join("sys")
@@ -179,6 +185,9 @@ impl FakeHost {
             NicEvent { host: self.name(), process_id: std::process::id(), nic: nic.name.clone(), activity };
         let line = serde_json::to_string(&event).expect("an event is valid JSON") + "\n";
         // A process may outlive its fabric by a moment.
+        if let NicActivity::Received { bytes, .. } = activity {
+            let _is_deleted = sysfs::count_received(&self.sysfs(), nic, bytes);
+        }
         if let Ok(mut file) =
             File::options().create(true).append(true).open(self.fabric_folder().join(EVENTS_FILE))
         {

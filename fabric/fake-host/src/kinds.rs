@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::description::{HostDescription, Link, Nic, PciDevice, Refusal};
 
-/// A kind of host. The NIC `mlx5_N` is meant for the GPU at position N. All hosts but the pod also have a slow NIC for
+/// A kind of host. The NIC `mlx5_N` is meant for the GPU at position N. All hosts also have a slow NIC for
 /// management, `mlx5_8`, which is the first on the bus and the last in the description.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostKind {
@@ -16,7 +16,7 @@ pub enum HostKind {
     RoceOneSubnet,
     /// A virtual machine with all devices on one bus, without NUMA nodes, and with RoCE in one subnet.
     FlatVm,
-    /// A pod on a host of the kind `RoceOneSubnet`, with the GPUs and NICs 4 and 5. It sees all GPUs on the bus.
+    /// A pod on a host of the kind `RoceOneSubnet`, with the GPUs and NICs 4 and 5. It sees all devices in sysfs.
     Pod,
     /// Eight B300 behind the switches of their NICs, with RoCE at 800 Gbit/s. The GPUs cannot pin read-only memory.
     B300,
@@ -33,12 +33,17 @@ impl HostKind {
             visible_gpus: (0..count.into()).collect(),
             nics: (0..count).map(|position| self.nic(number, position)).collect(),
             driver_faults: Vec::new(),
+            pinned_bytes_per_second: HostDescription::PINNED_BYTES_PER_SECOND,
         };
         host.nics.push(management_nic(number));
         match self {
             Self::Pod => {
                 host.visible_gpus = vec![4, 5];
-                host.nics = host.nics[4..6].to_vec();
+                for (position, nic) in host.nics.iter_mut().enumerate() {
+                    if !host.visible_gpus.contains(&position) {
+                        nic.refusals.push(Refusal::Open);
+                    }
+                }
             }
             Self::B300 => host.driver_faults.push("NoReadOnlyPins".into()),
             Self::Gb200 => host.driver_faults.push("UnorderedPeerWrites".into()),

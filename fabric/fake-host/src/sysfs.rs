@@ -2,12 +2,13 @@
 //!
 //! *Source*: `Documentation/ABI/stable/sysfs-class-infiniband` and `Documentation/ABI/testing/sysfs-bus-pci` of the kernel.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::net::Ipv6Addr;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
 
-use crate::description::{HostDescription, Link, Nic, PciDevice};
+use crate::description::{HostDescription, Link, Nic, PciDevice, Refusal};
 
 /// Writes the files of a host below `sysfs`, which stands for `/sys`.
 pub(crate) fn write_host(sysfs: &Path, host: &HostDescription) {
@@ -17,9 +18,24 @@ pub(crate) fn write_host(sysfs: &Path, host: &HostDescription) {
     // The graphics adapter of the management controller is no GPU for engines.
     let adapter = PciDevice { path: "pci0000:00/0000:00:01.0".into(), numa_node: 0 };
     write_pci_device(sysfs, &adapter, "0x1a03", "0x030000", "ast");
-    for nic in &host.nics {
+    for (index, nic) in host.nics.iter().enumerate() {
         write_nic(sysfs, nic);
+        write(&sysfs.join(format!("class/infiniband_verbs/uverbs{index}/ibdev")), &nic.name);
+        if !nic.refusals.contains(&Refusal::Open) {
+            write(&sysfs.with_file_name("dev").join(format!("infiniband/uverbs{index}")), "");
+        }
     }
+}
+
+/// Adds to the counter of the bytes that a NIC has received, which has units of four bytes.
+pub(crate) fn count_received(sysfs: &Path, nic: &Nic, bytes: u64) -> io::Result<()> {
+    let path = port_folder(sysfs, nic).join("counters/port_rcv_data");
+    let mut file = File::options().read(true).write(true).open(path)?;
+    file.lock()?;
+    let mut line = String::new();
+    file.read_to_string(&mut line)?;
+    let before: u64 = line.trim().parse().expect("a counter is a number");
+    file.write_all_at(format!("{}\n", before + bytes / 4).as_bytes(), 0)
 }
 
 /// Writes the state of a NIC's link. A port that is down reports the lowest rate.
@@ -48,17 +64,20 @@ fn write_nic(sysfs: &Path, nic: &Nic) {
     write_link(sysfs, nic, true);
     let port = port_folder(sysfs, nic);
     let link_local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0x0ac0, 0xebff, 0xfe00, 1);
-    let (link_layer, partition_key, gids) = match nic.link {
+    let (link_layer, partition_keys, gids) = match nic.link {
         // Each address has one GID for RoCE v1 and one for RoCE v2.
         Link::Roce { address, .. } => {
             let mapped = address.to_ipv6_mapped();
-            ("Ethernet", 0xffff, vec![link_local, link_local, mapped, mapped])
+            ("Ethernet", [0xffff, 0], vec![link_local, link_local, mapped, mapped])
         }
-        Link::InfiniBand { gid } => ("InfiniBand", Nic::PARTITION_KEY, vec![gid]),
-        Link::Efa => ("Unknown", 0xffff, vec![link_local]),
+        Link::InfiniBand { gid } => ("InfiniBand", [0x7fff, Nic::PARTITION_KEY], vec![gid]),
+        Link::Efa => ("Unknown", [0xffff, 0], vec![link_local]),
     };
     write(&port.join("link_layer"), link_layer);
-    write(&port.join("pkeys/0"), &format!("{partition_key:#06x}"));
+    write(&port.join("counters/port_rcv_data"), "0");
+    for (index, key) in partition_keys.iter().enumerate() {
+        write(&port.join(format!("pkeys/{index}")), &format!("{key:#06x}"));
+    }
     for (index, gid) in gids.iter().enumerate() {
         let groups = gid.segments().map(|group| format!("{group:04x}"));
         write(&port.join(format!("gids/{index}")), &groups.join(":"));

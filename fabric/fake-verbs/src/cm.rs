@@ -36,6 +36,10 @@ struct OwnedEvent {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn rdma_create_event_channel() -> *mut sys::rdma_event_channel {
+    if HOST.description.nics.iter().any(|nic| nic.refusals.contains(&Refusal::ConnectionManager)) {
+        fail(libc::ENODEV);
+        return null_mut();
+    }
     let Some(notifier) = Notifier::open() else { return null_mut() };
     let channel = unsafe { allocate::<sys::rdma_event_channel>() };
     channel.fd = notifier.descriptor();
@@ -129,6 +133,9 @@ pub unsafe extern "C" fn rdma_bind_addr(handle: Handle, address: *const libc::so
 fn bind(handle: Handle, address: SocketAddr) -> Result<(), c_int> {
     let nic = HOST.description.nics.iter().position(|nic| nic.address() == Some(address.ip()));
     if nic.is_none() && !address.ip().is_unspecified() {
+        return Err(libc::ENODEV);
+    }
+    if nic.is_some_and(|nic| nic_at(nic).refusals.contains(&Refusal::Open)) {
         return Err(libc::ENODEV);
     }
     let mut library = Library::lock();

@@ -3,14 +3,16 @@
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::mem::transmute;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::ptr::null_mut;
 
 use hearth_fake_host::Link;
 
 use crate::{HOST, address, allocate};
 
-/// The folders below `/sys` that the fake host replaces.
-const REPLACED_FOLDERS: [&str; 2] = ["class/infiniband", "bus/pci/devices"];
+/// The folders that the fake host replaces.
+const REPLACED_FOLDERS: [&str; 4] =
+    ["/sys/class/infiniband", "/sys/class/infiniband_verbs", "/sys/bus/pci/devices", "/dev/infiniband"];
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: libc::mode_t) -> c_int {
@@ -67,11 +69,9 @@ fn original(name: &CStr) -> *mut c_void {
 /// Calls a function with a path, or with its replacement.
 unsafe fn with_path<T>(path: *const c_char, call: impl FnOnce(*const c_char) -> T) -> T {
     let text = unsafe { CStr::from_ptr(path) }.to_str().unwrap_or_default();
-    match text.strip_prefix("/sys/") {
-        Some(rest) if REPLACED_FOLDERS.iter().any(|folder| rest.starts_with(folder)) => {
-            let replaced = HOST.sysfs().join(rest).into_os_string().into_encoded_bytes();
-            call(CString::new(replaced).expect("a path has no zero").as_ptr())
-        }
-        _ => call(path),
+    if !REPLACED_FOLDERS.iter().any(|folder| Path::new(text).starts_with(folder)) {
+        return call(path);
     }
+    let replaced = format!("{}{text}", HOST.root().display());
+    call(CString::new(replaced).expect("a path has no zero").as_ptr())
 }

@@ -96,10 +96,10 @@ impl GpuPaths {
 
     /// Returns the refusal of an RDMA device to register the ring, unless another device has registered it.
     fn ring_problem(&self) -> Option<&str> {
-        self.ring_refusal
-            .get()
-            .filter(|_| !self.is_ring_registered.load(Ordering::Relaxed))
-            .map(String::as_str)
+        if self.is_ring_registered.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.ring_refusal.get().map(String::as_str)
     }
 
     /// Records that an RDMA device has registered the ring.

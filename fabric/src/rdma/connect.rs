@@ -59,7 +59,8 @@ pub(crate) async fn resolve(
     let port = id.local_address().and_then(|local| RdmaPort::with_address(local.ip()));
     let is_infiniband = port.as_ref().is_some_and(|port| port.gid().is_some());
     let device = port.map_or_else(|| "the RDMA device".to_owned(), |port| port.device_name);
-    if let Some(traffic_class) = class.traffic_class.filter(|_| !is_infiniband)
+    if !is_infiniband
+        && let Some(traffic_class) = class.traffic_class
         && id.set_traffic_class(traffic_class).is_err()
     {
         warn_once(format!(
@@ -69,7 +70,10 @@ pub(crate) async fn resolve(
     }
     id.resolve_route(RDMA_RESOLVE_MS_MAX as i32)?;
     wait_for_event(id.events(), |event| matches!(event, CmEvent::RouteResolved)).await?;
-    let Some(service_level) = class.service_level.filter(|_| is_infiniband) else { return Ok(id) };
+    if !is_infiniband {
+        return Ok(id);
+    }
+    let Some(service_level) = class.service_level else { return Ok(id) };
 
     // The subnet manager has chosen the service level, and the route of an id cannot be changed.
     let with_level = resolve_address(address, source).await?;

@@ -4,19 +4,21 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::AsFd;
+use std::ptr::NonNull;
 use std::sync::Arc;
 
 use hearth_proto::frame::RemoteMemory;
 use parking_lot::RwLock;
 
-use crate::drivers::verbs::{Access, MemoryRegion, ProtectionDomain, VerbsError};
+use crate::drivers::verbs::{Access, MemoryRegion, ProtectionDomain, RegionPieces, VerbsError};
 use crate::gpu::{Gpu, Ring, RingSlot};
 use crate::shm::StagingMemory;
 
 /// A device, and the memory that nodes may access through it. Each region precedes its memory, so that it is dropped first.
 pub(crate) struct RegisteredDevice {
     domain: Arc<ProtectionDomain>,
-    staging: Option<(MemoryRegion, Arc<StagingMemory>)>,
+    /// One region for each of the [`RegionPieces`].
+    staging: Option<(Vec<MemoryRegion>, Arc<StagingMemory>)>,
     rings: RwLock<Vec<(MemoryRegion, Arc<Ring>)>>,
 }
 
@@ -33,10 +35,18 @@ impl RegisteredDevice {
     /// Lets nodes read and write the staging memory.
     pub(crate) fn add_staging(&mut self, staging: Arc<StagingMemory>) -> Result<(), VerbsError> {
         let memory = staging.mapping().memory();
-        // SAFETY: `register` needs valid memory, which is kept with the region. A node accesses only the buffers that a
-        // request names, and their bytes count only with a checksum that was computed after they were copied.
-        let region = unsafe { MemoryRegion::register(&self.domain, memory, Access::PeerReadsAndWrites) }?;
-        self.staging = Some((region, staging));
+        let pieces = RegionPieces { len_bytes: memory.len() };
+        let mut regions = Vec::new();
+        for index in 0..pieces.count() {
+            let offsets = pieces.range(index);
+            // SAFETY: `add` needs an offset within the memory, which a piece has.
+            let start = unsafe { memory.cast::<u8>().add(offsets.start) };
+            let piece = NonNull::slice_from_raw_parts(start, offsets.len());
+            // SAFETY: `register` needs valid memory, which is kept with the region. A node accesses only the buffers that
+            // a request names, and their bytes count only with a checksum that was computed after they were copied.
+            regions.push(unsafe { MemoryRegion::register(&self.domain, piece, Access::PeerReadsAndWrites) }?);
+        }
+        self.staging = Some((regions, staging));
         Ok(())
     }
 
@@ -85,12 +95,9 @@ impl RegisteredDevice {
 
     /// Returns what a node needs to access bytes in the staging memory or the arena; `None` if they lie elsewhere.
     pub(super) fn remote_bytes(&self, bytes: &[u8]) -> Option<RemoteMemory> {
-        match &self.staging {
-            Some((region, staging)) => {
-                staging.offset_of(bytes).map(|_| region.remote(bytes.as_ptr().addr() as u64))
-            }
-            None => self.domain.arena_remote(bytes),
-        }
+        let Some((regions, staging)) = &self.staging else { return self.domain.arena_remote(bytes) };
+        let region = regions.get(RegionPieces::index_of(staging.offset_of(bytes)?))?;
+        Some(region.remote(bytes.as_ptr().addr() as u64))
     }
 
     /// Returns what a node needs to write to a slot of a ring.

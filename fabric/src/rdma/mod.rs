@@ -25,5 +25,5 @@ pub use connect::RdmaListener;
 pub(crate) use connect::{ConnectionRequest, RdmaConnectError, connect, resolve};
 pub(crate) use device::RegisteredDevice;
 pub use routes::{RdmaRoute, RdmaRoutes};
-pub use source::{DeviceNames, ParseDevicesError, RdmaDevices};
+pub use source::{DeviceNames, ParseDevicesError, RdmaDevices, split_rdma_addresses};
 pub(crate) use transfers::{ExposedMemory, RdmaTransfers};

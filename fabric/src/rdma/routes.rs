@@ -4,6 +4,7 @@
 //! it. The processes of a host reach the same result without communication, because all see the same PCI tree.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr};
@@ -91,10 +92,14 @@ pub(super) fn plan_routes(
         let wanted = NICS_IN_USE_MAX.min(count);
         in_use = (0..wanted).map(|turn| (spread % count + turn * count / wanted) % count).collect();
     }
-    // Of equally near NICs the next one is first, so that each GPU has another spare.
+    // A NIC in a subnet of the node needs no router, so it is the surest spare. Of equally near NICs the next one is first,
+    // so that each GPU has another spare.
     let mut spares: Vec<usize> =
         (0..count).map(|step| (in_use[0] + step) % count).filter(|nic| !in_use.contains(nic)).collect();
-    spares.sort_by_key(|nic| Reverse(gpus.iter().map(|gpu| gpu.proximity(places[*nic])).max()));
+    spares.sort_by_key(|nic| {
+        let proximity = gpus.iter().map(|gpu| gpu.proximity(places[*nic])).max();
+        Reverse((pairings[*nic].is_in_subnet, proximity))
+    });
     spares.truncate(SPARE_NICS_MAX);
 
     let mut ordered: Vec<RdmaRoute> = in_use.iter().map(|nic| route_of(&pairings, *nic, 0)).collect();
@@ -102,6 +107,11 @@ pub(super) fn plan_routes(
     let with_second_target = in_use.iter().filter(|nic| pairings[**nic].targets.len() > 1);
     ordered.extend(with_second_target.map(|nic| route_of(&pairings, *nic, 1)));
     ordered.extend(spares.iter().map(|nic| route_of(&pairings, *nic, 0)));
+    // Separate InfiniBand fabrics usually have the same prefix, so only an attempt shows which device a NIC reaches.
+    for nic in &in_use {
+        let further_attempts = 2..pairings[*nic].targets.len();
+        ordered.extend(further_attempts.map(|attempt| route_of(&pairings, *nic, attempt)));
+    }
     RdmaRoutes { ordered, wanted: in_use.len() }
 }
 
@@ -155,24 +165,37 @@ fn nics_on_switch(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> V
     positions
 }
 
-/// Removes the devices that have at most half the rate of the fastest.
-pub(super) fn retain_fastest<T>(devices: &mut Vec<T>, rate_of: impl Fn(&T) -> Option<u32>) {
-    let Some(fastest) = devices.iter().filter_map(&rate_of).max() else { return };
-    devices.retain(|device| rate_of(device).is_none_or(|rate| rate == fastest || rate > fastest / 2));
+/// Removes the devices that have at most half the rate of the host's rails. The rails are the devices of one rate that
+/// together have the most bandwidth, so neither a faster NIC for storage nor several NICs for management count as such.
+pub(super) fn retain_fast<T>(devices: &mut Vec<T>, rate_of: impl Fn(&T) -> Option<u32>) {
+    let mut totals: BTreeMap<u32, u32> = BTreeMap::new();
+    for rate in devices.iter().filter_map(&rate_of) {
+        *totals.entry(rate).or_default() += rate;
+    }
+    let Some((rail_rate, _)) = totals.into_iter().max_by_key(|(_, total)| *total) else { return };
+    devices.retain(|device| rate_of(device).is_none_or(|rate| rate == rail_rate || rate > rail_rate / 2));
 }
 
 /// Returns the NICs that are worth using for a node, each with its targets.
 fn pair_nics<'a>(nics: &'a [LocalNic], targets: &[SocketAddr]) -> Vec<Pairing<'a>> {
+    // A target in the subnet of one NIC is on that NIC's rail, which other NICs may be unable to reach.
+    let mut routed_targets = targets.to_vec();
+    for pairing in nics.iter().filter_map(|nic| pair_in_subnet(nic, targets)) {
+        routed_targets.retain(|target| !pairing.targets.contains(target));
+    }
     let mut pairings = Vec::new();
     for nic in nics {
-        let candidates = nic.addresses.iter().filter_map(|address| pair_address(nic, *address, targets));
-        pairings.extend(candidates.min_by_key(|pairing| !pairing.is_in_subnet));
+        let mut routed =
+            nic.addresses.iter().filter_map(|address| pair_address(nic, *address, &routed_targets));
+        pairings.extend(pair_in_subnet(nic, targets).or_else(|| routed.next()));
     }
-    if pairings.iter().any(|pairing| pairing.is_in_subnet) {
-        pairings.retain(|pairing| pairing.is_in_subnet);
-    }
-    retain_fastest(&mut pairings, |pairing| pairing.nic.rate_gbit_per_s);
+    retain_fast(&mut pairings, |pairing| pairing.nic.rate_gbit_per_s);
     pairings
+}
+
+fn pair_in_subnet<'a>(nic: &'a LocalNic, targets: &[SocketAddr]) -> Option<Pairing<'a>> {
+    let mut pairings = nic.addresses.iter().filter_map(|address| pair_address(nic, *address, targets));
+    pairings.find(|pairing| pairing.is_in_subnet)
 }
 
 fn pair_address<'a>(nic: &'a LocalNic, address: NicAddress, targets: &[SocketAddr]) -> Option<Pairing<'a>> {
@@ -236,11 +259,18 @@ fn nics_of_gpu(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> Vec<
     positions.into_iter().skip(turn % shares).step_by(shares).take(NICS_IN_USE_MAX).collect()
 }
 
+impl RdmaRoute {
+    /// Returns the name of the device of this host, such as `mlx5_0`, if sysfs shows it.
+    pub fn device_name(&self) -> Option<String> {
+        RdmaPort::with_address(self.from?).map(|port| port.device_name)
+    }
+}
+
 impl fmt::Display for RdmaRoute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(from) = self.from else { return write!(f, "to {}", self.to) };
-        match RdmaPort::with_address(from) {
-            Some(port) => write!(f, "from {} to {}", port.device_name, self.to),
+        match self.device_name() {
+            Some(name) => write!(f, "from {name} to {}", self.to),
             None => write!(f, "from {from} to {}", self.to),
         }
     }
@@ -281,6 +311,35 @@ mod tests {
         assert_eq!(by_rail, "10.8.1.0>10.8.2.0 10.9.1.0>10.9.2.0 |");
         let by_host = plan(&["10.1.8.0", "10.1.9.0"], 31, &["10.2.8.0", "10.2.9.0"], 0);
         assert_eq!(by_host, "10.1.8.0>10.2.8.0 10.1.9.0>10.2.9.0 | 10.1.8.0>10.2.9.0 10.1.9.0>10.2.8.0");
+    }
+
+    #[test]
+    fn a_front_end_in_one_subnet_does_not_displace_routed_rails() {
+        let own = ["10.8.1.2", "10.9.1.2", "172.16.0.1"];
+        let targets = ["10.8.2.2", "10.9.2.2", "172.16.0.2"];
+        let expected = "10.8.1.2>10.8.2.2 10.9.1.2>10.9.2.2 | 172.16.0.1>172.16.0.2";
+        assert_eq!(plan(&own, 24, &targets, 0), expected);
+    }
+
+    #[test]
+    fn a_nic_tries_every_device_in_its_subnet() {
+        let targets = ["10.0.1.1", "10.0.1.2", "10.0.1.3", "10.0.1.4"];
+        let routes = plan(&["10.0.0.1"], 16, &targets, 0);
+        assert!(targets.iter().all(|target| routes.matches(target).count() == 1), "{routes}");
+    }
+
+    #[test]
+    fn only_devices_that_are_much_slower_than_the_rails_are_left_out() {
+        for (rates, expected) in [
+            (&[400, 400, 200, 100][..], &[400, 400][..]),
+            (&[200, 200, 200, 400, 25], &[200, 200, 200, 400]),
+            (&[25, 25, 400], &[400]),
+            (&[0, 0], &[0, 0]),
+        ] {
+            let mut devices = rates.to_vec();
+            retain_fast(&mut devices, |rate| Some(*rate));
+            assert_eq!(devices, expected);
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use parking_lot::Mutex;
 
 use super::routes::{
-    LocalNic, NicAddress, RAILS_MAX, RdmaRoute, RdmaRoutes, plan_loopback_routes, plan_routes, retain_fastest,
+    LocalNic, NicAddress, RAILS_MAX, RdmaRoute, RdmaRoutes, plan_loopback_routes, plan_routes, retain_fast,
 };
 use crate::drivers::verbs::{LinkLayer, RdmaPort};
 use crate::topology::Locality;
@@ -24,7 +24,7 @@ const GID_PREFIX_BITS: u8 = 64;
 pub enum RdmaDevices {
     /// No RDMA.
     Off,
-    /// All devices, except those with at most half the rate of the fastest. Such a device is meant for management.
+    /// All devices, except those with at most half the rate of the rails. Such a device is meant for management.
     #[default]
     Auto,
     /// The devices with these IP addresses or GIDs.
@@ -65,8 +65,7 @@ impl RdmaDevices {
     /// `gpus` are the GPUs whose blocks the connections carry. Without one, `spread` selects the devices; callers on one
     /// host should pass different numbers.
     pub fn routes(&self, addresses: &str, gpus: &[Locality], spread: usize) -> RdmaRoutes {
-        let addresses: Vec<&str> =
-            addresses.split(',').filter(|address| !address.is_empty()).take(RAILS_MAX).collect();
+        let addresses: Vec<&str> = split_rdma_addresses(addresses).collect();
         if *self == Self::Off || addresses.is_empty() {
             return RdmaRoutes::default();
         }
@@ -91,7 +90,7 @@ impl RdmaDevices {
     /// of the `gpus` faster than CPUs copy them from shared memory.
     pub fn loopback_routes(&self, addresses: &str, gpus: &[Locality]) -> RdmaRoutes {
         let targets: Vec<SocketAddr> =
-            addresses.split(',').filter_map(|address| address.parse().ok()).collect();
+            split_rdma_addresses(addresses).filter_map(|address| address.parse().ok()).collect();
         let mut nics = self.nics();
         for nic in &mut nics {
             // The rate also counts for a device that the operator has named.
@@ -102,14 +101,15 @@ impl RdmaDevices {
     }
 
     /// Returns one address of each device, in place of an unspecified address: the GID of an InfiniBand port, or else an IP
-    /// address of the same family.
+    /// address, preferably of the same family.
     pub fn listen_addresses(&self, wildcard: SocketAddr) -> Vec<SocketAddr> {
         let mut nics = self.nics();
         for nic in &mut nics {
-            nic.addresses.retain(|address| address.is_gid || address.ip.is_ipv4() == wildcard.is_ipv4());
+            nic.addresses
+                .sort_by_key(|address| !address.is_gid && address.ip.is_ipv4() != wildcard.is_ipv4());
         }
         nics.retain(|nic| !nic.addresses.is_empty());
-        retain_fastest(&mut nics, |nic| nic.rate_gbit_per_s);
+        retain_fast(&mut nics, |nic| nic.rate_gbit_per_s);
         nics.iter().take(RAILS_MAX).map(|nic| SocketAddr::new(nic.addresses[0].ip, wildcard.port())).collect()
     }
 
@@ -122,12 +122,14 @@ impl RdmaDevices {
                 addresses.iter().map(|address| nic_with_address(*address)).collect()
             }
             Self::Names(names) => {
-                let mut nics: Vec<_> = names.select(&ports).into_iter().filter_map(usable_nic).collect();
-                if !names.is_prefix && !names.is_exclusion {
-                    // The operator wants each of these devices, also a slow one.
-                    for nic in &mut nics {
+                let mut nics = Vec::new();
+                for port in names.select(&ports) {
+                    let Some(mut nic) = usable_nic(port) else { continue };
+                    // The operator wants a device that is listed with its whole name, also a slow one.
+                    if !names.is_exclusion && names.names.iter().any(|(name, _)| *name == port.device_name) {
                         nic.rate_gbit_per_s = None;
                     }
+                    nics.push(nic);
                 }
                 if nics.is_empty() { Self::Auto.nics() } else { nics }
             }
@@ -196,6 +198,11 @@ impl DeviceNames {
     }
 }
 
+/// Splits the comma-separated RDMA addresses that a node reports, and returns as many as a client uses.
+pub fn split_rdma_addresses(addresses: &str) -> impl Iterator<Item = &str> {
+    addresses.split(',').filter(|address| !address.is_empty()).take(RAILS_MAX)
+}
+
 /// Logs a problem of this host's configuration, unless it was logged before. Each node and each retry would repeat it.
 pub(super) fn warn_once(text: String) {
     static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -261,6 +268,12 @@ mod tests {
         for bad in ["", "10.8.0.1,", "10.8.0", "mlx5_0,10.8.0.1", "mlx5_0:x", "^"] {
             assert_eq!(bad.parse::<RdmaDevices>(), Err(ParseDevicesError), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn the_addresses_that_a_node_reports_are_limited() {
+        let many: Vec<String> = (0..100).map(|host| format!("10.8.0.{host}:7403")).collect();
+        assert_eq!(split_rdma_addresses(&many.join(",")).count(), RAILS_MAX);
     }
 
     #[test]

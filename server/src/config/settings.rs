@@ -76,7 +76,7 @@ pub struct Config {
     #[arg(default_value = "off", value_parser = parse::rdma_addresses)]
     pub rdma_listen: CommaList<SocketAddr>,
     /// The devices that 0.0.0.0 selects in --rdma-listen: names such as `mlx5_0,mlx5_1`, or `^mlx5_8` for all others. `auto`
-    /// leaves out the devices with at most half the rate of the fastest.
+    /// leaves out the devices with at most half the rate of the rails.
     #[arg(long, env = "HEARTH_RDMA_DEVICES", value_name = "NAME[,NAME]...", default_value = "auto")]
     pub rdma_devices: RdmaDevices,
     /// Traffic class of copies to other nodes over RoCE, from 0 to 255. Clients choose the class of their own connections.

@@ -6,13 +6,13 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use hearth_fake_host::{FakeHost, HostDescription};
+
 use super::{
     ALREADY_REGISTERED, Driver, INVALID_VALUE, Memories, Memory, MemoryKind, NOT_SUPPORTED, OUT_OF_MEMORY,
 };
 use crate::{BlockedTime, DriverFault};
 
-/// Pinning takes 0.2 s for each GB, the upper end of what users report.
-const PINNED_BYTES_PER_SECOND: f64 = 5e9;
 /// The driver copies memory that is not pinned with one thread, through pinned memory of its own.
 const PAGEABLE_BYTES_PER_SECOND: f64 = 10e9;
 /// A device has an entry of 8 bytes in its own memory for each pinned page of 4 KiB.
@@ -48,7 +48,11 @@ impl Driver {
         if len / PAGE_TABLE_DIVISOR > self.free_bytes(device) {
             return Err(OUT_OF_MEMORY);
         }
-        let time = Duration::from_secs_f64(len as f64 / PINNED_BYTES_PER_SECOND);
+        let bytes_per_second = match FakeHost::of_process() {
+            Some(host) => host.description.pinned_bytes_per_second,
+            None => HostDescription::PINNED_BYTES_PER_SECOND,
+        };
+        let time = Duration::from_secs_f64(len as f64 / bytes_per_second);
         self.blocked.add(time);
         std::thread::sleep(time);
         Ok(())

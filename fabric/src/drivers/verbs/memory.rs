@@ -17,13 +17,37 @@ use super::events::{CmEventChannel, CmId};
 use super::{VerbsError, check_pointer};
 use crate::drivers::counters::count_registration;
 
-/// Distance between the pieces in which an arena is registered, by several threads. Each piece is longer by the longest
-/// block, so that every block lies within one. Some NICs register no region of more than 2 GiB.
-const ARENA_PIECE_BYTES: usize = (2 << 30) - BLOCK_BYTES_MAX;
 /// Maximum number of attempts to deregister memory from an RDMA device.
 const DEREGISTER_ATTEMPTS_MAX: u32 = 20;
 /// Pause between two attempts to deregister memory from an RDMA device.
 const DEREGISTER_PAUSE_MS: u64 = 50;
+
+/// The division of memory into the regions in which it is registered. Some NICs register no region of more than 2 GiB.
+///
+/// The pieces overlap by the longest block, so that every block lies within the piece in which it begins.
+#[derive(Clone, Copy)]
+pub(crate) struct RegionPieces {
+    pub(crate) len_bytes: usize,
+}
+
+impl RegionPieces {
+    const DISTANCE_BYTES: usize = (2 << 30) - BLOCK_BYTES_MAX;
+
+    pub(crate) fn count(self) -> usize {
+        self.len_bytes.div_ceil(Self::DISTANCE_BYTES)
+    }
+
+    /// Returns the offsets of a piece in the memory.
+    pub(crate) fn range(self, index: usize) -> Range<usize> {
+        let start = index * Self::DISTANCE_BYTES;
+        start..self.len_bytes.min(start + Self::DISTANCE_BYTES + BLOCK_BYTES_MAX)
+    }
+
+    /// Returns the index of the piece for a block that begins at an offset.
+    pub(crate) fn index_of(offset: usize) -> usize {
+        offset / Self::DISTANCE_BYTES
+    }
+}
 
 /// A protection domain: a device, and the memory of this process that it may access.
 ///
@@ -88,7 +112,8 @@ impl ProtectionDomain {
         let description = unsafe { (*self.device()).device };
         // SAFETY: the pointer must be valid. The description exists as long as the device is open.
         let device = unsafe { &*description };
-        let name = device.name.iter().map(|letter| letter.cast_unsigned()).take_while(|letter| *letter != 0);
+        // `c_char` is signed on x86-64, and unsigned on arm64.
+        let name = device.name.iter().map(|letter| letter.to_ne_bytes()[0]).take_while(|letter| *letter != 0);
         String::from_utf8_lossy(&name.collect::<Vec<u8>>()).into_owned()
     }
 
@@ -98,7 +123,8 @@ impl ProtectionDomain {
     /// to the parts that a transfer names.
     pub(crate) fn set_arena(&self, addresses: Range<usize>, access: Access) {
         assert!(matches!(access, Access::Write | Access::PeerReads), "no peer writes to an arena");
-        let pieces = (0..addresses.len().div_ceil(ARENA_PIECE_BYTES)).map(|_| OnceLock::new()).collect();
+        let count = RegionPieces { len_bytes: addresses.len() }.count();
+        let pieces = (0..count).map(|_| OnceLock::new()).collect();
         self.arena.get_or_init(|| RegisteredArena { addresses, access, pieces });
     }
 
@@ -123,20 +149,24 @@ impl ProtectionDomain {
 
     fn piece<'a>(&self, arena: &'a RegisteredArena, index: usize) -> Result<&'a Registration, io::ErrorKind> {
         let piece = arena.pieces[index].get_or_init(|| {
-            let start = arena.addresses.start + index * ARENA_PIECE_BYTES;
-            let len = (arena.addresses.end - start).min(ARENA_PIECE_BYTES + BLOCK_BYTES_MAX);
+            let offsets = RegionPieces { len_bytes: arena.addresses.len() }.range(index);
+            let start = arena.addresses.start + offsets.start;
             // SAFETY: `Registration::new` needs valid memory that nothing else accesses while the device uses it. Only
             // transfers use the key, and their callers guarantee that for the part that they use. The domain drops its
             // arena before itself.
-            unsafe { Registration::new(self, start as u64, len, arena.access) }.map_err(|error| error.kind())
+            unsafe { Registration::new(self, start as u64, offsets.len(), arena.access) }
+                .map_err(|error| error.kind())
         });
         piece.as_ref().map_err(|kind| *kind)
     }
 
     fn arena_region(&self, memory: NonNull<[u8]>) -> Option<&sys::ibv_mr> {
-        let (arena, start) = (self.arena.get()?, memory.addr().get());
-        let is_inside = arena.addresses.contains(&start) && start + memory.len() <= arena.addresses.end;
-        let index = is_inside.then(|| (start - arena.addresses.start) / ARENA_PIECE_BYTES)?;
+        let arena = self.arena.get()?;
+        let start = memory.addr().get();
+        if !arena.addresses.contains(&start) || start + memory.len() > arena.addresses.end {
+            return None;
+        }
+        let index = RegionPieces::index_of(start - arena.addresses.start);
         self.piece(arena, index).ok().map(Registration::region)
     }
 
@@ -322,5 +352,25 @@ impl MemoryRegion {
     /// Returns what a peer needs to access the region at an address.
     pub(crate) fn remote(&self, address: u64) -> RemoteMemory {
         RemoteMemory { address, key: self.registration.region().rkey }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn every_block_lies_in_one_piece_of_at_most_2_gib(len_bytes in 1_usize..10 << 30, position: usize) {
+            let pieces = RegionPieces { len_bytes };
+            let start = position % len_bytes;
+            let end = len_bytes.min(start + BLOCK_BYTES_MAX);
+            let index = RegionPieces::index_of(start);
+            let piece = pieces.range(index);
+            prop_assert!(index < pieces.count());
+            prop_assert!(piece.start <= start && end <= piece.end && piece.len() <= 2 << 30);
+        }
     }
 }

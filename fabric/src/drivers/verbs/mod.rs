@@ -22,7 +22,7 @@ use std::ptr::{NonNull, null_mut};
 use rdma_mummy_sys as sys;
 
 pub(crate) use events::{CmEvent, CmEventChannel, CmId, CmIdKey};
-pub(crate) use memory::{Access, MemoryRegion, ProtectionDomain};
+pub(crate) use memory::{Access, MemoryRegion, ProtectionDomain, RegionPieces};
 pub(crate) use message::Message;
 pub(crate) use ports::{LinkLayer, RdmaPort};
 pub(crate) use queue_pair::{
@@ -64,7 +64,7 @@ pub enum VerbsError {
 }
 
 impl VerbsError {
-    /// Whether this host has no RDMA, as opposed to an RDMA device that failed.
+    /// Whether this process cannot use RDMA at all, as opposed to an RDMA device that failed.
     pub fn is_absence(&self) -> bool {
         !matches!(self, Self::Call { .. } | Self::Registration { .. })
     }

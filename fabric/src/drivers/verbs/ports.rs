@@ -2,7 +2,7 @@
 //!
 //! *Source*: `Documentation/ABI/stable/sysfs-class-infiniband` of the kernel.
 
-use std::fs::{canonicalize, read_dir, read_to_string};
+use std::fs::{File, canonicalize, read_dir, read_to_string};
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,6 +17,10 @@ use crate::topology::Locality;
 const PORTS_AGE_MAX: Duration = Duration::from_secs(30);
 /// The entries of a port's GID table that are searched for network interfaces. The kernel fills the table from its start.
 const GIDS_MAX: usize = 32;
+/// The entries of a port's table of partition keys that are searched. The subnet manager fills the table from its start.
+const PARTITION_KEYS_MAX: usize = 16;
+/// The bit of a partition key that makes a port a full member. Two limited members cannot reach each other.
+const FULL_MEMBERSHIP: u16 = 0x8000;
 
 /// A port of an RDMA device.
 #[derive(Clone, Debug)]
@@ -36,7 +40,7 @@ pub(crate) struct RdmaPort {
 pub(crate) enum LinkLayer {
     /// RoCE or iWARP, which need an IP address.
     Ethernet,
-    /// InfiniBand, with the port's first GID and first partition key. A GID has the form of an IPv6 address.
+    /// InfiniBand, with the port's first GID and its partition key. A GID has the form of an IPv6 address.
     InfiniBand { gid: Ipv6Addr, partition_key: u16 },
     /// Amazon's Elastic Fabric Adapter, which has no reliable connections.
     Efa,
@@ -72,6 +76,8 @@ impl RdmaPort {
 
 fn read_ports() -> Vec<RdmaPort> {
     let mut devices = entries(Path::new("/sys/class/infiniband"));
+    let forbidden_names = find_forbidden_devices();
+    devices.retain(|device| !forbidden_names.contains(&name_of(device)));
     devices.sort_by_cached_key(|device| canonicalize(device.join("device")).map(|path| name_of(&path)).ok());
     let interfaces =
         if devices.is_empty() { Vec::new() } else { if_addrs::get_if_addrs().unwrap_or_default() };
@@ -92,18 +98,43 @@ fn read_ports() -> Vec<RdmaPort> {
     ports
 }
 
+/// Returns the names of the devices that this process may not open. A pod sees all devices of its host in sysfs, and may
+/// have been given only some.
+fn find_forbidden_devices() -> Vec<String> {
+    let mut names = Vec::new();
+    for entry in entries(Path::new("/sys/class/infiniband_verbs")) {
+        let device_file = Path::new("/dev/infiniband").join(name_of(&entry));
+        if File::options().read(true).write(true).open(device_file).is_err() {
+            names.push(read_line(&entry.join("ibdev")));
+        }
+    }
+    names
+}
+
 fn read_link_layer(device: &Path, port: &Path) -> LinkLayer {
     if canonicalize(device.join("device/driver")).is_ok_and(|driver| driver.ends_with("efa")) {
         return LinkLayer::Efa;
     }
     if read_line(&port.join("link_layer")) == "InfiniBand"
         && let Ok(gid) = read_line(&port.join("gids/0")).parse()
-        && let Ok(partition_key) =
-            u16::from_str_radix(read_line(&port.join("pkeys/0")).trim_start_matches("0x"), 16)
+        && let Some(partition_key) = choose_partition_key(port)
     {
         return LinkLayer::InfiniBand { gid, partition_key };
     }
     LinkLayer::Ethernet
+}
+
+/// Returns the key of the first partition in which a port is a full member, or else its first key. In a cloud, a port is
+/// often a limited member of the default partition, and a full member of its tenant's.
+fn choose_partition_key(port: &Path) -> Option<u16> {
+    let mut keys = (0..PARTITION_KEYS_MAX).map_while(|index| read_partition_key(port, index));
+    // An unused entry is 0x0000 or 0x8000.
+    keys.find(|key| *key > FULL_MEMBERSHIP).or_else(|| read_partition_key(port, 0))
+}
+
+fn read_partition_key(port: &Path, index: usize) -> Option<u16> {
+    let line = read_line(&port.join(format!("pkeys/{index}")));
+    u16::from_str_radix(line.trim_start_matches("0x"), 16).ok()
 }
 
 /// Parses a line such as `400 Gb/sec (4X NDR)`. A port that waits for its subnet manager is not down.
