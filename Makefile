@@ -10,6 +10,8 @@ export PATH := $(HOME)/.cargo/bin:$(PATH)
 endif
 
 JOBS ?= 2
+# The architecture of `make dist` and `make gpu-bundle`.
+ARCH := $(shell uname -m)
 CARGO_FLAGS := --locked -j$(JOBS)
 # Tests and the demo use cargo's dev profile; `make build` uses the release profile (see Cargo.toml).
 DEBUG_DIR := $(CARGO_TARGET_DIR)/debug
@@ -47,7 +49,7 @@ python-environment: setup
 	@scripts/venv.sh "$(PYTHON_DIR)" client/python/tests/requirements.txt
 
 dist-environment:
-	@scripts/setup.sh python dist
+	@scripts/setup.sh python dist $(if $(filter-out $(shell uname -m),$(ARCH)),emulator)
 	@scripts/venv.sh "$(DIST_DIR)" deploy/dist/requirements.txt
 
 # Programs and packages
@@ -73,14 +75,15 @@ wheel: python-environment
 		--manifest-path client/python/Cargo.toml --out "$(PYTHON_DIR)/wheel"
 	@ls "$(PYTHON_DIR)"/wheel/hearth_kv-*.whl
 
+# ARCH=aarch64 or ARCH=x86_64 builds for another architecture than that of this host.
 dist: dist-environment
 	rm -rf dist
-	export PATH="$(DIST_DIR)/venv/bin:$$PATH" && binaries="$$(JOBS=$(JOBS) deploy/dist/compile.sh "$$(uname -m)")" && \
+	export PATH="$(DIST_DIR)/venv/bin:$$PATH" && binaries="$$(JOBS=$(JOBS) deploy/dist/compile.sh $(ARCH))" && \
 		deploy/dist/package.py "$$binaries" dist
 
 # Packs what `run.sh` in the archive needs on a machine with a GPU, without network, Rust or vLLM.
 gpu-bundle: dist-environment
-	PATH="$(DIST_DIR)/venv/bin:$$PATH" JOBS=$(JOBS) scripts/gpu_bundle.sh "$(or $(BUNDLE),hearth-gpu.tar.xz)"
+	PATH="$(DIST_DIR)/venv/bin:$$PATH" JOBS=$(JOBS) scripts/gpu_bundle.sh $(ARCH) "$(or $(BUNDLE),hearth-gpu.tar.xz)"
 
 # The demonstration and the Rust tests
 
@@ -160,7 +163,7 @@ lint-dependencies: setup
 # Checks
 
 # The parts of `make check-all` that follow `make check`. Each can run alone, on a machine of its own.
-CHECK_PARTS := check-vllm-kinds check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-lab check-deploy check-dist
+CHECK_PARTS := check-vllm-kinds check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-lab check-deploy check-dist check-arm64
 
 .PHONY: check check-all $(CHECK_PARTS)
 check:
@@ -178,7 +181,10 @@ check-agents: test-agents
 check-lab: test-lab test-lab-nvme
 check-deploy: test-deploy test-kubernetes
 check-dist: dist
-	$(MAKE) test-dist
+	$(MAKE) test-dist test-gpu-bundle
+check-arm64: test-arm64
+	$(MAKE) dist ARCH=aarch64
+	$(MAKE) test-dist ARCH=aarch64
 
 include tests/suites.mk
 include bench/agents/targets.mk

@@ -1,19 +1,20 @@
 #!/usr/bin/env bash
 # Packs the tests and benchmarks for a GPU into one archive of at most 50 MiB, for a machine without network, Rust or
 # vLLM. It needs Linux with glibc 2.28 or newer, a CUDA driver, and Python 3.11 or newer with numpy.
-# Usage: gpu_bundle.sh ARCHIVE, with the tools of deploy/dist on the PATH. docs/operations/gpu.md describes its use.
+# Usage: gpu_bundle.sh ARCH ARCHIVE, with the tools of deploy/dist on the PATH. docs/operations/gpu.md describes its use.
 set -euo pipefail
-archive="$(realpath -m "$1")"
+architecture="$1"
+archive="$(realpath -m "$2")"
 cd "$(dirname "$0")/.."
 
 bytes_max=$((50 << 20))
 folder="$(mktemp -d)"
 trap 'rm -rf "$folder"' EXIT
 
-binaries="$(deploy/dist/compile.sh "$(uname -m)")"
+binaries="$(deploy/dist/compile.sh "$architecture")"
 # Cargo names test binaries after a hash of their configuration.
-tests="$(cargo-zigbuild test --locked -j"${JOBS:-2}" --profile dist --target "$(uname -m)-unknown-linux-gnu.2.28" \
-  -p hearth-fabric --test gpu --no-run --message-format=json | sed -n 's/.*"name":"gpu".*"executable":"\([^"]*\)".*/\1/p')"
+tests="$(deploy/dist/cargo.sh "$architecture" test -p hearth-fabric --test gpu --no-run --message-format=json |
+  sed -n 's/.*"name":"gpu".*"executable":"\([^"]*\)".*/\1/p')"
 mkdir -p "$folder/bundle/tests"
 cp "$binaries"/{hearthd,hearth-bench} "$folder/bundle"
 cp "$tests" "$folder/bundle/gpu-tests"

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Installs the packages that the build needs with the system's package manager. Exits at once if all are installed.
-# Usage: setup.sh [python] [python-dev] [vllm] [mooncake] [dist] [deploy]
+# Usage: setup.sh [python] [python-dev] [vllm] [mooncake] [dist] [emulator] [deploy]
 #   python      also packages for Python environments
 #   python-dev  also packages for compiling Python modules
 #   vllm        also packages for vLLM on the CPU
 #   mooncake    also the libraries that Mooncake's wheel needs
 #   dist        also programs that build the image
+#   emulator    also programs that run those of another architecture
 #   deploy      also programs that test the packages, the alerts and the console
 # WITH_PEERS=1 also installs fio, which hearth-bench compares with the store.
 set -euo pipefail
@@ -64,6 +65,10 @@ for part in "$@"; do
       # The image consists of Debian packages, and new systems have no package lists.
       apt-cache show busybox >/dev/null 2>&1 || "${root[@]}" apt-get update -qq
       ;;
+    emulator)
+      command -v qemu-aarch64-static >/dev/null || required+=(qemu-user-static)
+      command -v mmdebstrap >/dev/null || required+=(mmdebstrap)
+      ;;
     deploy)
       command -v curl >/dev/null || required+=(curl)
       command -v openssl >/dev/null || required+=(openssl)
@@ -71,7 +76,7 @@ for part in "$@"; do
       command -v chromium >/dev/null || required+=(chromium)
       command -v systemd-analyze >/dev/null || required+=(systemd)
       ;;
-    *) fail "unknown argument $part; use python, python-dev, vllm, mooncake, dist or deploy" ;;
+    *) fail "unknown argument $part; use python, python-dev, vllm, mooncake, dist, emulator or deploy" ;;
   esac
 done
 

@@ -141,9 +141,9 @@ KUBERNETES_DIR := $(CACHE_DIR)/kubernetes
 # A plugin of the package cloudcoil would create clusters with kind.
 DEPLOY_TESTS = cd tests/deploy && PATH="$(DEPLOY_DIR)/venv/bin:$(DEPLOY_DIR)/conda/bin:$$PATH" BINARIES="$(DEBUG_DIR)" \
 	$(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 \
-	PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 python -m pytest $(PYTEST_FLAGS)
+	PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 "$(CURDIR)/deploy/dist/emulate.sh" $(ARCH) "$(DIST_DIR)" python -m pytest $(PYTEST_FLAGS)
 
-.PHONY: deploy-environment test-deploy test-dist test-kubernetes
+.PHONY: deploy-environment test-deploy test-dist test-arm64 test-kubernetes
 deploy-environment: python-package
 	@scripts/setup.sh python dist deploy
 	tests/deploy/install.sh "$(DEPLOY_DIR)"
@@ -151,9 +151,16 @@ deploy-environment: python-package
 test-deploy: deploy-environment
 	$(DEPLOY_TESTS)
 
-# Tests the artifacts of `make dist`.
-test-dist: deploy-environment
+# Tests the artifacts of `make dist`. Those for another ARCH run in an emulator.
+test-dist: deploy-environment dist-environment
 	export DIST="$(CURDIR)/dist" && $(DEPLOY_TESTS) test_artifacts.py
+
+# Tests the crates that depend on the processor, as a release compiles them for arm64. An emulator runs them on other hosts.
+test-arm64:
+	$(MAKE) dist-environment ARCH=aarch64
+	export PATH="$(DIST_DIR)/venv/bin:$$PATH" JOBS=$(JOBS) && deploy/dist/emulate.sh aarch64 "$(DIST_DIR)" \
+		deploy/dist/cargo.sh aarch64 test --no-fail-fast -p hearth-proto -p hearth-store -p hearth-fabric -p hearth-client \
+		--tests -- $(TEST_FLAGS)
 
 # Tests the chart and the image on a real Kubernetes. Needs root.
 test-kubernetes: python-package
@@ -166,7 +173,7 @@ test-kubernetes: python-package
 # Folder for the kernel of the emulated machine (tests/lab/README.md).
 LAB_DIR := $(CACHE_DIR)/lab
 
-.PHONY: test-lab test-lab-nvme test-gpu test-gpu-python
+.PHONY: test-lab test-lab-nvme test-gpu test-gpu-python test-gpu-bundle
 # Tests RDMA. Needs root and Debian, and Debian's mirrors for the first run. FILTER=name selects tests.
 test-lab: setup
 	tests/lab/run.sh "$(LAB_DIR)" rdma $(CARGO_FLAGS)
@@ -182,6 +189,14 @@ test-gpu: test-gpu-python
 # Tests transfers to and from a GPU from Python. Tensors are tested if the environment has torch.
 test-gpu-python: python-package python-environment
 	export HEARTH_CUDA=libcuda.so.1 && $(PYTHON_TESTS) tests/test_gpu.py $(PYTEST_FLAGS)
+
+# Runs the check of a host from the archive of `make gpu-bundle` on fake hosts.
+test-gpu-bundle: test-build python-environment
+	$(MAKE) gpu-bundle BUNDLE="$(DIST_DIR)/hearth-gpu.tar.xz"
+	rm -rf "$(DIST_DIR)/bundle"
+	tar -C "$(DIST_DIR)" -xf "$(DIST_DIR)/hearth-gpu.tar.xz"
+	HEARTH_TEST_BUNDLE="$(DIST_DIR)/bundle" HEARTH_TEST_PYTHON="$(PYTHON_DIR)/venv/bin/python" \
+		cargo test $(CARGO_FLAGS) --workspace --test hosts -- --ignored --test-threads=1 bundle::
 
 # Tools that need a nightly compiler
 

@@ -26,6 +26,8 @@ PROGRAMS = ("hearthd", "hearth", "hearth-gateway", "hearth-bench")
 MODULE = "lib_hearth.so"
 CRATES = ("hearth-server", "hearth-cli", "hearth-gateway", "hearth-bench", "hearth-python")
 DESCRIPTION = "Cluster-wide KV cache for LLM inference engines"
+ELF_MACHINES = {62: "x86_64", 183: "aarch64"}
+"""The architectures by the field `e_machine` of a program (elf(5))."""
 DEBIAN_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 LIBRARY_PACKAGES = {"libgcc_s.so.1": "libgcc-s1", "libstdc++.so.6": "libstdc++6"}
 """The Debian packages of the libraries that are not part of glibc."""
@@ -47,17 +49,27 @@ def install(source: Path, destination: Path) -> None:
     destination.chmod(0o755 if os.access(source, os.X_OK) else 0o644)
 
 
+def read_architecture(program: Path) -> str:
+    """Returns the architecture of a program, as `uname -m` names it."""
+    with program.open("rb") as file:
+        header = file.read(20)
+    return ELF_MACHINES[int.from_bytes(header[18:20], "little")]
+
+
 class Release:
     """The artifacts of one build."""
 
-    def __init__(self, binaries: Path, architecture: str, output: Path, work: Path) -> None:
-        self.binaries, self.architecture, self.output, self.work = binaries, architecture, output, work
-        self.debian_architecture = DEBIAN_ARCHITECTURES[architecture]
+    def __init__(self, binaries: Path, output: Path, work: Path) -> None:
+        self.binaries = binaries
+        self.output = output
+        self.work = work
+        self.architecture = read_architecture(binaries / MODULE)
+        self.debian_architecture = DEBIAN_ARCHITECTURES[self.architecture]
         self.version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
         self.revision, committed_at = run("git", "log", "-1", "--format=%H %ct").split()
         # All files have the time of the commit, so equal programs give equal artifacts.
         self.time_s = int(os.environ.setdefault("SOURCE_DATE_EPOCH", committed_at))
-        headers = run("objdump", "--private-headers", *(binaries / name for name in (*PROGRAMS, MODULE)))
+        headers = run("readelf", "--dynamic", "--version-info", *(binaries / name for name in (*PROGRAMS, MODULE)))
         needed = {(int(major), int(minor)) for major, minor in re.findall(r"GLIBC_(\d+)\.(\d+)", headers)}
         self.glibc = max(needed | {MANYLINUX_GLIBC})
         self.libraries = [package for library, package in LIBRARY_PACKAGES.items() if library in headers]
@@ -136,7 +148,7 @@ class Release:
             extract = 'dpkg-deb --fsys-tarfile "$0" | tar -x --keep-directory-symlink --exclude=gconv'
             run("bash", "-o", "pipefail", "-c", extract, deb, cwd=tree)
             (status / run("dpkg-deb", "--field", deb, "Package")).write_text(run("dpkg-deb", "--field", deb) + "\n")
-        for applet in run(tree / "bin/busybox", "--list").split():
+        for applet in self._run_in(tree, "bin/busybox", "--list").split():
             if not os.path.lexists(link := tree / "usr/bin" / applet):
                 link.symlink_to("busybox")
         for program in PROGRAMS[:3]:
@@ -191,13 +203,16 @@ class Release:
     def image_packages(self, cache: Path) -> list[Path]:
         """Returns the Debian packages of the image. Only those that the cache lacks need the network."""
         cache.mkdir(parents=True, exist_ok=True)
+        apt = ["-o", "APT::Sandbox::User=root"]
+        if self.architecture != os.uname().machine:
+            apt += self._fetch_package_lists(cache / f"lists-{self.debian_architecture}")
         debs = []
         # glibc loads libgcc to end threads.
         for package in sorted({"libc6", "libgcc-s1", "busybox", *self.libraries}):
-            version = re.search(r"^Version: (.*)$", run("apt-cache", "show", "--no-all-versions", package), re.M)[1]
+            version = re.search(r"^Version: (.*)$", run("apt-cache", *apt, "show", "--no-all-versions", package), re.M)[1]
             deb = cache / f"{package}_{version.replace(':', '%3a')}_{self.debian_architecture}.deb"
             if not deb.exists():
-                run("apt-get", "download", "-qq", "-o", "APT::Sandbox::User=root", package, cwd=cache)
+                run("apt-get", *apt, "download", "-qq", package, cwd=cache)
             debs.append(deb)
         return debs
 
@@ -206,6 +221,26 @@ class Release:
         files = sorted(self.output.iterdir())
         lines = [f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in files]
         (self.output / "SHA256SUMS").write_text("".join(lines))
+
+    def _fetch_package_lists(self, folder: Path) -> list[str]:
+        """Fetches Debian's lists for a foreign architecture, apart from those of this host. Returns apt's options for them."""
+        settings = {
+            "APT::Architecture": self.debian_architecture,
+            "APT::Architectures": self.debian_architecture,
+            "Dir::State::Lists": folder,
+            "Dir::State::status": os.devnull,
+            "Dir::Cache": folder,
+        }
+        options = [f"--option={name}={value}" for name, value in settings.items()]
+        (folder / "partial").mkdir(parents=True, exist_ok=True)
+        run("apt-get", "-o", "APT::Sandbox::User=root", *options, "update", "-qq")
+        return options
+
+    def _run_in(self, tree: Path, program: str, *arguments: str) -> str:
+        """Returns the output of a program of the image. A program for another architecture runs in an emulator."""
+        if self.architecture == os.uname().machine:
+            return run(tree / program, *arguments)
+        return run(f"qemu-{self.architecture}-static", "-L", tree, tree / program, *arguments)
 
     def _archive(self, tree: Path, path: Path) -> None:
         def normalize(entry: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -232,7 +267,7 @@ def main() -> None:
         sys.exit("dist: the package and the image need the tools of Debian; run this in a container of Debian")
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hearth/debs"
     with tempfile.TemporaryDirectory() as work:
-        release = Release(arguments.binaries.resolve(), os.uname().machine, output, Path(work))
+        release = Release(arguments.binaries.resolve(), output, Path(work))
         debs = release.image_packages(cache)
         release.write_wheel()
         release.write_deb()

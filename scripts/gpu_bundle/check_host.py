@@ -32,6 +32,7 @@ ROUNDS = 5
 TIMEOUT_SECONDS = 120
 CONNECT_SECONDS_MAX = 20
 """Loads use TCP until RDMA has connected."""
+WITHOUT_SOCKET = {"HEARTH_SOCKET_DIR": "off"}
 
 
 @dataclass(frozen=True)
@@ -42,7 +43,10 @@ class Case:
     addr: str
     transport: str
     path: str
-    """The path that all loads must take."""
+    """The path that the self-test must select, and that all loads must take."""
+    faster_path: str | None = None
+    """A path that loads may take instead, if the host has it."""
+    environment: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass
@@ -51,6 +55,8 @@ class GpuResult:
 
     gpu: int
     self_test_rates: dict[str, float] = field(default_factory=dict)
+    paths: list[str] = field(default_factory=list)
+    """The paths of the last load."""
     idle_rate: float | None = None
     busy_rate: float | None = None
     failure: str | None = None
@@ -65,6 +71,8 @@ class Worker:
 
     def __init__(self, ordinal: int, case: Case, block_bytes: int) -> None:
         self._case = case
+        self.paths: list[str] = []
+        """The paths of the last load."""
         driver = Driver(os.environ["HEARTH_CUDA"], ordinal)
         self.gpu = hearth.Gpu(ordinal, staging_bytes=2 * BLOCK_COUNT * block_bytes)
         self._client = hearth.Client(case.addr, gpu=self.gpu, deadline_ms=1_000 * TIMEOUT_SECONDS)
@@ -85,8 +93,10 @@ class Worker:
             cause = self.gpu.gpudirect_problem or f"the node or this host has no {self._case.transport}"
             raise CheckFailedError(f"the self-test has selected {path} instead of {self._case.path}: {cause}")
         end = time.monotonic() + CONNECT_SECONDS_MAX
-        while self._load()[1] != [self._case.path] and time.monotonic() < end:
+        self._load()
+        while not self._has_expected_path() and time.monotonic() < end:
             time.sleep(0.1)
+            self._load()
 
     def measure(self, barrier: threading.Barrier) -> float:
         """Returns the rate of loads, which start together with those of the other GPUs."""
@@ -95,23 +105,27 @@ class Worker:
             self._memory.write(bytes(self._memory.length))
             self._memory.wait()
             barrier.wait()
-            seconds, paths = self._load()
-            if paths != [self._case.path]:
-                raise CheckFailedError(f"a load has used {' and '.join(paths)} instead of {self._case.path}")
+            seconds = self._load()
+            if not self._has_expected_path():
+                raise CheckFailedError(f"a load has used {' and '.join(self.paths)} instead of {self._case.path}")
             if bytes(self._memory) != self._content:
                 raise CheckFailedError("a load has delivered wrong bytes")
             rates.append(self._memory.length / seconds)
         return sorted(rates)[ROUNDS // 2]
 
-    def _load(self) -> tuple[float, list[str]]:
-        """Loads all blocks. Returns the seconds and the paths."""
+    def _has_expected_path(self) -> bool:
+        return set(self.paths) <= {self._case.path, self._case.faster_path}
+
+    def _load(self) -> float:
+        """Loads all blocks, records their paths, and returns the seconds."""
         before = self.gpu.loaded_bytes
         started = time.perf_counter()
         result = self._client.get_into(self._keys, self._blocks)
         seconds = time.perf_counter() - started
         if result.prefix != BLOCK_COUNT:
             raise CheckFailedError(f"blocks are missing: {result.statuses}")
-        return seconds, [path for path, size in self.gpu.loaded_bytes.items() if size > before[path]]
+        self.paths = [path for path, size in self.gpu.loaded_bytes.items() if size > before[path]]
+        return seconds
 
 
 @contextmanager
@@ -142,8 +156,7 @@ def keep_busy(device_name: str) -> Iterator[None]:
 
 def check_gpu(ordinal: int, case: Case, options: argparse.Namespace, barrier: threading.Barrier) -> GpuResult:
     """Runs a case on one GPU, in a process of its own."""
-    if case.transport != "shm":
-        os.environ["HEARTH_SOCKET_DIR"] = "off"
+    os.environ |= case.environment
     result = GpuResult(ordinal)
     try:
         worker = Worker(ordinal, case, options.block_bytes)
@@ -152,6 +165,7 @@ def check_gpu(ordinal: int, case: Case, options: argparse.Namespace, barrier: th
         finally:
             result.self_test_rates = worker.gpu.path_rates
         result.idle_rate = worker.measure(barrier)
+        result.paths = worker.paths
         if options.busy_device:
             with keep_busy(options.busy_device.format(ordinal)):
                 result.busy_rate = worker.measure(barrier)
@@ -174,27 +188,36 @@ def check_case(case: Case, options: argparse.Namespace) -> list[GpuResult]:
         rates = {f"self-test of {path}": rate for path, rate in result.self_test_rates.items()}
         rates |= {"idle": result.idle_rate, "busy": result.busy_rate}
         figures = ", ".join(f"{name} {rate / 1e9:.2f} GB/s" for name, rate in rates.items() if rate)
-        outcome = f"FAILED: {result.failure}" if result.failure else f"passed through {case.path}"
+        outcome = f"FAILED: {result.failure}" if result.failure else f"passed through {' and '.join(result.paths)}"
         print(f"{case.name}, GPU {result.gpu}: {outcome}; {figures}", flush=True)
     return results
+
+
+def active_ports(devices: Path) -> list[Path]:
+    return [port for port in sorted(devices.glob("*/ports/*")) if "ACTIVE" in (port / "state").read_text()]
 
 
 def received_bytes(devices: Path) -> dict[str, int]:
     """Returns the bytes that each RDMA device with an active port has received."""
     totals: dict[str, int] = {}
-    for port in sorted(devices.glob("*/ports/*")):
-        if "ACTIVE" in (port / "state").read_text():
-            counter = port / "counters" / "port_rcv_data"
-            # The counter has units of four bytes.
-            size = 4 * int(counter.read_text()) if counter.exists() else 0
-            totals[port.parent.parent.name] = totals.get(port.parent.parent.name, 0) + size
+    for port in active_ports(devices):
+        counter = port / "counters" / "port_rcv_data"
+        # The counter has units of four bytes.
+        size = 4 * int(counter.read_text()) if counter.exists() else 0
+        totals[port.parent.parent.name] = totals.get(port.parent.parent.name, 0) + size
     return totals
+
+
+def count_rails(devices: Path) -> int:
+    """Counts the active ports of the rate with the most bandwidth in total. Others serve management or storage."""
+    rates = [float((port / "rate").read_text().split()[0]) for port in active_ports(devices)]
+    return rates.count(max(rates, key=lambda rate: rate * rates.count(rate)))
 
 
 def check_nics(before: dict[str, int], after: dict[str, int], options: argparse.Namespace) -> bool:
     """Returns whether the loads from the second host have used one NIC for each GPU, as far as the host has NICs."""
     used = [name for name in before if after.get(name, 0) - before[name] >= BLOCK_COUNT * options.block_bytes]
-    has_passed = len(used) >= min(options.gpus, len(before))
+    has_passed = len(used) >= min(options.gpus, count_rails(options.rdma_devices))
     print(f"NICs: {'passed' if has_passed else 'FAILED'}: {options.gpus} GPUs have loaded through {used} of {list(before)}")
     return has_passed
 
@@ -216,18 +239,22 @@ def main() -> bool:
         os.environ["HEARTH_SOCKET_DIR"] = folder
         if has_rdma:
             os.environ |= {"HEARTH_RDMA_LISTEN": f"0.0.0.0:{free_port()}", "HEARTH_RDMA_TRUSTED": "true"}
-        capacity_mib = 256 + (3 * options.gpus * BLOCK_COUNT * options.block_bytes >> 20)
+        capacity_mib = 256 + (4 * options.gpus * BLOCK_COUNT * options.block_bytes >> 20)
         node = Node(Path(os.environ["HEARTHD"]), Path(folder) / "node", None, f"{capacity_mib}MiB", "0")
         try:
-            results["local node"] = check_case(Case("local node", node.addr, "shm", "shm"), options)
+            cases = [Case("local node", node.addr, "shm", "shm", environment={"HEARTH_RDMA": "off"})]
             if has_rdma:
-                results["own NICs"] = check_case(Case("own NICs", node.addr, "rdma", "gpudirect"), options)
+                cases.append(Case("local node with NICs", node.addr, "shm", "shm", faster_path="loopback"))
+                cases.append(Case("own NICs", node.addr, "rdma", "gpudirect", environment=WITHOUT_SOCKET))
+            for case in cases:
+                results[case.name] = check_case(case, options)
         finally:
             node.kill()
     if options.peer:
         transport, path = ("rdma", "gpudirect") if has_rdma else ("tcp", "tcp")
         before = received_bytes(options.rdma_devices)
-        results["second host"] = check_case(Case("second host", options.peer, transport, path), options)
+        case = Case("second host", options.peer, transport, path, environment=WITHOUT_SOCKET)
+        results[case.name] = check_case(case, options)
         # Port counters need not include the traffic within a host, so only this case shows the NICs.
         has_used_nics = not has_rdma or check_nics(before, received_bytes(options.rdma_devices), options)
     options.json.write_text(json.dumps({name: [asdict(result) for result in gpus] for name, gpus in results.items()}))

@@ -23,6 +23,9 @@ from nodes import free_port, until
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ["hearthd", "hearth", "hearth-gateway", "hearth-bench"]
+EMULATOR = {name: value for name, value in os.environ.items() if name.startswith("QEMU_")}
+"""The variables of `deploy/dist/emulate.sh`, which programs for another architecture need."""
+PYTHON = f"{EMULATOR['QEMU_LD_PREFIX']}/usr/bin/python3" if EMULATOR else sys.executable
 
 
 def run(*command: str | Path, **options) -> str:
@@ -51,7 +54,7 @@ def dist(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[P
 def running_node(command: list[str | Path], environment: dict[str, str]) -> Iterator[dict[str, str]]:
     """Runs a node on free ports until it is ready, and yields the environment for its clients."""
     control, data, http = (f"127.0.0.1:{free_port()}" for _ in range(3))
-    environment = environment | {"HEARTH_LISTEN": control, "HEARTH_DATA_LISTEN": data, "HEARTH_HTTP_LISTEN": http}
+    environment = EMULATOR | environment | {"HEARTH_LISTEN": control, "HEARTH_DATA_LISTEN": data, "HEARTH_HTTP_LISTEN": http}
     environment |= {"HEARTH_ADDR": control, "HEARTH_HOST_CAPACITY": "128MiB", "HEARTH_NVME_CAPACITY": "256MiB"}
     node = subprocess.Popen(command, env=environment)
 
@@ -86,9 +89,9 @@ def test_the_bill_of_materials_is_valid_and_names_what_is_linked(dist):
 
 
 def test_the_wheel_has_the_client_and_runs_the_demo(dist, tmp_path):
-    run(sys.executable, "-m", "venv", tmp_path / "venv")
+    run(PYTHON, "-m", "venv", tmp_path / "venv")
     programs = tmp_path / "venv/bin"
-    environment = {"PATH": str(programs), "HOME": str(tmp_path), "HEARTH_SOCKET_DIR": str(tmp_path / "sockets")}
+    environment = EMULATOR | {"PATH": str(programs), "HOME": str(tmp_path), "HEARTH_SOCKET_DIR": str(tmp_path / "sockets")}
     run("pip", "install", "--no-index", only(dist, "hearth_kv-*.whl"), env=environment)
     assert "Name: hearth-kv\n" in run("pip", "show", "hearth-kv", env=environment)
     plugin = "from importlib.metadata import entry_points; entry_points(group='vllm.general_plugins')['hearth'].load()"

@@ -1,6 +1,7 @@
 //! Real nodes and workers on fake hosts with several GPUs and NICs (`fabric/fake-host`): which NIC carries which bytes,
 //! and what happens if a NIC refuses or fails.
 
+mod bundle;
 mod faults;
 mod local_node;
 mod nics;
