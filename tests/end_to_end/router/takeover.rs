@@ -225,3 +225,25 @@ async fn a_frozen_router_is_replaced_and_releases_its_index() {
     }
     wait_blocks(&cluster, first, 3).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_expiring_registration_of_an_unreachable_publisher_ends() {
+    let cluster = start_nodes(1).await;
+    let port = cluster.nodes[0].http_port;
+    wait_router(&cluster, &[0]).await;
+    let living = Engine::start().await;
+    for (instance, endpoint, expires) in [
+        ("kept", "tcp://127.0.0.1:9", false),
+        ("living", living.endpoint.as_str(), true),
+        ("gone", "tcp://127.0.0.1:9", true),
+    ] {
+        let request = json!({ "instance_id": instance, "model_name": "m", "block_size": 16, "endpoint": endpoint, "expires": expires });
+        assert_eq!(post(port, "/register", &request).await.0, 201);
+    }
+    wait_until("one registration has expired", async || {
+        let (_, body) = http_get(port, "/workers", TIMEOUT).await.expect("the node answers");
+        let workers: Vec<Value> = serde_json::from_str(&body).unwrap_or_default();
+        workers.iter().map(|worker| &worker["instance_id"]).eq(["kept", "living"].iter())
+    })
+    .await;
+}

@@ -75,6 +75,9 @@ pub(crate) struct RegisterRequest {
     /// Address from which the router can request missed events.
     replay_endpoint: Option<String>,
     dp_rank: Option<u32>,
+    /// Whether the registration ends when the publisher has been unreachable for 30 s. For callers that register again.
+    #[serde(default)]
+    expires: bool,
     #[serde(flatten)]
     scope: ModelScope,
 }
@@ -189,6 +192,7 @@ impl RegisterRequest {
             uses_dynamo_format: self.scope.uses_dynamo_format(),
             endpoint: PublisherAddress::parse(&self.endpoint)?,
             replay: self.replay_endpoint.as_deref().map(PublisherAddress::parse).transpose()?,
+            expires: self.expires,
         })
     }
 }

@@ -3,7 +3,7 @@
 //! Publishers are registered in the metadata of the cluster, so that each new router follows them, also after a
 //! restart of all nodes. A node follows them only while it is the router.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -26,6 +26,11 @@ use crate::error::{FollowError, ROUTER_PUBLISHERS_MAX};
 pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a node looks for changed registrations, and checks whether it is the router.
 const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time without a connection to its publisher after which a registration may expire. The router has discarded the
+/// publisher's blocks long before, so a new registration loses nothing.
+const UNREACHABLE_MAX: Duration = Duration::from_secs(30);
+/// Interval at which the router looks for such registrations.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Identifies a worker of a partition.
 pub(crate) type EngineKey = (PartitionKey, WorkerKey);
@@ -64,6 +69,7 @@ struct FollowedEngine {
     replay: Option<PublisherAddress>,
     /// Whether the instance was registered with a number as its name.
     has_numeric_name: bool,
+    expires: bool,
     status: Arc<SourceStatus>,
     stop: CancellationToken,
     task: JoinHandle<()>,
@@ -80,6 +86,8 @@ pub(crate) struct Registration {
     pub(crate) uses_dynamo_format: bool,
     pub(crate) endpoint: PublisherAddress,
     pub(crate) replay: Option<PublisherAddress>,
+    /// Whether the registration ends when the publisher has long been unreachable.
+    pub(crate) expires: bool,
 }
 
 /// A registered worker with its status, for display.
@@ -184,7 +192,33 @@ impl Routing {
                 tokio::time::sleep(REGISTRY_POLL_INTERVAL).await;
             }
         };
-        self.stop().run_until_cancelled(follow).await;
+        self.stop().run_until_cancelled(async { tokio::join!(follow, self.expire_registrations()) }).await;
+    }
+
+    /// Removes the registrations of engines that have gone, also if their gateway has gone too (INV-LEAK).
+    async fn expire_registrations(&self) {
+        loop {
+            tokio::time::sleep(EXPIRY_INTERVAL).await;
+            let mut expired = BTreeSet::new();
+            for (key, followed) in &self.0.registry.entries.lock().await.followed {
+                let disconnected_at = followed.status.view().disconnected_at;
+                if followed.expires && disconnected_at.is_some_and(|at| at.elapsed() >= UNREACHABLE_MAX) {
+                    expired.insert(key.clone());
+                }
+            }
+            if expired.is_empty() {
+                continue;
+            }
+            let removal = self
+                .unregister_now(|partition, worker| expired.contains(&(partition.clone(), worker.clone())));
+            match removal.await {
+                Ok(removed) => tracing::info!(
+                    count = removed.len(),
+                    "the registrations of unreachable publishers have expired"
+                ),
+                Err(error) => tracing::debug!(%error, "expired registrations remain until the next attempt"),
+            }
+        }
     }
 
     async fn refresh_registrations(&self) {
@@ -288,7 +322,8 @@ impl Routing {
         if self.0.stop.is_cancelled() {
             return Err(FollowError::Stopping);
         }
-        let Registration { partition, worker, has_numeric_name, endpoint, replay, .. } = registration;
+        let Registration { partition, worker, has_numeric_name, endpoint, replay, expires, .. } =
+            registration;
         tracing::info!(%partition, %worker, %endpoint, "following a publisher of KV events");
         let key = (partition.clone(), worker.clone());
         if let Some(previous) = entries.followed.remove(&key) {
@@ -314,7 +349,7 @@ impl Routing {
         let task = self.threads().spawn(subscriber.run(stop.clone()));
         entries
             .followed
-            .insert(key, FollowedEngine { endpoint, replay, has_numeric_name, status, stop, task });
+            .insert(key, FollowedEngine { endpoint, replay, has_numeric_name, expires, status, stop, task });
         Ok(())
     }
 
@@ -360,6 +395,7 @@ fn encode_engine(registration: &Registration) -> v1::Engine {
         endpoint: registration.endpoint.to_string(),
         replay_endpoint: registration.replay.as_ref().map(ToString::to_string).unwrap_or_default(),
         has_numeric_name: registration.has_numeric_name,
+        expires: registration.expires,
         ..engine_of(&(registration.partition.clone(), registration.worker.clone()))
     }
 }
@@ -374,6 +410,7 @@ fn decode_engine(engine: &v1::Engine) -> Option<Registration> {
         uses_dynamo_format: false,
         endpoint: PublisherAddress::parse(&engine.endpoint).ok()?,
         replay: replay.map(PublisherAddress::parse).transpose().ok()?,
+        expires: engine.expires,
     })
 }
 
@@ -405,6 +442,7 @@ mod tests {
                 uses_dynamo_format: false,
                 endpoint: endpoint.clone(),
                 replay,
+                expires: true,
             };
             assert_eq!(decode_engine(&encode_engine(&registration)), Some(registration));
         }

@@ -1,5 +1,7 @@
 //! Connection status of an event source, for `/workers`.
 
+use std::time::Instant;
+
 use hearth_router::events::StreamStats;
 use parking_lot::Mutex;
 
@@ -11,6 +13,8 @@ pub(super) struct SourceStatus(Mutex<StatusView>);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StatusView {
     pub(crate) is_connected: bool,
+    /// When the connection was lost, or when the first attempt to connect failed. `None` while it is connected.
+    pub(super) disconnected_at: Option<Instant>,
     /// Whether there are batches that were not applied yet.
     pub(crate) is_behind: bool,
     /// Reason for the last loss of the connection.
@@ -20,7 +24,10 @@ pub(crate) struct StatusView {
 
 impl SourceStatus {
     pub(super) fn set_connected(&self) {
-        self.change(|view| view.is_connected = true);
+        self.change(|view| {
+            view.is_connected = true;
+            view.disconnected_at = None;
+        });
     }
 
     /// Records why the connection ended. Returns false if this reason was already recorded.
@@ -28,6 +35,7 @@ impl SourceStatus {
         self.change(|view| {
             let is_new = view.is_connected || view.last_error.as_deref() != Some(reason);
             view.is_connected = false;
+            view.disconnected_at.get_or_insert_with(Instant::now);
             view.last_error = Some(reason.to_owned());
             is_new
         })
