@@ -155,12 +155,15 @@ test-deploy: deploy-environment
 test-dist: deploy-environment dist-environment
 	export DIST="$(CURDIR)/dist" && $(DEPLOY_TESTS) test_artifacts.py
 
+# qemu-user cannot map an arena of 1 TiB or install a seccomp filter, and the host's C compiler writes the stub for the host.
+NOT_EMULATED := a_large_node_starts the_fake_driver_charges without_io_uring:: a_stub_without_a_driver
+
 # Tests the crates that depend on the processor, as a release compiles them for arm64. An emulator runs them on other hosts.
 test-arm64:
 	$(MAKE) dist-environment ARCH=aarch64
 	export PATH="$(DIST_DIR)/venv/bin:$$PATH" JOBS=$(JOBS) && deploy/dist/emulate.sh aarch64 "$(DIST_DIR)" \
 		deploy/dist/cargo.sh aarch64 test --no-fail-fast -p hearth-proto -p hearth-store -p hearth-fabric -p hearth-client \
-		--tests -- $(TEST_FLAGS)
+		--tests -- $(if $(filter aarch64,$(shell uname -m)),,$(addprefix --skip=,$(NOT_EMULATED))) $(TEST_FLAGS)
 
 # Tests the chart and the image on a real Kubernetes. Needs root.
 test-kubernetes: python-package

@@ -32,6 +32,8 @@ ROUNDS = 5
 TIMEOUT_SECONDS = 120
 CONNECT_SECONDS_MAX = 20
 """Loads use TCP until RDMA has connected."""
+FASTER_PATH_SECONDS_MAX = 5
+"""A host whose NICs are slow or distant never takes the faster path. The report names the path."""
 WITHOUT_SOCKET = {"HEARTH_SOCKET_DIR": "off"}
 
 
@@ -97,6 +99,10 @@ class Worker:
         while not self._has_expected_path() and time.monotonic() < end:
             time.sleep(0.1)
             self._load()
+        end = time.monotonic() + FASTER_PATH_SECONDS_MAX
+        while self._case.faster_path and self.paths != [self._case.faster_path] and time.monotonic() < end:
+            time.sleep(0.1)
+            self._load()
 
     def measure(self, barrier: threading.Barrier) -> float:
         """Returns the rate of loads, which start together with those of the other GPUs."""
@@ -114,7 +120,7 @@ class Worker:
         return sorted(rates)[ROUNDS // 2]
 
     def _has_expected_path(self) -> bool:
-        return set(self.paths) <= {self._case.path, self._case.faster_path}
+        return bool(self.paths) and set(self.paths) <= {self._case.path, self._case.faster_path}
 
     def _load(self) -> float:
         """Loads all blocks, records their paths, and returns the seconds."""

@@ -78,9 +78,17 @@ pub(super) fn plan_routes(
     host_gpus: &[Locality],
     spread: usize,
 ) -> RdmaRoutes {
-    let pairings = pair_nics(nics, targets);
+    let mut pairings = pair_nics(nics, targets);
     if pairings.is_empty() {
         return RdmaRoutes::default();
+    }
+    // That a router connects the fast NICs is only a guess, so a slow NIC in a subnet of the node stays as a spare.
+    let in_subnet = (0..pairings.len()).filter(|nic| pairings[*nic].is_in_subnet);
+    let mut unrouted =
+        in_subnet.max_by_key(|nic| pairings[*nic].nic.rate_gbit_per_s).map(|nic| route_of(&pairings, nic, 0));
+    retain_fast(&mut pairings, |pairing| pairing.nic.rate_gbit_per_s);
+    if pairings.iter().any(|pairing| pairing.is_in_subnet) {
+        unrouted = None;
     }
     let places: Vec<Locality> = pairings.iter().map(|pairing| pairing.nic.locality).collect();
     let mut in_use: Vec<usize> = gpus.iter().flat_map(|gpu| nics_of_gpu(&places, *gpu, host_gpus)).collect();
@@ -106,6 +114,7 @@ pub(super) fn plan_routes(
     // If the node's device fails, a GPU keeps its own NIC.
     let with_second_target = in_use.iter().filter(|nic| pairings[**nic].targets.len() > 1);
     ordered.extend(with_second_target.map(|nic| route_of(&pairings, *nic, 1)));
+    ordered.extend(unrouted);
     ordered.extend(spares.iter().map(|nic| route_of(&pairings, *nic, 0)));
     // Separate InfiniBand fabrics usually have the same prefix, so only an attempt shows which device a NIC reaches.
     for nic in &in_use {
@@ -176,7 +185,7 @@ pub(super) fn retain_fast<T>(devices: &mut Vec<T>, rate_of: impl Fn(&T) -> Optio
     devices.retain(|device| rate_of(device).is_none_or(|rate| rate == rail_rate || rate > rail_rate / 2));
 }
 
-/// Returns the NICs that are worth using for a node, each with its targets.
+/// Returns the NICs that may reach a node, each with its targets.
 fn pair_nics<'a>(nics: &'a [LocalNic], targets: &[SocketAddr]) -> Vec<Pairing<'a>> {
     // A target in the subnet of one NIC is on that NIC's rail, which other NICs may be unable to reach.
     let mut routed_targets = targets.to_vec();
@@ -189,7 +198,6 @@ fn pair_nics<'a>(nics: &'a [LocalNic], targets: &[SocketAddr]) -> Vec<Pairing<'a
             nic.addresses.iter().filter_map(|address| pair_address(nic, *address, &routed_targets));
         pairings.extend(pair_in_subnet(nic, targets).or_else(|| routed.next()));
     }
-    retain_fast(&mut pairings, |pairing| pairing.nic.rate_gbit_per_s);
     pairings
 }
 
@@ -319,6 +327,23 @@ mod tests {
         let targets = ["10.8.2.2", "10.9.2.2", "172.16.0.2"];
         let expected = "10.8.1.2>10.8.2.2 10.9.1.2>10.9.2.2 | 172.16.0.1>172.16.0.2";
         assert_eq!(plan(&own, 24, &targets, 0), expected);
+    }
+
+    #[test]
+    fn a_slow_nic_in_a_subnet_of_the_node_is_the_spare_of_routed_rails() {
+        let nics = [("10.8.0.1", 400), ("172.16.0.1", 200)].map(|(ip, rate)| LocalNic {
+            addresses: vec![NicAddress {
+                ip: ip.parse().expect("an address"),
+                prefix_bits: 24,
+                is_gid: false,
+            }],
+            locality: Locality::default(),
+            rate_gbit_per_s: Some(rate),
+        });
+        let targets = ["172.16.0.2:1", "172.17.0.2:1"].map(|target| target.parse().expect("an address"));
+        let routes = plan_routes(&nics, &targets, &[], &[], 0);
+        let ends: Vec<&str> = routes.ordered.iter().map(|route| &*route.to).collect();
+        assert_eq!((routes.wanted, &ends[..]), (1, &["172.17.0.2:1", "172.16.0.2:1"][..]));
     }
 
     #[test]

@@ -103,14 +103,22 @@ impl RdmaDevices {
     /// Returns one address of each device, in place of an unspecified address: the GID of an InfiniBand port, or else an IP
     /// address, preferably of the same family.
     pub fn listen_addresses(&self, wildcard: SocketAddr) -> Vec<SocketAddr> {
+        let is_preferred =
+            |address: &NicAddress| address.is_gid || address.ip.is_ipv4() == wildcard.is_ipv4();
         let mut nics = self.nics();
-        for nic in &mut nics {
-            nic.addresses
-                .sort_by_key(|address| !address.is_gid && address.ip.is_ipv4() != wildcard.is_ipv4());
-        }
         nics.retain(|nic| !nic.addresses.is_empty());
+        for nic in &mut nics {
+            nic.addresses.sort_by_key(|address| !is_preferred(address));
+        }
+        let preferred = nics.iter().filter(|nic| is_preferred(&nic.addresses[0]));
+        let fastest_preferred = preferred.max_by_key(|nic| nic.rate_gbit_per_s).map(|nic| nic.addresses[0]);
         retain_fast(&mut nics, |nic| nic.rate_gbit_per_s);
-        nics.iter().take(RAILS_MAX).map(|nic| SocketAddr::new(nic.addresses[0].ip, wildcard.port())).collect()
+        let mut addresses: Vec<NicAddress> = nics.iter().map(|nic| nic.addresses[0]).collect();
+        // Some clients may have only the family that the operator has written.
+        if !addresses.iter().any(is_preferred) {
+            addresses.extend(fastest_preferred);
+        }
+        addresses.iter().take(RAILS_MAX).map(|address| SocketAddr::new(address.ip, wildcard.port())).collect()
     }
 
     fn nics(&self) -> Vec<LocalNic> {
@@ -122,15 +130,7 @@ impl RdmaDevices {
                 addresses.iter().map(|address| nic_with_address(*address)).collect()
             }
             Self::Names(names) => {
-                let mut nics = Vec::new();
-                for port in names.select(&ports) {
-                    let Some(mut nic) = usable_nic(port) else { continue };
-                    // The operator wants a device that is listed with its whole name, also a slow one.
-                    if !names.is_exclusion && names.names.iter().any(|(name, _)| *name == port.device_name) {
-                        nic.rate_gbit_per_s = None;
-                    }
-                    nics.push(nic);
-                }
+                let nics = names.select_nics(&ports);
                 if nics.is_empty() { Self::Auto.nics() } else { nics }
             }
         }
@@ -172,6 +172,25 @@ impl DeviceNames {
         }
         let is_prefix = allows_prefixes && !after_caret.starts_with('=');
         Some(Self { names, is_exclusion: text.starts_with('^'), is_prefix })
+    }
+
+    /// Returns the NICs of the selected ports. A device that is listed with its whole name is used even if it is slow.
+    fn select_nics(&self, ports: &[RdmaPort]) -> Vec<LocalNic> {
+        let selected = self.select(ports);
+        let mut fast = selected.clone();
+        retain_fast(&mut fast, |port| port.rate_gbit_per_s);
+        let mut nics = Vec::new();
+        for port in selected {
+            let Some(nic) = usable_nic(port) else { continue };
+            let is_listed =
+                !self.is_exclusion && self.names.iter().any(|(name, _)| *name == port.device_name);
+            if is_listed {
+                nics.push(LocalNic { rate_gbit_per_s: None, ..nic });
+            } else if fast.iter().any(|other| std::ptr::eq(*other, port)) {
+                nics.push(nic);
+            }
+        }
+        nics
     }
 
     /// Returns the selected ports, and warns of each name that selects none.

@@ -3,6 +3,7 @@
 //! *Source*: `Documentation/ABI/stable/sysfs-class-infiniband` of the kernel.
 
 use std::fs::{File, canonicalize, read_dir, read_to_string};
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,6 +20,8 @@ const PORTS_AGE_MAX: Duration = Duration::from_secs(30);
 const GIDS_MAX: usize = 32;
 /// The entries of a port's table of partition keys that are searched. The subnet manager fills the table from its start.
 const PARTITION_KEYS_MAX: usize = 16;
+/// The variable in which operators choose the index of the partition key for NCCL.
+const PARTITION_VARIABLE: &str = "NCCL_IB_PKEY";
 /// The bit of a partition key that makes a port a full member. Two limited members cannot reach each other.
 const FULL_MEMBERSHIP: u16 = 0x8000;
 
@@ -77,7 +80,10 @@ impl RdmaPort {
 fn read_ports() -> Vec<RdmaPort> {
     let mut devices = entries(Path::new("/sys/class/infiniband"));
     let forbidden_names = find_forbidden_devices();
-    devices.retain(|device| !forbidden_names.contains(&name_of(device)));
+    // If all are forbidden, an attempt to connect reports the cause.
+    if forbidden_names.len() < devices.len() {
+        devices.retain(|device| !forbidden_names.contains(&name_of(device)));
+    }
     devices.sort_by_cached_key(|device| canonicalize(device.join("device")).map(|path| name_of(&path)).ok());
     let interfaces =
         if devices.is_empty() { Vec::new() } else { if_addrs::get_if_addrs().unwrap_or_default() };
@@ -104,7 +110,10 @@ fn find_forbidden_devices() -> Vec<String> {
     let mut names = Vec::new();
     for entry in entries(Path::new("/sys/class/infiniband_verbs")) {
         let device_file = Path::new("/dev/infiniband").join(name_of(&entry));
-        if File::options().read(true).write(true).open(device_file).is_err() {
+        let opened = File::options().read(true).write(true).open(device_file);
+        if opened
+            .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied))
+        {
             names.push(read_line(&entry.join("ibdev")));
         }
     }
@@ -127,6 +136,10 @@ fn read_link_layer(device: &Path, port: &Path) -> LinkLayer {
 /// Returns the key of the first partition in which a port is a full member, or else its first key. In a cloud, a port is
 /// often a limited member of the default partition, and a full member of its tenant's.
 fn choose_partition_key(port: &Path) -> Option<u16> {
+    let chosen_index = std::env::var(PARTITION_VARIABLE).ok().and_then(|text| text.parse().ok());
+    if let Some(key) = chosen_index.and_then(|index| read_partition_key(port, index)) {
+        return Some(key);
+    }
     let mut keys = (0..PARTITION_KEYS_MAX).map_while(|index| read_partition_key(port, index));
     // An unused entry is 0x0000 or 0x8000.
     keys.find(|key| *key > FULL_MEMBERSHIP).or_else(|| read_partition_key(port, 0))

@@ -64,7 +64,7 @@ fn every_driver_serves_an_nvme_controller() {
 }
 
 fn is_served_by_every_driver(path: &Path, len_bytes: u64) {
-    for (name, driver) in DRIVERS {
+    for (name, driver) in drivers() {
         println!("driver: {name}");
         let bench = Bench::new(path, driver);
         assert_eq!(bench.device.len_bytes(), len_bytes);
@@ -121,7 +121,7 @@ fn a_block_device_that_is_read_only_is_refused() {
 
 #[test]
 fn a_lost_block_device_fails_only_its_transfers() {
-    for (name, driver) in DRIVERS {
+    for (name, driver) in drivers() {
         println!("driver: {name}");
         let Some(device) = LoopDevice::new(&[]) else { return };
         let bench = Bench::new(&device.path, driver);

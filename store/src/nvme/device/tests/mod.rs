@@ -20,7 +20,17 @@ use crate::nvme::format::codec::Codec;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const FILE_BYTES: u64 = 4 << 20;
 
-const DRIVERS: [(&str, DiskDriver); 2] = [("ring", DiskDriver::IoUring), ("threads", DiskDriver::Threads)];
+/// Returns the drivers with their names. An emulator of system calls has no io_uring.
+fn drivers() -> Vec<(&'static str, DiskDriver)> {
+    let mut drivers = vec![("threads", DiskDriver::Threads)];
+    match io_uring::IoUring::new(1) {
+        Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => {
+            eprintln!("NOT TESTED: io_uring, which this system lacks")
+        }
+        _ => drivers.push(("ring", DiskDriver::IoUring)),
+    }
+    drivers
+}
 
 /// A device and an arena.
 struct Bench {
@@ -115,7 +125,7 @@ fn block(arena: &Arc<Arena>, len: usize, fill: u8) -> Arc<HostBlock> {
 
 /// Runs a test with every driver, on a file of [`FILE_BYTES`], and checks for leaked slots.
 fn on_every_driver(test: impl Fn(&Bench, &TempDir)) {
-    for (name, driver) in DRIVERS {
+    for (name, driver) in drivers() {
         println!("driver: {name}");
         let dir = tempdir().unwrap();
         let bench = Bench::new(&slab(&dir), driver);
