@@ -221,3 +221,49 @@ async fn logs_and_metrics_report_a_changed_prefix_but_no_key() {
     .expect("the change is logged");
     assert!(!(read_log() + &metrics).contains("s3cret"));
 }
+
+#[tokio::test]
+async fn logs_and_metrics_report_waits_and_clients_that_give_up() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (engine, engine_port) =
+        ScriptedEngine::start(folder.path(), 0, |_: &str| Ok(scripted::HANG.into())).await;
+    let log = folder.path().join("log");
+    let address = format!("127.0.0.1:{}", free_port().await);
+    let _gateway = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
+        .args(["--engine", &format!("one=http://127.0.0.1:{engine_port}"), "--listen", &address])
+        .args(["--engine-requests", "1"])
+        .stderr(File::create(&log).expect("a new file"))
+        .kill_on_drop(true)
+        .spawn()
+        .expect("the program starts");
+    let wait_for_metric = async |line: &str| {
+        let has_line = async || {
+            let Ok(answer) = reqwest::get(format!("http://{address}/metrics")).await else { return false };
+            answer.text().await.is_ok_and(|metrics| metrics.contains(line))
+        };
+        TestCluster::wait_until(line, START_MAX, has_line).await.expect("the metric has the value");
+    };
+    let is_ready = async || {
+        reqwest::get(format!("http://{address}/ready")).await.is_ok_and(|answer| answer.status() == 200)
+    };
+    TestCluster::wait_until("the gateway is ready", START_MAX, is_ready).await.expect("the gateway starts");
+    let body =
+        json!({ "model": MODEL, "stream": true, "messages": [{ "role": "user", "content": "Well?" }] });
+    let request = reqwest::Client::new().post(format!("http://{address}/v1/chat/completions")).json(&body);
+
+    let _running = tokio::spawn(request.try_clone().expect("the body is in memory").send());
+    wait_for_metric("hearth_gateway_open_requests{state=\"running\"} 1").await;
+    let waiting = tokio::spawn(request.send());
+    wait_for_metric("hearth_gateway_open_requests{state=\"waiting\"} 1").await;
+    waiting.abort();
+    wait_for_metric("hearth_gateway_abandoned_requests_total{state=\"waiting\"} 1").await;
+    wait_for_metric("hearth_gateway_wait_seconds_bucket{le=\"+Inf\"} 1").await;
+    assert!(engine.requests().len() <= 1);
+    let has_line = async || {
+        let text = std::fs::read_to_string(&log).expect("the log is text");
+        text.lines().any(|line| line.contains("499") && line.contains("waited_ms"))
+    };
+    TestCluster::wait_until("the access log has the wait", START_MAX, has_line)
+        .await
+        .expect("the wait is logged");
+}

@@ -11,7 +11,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`admission`] | decides which requests wait in the gateway while the engines are full |
+//! | [`admission`] | decides which requests wait in the gateway while sessions evict each other's blocks |
 //! | [`events`] | decodes the KV cache events of engines, and puts them in order |
 //! | [`catalog`] | the workers of each partition, and the blocks that each worker holds |
 //! | `index` | the concurrent prefix index behind the catalog |

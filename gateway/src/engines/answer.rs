@@ -1,5 +1,6 @@
 //! The answer of an engine, which arrives as a stream of events or as one body.
 
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -13,11 +14,11 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::Instant;
 use tokio_stream::StreamExt;
-use tokio_util::codec::{FramedRead, LinesCodec};
+use tokio_util::codec::{FramedRead, LinesCodec, LinesCodecError};
 use tokio_util::io::StreamReader;
 
 use super::{EngineBody, PendingRequest};
-use crate::protocols::{ApiError, JSON_VALUES_MAX, Protocol, parse_bounded};
+use crate::protocols::{ApiError, ErrorKind, JSON_VALUES_MAX, Protocol, parse_bounded};
 
 /// Largest size of one server-sent event from an engine.
 const EVENT_BYTES_MAX: usize = 4 << 20;
@@ -31,10 +32,14 @@ const EMBEDDINGS_BYTES_MAX: usize = 256 << 20;
 const EMPTY_LINES_MAX: u32 = 65_536;
 /// Time between two chunks of an answer after which an engine counts as failed. It does not apply before the first
 /// chunk, because the request may still wait in the engine's queue. It is long, because a parser may withhold reasoning
-/// or a tool call until its end. The health checks detect an engine that computes nothing much sooner.
+/// or a tool call until its end. An engine that computes nothing is detected much sooner.
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
-/// Replaces [`SILENCE_MAX`] while the engine also fails its health checks.
-const DOWN_SILENCE: Duration = Duration::from_secs(10);
+
+/// Time for which an answer that has begun without output may still fail unseen by its client. An engine that shuts down
+/// sends the role of the answer, and at once aborts the request.
+const EMPTY_START_MAX: Duration = Duration::from_millis(100);
+/// Limit of the chunks that are held back meanwhile. Each choice has one.
+const HELD_CHUNKS_MAX: usize = 128;
 
 /// The chunks of an answer. An answer that is not streamed has one chunk, which is its body.
 ///
@@ -46,6 +51,8 @@ pub struct AnswerStream {
     is_streamed: bool,
     /// Arrival time of the latest chunk; `None` before the first chunk.
     last_part_at: Option<Instant>,
+    /// Chunks that were read, and not returned yet.
+    held: VecDeque<Value>,
     empty_line_count: u32,
     has_finished: bool,
     /// The body of embeddings. Their chunk has only the usage.
@@ -65,10 +72,29 @@ impl AnswerStream {
             protocol: body.protocol,
             is_streamed: body.fields.get("stream") == Some(&true.into()),
             last_part_at: None,
+            held: VecDeque::new(),
             empty_line_count: 0,
             has_finished: false,
             embeddings: Vec::new(),
         }
+    }
+
+    /// Returns the first chunk, once the answer has really begun; `None` if it is empty.
+    ///
+    /// # Errors
+    /// As [`next`](Self::next). Another engine can still serve the request.
+    pub async fn first(&mut self) -> Result<Option<Value>, ApiError> {
+        let Some(first) = self.read_chunk().await? else { return Ok(None) };
+        let deadline = Instant::now() + EMPTY_START_MAX;
+        let mut has_begun = chunk_has_output(&first);
+        while !has_begun && !self.has_finished && self.held.len() < HELD_CHUNKS_MAX {
+            // A line that has partly arrived stays in the buffer.
+            let Ok(read) = tokio::time::timeout_at(deadline, self.read_chunk()).await else { break };
+            let chunk = read?.expect("an answer ends only after it has finished");
+            has_begun = chunk_has_output(&chunk);
+            self.held.push_back(chunk);
+        }
+        Ok(Some(first))
     }
 
     /// Returns the JSON of the next chunk; `None` at the end of the answer.
@@ -76,18 +102,22 @@ impl AnswerStream {
     /// # Errors
     /// As [`Engine::generate`](super::Engine::generate). vLLM validates some fields only after it has sent the status 200.
     pub async fn next(&mut self) -> Result<Option<Value>, ApiError> {
+        match self.held.pop_front() {
+            Some(chunk) => Ok(Some(chunk)),
+            None => self.read_chunk().await,
+        }
+    }
+
+    async fn read_chunk(&mut self) -> Result<Option<Value>, ApiError> {
         loop {
             let data = match self.is_streamed {
                 true => self.read_event().await?,
                 false if self.has_finished => None,
                 false => Some(self.read_body().await?),
             };
-            let engine = &self.request.0;
+            let engine = &self.request.engine;
             let failed = |problem: &str| engine.failed(format_args!("{problem}"));
-            let Some(chunk) = data else {
-                engine.breaker.record_success();
-                return Ok(None);
-            };
+            let Some(chunk) = data else { return Ok(None) };
             if !chunk["error"].is_null() {
                 return Err(
                     engine.refused(chunk["error"]["code"].as_u64().unwrap_or(500), &chunk.to_string())
@@ -96,7 +126,13 @@ impl AnswerStream {
             let choices = chunk["choices"].as_array().map_or(&[][..], Vec::as_slice);
             for reason in choices.iter().filter_map(|choice| choice["finish_reason"].as_str()) {
                 if matches!(reason, "abort" | "error") {
-                    return Err(failed(&format!("stopped within an answer ({reason})")));
+                    // An engine aborts its requests when it pauses or shuts down, whatever they are.
+                    let kind = if reason == "abort" {
+                        ErrorKind::EngineDisconnected
+                    } else {
+                        ErrorKind::EngineFailed
+                    };
+                    return Err(ApiError { kind, ..failed(&format!("stopped within an answer ({reason})")) });
                 }
                 self.has_finished = true;
             }
@@ -115,6 +151,7 @@ impl AnswerStream {
                 self.empty_line_count = 0;
             }
             self.last_part_at = Some(Instant::now());
+            engine.record_progress();
             return Ok(Some(chunk));
         }
     }
@@ -123,7 +160,7 @@ impl AnswerStream {
     async fn read_event(&mut self) -> Result<Option<Value>, ApiError> {
         loop {
             let line = self.read_line().await?;
-            let failed = |problem: &str| self.request.0.failed(format_args!("{problem}"));
+            let failed = |problem: &str| self.request.engine.failed(format_args!("{problem}"));
             self.empty_line_count += 1;
             if self.empty_line_count > EMPTY_LINES_MAX {
                 return Err(failed(&format!("sent more than {EMPTY_LINES_MAX} lines without any text")));
@@ -146,7 +183,8 @@ impl AnswerStream {
             _data: IgnoredAny,
             usage: Option<Box<serde_json::value::RawValue>>,
         }
-        let (engine, is_embeddings) = (&self.request.0, self.protocol == Protocol::Embeddings);
+        let engine = &self.request.engine;
+        let is_embeddings = self.protocol == Protocol::Embeddings;
         let failed = |problem: &dyn std::fmt::Display| {
             engine.failed(format_args!("sent an invalid answer: {problem}"))
         };
@@ -155,9 +193,11 @@ impl AnswerStream {
         let mut reader = self.lines.get_mut().take(bytes_max as u64);
         let read = tokio::select! {
             read = reader.read_to_end(&mut body) => read,
-            () = engine.wait_until_down() => return Err(engine.failed(format_args!("does not respond any more"))),
+            () = engine.abandoned.notified() => return Err(engine.stall_error()),
         };
-        if read.map_err(|error| failed(&error))? == bytes_max {
+        let read_bytes =
+            read.map_err(|error| ApiError { kind: ErrorKind::EngineDisconnected, ..failed(&error) })?;
+        if read_bytes == bytes_max {
             return Err(failed(&format_args!("it has more than {bytes_max} bytes")));
         }
         if !is_embeddings {
@@ -171,29 +211,30 @@ impl AnswerStream {
     }
 
     async fn read_line(&mut self) -> Result<String, ApiError> {
-        let (engine, has_begun) = (&self.request.0, self.last_part_at.is_some());
+        let engine = &self.request.engine;
         let silence_end = self.last_part_at.unwrap_or_else(Instant::now) + SILENCE_MAX;
-        // An engine that has crashed may leave the connection open, so its health checks end the wait too.
-        let is_down = async {
-            engine.wait_until_down().await;
-            if has_begun {
-                // The engine may only be too busy to answer health checks, so it gets more time for the next chunk.
-                tokio::time::sleep(DOWN_SILENCE).await;
+        let line = tokio::select! {
+            line = self.lines.next() => line,
+            () = engine.abandoned.notified() => return Err(engine.stall_error()),
+            () = tokio::time::sleep_until(silence_end), if self.last_part_at.is_some() => {
+                return Err(engine.failed(format_args!("sent no part of its answer for {} s", SILENCE_MAX.as_secs())));
             }
         };
-        let problem = tokio::select! {
-            line = self.lines.next() => match line {
-                Some(Ok(line)) => return Ok(line),
-                Some(Err(error)) => format!("failed within an answer: {error}"),
-                None => "ended the connection within an answer".into(),
-            },
-            () = is_down => "does not respond any more".into(),
-            () = tokio::time::sleep_until(silence_end), if has_begun => {
-                format!("sent no part of its answer for {} s", SILENCE_MAX.as_secs())
+        match line {
+            Some(Ok(line)) => Ok(line),
+            Some(Err(error)) => {
+                let is_disconnected = matches!(error, LinesCodecError::Io(_));
+                let kind =
+                    if is_disconnected { ErrorKind::EngineDisconnected } else { ErrorKind::EngineFailed };
+                Err(ApiError { kind, ..engine.failed(format_args!("failed within an answer: {error}")) })
             }
-        };
-        Err(engine.failed(format_args!("{problem}")))
+            None => Err(engine.failed(format_args!("ended the connection within an answer"))),
+        }
     }
+}
+
+fn chunk_has_output(chunk: &Value) -> bool {
+    chunk["choices"].as_array().is_some_and(|choices| choices.iter().any(has_output))
 }
 
 /// Whether the choice of a chunk adds something to the answer.

@@ -15,6 +15,8 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time between two probes of TCP on a silent connection.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest time for which an idle connection is reused. Engines close connections that are idle for five seconds.
 const IDLE_MAX: Duration = Duration::from_secs(3);
 
@@ -44,8 +46,10 @@ impl EngineClient {
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        // A connection is silent until an answer that is not streamed is complete. Probes keep it open in firewalls.
-        tcp.set_keepalive(Some(Duration::from_secs(60)));
+        // A connection is silent until an answer that is not streamed is complete. Probes keep it open in firewalls, and end
+        // it if its host has gone, or if another host has the address.
+        tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
+        tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
         let mut client = Client::builder(TokioExecutor::new());
         client.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_MAX);
         Self(client.build(tls.enable_http1().wrap_connector(tcp)))
@@ -59,6 +63,13 @@ impl EngineClient {
     ) -> anyhow::Result<Response<Incoming>> {
         Ok(self.0.request(request.body(body.into())?).await?)
     }
+}
+
+/// Whether an error of [`EngineClient::send`] has occurred before any byte of the request was sent.
+pub(super) fn is_connect_error(error: &anyhow::Error) -> bool {
+    error
+        .downcast_ref::<hyper_util::client::legacy::Error>()
+        .is_some_and(hyper_util::client::legacy::Error::is_connect)
 }
 
 /// Returns the cryptography of the `ring` library, which the nodes use too.

@@ -1,8 +1,9 @@
 //! The data-parallel ranks, the cache size and the KV events of an engine, which vLLM and SGLang report in different ways.
 //!
-//! *Source*: `/kv_event_sources` and the metric `cache_config_info` of vLLM 0.32; `/server_info` of SGLang 0.5.23.
+//! *Source*: `/kv_event_sources` and the metric `cache_config_info` of vLLM 0.32; `/server_info` and `/v1/loads` of SGLang 0.5.23.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::Deserialize;
 
@@ -10,6 +11,8 @@ use super::{Engine, EngineModel};
 
 /// Limit of the ranks of an engine.
 const RANKS_MAX: usize = 1_024;
+/// Timeout of the question for an engine's queues, for which the answers of the other engines wait.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Hosts in the addresses of sockets that listen on all interfaces.
 const WILDCARDS: [&str; 4] = ["*", "0.0.0.0", "::", "[::]"];
 pub(super) const TOOL_PARSER_ADVICE: &str = "the engine has no parser for tool calls, so agents cannot use it; start it with \
@@ -26,10 +29,6 @@ pub struct EngineTraits {
     pub token_bytes: Option<u64>,
     /// Tokens in a block of the engine.
     pub block_tokens: Option<u32>,
-    /// Number of data-parallel ranks.
-    pub ranks: usize,
-    /// Tokens in the KV caches of all ranks.
-    pub cache_tokens: Option<u64>,
 }
 
 /// What an engine reports about itself.
@@ -50,6 +49,8 @@ pub struct EngineDescription {
     traits: EngineTraits,
     /// Whether the engine is known to have no parser for tool calls.
     lacks_tool_parser: bool,
+    /// Whether the engine has been put to sleep. It then accepts requests, and computes none.
+    is_asleep: bool,
 }
 
 /// The sockets of one rank.
@@ -83,6 +84,22 @@ struct SglangEvents {
     block_size: u32,
 }
 
+/// The load of one rank of SGLang.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct SglangLoad {
+    num_waiting_reqs: u64,
+    num_used_tokens: u64,
+    total_prefill_uncached_tokens: u64,
+}
+
+impl SglangLoad {
+    /// Returns a text that changes while the rank computes.
+    pub(super) fn describe_work(&self) -> String {
+        format!("{} {};", self.num_used_tokens, self.total_prefill_uncached_tokens)
+    }
+}
+
 impl Engine {
     /// Requests the engine's description, and updates the list of its ranks. Call [`models`](Self::models) first.
     ///
@@ -111,16 +128,34 @@ impl Engine {
         }
         let mut state = self.state();
         state.ranks.clone_from(&description.ranks);
-        let ranks = description.ranks.len().max(1);
-        let cache_tokens = description.cache_tokens.map(|tokens| u64::from(tokens) * ranks as u64);
-        state.traits = EngineTraits {
-            is_sglang,
-            ranks,
-            cache_tokens,
-            block_tokens: description.block_tokens,
-            ..description.traits
-        };
+        state.health.is_asleep = description.is_asleep;
+        state.traits =
+            EngineTraits { is_sglang, block_tokens: description.block_tokens, ..description.traits };
         Ok(description)
+    }
+
+    /// Returns the number of ranks that have no request in their queue. If the engine does not report that, all count.
+    pub async fn count_ranks_without_queue(&self) -> usize {
+        let queue_count = tokio::time::timeout(QUEUE_TIMEOUT, self.count_queues()).await;
+        self.rank_count().saturating_sub(queue_count.ok().flatten().unwrap_or(0))
+    }
+
+    async fn count_queues(&self) -> Option<usize> {
+        if self.traits().is_sglang {
+            let loads = self.read_sglang_loads().await?;
+            return Some(loads.iter().filter(|load| load.num_waiting_reqs > 0).count());
+        }
+        Some(count_vllm_queues(&self.get_if_served("/metrics").await.ok()??))
+    }
+
+    /// Returns the load of each rank. Unlike its metrics, SGLang reports these without a flag.
+    pub(super) async fn read_sglang_loads(&self) -> Option<Vec<SglangLoad>> {
+        #[derive(Deserialize)]
+        struct Loads {
+            loads: Vec<SglangLoad>,
+        }
+        let text = self.get_if_served("/v1/loads").await.ok()??;
+        Some(serde_json::from_str::<Loads>(&text).ok()?.loads)
     }
 
     /// Returns the host part of the engine's address.
@@ -168,7 +203,18 @@ impl EngineDescription {
             Some(rest.split('"').next()?.to_owned())
         };
         let engine_id = metrics.lines().find_map(id_of).unwrap_or_default();
-        Self { publishers, block_tokens, cache_tokens, engine_id, ranks, traits, ..Self::default() }
+        let is_asleep =
+            values_of(metrics, "vllm:engine_sleep_state{", "sleep_state=\"awake\"").contains(&0.0);
+        Self {
+            publishers,
+            block_tokens,
+            cache_tokens,
+            engine_id,
+            ranks,
+            traits,
+            is_asleep,
+            ..Self::default()
+        }
     }
 
     fn of_sglang(info: SglangInfo) -> Self {
@@ -185,6 +231,7 @@ impl EngineDescription {
         Self {
             traits: EngineTraits { priority_sign, ..EngineTraits::default() },
             engine_id: String::new(),
+            is_asleep: false,
             lacks_tool_parser: info.tokenizer_path.is_some() && info.tool_call_parser.is_none(),
             publishers: ranks.iter().filter_map(publisher).collect(),
             block_tokens: info.kv_events.map(|events| events.block_size),
@@ -193,6 +240,18 @@ impl EngineDescription {
             ranks,
         }
     }
+}
+
+/// Returns the number of ranks that have waiting requests. vLLM's other waiting requests load their blocks.
+fn count_vllm_queues(metrics: &str) -> usize {
+    let lengths = values_of(metrics, "vllm:num_requests_waiting_by_reason{", "reason=\"capacity\"");
+    lengths.iter().filter(|length| **length > 0.0).count()
+}
+
+/// Returns the values of the series that begin with `start` and have a `label`.
+fn values_of(metrics: &str, start: &str, label: &str) -> Vec<f64> {
+    let series = metrics.lines().filter(|line| line.starts_with(start) && line.contains(label));
+    series.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).collect()
 }
 
 #[cfg(test)]
@@ -205,6 +264,14 @@ mod tests {
     fn the_id_of_an_engine_is_read_from_its_metrics() {
         let metrics = "# TYPE vllm:hearth_engine_info gauge\nvllm:hearth_engine_info{engine=\"0\",engine_id=\"a-1\"} 1.0";
         assert_eq!(EngineDescription::of_vllm(BTreeMap::new(), metrics).engine_id, "a-1");
+    }
+
+    #[test]
+    fn a_rank_has_a_queue_only_if_requests_wait_for_its_capacity() {
+        let metrics = "vllm:num_requests_waiting_by_reason{engine=\"0\",reason=\"capacity\"} 2.0\n\
+                       vllm:num_requests_waiting_by_reason{engine=\"1\",reason=\"capacity\"} 0.0\n\
+                       vllm:num_requests_waiting_by_reason{engine=\"1\",reason=\"deferred\"} 3.0";
+        assert_eq!(count_vllm_queues(metrics), 1);
     }
 
     #[test]

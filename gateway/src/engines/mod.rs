@@ -4,17 +4,15 @@
 //! output of the model.
 
 mod answer;
-mod breaker;
 mod client;
 mod description;
+mod health;
 mod rank;
-mod stall;
 mod tokenize;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -23,23 +21,21 @@ use hearth_client::{TraceParent, current_trace};
 use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use tokio::sync::watch;
+use tokio::sync::Notify;
 use uuid::Uuid;
 
 use crate::protocols::{ApiError, ErrorKind, Protocol};
 pub use answer::AnswerStream;
-use breaker::Breaker;
 pub use client::EngineClient;
 pub(crate) use client::crypto_provider;
-use client::read_start;
+use client::{is_connect_error, read_start};
 pub use description::{EngineDescription, EngineTraits, EventPublisher};
+use health::EngineHealth;
+pub use health::{ProbeOutcome, SilenceLimits};
 pub use rank::EngineRank;
-pub use stall::StallDetector;
 
 /// Timeout of a request for an engine's models, description or metrics.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Starts of the names of the metrics that describe the work of vLLM and SGLang.
-const WORK_METRICS: [&str; 2] = ["vllm:", "sglang:"];
 /// Largest size of an engine's list of models, description or metrics. The metrics of an engine with many ranks have
 /// some megabytes.
 const DESCRIPTION_BYTES_MAX: usize = 32 << 20;
@@ -86,15 +82,18 @@ pub struct Engine {
     pub name: String,
     url: String,
     client: EngineClient,
-    is_up: watch::Sender<bool>,
-    breaker: Breaker,
-    /// Number of requests without a complete answer.
-    pending: AtomicUsize,
+    /// Ends all requests, because the engine has been stalled for too long.
+    abandoned: Notify,
     state: Mutex<EngineState>,
 }
 
 #[derive(Default)]
 struct EngineState {
+    health: EngineHealth,
+    /// The numbers of requests without a complete answer, by the index of their rank.
+    pending: HashMap<usize, usize>,
+    /// Whether an answer has had a number of cached tokens. Some engines omit the number if it is 0.
+    reports_cached_tokens: bool,
     /// The header `Authorization` of all requests.
     authorization: Option<HeaderValue>,
     models: Vec<EngineModel>,
@@ -111,18 +110,26 @@ struct EngineState {
 }
 
 /// A request without a complete answer.
-struct PendingRequest(Arc<Engine>);
+struct PendingRequest {
+    engine: Arc<Engine>,
+    rank_index: usize,
+}
 
 impl PendingRequest {
-    fn new(engine: &Arc<Engine>) -> Self {
-        engine.pending.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(engine))
+    fn new(engine: &Arc<Engine>, rank_index: usize) -> Self {
+        if engine.request_count() == 0 {
+            engine.record_end_of_idleness();
+        }
+        *engine.state().pending.entry(rank_index).or_default() += 1;
+        Self { engine: Arc::clone(engine), rank_index }
     }
 }
 
 impl Drop for PendingRequest {
     fn drop(&mut self) {
-        self.0.pending.fetch_sub(1, Ordering::Relaxed);
+        let mut state = self.engine.state();
+        *state.pending.get_mut(&self.rank_index).expect("the request was counted") -= 1;
+        state.health.last_request_ended_at = Some(tokio::time::Instant::now());
     }
 }
 
@@ -159,15 +166,14 @@ impl EngineModel {
 }
 
 impl Engine {
-    /// Returns an engine with this name and address, such as `http://10.0.0.7:8000`.
+    /// Returns an engine with this name and address, such as `http://10.0.0.7:8000`. It counts as down until its first
+    /// health check.
     pub fn new(name: String, url: &str, client: EngineClient) -> Self {
         Self {
             name,
             url: url.trim_end_matches('/').to_owned(),
             client,
-            is_up: watch::Sender::new(true),
-            breaker: Breaker::default(),
-            pending: AtomicUsize::new(0),
+            abandoned: Notify::new(),
             state: Mutex::default(),
         }
     }
@@ -201,16 +207,6 @@ impl Engine {
         names.is_empty() || names.iter().any(|name| is_called(&self.name, name))
     }
 
-    /// Whether requests can be sent to the engine.
-    pub fn is_available(&self) -> bool {
-        *self.is_up.borrow() && self.breaker.is_closed()
-    }
-
-    /// Records the result of the engine's health checks.
-    pub fn set_up(&self, is_up: bool) {
-        self.is_up.send_replace(is_up);
-    }
-
     /// Sets the header `Authorization` of all further requests.
     pub fn set_authorization(&self, authorization: Option<HeaderValue>) {
         self.state().authorization = authorization;
@@ -218,12 +214,6 @@ impl Engine {
 
     fn state(&self) -> MutexGuard<'_, EngineState> {
         self.state.lock()
-    }
-
-    async fn wait_until_down(&self) {
-        let mut is_up = self.is_up.subscribe();
-        // The wait cannot fail, because the engine owns the sender of the channel.
-        let _down = is_up.wait_for(|is_up| !is_up).await;
     }
 
     /// Returns the models that the engine serves.
@@ -243,18 +233,19 @@ impl Engine {
 
     /// Returns the number of this gateway's requests that are in flight on the engine.
     pub fn request_count(&self) -> usize {
-        self.pending.load(Ordering::Relaxed)
+        self.state().pending.values().sum()
     }
 
-    /// Returns the metrics that change while the engine works; `None` if it has no such metrics.
-    ///
-    /// # Errors
-    /// The engine does not answer.
-    pub async fn work_metrics(&self) -> anyhow::Result<Option<String>> {
-        let metrics = self.get_if_served("/metrics").await?.unwrap_or_default();
-        let work: String =
-            metrics.lines().filter(|line| WORK_METRICS.iter().any(|name| line.starts_with(name))).collect();
-        Ok((!work.is_empty()).then_some(work))
+    /// Returns the number of data-parallel ranks, which is at least 1.
+    pub fn rank_count(&self) -> usize {
+        self.state().ranks.len().max(1)
+    }
+
+    /// Records whether an answer had a number of cached tokens. Returns whether any answer of the engine has had one.
+    pub fn record_cache_report(&self, is_reported: bool) -> bool {
+        let mut state = self.state();
+        state.reports_cached_tokens |= is_reported;
+        state.reports_cached_tokens
     }
 
     /// Returns the text at a path; `None` if the engine has no such path.
@@ -296,13 +287,14 @@ impl Engine {
     /// Starts a request. Without `rank_index`, the engine chooses the rank. Dropping the result stops its work on the request.
     ///
     /// # Errors
-    /// [`ErrorKind::Overloaded`] and [`ErrorKind::EngineFailed`]: another engine may serve the request.
+    /// After an [engine failure](ErrorKind::is_engine_failure), another engine may serve the request.
     pub async fn generate(
         self: &Arc<Self>,
         rank_index: Option<usize>,
         mut body: EngineBody<'_>,
     ) -> Result<AnswerStream, ApiError> {
-        let (pending, path) = (PendingRequest::new(self), body.protocol.engine_path());
+        let pending = PendingRequest::new(self, rank_index.unwrap_or(0));
+        let path = body.protocol.engine_path();
         let mut request = self.request(Method::POST, path);
         if let Some(index) = rank_index {
             request = request.header("x-data-parallel-rank", index);
@@ -321,13 +313,19 @@ impl Engine {
                 request = request.header(TraceParent::HEADER, trace.to_string());
             }
         }
-        // This wait has no timeout, because the headers arrive only with the end of an answer that is not streamed. The
-        // health checks detect an engine that computes nothing.
+        // This wait has no timeout, because the headers arrive only with the end of an answer that is not streamed.
         let sent = tokio::select! {
             sent = self.client.send(request, body.to_json()) => sent,
-            () = self.wait_until_down() => return Err(self.failed(format_args!("does not respond any more"))),
+            () = self.abandoned.notified() => return Err(self.stall_error()),
         };
-        let response = sent.map_err(|error| self.failed(format_args!("cannot be reached: {error:#}")))?;
+        let response = sent.map_err(|error| {
+            let kind = if is_connect_error(&error) {
+                ErrorKind::EngineUnreachable
+            } else {
+                ErrorKind::EngineDisconnected
+            };
+            ApiError { kind, ..self.failed(format_args!("cannot be reached: {error:#}")) }
+        })?;
         let status = response.status();
         if status.is_success() {
             return Ok(AnswerStream::new(pending, response, &body));
@@ -361,9 +359,16 @@ impl Engine {
         }
     }
 
-    /// Counts a failed request, and returns its error.
+    /// Returns the error for a request on which the engine does not work.
+    pub fn stall_error(&self) -> ApiError {
+        ApiError {
+            message: format!("the engine {} computes nothing", self.name),
+            kind: ErrorKind::Overloaded,
+        }
+    }
+
+    /// Returns the error for a request that has failed.
     fn failed(&self, problem: std::fmt::Arguments<'_>) -> ApiError {
-        self.breaker.record_failure();
         let message = format!("the engine {} {problem}", self.name);
         ApiError { message, kind: ErrorKind::EngineFailed }
     }

@@ -29,7 +29,17 @@ impl EngineRank {
 
     /// Returns the rank that a hash selects.
     pub fn by_hash(engine: &Arc<Engine>, hash: u16) -> Self {
-        Self { engine: Arc::clone(engine), index: usize::from(hash) % engine.state().ranks.len().max(1) }
+        Self { engine: Arc::clone(engine), index: usize::from(hash) % engine.rank_count() }
+    }
+
+    /// Returns all ranks of an engine.
+    pub fn all(engine: &Arc<Engine>) -> impl Iterator<Item = Self> {
+        (0..engine.rank_count()).map(|index| Self { engine: Arc::clone(engine), index })
+    }
+
+    /// Returns the number of this gateway's requests that are in flight on the rank.
+    pub fn request_count(&self) -> usize {
+        self.engine.state().pending.get(&self.index).copied().unwrap_or(0)
     }
 
     /// Starts a request, as [`Engine::generate`] does.

@@ -60,6 +60,7 @@ pub(super) struct Resolver {
 impl Resolver {
     /// Returns all engines. If a name cannot be resolved, its engines remain those of the last answer.
     pub(super) async fn resolve(&mut self, engines: &[NamedEngine]) -> Vec<NamedEngine> {
+        self.known.retain(|url, _| engines.iter().any(|engine| engine.url == *url));
         let mut found = Vec::new();
         for engine in engines {
             if !engine.is_resolved {

@@ -7,6 +7,7 @@ mod registration;
 mod served_model;
 
 use std::cmp::Reverse;
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -15,21 +16,23 @@ use std::time::{Duration, Instant};
 
 use axum::http::HeaderValue;
 use hearth_client::Client;
+use hearth_router::admission::QUEUE_POLL_MS;
 use hearth_tls::Tls;
 use parking_lot::{Mutex, RwLock};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
-use crate::engines::{Engine, EngineClient, EngineDescription, EngineModel, StallDetector};
+use crate::engines::{Engine, EngineClient, EngineDescription, EngineModel, SilenceLimits};
 use crate::model::{Model, TemplateCheck};
 use crate::placement::Placement;
 pub use capacity::StoreCapacity;
 pub use discovery::NamedEngine;
 use discovery::Resolver;
 use model_files::ModelFiles;
-use served_model::EngineServing;
 pub use served_model::ServedModel;
+use served_model::{DepartedEngine, EngineServing};
 
 /// Interval between two health checks of an engine, and between two resolutions of host names.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -37,7 +40,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_secs(1);
 /// Failed health checks in a row after which an engine counts as down. One is too few, because a busy engine may answer
 /// late.
-const FAILURES_MAX: u32 = 3;
+const FAILURES_MAX: u32 = 2;
 /// Time between two checks of an engine's template: after a wrong prediction, and otherwise.
 const RECHECK_INTERVAL: Range<Duration> = Duration::from_secs(60)..Duration::from_secs(600);
 
@@ -54,10 +57,10 @@ pub struct FleetSettings {
     pub register_at: Option<String>,
     /// Folder with the tokenizer and the template, or with a subfolder for each model.
     pub model_folder: Option<PathBuf>,
-    /// Requests that an engine serves at a time.
+    /// Requests that each rank of an engine serves at a time.
     pub engine_requests: usize,
-    /// Time without progress after which an engine with requests counts as down.
-    pub stall_limit: Duration,
+    /// For how long an engine that has requests may show no progress.
+    pub silence_limits: SilenceLimits,
 }
 
 /// All engines and models.
@@ -66,8 +69,7 @@ pub struct Fleet {
     pub capacity: StoreCapacity,
     hearth: Option<Client>,
     models: RwLock<HashMap<String, Arc<ServedModel>>>,
-    /// The placement of each model, by its name and that of its base. It outlives the model's engines, because requests may wait in its queue while all
-    /// engines are replaced.
+    /// The placement of each model, by its name and that of its base. It stays as long as requests use it.
     placements: Mutex<HashMap<(String, String), Arc<Placement>>>,
     /// The engines of the settings, also those that have never answered.
     engines: Mutex<Vec<Arc<Engine>>>,
@@ -83,7 +85,6 @@ struct FollowedEngine {
     removed: CancellationToken,
     /// The last problem, which is logged only once.
     problem: String,
-    stall: StallDetector,
     /// The description that the engine reported last.
     description: EngineDescription,
     /// The check of each model that is no adapter, by its name.
@@ -123,16 +124,31 @@ impl Fleet {
         names
     }
 
+    /// Whether one of the `allowed` engines has never reported its models. An empty list allows all.
+    pub fn has_starting_engine(&self, allowed: &[String]) -> bool {
+        let engines = self.engines.lock().clone();
+        let models = self.models.read();
+        let is_serving = |engine: &Arc<Engine>| {
+            models
+                .values()
+                .flat_map(|model| &model.engines)
+                .any(|serving| Arc::ptr_eq(&serving.engine, engine))
+        };
+        engines.iter().any(|engine| engine.is_among(allowed) && !is_serving(engine))
+    }
+
     /// Copies the numbers of engines and of requests into the exporter.
     pub fn refresh_metrics(&self) {
         let engines = self.engines.lock().clone();
         let up = engines.iter().filter(|engine| engine.is_available()).count();
         metrics::gauge!("hearth_gateway_engines", "state" => "up").set(up as f64);
         metrics::gauge!("hearth_gateway_engines", "state" => "down").set((engines.len() - up) as f64);
-        let (mut running, mut waiting) = (0, 0);
+        let mut running = 0;
+        let mut waiting = 0;
         for placement in self.placements.lock().values() {
             let counts = placement.request_counts();
-            (running, waiting) = (running + counts.0, waiting + counts.1);
+            running += counts.0;
+            waiting += counts.1 + placement.without_engine_count();
         }
         metrics::gauge!("hearth_gateway_open_requests", "state" => "running").set(running as f64);
         metrics::gauge!("hearth_gateway_open_requests", "state" => "waiting").set(waiting as f64);
@@ -141,47 +157,48 @@ impl Fleet {
     /// Follows the engines of the settings until the future is dropped.
     pub async fn follow(self: Arc<Self>, mut settings: watch::Receiver<Arc<FleetSettings>>) {
         let mut resolver = Resolver::default();
-        let mut followed: HashMap<NamedEngine, (Arc<Engine>, DropGuard)> = HashMap::new();
+        let mut followed: HashMap<NamedEngine, (Arc<Engine>, CancellationToken)> = HashMap::new();
+        // Dropping the set ends the checks. The engines stay registered, because other gateways may use them.
+        let mut tasks = JoinSet::new();
         loop {
             let current = Arc::clone(&settings.borrow_and_update());
             let engines = resolver.resolve(&current.engines).await;
-            let gone: Vec<_> = followed.keys().filter(|engine| !engines.contains(engine)).cloned().collect();
-            for named in gone {
-                tracing::info!(engine = %named, "an engine has left the settings");
-                followed.remove(&named);
-                if let Some(node) = &current.register_at
-                    && let Err(error) = registration::unregister(self.tls(), node, &named.name).await
-                {
-                    tracing::debug!(engine = %named, %error, "the engine remains registered");
-                }
+            for (_, (_, removed)) in followed.extract_if(|named, _| !engines.contains(named)) {
+                removed.cancel();
             }
             for named in engines {
-                followed.entry(named).or_insert_with_key(|named| {
-                    tracing::info!(engine = %named, "following an engine");
-                    let client = EngineClient::new(&current.authorities, named.server_name.clone());
-                    let engine = Arc::new(Engine::new(named.name.clone(), &named.url, client));
-                    // A new engine counts as down until its first health check succeeds.
-                    engine.set_up(false);
-                    let (fleet, removed) = (Arc::clone(&self), CancellationToken::new());
-                    let following = FollowedEngine {
-                        fleet,
-                        engine: Arc::clone(&engine),
-                        settings: settings.clone(),
-                        removed: removed.clone(),
-                        problem: String::new(),
-                        stall: StallDetector::new(Instant::now()),
-                        description: EngineDescription::default(),
-                        checks: HashMap::new(),
-                    };
-                    tokio::spawn(following.run());
-                    (engine, removed.drop_guard())
-                });
+                if let Entry::Vacant(entry) = followed.entry(named) {
+                    let following = self.prepare_following(entry.key(), &settings);
+                    entry.insert((Arc::clone(&following.engine), following.removed.clone()));
+                    tasks.spawn(following.run());
+                }
             }
+            while tasks.try_join_next().is_some() {}
+            self.forget_departed_engines();
             *self.engines.lock() = followed.values().map(|(engine, _)| Arc::clone(engine)).collect();
             tokio::select! {
                 changed = settings.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(INTERVAL) => {}
             }
+        }
+    }
+
+    /// Returns a new engine with the state of its checks.
+    fn prepare_following(
+        self: &Arc<Self>,
+        named: &NamedEngine,
+        settings: &watch::Receiver<Arc<FleetSettings>>,
+    ) -> FollowedEngine {
+        tracing::info!(engine = %named, "following an engine");
+        let client = EngineClient::new(&settings.borrow().authorities, named.server_name.clone());
+        FollowedEngine {
+            fleet: Arc::clone(self),
+            engine: Arc::new(Engine::new(named.name.clone(), &named.url, client)),
+            settings: settings.clone(),
+            removed: CancellationToken::new(),
+            problem: String::new(),
+            description: EngineDescription::default(),
+            checks: HashMap::new(),
         }
     }
 
@@ -193,50 +210,106 @@ impl Fleet {
         }
     }
 
+    /// Follows the queues of the engines while admission by session needs them, until the future is dropped.
+    pub async fn follow_queues(self: Arc<Self>) {
+        let mut ticks = tokio::time::interval(Duration::from_millis(QUEUE_POLL_MS));
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let placements: Vec<_> = self.placements.lock().values().cloned().collect();
+            futures::future::join_all(placements.iter().map(|placement| placement.refresh_admission())).await;
+        }
+    }
+
     /// The certificates for Hearth's nodes.
     fn tls(&self) -> Option<&Tls> {
         self.hearth.as_ref()?.config().tls.as_ref()
     }
 
-    /// Makes an engine serve exactly these models. Models without an engine are removed.
+    /// Makes an engine serve exactly these models. A model that no engine lists any more is removed.
     fn assign(&self, engine: &Arc<Engine>, served: &[EngineServing], requests_max: usize) {
         // The lock makes changes of several engines wait for each other.
         let mut models = self.models.write();
-        let mut placements = self.placements.lock();
         let names: BTreeSet<String> =
             models.keys().chain(served.iter().map(|new| &new.name)).cloned().collect();
         for name in names {
-            let (old, new) = (models.remove(&name), served.iter().find(|new| new.name == name));
+            let old = models.get(&name).cloned();
             let mut engines = old.as_ref().map(|old| old.engines.clone()).unwrap_or_default();
-            match (engines.iter().position(|serving| Arc::ptr_eq(&serving.engine, engine)), new) {
+            let position = engines.iter().position(|serving| Arc::ptr_eq(&serving.engine, engine));
+            match (position, served.iter().find(|new| new.name == name)) {
                 (Some(index), Some(new)) => engines[index] = new.clone(),
                 (Some(index), None) => drop(engines.remove(index)),
                 (None, new) => engines.extend(new.cloned()),
             }
-            let Some(base) = engines.first().map(|first| &first.base).or(old.as_ref().map(|old| &old.base))
-            else {
-                continue;
+            if old.is_none() {
+                tracing::info!(model = name, "a model can be used");
+            }
+            match self.with_engines(&name, old.as_deref(), engines, requests_max) {
+                Some(model) => models.insert(name, Arc::new(model)),
+                None => models.remove(&name),
             };
-            let placement = placements.entry((name.clone(), base.clone())).or_insert_with(|| {
-                Arc::new(Placement::new(
-                    base.clone(),
-                    Some(name.clone()).filter(|name| name != base),
-                    self.hearth.clone(),
-                ))
-            });
-            placement.set_engines(
-                engines.iter().map(|serving| Arc::clone(&serving.engine)).collect(),
-                requests_max,
-                old.as_ref().and_then(|old| old.capacity_tokens(&self.capacity)).unwrap_or(0),
-            );
-            if !engines.is_empty() {
-                if old.is_none() {
-                    tracing::info!(model = name, "a model can be used");
-                }
-                models.insert(name, Arc::new(ServedModel::new(engines, Arc::clone(placement))));
+        }
+        share_queues(models.values().filter(|model| model.has_engines()).collect());
+    }
+
+    /// Returns a model with other engines; `None` if it has none, and expects none.
+    fn with_engines(
+        &self,
+        name: &str,
+        old: Option<&ServedModel>,
+        engines: Vec<EngineServing>,
+        requests_max: usize,
+    ) -> Option<ServedModel> {
+        let base = engines.first().map(|first| &first.base).or(old.map(|old| &old.base))?;
+        let placement =
+            Arc::clone(self.placements.lock().entry((name.to_owned(), base.clone())).or_insert_with(|| {
+                let adapter = if name == base { None } else { Some(name.to_owned()) };
+                Arc::new(Placement::new(base.clone(), adapter, self.hearth.clone()))
+            }));
+        placement
+            .set_engines(engines.iter().map(|serving| Arc::clone(&serving.engine)).collect(), requests_max);
+        let departed = old.map(|old| old.departed.clone()).unwrap_or_default();
+        if !engines.is_empty() {
+            return Some(ServedModel::new(engines, departed, placement));
+        }
+        if departed.is_empty() {
+            return None;
+        }
+        // The successors probably have the same template and context window.
+        Some(ServedModel { engines, ..old?.clone() })
+    }
+
+    /// Takes an engine from its models, which stay for its successor.
+    fn remove_engine(&self, engine: &Arc<Engine>, requests_max: usize) {
+        for model in self.models.write().values_mut() {
+            if model.engines.iter().any(|serving| Arc::ptr_eq(&serving.engine, engine)) {
+                let departed = &mut Arc::make_mut(model).departed;
+                departed.retain(|earlier| earlier.name != engine.name);
+                departed.push(DepartedEngine { name: engine.name.clone(), at: Instant::now() });
             }
         }
-        share_queues(models.values().collect());
+        self.assign(engine, &[], requests_max);
+    }
+
+    /// Removes the models whose engines were not replaced, and the placements that nothing uses (INV-LEAK).
+    fn forget_departed_engines(&self) {
+        let mut models = self.models.write();
+        for model in models.values_mut() {
+            if !model.departed.iter().all(DepartedEngine::is_recent) {
+                Arc::make_mut(model).departed.retain(DepartedEngine::is_recent);
+            }
+        }
+        models.retain(|_, model| model.has_engines() || !model.departed.is_empty());
+        self.placements.lock().retain(|_, placement| Arc::strong_count(placement) > 1);
+    }
+
+    /// Ends the registration of an engine that has left, unless its successor has the same name.
+    async fn unregister(&self, node: &str, engine: &Arc<Engine>) {
+        let is_replaced =
+            self.engines.lock().iter().any(|other| other.name == engine.name && !Arc::ptr_eq(other, engine));
+        if !is_replaced && let Err(error) = registration::unregister(self.tls(), node, &engine.name).await {
+            tracing::info!(engine = engine.name, %error, "the engine stays registered until its publisher has ended");
+        }
     }
 }
 
@@ -265,43 +338,49 @@ impl FollowedEngine {
     /// Checks the engine until it is removed and its requests have ended. If the engine fails meanwhile, these requests
     /// go to other engines.
     async fn run(mut self) {
-        let (fleet, engine) = (Arc::clone(&self.fleet), Arc::clone(&self.engine));
-        let (removed, settings) = (self.removed.clone(), self.settings.clone());
+        let fleet = Arc::clone(&self.fleet);
+        let engine = Arc::clone(&self.engine);
+        let removed = self.removed.clone();
+        let settings = self.settings.clone();
         let drained = async {
             removed.cancelled().await;
-            let requests_max = settings.borrow().engine_requests;
-            fleet.assign(&engine, &[], requests_max);
+            tracing::info!(engine = engine.name, "an engine has left the settings");
+            let current = Arc::clone(&settings.borrow());
+            fleet.remove_engine(&engine, current.engine_requests);
+            // A request that was just placed on the engine may not have been sent yet.
+            tokio::time::sleep(RETRY).await;
+            if let Some(node) = &current.register_at {
+                fleet.unregister(node, &engine).await;
+            }
             while engine.request_count() > 0 {
                 tokio::time::sleep(RETRY).await;
             }
         };
         tokio::select! {
             () = drained => {}
-            _ = futures::future::join(Arc::clone(&engine).probe_after_failures(), self.ask_regularly()) => {}
+            () = Arc::clone(&engine).watch_progress(|| settings.borrow().silence_limits) => {}
+            () = self.check_until_removed() => {}
         }
     }
 
-    async fn ask_regularly(&mut self) {
+    /// Repeats the health check. Never returns.
+    async fn check_until_removed(&mut self) {
         let mut failures = 0;
-        loop {
-            if !self.removed.is_cancelled() {
-                self.engine.set_authorization(self.settings.borrow().authorization.clone());
-            }
+        while !self.removed.is_cancelled() {
+            self.engine.set_authorization(self.settings.borrow().authorization.clone());
             match self.engine.models().await {
                 Ok(models) => {
                     failures = 0;
-                    let is_stalled = self.is_stalled().await;
-                    self.engine.set_up(!is_stalled);
-                    if is_stalled {
-                        self.report("it answers, but computes nothing although it has requests".into());
-                    } else {
-                        self.serve(models).await;
-                    }
-                    tokio::time::sleep(INTERVAL).await;
+                    self.engine.set_up(self.engine.reports_ready().await);
+                    self.serve(models).await;
+                    // An engine that sleeps or hangs is asked more often, so that it is soon used again.
+                    tokio::time::sleep(if self.engine.is_available() { INTERVAL } else { RETRY }).await;
                 }
                 Err(error) => {
                     failures += 1;
-                    self.checks.values_mut().for_each(|checked| checked.checked_at = None);
+                    for checked in self.checks.values_mut() {
+                        checked.checked_at = None;
+                    }
                     if failures == FAILURES_MAX {
                         self.engine.set_up(false);
                         self.report(format!("it does not answer: {error:#}"));
@@ -310,28 +389,7 @@ impl FollowedEngine {
                 }
             }
         }
-    }
-
-    async fn is_stalled(&mut self) -> bool {
-        let mut metrics = None;
-        if self.engine.request_count() > 0 || self.stall.is_stalled() {
-            match self.engine.work_metrics().await {
-                Ok(current) => metrics = current,
-                // If the metrics cannot be read, the previous result stays valid.
-                Err(_) => return self.stall.is_stalled(),
-            }
-        }
-        let limit = self.settings.borrow().stall_limit;
-        let was_stalled = self.stall.is_stalled();
-        // The metrics also stand still if the only request has a slow client or a grammar that compiles for minutes. A
-        // successful probe shows that the engine works.
-        if self.stall.record(metrics, Instant::now(), limit)
-            && !was_stalled
-            && self.engine.probe().await.is_some_and(|result| result.is_ok())
-        {
-            self.stall = StallDetector::new(Instant::now());
-        }
-        self.stall.is_stalled()
+        std::future::pending().await
     }
 
     /// Updates the models that the engine serves, and registers it with the router.

@@ -27,6 +27,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Makes the router follow the KV events of each rank of an engine, unless it does already: a second registration would
 /// discard what it knows about the rank. `node` is the HTTP address of the node.
 ///
+/// The registration expires with its publisher, so it does not depend on this gateway to end.
+///
 /// # Errors
 /// The engine publishes no events, or the router refuses it.
 pub(super) async fn register(
@@ -67,7 +69,7 @@ pub(super) async fn register(
     for (rank, publisher) in missing {
         let worker = json!({
             "instance_id": engine, "model_name": model, "dp_rank": rank, "block_size": block_tokens,
-            "endpoint": publisher.endpoint, "replay_endpoint": publisher.replay_endpoint,
+            "endpoint": publisher.endpoint, "replay_endpoint": publisher.replay_endpoint, "expires": true,
         });
         call(tls, node, "register", Some(worker)).await?;
     }

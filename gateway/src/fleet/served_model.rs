@@ -1,12 +1,17 @@
 //! A model with its engines, and what their checks have found.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use crate::engines::Engine;
+use crate::engines::{Engine, is_called};
 use crate::model::{Model, Rewrites, TemplateCheck};
 use crate::placement::Placement;
 
+/// Time for which requests expect a successor of an engine that has left. Large models take ten minutes to start.
+const REPLACEMENT_TIME: Duration = Duration::from_secs(900);
+
 /// A model, or one of its LoRA adapters, with its engines.
+#[derive(Clone)]
 pub struct ServedModel {
     /// The name in requests.
     pub name: String,
@@ -21,6 +26,20 @@ pub struct ServedModel {
     /// The smallest context window of the engines in tokens, if they report one.
     pub context_tokens: Option<usize>,
     pub(super) engines: Vec<EngineServing>,
+    pub(super) departed: Vec<DepartedEngine>,
+}
+
+/// An engine of a model that has left the settings.
+#[derive(Clone)]
+pub(super) struct DepartedEngine {
+    pub(super) name: String,
+    pub(super) at: Instant,
+}
+
+impl DepartedEngine {
+    pub(super) fn is_recent(&self) -> bool {
+        self.at.elapsed() < REPLACEMENT_TIME
+    }
 }
 
 /// A model on one engine.
@@ -35,7 +54,11 @@ pub(super) struct EngineServing {
 
 impl ServedModel {
     /// Combines what the `engines` of a model have reported, of which there must be at least one.
-    pub(super) fn new(engines: Vec<EngineServing>, placement: Arc<Placement>) -> Self {
+    pub(super) fn new(
+        engines: Vec<EngineServing>,
+        departed: Vec<DepartedEngine>,
+        placement: Arc<Placement>,
+    ) -> Self {
         let (first, mut rewrites) = (&engines[0], Rewrites::default());
         for other in &engines {
             rewrites.extend(&other.check.rewrites);
@@ -63,7 +86,23 @@ impl ServedModel {
             placement,
             context_tokens: engines.iter().filter_map(|serving| serving.context_tokens).min(),
             engines,
+            departed,
         }
+    }
+
+    /// Whether an engine serves the model. Otherwise its engines have left, and requests wait for their successors.
+    pub fn has_engines(&self) -> bool {
+        !self.engines.is_empty()
+    }
+
+    /// Whether one of the `allowed` engines serves the model, or has done so recently. An empty list allows all.
+    pub fn is_served_by(&self, allowed: &[String]) -> bool {
+        let mut names = self
+            .engines
+            .iter()
+            .map(|serving| &serving.engine.name)
+            .chain(self.departed.iter().map(|engine| &engine.name));
+        allowed.is_empty() || names.any(|engine| allowed.iter().any(|name| is_called(engine, name)))
     }
 
     /// Returns the least busy one of the `allowed` engines that serve `/tokenize`. An empty list allows all.
@@ -79,7 +118,12 @@ impl ServedModel {
     pub fn accepts_hints(&self) -> bool {
         let without_hints = self.engines.iter().filter(|serving| serving.engine.traits().is_sglang);
         let advice = "SGLang's OpenAI-compatible paths accept no hints, so cache markers have no effect";
-        without_hints.inspect(|serving| serving.engine.advise(advice)).count() < self.engines.len()
+        let mut sglang_count = 0;
+        for serving in without_hints {
+            serving.engine.advise(advice);
+            sglang_count += 1;
+        }
+        sglang_count == 0 || sglang_count < self.engines.len()
     }
 
     /// Returns how many tokens of the model fit into Hearth; `None` while that is unknown.

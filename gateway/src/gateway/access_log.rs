@@ -1,6 +1,6 @@
 //! The access log, which has one line for each request of a client.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::http::{HeaderValue, Request};
 use parking_lot::{Mutex, MutexGuard};
@@ -32,6 +32,8 @@ pub struct AccessDetails {
     pub(super) engine: Option<String>,
     pub(super) trace_id: Option<String>,
     pub(super) usage: Option<Usage>,
+    /// The time for which the request has waited for an engine.
+    pub(super) waited: Option<Duration>,
     /// The kind of the error, which a stream reports after the status 200.
     pub(super) error: Option<&'static str>,
 }
@@ -67,6 +69,7 @@ impl Drop for AccessRecord {
             request_id = self.id.to_str().ok(),
             status = details.status.unwrap_or(CLIENT_GONE),
             duration_ms = self.began.elapsed().as_millis() as u64,
+            waited_ms = details.waited.map(|waited| waited.as_millis() as u64),
             tenant = details.tenant,
             model = details.model,
             engine = details.engine,

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use hearth_router::admission::ServedTurn;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -69,7 +70,7 @@ impl EngineRequest {
             }
             let began = async {
                 let mut stream = rank.generate(body).await?;
-                let first = stream.next().await?;
+                let first = stream.first().await?;
                 Ok::<_, ApiError>((stream, first))
             };
             match began.await {
@@ -167,8 +168,8 @@ impl EngineRequest {
         ApiError { message, ..error }
     }
 
-    /// Returns what a placement needs to know. `excluded` are the engines that have failed to serve the request.
-    pub(super) fn to_placement<'a>(&'a self, excluded: &'a [String]) -> PlacementRequest<'a> {
+    /// Returns what a placement needs to know.
+    pub(super) fn to_placement(&self) -> PlacementRequest<'_> {
         let mut items = self.request.conversation.items.iter();
         PlacementRequest {
             tokens: &self.prompt.tokens,
@@ -179,8 +180,20 @@ impl EngineRequest {
                 .all(|item| matches!(item.content, ItemContent::System(_) | ItemContent::User(_))),
             hints: &self.request.hints,
             output_tokens: self.request.max_tokens().and_then(|limit| u32::try_from(limit).ok()),
-            allowed: &self.tenant.settings.engines,
-            excluded,
+        }
+    }
+
+    /// Records how much of the session's earlier prompt the engine still had. `usage` is the engine's JSON.
+    pub(super) fn record_turn(&self, engine: &Engine, answer: &Answer, usage: &Value) {
+        self.turn.record_prompt_tokens(answer.usage.prompt_tokens);
+        let is_reported =
+            engine.record_cache_report(usage["prompt_tokens_details"]["cached_tokens"].is_u64());
+        if self.policy.admits_by_session && is_reported {
+            self.served.placement.record_turn(ServedTurn {
+                prompt_tokens: answer.usage.prompt_tokens as u64,
+                cached_tokens: answer.usage.cached_tokens as u64,
+                previous_tokens: self.turn.origin.previous_tokens as u64,
+            });
         }
     }
 

@@ -25,6 +25,8 @@ pub struct EventWriter {
     encoder: Box<dyn EventEncoder>,
     events: mpsc::Sender<Result<Event, ApiError>>,
     has_started: bool,
+    /// Whether the client has received its status, with an event or a ping.
+    has_responded: bool,
     next_ping: Instant,
     remaining_wait: Duration,
 }
@@ -33,11 +35,31 @@ impl EventWriter {
     /// Returns a writer for a protocol's events.
     pub fn new(encoder: Box<dyn EventEncoder>, events: mpsc::Sender<Result<Event, ApiError>>) -> Self {
         let next_ping = Instant::now() + ACCEPT_TIMEOUT;
-        Self { encoder, events, has_started: false, next_ping, remaining_wait: GENERATING_WAIT_MAX }
+        Self {
+            encoder,
+            events,
+            has_started: false,
+            has_responded: false,
+            next_ping,
+            remaining_wait: GENERATING_WAIT_MAX,
+        }
+    }
+
+    /// Whether an error can only be an event.
+    pub(super) const fn has_responded(&self) -> bool {
+        self.has_responded
+    }
+
+    /// Records that the request is sent to an engine, whose refusal may still determine the status.
+    pub(super) fn await_acceptance(&mut self) {
+        if !self.has_responded {
+            self.next_ping = Instant::now() + ACCEPT_TIMEOUT;
+        }
     }
 
     async fn send(&mut self, events: Vec<Event>) -> Result<(), ApiError> {
         for event in events {
+            self.has_responded = true;
             self.next_ping = Instant::now() + PING_INTERVAL;
             let Err(refused) = self.events.try_send(Ok(event)) else { continue };
             let began = Instant::now();

@@ -1,6 +1,7 @@
 //! Serves requests: from the parsed request to the last event of the answer.
 
 mod access_log;
+mod attempts;
 mod block_hints;
 mod engine_request;
 mod event_writer;
@@ -8,12 +9,13 @@ mod next_prompt;
 mod policy;
 mod prediction;
 mod prepare;
+mod wait;
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_client::{TraceId, TraceParent, current_trace, new_trace, with_trace};
+use hearth_client::{TraceId, TraceParent, new_trace, with_trace};
 use hearth_server::telemetry::parent_context;
 use opentelemetry::trace::TraceContextExt;
 use parking_lot::{Mutex, RwLock};
@@ -21,18 +23,17 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-use crate::engines::{AnswerStream, EngineRank};
+use crate::engines::EngineRank;
 use crate::fleet::{Fleet, ServedModel};
-use crate::placement::PlacedRequest;
 use crate::protocols::{Answer, ApiError, ErrorKind, OutputReader, Protocol, StopReason};
 use crate::tenants::{RetentionBudgets, Tenant};
 pub use access_log::{AccessDetails, AccessRecord};
+use attempts::{Attempts, StartedAnswer};
 pub use engine_request::EngineRequest;
 pub use event_writer::EventWriter;
 pub use policy::{ModelAlias, Policy, PriorityOrder};
+use wait::WaitClock;
 
-/// Engines that are tried for a request before its first token.
-const ATTEMPTS: usize = 3;
 /// Largest number of next prompts that engines compute in advance at the same time.
 const NEXT_PROMPTS_MAX: usize = 4;
 /// The start of the names of Anthropic's models. Claude Code asks for them in subagents, whatever its main model is.
@@ -47,15 +48,6 @@ pub struct Gateway {
     next_prompts: Semaphore,
     /// The unknown fields that the log has named.
     ignored_fields: Mutex<HashSet<String>>,
-}
-
-/// An answer whose first chunk has arrived.
-struct StartedAnswer {
-    placed: PlacedRequest,
-    usage: UnfinishedUsage,
-    stream: AnswerStream,
-    /// The first chunk; `None` if the answer is empty.
-    first: Option<Value>,
 }
 
 impl Gateway {
@@ -83,24 +75,32 @@ impl Gateway {
 
     /// The models that a tenant's engines serve, in alphabetical order.
     pub fn models(&self, tenant: &Tenant) -> Vec<Arc<ServedModel>> {
-        self.fleet.names().iter().filter_map(|name| self.find_model(name, tenant)).collect()
+        let mut models: Vec<_> =
+            self.fleet.names().iter().filter_map(|name| self.find_model(name, tenant)).collect();
+        // A model whose engines have left may have been replaced by another one.
+        if models.iter().any(|served| served.has_engines()) {
+            models.retain(|served| served.has_engines());
+        }
+        models
     }
 
     fn find_model(&self, name: &str, tenant: &Tenant) -> Option<Arc<ServedModel>> {
-        self.fleet.model(name).filter(|served| served.placement.has_engine(&tenant.settings.engines))
+        self.fleet.model(name).filter(|served| served.is_served_by(&tenant.settings.engines))
     }
 
     /// Returns the model with this name or alias, if one of the tenant's engines serves it. If the tenant has only one model
     /// besides adapters, the names of Anthropic's models are its aliases.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], with the names of the tenant's models.
+    /// [`ErrorKind::NotFound`], with the names of the tenant's models. [`ErrorKind::Overloaded`] if an engine that has not
+    /// answered yet may serve the model.
     pub fn model(&self, name: &str, tenant: &Tenant) -> Result<Arc<ServedModel>, ApiError> {
         let policy = self.policy();
         let aliased = policy.aliases.iter().filter_map(|alias| alias.resolve(name));
-        if let Some(served) =
-            [name].into_iter().chain(aliased.clone()).find_map(|name| self.find_model(name, tenant))
-        {
+        let matching =
+            [name].into_iter().chain(aliased.clone()).filter_map(|name| self.find_model(name, tenant));
+        // An alias replaces a model whose engines have left.
+        if let Some(served) = matching.min_by_key(|served| !served.has_engines()) {
             return Ok(served);
         }
         let models = self.models(tenant);
@@ -112,6 +112,13 @@ impl Gateway {
             [only] if name.starts_with(CLAUDE_PREFIX) && aliased.count() == 0 => Ok(Arc::clone(only)),
             _ => {
                 let names = models.iter().map(|served| &served.name[..]).collect::<Vec<_>>().join(", ");
+                if self.fleet.has_starting_engine(&tenant.settings.engines) {
+                    let message = format!(
+                        "no engine serves the model \"{name:.200}\", but some have not started yet; retry later, or use \
+                         one of {names}"
+                    );
+                    return Err(ApiError { message, kind: ErrorKind::Overloaded });
+                }
                 let message = format!(
                     "the model \"{name:.200}\" does not exist; use one of {names}, or set an --alias"
                 );
@@ -149,8 +156,13 @@ impl Gateway {
         answer.usage.prompt_tokens = prepared.prompt.tokens.len();
         record.details().model = Some(answer.model.clone());
         record.details().trace_id = Some(trace.trace_id.to_string());
-        let served =
-            with_trace(Some(trace), self.run(&mut prepared, &mut answer, record, writer.as_mut())).await;
+        let mut clock = WaitClock::start(record, prepared.policy.wait_limit);
+        let served = with_trace(
+            Some(trace),
+            self.run(&mut prepared, &mut answer, record, &mut clock, writer.as_mut()),
+        )
+        .await;
+        clock.finish();
         let status = served
             .as_ref()
             .map_or_else(|error| error.status().canonical_reason().unwrap_or("error"), |_| "ok");
@@ -165,7 +177,7 @@ impl Gateway {
                 Ok(body)
             }
             Err(error) => {
-                if matches!(error.kind, ErrorKind::EngineFailed | ErrorKind::Overloaded) {
+                if error.kind.is_engine_failure() {
                     tracing::warn!(trace_id = %trace.trace_id, %error, "a request has failed");
                 }
                 tracing::Span::current().record("error.type", status);
@@ -185,25 +197,16 @@ impl Gateway {
         prepared: &mut EngineRequest,
         answer: &mut Answer,
         record: &AccessRecord,
+        clock: &mut WaitClock<'_>,
         mut writer: Option<&mut EventWriter>,
     ) -> Result<(Vec<u8>, EngineRank), ApiError> {
-        let (began, tenant, served) =
-            (Instant::now(), Arc::clone(&prepared.tenant), Arc::clone(&prepared.served));
-        let started = async {
-            let waiting =
-                tenant.memory().reserve_waiting(prepared.body_bytes.max(prepared.conversation.len()))?;
-            let turn =
-                served.placement.enter(&tenant.name, tenant.share(), &prepared.to_placement(&[])).await?;
-            drop(waiting);
-            // The limit is checked again, because requests ahead in the queue may have used up the tenant's tokens.
-            tenant.check_tokens()?;
-            Ok((turn, Self::start(prepared).await?))
-        };
-        let (turn, started) =
-            EventWriter::with_pings(writer.as_deref_mut(), answer, Box::pin(started)).await?;
-        let StartedAnswer { placed, mut usage, mut stream, first: mut next } = started;
-        let (first_token_s, rank, request) =
-            (began.elapsed().as_secs_f64(), placed.rank.clone(), &prepared.request);
+        let began = Instant::now();
+        let started = Attempts::new(prepared).start(prepared, clock, answer, writer.as_deref_mut());
+        let StartedAnswer { turn, placed, mut usage, mut stream, first: mut next } =
+            Box::pin(started).await?;
+        let first_token_s = began.elapsed().as_secs_f64();
+        let rank = placed.rank.clone();
+        let request = &prepared.request;
         record.details().engine = Some(rank.engine.name.clone());
         if let Some(writer) = &mut writer {
             writer.start(answer).await?;
@@ -233,6 +236,7 @@ impl Gateway {
         let embeddings = std::mem::take(&mut stream.embeddings);
         drop((usage, placed, turn, stream));
         self.remember(prepared, answer, &rank);
+        prepared.record_turn(&rank.engine, answer, &engine_usage);
         prepared.examine(&rank.engine, answer, &engine_usage);
         prepared.measure(answer, first_token_s, began.elapsed().as_secs_f64());
         record.details().usage = Some(answer.usage);
@@ -240,68 +244,6 @@ impl Gateway {
             Some(writer) => writer.finish(answer).await.map(|()| (Vec::new(), rank)),
             None if request.protocol == Protocol::Embeddings => Ok((embeddings, rank)),
             None => Ok((request.to_body(answer, body).to_string().into(), rank)),
-        }
-    }
-
-    /// Finds an engine that begins to answer.
-    async fn start(prepared: &mut EngineRequest) -> Result<StartedAnswer, ApiError> {
-        let (served, session) = (Arc::clone(&prepared.served), prepared.session.clone());
-        let (placement, is_streamed) = (&served.placement, prepared.request.is_streamed);
-        let (mut excluded, mut failure, mut prefill, mut attempts) = (Vec::new(), None, None, 1..ATTEMPTS);
-        loop {
-            let request = prepared.to_placement(&excluded);
-            let begun = match prefill.take() {
-                Some(begun) => begun,
-                None => placement.begin_prefill(&request).await,
-            };
-            let placing = Instant::now();
-            // Without another engine, the client receives the error of the last one.
-            let placed =
-                placement.place(&request, &begun).await.map_err(|error| failure.take().unwrap_or(error))?;
-            record_stage("place", placing.elapsed());
-            let (by, engine) = (if placed.is_routed { "router" } else { "session" }, &placed.rank.engine);
-            metrics::counter!("hearth_gateway_placements_total", "by" => by).increment(1);
-            tracing::Span::current().record("hearth.engine", &engine.name);
-            let tokens = placed.computed_tokens.unwrap_or(prepared.prompt.tokens.len());
-            let mut usage = UnfinishedUsage { tenant: Arc::clone(&prepared.tenant), tokens };
-            prefill = Some(begun);
-            let mut report =
-                || prefill.take().map(|begun| placement.report_first_token(&session, &placed, begun));
-            // An answer that is not streamed does not show its first token, for which other requests may wait.
-            let report_in_time = async {
-                tokio::time::sleep(placed.first_token_after).await;
-                report();
-                std::future::pending().await
-            };
-            let began = tokio::select! {
-                began = prepared.begin(&placed.rank) => began,
-                never = report_in_time, if !is_streamed => never,
-            };
-            let error = match began {
-                Ok((stream, first)) => {
-                    report();
-                    return Ok(StartedAnswer { placed, usage, stream, first });
-                }
-                Err(error) => error,
-            };
-            // Tenants do not pay for refusals and failures of engines.
-            usage.tokens = 0;
-            if error.kind == ErrorKind::InvalidRequest || attempts.next().is_none() {
-                return Err(error);
-            }
-            if error.kind == ErrorKind::ContextFull {
-                let window = engine.context_tokens(&served.base);
-                let too_small = placement
-                    .engines()
-                    .into_iter()
-                    .filter(|other| other.context_tokens(&served.base) <= window);
-                excluded.extend(too_small.map(|other| other.name.clone()));
-            } else {
-                let trace_id = current_trace().map(|trace| tracing::field::display(trace.trace_id));
-                tracing::warn!(trace_id, engine = engine.name, %error, "the request is sent to another engine");
-                excluded.push(engine.name.clone());
-            }
-            failure = Some(error);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::sign::CertifiedKey;
 
@@ -20,6 +21,10 @@ pub struct Policy {
     pub rewrites: bool,
     /// The share of the store's capacity that all tenants together may retain.
     pub retained_percent: f64,
+    /// Longest time for which a request waits for an engine.
+    pub wait_limit: Duration,
+    /// Whether cached sessions go first while sessions evict each other's blocks.
+    pub admits_by_session: bool,
     /// The tenants, with their keys and limits.
     pub tenants: Tenants,
     /// Digests of the keys with which `/metrics` shows the names of models and engines.

@@ -2,8 +2,9 @@
 //!
 //! Hearth's router knows which engines and nodes have which blocks, and estimates the cost of the request on each engine. If the
 //! router does not answer in time, a session stays on its last engine. A new session then begins on the engine of its
-//! parent, or on an engine that a hash of its name selects.
+//! parent, or on an engine that a hash of its name selects. A request leaves that rank if it is much busier than another one.
 
+mod filter;
 mod prefills;
 mod queue;
 
@@ -13,18 +14,20 @@ use std::time::{Duration, Instant};
 
 use hearth_client::{Client, RouteError};
 use hearth_proto::router::{self, Stage};
-use hearth_router::admission::{EngineCapacity, TenantShare};
+use hearth_router::admission::{ServedTurn, is_cold};
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use parking_lot::RwLock;
 
 use crate::engines::{Engine, EngineRank, is_called};
+use crate::protocols::ApiError;
 use crate::protocols::hints::{EngineChoice, RequestHints};
-use crate::protocols::{ApiError, ErrorKind};
+use crate::tenants::Tenant;
+pub use filter::EngineFilter;
 pub use prefills::Prefill;
 use prefills::{PrefillPlan, Prefills};
-use queue::FairQueue;
 pub use queue::Turn;
+use queue::{FairQueue, QueuedRequest};
 
 /// Timeout of the router's answer. After it, the request is placed without the router.
 const PLACE_TIMEOUT: Duration = Duration::from_millis(20);
@@ -42,6 +45,9 @@ const SHORT_ANSWER_TOKENS: u32 = 256;
 const TOKEN_TIME: Duration = Duration::from_micros(100);
 /// Limit of the sessions whose last engine is remembered.
 const SESSIONS_MAX: u64 = 65_536;
+/// Without the router, a request leaves its rank if that has this many requests more than the least busy one, and half as
+/// many again. A smaller difference is not worth the session's cached blocks.
+const IMBALANCE_REQUESTS: usize = 8;
 
 /// Places the requests for one model.
 pub struct Placement {
@@ -50,8 +56,10 @@ pub struct Placement {
     /// The name of the model's LoRA adapter; empty for the base model.
     adapter: String,
     engines: RwLock<Vec<Arc<Engine>>>,
-    /// Requests that an engine should serve at a time.
-    engine_requests: AtomicUsize,
+    /// Requests that a rank should serve at a time.
+    rank_requests: AtomicUsize,
+    /// Number of requests that wait outside of the queue for an engine that works.
+    without_engine: AtomicUsize,
     hearth: Option<Client>,
     router_timeout: RwLock<Duration>,
     /// Whether the router knew the model's engines at its last answer.
@@ -80,24 +88,34 @@ pub struct PlacementRequest<'a> {
     pub hints: &'a RequestHints,
     /// Limit of the answer in tokens.
     pub output_tokens: Option<u32>,
-    /// Names of the engines that may serve the request; all engines if the list is empty.
-    pub allowed: &'a [String],
-    /// Engines that have failed to serve the request.
-    pub excluded: &'a [String],
 }
 
 /// The rank that was chosen for a request. Dropping the value reports the end of the request to the router.
 pub struct PlacedRequest {
     /// The engine and its rank.
     pub rank: EngineRank,
-    /// Whether the router chose the rank. Otherwise the gateway chose it by the session.
-    pub is_routed: bool,
+    /// What has decided the rank.
+    pub by: PlacedBy,
     /// Tokens of the prompt that the engine has to compute, if the router knows it.
     pub computed_tokens: Option<usize>,
     /// The expected time until the first token.
     pub first_token_after: Duration,
     reservation: Option<Reservation>,
 }
+
+/// What has decided the rank of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlacedBy {
+    /// The router's estimate of the cost.
+    Router,
+    /// The session, because the router has not answered.
+    Session,
+    /// The load, because the router has not answered and the session's rank is too busy.
+    Load,
+}
+
+/// Counts a request as waiting until this is dropped.
+pub struct WaitForEngine<'a>(&'a AtomicUsize);
 
 /// A request that the router counts as load of an engine, until this is dropped.
 struct Reservation {
@@ -114,7 +132,8 @@ impl Placement {
             model,
             adapter,
             engines: RwLock::default(),
-            engine_requests: AtomicUsize::new(usize::MAX),
+            rank_requests: AtomicUsize::new(usize::MAX),
+            without_engine: AtomicUsize::new(0),
             hearth,
             router_timeout: RwLock::new(PLACE_TIMEOUT),
             is_routed: AtomicBool::new(false),
@@ -128,24 +147,14 @@ impl Placement {
         }
     }
 
-    /// Changes the engines. Each serves `requests_max` requests at a time; others wait. They also wait if their
-    /// prompts exceed the engines' memory, or their sessions the `store_tokens` that fit into Hearth.
-    pub fn set_engines(&self, engines: Vec<Arc<Engine>>, requests_max: usize, store_tokens: u64) {
-        self.engine_requests.store(requests_max, Ordering::Relaxed);
-        let available =
-            || engines.iter().filter(|engine| engine.is_available()).map(|engine| engine.traits());
-        // An engine that has not reported its cache counts with the mean of the others.
-        let reported: Vec<u64> = available().filter_map(|traits| traits.cache_tokens).collect();
-        let mean_tokens =
-            reported.iter().copied().fold(0, u64::saturating_add).checked_div(reported.len() as u64);
-        let count = available().count().max(1);
-        self.own_queue.set_capacity(EngineCapacity {
-            engines: available().map(|traits| traits.ranks).sum::<usize>().max(1),
-            requests: count.saturating_mul(requests_max).max(1),
-            engine_tokens: mean_tokens.map(|tokens| tokens.saturating_mul(count as u64)),
-            store_tokens,
-        });
+    /// Changes the engines. Each of their ranks serves `requests_max` requests at a time; others wait.
+    pub fn set_engines(&self, engines: Vec<Arc<Engine>>, requests_max: usize) {
+        self.rank_requests.store(requests_max, Ordering::Relaxed);
+        let available = engines.iter().filter(|engine| engine.is_available());
+        let rank_count: usize = available.map(|engine| engine.rank_count()).sum();
         *self.engines.write() = engines;
+        // Without an available engine, some requests still try those that are down.
+        self.own_queue.set_capacity(rank_count.max(1).saturating_mul(requests_max));
     }
 
     /// Lets new requests wait in the queue of `owner`. Earlier ones stay in their queue.
@@ -159,8 +168,8 @@ impl Placement {
         *self.router_timeout.write() = timeout;
     }
 
-    fn router_timeout(&self) -> Duration {
-        *self.router_timeout.read()
+    fn router_timeout(&self, chain: &router::Chain) -> Duration {
+        *self.router_timeout.read() + PLACE_TIMEOUT_PER_TOKEN * chain.token_ids.len() as u32
     }
 
     /// Returns the engines that serve the model.
@@ -168,14 +177,30 @@ impl Placement {
         self.engines.read().clone()
     }
 
-    /// Whether one of the `allowed` engines serves the model. An empty list allows all.
-    pub fn has_engine(&self, allowed: &[String]) -> bool {
-        allowed.is_empty() || self.engines().iter().any(|engine| engine.is_among(allowed))
+    /// Whether an engine that works could take a request.
+    pub fn has_available_engine(&self, filter: &EngineFilter) -> bool {
+        self.engines.read().iter().any(|engine| engine.is_available() && filter.allows(engine))
+    }
+
+    /// Whether [`place`](Self::place) would find an engine.
+    pub fn has_usable_engine(&self, filter: &EngineFilter) -> bool {
+        self.engines.read().iter().any(|engine| engine.is_usable() && filter.allows(engine))
     }
 
     /// The numbers of running and of waiting requests in the model's own queue, which other models may use too.
     pub fn request_counts(&self) -> (usize, usize) {
         self.own_queue.counts()
+    }
+
+    /// The number of this model's requests that wait outside of the queue for an engine that works.
+    pub fn without_engine_count(&self) -> usize {
+        self.without_engine.load(Ordering::Relaxed)
+    }
+
+    /// Counts a request in [`without_engine_count`](Self::without_engine_count).
+    pub fn count_wait_for_engine(&self) -> WaitForEngine<'_> {
+        self.without_engine.fetch_add(1, Ordering::Relaxed);
+        WaitForEngine(&self.without_engine)
     }
 
     /// Whether the gateway has addresses of Hearth's nodes, and can therefore ask their router.
@@ -187,34 +212,78 @@ impl Placement {
     /// engines serve at a time.
     ///
     /// # Errors
-    /// [`ErrorKind::Overloaded`]: no engine is available, too many requests wait, or the wait is too long.
+    /// [`Overloaded`](crate::protocols::ErrorKind::Overloaded): too many requests wait, or the `deadline` has passed.
     pub async fn enter(
         &self,
-        tenant: &str,
-        mut share: TenantShare,
+        tenant: &Tenant,
         request: &PlacementRequest<'_>,
+        deadline: tokio::time::Instant,
     ) -> Result<Turn, ApiError> {
-        let (engines, allowed) = (self.engines(), request.allowed);
-        if engines.is_empty() {
-            return Err(self.unavailable());
-        }
+        let mut share = tenant.share();
+        let allowed = &tenant.settings.engines;
         if !allowed.is_empty() {
-            let count = engines.iter().filter(|engine| engine.is_among(allowed)).count().max(1);
-            let places = count.saturating_mul(self.engine_requests.load(Ordering::Relaxed));
+            let engines = self.engines();
+            let own = engines.iter().filter(|engine| engine.is_among(allowed));
+            let rank_count: usize = own.map(|engine| engine.rank_count()).sum();
+            let places = rank_count.max(1).saturating_mul(self.rank_requests.load(Ordering::Relaxed));
             share.running_max = share.running_max.min(places);
         }
         let queue = self.queue.read().clone();
-        queue.enter(tenant, share, &self.adapter, request, self.needs_memory(request, &engines)).await
+        let mut cold_prefill_s = None;
+        if queue.is_thrashing() {
+            cold_prefill_s = self.estimate_cold_prefill(request, allowed).await;
+        }
+        let queued = QueuedRequest {
+            tenant: &tenant.name,
+            share,
+            precedence: request.hints.precedence,
+            cold_prefill_s,
+        };
+        queue.enter(queued, deadline).await
     }
 
-    /// Whether a prompt counts against the memory of all engines. Requests that pile up before a few engines must not use
-    /// it up. Neither must prompts that every engine refuses, or estimates, which count the bytes of images too.
-    fn needs_memory(&self, request: &PlacementRequest<'_>, engines: &[Arc<Engine>]) -> bool {
-        let choice = &request.hints.engines;
-        let allowed = engines.iter().filter(|engine| engine.is_among(request.allowed)).collect();
-        let is_restricted = select_engines(choice, allowed).len() < engines.len()
-            || choice.dp_rank.is_some() && engines.iter().any(|engine| engine.traits().ranks > 1);
-        !request.is_estimate && !is_restricted && engines.iter().any(|engine| self.fits(request, engine))
+    /// Returns the seconds of prefill for a request that admission by session may hold; `None` for all others.
+    async fn estimate_cold_prefill(&self, request: &PlacementRequest<'_>, allowed: &[String]) -> Option<f64> {
+        let prompt_tokens = request.tokens.len() as u64;
+        if request.is_estimate
+            || request.hints.urgency() == router::Urgency::Urgent
+            || !is_cold(prompt_tokens, 0)
+        {
+            return None;
+        }
+        let filter = EngineFilter::new(allowed, &request.hints.engines);
+        let engines = self.engines();
+        let candidates = engines.iter().filter(|engine| engine.is_available() && filter.allows(engine));
+        let chain = self.chain(request);
+        let timeout = self.router_timeout(&chain);
+        let trial = router::PlacePromptRequest {
+            chain: Some(chain),
+            instances: candidates.map(|engine| engine.name.clone()).collect(),
+            dry_run: true,
+            ..request.to_router_request()
+        };
+        let placed = self.hearth.as_ref()?.routing().place(trial, Some(timeout)).await.ok()?;
+        if !is_cold(prompt_tokens, placed.plan?.cached_tokens.into()) {
+            return None;
+        }
+        Some(placed.terms?.compute_s)
+    }
+
+    /// Records an answer as evidence for admission by session. Without such records, no request is held.
+    pub fn record_turn(&self, turn: ServedTurn) {
+        self.queue.read().record_turn(turn);
+    }
+
+    /// Asks the engines for their queues if cold requests depend on them, and lets such requests start.
+    pub async fn refresh_admission(&self) {
+        if !self.own_queue.holds_cold_requests() {
+            return;
+        }
+        let engines = self.engines();
+        let available = engines.iter().filter(|engine| engine.is_available());
+        let counts =
+            futures::future::join_all(available.map(|engine| engine.count_ranks_without_queue())).await;
+        self.own_queue.record_ranks_without_queue(counts.into_iter().sum());
     }
 
     /// Whether a prompt fits into the context window of an engine.
@@ -222,61 +291,60 @@ impl Placement {
         engine.context_tokens(&self.model).is_none_or(|limit| request.tokens.len() < limit)
     }
 
-    fn unavailable(&self) -> ApiError {
-        let message = format!("no engine for the model {} is available; retry later", self.model);
-        ApiError { message, kind: ErrorKind::Overloaded }
-    }
-
     /// Registers the prompt of a request. Waits first until other requests have computed the new prefix that they share
-    /// with it.
-    pub async fn begin_prefill(&self, request: &PlacementRequest<'_>) -> Prefill {
+    /// with it, but not beyond the `deadline`.
+    pub async fn begin_prefill(
+        &self,
+        request: &PlacementRequest<'_>,
+        deadline: tokio::time::Instant,
+    ) -> Prefill {
         let salt = request.hints.cache_salt.as_deref();
         let prefill = self.prefills.open(request.tokens, salt, request.is_first_turn);
         // In a later turn, only the router knows which part of the prompt is new.
         let is_routed = self.is_routed.load(Ordering::Relaxed);
-        if request.is_first_turn || is_routed { prefill.register().await } else { prefill }
+        if request.is_first_turn || is_routed { prefill.register(deadline.into_std()).await } else { prefill }
     }
 
-    /// Chooses an engine.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Overloaded`]: no engine is available.
+    /// Chooses an engine; `None` if no engine can take the request now.
     pub async fn place(
         &self,
         request: &PlacementRequest<'_>,
+        filter: &EngineFilter,
         prefill: &Prefill,
-    ) -> Result<PlacedRequest, ApiError> {
-        let is_allowed = |engine: &&Arc<Engine>| {
-            engine.is_available()
-                && !request.excluded.contains(&engine.name)
-                && engine.is_among(request.allowed)
-        };
+    ) -> Option<PlacedRequest> {
         let engines = self.engines();
-        let choice = &request.hints.engines;
-        let mut candidates = select_engines(choice, engines.iter().filter(is_allowed).collect());
-        if candidates.is_empty() {
-            return Err(self.unavailable());
+        let mut usable: Vec<_> =
+            engines.iter().filter(|engine| engine.is_usable() && filter.allows(engine)).collect();
+        if usable.is_empty() {
+            return None;
         }
+        // An engine that fails its health checks may still serve, so it is the last resort.
+        prefer(&mut usable, |engine| engine.is_available());
+        prefer(&mut usable, |engine| !filter.has_tried(engine));
+        let choice = &request.hints.engines;
+        let mut candidates = select_engines(choice, usable);
         prefer(&mut candidates, |engine| self.fits(request, engine));
-        let requests_max = self.engine_requests.load(Ordering::Relaxed);
-        prefer(&mut candidates, |engine| engine.request_count() < requests_max);
+        let requests_max = self.rank_requests.load(Ordering::Relaxed);
+        prefer(&mut candidates, |engine| {
+            engine.request_count() < requests_max.saturating_mul(engine.rank_count())
+        });
         // The router receives the KV events for a prefix that was just computed only some time later, so the gateway
         // remembers the rank itself.
-        let computed_on = prefill.computed_on();
-        let computed_on =
-            computed_on.filter(|rank| prefer(&mut candidates, |engine| Arc::ptr_eq(engine, &rank.engine)));
+        let mut computed_on = prefill.computed_on();
+        if let Some(rank) = computed_on
+            && !prefer(&mut candidates, |engine| Arc::ptr_eq(engine, &rank.engine))
+        {
+            computed_on = None;
+        }
         let known_tokens = computed_on.map_or(0, |_| prefill.followed_tokens);
+        let mut by = PlacedBy::Router;
         let (rank, placed) = match self.ask_router(request, &candidates).await {
             Some((rank, placed)) => (computed_on.cloned().unwrap_or(rank), Some(placed)),
             None => {
-                let last = self.last_ranks.get(request.session);
-                // A new subagent begins on the engine of its parent, because their prompts may share blocks.
-                let session = request.parent.filter(|_| last.is_none()).unwrap_or(request.session);
-                let mut preferred =
-                    prefill.followed.clone().into_iter().chain(last).chain(self.last_ranks.get(session));
-                let rank =
-                    preferred.find(|rank| candidates.iter().any(|engine| Arc::ptr_eq(engine, &rank.engine)));
-                (rank.unwrap_or_else(|| rank_by_name(session, &candidates)), None)
+                let own = self.rank_of_session(request, prefill, &candidates);
+                let less_busy = find_less_busy(&own, &candidates);
+                by = if less_busy.is_some() { PlacedBy::Load } else { PlacedBy::Session };
+                (less_busy.unwrap_or(own), None)
             }
         };
         let rank =
@@ -292,13 +360,32 @@ impl Placement {
             })
         });
         prefill.set_plan(plan);
-        Ok(PlacedRequest {
+        Some(PlacedRequest {
             rank,
-            is_routed: placed.is_some(),
+            by,
             computed_tokens: plan.map(|plan| request.tokens.len().saturating_sub(plan.cached)),
             first_token_after: plan.map_or(TOKEN_TIME * request.tokens.len() as u32, |plan| plan.compute),
             reservation: placed.map(|(_, reservation)| reservation),
         })
+    }
+
+    /// Returns the rank among the `candidates` that probably has the blocks of a request.
+    fn rank_of_session(
+        &self,
+        request: &PlacementRequest<'_>,
+        prefill: &Prefill,
+        candidates: &[&Arc<Engine>],
+    ) -> EngineRank {
+        let last = self.last_ranks.get(request.session);
+        // A new subagent begins on the engine of its parent, because their prompts may share blocks.
+        let session = match request.parent {
+            Some(parent) if last.is_none() => parent,
+            _ => request.session,
+        };
+        let mut preferred =
+            prefill.followed.clone().into_iter().chain(last).chain(self.last_ranks.get(session));
+        let rank = preferred.find(|rank| candidates.iter().any(|engine| Arc::ptr_eq(engine, &rank.engine)));
+        rank.unwrap_or_else(|| rank_by_name(session, candidates))
     }
 
     /// Reports prompts that no request will continue to the rank that has served their session last.
@@ -313,8 +400,13 @@ impl Placement {
         if let Some(reservation) = &placed.reservation {
             reservation.report(Stage::PrefillDone);
         }
-        self.last_ranks.insert(session.to_owned(), placed.rank.clone());
+        self.record_session_rank(session, placed);
         prefill.complete();
+    }
+
+    /// Records the rank that has the blocks of a session.
+    pub fn record_session_rank(&self, session: &str, placed: &PlacedRequest) {
+        self.last_ranks.insert(session.to_owned(), placed.rank.clone());
     }
 
     async fn ask_router(
@@ -328,8 +420,7 @@ impl Placement {
             .clone()
             .filter(|_| !request.is_estimate || !self.last_ranks.contains_key(request.session))?;
         let chain = self.chain(request);
-        let deadline =
-            Instant::now() + self.router_timeout() + PLACE_TIMEOUT_PER_TOKEN * chain.token_ids.len() as u32;
+        let deadline = Instant::now() + self.router_timeout(&chain);
         // The reservation is created before the call, because the router may reserve an engine even if its answer
         // arrives too late.
         let reservation = Reservation { hearth, request_id: uuid::Uuid::new_v4().simple().to_string() };
@@ -418,9 +509,8 @@ fn prefer(engines: &mut Vec<&Arc<Engine>>, is_preferred: impl Fn(&Arc<Engine>) -
     is_found
 }
 
-/// Returns the available engines that a request asks for.
+/// Returns the engines that a request prefers.
 fn select_engines<'a>(choice: &EngineChoice, mut engines: Vec<&'a Arc<Engine>>) -> Vec<&'a Arc<Engine>> {
-    engines.retain(|engine| choice.required.iter().all(|name| is_called(&engine.name, name)));
     let weight = |engine: &&Arc<Engine>| {
         if choice.named.as_ref().is_some_and(|name| is_called(&engine.name, name)) {
             return f64::INFINITY;
@@ -433,6 +523,17 @@ fn select_engines<'a>(choice: &EngineChoice, mut engines: Vec<&'a Arc<Engine>>) 
     engines
 }
 
+/// Returns the least busy rank of the `candidates`, if a request should leave its `own` rank for it.
+fn find_less_busy(own: &EngineRank, candidates: &[&Arc<Engine>]) -> Option<EngineRank> {
+    let ranks = candidates.iter().flat_map(|engine| EngineRank::all(engine));
+    let least_busy = ranks.min_by_key(EngineRank::request_count)?;
+    let least_count = least_busy.request_count();
+    if own.request_count() < least_count + least_count / 2 + IMBALANCE_REQUESTS {
+        return None;
+    }
+    Some(least_busy)
+}
+
 /// Chooses a rank by rendezvous hashing, so that a session keeps its rank when other engines are added or removed.
 /// `candidates` must not be empty.
 fn rank_by_name(session: &str, candidates: &[&Arc<Engine>]) -> EngineRank {
@@ -442,6 +543,23 @@ fn rank_by_name(session: &str, candidates: &[&Arc<Engine>]) -> EngineRank {
     // hash was chosen.
     let [.., low, high] = hash(engine);
     EngineRank::by_hash(engine, u16::from_le_bytes([low, high]))
+}
+
+impl PlacedBy {
+    /// Returns the name in metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Router => "router",
+            Self::Session => "session",
+            Self::Load => "load",
+        }
+    }
+}
+
+impl Drop for WaitForEngine<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl Reservation {
@@ -484,8 +602,6 @@ mod tests {
             is_first_turn: true,
             hints,
             output_tokens: None,
-            allowed: &[],
-            excluded: &[],
         }
     }
 

@@ -20,8 +20,6 @@ use crate::engines::EngineRank;
 const SHARED_TOKENS_MIN: usize = 1_024;
 /// A router answers within this time, and the plan of a prompt is then known.
 const PLAN_TIME: Duration = Duration::from_millis(25);
-/// Longest time that a request waits for others.
-const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Limit of prompts that are compared with a new one.
 const PREFILLS_MAX: usize = 256;
 /// Assumed prefill speed of an engine if no router reports one. A low value is harmless, because the first token ends
@@ -108,9 +106,8 @@ impl Prefills {
 
 impl Prefill {
     /// Registers the prompt. Before that, waits while others compute a part of it, as long as that saves time: the blocks of
-    /// that part can then be used or loaded.
-    pub(super) async fn register(mut self) -> Self {
-        let end = Instant::now() + WAIT_MAX;
+    /// that part can then be used or loaded. The wait lasts until `end` at most.
+    pub(super) async fn register(mut self, end: Instant) -> Self {
         loop {
             let (other, has_plan, wait) = {
                 let mut running = self.prefills.running.lock();
@@ -130,7 +127,11 @@ impl Prefill {
                 }
             };
             let event = if has_plan { &other.done } else { &other.planned };
-            let _timed_out = tokio::time::timeout(wait, event.cancelled()).await;
+            let _timed_out = tokio::time::timeout(
+                wait.min(end.saturating_duration_since(Instant::now())),
+                event.cancelled(),
+            )
+            .await;
             if has_plan && other.followers.fetch_add(1, Ordering::Relaxed) < FOLLOWERS_MAX {
                 self.followed.clone_from(&other.rank.lock());
                 let is_computed = other.is_computed.load(Ordering::Relaxed);
@@ -235,24 +236,30 @@ mod tests {
     use super::*;
     use crate::engines::{Engine, EngineClient};
 
+    const WAIT_MAX: Duration = Duration::from_secs(60);
+
+    fn end() -> Instant {
+        Instant::now() + WAIT_MAX
+    }
+
     /// A first turn with 5,000 shared tokens, and `own` others.
     fn first_turn(prefills: &Prefills, name: u32, own: usize) -> Prefill {
         prefills.open(&(0..5_000).chain(vec![name; own]).collect(), None, true)
     }
 
     fn waits(prefill: Prefill) -> bool {
-        prefill.register().now_or_never().is_none()
+        prefill.register(end()).now_or_never().is_none()
     }
 
     #[tokio::test]
     async fn requests_wait_only_for_what_the_router_reports_as_new() {
         for (cached, is_new) in [(0, true), (4_500, false)] {
             let prefills = Prefills::default();
-            let first = first_turn(&prefills, 1, 100).register().await;
+            let first = first_turn(&prefills, 1, 100).register(end()).await;
             first.set_plan(Some(PrefillPlan { cached, compute: WAIT_MAX, is_routed: true }));
             assert!(!waits(prefills.open(&first.prefill.tokens, Some("salt"), true)));
             assert_eq!(waits(prefills.open(&first.prefill.tokens, None, false)), is_new);
-            let mut second = Box::pin(first_turn(&prefills, 2, 100).register());
+            let mut second = Box::pin(first_turn(&prefills, 2, 100).register(end()));
             assert_eq!((&mut second).now_or_never().is_none(), is_new);
             drop(first);
             assert!(!is_new || second.now_or_never().is_some(), "the first token ends the wait");
@@ -263,7 +270,7 @@ mod tests {
     async fn without_a_router_only_first_turns_wait_and_only_for_a_new_prefix() {
         let prefills = Prefills::default();
         let start = async |name, own| {
-            let prefill = first_turn(&prefills, name, own).register().await;
+            let prefill = first_turn(&prefills, name, own).register(end()).await;
             prefill.set_plan(None);
             prefill
         };
@@ -289,11 +296,11 @@ mod tests {
             (true, 100, false, false),
         ] {
             let prefills = Prefills::default();
-            let first = first_turn(&prefills, 1, 100).register().await;
+            let first = first_turn(&prefills, 1, 100).register(end()).await;
             first.set_rank(&EngineRank::by_hash(&engine, 0));
             first.set_plan(Some(PrefillPlan { cached: 0, compute: WAIT_MAX, is_routed: true }));
             let tokens = (0..5_000).chain(vec![2; own]).collect();
-            let mut second = Box::pin(prefills.open(&tokens, None, is_first_turn).register());
+            let mut second = Box::pin(prefills.open(&tokens, None, is_first_turn).register(end()));
             assert!((&mut second).now_or_never().is_none());
             if is_computed {
                 first.complete();
@@ -307,9 +314,9 @@ mod tests {
     #[tokio::test]
     async fn the_time_of_a_prompt_begins_after_its_own_wait() {
         let prefills = Prefills::default();
-        let first = first_turn(&prefills, 1, 100).register().await;
+        let first = first_turn(&prefills, 1, 100).register(end()).await;
         first.set_plan(Some(PrefillPlan { cached: 0, compute: WAIT_MAX, is_routed: true }));
-        let mut second = Box::pin(first_turn(&prefills, 2, 100).register());
+        let mut second = Box::pin(first_turn(&prefills, 2, 100).register(end()));
         assert!((&mut second).now_or_never().is_none());
         let disconnected = Instant::now();
         drop(first);

@@ -1,184 +1,317 @@
-//! Lets requests wait until [`hearth_router::admission`] starts them.
+//! The queue of the requests for one set of engines.
 //!
-//! Engines serve their own queues in the order of arrival, so a tenant with many requests would make all others wait.
+//! Engines serve their own queues in the order of arrival, so a tenant with many requests would make all others wait. Here the
+//! tenant with the fewest running requests for its weight is next. Cold requests also wait for [`SessionAdmission`].
 
-use std::collections::HashMap;
-use std::hash::{BuildHasher, Hash, Hasher, RandomState};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
-use hearth_proto::router::Urgency;
-use hearth_router::admission::{
-    AdmissionQueue, AdmissionRequest, CHUNK_TOKENS, EngineCapacity, Footprint, TenantShare,
-};
-use parking_lot::{Mutex, MutexGuard};
+use hearth_router::admission::{ServedTurn, SessionAdmission};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
-use super::PlacementRequest;
-use crate::protocols::hints::{Precedence, RequestClass};
+use crate::protocols::hints::Precedence;
 use crate::protocols::{ApiError, ErrorKind};
+use crate::tenants::TenantShare;
 
 /// Largest number of waiting requests of all tenants together.
 const WAITING_MAX: usize = 8_192;
 const TENANT_WAITING_MAX: usize = 1_024;
-/// Longest wait, as in ThunderAgent. The request is then refused: starting all such requests would evict all sessions.
-const WAIT_MAX: Duration = Duration::from_secs(1_800);
 
 /// The running and the waiting requests for one set of engines.
 #[derive(Clone)]
 pub(super) struct FairQueue {
     state: Arc<Mutex<QueueState>>,
     created_at: Instant,
-    /// Keyed, so that no tenant can construct the hashes of another one (INV-TENANT).
-    hasher: RandomState,
 }
 
-#[derive(Default)]
-struct QueueState {
-    admission: AdmissionQueue<Precedence>,
-    last_id: u64,
-    wakers: HashMap<u64, oneshot::Sender<()>>,
+/// A request that enters the queue.
+pub(super) struct QueuedRequest<'a> {
+    pub(super) tenant: &'a str,
+    pub(super) share: TenantShare,
+    /// The greatest value starts first among the requests of the tenant.
+    pub(super) precedence: Precedence,
+    /// For a cold request, the expected time of its prefill in seconds.
+    pub(super) cold_prefill_s: Option<f64>,
 }
 
 /// The place of a request in the queue, and then its permission to run. Dropping it lets the next request start.
 pub struct Turn {
     queue: FairQueue,
-    id: u64,
+    tenant: String,
+    position: QueuePosition,
+}
+
+#[derive(Default)]
+struct QueueState {
+    running_max: usize,
+    running: usize,
+    waiting: usize,
+    arrival_count: u64,
+    /// The tenants that have requests.
+    tenants: HashMap<String, TenantQueue>,
+    admission: SessionAdmission,
+}
+
+struct TenantQueue {
+    share: TenantShare,
+    running: usize,
+    /// The requests that wait only for a place.
+    ready: BTreeMap<QueuePosition, WaitingRequest>,
+    cold: BTreeMap<QueuePosition, WaitingRequest>,
+}
+
+struct WaitingRequest {
+    start: oneshot::Sender<()>,
+    cold_prefill_s: Option<f64>,
+}
+
+/// The order of the waiting requests of a tenant: the least one starts first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct QueuePosition {
+    precedence: Reverse<Precedence>,
+    arrival: u64,
 }
 
 impl FairQueue {
     pub(super) fn new() -> Self {
-        Self { state: Arc::default(), created_at: Instant::now(), hasher: RandomState::new() }
+        Self { state: Arc::default(), created_at: Instant::now() }
     }
 
-    pub(super) fn set_capacity(&self, capacity: EngineCapacity) {
-        self.change(|state, _| state.admission.set_capacity(capacity));
+    /// Changes the limit of running requests. Those that run continue.
+    pub(super) fn set_capacity(&self, running_max: usize) {
+        let mut state = self.state.lock();
+        state.running_max = running_max;
+        state.start_requests();
     }
 
-    /// Waits until a request may run. Its prompt counts only with `needs_memory`, and shares no blocks with those of
-    /// another `adapter`.
+    /// Waits until a request may run.
     ///
     /// # Errors
-    /// [`ErrorKind::Overloaded`]: too many requests wait, or this one has waited for [`WAIT_MAX`].
+    /// [`ErrorKind::Overloaded`]: too many requests wait, or the `deadline` has passed.
     pub(super) async fn enter(
         &self,
-        tenant: &str,
-        share: TenantShare,
-        adapter: &str,
-        request: &PlacementRequest<'_>,
-        needs_memory: bool,
+        request: QueuedRequest<'_>,
+        deadline: Instant,
     ) -> Result<Turn, ApiError> {
-        let overloaded = |message| ApiError { message, kind: ErrorKind::Overloaded };
-        let request = AdmissionRequest {
-            tenant: self.hasher.hash_one(tenant),
-            share,
-            precedence: request.hints.precedence,
-            is_urgent: request.hints.urgency() == Urgency::Urgent,
-            is_auxiliary: !matches!(request.hints.class, RequestClass::Turn),
-            session: self.hasher.hash_one((adapter, request.session)),
-            prompt: if needs_memory { self.footprint(adapter, request) } else { Footprint::default() },
-        };
-        let (waker, started) = oneshot::channel();
-        let id = self.change(|state, now_ms| {
-            let waiting = state.admission.waiting_count(request.tenant);
-            if state.wakers.len() >= WAITING_MAX || waiting >= TENANT_WAITING_MAX {
-                return Err(overloaded(format!("{waiting} requests are waiting for engines; retry later")));
-            }
-            state.last_id += 1;
-            state.admission.add(state.last_id, request, now_ms);
-            state.wakers.insert(state.last_id, waker);
-            Ok(state.last_id)
-        })?;
-        let turn = Turn { queue: self.clone(), id };
-        let late = |_| {
-            overloaded(
-                "the engines are overloaded; retry, and the session keeps its place in the queue".into(),
-            )
-        };
-        timeout(WAIT_MAX, started).await.map(|_| turn).map_err(late)
+        let (start, started) = oneshot::channel();
+        let position = self.state.lock().add(&request, start)?;
+        let turn = Turn { queue: self.clone(), tenant: request.tenant.to_owned(), position };
+        match timeout_at(deadline, started).await {
+            Ok(_) => Ok(turn),
+            Err(_) => Err(ApiError {
+                message: "the engines are overloaded, and the request has waited too long; retry later"
+                    .into(),
+                kind: ErrorKind::Overloaded,
+            }),
+        }
     }
 
     /// Returns the numbers of running and of waiting requests.
     pub(super) fn counts(&self) -> (usize, usize) {
-        self.lock().admission.counts()
+        let state = self.state.lock();
+        (state.running, state.waiting)
     }
 
-    fn footprint(&self, adapter: &str, request: &PlacementRequest<'_>) -> Footprint {
-        let mut hasher = self.hasher.build_hasher();
-        (adapter, &request.hints.cache_salt).hash(&mut hasher);
-        let chunks = request.tokens.chunks_exact(CHUNK_TOKENS).map(|chunk| {
-            chunk.hash(&mut hasher);
-            hasher.finish() as u8
-        });
-        Footprint::new(chunks.collect(), request.tokens.len() as u64)
+    /// Records an answer as evidence for admission by session.
+    pub(super) fn record_turn(&self, turn: ServedTurn) {
+        self.state.lock().admission.record_turn(turn, self.now_ms());
     }
 
-    /// Calls `change` with the time in milliseconds, and wakes the requests that may start afterwards.
-    fn change<T>(&self, change: impl FnOnce(&mut QueueState, u64) -> T) -> T {
-        let (mut state, now_ms) = (self.lock(), self.created_at.elapsed().as_millis() as u64);
-        let result = change(&mut state, now_ms);
-        while let Some(id) = state.admission.start_next(now_ms) {
-            // If the client has just disconnected, its `Turn` is about to end the request.
-            state.wakers.remove(&id).map(|waker| waker.send(()));
+    /// Whether new cold requests must wait for an engine without a queue.
+    pub(super) fn is_thrashing(&self) -> bool {
+        self.state.lock().admission.is_thrashing(self.now_ms())
+    }
+
+    /// Whether new or earlier requests depend on the queues of the engines.
+    pub(super) fn holds_cold_requests(&self) -> bool {
+        let state = self.state.lock();
+        state.admission.is_thrashing(self.now_ms())
+            || state.tenants.values().any(|queue| !queue.cold.is_empty())
+    }
+
+    /// Lets cold requests start on this number of ranks.
+    pub(super) fn record_ranks_without_queue(&self, count: usize) {
+        let mut state = self.state.lock();
+        state.admission.record_ranks_without_queue(count);
+        state.start_requests();
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.created_at.elapsed().as_millis() as u64
+    }
+}
+
+impl QueueState {
+    fn add(
+        &mut self,
+        request: &QueuedRequest<'_>,
+        start: oneshot::Sender<()>,
+    ) -> Result<QueuePosition, ApiError> {
+        let tenant_waiting = self.tenants.get(request.tenant).map_or(0, TenantQueue::waiting_count);
+        if self.waiting >= WAITING_MAX || tenant_waiting >= TENANT_WAITING_MAX {
+            let message = format!("{tenant_waiting} requests are waiting for engines; retry later");
+            return Err(ApiError { message, kind: ErrorKind::Overloaded });
         }
-        result
+        self.arrival_count += 1;
+        let position = QueuePosition { precedence: Reverse(request.precedence), arrival: self.arrival_count };
+        let queue = self.tenants.entry(request.tenant.to_owned()).or_insert_with(|| TenantQueue {
+            share: request.share,
+            running: 0,
+            ready: BTreeMap::new(),
+            cold: BTreeMap::new(),
+        });
+        queue.share = request.share;
+        let requests = if request.cold_prefill_s.is_some() { &mut queue.cold } else { &mut queue.ready };
+        requests.insert(position, WaitingRequest { start, cold_prefill_s: request.cold_prefill_s });
+        self.waiting += 1;
+        self.start_requests();
+        Ok(position)
     }
 
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock()
+    /// Removes a request that waits or runs.
+    fn remove(&mut self, tenant: &str, position: QueuePosition) {
+        let queue = self.tenants.get_mut(tenant).expect("a tenant is listed while it has requests");
+        if queue.take(position).is_some() {
+            self.waiting -= 1;
+        } else {
+            queue.running -= 1;
+            self.running -= 1;
+        }
+        if queue.running == 0 && queue.waiting_count() == 0 {
+            self.tenants.remove(tenant);
+        }
+        self.start_requests();
+    }
+
+    /// Starts all requests that may start.
+    fn start_requests(&mut self) {
+        while self.running < self.running_max {
+            let admits_cold = self.admission.admits_cold_request();
+            let candidates = self
+                .tenants
+                .values_mut()
+                .filter_map(|queue| Some((queue.next_position(admits_cold)?, queue)));
+            let next = candidates.min_by(|(position, queue), (other_position, other)| {
+                queue.usage().total_cmp(&other.usage()).then(position.arrival.cmp(&other_position.arrival))
+            });
+            let Some((position, queue)) = next else { return };
+            let request = queue.take(position).expect("the position is that of a waiting request");
+            queue.running += 1;
+            self.running += 1;
+            self.waiting -= 1;
+            if let Some(prefill_s) = request.cold_prefill_s {
+                self.admission.record_cold_start(prefill_s);
+            }
+            // If the client has just disconnected, its `Turn` is about to end the request.
+            let _is_gone = request.start.send(());
+        }
+    }
+}
+
+impl TenantQueue {
+    fn waiting_count(&self) -> usize {
+        self.ready.len() + self.cold.len()
+    }
+
+    /// The running requests for each unit of the tenant's weight.
+    fn usage(&self) -> f64 {
+        self.running as f64 / self.share.weight
+    }
+
+    /// Returns the position of the request that the tenant would start next.
+    fn next_position(&self, admits_cold: bool) -> Option<QueuePosition> {
+        if self.running >= self.share.running_max {
+            return None;
+        }
+        let ready = self.ready.keys().next();
+        let cold = if admits_cold { self.cold.keys().next() } else { None };
+        ready.into_iter().chain(cold).min().copied()
+    }
+
+    fn take(&mut self, position: QueuePosition) -> Option<WaitingRequest> {
+        self.ready.remove(&position).or_else(|| self.cold.remove(&position))
     }
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        self.queue.change(|state, now_ms| {
-            state.wakers.remove(&self.id);
-            state.admission.remove(self.id, now_ms);
-        });
+        self.queue.state.lock().remove(&self.tenant, self.position);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
-    use crate::placement::tests::request;
-    use crate::protocols::hints::RequestHints;
 
     const SHARE: TenantShare = TenantShare { weight: 1.0, running_max: usize::MAX };
 
-    #[tokio::test(start_paused = true)]
-    async fn requests_that_end_or_wait_too_long_or_lose_their_clients_free_their_places() {
-        let (queue, hints) = (FairQueue::new(), RequestHints::default());
-        queue.set_capacity(EngineCapacity {
-            engines: 1,
-            requests: 8,
-            engine_tokens: Some(4_000),
-            store_tokens: 0,
-        });
-        let enter =
-            async |token| queue.enter("a", SHARE, "", &request(&[token; 2_100].into(), &hints), true).await;
-        let running = [enter(1).await, enter(1).await].map(|turn| turn.expect("equal prompts fit together"));
-        assert!(timeout(Duration::from_secs(1), enter(2)).await.is_err());
-        assert_eq!(enter(2).await.err().map(|error| error.kind), Some(ErrorKind::Overloaded));
-        let (admitted, ()) = tokio::join!(enter(2), async { drop(running) });
-        assert_eq!(queue.counts(), (1, 0));
-        drop(admitted);
-        assert!(queue.counts() == (0, 0) && queue.lock().wakers.is_empty());
+    fn request(tenant: &str) -> QueuedRequest<'_> {
+        QueuedRequest { tenant, share: SHARE, precedence: Precedence::default(), cold_prefill_s: None }
+    }
+
+    /// Adds a request. The receiver has a value once it has started.
+    fn add(state: &mut QueueState, request: &QueuedRequest<'_>) -> (QueuePosition, oneshot::Receiver<()>) {
+        let (start, started) = oneshot::channel();
+        (state.add(request, start).expect("the queue has space"), started)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_that_fit_because_of_a_shared_prefix_do_not_wait() {
-        for shared_tokens in [100, 900, 2_000, 100_001] {
-            let (queue, hints) = (FairQueue::new(), RequestHints::default());
-            let engine_tokens = Some((shared_tokens as u64 + 100 * 48) * 9 / 8);
-            queue.set_capacity(EngineCapacity { engines: 1, requests: 256, engine_tokens, store_tokens: 0 });
-            let mut running = Vec::new();
-            for number in 1..=100 {
-                let tokens = [vec![0; shared_tokens], vec![number; 32]].concat().into();
-                running.push(queue.enter("a", SHARE, "", &request(&tokens, &hints), true).await.unwrap());
-            }
-            assert_eq!(queue.counts(), (100, 0));
+    async fn requests_that_end_or_wait_too_long_or_lose_their_clients_free_their_places() {
+        let queue = FairQueue::new();
+        queue.set_capacity(1);
+        let enter = async || queue.enter(request("a"), Instant::now() + Duration::from_secs(60)).await;
+        let running = enter().await.expect("there is a place");
+        assert!(tokio::time::timeout(Duration::from_secs(1), enter()).await.is_err());
+        assert_eq!(enter().await.err().map(|error| error.kind), Some(ErrorKind::Overloaded));
+        let (admitted, ()) = tokio::join!(enter(), async { drop(running) });
+        assert_eq!(queue.counts(), (1, 0));
+        drop(admitted);
+        assert!(queue.counts() == (0, 0) && queue.state.lock().tenants.is_empty());
+    }
+
+    #[test]
+    fn tenants_share_engines_by_their_weight() {
+        let mut state = QueueState { running_max: 12, ..QueueState::default() };
+        let first: Vec<_> = (0..50).map(|_| add(&mut state, &request("a")).0).collect();
+        for _ in 0..50 {
+            add(&mut state, &QueuedRequest { share: TenantShare { weight: 2.0, ..SHARE }, ..request("b") });
+            add(
+                &mut state,
+                &QueuedRequest { share: TenantShare { running_max: 1, ..SHARE }, ..request("c") },
+            );
         }
+        for position in &first[..11] {
+            state.remove("a", *position);
+        }
+        assert_eq!(["a", "b", "c"].map(|tenant| state.tenants[tenant].running), [4, 7, 1]);
+    }
+
+    #[test]
+    fn important_requests_of_a_tenant_start_first() {
+        let mut state = QueueState::default();
+        let mut requests = [-1, 5, 0].map(|priority| {
+            let precedence = Precedence { priority, ..Precedence::default() };
+            add(&mut state, &QueuedRequest { precedence, ..request("a") }).1
+        });
+        state.running_max = 1;
+        state.start_requests();
+        assert_eq!(requests.each_mut().map(|started| started.try_recv().is_ok()), [false, true, false]);
+    }
+
+    #[test]
+    fn a_cold_request_delays_no_other_and_starts_when_a_rank_has_no_queue() {
+        let mut state = QueueState { running_max: 256, ..QueueState::default() };
+        let cold = QueuedRequest { cold_prefill_s: Some(9.0), ..request("a") };
+        let mut held = [add(&mut state, &cold).1, add(&mut state, &cold).1];
+        assert!(add(&mut state, &request("a")).1.try_recv().is_ok());
+        assert_eq!(state.waiting, 2);
+        state.admission.record_ranks_without_queue(1);
+        state.start_requests();
+        assert_eq!(held.each_mut().map(|started| started.try_recv().is_ok()), [true, false]);
     }
 }

@@ -264,8 +264,22 @@ pub enum ErrorKind {
     Overloaded,
     /// The engine that served the request failed before its answer was complete.
     EngineFailed,
+    /// The request has not reached its engine.
+    EngineUnreachable,
+    /// The engine has aborted the request, or its connection has ended.
+    EngineDisconnected,
     /// The client has closed the connection, so this error is not sent.
     ClientGone,
+}
+
+impl ErrorKind {
+    /// Whether the engines are at fault, so that the same request may succeed later.
+    pub const fn is_engine_failure(self) -> bool {
+        matches!(
+            self,
+            Self::Overloaded | Self::EngineFailed | Self::EngineUnreachable | Self::EngineDisconnected
+        )
+    }
 }
 
 impl ApiError {
@@ -289,7 +303,10 @@ impl ApiError {
             ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             ErrorKind::RateLimited { .. } => StatusCode::TOO_MANY_REQUESTS,
             ErrorKind::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
-            ErrorKind::EngineFailed | ErrorKind::ClientGone => StatusCode::BAD_GATEWAY,
+            ErrorKind::EngineFailed
+            | ErrorKind::EngineUnreachable
+            | ErrorKind::EngineDisconnected
+            | ErrorKind::ClientGone => StatusCode::BAD_GATEWAY,
         }
     }
 
@@ -303,10 +320,13 @@ impl ApiError {
             ErrorKind::TooLarge => "request_too_large",
             ErrorKind::RateLimited { .. } => "rate_limit_error",
             ErrorKind::Overloaded => "overloaded_error",
-            ErrorKind::EngineFailed | ErrorKind::ClientGone => "api_error",
+            ErrorKind::EngineFailed
+            | ErrorKind::EngineUnreachable
+            | ErrorKind::EngineDisconnected
+            | ErrorKind::ClientGone => "api_error",
         };
         let openai = match self.kind {
-            ErrorKind::Overloaded | ErrorKind::EngineFailed => "server_error",
+            kind if kind.is_engine_failure() => "server_error",
             ErrorKind::Unauthorized => "authentication_error",
             ErrorKind::RateLimited { .. } => "rate_limit_exceeded",
             _ => "invalid_request_error",

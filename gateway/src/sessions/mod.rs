@@ -54,6 +54,8 @@ struct Session {
     /// The model of the last request, to which the findings apply.
     model: String,
     findings: SessionFindings,
+    /// The salt of the last request.
+    cache_salt: Option<String>,
 }
 
 /// What the gateway has learned about a session from the answers of engines. It is not kept for a whole model, because one
@@ -135,6 +137,8 @@ impl Sessions {
         let (shared, _) =
             self.sessions.get_with_by_ref(name, || (SharedSession::default(), SESSION_BYTES as u32));
         let mut session = shared.lock();
+        let has_same_blocks = session.model == *model && session.cache_salt == hints.cache_salt;
+        session.cache_salt.clone_from(&hints.cache_salt);
         if session.model != *model {
             (session.model, session.findings) = (model.clone(), SessionFindings::default());
         }
@@ -145,10 +149,13 @@ impl Sessions {
         let ended =
             if hints.is_final || hints.follows_compaction { session.history.take_all() } else { Vec::new() };
         let mut common = if is_auxiliary { session.history.count_common_items(&digests) } else { 0 };
-        let origin = match hints.ends_conversation() || conversation.items.is_empty() {
+        let mut origin = match hints.ends_conversation() || conversation.items.is_empty() {
             true => PromptOrigin::unrelated(),
             false => session.history.record(conversation, digests.clone()),
         };
+        if !has_same_blocks {
+            origin.previous_tokens = 0;
+        }
         let bytes = SESSION_BYTES + session.tools.size_bytes() + session.history.size_bytes();
         // Two sessions can name each other as parents, so only one is locked at a time.
         drop(session);
@@ -178,6 +185,11 @@ impl SessionTurn {
     /// Returns what the gateway has learned about the session.
     pub fn findings(&self) -> SessionFindings {
         self.session.lock().findings
+    }
+
+    /// Records the length of the prompt, which an engine has computed.
+    pub fn record_prompt_tokens(&self, tokens: usize) {
+        self.session.lock().history.set_tokens(self.origin.id, tokens);
     }
 
     /// Changes the findings for the following turns.

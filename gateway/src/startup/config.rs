@@ -17,7 +17,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
-use crate::engines::{crypto_provider, is_called};
+use crate::engines::{SilenceLimits, crypto_provider, is_called};
 use crate::fleet::{FleetSettings, NamedEngine};
 use crate::gateway::{ModelAlias, Policy, PriorityOrder};
 use crate::protocols::is_own_field;
@@ -56,7 +56,7 @@ pub struct Settings {
     /// PEM file with the authorities that sign the certificates of engines with https:// addresses. Default: the public ones.
     #[arg(long, value_name = "FILE", help_heading = FIXED)]
     pub engine_ca: Option<PathBuf>,
-    /// Addresses of Hearth's nodes. Without them, each session always uses the same engine.
+    /// Addresses of Hearth's nodes. Without them, each session keeps its engine unless that is much busier than others.
     #[arg(long, value_name = "HOST:PORT,...", env = "HEARTH_ADDR", value_delimiter = ',', help_heading = FIXED)]
     pub addr: Vec<String>,
     /// Folder with the certificates for Hearth's nodes: with the role reader, or operator for --register-at.
@@ -91,14 +91,20 @@ pub struct Settings {
     /// How the engines order requests by `priority`.
     #[arg(long, default_value = "auto")]
     pub engine_priority: PriorityOrder,
-    /// Requests that an engine serves at a time. Others wait, and tenants take turns.
+    /// Requests that an engine, or each of its data-parallel ranks, serves at a time. Others wait, and tenants take turns.
     // vLLM runs up to 256 sequences at a time by default.
     #[arg(long, value_name = "N", default_value = "256")]
     pub engine_requests: usize,
-    /// Seconds without any progress after which an engine that has requests counts as failed.
-    // The default is long, because engines compile kernels for some models at the first request.
-    #[arg(long, value_name = "SECONDS", default_value = "120")]
+    /// Seconds for which a request waits for an engine that works. The client then receives the status 503.
+    #[arg(long, value_name = "SECONDS", default_value = "60")]
+    pub wait_limit_s: NonZeroU64,
+    /// Seconds without any progress after which the requests of an engine go to others. At most a third of --wait-limit-s applies.
+    #[arg(long, value_name = "SECONDS", default_value = "20")]
     pub engine_stall_s: NonZeroU64,
+    /// While sessions evict each other's blocks and the engines have queues, sessions that still have their blocks go first.
+    /// For batch work whose sessions exceed the store. Needs --addr.
+    #[arg(long)]
+    pub admit_by_session: bool,
     /// Other names for a model, in which * stands for any text, such as '*haiku*=small'. Can be repeated.
     #[arg(long, value_name = "PATTERN=MODEL")]
     pub alias: Vec<ModelAlias>,
@@ -185,8 +191,17 @@ impl Settings {
             register_at: self.register_at.clone(),
             model_folder: self.model_folder.clone(),
             engine_requests: self.engine_requests.max(1),
-            stall_limit: Duration::from_secs(self.engine_stall_s.get().min(u32::MAX.into())),
+            silence_limits: SilenceLimits {
+                // A request must have time for another engine after the stall was found.
+                stall: Duration::from_secs(self.engine_stall_s.get()).min(self.wait_limit() / 3),
+                requests: self.wait_limit(),
+            },
         })
+    }
+
+    fn wait_limit(&self) -> Duration {
+        // A larger time could overflow an instant.
+        Duration::from_secs(self.wait_limit_s.get().min(u32::MAX.into()))
     }
 
     /// Returns the settings for requests. `listen` is the address that the gateway uses. The tenants in `previous` keep what
@@ -214,6 +229,10 @@ impl Settings {
             (0.0..=100.0).contains(&retained_percent),
             "`retained_percent` is {retained_percent}; use 0 to 100"
         );
+        ensure!(
+            !self.admit_by_session || !self.addr.is_empty(),
+            "`admit_by_session` needs a router, which knows the blocks of each session; set --addr or --with-node"
+        );
         let certificate = self.listen_tls_dir.as_deref().map(read_certified_key).transpose()?;
         Ok(Policy {
             priority_order: self.engine_priority,
@@ -221,6 +240,8 @@ impl Settings {
             passed_fields: self.pass_fields.clone(),
             rewrites: !self.no_rewrites,
             retained_percent,
+            wait_limit: self.wait_limit(),
+            admits_by_session: self.admit_by_session,
             // The listener uses TLS until a restart, even if the setting is removed.
             certificate: certificate.or_else(|| previous.certificate.clone()),
             tenants: Tenants::read(&self.tenants, self.api_keys.as_deref(), &previous.tenants)?,
@@ -339,7 +360,7 @@ mod tests {
     #[test]
     fn changes_are_divided_by_whether_they_need_a_restart() {
         let old = read("http_hosts = ['a']", &[]).expect("valid settings").sources;
-        let new = read("engine_requests = 7\nengine_stall_s = 120", &[]).expect("valid settings").sources;
+        let new = read("engine_requests = 7\nengine_stall_s = 20", &[]).expect("valid settings").sources;
         assert_eq!(new.changed_keys(&old, FIXED), ["http_hosts"]);
         assert_eq!(new.changed_keys(&old, RELOADED), ["engine_requests"]);
     }

@@ -145,6 +145,7 @@ async fn aggregate_samples(prometheus: PrometheusHandle) {
 fn metrics_builder() -> anyhow::Result<PrometheusBuilder> {
     Ok(process::metrics_builder()
         .set_buckets_for_metric(Matcher::Prefix("gen_ai_".into()), &BUCKETS_S)?
+        .set_buckets_for_metric(Matcher::Full("hearth_gateway_wait_seconds".into()), &BUCKETS_S)?
         .set_buckets_for_metric(Matcher::Full("hearth_gateway_stage_seconds".into()), &STAGE_BUCKETS_S)?)
 }
 
@@ -189,6 +190,7 @@ pub fn start(settings: Settings) -> anyhow::Result<(Arc<Gateway>, Tasks)> {
     let (sender, receiver) = watch::channel(Arc::new(settings.fleet()?));
     let tasks = [
         tokio::spawn(Arc::clone(&fleet).follow_capacity()).abort_handle(),
+        tokio::spawn(Arc::clone(&fleet).follow_queues()).abort_handle(),
         tokio::spawn(fleet.follow(receiver)).abort_handle(),
         tokio::spawn(reload::follow_files(settings, Arc::clone(&gateway), sender)).abort_handle(),
     ];
@@ -196,7 +198,7 @@ pub fn start(settings: Settings) -> anyhow::Result<(Arc<Gateway>, Tasks)> {
 }
 
 /// The tasks of a gateway, which end when this is dropped.
-pub struct Tasks([AbortHandle; 3]);
+pub struct Tasks([AbortHandle; 4]);
 
 impl Drop for Tasks {
     fn drop(&mut self) {

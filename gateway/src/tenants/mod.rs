@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use hearth_router::admission::TenantShare;
 use serde::Deserialize;
 
 use crate::protocols::{ApiError, ErrorKind};
@@ -185,6 +184,15 @@ pub fn read_keys(path: &Path) -> anyhow::Result<Vec<blake3::Hash>> {
     let text = std::fs::read_to_string(path)?;
     let keys = text.lines().map(str::trim).filter(|key| !key.is_empty());
     Ok(keys.map(|key| blake3::hash(key.as_bytes())).collect())
+}
+
+/// What a tenant may use of the engines.
+#[derive(Debug, Clone, Copy)]
+pub struct TenantShare {
+    /// The tenant's share of the engines while requests wait, relative to the weights of the other tenants.
+    pub weight: f64,
+    /// Limit of requests at a time.
+    pub running_max: usize,
 }
 
 impl Tenant {

@@ -44,6 +44,19 @@ async fn a_tenant_cannot_take_the_places_of_other_engines() {
 }
 
 #[tokio::test]
+async fn a_request_that_waits_for_an_engine_takes_no_place_of_another() {
+    let fixture = Fixture::start_with(1, "engine_requests = 1", answer).await;
+    let body = json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Well?" }],
+        "nvext": { "routing_constraints": { "required_taints": ["missing"] } } });
+    let _waiting =
+        tokio::spawn(fixture.client.post(format!("{}{}", fixture.address, PATHS[0])).json(&body).send());
+    let served = fixture.gateway().fleet.model(MODEL).expect("the model is served");
+    until(async || served.placement.without_engine_count() == 1).await;
+    assert_eq!(status(&fixture, "").await, Some(StatusCode::OK));
+    assert_eq!(served.placement.without_engine_count(), 1);
+}
+
+#[tokio::test]
 async fn a_session_leaves_a_full_engine() {
     let fixture = Fixture::start_with(2, "engine_requests = 1", answer).await;
     let counts = || fixture.engines.iter().map(|engine| engine.requests().len()).collect::<Vec<_>>();

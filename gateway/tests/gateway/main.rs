@@ -406,7 +406,13 @@ async fn engines_that_fail_before_the_first_token_are_replaced() {
             .ask(PATHS[0], &json!({ "model": MODEL, "messages": messages, "stream": is_streamed }))
             .await;
         assert!(reply.text.contains("Yes."), "{}", reply.text);
-        assert!(fixture.engines.iter().all(|engine| engine.requests().len() == 1));
+        for engine in &fixture.engines {
+            // An engine that has failed also receives a probe.
+            assert_eq!(
+                engine.requests().iter().filter(|request| request.prompt.contains("Well?")).count(),
+                1
+            );
+        }
     }
 }
 
@@ -513,7 +519,7 @@ async fn engines_come_and_go_without_a_restart() {
     fixture.addresses = vec![format!("new=http://127.0.0.1:{port}")];
     fixture.write_settings("");
     until(async || {
-        assert!(fixture.ask(PATHS[0], &body).await.status.as_u16() != 500);
+        assert_eq!(fixture.ask(PATHS[0], &body).await.status, StatusCode::OK);
         !new.requests().is_empty()
     })
     .await;
@@ -559,10 +565,12 @@ async fn the_requests_of_an_engine_that_computes_nothing_go_to_another() {
 
 #[tokio::test]
 async fn an_engine_that_has_stalled_once_is_used_again() {
-    let answer = |prompt: &str| Ok(if prompt.contains("Well?") { "Yes.".into() } else { HANG.into() });
-    let fixture = Fixture::start_with(1, "engine_stall_s = 1", answer).await;
+    let (set_hanging, is_hanging) = tokio::sync::watch::channel(true);
+    let answer = move |_: &str| Ok(if *is_hanging.borrow() { HANG.into() } else { "Yes.".into() });
+    let fixture = Fixture::start_with(1, "wait_limit_s = 3", answer).await;
     let body = |text| json!({ "model": MODEL, "messages": [{ "role": "user", "content": text }] });
     assert_ne!(fixture.ask(PATHS[0], &body("Silence")).await.status, StatusCode::OK);
+    set_hanging.send_replace(false);
     until(async || fixture.ask(PATHS[0], &body("Well?")).await.status == StatusCode::OK).await;
 }
 

@@ -293,7 +293,7 @@ async fn complete(
     let events = events.into_iter().map(|event| event.to_string()).chain(["[DONE]".to_owned()]);
     let sent = Arc::clone(&engine.sent);
     let events = tokio_stream::iter(events).then(move |data| {
-        sent.fetch_add(1, Ordering::Relaxed);
+        let sent = Arc::clone(&sent);
         async move {
             // JSON contains these characters only in this form.
             let has = |character: char| data.contains(&format!("\\u{:04x}", character as u32));
@@ -303,6 +303,7 @@ async fn complete(
             if has(HANG) {
                 std::future::pending::<()>().await;
             }
+            sent.fetch_add(1, Ordering::Relaxed);
             if has(BREAK) {
                 // Otherwise the earlier events would be lost.
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -312,6 +313,14 @@ async fn complete(
         }
     });
     Sse::new(events).into_response()
+}
+
+/// Returns the tokens of a request whose messages are plain texts.
+#[allow(dead_code)] // Not every program with this module calls it.
+pub(crate) fn tokenize_request(files: &Model, body: &Value) -> Vec<u64> {
+    let list = |name: &str| body[name].as_array().cloned().unwrap_or_default();
+    let input = ChatInput { messages: list("messages"), tools: list("tools") };
+    encode(&files.render(input, body.as_object().expect("an object")).unwrap_or_default())
 }
 
 /// The character that stands for a byte in byte-level tokenizers.

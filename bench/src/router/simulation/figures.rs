@@ -27,7 +27,7 @@ pub(super) const MODEL: [&str; 13] = [
     "a connection serves one transfer after another; workers share the bandwidth of the store",
     "routers receive events about the engines' blocks immediately; Hearth derives queue lengths from its own reservations, overlap only and Dynamo's rule know the exact lengths",
     "Hearth's router is that of a node, with its priors; it finds complete segments in the store, and does not know the length of answers; once a second, engines report their loads from the store, and their prefills only if they use no host memory, as Hearth's integrations do",
-    "Hearth's requests wait in the real admission queue, which knows the capacities of GPUs and store, but not of host memory; a client retries at once if the gateway refuses a request after 30 minutes",
+    "Hearth runs with --admit-by-session, which sees the cached tokens of answers, the router's index and the workers' queues; a client retries at once if the gateway refuses a request after 60 s",
     "answers leave no blocks in the cache, because traces do not record them",
     "a session sends its next request after the answer and the recorded think time, up to the maximum; when a session ends, the next one starts",
     "urgent requests overtake others that arrived up to 30 s earlier, and their blocks are evicted last for 10 minutes",

@@ -9,12 +9,10 @@ mod tests;
 mod worker;
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BinaryHeap, VecDeque};
 
 use hearth_proto::Urgency;
-use hearth_router::admission::{
-    AdmissionQueue, AdmissionRequest, CHUNK_TOKENS, EngineCapacity, Footprint, TenantShare,
-};
+use hearth_router::admission::{QUEUE_POLL_MS, ServedTurn, SessionAdmission, is_cold};
 use hearth_router::placement::PrefillWork;
 
 use self::state::{FleetState, ScheduledEvent};
@@ -23,11 +21,13 @@ use self::worker::SimulatedWorker;
 use super::arrivals::{ArrivalModel, Arrivals, ns, seconds};
 use super::hardware::Hardware;
 use super::notification::FleetNotification;
-use super::routers::{IncomingRequest, RequestRouter, RouterKind, mix_bits};
+use super::routers::{IncomingRequest, RequestRouter, RouterKind};
 
 /// Seconds between the starts of the first concurrent sessions.
 const SESSION_INTERVAL_S: f64 = 2.0;
 const NS_PER_MS: u64 = 1_000_000;
+/// The gateway's default limit of a wait. The client then repeats its request.
+const WAIT_LIMIT_NS: u64 = 60_000 * NS_PER_MS;
 
 /// A fleet and its router.
 #[derive(Clone, Copy, Debug)]
@@ -78,8 +78,11 @@ struct FleetRun<'a> {
     state: FleetState<'a>,
     workers: Vec<SimulatedWorker>,
     router: Box<dyn RequestRouter>,
-    /// The queue of Hearth's gateway. Requests of other routers go directly to the workers.
-    admission: Option<AdmissionQueue<bool>>,
+    /// The admission of Hearth's gateway. Requests of other routers go directly to the workers.
+    admission: Option<SessionAdmission>,
+    /// The cold requests that wait in the gateway, the oldest first.
+    held: VecDeque<HeldRequest>,
+    is_poll_scheduled: bool,
     /// The answers up to [`Arrivals::answers_max`]: their number, their tokens, and the time of the last one.
     answers: usize,
     answered_tokens: u64,
@@ -96,6 +99,13 @@ struct FleetRun<'a> {
     wrong: u64,
 }
 
+/// A cold request in the gateway.
+struct HeldRequest {
+    job: u32,
+    since_ns: u64,
+    compute_s: f64,
+}
+
 impl Fleet {
     /// Runs the simulation until the last answer. Equal arguments give equal results.
     pub(super) fn run(&self, arrivals: &Arrivals, hardware: &Hardware) -> anyhow::Result<FleetOutcome> {
@@ -108,14 +118,9 @@ impl Fleet {
             fleet: self,
             workers: workers?,
             router: self.router.start(self.workers, hardware, arrivals.block_tokens),
-            admission: (self.router == RouterKind::Hearth).then(|| {
-                AdmissionQueue::new(EngineCapacity {
-                    engines: self.workers,
-                    requests: self.workers * hardware.sequences_max,
-                    engine_tokens: Some(self.workers as u64 * hardware.gpu_tokens),
-                    store_tokens: self.workers as u64 * hardware.store_tokens,
-                })
-            }),
+            admission: (self.router == RouterKind::Hearth).then(SessionAdmission::default),
+            held: VecDeque::new(),
+            is_poll_scheduled: false,
             answers: 0,
             answered_tokens: 0,
             answered_ns: 0,
@@ -170,6 +175,7 @@ impl FleetRun<'_> {
     fn handle_event(&mut self, event: ScheduledEvent, now_ns: u64) {
         match event {
             ScheduledEvent::Arrival(job) => self.handle_arrival(job, now_ns),
+            ScheduledEvent::QueuePoll => self.poll_queues(now_ns),
             ScheduledEvent::Loaded { worker, job } => {
                 self.workers[worker].finish_load(job, now_ns, &mut self.state);
             }
@@ -178,9 +184,33 @@ impl FleetRun<'_> {
             }
         }
         self.handle_effects(now_ns);
-        while let Some(job) = self.admission.as_mut().and_then(|queue| queue.start_next(now_ns / NS_PER_MS)) {
-            self.place(job as u32, now_ns);
+        while let Some(admission) = &mut self.admission
+            && admission.admits_cold_request()
+            && let Some(held) = self.held.pop_front()
+        {
+            admission.record_cold_start(held.compute_s);
+            self.place(held.job, now_ns);
             self.handle_effects(now_ns);
+        }
+        let needs_poll = !self.held.is_empty() || self.unfinished_count > 0 && self.is_thrashing(now_ns);
+        if needs_poll && !self.is_poll_scheduled {
+            self.is_poll_scheduled = true;
+            self.schedule(now_ns + QUEUE_POLL_MS * NS_PER_MS, ScheduledEvent::QueuePoll);
+        }
+    }
+
+    fn is_thrashing(&self, now_ns: u64) -> bool {
+        self.admission.as_ref().is_some_and(|admission| admission.is_thrashing(now_ns / NS_PER_MS))
+    }
+
+    /// Reports the workers' queues to the admission. Clients repeat the requests that have reached the limit.
+    fn poll_queues(&mut self, now_ns: u64) {
+        self.is_poll_scheduled = false;
+        let count = self.workers.iter().filter(|worker| !worker.has_queue()).count();
+        self.admission.as_mut().expect("only admission schedules a poll").record_ranks_without_queue(count);
+        while self.held.front().is_some_and(|oldest| now_ns >= oldest.since_ns + WAIT_LIMIT_NS) {
+            let refused = self.held.pop_front().expect("there is an oldest one");
+            self.held.push_back(HeldRequest { since_ns: now_ns, ..refused });
         }
     }
 
@@ -211,22 +241,17 @@ impl FleetRun<'_> {
             is_measured,
             ..ServedRequest::default()
         };
-        let Some(admission) = &mut self.admission else { return self.place(number, now_ns) };
-        let (chain, block_tokens) = (arrivals.chain(job), arrivals.block_tokens as usize);
-        let chunks = (1..=chain.len() * block_tokens / CHUNK_TOKENS).map(|chunk| {
-            let last_block = chain[(chunk * CHUNK_TOKENS - 1) / block_tokens];
-            mix_bits(u64::from(last_block) << 32 | chunk as u64) as u8
-        });
-        let request = AdmissionRequest {
-            tenant: 0,
-            share: TenantShare { weight: 1.0, running_max: usize::MAX },
-            precedence: job.is_tagged && self.fleet.priorities,
-            is_urgent: job.is_tagged && self.fleet.priorities,
-            is_auxiliary: false,
-            session: job.session.into(),
-            prompt: Footprint::new(chunks.collect(), job.input_tokens.into()),
-        };
-        admission.add(number.into(), request, now_ns / NS_PER_MS);
+        let is_urgent = job.is_tagged && self.fleet.priorities;
+        if !is_urgent && self.is_thrashing(now_ns) {
+            let cached_tokens = self.router.count_cached_tokens(&arrivals.chain(job), arrivals);
+            if is_cold(job.input_tokens.into(), cached_tokens.into()) {
+                let work = PrefillWork::new(job.input_tokens - cached_tokens, cached_tokens);
+                let compute_s = work.map_or(0.0, |work| self.state.hardware.least_prefill_s(work));
+                self.held.push_back(HeldRequest { job: number, since_ns: now_ns, compute_s });
+                return;
+            }
+        }
+        self.place(number, now_ns);
     }
 
     fn place(&mut self, number: u32, now_ns: u64) {
@@ -266,7 +291,12 @@ impl FleetRun<'_> {
                 self.unfinished_count -= usize::from(served.is_measured);
                 served.answer_ns = now_ns - self.arrived_ns[*job as usize];
                 if let Some(admission) = &mut self.admission {
-                    admission.remove((*job).into(), now_ns / NS_PER_MS);
+                    let turn = ServedTurn {
+                        prompt_tokens: served.prompt_tokens.into(),
+                        cached_tokens: (served.resident_tokens + served.loaded_tokens).into(),
+                        previous_tokens: previous_tokens(self.state.arrivals, *job).into(),
+                    };
+                    admission.record_turn(turn, now_ns / NS_PER_MS);
                 }
                 if self.answers < self.state.arrivals.answers_max {
                     let job = &self.state.arrivals.jobs[*job as usize];
@@ -310,4 +340,14 @@ impl FleetRun<'_> {
             served: self.served,
         }
     }
+}
+
+/// Returns the length of the session's previous prompt if a request continues it, and otherwise 0.
+fn previous_tokens(arrivals: &Arrivals, number: u32) -> u32 {
+    let job = &arrivals.jobs[number as usize];
+    if arrivals.sessions[job.session as usize].start == number {
+        return 0;
+    }
+    let previous = &arrivals.jobs[number as usize - 1];
+    if arrivals.chain(job).starts_with(&arrivals.chain(previous)) { previous.input_tokens } else { 0 }
 }

@@ -12,7 +12,6 @@ use super::hardware::Hardware;
 use super::notification::FleetNotification;
 
 pub(super) use hearth::HearthRouter;
-pub(super) use peers::mix_bits;
 
 /// A request for which a worker must be chosen.
 pub(super) struct IncomingRequest<'a> {
@@ -29,6 +28,11 @@ pub(super) struct IncomingRequest<'a> {
 pub(super) trait RequestRouter {
     /// Returns the worker for a request.
     fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> usize;
+
+    /// Returns the tokens of the longest prefix of a chain that the router knows a worker or the store to have.
+    fn count_cached_tokens(&mut self, _chain: &[BlockNumber], _arrivals: &Arrivals) -> u32 {
+        0
+    }
 
     /// Processes a notification from an engine or from the store.
     fn observe(&mut self, _notification: &FleetNotification, _arrivals: &Arrivals, _now_ns: u64) {}
@@ -49,7 +53,7 @@ pub(super) enum RouterKind {
     /// SMG's rule with `--balance-abs-threshold 1`, which suits low numbers of running requests.
     SmgTuned,
     Dynamo,
-    /// Hearth's router without the gateway's queue.
+    /// Hearth with its defaults.
     HearthWithoutAdmission,
     Hearth,
 }

@@ -64,7 +64,7 @@ fn least_loaded(incoming: &IncomingRequest<'_>, workers: impl Iterator<Item = us
 }
 
 /// Mixes a number, so that each bit of the result depends on every bit.
-pub(crate) fn mix_bits(number: u64) -> u64 {
+fn mix_bits(number: u64) -> u64 {
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     number ^ (number >> 31)

@@ -1,5 +1,8 @@
 //! Tests of the gateway against the behaviour of vLLM 0.32 and SGLang 0.5.23: errors, ranks, discovery and placement.
 
+mod admission;
+mod states;
+
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 
@@ -157,9 +160,8 @@ async fn errors_of_engines_have_the_right_status_and_only_theirs_are_retried() {
     }
     // The answer of both engines, the client's status, the number of attempts and a part of the message.
     type Case = (fn() -> Response, u16, usize, &'static str);
-    const CASES: [Case; 14] = [
+    const CASES: [Case; 13] = [
         (|| error_event(400), 400, 1, "the engine's words"),
-        (|| error_event(503), 503, 2, "the engine's words"),
         (|| error_event(500), 502, 2, "the engine's words"),
         (|| status(422), 400, 1, "the engine's words"),
         (|| status(401), 502, 2, "the engine's words"),
@@ -167,7 +169,7 @@ async fn errors_of_engines_have_the_right_status_and_only_theirs_are_retried() {
         (|| status(408), 502, 2, "the engine's words"),
         (|| events(&[json!({ "foo": 1 })]), 502, 2, "finish_reason"),
         (|| events(&[json!({ "choices": [{ "delta": { "content": "Ye" } }] })]), 200, 1, "finish_reason"),
-        (|| events(&[json!({ "choices": [{ "finish_reason": "abort" }] })]), 502, 2, "abort"),
+        (|| events(&[json!({ "choices": [{ "finish_reason": "abort" }] })]), 502, 3, "abort"),
         (|| endless(": ping\n".repeat(1_000)).into_response(), 502, 2, "without any text"),
         (|| endless("data: {\"foo\":1}\n\n".repeat(1_000)).into_response(), 502, 2, "without any text"),
         (
@@ -188,6 +190,24 @@ async fn errors_of_engines_have_the_right_status_and_only_theirs_are_retried() {
         assert_eq!((reply.status.as_u16(), sent), (status, attempts), "case {case}: {}", reply.text);
         assert!(reply.text.contains(words), "case {case}: {}", reply.text);
     }
+}
+
+#[tokio::test]
+async fn an_overloaded_engine_gets_the_request_again_until_the_limit() {
+    let attempts = Arc::new(AtomicUsize::new(0));
+    let answer = move |request: Received| {
+        let is_refused = request.body["seed"] == 13 || attempts.fetch_add(1, Ordering::Relaxed) < 2;
+        std::future::ready(if is_refused { error_event(503) } else { yes() })
+    };
+    let mut engines = RawEngines::start(1, "", plain, answer.clone()).await;
+    assert_eq!(engines.ask(json!({})).await.status, StatusCode::OK);
+    engines = RawEngines::start(2, "wait_limit_s = 1", plain, answer).await;
+    let reply = engines.ask(json!({ "seed": 13 })).await;
+    assert!(
+        reply.status == StatusCode::SERVICE_UNAVAILABLE && reply.text.contains("the engine's words"),
+        "{}",
+        reply.text
+    );
 }
 
 #[tokio::test]
@@ -250,14 +270,14 @@ async fn a_prompt_goes_to_an_engine_in_whose_window_it_fits() {
 }
 
 #[tokio::test]
-async fn only_a_failed_probe_opens_the_breaker() {
+async fn only_a_failed_probe_keeps_requests_from_an_engine() {
     let is_broken = Arc::new(AtomicBool::new(false));
     let fails = Arc::clone(&is_broken);
     let answer = move |request: Received| {
         let fails = fails.load(Ordering::Relaxed) || request.body["seed"] == 13;
         async move { if fails { error_event(500) } else { yes() } }
     };
-    let engines = RawEngines::start(1, "", plain, answer).await;
+    let engines = RawEngines::start(1, "wait_limit_s = 1", plain, answer).await;
     let status = async |seed: u32| engines.ask(json!({ "seed": seed })).await.status;
     until(async || {
         assert_eq!(status(13).await, StatusCode::BAD_GATEWAY);
@@ -378,6 +398,7 @@ async fn a_router_knows_all_ranks_and_keeps_subagents_near_their_parents() {
     let settings = format!("addr = [\"{control}\"]\nregister_at = \"http://{http}\"");
     check_registration_of_ranks(&node, &settings).await;
     check_placement_of_subagents(&node, &settings).await;
+    admission::check_admission(&node, &settings).await;
 }
 
 async fn workers(node: &Node) -> Vec<Value> {
@@ -440,47 +461,6 @@ async fn check_placement_of_subagents(node: &Node, settings: &str) {
     });
     let used: BTreeSet<usize> = engines.received()[before..].iter().map(|request| request.engine).collect();
     assert_eq!(used.len(), 1, "the prefix is computed once");
-}
-
-#[tokio::test]
-async fn prompts_beyond_the_memory_of_the_engines_wait_in_the_gateway() {
-    let cache = "vllm:cache_config_info{block_size=\"16\",kv_cache_size_tokens=\"10000\"} 1\n";
-    let (release, released) = watch::channel(false);
-    let answer = move |_| {
-        let mut released = released.clone();
-        async move {
-            released.wait_for(|released| *released).await.expect("the test runs");
-            yes()
-        }
-    };
-    let describe = |folder: &Path| {
-        // The first name in the alphabet owns the queue.
-        let models = [(MODEL, None), ("synonym", None), ("legal", Some(MODEL)), ("medical", Some(MODEL))]
-            .map(|(id, parent)| json!({ "id": id, "root": folder, "parent": parent }));
-        Router::new().route("/v1/models", get(Json(json!({ "data": models })))).route("/metrics", get(cache))
-    };
-    let engines = RawEngines::start(1, "", describe, answer).await;
-    let placement = &engines.gateway.gateway().fleet.model(MODEL).expect("the model is served").placement;
-    let ask = |(model, letter): (&str, &str)| {
-        engines
-            .ask(json!({ "model": model, "messages": [{ "role": "user", "content": letter.repeat(4_000) }] }))
-    };
-    // Two different prompts fit. All names of a model share their blocks, and adapters do not.
-    let cases = [
-        ([(MODEL, "a"), (MODEL, "b"), (MODEL, "c")], (2, 1)),
-        ([(MODEL, "d"), ("synonym", "e"), ("legal", "f")], (2, 1)),
-        ([(MODEL, "g"), ("legal", "g"), ("medical", "g")], (2, 1)),
-        ([(MODEL, "h"), ("synonym", "h"), ("legal", "h")], (3, 0)),
-    ];
-    for (requests, running_and_waiting) in cases {
-        until(async || placement.request_counts() == (0, 0)).await;
-        release.send_replace(false);
-        tokio::join!(futures::future::join_all(requests.map(ask)), async {
-            until(async || placement.request_counts() == running_and_waiting).await;
-            release.send_replace(true);
-        });
-    }
-    assert_eq!(engines.received().len(), 3 * cases.len());
 }
 
 #[tokio::test]

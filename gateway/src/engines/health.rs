@@ -1,0 +1,250 @@
+//! Whether an engine can take new requests, and whether it still works on those that it has.
+//!
+//! No single sign decides. A health check can fail on an engine that computes, and pass on one that hangs. A client's request
+//! can fail on an engine that works, because vLLM and SGLang report every unexpected exception with the status 500. In doubt,
+//! the gateway therefore sends a *probe*, a request of its own for one token.
+//!
+//! | state | sign | new requests | its requests |
+//! |---|---|---|---|
+//! | down | health checks fail | only if no other engine is up | continue |
+//! | failing | a probe has failed | none | continue |
+//! | stalled | no output, no change of its metrics, and no answer to a probe; or it sleeps | none | move, or end at their limit |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::{Method, StatusCode};
+use serde_json::Map;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::description::SglangLoad;
+use super::{Engine, EngineBody, EngineModel};
+use crate::protocols::{ApiError, ErrorKind, Protocol};
+
+/// Interval at which an engine's state is examined, and at which a failing or stalled one is probed.
+const TICK: Duration = Duration::from_millis(500);
+/// Time for which the gateway waits for a probe after a failed request. An engine that fails does so at once, and one that
+/// works may only have a queue.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest pause after which a request counts as the retry of an earlier one.
+const RETRY_GAP_MAX: Duration = Duration::from_secs(5);
+/// The prompt of a probe. Every vocabulary has the token 1, and SGLang treats a prompt of the token 0 as empty.
+const PROBE_PROMPT: [u32; 1] = [1];
+/// Parts of the names of vLLM's metrics that change only when it computes.
+const WORK_METRICS: [&str; 2] = ["token", "usage"];
+
+/// For how long an engine that has requests may show no progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SilenceLimits {
+    /// After this time it counts as stalled, unless a probe succeeds.
+    pub stall: Duration,
+    /// After this time the requests of a stalled engine end.
+    pub requests: Duration,
+}
+
+/// The result of a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProbeOutcome {
+    /// The engine has answered.
+    Works,
+    /// The engine has reported an error of its own, or cannot be reached.
+    Fails,
+    /// The probe may only wait in the engine's queue.
+    Unanswered,
+}
+
+/// The states of the module's table.
+pub(super) struct EngineHealth {
+    is_up: bool,
+    is_failing: bool,
+    is_stalled: bool,
+    pub(super) is_asleep: bool,
+    /// When the engine last showed progress, or got a request while it had none.
+    silent_since: Instant,
+    pub(super) last_request_ended_at: Option<Instant>,
+}
+
+impl Default for EngineHealth {
+    fn default() -> Self {
+        Self {
+            is_up: false,
+            is_failing: false,
+            is_stalled: false,
+            is_asleep: false,
+            silent_since: Instant::now(),
+            last_request_ended_at: None,
+        }
+    }
+}
+
+impl Engine {
+    /// Whether the engine passes its health checks, and nothing else is known against it.
+    pub fn is_available(&self) -> bool {
+        self.is_usable() && self.state().health.is_up
+    }
+
+    /// Whether a request may be sent to the engine if none is [available](Self::is_available).
+    pub fn is_usable(&self) -> bool {
+        !self.is_stalled() && !self.state().health.is_failing
+    }
+
+    /// Whether the engine does not work on its requests.
+    pub fn is_stalled(&self) -> bool {
+        let health = &self.state().health;
+        health.is_stalled || health.is_asleep
+    }
+
+    /// Returns for how long the engine has shown no progress on its requests.
+    pub fn silence(&self) -> Duration {
+        self.state().health.silent_since.elapsed()
+    }
+
+    /// Whether the engine wants new requests. SGLang lists its models also while it warms up, and it shuts down only when it
+    /// has no request.
+    pub async fn reports_ready(&self) -> bool {
+        let is_sglang = self.state().models.iter().any(EngineModel::is_of_sglang);
+        !is_sglang
+            || !matches!(
+                self.ask(Method::GET, "/ready", Vec::new()).await,
+                Ok((StatusCode::SERVICE_UNAVAILABLE, _))
+            )
+    }
+
+    /// Records the result of the engine's health checks.
+    pub fn set_up(&self, is_up: bool) {
+        self.state().health.is_up = is_up;
+    }
+
+    /// Records that the engine works.
+    pub(super) fn record_progress(&self) {
+        let health = &mut self.state().health;
+        health.silent_since = Instant::now();
+        if std::mem::take(&mut health.is_stalled) {
+            tracing::info!(engine = self.name, "the engine computes again");
+        }
+    }
+
+    /// Probes the engine. If it fails, it gets no requests until a probe has another outcome.
+    pub async fn check_by_probe(self: &Arc<Self>) -> ProbeOutcome {
+        let result = timeout(PROBE_TIMEOUT, self.probe()).await;
+        let outcome = match &result {
+            Ok(Err(error)) if error.kind.is_engine_failure() => ProbeOutcome::Fails,
+            Ok(_) => ProbeOutcome::Works,
+            Err(_) => ProbeOutcome::Unanswered,
+        };
+        let is_failing = outcome == ProbeOutcome::Fails;
+        let was_failing = std::mem::replace(&mut self.state().health.is_failing, is_failing);
+        match result {
+            Ok(Err(error)) if is_failing && !was_failing => {
+                tracing::warn!(engine = self.name, %error, "the engine is avoided")
+            }
+            _ if was_failing && !is_failing => tracing::info!(engine = self.name, "the engine is used again"),
+            _ => {}
+        }
+        outcome
+    }
+
+    /// Records that the engine gets a request while it has none.
+    pub(super) fn record_end_of_idleness(&self) {
+        // An engine that has had nothing to do was not silent. A client that gives up and retries continues the silence.
+        let is_stalled = self.is_stalled();
+        let health = &mut self.state().health;
+        if !is_stalled && health.last_request_ended_at.is_none_or(|at| at.elapsed() >= RETRY_GAP_MAX) {
+            health.silent_since = Instant::now();
+        }
+    }
+
+    /// Finds out when the engine stalls and when it recovers, until the future is dropped.
+    pub async fn watch_progress(self: Arc<Self>, current_limits: impl Fn() -> SilenceLimits) {
+        loop {
+            sleep(TICK).await;
+            let limits = current_limits();
+            // A request can crash an engine whose weights are offloaded.
+            let is_asleep = self.state().health.is_asleep;
+            let is_failing = self.state().health.is_failing;
+            if is_failing && !is_asleep {
+                self.check_by_probe().await;
+            }
+            let is_silent = self.request_count() > 0 && self.silence() >= limits.stall / 2;
+            if !is_asleep && (is_silent || self.is_stalled()) {
+                self.examine_silence(limits.stall).await;
+            }
+            if self.is_stalled() && self.silence() >= limits.requests {
+                self.abandoned.notify_waiters();
+            }
+        }
+    }
+
+    /// Looks for progress during the rest of `stall_limit`, and records the result.
+    async fn examine_silence(self: &Arc<Self>, stall_limit: Duration) {
+        let silent_since = self.state().health.silent_since;
+        let question_timeout = PROBE_TIMEOUT.max(stall_limit / 4);
+        let before = self.work_metrics(question_timeout).await;
+        tokio::time::sleep_until((silent_since + stall_limit).max(Instant::now() + TICK)).await;
+        if !self.is_stalled()
+            && (self.request_count() == 0 || self.state().health.silent_since != silent_since)
+        {
+            return;
+        }
+        if self.shows_progress(before, question_timeout).await {
+            self.record_progress();
+            return;
+        }
+        let health = &mut self.state().health;
+        if !health.is_stalled && health.silent_since == silent_since {
+            health.is_stalled = true;
+            tracing::warn!(engine = self.name, "the engine computes nothing although it has requests");
+        }
+    }
+
+    /// Whether the engine works, although it has sent nothing. `before` are its earlier [metrics](Self::work_metrics).
+    async fn shows_progress(self: &Arc<Self>, before: Option<String>, question_timeout: Duration) -> bool {
+        // The metrics stand still if the only request has a slow client, or a grammar that compiles for minutes.
+        if timeout(question_timeout, self.probe()).await.is_ok_and(|result| result.is_ok()) {
+            return true;
+        }
+        // The probe, like any request, may wait for minutes in the queue of an engine that works.
+        let after = self.work_metrics(question_timeout).await;
+        before.is_some() && after.is_some() && before != after
+    }
+
+    /// Returns the metrics that change with each step of the engine; `None` if it reports none in time.
+    async fn work_metrics(&self, limit: Duration) -> Option<String> {
+        if self.traits().is_sglang {
+            let loads = timeout(limit, self.read_sglang_loads()).await.ok()??;
+            return Some(loads.iter().map(SglangLoad::describe_work).collect());
+        }
+        let metrics = timeout(limit, self.get_if_served("/metrics")).await.ok()?.ok()??;
+        let mut work = String::new();
+        for line in metrics.lines() {
+            let name = line.split(['{', ' ']).next().unwrap_or_default();
+            if name.starts_with("vllm:") && WORK_METRICS.iter().any(|part| name.contains(part)) {
+                work.push_str(line);
+            }
+        }
+        if work.is_empty() { None } else { Some(work) }
+    }
+
+    /// Requests one token, or an embedding if the engine refuses that.
+    async fn probe(self: &Arc<Self>) -> Result<(), ApiError> {
+        match self.send_probe(Protocol::Completions, "prompt").await {
+            Err(error) if error.kind == ErrorKind::InvalidRequest => {
+                self.send_probe(Protocol::Embeddings, "input").await
+            }
+            result => result,
+        }
+    }
+
+    async fn send_probe(self: &Arc<Self>, protocol: Protocol, prompt_field: &str) -> Result<(), ApiError> {
+        let model =
+            self.state().models.iter().find(|model| model.parent.is_none()).map(|model| model.id.clone());
+        let mut fields = Map::new();
+        fields.insert("model".into(), model.into());
+        fields.insert("max_tokens".into(), 1.into());
+        fields.insert("stream".into(), (protocol == Protocol::Completions).into());
+        fields.insert(prompt_field.into(), PROBE_PROMPT[..].into());
+        let mut stream = self.generate(None, EngineBody { protocol, fields, conversation: &[] }).await?;
+        while stream.next().await?.is_some() {}
+        Ok(())
+    }
+}

@@ -1,0 +1,262 @@
+//! Finds an engine that begins to answer a request, while engines come and go.
+//!
+//! A request that has no answer yet can be repeated. It ends without one only if it is invalid, if it has failed
+//! [`FAILURES_MAX`] times or on all engines that work, or if it has waited for its limit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_client::current_trace;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use super::wait::WaitClock;
+use super::{EngineRequest, EventWriter, UnfinishedUsage, record_stage};
+use crate::engines::{AnswerStream, Engine, ProbeOutcome};
+use crate::fleet::ServedModel;
+use crate::placement::{EngineFilter, PlacedRequest, Prefill, Turn};
+use crate::protocols::{Answer, ApiError, ErrorKind};
+
+/// Attempts that may fail after an engine has received the request. The request itself may crash engines, and must not
+/// reach all of them.
+const FAILURES_MAX: usize = 3;
+/// Time before a request is sent again to an engine that could not take it.
+const ENGINE_PAUSE: Duration = Duration::from_millis(500);
+/// Interval at which a waiting request looks for an engine.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// An answer whose first chunk has arrived.
+pub(super) struct StartedAnswer {
+    pub(super) turn: Turn,
+    pub(super) placed: PlacedRequest,
+    pub(super) usage: UnfinishedUsage,
+    pub(super) stream: AnswerStream,
+    /// The first chunk; `None` if the answer is empty.
+    pub(super) first: Option<Value>,
+}
+
+/// The attempts of one request.
+pub(super) struct Attempts {
+    served: Arc<ServedModel>,
+    /// The engines that may still get the request.
+    filter: EngineFilter,
+    /// The request's place on the engines. It has none while no engine can take it, so that it delays no other request.
+    turn: Option<Turn>,
+    /// The registration of the prompt, until its first token.
+    prefill: Option<Prefill>,
+    failure_count: usize,
+    last_error: Option<ApiError>,
+}
+
+impl Attempts {
+    pub(super) fn new(prepared: &EngineRequest) -> Self {
+        let filter = EngineFilter::new(&prepared.tenant.settings.engines, &prepared.request.hints.engines);
+        Self {
+            served: Arc::clone(&prepared.served),
+            filter,
+            turn: None,
+            prefill: None,
+            failure_count: 0,
+            last_error: None,
+        }
+    }
+
+    /// Sends the request to engines until one begins to answer.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Overloaded`] at the limit of the wait, and otherwise the error of the last engine.
+    pub(super) async fn start(
+        mut self,
+        prepared: &mut EngineRequest,
+        clock: &mut WaitClock<'_>,
+        answer: &Answer,
+        mut writer: Option<&mut EventWriter>,
+    ) -> Result<StartedAnswer, ApiError> {
+        loop {
+            // The response does not begin during a wait, so that its end has a status and `Retry-After`, and the client's own
+            // timeout works.
+            let open_writer = writer.as_deref_mut().filter(|writer| writer.has_responded());
+            let placing = self.wait_for_engine(prepared, clock.deadline());
+            let placed = EventWriter::with_pings(open_writer, answer, placing).await?;
+
+            let engine = Arc::clone(&placed.rank.engine);
+            let sent_at = Instant::now();
+            clock.pause();
+            if let Some(writer) = &mut writer {
+                writer.await_acceptance();
+            }
+            let sending = self.send(prepared, placed, clock.remaining());
+            let error = match EventWriter::with_pings(writer.as_deref_mut(), answer, sending).await {
+                Ok(started) => return Ok(started),
+                Err(error) => error,
+            };
+            // The time for which the engine has worked on the request was no wait.
+            let is_unaccepted = matches!(error.kind, ErrorKind::Overloaded | ErrorKind::EngineUnreachable);
+            let mut wasted = sent_at.elapsed();
+            if !is_unaccepted || engine.is_stalled() {
+                wasted = wasted.min(engine.silence());
+            }
+            clock.resume(wasted);
+            self.record_failure(&engine, error).await?;
+            if clock.remaining().is_zero() {
+                return Err(self.timeout_error());
+            }
+        }
+    }
+
+    async fn wait_for_engine(
+        &mut self,
+        prepared: &EngineRequest,
+        deadline: Instant,
+    ) -> Result<PlacedRequest, ApiError> {
+        let placement = Arc::clone(&self.served.placement);
+        let request = prepared.to_placement();
+        let tenant = &prepared.tenant;
+        let _memory =
+            tenant.memory().reserve_waiting(prepared.body_bytes.max(prepared.conversation.len()))?;
+        loop {
+            while !placement.has_usable_engine(&self.filter) {
+                self.turn = None;
+                if Instant::now() >= deadline {
+                    return Err(self.timeout_error());
+                }
+                let _waiting = placement.count_wait_for_engine();
+                tokio::time::sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await;
+            }
+            if self.turn.is_none() {
+                self.turn = Some(placement.enter(tenant, &request, deadline).await?);
+                // The limit is checked again, because requests ahead in the queue may have used up the tenant's tokens.
+                tenant.check_tokens()?;
+            }
+            if self.prefill.is_none() {
+                self.prefill = Some(placement.begin_prefill(&request, deadline).await);
+            }
+            let prefill = self.prefill.as_ref().expect("it was just set");
+            let placing_since = Instant::now();
+            if let Some(placed) = placement.place(&request, &self.filter, prefill).await {
+                record_stage("place", placing_since.elapsed());
+                metrics::counter!("hearth_gateway_placements_total", "by" => placed.by.name()).increment(1);
+                return Ok(placed);
+            }
+        }
+    }
+
+    /// Makes one attempt. `wait_max` is the rest of the request's limit.
+    async fn send(
+        &mut self,
+        prepared: &mut EngineRequest,
+        placed: PlacedRequest,
+        wait_max: Duration,
+    ) -> Result<StartedAnswer, ApiError> {
+        let Self { served, filter, prefill, .. } = self;
+        tracing::Span::current().record("hearth.engine", &placed.rank.engine.name);
+        let tokens = placed.computed_tokens.unwrap_or(prepared.prompt.tokens.len());
+        let mut usage = UnfinishedUsage { tenant: Arc::clone(&prepared.tenant), tokens };
+        let session = prepared.session.clone();
+        let is_streamed = prepared.request.is_streamed;
+        // An answer that is not streamed does not show its first token, for which other requests may wait.
+        let report_in_time = async {
+            sleep(placed.first_token_after).await;
+            if let Some(prefill) = prefill.take() {
+                served.placement.report_first_token(&session, &placed, prefill);
+            }
+            std::future::pending().await
+        };
+        let began = tokio::select! {
+            began = prepared.begin(&placed.rank) => began,
+            error = leave_stalled_engine(served, filter, &placed.rank.engine, wait_max) => Err(error),
+            never = report_in_time, if !is_streamed => never,
+        };
+        let (stream, first) = match began {
+            Ok(began) => began,
+            Err(error) => {
+                // Tenants do not pay for refusals and failures of engines.
+                usage.tokens = 0;
+                return Err(error);
+            }
+        };
+        match prefill.take() {
+            Some(prefill) => served.placement.report_first_token(&session, &placed, prefill),
+            None => served.placement.record_session_rank(&session, &placed),
+        }
+        let turn = self.turn.take().expect("a placed request has a turn");
+        Ok(StartedAnswer { turn, placed, usage, stream, first })
+    }
+
+    /// Decides which engines may get the request after one has not served it.
+    ///
+    /// # Errors
+    /// `error`, if no further attempt should be made.
+    async fn record_failure(&mut self, engine: &Arc<Engine>, error: ApiError) -> Result<(), ApiError> {
+        let engines = self.served.placement.engines();
+        match error.kind {
+            ErrorKind::Overloaded | ErrorKind::EngineUnreachable => self.filter.pause(engine, ENGINE_PAUSE),
+            ErrorKind::EngineDisconnected | ErrorKind::EngineFailed => {
+                self.failure_count += 1;
+                // After a failed probe, no request reaches the engine until it works again.
+                let outcome = engine.check_by_probe().await;
+                if self.failure_count >= FAILURES_MAX {
+                    return Err(error);
+                }
+                if error.kind == ErrorKind::EngineFailed && outcome == ProbeOutcome::Works {
+                    // The request is the cause, so it does not wait for engines that are down.
+                    self.filter.exclude(engine);
+                    if !engines.iter().any(|other| other.is_available() && self.filter.allows_later(other)) {
+                        return Err(error);
+                    }
+                } else {
+                    self.filter.pause(engine, ENGINE_PAUSE);
+                }
+            }
+            ErrorKind::ContextFull => {
+                let window = engine.context_tokens(&self.served.base);
+                self.filter.exclude(engine);
+                for other in &engines {
+                    if other.context_tokens(&self.served.base) <= window {
+                        self.filter.exclude(other);
+                    }
+                }
+                if !engines.iter().any(|other| self.filter.allows_later(other)) {
+                    return Err(error);
+                }
+            }
+            _ => return Err(error),
+        }
+        // A request that waits for an engine repeats its attempts many times.
+        if self.last_error.is_none() && error.kind != ErrorKind::ContextFull {
+            let trace_id = current_trace().map(|trace| tracing::field::display(trace.trace_id));
+            tracing::warn!(trace_id, engine = engine.name, %error, "the request is sent again");
+        }
+        self.last_error = Some(error);
+        Ok(())
+    }
+
+    fn timeout_error(&self) -> ApiError {
+        let cause = self.last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
+        let message =
+            format!("no engine for the model {} is available{cause}; retry later", self.served.name);
+        ApiError { message, kind: ErrorKind::Overloaded }
+    }
+}
+
+/// Returns when a request should leave an engine that does not work on it: at once if another engine is available, and
+/// otherwise after `wait_max`, because the engine may continue.
+async fn leave_stalled_engine(
+    served: &ServedModel,
+    filter: &EngineFilter,
+    engine: &Engine,
+    wait_max: Duration,
+) -> ApiError {
+    let sent_at = Instant::now();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if !engine.is_stalled() {
+            continue;
+        }
+        if served.placement.has_available_engine(filter)
+            || engine.silence().min(sent_at.elapsed()) >= wait_max
+        {
+            return engine.stall_error();
+        }
+    }
+}

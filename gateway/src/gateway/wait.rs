@@ -1,0 +1,71 @@
+//! The time for which a request waits for an engine, and its limit.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::AccessRecord;
+
+/// Measures the wait of one request: in the queue, for a shared prefix, between attempts, and on engines that did nothing.
+///
+/// Dropping it records the time in the access log and in the metrics.
+pub(super) struct WaitClock<'a> {
+    record: &'a AccessRecord,
+    limit: Duration,
+    /// The length of the waits that have ended.
+    waited: Duration,
+    /// The start of the current wait; `None` while an engine has the request.
+    waiting_since: Option<Instant>,
+    /// Whether the request has ended with an answer or an error. Otherwise its client has given up.
+    has_result: bool,
+}
+
+impl<'a> WaitClock<'a> {
+    pub(super) fn start(record: &'a AccessRecord, limit: Duration) -> Self {
+        Self { record, limit, waited: Duration::ZERO, waiting_since: Some(Instant::now()), has_result: false }
+    }
+
+    /// Returns for how much longer the request may wait.
+    pub(super) fn remaining(&self) -> Duration {
+        self.limit.saturating_sub(self.total())
+    }
+
+    /// Returns when the limit is reached if the request keeps waiting.
+    pub(super) fn deadline(&self) -> Instant {
+        Instant::now() + self.remaining()
+    }
+
+    /// Records that the request is sent to an engine.
+    pub(super) fn pause(&mut self) {
+        self.waited = self.total();
+        self.waiting_since = None;
+    }
+
+    /// Records that an engine has not served the request, and that `wasted` of that attempt counts as waiting.
+    pub(super) fn resume(&mut self, wasted: Duration) {
+        self.waited += wasted;
+        self.waiting_since = Some(Instant::now());
+    }
+
+    /// Records that the client gets an answer or an error.
+    pub(super) fn finish(mut self) {
+        self.has_result = true;
+    }
+
+    fn total(&self) -> Duration {
+        self.waited + self.waiting_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+}
+
+impl Drop for WaitClock<'_> {
+    fn drop(&mut self) {
+        let waited = self.total();
+        self.record.details().waited = Some(waited);
+        metrics::histogram!("hearth_gateway_wait_seconds").record(waited);
+        if !self.has_result {
+            let state = if self.waiting_since.is_some() { "waiting" } else { "running" };
+            metrics::counter!("hearth_gateway_abandoned_requests_total", "state" => state).increment(1);
+            self.record.details().error = Some("Client Gone");
+        }
+    }
+}
