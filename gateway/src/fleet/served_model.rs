@@ -114,6 +114,11 @@ impl ServedModel {
             .min_by_key(|engine| engine.request_count())
     }
 
+    /// Whether the templates of all engines lack a way to turn reasoning off.
+    pub fn always_reasons(&self) -> bool {
+        self.engines.iter().all(|serving| serving.check.always_reasons)
+    }
+
     /// Whether an engine of the model passes hints to Hearth. The log reports each engine that does not.
     pub fn accepts_hints(&self) -> bool {
         let without_hints = self.engines.iter().filter(|serving| serving.engine.traits().is_sglang);

@@ -78,6 +78,7 @@ impl EngineRequest {
                 Err(error) if error.kind == ErrorKind::ContextFull => {
                     return Err(self.context_error(error, window));
                 }
+                Err(error) if self.is_effort_refused(&error) => self.use_low_effort(),
                 Err(error) if error.kind == ErrorKind::InvalidRequest && self.omit_media(&error) => {}
                 result => return result,
             }
@@ -125,6 +126,21 @@ impl EngineRequest {
             }
         };
         Some(priority.saturating_mul(sign))
+    }
+
+    /// Whether an engine has refused the effort that stands for `thinking: disabled`. The check of the template cannot find
+    /// all such models: vLLM renders the requests of gpt-oss without the template, but `/tokenize` with it.
+    fn is_effort_refused(&self, error: &ApiError) -> bool {
+        self.request.disables_thinking
+            && error.kind == ErrorKind::InvalidRequest
+            && error.message.contains("effort")
+    }
+
+    /// Replaces `thinking: disabled` in this request and in the later ones of its session, whose predictions are then right.
+    fn use_low_effort(&mut self) {
+        self.request.replace_disabled_thinking();
+        self.turn.update_findings(|findings| findings.refuses_effort_none = true);
+        self.prompt.is_exact = false;
     }
 
     /// Replaces media by a text, and returns whether there were any. An engine does not report which one it has refused, so

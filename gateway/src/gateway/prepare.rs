@@ -82,6 +82,9 @@ impl Gateway {
             tracing::info!(session, %changed, "the prompt of a session does not begin like the previous one");
             metrics::counter!("hearth_gateway_prefix_changes_total", "part" => changed.kind()).increment(1);
         }
+        if turn.findings().refuses_effort_none {
+            request.replace_disabled_thinking();
+        }
         if turn.findings().is_text_only {
             let items = request.conversation.count_omissible_items();
             request.conversation.replace_media(items, omitted_media);
@@ -158,6 +161,9 @@ impl Gateway {
             return Err(ApiError::invalid("the conversation is empty; send at least one message"));
         }
         check_sizes(&request.conversation)?;
+        if served.always_reasons() {
+            request.replace_disabled_thinking();
+        }
         if policy.rewrites {
             tenant.memory().calls.restore(&mut request.conversation);
             request.conversation.repair_arguments();

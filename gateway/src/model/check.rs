@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use serde_json::Map;
+use serde_json::{Map, Value};
 
 use super::{ChatInput, Model, Rewrites, probe};
 use crate::engines::Engine;
@@ -11,6 +11,8 @@ use crate::protocols::ErrorKind;
 
 /// Conversations, as for [`probe::messages`], whose tokens are compared. The last one has tools.
 const COMPARED: [&str; 3] = ["user", "system user text user", "system user call result"];
+/// The efforts of Messages above `low`.
+const HIGHER_EFFORTS: [&str; 4] = ["medium", "high", "xhigh", "max"];
 
 /// What the gateway has learned about the prompts of one model on one engine.
 #[derive(Default)]
@@ -21,6 +23,8 @@ pub struct TemplateCheck {
     pub engine_tokens: Vec<Option<Arc<[u32]>>>,
     /// The changes of messages that the engine's template needs.
     pub rewrites: Rewrites,
+    /// Whether the template refuses the effort `none`, or renders it like an effort with which the model reasons.
+    pub always_reasons: bool,
     /// Whether the engine has answered all questions, so that a repetition would have the same result.
     pub is_complete: bool,
 }
@@ -29,16 +33,17 @@ impl TemplateCheck {
     /// Examines the template with which an engine serves the model `name`. `candidates` are the files that may belong to the
     /// model; the last one is the most probable.
     ///
-    /// Blocks the thread for about 25 short requests to the engine.
+    /// Blocks the thread for about 40 short requests to the engine.
     pub fn run(engine: &Engine, name: &str, candidates: &[Arc<Model>]) -> Self {
         let (runtime, fields, is_complete) = (tokio::runtime::Handle::current(), Map::new(), Cell::new(true));
-        let ask = |input: &ChatInput| {
+        let ask_with = |input: &ChatInput, fields: &Map<String, Value>| {
             // After one timeout the others are skipped, because the model is unavailable until its first check ends.
             let tokens = is_complete
                 .get()
-                .then(|| runtime.block_on(engine.tokenize(name, &input.to_json(), &fields)))?;
+                .then(|| runtime.block_on(engine.tokenize(name, &input.to_json(), fields)))?;
             tokens.inspect_err(|error| is_complete.set(error.kind != ErrorKind::Overloaded)).ok()
         };
+        let ask = |input: &ChatInput| ask_with(input, &fields);
         let compared = |script: &str| ChatInput {
             messages: probe::messages(script),
             tools: if script.contains("call") { probe::tools() } else { Vec::new() },
@@ -48,7 +53,13 @@ impl TemplateCheck {
             engine_tokens.clear();
             let files = candidates.last().cloned();
             let rewrites = Self::probe_files(files.as_deref());
-            return Self { files, engine_tokens, rewrites, is_complete: is_complete.get() };
+            return Self {
+                files,
+                engine_tokens,
+                rewrites,
+                always_reasons: false,
+                is_complete: is_complete.get(),
+            };
         };
         let is_equal = |files: &&Arc<Model>| {
             let mut pairs = COMPARED.iter().zip(&engine_tokens);
@@ -67,7 +78,10 @@ impl TemplateCheck {
             Some(_) => Rewrites::by_probing(false, |input| text_of(&ask(&input)?)),
             None => Self::probe_files(files.as_deref()),
         };
-        Self { files, engine_tokens, rewrites, is_complete: is_complete.get() }
+        // SGLang derives further variables of a template from the effort, which the prompts of `/tokenize` lack.
+        let always_reasons =
+            !engine.traits().is_sglang && always_reasons(|fields| ask_with(&compared("user"), fields));
+        Self { files, engine_tokens, rewrites, always_reasons, is_complete: is_complete.get() }
     }
 
     /// Returns the rewrites for an engine that cannot show its prompts.
@@ -80,4 +94,20 @@ impl TemplateCheck {
     pub fn can_tokenize(&self) -> bool {
         !self.engine_tokens.is_empty()
     }
+}
+
+/// Returns [`TemplateCheck::always_reasons`]. `tokenize` returns the tokens of one conversation with the given fields of a
+/// request, or `None` if the engine refuses them.
+///
+/// Source: `_probe_disabled_thinking_effort` in vLLM's `entrypoints/anthropic/serving.py`.
+fn always_reasons(tokenize: impl Fn(&Map<String, Value>) -> Option<Arc<[u32]>>) -> bool {
+    let prompt_with = |effort: &str| tokenize(&Map::from_iter([("reasoning_effort".into(), effort.into())]));
+    let without_effort = prompt_with("none");
+    // The effort `low` replaces `none`, so the template must accept it.
+    let Some(with_low_effort) = prompt_with("low") else { return false };
+    let Some(without_effort) = without_effort else { return true };
+    if without_effort == with_low_effort {
+        return true;
+    }
+    HIGHER_EFFORTS.into_iter().filter_map(prompt_with).any(|prompt| prompt == without_effort)
 }

@@ -40,7 +40,7 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
     engine.extend(fields.take("max_tokens").map(|limit| ("max_tokens".into(), limit)));
     read_output_config(fields, engine)?;
     if let Some(thinking) = fields.take("thinking") {
-        read_thinking(&thinking, fields, engine)?;
+        read_thinking(&thinking, fields, request)?;
     }
     for edit in
         fields.take("context_management").unwrap_or_default()["edits"].as_array().into_iter().flatten()
@@ -49,7 +49,7 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
     }
     let Some(choice) = fields.take("tool_choice") else { return Ok(()) };
     if choice["disable_parallel_tool_use"] == true {
-        engine.insert("parallel_tool_calls".into(), false.into());
+        request.fields.insert("parallel_tool_calls".into(), false.into());
     }
     read_tool_choice(Some(translate_tool_choice(choice)?), request)
 }
@@ -67,12 +67,17 @@ fn read_output_config(fields: &mut Fields, engine: &mut Map<String, Value>) -> R
 fn read_thinking(
     thinking: &Value,
     fields: &mut Fields,
-    engine: &mut Map<String, Value>,
+    request: &mut GenerateRequest,
 ) -> Result<(), ApiError> {
+    let engine = &mut request.fields;
     match thinking["type"].as_str().unwrap_or_default() {
         // The model decides.
         "adaptive" => {}
-        "disabled" => engine.extend([("reasoning_effort".into(), "none".into())]),
+        // Engines cannot restrict reasoning to the steps between calls, so vLLM disables it.
+        "disabled" | "between_tools" => {
+            engine.insert("reasoning_effort".into(), "none".into());
+            request.disables_thinking = true;
+        }
         "enabled" => {
             let mut arguments: Map<String, Value> =
                 fields.optional("chat_template_kwargs")?.unwrap_or_default();

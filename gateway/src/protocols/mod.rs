@@ -108,6 +108,8 @@ pub struct GenerateRequest {
     pub fields: Map<String, Value>,
     /// Whether the client wants events and not one body.
     pub is_streamed: bool,
+    /// Whether the effort `none` in `fields` stands for `thinking: disabled` of Messages, which every model must accept.
+    pub disables_thinking: bool,
     /// What the client reports about the request and its session.
     pub hints: RequestHints,
     /// Names of the fields that the gateway does not know.
@@ -133,6 +135,7 @@ impl GenerateRequest {
             conversation: Conversation::default(),
             fields: Map::new(),
             is_streamed: fields.optional("stream")?.unwrap_or_default() && protocol != Protocol::Embeddings,
+            disables_thinking: false,
             hints: RequestHints::take_from(&mut fields),
             ignored: Vec::new(),
             reply,
@@ -152,6 +155,14 @@ impl GenerateRequest {
                 Err(ApiError::invalid(format!("`max_tokens` is {limit}; send a positive whole number")))
             }
             _ => Ok(request),
+        }
+    }
+
+    /// Adapts `thinking: disabled` to a model that always reasons: the model receives the effort `low`, as in vLLM.
+    pub fn replace_disabled_thinking(&mut self) {
+        if self.disables_thinking {
+            self.fields.insert("reasoning_effort".into(), "low".into());
+            self.disables_thinking = false;
         }
     }
 

@@ -66,6 +66,8 @@ pub struct SessionFindings {
     pub source: PromptSource,
     /// Whether the model has refused all media.
     pub is_text_only: bool,
+    /// Whether the model has refused the effort `none`.
+    pub refuses_effort_none: bool,
 }
 
 /// The origin of the tokens that the gateway expects for a prompt, from the fastest one to the least precise.

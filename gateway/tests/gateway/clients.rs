@@ -52,7 +52,8 @@ async fn fields_are_passed_on_translated_or_refused() {
             json!({ "thinking": { "type": "enabled", "budget_tokens": 5 }, "max_tokens": 9 }),
             json!({ "thinking_token_budget": 5 }),
         ),
-        (2, json!({ "thinking": { "type": "disabled" } }), json!({ "reasoning_effort": "none" })),
+        // The template has no way to turn reasoning off.
+        (2, json!({ "thinking": { "type": "disabled" } }), json!({ "reasoning_effort": "low" })),
     ] {
         let reply = fixture.ask(PATHS[path], &request(PATHS[path], "Well?", fields)).await;
         assert_eq!(reply.status, StatusCode::OK, "{}", reply.text);
