@@ -59,7 +59,7 @@ impl Predictor<'_> {
     /// Returns the messages and the tools that the engine receives for a conversation.
     pub(super) fn input(&self, conversation: &Conversation) -> ChatInput {
         let tools = conversation.tools.iter().map(ToolDefinition::to_json).collect();
-        let input = ChatInput { messages: conversation.to_messages(), tools };
+        let input = ChatInput { messages: conversation.to_messages(self.request.protocol), tools };
         if self.rewrites { self.served.rewrites.apply(input) } else { input }
     }
 

@@ -86,8 +86,12 @@ impl TemplateCheck {
 
     /// Returns the rewrites for an engine that cannot show its prompts.
     fn probe_files(files: Option<&Model>) -> Rewrites {
-        let Some(files) = files else { return Rewrites::for_unknown_template() };
-        Rewrites::by_probing(true, |input| files.render(input, &Map::new()).ok())
+        let mut rewrites = match files {
+            Some(files) => Rewrites::by_probing(true, |input| files.render(input, &Map::new()).ok()),
+            None => Rewrites::for_unknown_template(),
+        };
+        rewrites.extend(&Rewrites::for_unknown_engine());
+        rewrites
     }
 
     /// Whether the engine serves `/tokenize`.

@@ -12,8 +12,17 @@ pub(super) fn tools() -> Vec<Value> {
     ]
 }
 
-/// Returns a conversation with an item for each word of `script`: `system`, `developer`, `user`, `text`, `call` or
-/// `result`. Each item contains a marker of its own. The n-th result belongs to the n-th call.
+/// Returns the deferred tool that the `reference` in a script names; `None` if the script has no reference.
+pub(super) fn referred_tool(script: &str) -> Option<Value> {
+    let index = script.split(' ').position(|kind| kind == "reference")?;
+    let mut tool = tools().remove(0);
+    tool["function"]["name"] = marker("reference", index).into();
+    tool["function"]["defer_loading"] = true.into();
+    Some(tool)
+}
+
+/// Returns a conversation with an item for each word of `script`: `system`, `developer`, `user`, `text`, `call`, `result`
+/// or `reference`. Each item contains a marker of its own. The n-th result or reference belongs to the n-th call.
 pub(super) fn messages(script: &str) -> Vec<Value> {
     let (kinds, mut messages): (Vec<&str>, Vec<Value>) = (script.split(' ').collect(), Vec::new());
     for (index, kind) in kinds.iter().enumerate() {
@@ -29,6 +38,10 @@ pub(super) fn messages(script: &str) -> Vec<Value> {
                 messages.push(json!({ "role": "assistant", "content": "", "tool_calls": [call] }));
             }
             ("result", _) => messages.push(json!({ "role": "tool", "tool_call_id": id, "content": text })),
+            ("reference", _) => {
+                let content = json!([{ "type": "tool_reference", "name": text }]);
+                messages.push(json!({ "role": "tool", "tool_call_id": id, "content": content }));
+            }
             ("text", _) => messages.push(json!({ "role": "assistant", "content": text })),
             (role, _) => messages.push(json!({ "role": role, "content": text })),
         }
@@ -38,13 +51,22 @@ pub(super) fn messages(script: &str) -> Vec<Value> {
 
 /// Whether a prompt contains all items of a probe, with instructions and user messages in their order.
 pub(super) fn is_shown(script: &str, prompt: &str) -> bool {
-    let mut previous = 0;
-    script.split(' ').enumerate().all(|(index, kind)| match prompt.find(&marker(kind, index)) {
-        Some(position) if matches!(kind, "system" | "developer" | "user") => {
-            std::mem::replace(&mut previous, position) <= position
+    let mut input_position = 0;
+    let mut previous_position = 0;
+    for (index, kind) in script.split(' ').enumerate() {
+        // The list of tools may contain the marker of a reference too, so only the text after the result counts.
+        let start = if kind == "reference" { previous_position } else { 0 };
+        let Some(offset) = prompt[start..].find(&marker(kind, index)) else { return false };
+        let position = start + offset;
+        if matches!(kind, "system" | "developer" | "user") {
+            if position < input_position {
+                return false;
+            }
+            input_position = position;
         }
-        found => found.is_some(),
-    })
+        previous_position = position;
+    }
+    true
 }
 
 /// Returns a text that only the item at `index` contains.

@@ -16,6 +16,10 @@ const SHORT_ID_BYTES: usize = 9;
 /// A change of messages or tools. Several changes apply in the order of this declaration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rewrite {
+    /// References to tools become their names at the end of the result, and no tool is deferred.
+    ReferencesAsText,
+    /// Consecutive messages of the assistant are joined, up to the first one with calls.
+    JoinAnswers,
     /// Developer messages become system messages. vLLM would move all of them to the front.
     DeveloperAsSystem,
     /// All system messages become user messages.
@@ -35,7 +39,7 @@ enum Rewrite {
 }
 
 /// Conversations, as for [`probe::messages`], each with the rewrite that is tried if a template does not show it.
-const PROBES: [(&str, Rewrite); 9] = [
+const PROBES: [(&str, Rewrite); 12] = [
     ("user", Rewrite::CompleteTools),
     ("user user", Rewrite::JoinUsers),
     ("system user", Rewrite::SystemAsUser),
@@ -45,6 +49,9 @@ const PROBES: [(&str, Rewrite); 9] = [
     ("system user call result", Rewrite::SystemAsUser),
     ("user call call result result", Rewrite::OneCall),
     ("user call result user", Rewrite::JoinUserToResult),
+    ("user text text user", Rewrite::JoinAnswers),
+    ("user text call result", Rewrite::JoinAnswers),
+    ("user call result reference", Rewrite::ReferencesAsText),
 ];
 
 /// The rewrites that a template needs.
@@ -57,6 +64,12 @@ impl Rewrites {
         Self([Rewrite::OneSystem].into())
     }
 
+    /// Returns the rewrites for an engine that cannot show its prompts. Whether such an engine accepts these kinds of
+    /// messages does not depend on its template alone.
+    pub(super) fn for_unknown_engine() -> Self {
+        Self([Rewrite::ReferencesAsText, Rewrite::JoinAnswers, Rewrite::DeveloperAsSystem].into())
+    }
+
     /// Returns the rewrites with which `render` shows more conversations. It returns `None` for those that it refuses.
     ///
     /// `joins_itself` means that `render` joins messages that an engine would not join.
@@ -66,6 +79,7 @@ impl Rewrites {
             let mut tools = probe::tools();
             let bare_tool = json!({ "type": "function", "function": { "name": "bare" } });
             tools.extend((rewrite == Rewrite::CompleteTools).then_some(bare_tool));
+            tools.extend(probe::referred_tool(script));
             let prompt = |rewrites: &Self| {
                 render(rewrites.apply(ChatInput { messages: probe::messages(script), tools: tools.clone() }))
                     .filter(|prompt| probe::is_shown(script, prompt))
@@ -96,6 +110,13 @@ impl Rewrites {
 impl Rewrite {
     fn apply(self, ChatInput { mut messages, mut tools }: ChatInput) -> ChatInput {
         match self {
+            Self::ReferencesAsText => {
+                join_references(&mut messages);
+                for function in tools.iter_mut().filter_map(|tool| tool["function"].as_object_mut()) {
+                    function.shift_remove("defer_loading");
+                }
+            }
+            Self::JoinAnswers => messages = join_answers(messages),
             Self::DeveloperAsSystem => {
                 change_role(&mut messages, |message| message["role"] == "developer", "system");
             }
@@ -118,7 +139,11 @@ impl Rewrite {
                 join_messages(&mut messages, "tool", |message| message["role"] == "user");
             }
             Self::ShortIds => shorten_ids(&mut messages),
-            Self::OneCall => messages = split_calls(messages),
+            Self::OneCall => {
+                // Each call must have one result.
+                join_references(&mut messages);
+                messages = split_calls(messages);
+            }
             Self::CompleteTools => {
                 for function in tools.iter_mut().filter_map(|tool| tool["function"].as_object_mut()) {
                     function.entry("description").or_insert("".into());
@@ -149,6 +174,62 @@ fn join_messages(messages: &mut Vec<Value>, earlier: &str, is_later: impl Fn(&Va
         }
         is_joined
     });
+}
+
+/// Returns the names in a message that has only references to tools, one in each line; `None` for other messages.
+pub(super) fn referred_names(message: &Value) -> Option<String> {
+    let mut names = Vec::new();
+    for part in message["content"].as_array()? {
+        if part["type"] != "tool_reference" {
+            return None;
+        }
+        names.push(part["name"].as_str()?);
+    }
+    (!names.is_empty()).then(|| names.join("\n"))
+}
+
+/// Replaces references to tools by their names, and joins them to the earlier message of their result.
+fn join_references(messages: &mut Vec<Value>) {
+    for mut message in take(messages) {
+        let Some(names) = referred_names(&message) else {
+            messages.push(message);
+            continue;
+        };
+        match messages.last_mut() {
+            Some(result) if result["role"] == "tool" && result["tool_call_id"] == message["tool_call_id"] => {
+                append(&mut result["content"], names.into());
+            }
+            _ => {
+                message["content"] = names.into();
+                messages.push(message);
+            }
+        }
+    }
+}
+
+/// Joins each message of the assistant to a directly preceding one without calls.
+fn join_answers(messages: Vec<Value>) -> Vec<Value> {
+    let mut joined: Vec<Value> = Vec::new();
+    for mut message in messages {
+        let previous =
+            joined.last_mut().filter(|last| last["role"] == "assistant" && last["tool_calls"].is_null());
+        let Some(previous) = previous.filter(|_| message["role"] == "assistant") else {
+            joined.push(message);
+            continue;
+        };
+        for name in ["content", "reasoning", "reasoning_content", "tool_calls"] {
+            let added = message[name].take();
+            if added.is_null() {
+                continue;
+            }
+            if previous[name].is_null() {
+                previous[name] = added;
+            } else {
+                append(&mut previous[name], added);
+            }
+        }
+    }
+    joined
 }
 
 /// Appends to the content of a message. A content is a string or a list of parts.

@@ -13,6 +13,7 @@ use minijinja::Value as TemplateValue;
 use serde_json::{Map, Value, json};
 
 use super::ChatInput;
+use super::rewrite::referred_names;
 use crate::protocols::chat::template_arguments;
 
 /// Marks the end of a text that the model continues. Real messages do not contain it.
@@ -104,6 +105,13 @@ impl Template {
         let is_used = |word: &str| self.source.is_empty() || self.source.contains(word);
         let (has_reasoning, has_developer) =
             (is_used("reasoning_content"), is_used("developer\"") || is_used("developer'"));
+        for message in &mut input.messages {
+            if let Some(names) = referred_names(message)
+                && !self.source.contains("tool_reference")
+            {
+                message["content"] = names.into();
+            }
+        }
         for message in input.messages.iter_mut().filter_map(Value::as_object_mut) {
             if !has_reasoning {
                 // The renderer would add it to the text.

@@ -155,12 +155,16 @@ pub(super) fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
 
 /// The parameters of a tool that takes free text, which models generate as the only argument.
 fn free_text_schema(format: &Value) -> Value {
-    let mut argument = json!({ "type": "string" });
+    // The schema is that of vLLM's own Responses.
+    let mut argument = json!({ "type": "string", "description": "The freeform text payload for this tool." });
     // Chat completions nest the grammar, and Responses does not.
     if let Some(grammar) = format.get("grammar").unwrap_or(format)["definition"].as_str() {
         argument["description"] = format!("Text of this grammar:\n{grammar}").into();
     }
-    json!({ "type": "object", "properties": { FREE_TEXT_ARGUMENT: argument }, "required": [FREE_TEXT_ARGUMENT] })
+    json!({
+        "type": "object", "properties": { FREE_TEXT_ARGUMENT: argument }, "required": [FREE_TEXT_ARGUMENT],
+        "additionalProperties": false,
+    })
 }
 
 /// Returns the model's name for the tool that a choice names. The namespace is optional.

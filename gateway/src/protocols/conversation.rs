@@ -8,10 +8,13 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value, json};
 
-use super::{ApiError, JSON_VALUES_MAX, parse_bounded, parse_json};
+use super::{ApiError, JSON_VALUES_MAX, Protocol, parse_bounded, parse_json};
 
 /// Limit of the tools of a request, and of those that a session remembers.
 pub const TOOLS_MAX: usize = 1_024;
+/// Start of a line that Claude Code puts before its instructions. It differs between sessions, and so would all tokens
+/// after it.
+pub const ATTRIBUTION: &str = "x-anthropic-billing-header:";
 
 /// The prompt of a request.
 #[derive(Debug, Clone, Default)]
@@ -29,8 +32,8 @@ pub struct Item {
     pub message: Option<usize>,
     /// The kind and the content of the item.
     pub content: ItemContent,
-    /// For the first item of a message of chat completions: the fields of that message that the engine receives unchanged,
-    /// such as `name`.
+    /// The fields of the item's message that the engine receives unchanged, such as `name`. An item with fields, even
+    /// empty ones, begins a message.
     pub fields: Option<Map<String, Value>>,
 }
 
@@ -70,6 +73,8 @@ pub enum Part {
     Text(String),
     /// An image, audio or video, in the form of chat completions. Engines process it.
     Media(Value),
+    /// In a tool's result: the name of a tool with `defer_loading`, whose definition the template shows at this place.
+    ToolReference(String),
 }
 
 /// A model's request that the client runs a tool with certain arguments.
@@ -235,15 +240,56 @@ impl Conversation {
         }
     }
 
-    /// Returns the messages in the form of chat completions.
-    pub fn to_messages(&self) -> Vec<Value> {
+    /// Divides the adjacent items that the model generated into the messages that vLLM makes of them. In Responses, a message
+    /// has one reasoning and one text. A message with a call is never divided, because the results must follow it.
+    pub(super) fn separate_answers(&mut self, protocol: Protocol) {
+        /// The content of the message so far.
+        #[derive(Default)]
+        struct Seen {
+            message: Option<usize>,
+            has_reasoning: bool,
+            has_text: bool,
+            has_call: bool,
+        }
+        let mut seen = Seen::default();
+        for item in &mut self.items {
+            if !item.content.is_generated() {
+                seen = Seen::default();
+                continue;
+            }
+            let begins_message = match (protocol, &item.content) {
+                (Protocol::Messages, _) => seen.message.is_some() && seen.message != item.message,
+                (_, ItemContent::Reasoning(_)) => seen.has_reasoning,
+                (_, ItemContent::Text(_)) => seen.has_text,
+                _ => false,
+            };
+            if begins_message && !seen.has_call {
+                item.fields = Some(Map::new());
+                seen = Seen::default();
+            }
+            seen.message = item.message;
+            match item.content {
+                ItemContent::Reasoning(_) => seen.has_reasoning = true,
+                ItemContent::Text(_) => seen.has_text = true,
+                _ => seen.has_call = true,
+            }
+        }
+    }
+
+    /// Returns the messages in the form of chat completions, as vLLM translates them from the client's `protocol`.
+    pub fn to_messages(&self, protocol: Protocol) -> Vec<Value> {
         let is_one_message =
             |a: &Item, b: &Item| a.content.is_generated() && b.content.is_generated() && b.fields.is_none();
-        let messages = self.items.chunk_by(is_one_message).map(|items| {
-            let role = ("role", items[0].content.role().into());
-            let mut message = match &items[0].content {
+        let mut messages = Vec::new();
+        for items in self.items.chunk_by(is_one_message) {
+            let first = &items[0];
+            let role = ("role", first.content.role().into());
+            let mut message = match &first.content {
                 ItemContent::ToolResult { call_id, parts } => {
                     object([role, ("tool_call_id", call_id.as_str().into()), ("content", content_of(parts))])
+                }
+                ItemContent::System(parts) if protocol == Protocol::Messages => {
+                    object([role, ("content", join_instructions(parts))])
                 }
                 ItemContent::System(parts) | ItemContent::User(parts) => {
                     object([role, ("content", content_of(parts))])
@@ -252,12 +298,13 @@ impl Conversation {
                     assistant_message(items)
                 }
             };
-            for (name, value) in items[0].fields.iter().flatten() {
+            for (name, value) in first.fields.iter().flatten() {
                 message[name] = value.clone();
             }
-            message
-        });
-        messages.collect()
+            messages.push(message);
+            messages.extend(references_message(&first.content));
+        }
+        messages
     }
 }
 
@@ -310,25 +357,65 @@ fn object<const N: usize>(fields: [(&str, Value); N]) -> Value {
     fields.into_iter().collect()
 }
 
+/// Returns the content of a message, without the references to tools.
 fn content_of(parts: &[Part]) -> Value {
-    let part_of = |part: &Part| match part {
-        Part::Text(text) => object([("type", "text".into()), ("text", text.as_str().into())]),
-        Part::Media(media) => media.clone(),
-    };
-    match parts {
-        [] => "".into(),
-        [Part::Text(text)] => text.as_str().into(),
-        _ => parts.iter().map(part_of).collect(),
+    let mut content = Vec::new();
+    for part in parts {
+        match part {
+            Part::Text(text) => content.push(text_part(text)),
+            Part::Media(media) => content.push(media.clone()),
+            Part::ToolReference(_) => {}
+        }
     }
+    match parts {
+        [Part::Text(_)] => content[0]["text"].take(),
+        _ if content.is_empty() => "".into(),
+        _ => content.into(),
+    }
+}
+
+fn text_part(text: &str) -> Value {
+    object([("type", "text".into()), ("text", text.into())])
+}
+
+/// Returns the content of a system message of Messages, whose blocks vLLM joins without a separator.
+fn join_instructions(parts: &[Part]) -> Value {
+    let mut joined = String::new();
+    for part in parts {
+        match part {
+            // vLLM removes the line of the attribution, which would include the start of the next block.
+            Part::Text(text) if parts.len() > 1 && text.starts_with(ATTRIBUTION) => {}
+            Part::Text(text) => joined.push_str(text),
+            _ => return content_of(parts),
+        }
+    }
+    joined.into()
+}
+
+/// Returns the second message of a result, with its references to tools; `None` if the result has none.
+fn references_message(content: &ItemContent) -> Option<Value> {
+    let ItemContent::ToolResult { call_id, parts } = content else { return None };
+    let mut references = Vec::new();
+    for part in parts {
+        if let Part::ToolReference(name) = part {
+            references.push(json!({ "type": "tool_reference", "name": name }));
+        }
+    }
+    if references.is_empty() {
+        return None;
+    }
+    Some(json!({ "role": "tool", "tool_call_id": call_id, "content": references }))
 }
 
 /// Returns the message for everything that the model generated in one turn.
 fn assistant_message(turn: &[Item]) -> Value {
-    let (mut text, mut calls, mut reasoning) = (String::new(), Vec::new(), Vec::new());
+    let mut reasoning = Vec::new();
+    let mut texts = Vec::new();
+    let mut calls = Vec::new();
     for item in turn {
         match &item.content {
             ItemContent::Reasoning(part) => reasoning.push(part.as_str()),
-            ItemContent::Text(part) => text.push_str(part),
+            ItemContent::Text(part) if !part.is_empty() => texts.push(Part::Text(part.clone())),
             ItemContent::ToolCall(call) => {
                 let function = json!({ "name": call.name, "arguments": call.arguments });
                 calls.push(object([
@@ -340,10 +427,10 @@ fn assistant_message(turn: &[Item]) -> Value {
             _ => {}
         }
     }
-    let mut message = object([("role", "assistant".into()), ("content", text.into())]);
+    let mut message = object([("role", "assistant".into()), ("content", content_of(&texts))]);
     // vLLM's `/tokenize` reads only the first name, and SGLang only the second.
     for name in ["reasoning", "reasoning_content"].into_iter().filter(|_| !reasoning.is_empty()) {
-        message[name] = reasoning.join("\n").into();
+        message[name] = reasoning.concat().into();
     }
     if !calls.is_empty() {
         message["tool_calls"] = calls.into();
@@ -355,7 +442,7 @@ fn assistant_message(turn: &[Item]) -> Value {
 pub(crate) fn text_of(parts: &[Part]) -> String {
     let texts = parts.iter().filter_map(|part| match part {
         Part::Text(text) => Some(text.as_str()),
-        Part::Media(_) => None,
+        Part::Media(_) | Part::ToolReference(_) => None,
     });
     texts.collect::<Vec<_>>().join("\n")
 }

@@ -1,5 +1,7 @@
 //! Messages: <https://docs.claude.com/en/api/messages>.
 
+use std::collections::{HashMap, HashSet};
+
 use axum::response::sse::Event;
 use dynamo_protocols::types::anthropic::{
     self as api, AnthropicContentBlock as InputBlock, AnthropicDelta as Delta,
@@ -12,7 +14,7 @@ use super::{
     Answer, AnswerItem, ApiError, EventEncoder, Fields, GenerateRequest, OutputEvent, Protocol, StopReason,
     Usage, parse_part, parse_parts, to_u32, typed_event,
 };
-use crate::protocols::conversation::{Conversation, Item, ItemContent, ToolCall, ToolDefinition};
+use crate::protocols::conversation::{Conversation, Item, ItemContent, Part, ToolCall, ToolDefinition};
 
 /// Reads the fields of a request that chat completions do not have, and translates them.
 pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
@@ -20,19 +22,26 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
         request.hints.take_markers(&mut tool, 0);
         request.conversation.tools.push(parse_tool(tool)?);
     }
-    read_content(request, None, &Role::System, fields.take("system").unwrap_or_default())?;
+    let mut changes = Vec::new();
+    read_content(request, None, &Role::System, fields.take("system").unwrap_or_default(), &mut changes)?;
     let messages = fields.list("messages")?;
     if messages.is_empty() {
         return Err(ApiError::invalid("`messages` is empty"));
     }
+    let last_index = messages.len() - 1;
     for (index, message) in messages.into_iter().enumerate() {
         let mut message = Fields::new(message, "a message")?;
         let (role, content) = (message.required("role")?, message.take("content").unwrap_or_default());
-        read_content(request, Some(index), &role, content)?;
+        read_content(request, Some(index), &role, content, &mut changes)?;
     }
+    change_tools(&mut request.conversation.tools, changes)?;
+    replace_unknown_references(&mut request.conversation);
+    request.conversation.separate_answers(Protocol::Messages);
     let engine = &mut request.fields;
     // A text of the model at the end of the conversation is the start of the answer.
-    if let Some(Item { content: ItemContent::Text(_), .. }) = request.conversation.items.last() {
+    if let Some(Item { content: ItemContent::Text(_), message, .. }) = request.conversation.items.last()
+        && *message == Some(last_index)
+    {
         engine.insert("continue_final_message".into(), true.into());
         engine.insert("add_generation_prompt".into(), false.into());
     }
@@ -57,9 +66,11 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
 fn read_output_config(fields: &mut Fields, engine: &mut Map<String, Value>) -> Result<(), ApiError> {
     let mut config = Fields::new(fields.take("output_config").unwrap_or(json!({})), "`output_config`")?;
     engine.extend(config.take("effort").map(|effort| ("reasoning_effort".into(), effort)));
-    if let Some(format) = config.take("format").or(fields.take("output_format")) {
+    let format = config.take("format").or(fields.take("output_format")).unwrap_or_default();
+    if !format["schema"].is_null() {
+        let kind = format["type"].as_str().unwrap_or("json_schema");
         let schema = json!({ "name": "answer", "schema": format["schema"] });
-        engine.insert("response_format".into(), json!({ "type": format["type"], "json_schema": schema }));
+        engine.insert("response_format".into(), json!({ "type": kind, "json_schema": schema }));
     }
     config.refuse_rest("output_config", &[])
 }
@@ -118,6 +129,7 @@ fn apply_edit(edit: &Value, conversation: &mut Conversation) -> Result<(), ApiEr
 fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
     let mut tool = Fields::new(tool, "a tool")?;
     let (strict, examples) = (tool.take("strict"), tool.take("input_examples"));
+    let is_deferred = tool.take("defer_loading");
     // The schema is taken out first, because the conversion would copy it.
     let mut parameters = tool.take("input_schema");
     let api::AnthropicTool { name, tool_type, description, .. } = tool.read("tools", &[])?;
@@ -127,34 +139,108 @@ fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
              `input_schema`"
         )));
     }
-    if let (Some(Value::Object(schema)), Some(examples)) = (&mut parameters, examples) {
-        schema.insert("examples".into(), examples);
+    if let Some(Value::Object(schema)) = &mut parameters {
+        schema.entry("type").or_insert("object".into());
+        if let Some(examples) = examples {
+            schema.insert("examples".into(), examples);
+        }
     }
-    let fields =
-        [("description", description.map(Value::from)), ("parameters", parameters), ("strict", strict)];
+    let fields = [
+        ("description", description.map(Value::from)),
+        ("parameters", parameters),
+        ("strict", strict),
+        ("defer_loading", is_deferred),
+    ];
     let function = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
     Ok(ToolDefinition { name, namespace: None, function, takes_free_text: false })
 }
 
-/// Appends the blocks of a message to the conversation. Adjacent inputs become one item.
+/// Applies the blocks `tool_addition` and `tool_removal`. A template shows one list of tools, so the result is the list at
+/// the end of the conversation.
+fn change_tools(tools: &mut Vec<ToolDefinition>, changes: Vec<Value>) -> Result<(), ApiError> {
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let mut indexes: HashMap<String, usize> = tools.iter().map(|tool| tool.name.clone()).zip(0..).collect();
+    let mut removed = HashSet::new();
+    for change in changes {
+        let is_removal = change["type"] == "tool_removal";
+        let mut tool = Fields::new(Fields::new(change, "a content block")?.required("tool")?, "`tool`")?;
+        if is_removal {
+            removed.insert(tool.required::<String>("name")?);
+        } else if let Some(definition) = tool.take("definition") {
+            let definition = parse_tool(definition)?;
+            removed.remove(&definition.name);
+            if let Some(index) = indexes.get(&definition.name) {
+                tools[*index] = definition;
+            } else {
+                indexes.insert(definition.name.clone(), tools.len());
+                tools.push(definition);
+            }
+        } else {
+            let name: String = tool.required("name")?;
+            let Some(index) = indexes.get(&name) else {
+                return Err(ApiError::invalid(format!(
+                    "`tool_addition` refers to the unknown tool `{name:.256}`; define it in `tools`"
+                )));
+            };
+            tools[*index].function.shift_remove("defer_loading");
+            removed.remove(&name);
+        }
+    }
+    tools.retain(|tool| !removed.contains(&tool.name));
+    Ok(())
+}
+
+/// Replaces each reference to a tool that the request lacks by its name, because templates refuse such references.
+fn replace_unknown_references(conversation: &mut Conversation) {
+    let names: HashSet<&String> = conversation.tools.iter().map(|tool| &tool.name).collect();
+    for item in &mut conversation.items {
+        for part in item.content.parts_mut().into_iter().flatten() {
+            if let Part::ToolReference(name) = part
+                && !names.contains(name)
+            {
+                *part = Part::Text(std::mem::take(name));
+            }
+        }
+    }
+}
+
+/// Appends the blocks of a message to the conversation. Adjacent inputs become one item. The blocks that add or remove a
+/// tool are appended to `changes`.
 fn read_content(
     request: &mut GenerateRequest,
     message: Option<usize>,
     role: &Role,
     content: Value,
+    changes: &mut Vec<Value>,
 ) -> Result<(), ApiError> {
-    let blocks = match content {
+    let mut blocks = match content {
         Value::Null => return Ok(()),
         Value::Array(blocks) => blocks,
         // `json!` would copy the text.
         text => vec![Value::from_iter([("type", "text".into()), ("text", text)])],
     };
+    if matches!(role, Role::User) {
+        // The results must directly follow their calls.
+        blocks.sort_by_key(|block| block["type"] != "tool_result");
+    }
+    // vLLM leaves out empty texts. A message that has nothing else keeps its turn, except for instructions.
+    let omits_empty_texts = matches!(role, Role::System) || blocks.iter().any(|block| block["text"] != "");
     let (items, hints) = (&mut request.conversation.items, &mut request.hints);
     for mut block in blocks {
         let markers = hints.markers.len();
         hints.take_markers(&mut block, 0);
+        let content = if block["type"] == "tool_addition" || block["type"] == "tool_removal" {
+            changes.push(block);
+            None
+        } else if omits_empty_texts && block["type"] == "text" && block["text"] == "" {
+            None
+        } else {
+            read_block(role, Fields::new(block, "a content block")?)?
+        };
         let last = items.last_mut().filter(|last| last.message == message).map(|last| &mut last.content);
-        match (last, read_block(role, Fields::new(block, "a content block")?)?) {
+        match (last, content) {
             (Some(ItemContent::System(parts)), Some(ItemContent::System(more)))
             | (Some(ItemContent::User(parts)), Some(ItemContent::User(more))) => parts.extend(more),
             (_, content) => items.extend(content.map(|content| Item::new(message, content))),
@@ -177,16 +263,43 @@ fn read_block(role: &Role, mut block: Fields) -> Result<Option<ItemContent>, Api
                 _ => return Ok(None),
             }
         }
+        (Role::Assistant, Some("tool_result")) => match block.take("content").unwrap_or("".into()) {
+            Value::String(text) => ItemContent::Text(format!("Tool result: {text}")),
+            blocks => ItemContent::Text(format!("Tool result: {blocks}")),
+        },
+        (Role::Assistant, Some("image")) => {
+            return Err(ApiError::invalid("a message of the assistant has an image; send it as the user"));
+        }
         // Other blocks of an assistant are dropped: another provider's encrypted reasoning, and calls that its servers
         // made.
         (Role::Assistant, _) => return Ok(None),
         (Role::User, Some("tool_result")) => ItemContent::ToolResult {
             call_id: block.required("tool_use_id")?,
-            parts: parse_parts(block.take("content").unwrap_or_default())?,
+            parts: parse_result(block.take("content").unwrap_or_default())?,
         },
+        // These blocks have no meaning in the role, and vLLM leaves them out.
+        (_, Some("thinking" | "redacted_thinking" | "tool_use" | "tool_result" | "tool_reference")) => {
+            return Ok(None);
+        }
         (Role::User, _) => ItemContent::User(vec![parse_part(block.into_value())?]),
         (Role::System, _) => ItemContent::System(vec![parse_part(block.into_value())?]),
     }))
+}
+
+/// Returns the parts of a tool's result, which may refer to tools.
+fn parse_result(content: Value) -> Result<Vec<Part>, ApiError> {
+    let Value::Array(blocks) = content else { return parse_parts(content) };
+    let mut parts = Vec::new();
+    for block in blocks {
+        let name = block["tool_name"].as_str().or(block["name"].as_str());
+        match name {
+            Some(name) if block["type"] == "tool_reference" => {
+                parts.push(Part::ToolReference(name.to_owned()))
+            }
+            _ => parts.push(parse_part(block)?),
+        }
+    }
+    Ok(parts)
 }
 
 /// Returns a choice in the form of chat completions.

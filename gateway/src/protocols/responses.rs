@@ -1,5 +1,7 @@
 //! Responses: <https://platform.openai.com/docs/api-reference/responses>.
 
+use std::collections::HashMap;
+
 use axum::response::sse::Event;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
@@ -9,9 +11,10 @@ use dynamo_protocols::types::responses::{
 use serde_json::{Map, Value, json};
 
 use super::chat::{free_text_of, parse_tool, read_tool_choice};
+use super::hints::RequestHints;
 use super::{
     Answer, AnswerItem, ApiError, CONTEXT_FULL_CODE, ErrorKind, EventEncoder, Fields, GenerateRequest,
-    OutputEvent, ReplyOptions, StopReason, Usage, parse_parts, to_u32, typed_event, unix_seconds,
+    OutputEvent, Protocol, ReplyOptions, StopReason, Usage, parse_parts, to_u32, typed_event, unix_seconds,
 };
 use crate::protocols::conversation::{
     Conversation, FREE_TEXT_ARGUMENT, Item, ItemContent, Part, ToolCall, ToolDefinition, text_of,
@@ -65,7 +68,7 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
     for tool in fields.list("tools")? {
         read_tool(tool, None, &mut conversation.tools)?;
     }
-    if let Some(instructions) = fields.optional("instructions")? {
+    if let Some(instructions) = fields.optional::<String>("instructions")?.filter(|text| !text.is_empty()) {
         conversation.items.push(Item::new(None, ItemContent::System(vec![Part::Text(instructions)])));
     }
     reply.previous_response = fields.optional("previous_response_id")?;
@@ -73,9 +76,13 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
     match fields.take("input") {
         None if reply.previous_response.is_some() => {}
         Some(Value::Array(items)) => {
-            for (index, mut item) in items.into_iter().enumerate() {
-                hints.take_markers(&mut item, conversation.items.len() + 1);
-                conversation.items.extend(parse_item(item)?.map(|content| Item::new(Some(index), content)));
+            let last_index = items.len().checked_sub(1);
+            let is_continued = items.last().is_some_and(is_unfinished_text);
+            read_items(items, conversation, hints)?;
+            // The last item may have been left out.
+            if is_continued && conversation.items.last().is_some_and(|last| last.message == last_index) {
+                engine.insert("continue_final_message".into(), true.into());
+                engine.insert("add_generation_prompt".into(), false.into());
             }
         }
         Some(Value::String(text)) => {
@@ -109,6 +116,54 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
         ]);
     }
     read_tool_choice(fields.take("tool_choice"), request)
+}
+
+/// Whether an item is a message or reasoning that the model continues if it is the last one.
+fn is_unfinished_text(item: &Value) -> bool {
+    let is_text = matches!(item["type"].as_str(), None | Some("message" | "reasoning"));
+    is_text && (item["status"] == "in_progress" || item["status"] == "incomplete")
+}
+
+/// Appends the items of `input` to the conversation.
+fn read_items(
+    items: Vec<Value>,
+    conversation: &mut Conversation,
+    hints: &mut RequestHints,
+) -> Result<(), ApiError> {
+    let declared_count = conversation.tools.len();
+    for (index, mut item) in items.into_iter().enumerate() {
+        if item["type"] == "additional_tools" {
+            for tool in Fields::new(item, "an item of `input`")?.list("tools")? {
+                read_tool(tool, None, &mut conversation.tools)?;
+            }
+            continue;
+        }
+        hints.take_markers(&mut item, conversation.items.len() + 1);
+        // Some templates distinguish the developer from the system.
+        let is_developer = item["role"] == "developer";
+        let fields = is_developer.then(|| Map::from_iter([("role".into(), "developer".into())]));
+        if let Some(content) = parse_item(item)? {
+            conversation.items.push(Item { message: Some(index), content, fields });
+        }
+    }
+    if conversation.tools.len() > declared_count {
+        merge_definitions(&mut conversation.tools);
+    }
+    conversation.separate_answers(Protocol::Responses);
+    Ok(())
+}
+
+/// Keeps the last definition of each tool, at the place of the first one.
+fn merge_definitions(tools: &mut Vec<ToolDefinition>) {
+    let mut indexes: HashMap<String, usize> = HashMap::new();
+    for tool in std::mem::take(tools) {
+        if let Some(index) = indexes.get(&tool.model_name()) {
+            tools[*index] = tool;
+        } else {
+            indexes.insert(tool.model_name(), tools.len());
+            tools.push(tool);
+        }
+    }
 }
 
 /// Returns the format of the text in the form of chat completions, which nest the schema.
@@ -147,6 +202,11 @@ fn parse_item(item: Value) -> Result<Option<ItemContent>, ApiError> {
         "message" => {
             let parts = parse_parts(item.take("content").unwrap_or_default())?;
             match item.required("role")? {
+                api::Role::Assistant if matches!(parts.first(), Some(Part::Media(_))) => {
+                    return Err(ApiError::invalid(
+                        "a message of the assistant has media; send them as the user",
+                    ));
+                }
                 api::Role::Assistant => ItemContent::Text(text_of(&parts)),
                 api::Role::User => ItemContent::User(parts),
                 api::Role::System | api::Role::Developer => ItemContent::System(parts),
@@ -198,13 +258,18 @@ fn to_call(id: String, namespace: Option<String>, name: String, arguments: Strin
     ItemContent::ToolCall(ToolCall { id, name, arguments })
 }
 
-/// Returns the text of a reasoning item; `None` if another provider has encrypted it.
-fn parse_reasoning(item: Fields) -> Option<String> {
+/// Returns the text of a reasoning item, or else its summary; `None` if another provider has encrypted the text.
+fn parse_reasoning(mut item: Fields) -> Option<String> {
+    let summary = item.list("summary").unwrap_or_default();
     let item: api::InputReasoningItem = item.read("input", &[]).ok()?;
     if let Some(parts) = item.content.filter(|parts| !parts.is_empty()) {
         return Some(parts.into_iter().map(|part| part.text).collect());
     }
-    let text = BASE64.decode(item.encrypted_content?.strip_prefix(REASONING_PREFIX)?).ok()?;
+    let Some(encrypted) = item.encrypted_content.filter(|text| !text.is_empty()) else {
+        let texts: Vec<&str> = summary.iter().filter_map(|part| part["text"].as_str()).collect();
+        return (!texts.is_empty()).then(|| texts.join("\n"));
+    };
+    let text = BASE64.decode(encrypted.strip_prefix(REASONING_PREFIX)?).ok()?;
     String::from_utf8(text).ok()
 }
 

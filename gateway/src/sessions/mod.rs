@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use uuid::Uuid;
 
 use crate::protocols::GenerateRequest;
-use crate::protocols::conversation::{Conversation, ItemContent, Part};
+use crate::protocols::conversation::{ATTRIBUTION, Conversation, ItemContent, Part};
 use crate::protocols::hints::RequestClass;
 pub use arguments::GeneratedCalls;
 pub use prefix::{ChangedPart, PromptOrigin};
@@ -32,9 +32,6 @@ const RESPONSES_MAX: u64 = 1 << 16;
 const IDLE: Duration = Duration::from_secs(4 * 3_600);
 /// Length of the start of a plain prompt that names its session.
 const NAMING_BYTES: usize = 1_024;
-/// Start of a line that Claude Code puts before its instructions. It differs between sessions, and so would all tokens
-/// after it.
-const ATTRIBUTION: &str = "x-anthropic-billing-header:";
 
 /// The sessions of a tenant.
 pub struct Sessions {

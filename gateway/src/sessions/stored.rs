@@ -142,7 +142,7 @@ fn not_stored(kind: &str, id: &str) -> ApiError {
 
 fn item_bytes(item: &Item) -> usize {
     let part_bytes = |part: &Part| match part {
-        Part::Text(text) => size_of::<Part>() + text.len(),
+        Part::Text(text) | Part::ToolReference(text) => size_of::<Part>() + text.len(),
         Part::Media(media) => value_bytes(media),
     };
     let content = match &item.content {

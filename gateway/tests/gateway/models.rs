@@ -31,7 +31,7 @@ async fn an_engine_receives_media_reasoning_and_schemas() {
     assert!(reply.text.contains("A cat."), "{}", reply.text);
     let sent = fixture.engines[0].requests().remove(0).body;
     assert_eq!(sent["messages"][1], json!({ "role": "user", "content": "Be brief." }));
-    assert_eq!(sent["messages"][2]["reasoning_content"], "One.\nTwo.");
+    assert_eq!(sent["messages"][2]["reasoning_content"], "One.Two.");
     assert_eq!(sent["messages"][4]["content"][0]["type"], "image_url");
     assert_eq!(sent["tools"][0]["function"]["parameters"].to_string(), schema.to_string());
     assert_eq!(sent["parallel_tool_calls"], false);
@@ -205,6 +205,19 @@ async fn choices_of_tools_reach_the_engine() {
         assert_eq!((&sent["tool_choice"], &sent["parallel_tool_calls"]), (&expected, &false.into()));
         assert_eq!(sent["tools"][count - 1]["function"], json!({ "name": "files__read", "strict": true }));
     }
+}
+
+#[tokio::test]
+async fn additional_tools_join_or_replace_the_declared_ones() {
+    let fixture = Fixture::start(1, |_: &str| Ok("Yes.".into())).await;
+    let tool = |name: &str, text: &str| json!({ "type": "function", "name": name, "description": text });
+    let added = json!({ "type": "additional_tools", "role": "developer", "tools": [tool("b", "B"), tool("a", "New")] });
+    let body = json!({ "model": MODEL, "tools": [tool("a", "Old")], "input": [added, user("Go.")] });
+    fixture.ask(PATHS[1], &body).await;
+    let sent = fixture.last().body;
+    assert_eq!(sent["messages"], json!([user("Go.")]));
+    assert_eq!(sent["tools"][0]["function"], json!({ "name": "a", "description": "New" }));
+    assert_eq!(sent["tools"][1]["function"], json!({ "name": "b", "description": "B" }));
 }
 
 #[tokio::test]
