@@ -16,6 +16,8 @@ CLIENT_TYPES = r"\w+(Create|CountTokens)Params\w*"
 # The environment, the files with the types and their base classes, and the names of the types.
 SOURCES = {
     "vllm": (VLLM_DIR, "vllm/entrypoints/**/protocol.py", ENGINE_TYPES),
+    "vllm_messages": (VLLM_DIR, "vllm/entrypoints/anthropic/protocol.py", r"Anthropic\w+Request"),
+    "vllm_responses": (VLLM_DIR, "vllm/entrypoints/openai/responses/protocol.py", "ResponsesRequest"),
     "sglang": (Path(os.environ["SGLANG_DIR"]), "sglang/srt/entrypoints/openai/protocol.py", ENGINE_TYPES),
     "openai_chat": (AGENTS_DIR, "openai/types/chat/completion_create_params.py", CLIENT_TYPES),
     "openai_responses": (AGENTS_DIR, "openai/types/responses/response_create_params.py", CLIENT_TYPES),
