@@ -21,8 +21,9 @@ pub(super) fn referred_tool(script: &str) -> Option<Value> {
     Some(tool)
 }
 
-/// Returns a conversation with an item for each word of `script`: `system`, `developer`, `user`, `text`, `call`, `result`
-/// or `reference`. Each item contains a marker of its own. The n-th result or reference belongs to the n-th call.
+/// Returns a conversation with an item for each word of `script`: `system`, `developer`, `user`, `text`, `part`, `call`,
+/// `result` or `reference`. Each item contains a marker of its own. A `part` is a second text in the message before it. The
+/// n-th result or reference belongs to the n-th call.
 pub(super) fn messages(script: &str) -> Vec<Value> {
     let (kinds, mut messages): (Vec<&str>, Vec<Value>) = (script.split(' ').collect(), Vec::new());
     for (index, kind) in kinds.iter().enumerate() {
@@ -41,6 +42,12 @@ pub(super) fn messages(script: &str) -> Vec<Value> {
             ("reference", _) => {
                 let content = json!([{ "type": "tool_reference", "name": text }]);
                 messages.push(json!({ "role": "tool", "tool_call_id": id, "content": content }));
+            }
+            ("part", _) => {
+                let message = messages.last_mut().expect("a part follows a text in all scripts");
+                let first = message["content"].take();
+                message["content"] =
+                    json!([{ "type": "text", "text": first }, { "type": "text", "text": text }]);
             }
             ("text", _) => messages.push(json!({ "role": "assistant", "content": text })),
             (role, _) => messages.push(json!({ "role": role, "content": text })),

@@ -18,6 +18,8 @@ const SHORT_ID_BYTES: usize = 9;
 enum Rewrite {
     /// References to tools become their names at the end of the result, and no tool is deferred.
     ReferencesAsText,
+    /// The texts in a message of the assistant are joined.
+    JoinTexts,
     /// Consecutive messages of the assistant are joined, up to the first one with calls.
     JoinAnswers,
     /// Developer messages become system messages. vLLM would move all of them to the front.
@@ -39,7 +41,7 @@ enum Rewrite {
 }
 
 /// Conversations, as for [`probe::messages`], each with the rewrite that is tried if a template does not show it.
-const PROBES: [(&str, Rewrite); 12] = [
+const PROBES: [(&str, Rewrite); 13] = [
     ("user", Rewrite::CompleteTools),
     ("user user", Rewrite::JoinUsers),
     ("system user", Rewrite::SystemAsUser),
@@ -49,6 +51,7 @@ const PROBES: [(&str, Rewrite); 12] = [
     ("system user call result", Rewrite::SystemAsUser),
     ("user call call result result", Rewrite::OneCall),
     ("user call result user", Rewrite::JoinUserToResult),
+    ("user text part user", Rewrite::JoinTexts),
     ("user text text user", Rewrite::JoinAnswers),
     ("user text call result", Rewrite::JoinAnswers),
     ("user call result reference", Rewrite::ReferencesAsText),
@@ -67,7 +70,10 @@ impl Rewrites {
     /// Returns the rewrites for an engine that cannot show its prompts. Whether such an engine accepts these kinds of
     /// messages does not depend on its template alone.
     pub(super) fn for_unknown_engine() -> Self {
-        Self([Rewrite::ReferencesAsText, Rewrite::JoinAnswers, Rewrite::DeveloperAsSystem].into())
+        Self(
+            [Rewrite::ReferencesAsText, Rewrite::JoinTexts, Rewrite::JoinAnswers, Rewrite::DeveloperAsSystem]
+                .into(),
+        )
     }
 
     /// Returns the rewrites with which `render` shows more conversations. It returns `None` for those that it refuses.
@@ -114,6 +120,13 @@ impl Rewrite {
                 join_references(&mut messages);
                 for function in tools.iter_mut().filter_map(|tool| tool["function"].as_object_mut()) {
                     function.shift_remove("defer_loading");
+                }
+            }
+            Self::JoinTexts => {
+                for message in messages.iter_mut().filter(|message| message["role"] == "assistant") {
+                    if let Some(text) = join_parts(message, "text", "text") {
+                        message["content"] = text.into();
+                    }
                 }
             }
             Self::JoinAnswers => messages = join_answers(messages),
@@ -178,14 +191,19 @@ fn join_messages(messages: &mut Vec<Value>, earlier: &str, is_later: impl Fn(&Va
 
 /// Returns the names in a message that has only references to tools, one in each line; `None` for other messages.
 pub(super) fn referred_names(message: &Value) -> Option<String> {
-    let mut names = Vec::new();
+    join_parts(message, "tool_reference", "name")
+}
+
+/// Returns the `field` of each part of a message, one in each line; `None` unless all parts have the type `kind`.
+fn join_parts(message: &Value, kind: &str, field: &str) -> Option<String> {
+    let mut lines = Vec::new();
     for part in message["content"].as_array()? {
-        if part["type"] != "tool_reference" {
+        if part["type"] != kind {
             return None;
         }
-        names.push(part["name"].as_str()?);
+        lines.push(part[field].as_str()?);
     }
-    (!names.is_empty()).then(|| names.join("\n"))
+    (!lines.is_empty()).then(|| lines.join("\n"))
 }
 
 /// Replaces references to tools by their names, and joins them to the earlier message of their result.

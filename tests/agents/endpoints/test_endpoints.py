@@ -239,12 +239,14 @@ def test_disabled_thinking_works_if_only_requests_refuse_the_effort_none(rendere
         assert send(f"{url}/v1/responses", {"model": VLLM_MODEL, "input": "Hi", "reasoning": {"effort": "none"}})[0] == 400
 
 
-@pytest.mark.parametrize("model", ["LFM3", "Qwen3.5-4B", "mistralai-Ministral-3-14B-Reasoning-2512"])
+@pytest.mark.parametrize(
+    "model", ["LFM3", "Qwen3.5-4B", "mistralai-Ministral-3-14B-Reasoning-2512", "unsloth-mistral-Devstral-Small-2507"]
+)
 def test_templates_show_consecutive_answers_and_deferred_tools(renderer: str, model: str, tmp_path: Path):
     reference = {"type": "tool_reference", "tool_name": "weather"}
     messages = [
         QUESTION,
-        {"role": "assistant", "content": "ANSWER1"},
+        {"role": "assistant", "content": [{"type": "text", "text": "ANSWER0"}, {"type": "text", "text": "ANSWER1"}]},
         {"role": "assistant", "content": [{"type": "text", "text": "ANSWER2"}, ANSWER_BLOCKS["call"]]},
         {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "call_1", "content": [reference]}]},
     ]
@@ -253,6 +255,6 @@ def test_templates_show_consecutive_answers_and_deferred_tools(renderer: str, mo
     with serve_proxy(engine.answer) as address, serve_gateway(address, tmp_path) as url:
         ask(f"{url}/v1/messages", body)
     prompt = effect_of(renderer, engine.rendered)["prompt"]
-    assert all(word in prompt for word in ("ANSWER1", "ANSWER2", "DESCRIPTION1")), prompt
+    assert all(word in prompt for word in ("ANSWER0", "ANSWER1", "ANSWER2", "DESCRIPTION1")), prompt
     # Only this template shows a deferred tool where a result refers to it.
     assert (prompt.index("DESCRIPTION1") > prompt.index("ANSWER2")) == (model == "LFM3"), prompt
