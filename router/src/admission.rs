@@ -4,7 +4,8 @@
 //! whole prompt. [`SessionAdmission`] has no model of the caches. It acts on three observations:
 //!
 //! 1. The engines' answers show that much of their prefill repeats blocks that returning sessions have lost.
-//! 2. The router finds few blocks of a request, which is then *cold*.
+//! 2. The request is *cold*: the router finds few of its blocks, or the last request of its session was not held, and has
+//!    lost its blocks in the queue of an engine.
 //! 3. The engines have queues, so the request would wait there too.
 //!
 //! Only if all three hold does a request wait outside of the engines, where others can overtake it. Cold requests thus get the
@@ -56,6 +57,17 @@ pub const fn is_cold(prompt_tokens: u64, cached_tokens: u64) -> bool {
     computed_tokens >= TOKENS_MIN && computed_tokens >= prompt_tokens / COLD_DIVISOR
 }
 
+impl ServedTurn {
+    /// Whether the engine has computed blocks again that the session had before.
+    pub fn is_loss(&self) -> bool {
+        self.lost_tokens() >= TOKENS_MIN
+    }
+
+    fn lost_tokens(&self) -> u64 {
+        self.previous_tokens.min(self.prompt_tokens).saturating_sub(self.cached_tokens)
+    }
+}
+
 impl SessionAdmission {
     /// Records an answer.
     pub fn record_turn(&mut self, turn: ServedTurn, now_ms: u64) {
@@ -65,9 +77,8 @@ impl SessionAdmission {
         self.lost_tokens *= decay;
         self.losses *= decay;
         self.computed_tokens += turn.prompt_tokens.saturating_sub(turn.cached_tokens) as f64;
-        let lost_tokens = turn.previous_tokens.min(turn.prompt_tokens).saturating_sub(turn.cached_tokens);
-        if lost_tokens >= TOKENS_MIN {
-            self.lost_tokens += lost_tokens as f64;
+        if turn.is_loss() {
+            self.lost_tokens += turn.lost_tokens() as f64;
             self.losses += 1.0;
         }
     }

@@ -77,9 +77,9 @@ def build_parser() -> ArgumentParser:
         store_gib=(0.125, "memory of the store"),
         runs=(2, "runs of each setting"),
         sessions=(16, "concurrent sessions"),
-        turns=(10, "requests of each session"),
+        turns=(24, "requests of each session"),
         task_tokens=(1_500, "length of the first message of a session"),
-        turn_tokens=(48, "average output of a tool"),
+        turn_tokens=(16, "average output of a tool"),
         tool_s=(0.5, "average duration of a tool"),
     )
     hosts = add_command(

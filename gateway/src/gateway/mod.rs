@@ -234,9 +234,9 @@ impl Gateway {
         // The count that the engine has reported replaces the estimate.
         usage.tokens = answer.usage.computed_tokens();
         let embeddings = std::mem::take(&mut stream.embeddings);
+        prepared.record_turn(&rank.engine, answer, &engine_usage, &turn);
         drop((usage, placed, turn, stream));
         self.remember(prepared, answer, &rank);
-        prepared.record_turn(&rank.engine, answer, &engine_usage);
         prepared.examine(&rank.engine, answer, &engine_usage);
         prepared.measure(answer, first_token_s, began.elapsed().as_secs_f64());
         record.details().usage = Some(answer.usage);

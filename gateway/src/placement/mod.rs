@@ -84,6 +84,8 @@ pub struct PlacementRequest<'a> {
     pub parent: Option<&'a str>,
     /// Whether the conversation has no answer of a model yet.
     pub is_first_turn: bool,
+    /// Whether the session's last request has lost its blocks while it waited in an engine.
+    pub was_evicted_in_queue: bool,
     /// What the client reports about the request, such as its priority.
     pub hints: &'a RequestHints,
     /// Limit of the answer in tokens.
@@ -263,10 +265,15 @@ impl Placement {
             ..request.to_router_request()
         };
         let placed = self.hearth.as_ref()?.routing().place(trial, Some(timeout)).await.ok()?;
-        if !is_cold(prompt_tokens, placed.plan?.cached_tokens.into()) {
-            return None;
+        let cached_tokens = u64::from(placed.plan?.cached_tokens);
+        let compute_s = placed.terms?.compute_s;
+        if request.was_evicted_in_queue {
+            // The blocks will be gone again when the request starts.
+            return Some(
+                compute_s * prompt_tokens as f64 / prompt_tokens.saturating_sub(cached_tokens).max(1) as f64,
+            );
         }
-        Some(placed.terms?.compute_s)
+        is_cold(prompt_tokens, cached_tokens).then_some(compute_s)
     }
 
     /// Records an answer as evidence for admission by session. Without such records, no request is held.
@@ -600,6 +607,7 @@ mod tests {
             session: "s",
             parent: None,
             is_first_turn: true,
+            was_evicted_in_queue: false,
             hints,
             output_tokens: None,
         }

@@ -42,6 +42,8 @@ pub struct Turn {
     queue: FairQueue,
     tenant: String,
     position: QueuePosition,
+    /// Whether admission by session has chosen the time of the request's start.
+    pub is_cold: bool,
 }
 
 #[derive(Default)]
@@ -98,7 +100,12 @@ impl FairQueue {
     ) -> Result<Turn, ApiError> {
         let (start, started) = oneshot::channel();
         let position = self.state.lock().add(&request, start)?;
-        let turn = Turn { queue: self.clone(), tenant: request.tenant.to_owned(), position };
+        let turn = Turn {
+            queue: self.clone(),
+            tenant: request.tenant.to_owned(),
+            position,
+            is_cold: request.cold_prefill_s.is_some(),
+        };
         match timeout_at(deadline, started).await {
             Ok(_) => Ok(turn),
             Err(_) => Err(ApiError {

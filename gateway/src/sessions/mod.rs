@@ -63,6 +63,8 @@ pub struct SessionFindings {
     pub source: PromptSource,
     /// Whether the model has refused all media.
     pub is_text_only: bool,
+    /// Whether the last request went to an engine at once, and has lost its blocks before the engine began with it.
+    pub was_evicted_in_queue: bool,
     /// Whether the model has refused the effort `none`.
     pub refuses_effort_none: bool,
 }

@@ -9,7 +9,7 @@ mod tests;
 mod worker;
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 
 use hearth_proto::Urgency;
 use hearth_router::admission::{QUEUE_POLL_MS, ServedTurn, SessionAdmission, is_cold};
@@ -52,6 +52,8 @@ pub(super) struct ServedRequest {
     pub(super) prompt_tokens: u32,
     pub(super) resident_tokens: u32,
     pub(super) loaded_tokens: u32,
+    /// Whether admission has held it.
+    is_cold: bool,
     /// How many times it ended. Must be 1.
     end_count: u32,
     /// Whether it arrived before [`Arrivals::answers_max`] answers.
@@ -82,6 +84,8 @@ struct FleetRun<'a> {
     admission: Option<SessionAdmission>,
     /// The cold requests that wait in the gateway, the oldest first.
     held: VecDeque<HeldRequest>,
+    /// The sessions whose last request was not held, and has lost its blocks.
+    evicted_in_queue: BTreeSet<u32>,
     is_poll_scheduled: bool,
     /// The answers up to [`Arrivals::answers_max`]: their number, their tokens, and the time of the last one.
     answers: usize,
@@ -120,6 +124,7 @@ impl Fleet {
             router: self.router.start(self.workers, hardware, arrivals.block_tokens),
             admission: (self.router == RouterKind::Hearth).then(SessionAdmission::default),
             held: VecDeque::new(),
+            evicted_in_queue: BTreeSet::new(),
             is_poll_scheduled: false,
             answers: 0,
             answered_tokens: 0,
@@ -243,10 +248,14 @@ impl FleetRun<'_> {
         };
         let is_urgent = job.is_tagged && self.fleet.priorities;
         if !is_urgent && self.is_thrashing(now_ns) {
-            let cached_tokens = self.router.count_cached_tokens(&arrivals.chain(job), arrivals);
+            let mut cached_tokens = 0;
+            if !self.evicted_in_queue.contains(&job.session) {
+                cached_tokens = self.router.count_cached_tokens(&arrivals.chain(job), arrivals);
+            }
             if is_cold(job.input_tokens.into(), cached_tokens.into()) {
                 let work = PrefillWork::new(job.input_tokens - cached_tokens, cached_tokens);
                 let compute_s = work.map_or(0.0, |work| self.state.hardware.least_prefill_s(work));
+                self.served[number as usize].is_cold = true;
                 self.held.push_back(HeldRequest { job: number, since_ns: now_ns, compute_s });
                 return;
             }
@@ -297,6 +306,12 @@ impl FleetRun<'_> {
                         previous_tokens: previous_tokens(self.state.arrivals, *job).into(),
                     };
                     admission.record_turn(turn, now_ns / NS_PER_MS);
+                    let session = self.state.arrivals.jobs[*job as usize].session;
+                    if turn.is_loss() && !served.is_cold {
+                        self.evicted_in_queue.insert(session);
+                    } else {
+                        self.evicted_in_queue.remove(&session);
+                    }
                 }
                 if self.answers < self.state.arrivals.answers_max {
                     let job = &self.state.arrivals.jobs[*job as usize];
