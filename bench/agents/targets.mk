@@ -8,7 +8,7 @@ AIPERF_DIR := $(CACHE_DIR)/aiperf
 HEARTH_AGENTS = PATH="$(DEBUG_DIR):$(VLLM_DIR)/venv/bin:$(AIPERF_DIR)/venv/bin:$$PATH" \
 	PYTHONPATH="$(PACKAGE_DIR):$(CURDIR)/bench/agents" $(KEEP_BYTECODE) "$(PEERS_DIR)/venv/bin/python" -m hearth_agents
 
-.PHONY: peers-environment agents bench-agents bench-admission bench-hosts agentx
+.PHONY: peers-environment agents bench-agents bench-hosts agentx
 peers-environment: vllm-environment
 	tests/engines/lmcache/install.sh "$(PEERS_DIR)" "$(VLLM_DIR)" bench/agents/requirements.txt
 
@@ -21,9 +21,6 @@ bench-agents bench-hosts: CARGO_FLAGS += $(foreach crate,server service-common r
 bench-agents: peers-environment
 	@scripts/setup.sh mooncake
 	$(HEARTH_AGENTS) compare $(FLAGS)
-
-bench-admission: peers-environment
-	$(HEARTH_AGENTS) admission $(FLAGS)
 
 # Needs root, for network namespaces.
 bench-hosts: peers-environment

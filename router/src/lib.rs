@@ -11,7 +11,6 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`admission`] | decides which requests wait in the gateway while sessions evict each other's blocks |
 //! | [`events`] | decodes the KV cache events of engines, and puts them in order |
 //! | [`catalog`] | the workers of each partition, and the blocks that each worker holds |
 //! | `index` | the concurrent prefix index behind the catalog |
@@ -34,7 +33,6 @@
 //! # Ok::<(), hearth_router::IndexError>(())
 //! ```
 
-pub mod admission;
 pub mod catalog;
 mod cost;
 pub mod events;

@@ -71,17 +71,6 @@ def build_parser() -> ArgumentParser:
     stores, routers = ["none", "lmcache", "mooncake", "hearth"], ["sticky", "smg", "dynamo"]
     compare.add_argument("--stores", nargs="+", choices=stores, default=stores, help="stores to measure")
     compare.add_argument("--routers", nargs="+", choices=routers, default=routers, help="routers to try for LMCache and Mooncake")
-    add_command(
-        "admission",
-        "Compares the gateway with and without --admit-by-session. By default, the sessions exceed the store twofold.",
-        store_gib=(0.125, "memory of the store"),
-        runs=(2, "runs of each setting"),
-        sessions=(16, "concurrent sessions"),
-        turns=(24, "requests of each session"),
-        task_tokens=(1_500, "length of the first message of a session"),
-        turn_tokens=(16, "average output of a tool"),
-        tool_s=(0.5, "average duration of a tool"),
-    )
     hosts = add_command(
         "hosts",
         "Compares routers on two hosts with a limited link, after a restart of their engines. Needs root.",

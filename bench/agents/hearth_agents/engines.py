@@ -128,7 +128,7 @@ def choose_gpu(index: int) -> str:
     return visible.split(",")[index]
 
 
-def write_tiny_model(folder: Path, key_value_heads: int = 2) -> str:
+def write_tiny_model(folder: Path) -> str:
     """Writes a Llama with 9 million random weights, whose tokens are ASCII characters and `WORDS`. Returns its path."""
     import torch
     from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
@@ -146,7 +146,7 @@ def write_tiny_model(folder: Path, key_value_heads: int = 2) -> str:
         intermediate_size=1_024,
         num_hidden_layers=4,
         num_attention_heads=8,
-        num_key_value_heads=key_value_heads,
+        num_key_value_heads=2,
         max_position_embeddings=32_768,
         bos_token_id=0,
         eos_token_id=1,

@@ -4,7 +4,6 @@ import json
 import sys
 import time
 import uuid
-from collections.abc import Sequence
 from dataclasses import replace
 from itertools import cycle
 
@@ -69,10 +68,6 @@ class HearthGateway(Router):
 
     name = "Hearth's gateway"
 
-    def __init__(self, group: EngineGroup, flags: Sequence[str] = ()) -> None:
-        self._flags = flags
-        super().__init__(group)
-
     def follow(self, *indexes: int) -> None:
         self._write_engines()
         count, store = len(self._group.engines), self._group.store
@@ -89,8 +84,7 @@ class HearthGateway(Router):
         store, self._config = self._group.store, self._processes.folder / "gateway.toml"
         self._write_engines()
         node = ("--addr", store.addr, "--register-at", store.url) if isinstance(store, HearthStore) else ()
-        addresses = ("--listen", f"127.0.0.1:{self._port}", *node)
-        self._processes.start("gateway", "hearth-gateway", "--config", self._config, *addresses, *self._flags)
+        self._processes.start("gateway", "hearth-gateway", "--listen", f"127.0.0.1:{self._port}", "--config", self._config, *node)
 
     def _write_engines(self) -> None:
         new = self._config.with_suffix(".new")

@@ -4,7 +4,6 @@ import json
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from http import HTTPStatus
 from random import Random
 from typing import Any
 
@@ -19,10 +18,6 @@ WORDS = [f" {word}" for word in "time file line code test name list user data wo
 """Words that are one token in most vocabularies."""
 ANSWER_SECONDS_MAX = 3_600
 """Longer than any wait in the queue of an engine."""
-
-
-class OverloadedError(RunError):
-    """The server has refused a request that the client may repeat."""
 
 
 @dataclass(frozen=True)
@@ -58,17 +53,14 @@ class SessionShape:
     answer_tokens: int
     tool_s: float
     """Average duration of a tool."""
-    task_tokens: int = 0
-    """What the first message of a session has in addition to the output of a tool."""
 
     def generate(self, session: int, tokenize: Callable[[list[dict[str, str]]], list[int]]) -> list[Turn]:
         """Returns the turns of a session. Its earlier answers are generated too, so all runs send the same prompts."""
         random, turns = Random(session), []
         messages = [{"role": "system", "content": random_text(Random("instructions"), self.instruction_tokens)}]
         sampling = {"max_tokens": self.answer_tokens, "ignore_eos": True, "skip_special_tokens": False}
-        for number in range(self.turns):
-            tokens = round(self.turn_tokens * random.uniform(0.5, 1.5)) + (self.task_tokens if number == 0 else 0)
-            messages.append({"role": "user", "content": random_text(random, tokens)})
+        for _ in range(self.turns):
+            messages.append({"role": "user", "content": random_text(random, round(self.turn_tokens * random.uniform(0.5, 1.5)))})
             turns.append(
                 Turn(session, random.uniform(0, 2 * self.tool_s), {"messages": messages[:]} | sampling, tokenize(messages))
             )
@@ -117,8 +109,6 @@ async def ask(
     body = {"model": MODEL_NAME, "temperature": 0, "stream": True, "stream_options": {"include_usage": True}} | request
     began, first_token_s, text, event = time.monotonic(), 0.0, "", {}
     async with client.post(f"{url}/v1/chat/completions", json=body, headers={"x-session-id": f"agent-{session}"}) as response:
-        if response.status == HTTPStatus.SERVICE_UNAVAILABLE:
-            raise OverloadedError(f"{url} is overloaded: {await response.text()}")
         if not response.ok:
             raise RunError(f"{url} returned the status {response.status}: {await response.text()}")
         async for line in response.content:

@@ -16,7 +16,7 @@ class Store:
     engine_options: tuple[str, ...] = ()
     """Options of `vllm serve` that the store needs beside its connector."""
 
-    def __init__(self, processes: Processes, capacity_gib: float, segment_tokens: int) -> None:
+    def __init__(self, processes: Processes, capacity_gib: int, segment_tokens: int) -> None:
         """`segment_tokens` is the number of tokens that the store keeps as one unit, if it has such a setting."""
         self.variables: dict[str, str] = {}
         self._segment_tokens = segment_tokens
@@ -26,7 +26,7 @@ class Store:
         """Returns the `--kv-transfer-config` of an engine, which also needs the environment `variables`."""
         return {}
 
-    def _start(self, processes: Processes, capacity_gib: float) -> None:
+    def _start(self, processes: Processes, capacity_gib: int) -> None:
         pass
 
 
@@ -44,11 +44,11 @@ class HearthStore(Store):
             "kv_connector_extra_config": settings,
         }
 
-    def _start(self, processes: Processes, capacity_gib: float) -> None:
+    def _start(self, processes: Processes, capacity_gib: int) -> None:
         self.addr, data, http = (f"127.0.0.1:{free_port()}" for _ in range(3))
         self.url = f"http://{http}"
         addresses = ("--listen", self.addr, "--data-listen", data, "--http-listen", http)
-        capacities = ("--host-capacity", f"{round(capacity_gib * 1_024)}MiB", "--nvme-capacity", 0)
+        capacities = ("--host-capacity", f"{capacity_gib}GiB", "--nvme-capacity", 0)
         processes.start("hearthd", "hearthd", "--data-dir", processes.folder / "data", *addresses, *capacities)
         processes.wait_for_url("hearthd", f"{self.url}/readyz")
 
@@ -61,7 +61,7 @@ class LmcacheStore(Store):
     def connector(self, engine: str) -> dict[str, Any]:
         return {"kv_connector": "LMCacheMPConnector", "kv_connector_extra_config": {"lmcache.mp.port": self._port}}
 
-    def _start(self, processes: Processes, capacity_gib: float) -> None:
+    def _start(self, processes: Processes, capacity_gib: int) -> None:
         self._port, http_port = free_port(), free_port()
         addresses = ("--port", self._port, "--http-host", "127.0.0.1", "--http-port", http_port)
         memory = ("--l1-size-gb", capacity_gib, "--eviction-policy", "LRU", "--chunk-size", self._segment_tokens)
@@ -79,10 +79,10 @@ class MooncakeStore(Store):
     name = "Mooncake"
 
     def connector(self, engine: str) -> dict[str, Any]:
-        shim = {"kv_connector_module_path": "hearth_agents.processes.mooncake_shim"} if is_cpu() else {}
+        shim = {"kv_connector_module_path": "hearth_agents.mooncake_shim"} if is_cpu() else {}
         return {"kv_connector": "MooncakeStoreConnector", "kv_connector_extra_config": {"lookup_rpc_port": free_port()}} | shim
 
-    def _start(self, processes: Processes, capacity_gib: float) -> None:
+    def _start(self, processes: Processes, capacity_gib: int) -> None:
         port, metrics_port = free_port(), free_port()
         addresses = (
             f"--rpc_port={port}",

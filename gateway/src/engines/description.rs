@@ -3,7 +3,6 @@
 //! *Source*: `/kv_event_sources` and the metric `cache_config_info` of vLLM 0.32; `/server_info` and `/v1/loads` of SGLang 0.5.23.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use serde::Deserialize;
 
@@ -11,8 +10,6 @@ use super::{Engine, EngineModel};
 
 /// Limit of the ranks of an engine.
 const RANKS_MAX: usize = 1_024;
-/// Timeout of the question for an engine's queues, for which the answers of the other engines wait.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Hosts in the addresses of sockets that listen on all interfaces.
 const WILDCARDS: [&str; 4] = ["*", "0.0.0.0", "::", "[::]"];
 pub(super) const TOOL_PARSER_ADVICE: &str = "the engine has no parser for tool calls, so agents cannot use it; start it with \
@@ -88,7 +85,6 @@ struct SglangEvents {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct SglangLoad {
-    num_waiting_reqs: u64,
     num_used_tokens: u64,
     total_prefill_uncached_tokens: u64,
 }
@@ -132,20 +128,6 @@ impl Engine {
         state.traits =
             EngineTraits { is_sglang, block_tokens: description.block_tokens, ..description.traits };
         Ok(description)
-    }
-
-    /// Returns the number of ranks that have no request in their queue. If the engine does not report that, all count.
-    pub async fn count_ranks_without_queue(&self) -> usize {
-        let queue_count = tokio::time::timeout(QUEUE_TIMEOUT, self.count_queues()).await;
-        self.rank_count().saturating_sub(queue_count.ok().flatten().unwrap_or(0))
-    }
-
-    async fn count_queues(&self) -> Option<usize> {
-        if self.traits().is_sglang {
-            let loads = self.read_sglang_loads().await?;
-            return Some(loads.iter().filter(|load| load.num_waiting_reqs > 0).count());
-        }
-        Some(count_vllm_queues(&self.get_if_served("/metrics").await.ok()??))
     }
 
     /// Returns the load of each rank. Unlike its metrics, SGLang reports these without a flag.
@@ -242,12 +224,6 @@ impl EngineDescription {
     }
 }
 
-/// Returns the number of ranks that have waiting requests. vLLM's other waiting requests load their blocks.
-fn count_vllm_queues(metrics: &str) -> usize {
-    let lengths = values_of(metrics, "vllm:num_requests_waiting_by_reason{", "reason=\"capacity\"");
-    lengths.iter().filter(|length| **length > 0.0).count()
-}
-
 /// Returns the values of the series that begin with `start` and have a `label`.
 fn values_of(metrics: &str, start: &str, label: &str) -> Vec<f64> {
     let series = metrics.lines().filter(|line| line.starts_with(start) && line.contains(label));
@@ -264,14 +240,6 @@ mod tests {
     fn the_id_of_an_engine_is_read_from_its_metrics() {
         let metrics = "# TYPE vllm:hearth_engine_info gauge\nvllm:hearth_engine_info{engine=\"0\",engine_id=\"a-1\"} 1.0";
         assert_eq!(EngineDescription::of_vllm(BTreeMap::new(), metrics).engine_id, "a-1");
-    }
-
-    #[test]
-    fn a_rank_has_a_queue_only_if_requests_wait_for_its_capacity() {
-        let metrics = "vllm:num_requests_waiting_by_reason{engine=\"0\",reason=\"capacity\"} 2.0\n\
-                       vllm:num_requests_waiting_by_reason{engine=\"1\",reason=\"capacity\"} 0.0\n\
-                       vllm:num_requests_waiting_by_reason{engine=\"1\",reason=\"deferred\"} 3.0";
-        assert_eq!(count_vllm_queues(metrics), 1);
     }
 
     #[test]

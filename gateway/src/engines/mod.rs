@@ -92,8 +92,6 @@ struct EngineState {
     health: EngineHealth,
     /// The numbers of requests without a complete answer, by the index of their rank.
     pending: HashMap<usize, usize>,
-    /// Whether an answer has had a number of cached tokens. Some engines omit the number if it is 0.
-    reports_cached_tokens: bool,
     /// The header `Authorization` of all requests.
     authorization: Option<HeaderValue>,
     models: Vec<EngineModel>,
@@ -239,13 +237,6 @@ impl Engine {
     /// Returns the number of data-parallel ranks, which is at least 1.
     pub fn rank_count(&self) -> usize {
         self.state().ranks.len().max(1)
-    }
-
-    /// Records whether an answer had a number of cached tokens. Returns whether any answer of the engine has had one.
-    pub fn record_cache_report(&self, is_reported: bool) -> bool {
-        let mut state = self.state();
-        state.reports_cached_tokens |= is_reported;
-        state.reports_cached_tokens
     }
 
     /// Returns the text at a path; `None` if the engine has no such path.

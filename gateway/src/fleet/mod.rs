@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 
 use axum::http::HeaderValue;
 use hearth_client::Client;
-use hearth_router::admission::QUEUE_POLL_MS;
 use hearth_tls::Tls;
 use parking_lot::{Mutex, RwLock};
 use rustls::pki_types::CertificateDer;
@@ -207,17 +206,6 @@ impl Fleet {
         while let Some(hearth) = &self.hearth {
             self.capacity.refresh(hearth).await;
             tokio::time::sleep(INTERVAL).await;
-        }
-    }
-
-    /// Follows the queues of the engines while admission by session needs them, until the future is dropped.
-    pub async fn follow_queues(self: Arc<Self>) {
-        let mut ticks = tokio::time::interval(Duration::from_millis(QUEUE_POLL_MS));
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            let placements: Vec<_> = self.placements.lock().values().cloned().collect();
-            futures::future::join_all(placements.iter().map(|placement| placement.refresh_admission())).await;
         }
     }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use hearth_router::admission::ServedTurn;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -11,7 +10,7 @@ use super::prediction::{Predictor, Prompt};
 use super::{Policy, PriorityOrder};
 use crate::engines::{AnswerStream, Engine, EngineBody, EngineRank};
 use crate::fleet::ServedModel;
-use crate::placement::{PlacementRequest, Turn};
+use crate::placement::PlacementRequest;
 use crate::protocols::conversation::ItemContent;
 use crate::protocols::{Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, Protocol, Usage};
 use crate::sessions::{PromptSource, SessionTurn};
@@ -194,27 +193,8 @@ impl EngineRequest {
             parent: self.parent.as_deref(),
             is_first_turn: items
                 .all(|item| matches!(item.content, ItemContent::System(_) | ItemContent::User(_))),
-            was_evicted_in_queue: self.turn.findings().was_evicted_in_queue,
             hints: &self.request.hints,
             output_tokens: self.request.max_tokens().and_then(|limit| u32::try_from(limit).ok()),
-        }
-    }
-
-    /// Records how much of the session's earlier prompt the engine still had. `usage` is the engine's JSON.
-    pub(super) fn record_turn(&self, engine: &Engine, answer: &Answer, usage: &Value, place: &Turn) {
-        self.turn.record_prompt_tokens(answer.usage.prompt_tokens);
-        let is_reported =
-            engine.record_cache_report(usage["prompt_tokens_details"]["cached_tokens"].is_u64());
-        if self.policy.admits_by_session && is_reported {
-            let served = ServedTurn {
-                prompt_tokens: answer.usage.prompt_tokens as u64,
-                cached_tokens: answer.usage.cached_tokens as u64,
-                previous_tokens: self.turn.origin.previous_tokens as u64,
-            };
-            self.served.placement.record_turn(served);
-            self.turn.update_findings(|findings| {
-                findings.was_evicted_in_queue = served.is_loss() && !place.is_cold
-            });
         }
     }
 

@@ -234,7 +234,6 @@ impl Gateway {
         // The count that the engine has reported replaces the estimate.
         usage.tokens = answer.usage.computed_tokens();
         let embeddings = std::mem::take(&mut stream.embeddings);
-        prepared.record_turn(&rank.engine, answer, &engine_usage, &turn);
         drop((usage, placed, turn, stream));
         self.remember(prepared, answer, &rank);
         prepared.examine(&rank.engine, answer, &engine_usage);

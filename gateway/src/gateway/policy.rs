@@ -23,8 +23,6 @@ pub struct Policy {
     pub retained_percent: f64,
     /// Longest time for which a request waits for an engine.
     pub wait_limit: Duration,
-    /// Whether cached sessions go first while sessions evict each other's blocks.
-    pub admits_by_session: bool,
     /// The tenants, with their keys and limits.
     pub tenants: Tenants,
     /// Digests of the keys with which `/metrics` shows the names of models and engines.

@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use hearth_client::{Client, RouteError};
 use hearth_proto::router::{self, Stage};
-use hearth_router::admission::{ServedTurn, is_cold};
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use parking_lot::RwLock;
@@ -84,8 +83,6 @@ pub struct PlacementRequest<'a> {
     pub parent: Option<&'a str>,
     /// Whether the conversation has no answer of a model yet.
     pub is_first_turn: bool,
-    /// Whether the session's last request has lost its blocks while it waited in an engine.
-    pub was_evicted_in_queue: bool,
     /// What the client reports about the request, such as its priority.
     pub hints: &'a RequestHints,
     /// Limit of the answer in tokens.
@@ -231,66 +228,12 @@ impl Placement {
             share.running_max = share.running_max.min(places);
         }
         let queue = self.queue.read().clone();
-        let mut cold_prefill_s = None;
-        if queue.is_thrashing() {
-            cold_prefill_s = self.estimate_cold_prefill(request, allowed).await;
-        }
-        let queued = QueuedRequest {
-            tenant: &tenant.name,
-            share,
-            precedence: request.hints.precedence,
-            cold_prefill_s,
-        };
-        queue.enter(queued, deadline).await
-    }
-
-    /// Returns the seconds of prefill for a request that admission by session may hold; `None` for all others.
-    async fn estimate_cold_prefill(&self, request: &PlacementRequest<'_>, allowed: &[String]) -> Option<f64> {
-        let prompt_tokens = request.tokens.len() as u64;
-        if request.is_estimate
-            || request.hints.urgency() == router::Urgency::Urgent
-            || !is_cold(prompt_tokens, 0)
-        {
-            return None;
-        }
-        let filter = EngineFilter::new(allowed, &request.hints.engines);
-        let engines = self.engines();
-        let candidates = engines.iter().filter(|engine| engine.is_available() && filter.allows(engine));
-        let chain = self.chain(request);
-        let timeout = self.router_timeout(&chain);
-        let trial = router::PlacePromptRequest {
-            chain: Some(chain),
-            instances: candidates.map(|engine| engine.name.clone()).collect(),
-            dry_run: true,
-            ..request.to_router_request()
-        };
-        let placed = self.hearth.as_ref()?.routing().place(trial, Some(timeout)).await.ok()?;
-        let cached_tokens = u64::from(placed.plan?.cached_tokens);
-        let compute_s = placed.terms?.compute_s;
-        if request.was_evicted_in_queue {
-            // The blocks will be gone again when the request starts.
-            return Some(
-                compute_s * prompt_tokens as f64 / prompt_tokens.saturating_sub(cached_tokens).max(1) as f64,
-            );
-        }
-        is_cold(prompt_tokens, cached_tokens).then_some(compute_s)
-    }
-
-    /// Records an answer as evidence for admission by session. Without such records, no request is held.
-    pub fn record_turn(&self, turn: ServedTurn) {
-        self.queue.read().record_turn(turn);
-    }
-
-    /// Asks the engines for their queues if cold requests depend on them, and lets such requests start.
-    pub async fn refresh_admission(&self) {
-        if !self.own_queue.holds_cold_requests() {
-            return;
-        }
-        let engines = self.engines();
-        let available = engines.iter().filter(|engine| engine.is_available());
-        let counts =
-            futures::future::join_all(available.map(|engine| engine.count_ranks_without_queue())).await;
-        self.own_queue.record_ranks_without_queue(counts.into_iter().sum());
+        queue
+            .enter(
+                QueuedRequest { tenant: &tenant.name, share, precedence: request.hints.precedence },
+                deadline,
+            )
+            .await
     }
 
     /// Whether a prompt fits into the context window of an engine.
@@ -607,7 +550,6 @@ mod tests {
             session: "s",
             parent: None,
             is_first_turn: true,
-            was_evicted_in_queue: false,
             hints,
             output_tokens: None,
         }

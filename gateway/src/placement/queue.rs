@@ -1,13 +1,12 @@
 //! The queue of the requests for one set of engines.
 //!
 //! Engines serve their own queues in the order of arrival, so a tenant with many requests would make all others wait. Here the
-//! tenant with the fewest running requests for its weight is next. Cold requests also wait for [`SessionAdmission`].
+//! tenant with the fewest running requests for its weight is next.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use hearth_router::admission::{ServedTurn, SessionAdmission};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -24,7 +23,6 @@ const TENANT_WAITING_MAX: usize = 1_024;
 #[derive(Clone)]
 pub(super) struct FairQueue {
     state: Arc<Mutex<QueueState>>,
-    created_at: Instant,
 }
 
 /// A request that enters the queue.
@@ -33,8 +31,6 @@ pub(super) struct QueuedRequest<'a> {
     pub(super) share: TenantShare,
     /// The greatest value starts first among the requests of the tenant.
     pub(super) precedence: Precedence,
-    /// For a cold request, the expected time of its prefill in seconds.
-    pub(super) cold_prefill_s: Option<f64>,
 }
 
 /// The place of a request in the queue, and then its permission to run. Dropping it lets the next request start.
@@ -42,8 +38,6 @@ pub struct Turn {
     queue: FairQueue,
     tenant: String,
     position: QueuePosition,
-    /// Whether admission by session has chosen the time of the request's start.
-    pub is_cold: bool,
 }
 
 #[derive(Default)]
@@ -54,20 +48,13 @@ struct QueueState {
     arrival_count: u64,
     /// The tenants that have requests.
     tenants: HashMap<String, TenantQueue>,
-    admission: SessionAdmission,
 }
 
 struct TenantQueue {
     share: TenantShare,
     running: usize,
-    /// The requests that wait only for a place.
-    ready: BTreeMap<QueuePosition, WaitingRequest>,
-    cold: BTreeMap<QueuePosition, WaitingRequest>,
-}
-
-struct WaitingRequest {
-    start: oneshot::Sender<()>,
-    cold_prefill_s: Option<f64>,
+    /// The waiting requests, each with the channel that starts it.
+    waiting: BTreeMap<QueuePosition, oneshot::Sender<()>>,
 }
 
 /// The order of the waiting requests of a tenant: the least one starts first.
@@ -79,7 +66,7 @@ struct QueuePosition {
 
 impl FairQueue {
     pub(super) fn new() -> Self {
-        Self { state: Arc::default(), created_at: Instant::now() }
+        Self { state: Arc::default() }
     }
 
     /// Changes the limit of running requests. Those that run continue.
@@ -100,12 +87,7 @@ impl FairQueue {
     ) -> Result<Turn, ApiError> {
         let (start, started) = oneshot::channel();
         let position = self.state.lock().add(&request, start)?;
-        let turn = Turn {
-            queue: self.clone(),
-            tenant: request.tenant.to_owned(),
-            position,
-            is_cold: request.cold_prefill_s.is_some(),
-        };
+        let turn = Turn { queue: self.clone(), tenant: request.tenant.to_owned(), position };
         match timeout_at(deadline, started).await {
             Ok(_) => Ok(turn),
             Err(_) => Err(ApiError {
@@ -121,34 +103,6 @@ impl FairQueue {
         let state = self.state.lock();
         (state.running, state.waiting)
     }
-
-    /// Records an answer as evidence for admission by session.
-    pub(super) fn record_turn(&self, turn: ServedTurn) {
-        self.state.lock().admission.record_turn(turn, self.now_ms());
-    }
-
-    /// Whether new cold requests must wait for an engine without a queue.
-    pub(super) fn is_thrashing(&self) -> bool {
-        self.state.lock().admission.is_thrashing(self.now_ms())
-    }
-
-    /// Whether new or earlier requests depend on the queues of the engines.
-    pub(super) fn holds_cold_requests(&self) -> bool {
-        let state = self.state.lock();
-        state.admission.is_thrashing(self.now_ms())
-            || state.tenants.values().any(|queue| !queue.cold.is_empty())
-    }
-
-    /// Lets cold requests start on this number of ranks.
-    pub(super) fn record_ranks_without_queue(&self, count: usize) {
-        let mut state = self.state.lock();
-        state.admission.record_ranks_without_queue(count);
-        state.start_requests();
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.created_at.elapsed().as_millis() as u64
-    }
 }
 
 impl QueueState {
@@ -157,7 +111,7 @@ impl QueueState {
         request: &QueuedRequest<'_>,
         start: oneshot::Sender<()>,
     ) -> Result<QueuePosition, ApiError> {
-        let tenant_waiting = self.tenants.get(request.tenant).map_or(0, TenantQueue::waiting_count);
+        let tenant_waiting = self.tenants.get(request.tenant).map_or(0, |queue| queue.waiting.len());
         if self.waiting >= WAITING_MAX || tenant_waiting >= TENANT_WAITING_MAX {
             let message = format!("{tenant_waiting} requests are waiting for engines; retry later");
             return Err(ApiError { message, kind: ErrorKind::Overloaded });
@@ -167,12 +121,10 @@ impl QueueState {
         let queue = self.tenants.entry(request.tenant.to_owned()).or_insert_with(|| TenantQueue {
             share: request.share,
             running: 0,
-            ready: BTreeMap::new(),
-            cold: BTreeMap::new(),
+            waiting: BTreeMap::new(),
         });
         queue.share = request.share;
-        let requests = if request.cold_prefill_s.is_some() { &mut queue.cold } else { &mut queue.ready };
-        requests.insert(position, WaitingRequest { start, cold_prefill_s: request.cold_prefill_s });
+        queue.waiting.insert(position, start);
         self.waiting += 1;
         self.start_requests();
         Ok(position)
@@ -181,13 +133,13 @@ impl QueueState {
     /// Removes a request that waits or runs.
     fn remove(&mut self, tenant: &str, position: QueuePosition) {
         let queue = self.tenants.get_mut(tenant).expect("a tenant is listed while it has requests");
-        if queue.take(position).is_some() {
+        if queue.waiting.remove(&position).is_some() {
             self.waiting -= 1;
         } else {
             queue.running -= 1;
             self.running -= 1;
         }
-        if queue.running == 0 && queue.waiting_count() == 0 {
+        if queue.running == 0 && queue.waiting.is_empty() {
             self.tenants.remove(tenant);
         }
         self.start_requests();
@@ -196,50 +148,34 @@ impl QueueState {
     /// Starts all requests that may start.
     fn start_requests(&mut self) {
         while self.running < self.running_max {
-            let admits_cold = self.admission.admits_cold_request();
-            let candidates = self
-                .tenants
-                .values_mut()
-                .filter_map(|queue| Some((queue.next_position(admits_cold)?, queue)));
+            let candidates =
+                self.tenants.values_mut().filter_map(|queue| Some((queue.next_position()?, queue)));
             let next = candidates.min_by(|(position, queue), (other_position, other)| {
                 queue.usage().total_cmp(&other.usage()).then(position.arrival.cmp(&other_position.arrival))
             });
             let Some((position, queue)) = next else { return };
-            let request = queue.take(position).expect("the position is that of a waiting request");
+            let start = queue.waiting.remove(&position).expect("the position is that of a waiting request");
             queue.running += 1;
             self.running += 1;
             self.waiting -= 1;
-            if let Some(prefill_s) = request.cold_prefill_s {
-                self.admission.record_cold_start(prefill_s);
-            }
             // If the client has just disconnected, its `Turn` is about to end the request.
-            let _is_gone = request.start.send(());
+            let _is_gone = start.send(());
         }
     }
 }
 
 impl TenantQueue {
-    fn waiting_count(&self) -> usize {
-        self.ready.len() + self.cold.len()
-    }
-
     /// The running requests for each unit of the tenant's weight.
     fn usage(&self) -> f64 {
         self.running as f64 / self.share.weight
     }
 
     /// Returns the position of the request that the tenant would start next.
-    fn next_position(&self, admits_cold: bool) -> Option<QueuePosition> {
+    fn next_position(&self) -> Option<QueuePosition> {
         if self.running >= self.share.running_max {
             return None;
         }
-        let ready = self.ready.keys().next();
-        let cold = if admits_cold { self.cold.keys().next() } else { None };
-        ready.into_iter().chain(cold).min().copied()
-    }
-
-    fn take(&mut self, position: QueuePosition) -> Option<WaitingRequest> {
-        self.ready.remove(&position).or_else(|| self.cold.remove(&position))
+        self.waiting.keys().next().copied()
     }
 }
 
@@ -258,7 +194,7 @@ mod tests {
     const SHARE: TenantShare = TenantShare { weight: 1.0, running_max: usize::MAX };
 
     fn request(tenant: &str) -> QueuedRequest<'_> {
-        QueuedRequest { tenant, share: SHARE, precedence: Precedence::default(), cold_prefill_s: None }
+        QueuedRequest { tenant, share: SHARE, precedence: Precedence::default() }
     }
 
     /// Adds a request. The receiver has a value once it has started.
@@ -308,17 +244,5 @@ mod tests {
         state.running_max = 1;
         state.start_requests();
         assert_eq!(requests.each_mut().map(|started| started.try_recv().is_ok()), [false, true, false]);
-    }
-
-    #[test]
-    fn a_cold_request_delays_no_other_and_starts_when_a_rank_has_no_queue() {
-        let mut state = QueueState { running_max: 256, ..QueueState::default() };
-        let cold = QueuedRequest { cold_prefill_s: Some(9.0), ..request("a") };
-        let mut held = [add(&mut state, &cold).1, add(&mut state, &cold).1];
-        assert!(add(&mut state, &request("a")).1.try_recv().is_ok());
-        assert_eq!(state.waiting, 2);
-        state.admission.record_ranks_without_queue(1);
-        state.start_requests();
-        assert_eq!(held.each_mut().map(|started| started.try_recv().is_ok()), [true, false]);
     }
 }

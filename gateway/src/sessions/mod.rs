@@ -51,8 +51,6 @@ struct Session {
     /// The model of the last request, to which the findings apply.
     model: String,
     findings: SessionFindings,
-    /// The salt of the last request.
-    cache_salt: Option<String>,
 }
 
 /// What the gateway has learned about a session from the answers of engines. It is not kept for a whole model, because one
@@ -63,8 +61,6 @@ pub struct SessionFindings {
     pub source: PromptSource,
     /// Whether the model has refused all media.
     pub is_text_only: bool,
-    /// Whether the last request went to an engine at once, and has lost its blocks before the engine began with it.
-    pub was_evicted_in_queue: bool,
     /// Whether the model has refused the effort `none`.
     pub refuses_effort_none: bool,
 }
@@ -138,8 +134,6 @@ impl Sessions {
         let (shared, _) =
             self.sessions.get_with_by_ref(name, || (SharedSession::default(), SESSION_BYTES as u32));
         let mut session = shared.lock();
-        let has_same_blocks = session.model == *model && session.cache_salt == hints.cache_salt;
-        session.cache_salt.clone_from(&hints.cache_salt);
         if session.model != *model {
             (session.model, session.findings) = (model.clone(), SessionFindings::default());
         }
@@ -150,13 +144,10 @@ impl Sessions {
         let ended =
             if hints.is_final || hints.follows_compaction { session.history.take_all() } else { Vec::new() };
         let mut common = if is_auxiliary { session.history.count_common_items(&digests) } else { 0 };
-        let mut origin = match hints.ends_conversation() || conversation.items.is_empty() {
+        let origin = match hints.ends_conversation() || conversation.items.is_empty() {
             true => PromptOrigin::unrelated(),
             false => session.history.record(conversation, digests.clone()),
         };
-        if !has_same_blocks {
-            origin.previous_tokens = 0;
-        }
         let bytes = SESSION_BYTES + session.tools.size_bytes() + session.history.size_bytes();
         // Two sessions can name each other as parents, so only one is locked at a time.
         drop(session);
@@ -186,11 +177,6 @@ impl SessionTurn {
     /// Returns what the gateway has learned about the session.
     pub fn findings(&self) -> SessionFindings {
         self.session.lock().findings
-    }
-
-    /// Records the length of the prompt, which an engine has computed.
-    pub fn record_prompt_tokens(&self, tokens: usize) {
-        self.session.lock().history.set_tokens(self.origin.id, tokens);
     }
 
     /// Changes the findings for the following turns.

@@ -24,8 +24,6 @@ struct RecordedPrompt {
     id: Uuid,
     digests: Vec<u64>,
     shared_items: Option<usize>,
-    /// The length that an engine has reported; 0 until it has answered.
-    tokens: usize,
 }
 
 /// How the prompt of a request relates to earlier ones of its session.
@@ -35,8 +33,6 @@ pub struct PromptOrigin {
     pub id: Uuid,
     /// The prompt that this one continues without any change.
     pub previous: Option<Uuid>,
-    /// The length of that prompt; 0 if there is none, or if no engine has answered it.
-    pub previous_tokens: usize,
     /// What differs from the most similar prompt.
     pub changed: Option<ChangedPart>,
     /// Number of items at the start of the prompt that other conversations use too, if that is known from the previous
@@ -47,7 +43,7 @@ pub struct PromptOrigin {
 impl PromptOrigin {
     /// Returns the origin of a prompt that continues no other.
     pub fn unrelated() -> Self {
-        Self { id: Uuid::new_v4(), previous: None, previous_tokens: 0, changed: None, shared_items: None }
+        Self { id: Uuid::new_v4(), previous: None, changed: None, shared_items: None }
     }
 }
 
@@ -100,18 +96,11 @@ impl PromptHistory {
             // Only an unchanged continuation replaces the earlier prompt. A changed prompt may belong to another
             // conversation with the same name and instructions, which is still running.
             if digests.starts_with(&earlier.digests) {
-                origin.previous = Some(earlier.id);
-                origin.previous_tokens = earlier.tokens;
-                origin.shared_items = earlier.shared_items;
+                (origin.previous, origin.shared_items) = (Some(earlier.id), earlier.shared_items);
             }
         }
         self.prompts.truncate(CONVERSATIONS_MAX - 1);
-        self.prompts.push_front(RecordedPrompt {
-            id: origin.id,
-            digests,
-            shared_items: origin.shared_items,
-            tokens: 0,
-        });
+        self.prompts.push_front(RecordedPrompt { id: origin.id, digests, shared_items: origin.shared_items });
         origin
     }
 
@@ -144,13 +133,6 @@ impl PromptHistory {
     pub(super) fn set_shared_items(&mut self, id: Uuid, items: usize) {
         if let Some(prompt) = self.prompts.iter_mut().find(|prompt| prompt.id == id) {
             prompt.shared_items = Some(items);
-        }
-    }
-
-    /// Sets [`PromptOrigin::previous_tokens`] for the prompts that continue one.
-    pub(super) fn set_tokens(&mut self, id: Uuid, tokens: usize) {
-        if let Some(prompt) = self.prompts.iter_mut().find(|prompt| prompt.id == id) {
-            prompt.tokens = tokens;
         }
     }
 

@@ -101,10 +101,6 @@ pub struct Settings {
     /// Seconds without any progress after which the requests of an engine go to others. At most a third of --wait-limit-s applies.
     #[arg(long, value_name = "SECONDS", default_value = "20")]
     pub engine_stall_s: NonZeroU64,
-    /// While sessions evict each other's blocks and the engines have queues, sessions that still have their blocks go first.
-    /// For batch work whose sessions exceed the store. Needs --addr.
-    #[arg(long)]
-    pub admit_by_session: bool,
     /// Other names for a model, in which * stands for any text, such as '*haiku*=small'. Can be repeated.
     #[arg(long, value_name = "PATTERN=MODEL")]
     pub alias: Vec<ModelAlias>,
@@ -229,10 +225,6 @@ impl Settings {
             (0.0..=100.0).contains(&retained_percent),
             "`retained_percent` is {retained_percent}; use 0 to 100"
         );
-        ensure!(
-            !self.admit_by_session || !self.addr.is_empty(),
-            "`admit_by_session` needs a router, which knows the blocks of each session; set --addr or --with-node"
-        );
         let certificate = self.listen_tls_dir.as_deref().map(read_certified_key).transpose()?;
         Ok(Policy {
             priority_order: self.engine_priority,
@@ -241,7 +233,6 @@ impl Settings {
             rewrites: !self.no_rewrites,
             retained_percent,
             wait_limit: self.wait_limit(),
-            admits_by_session: self.admit_by_session,
             // The listener uses TLS until a restart, even if the setting is removed.
             certificate: certificate.or_else(|| previous.certificate.clone()),
             tenants: Tenants::read(&self.tenants, self.api_keys.as_deref(), &previous.tenants)?,

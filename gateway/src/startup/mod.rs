@@ -190,7 +190,6 @@ pub fn start(settings: Settings) -> anyhow::Result<(Arc<Gateway>, Tasks)> {
     let (sender, receiver) = watch::channel(Arc::new(settings.fleet()?));
     let tasks = [
         tokio::spawn(Arc::clone(&fleet).follow_capacity()).abort_handle(),
-        tokio::spawn(Arc::clone(&fleet).follow_queues()).abort_handle(),
         tokio::spawn(fleet.follow(receiver)).abort_handle(),
         tokio::spawn(reload::follow_files(settings, Arc::clone(&gateway), sender)).abort_handle(),
     ];
@@ -198,7 +197,7 @@ pub fn start(settings: Settings) -> anyhow::Result<(Arc<Gateway>, Tasks)> {
 }
 
 /// The tasks of a gateway, which end when this is dropped.
-pub struct Tasks([AbortHandle; 4]);
+pub struct Tasks([AbortHandle; 3]);
 
 impl Drop for Tasks {
     fn drop(&mut self) {

@@ -315,14 +315,6 @@ async fn complete(
     Sse::new(events).into_response()
 }
 
-/// Returns the tokens of a request whose messages are plain texts.
-#[allow(dead_code)] // Not every program with this module calls it.
-pub(crate) fn tokenize_request(files: &Model, body: &Value) -> Vec<u64> {
-    let list = |name: &str| body[name].as_array().cloned().unwrap_or_default();
-    let input = ChatInput { messages: list("messages"), tools: list("tools") };
-    encode(&files.render(input, body.as_object().expect("an object")).unwrap_or_default())
-}
-
 /// The character that stands for a byte in byte-level tokenizers.
 fn byte_character(byte: u8) -> char {
     let is_printable = |byte: &u8| matches!(byte, 33..=126 | 161..=172 | 174..=255);

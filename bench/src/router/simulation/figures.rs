@@ -17,7 +17,7 @@ const UNTAGGED_GOAL: f64 = 1.2;
 const GOAL_WORKERS: usize = 8;
 
 /// The assumptions of the simulation, for the report.
-pub(super) const MODEL: [&str; 13] = [
+pub(super) const MODEL: [&str; 12] = [
     "a prefill of n new tokens after c cached ones takes a + b*n + d*n*(c + n/2) seconds, in chunks with random noise",
     "a step with a prefill chunk also decodes one token for each sequence after its prefill; both times add up",
     "the time of a decoding step has a fixed part, a part for each sequence, and a part for each cached token that is read",
@@ -27,7 +27,6 @@ pub(super) const MODEL: [&str; 13] = [
     "a connection serves one transfer after another; workers share the bandwidth of the store",
     "routers receive events about the engines' blocks immediately; Hearth derives queue lengths from its own reservations, overlap only and Dynamo's rule know the exact lengths",
     "Hearth's router is that of a node, with its priors; it finds complete segments in the store, and does not know the length of answers; once a second, engines report their loads from the store, and their prefills only if they use no host memory, as Hearth's integrations do",
-    "Hearth runs with --admit-by-session, which sees the cached tokens of answers, the router's index and the workers' queues; a client retries at once if the gateway refuses a request after 60 s",
     "answers leave no blocks in the cache, because traces do not record them",
     "a session sends its next request after the answer and the recorded think time, up to the maximum; when a session ends, the next one starts",
     "urgent requests overtake others that arrived up to 30 s earlier, and their blocks are evicted last for 10 minutes",

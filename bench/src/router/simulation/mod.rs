@@ -2,7 +2,7 @@
 //! sticky sessions, prefix overlap, and the rules of SMG and Dynamo.
 //!
 //! The simulation has virtual time, no bytes and no threads. Hearth's router consists of the real index,
-//! placement, models, reservations and admission. Engines, connections and the store are models with documented
+//! placement, models and reservations. Engines, connections and the store are models with documented
 //! parameters ([`hardware`]). All routers get the same requests on the same fleet. Independent of the router,
 //! engines load stored blocks if this is faster than computing them.
 //!

@@ -25,9 +25,6 @@ pub(super) struct RouterResult {
     pub(super) computed_tokens: u64,
     /// Tokens of prompts and answers per second and worker.
     pub(super) throughput: f64,
-    /// Share of the requests that waited in the gateway, and the longest wait.
-    pub(super) waited_percent: f64,
-    pub(super) wait_max_s: f64,
     /// Computation time of the busiest worker relative to the mean, and the mean share of time spent on
     /// computation.
     pub(super) imbalance: f64,
@@ -91,9 +88,6 @@ impl RouterResult {
                 .map(|served| u64::from(served.prompt_tokens - served.resident_tokens - served.loaded_tokens))
                 .sum(),
             throughput: outcome.tokens_per_second / workers,
-            waited_percent: 100.0 * served.iter().filter(|served| served.wait_ns > 0).count() as f64
-                / served.len() as f64,
-            wait_max_s: seconds(served.iter().map(|served| served.wait_ns).max().unwrap_or(0)),
             imbalance: busiest_ns as f64 * workers / busy_ns as f64,
             busy_percent: 100.0 * busy_ns as f64 / workers / outcome.elapsed_ns as f64,
             wrong: outcome.wrong,
@@ -135,8 +129,6 @@ impl RouterResult {
             "resident_percent": self.resident_percent,
             "computed_tokens": self.computed_tokens,
             "tokens_per_s_and_worker": self.throughput,
-            "waited_percent": self.waited_percent,
-            "wait_max_s": self.wait_max_s,
             "busy_percent": self.busy_percent,
             "imbalance": self.imbalance,
             "router_details": self.details,

@@ -23,8 +23,8 @@ const P90_LIMITS_S: [f64; 2] = [10.0, 60.0];
 const ROUND_ROBIN_GOAL: f64 = 7.0;
 const STICKY_GOAL: f64 = 1.5;
 const ANY_LOAD_GOAL: f64 = 0.98;
-/// Requests count as queueing if this share of them waits in the gateway.
-const QUEUEING_PERCENT: f64 = 10.0;
+/// Requests count as queueing if the p90 of the first token exceeds this.
+const QUEUEING_P90_S: f64 = 10.0;
 
 /// The results of a sweep.
 #[derive(Default)]
@@ -51,14 +51,11 @@ impl LoadSweep {
             let mut measure =
                 |router, priorities| self.measure(options, workload, (router, priorities), [0, store_tokens]);
             let sticky = measure(RouterKind::Sticky, false)?;
-            let control = measure(RouterKind::HearthWithoutAdmission, false)?;
             let (ours, prioritized) =
                 (measure(RouterKind::Hearth, false)?, measure(RouterKind::Hearth, true)?);
             let store_gb = store_tokens * options.hardware.token_bytes / 1_000_000_000;
             let title = format!("{}, store of {store_gb} GB per GPU", workload.name);
-            for (peer, goal) in
-                [(&round_robin, ROUND_ROBIN_GOAL), (&sticky, STICKY_GOAL), (&control, ANY_LOAD_GOAL)]
-            {
+            for (peer, goal) in [(&round_robin, ROUND_ROBIN_GOAL), (&sticky, STICKY_GOAL)] {
                 self.figures.extend(P90_LIMITS_S.into_iter().filter_map(|limit_s| {
                     let name = format!("{title}: throughput at a p90 of {limit_s} s");
                     let figure = Figure::new(name, "tokens/s", throughput_at(&ours, limit_s).unwrap_or(0.0));
@@ -75,12 +72,7 @@ impl LoadSweep {
                     [&ours, &prioritized, &sticky].map(|runs| &runs[index]),
                 );
             }
-            let curves = [
-                (&round_robin, plot::GREY),
-                (&sticky, plot::BLUE),
-                (&control, plot::GREEN),
-                (&ours, plot::VERMILION),
-            ];
+            let curves = [(&round_robin, plot::GREY), (&sticky, plot::BLUE), (&ours, plot::VERMILION)];
             let curves = curves.map(|(runs, colour)| Curve {
                 name: runs[0].router.into(),
                 colour,
@@ -141,12 +133,11 @@ impl LoadSweep {
         let throughput =
             figure("throughput", "tokens/s", ours.throughput).with_peer(sticky.router, sticky.throughput);
         self.figures.push(throughput.with_goal(Goal::RatioAtLeast(ANY_LOAD_GOAL)));
-        if ours.waited_percent >= QUEUEING_PERCENT {
+        if ours.ttft_s.p90 >= QUEUEING_P90_S {
             let (urgent, normal, peer) =
                 (prioritized.tagged_ttft_s, ours.tagged_ttft_s, "without priorities");
             self.figures.extend([
                 figure("TTFT p99", "s", ours.ttft_s.p99).with_peer(sticky.router, sticky.ttft_s.p99),
-                figure("longest wait", "s", ours.wait_max_s),
                 figure("urgent p50", "s", urgent.p50)
                     .with_peer(peer, normal.p50)
                     .with_goal(Goal::RatioAtMost(TAGGED_GOAL)),

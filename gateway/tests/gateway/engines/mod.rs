@@ -1,6 +1,5 @@
 //! Tests of the gateway against the behaviour of vLLM 0.32 and SGLang 0.5.23: errors, ranks, discovery and placement.
 
-mod admission;
 mod states;
 
 use std::collections::BTreeSet;
@@ -398,7 +397,6 @@ async fn a_router_knows_all_ranks_and_keeps_subagents_near_their_parents() {
     let settings = format!("addr = [\"{control}\"]\nregister_at = \"http://{http}\"");
     check_registration_of_ranks(&node, &settings).await;
     check_placement_of_subagents(&node, &settings).await;
-    admission::check_admission(&node, &settings).await;
 }
 
 async fn workers(node: &Node) -> Vec<Value> {

@@ -194,6 +194,22 @@ async fn a_wait_ends_with_the_status_and_the_error_of_each_protocol_and_without_
 }
 
 #[tokio::test]
+async fn no_request_waits_for_the_memory_of_an_engine() {
+    let cache = "vllm:cache_config_info{block_size=\"16\",kv_cache_size_tokens=\"10000\"} 1\n";
+    let (release, released) = watch::channel(false);
+    let describe = |folder: &Path| plain(folder).route("/metrics", get(cache));
+    let engines =
+        RawEngines::start(1, "", describe, move |request| answer_when(released.clone(), request)).await;
+    let requests = ["a", "b", "c", "d"].map(|letter| {
+        engines.ask(json!({ "messages": [{ "role": "user", "content": letter.repeat(8_000) }] }))
+    });
+    tokio::join!(futures::future::join_all(requests), async {
+        until(async || engines.received().len() == 4).await;
+        release.send_replace(true);
+    });
+}
+
+#[tokio::test]
 async fn each_rank_has_its_places_and_equal_prompts_use_all_ranks_without_a_router() {
     const REQUESTS: usize = 60;
     let (release, released) = watch::channel(false);

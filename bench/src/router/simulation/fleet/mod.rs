@@ -9,10 +9,9 @@ mod tests;
 mod worker;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap, VecDeque};
+use std::collections::BinaryHeap;
 
 use hearth_proto::Urgency;
-use hearth_router::admission::{QUEUE_POLL_MS, ServedTurn, SessionAdmission, is_cold};
 use hearth_router::placement::PrefillWork;
 
 use self::state::{FleetState, ScheduledEvent};
@@ -25,9 +24,6 @@ use super::routers::{IncomingRequest, RequestRouter, RouterKind};
 
 /// Seconds between the starts of the first concurrent sessions.
 const SESSION_INTERVAL_S: f64 = 2.0;
-const NS_PER_MS: u64 = 1_000_000;
-/// The gateway's default limit of a wait. The client then repeats its request.
-const WAIT_LIMIT_NS: u64 = 60_000 * NS_PER_MS;
 
 /// A fleet and its router.
 #[derive(Clone, Copy, Debug)]
@@ -44,16 +40,12 @@ pub(super) struct Fleet {
 pub(super) struct ServedRequest {
     pub(super) is_tagged: bool,
     pub(super) worker: usize,
-    /// Time in the gateway's queue. The other times include it.
-    pub(super) wait_ns: u64,
     pub(super) ttft_ns: u64,
     /// Time until the last token.
     pub(super) answer_ns: u64,
     pub(super) prompt_tokens: u32,
     pub(super) resident_tokens: u32,
     pub(super) loaded_tokens: u32,
-    /// Whether admission has held it.
-    is_cold: bool,
     /// How many times it ended. Must be 1.
     end_count: u32,
     /// Whether it arrived before [`Arrivals::answers_max`] answers.
@@ -80,13 +72,6 @@ struct FleetRun<'a> {
     state: FleetState<'a>,
     workers: Vec<SimulatedWorker>,
     router: Box<dyn RequestRouter>,
-    /// The admission of Hearth's gateway. Requests of other routers go directly to the workers.
-    admission: Option<SessionAdmission>,
-    /// The cold requests that wait in the gateway, the oldest first.
-    held: VecDeque<HeldRequest>,
-    /// The sessions whose last request was not held, and has lost its blocks.
-    evicted_in_queue: BTreeSet<u32>,
-    is_poll_scheduled: bool,
     /// The answers up to [`Arrivals::answers_max`]: their number, their tokens, and the time of the last one.
     answers: usize,
     answered_tokens: u64,
@@ -103,13 +88,6 @@ struct FleetRun<'a> {
     wrong: u64,
 }
 
-/// A cold request in the gateway.
-struct HeldRequest {
-    job: u32,
-    since_ns: u64,
-    compute_s: f64,
-}
-
 impl Fleet {
     /// Runs the simulation until the last answer. Equal arguments give equal results.
     pub(super) fn run(&self, arrivals: &Arrivals, hardware: &Hardware) -> anyhow::Result<FleetOutcome> {
@@ -122,10 +100,6 @@ impl Fleet {
             fleet: self,
             workers: workers?,
             router: self.router.start(self.workers, hardware, arrivals.block_tokens),
-            admission: (self.router == RouterKind::Hearth).then(SessionAdmission::default),
-            held: VecDeque::new(),
-            evicted_in_queue: BTreeSet::new(),
-            is_poll_scheduled: false,
             answers: 0,
             answered_tokens: 0,
             answered_ns: 0,
@@ -180,7 +154,6 @@ impl FleetRun<'_> {
     fn handle_event(&mut self, event: ScheduledEvent, now_ns: u64) {
         match event {
             ScheduledEvent::Arrival(job) => self.handle_arrival(job, now_ns),
-            ScheduledEvent::QueuePoll => self.poll_queues(now_ns),
             ScheduledEvent::Loaded { worker, job } => {
                 self.workers[worker].finish_load(job, now_ns, &mut self.state);
             }
@@ -189,34 +162,6 @@ impl FleetRun<'_> {
             }
         }
         self.handle_effects(now_ns);
-        while let Some(admission) = &mut self.admission
-            && admission.admits_cold_request()
-            && let Some(held) = self.held.pop_front()
-        {
-            admission.record_cold_start(held.compute_s);
-            self.place(held.job, now_ns);
-            self.handle_effects(now_ns);
-        }
-        let needs_poll = !self.held.is_empty() || self.unfinished_count > 0 && self.is_thrashing(now_ns);
-        if needs_poll && !self.is_poll_scheduled {
-            self.is_poll_scheduled = true;
-            self.schedule(now_ns + QUEUE_POLL_MS * NS_PER_MS, ScheduledEvent::QueuePoll);
-        }
-    }
-
-    fn is_thrashing(&self, now_ns: u64) -> bool {
-        self.admission.as_ref().is_some_and(|admission| admission.is_thrashing(now_ns / NS_PER_MS))
-    }
-
-    /// Reports the workers' queues to the admission. Clients repeat the requests that have reached the limit.
-    fn poll_queues(&mut self, now_ns: u64) {
-        self.is_poll_scheduled = false;
-        let count = self.workers.iter().filter(|worker| !worker.has_queue()).count();
-        self.admission.as_mut().expect("only admission schedules a poll").record_ranks_without_queue(count);
-        while self.held.front().is_some_and(|oldest| now_ns >= oldest.since_ns + WAIT_LIMIT_NS) {
-            let refused = self.held.pop_front().expect("there is an oldest one");
-            self.held.push_back(HeldRequest { since_ns: now_ns, ..refused });
-        }
     }
 
     /// Processes the events and notifications that workers have created.
@@ -246,20 +191,6 @@ impl FleetRun<'_> {
             is_measured,
             ..ServedRequest::default()
         };
-        let is_urgent = job.is_tagged && self.fleet.priorities;
-        if !is_urgent && self.is_thrashing(now_ns) {
-            let mut cached_tokens = 0;
-            if !self.evicted_in_queue.contains(&job.session) {
-                cached_tokens = self.router.count_cached_tokens(&arrivals.chain(job), arrivals);
-            }
-            if is_cold(job.input_tokens.into(), cached_tokens.into()) {
-                let work = PrefillWork::new(job.input_tokens - cached_tokens, cached_tokens);
-                let compute_s = work.map_or(0.0, |work| self.state.hardware.least_prefill_s(work));
-                self.served[number as usize].is_cold = true;
-                self.held.push_back(HeldRequest { job: number, since_ns: now_ns, compute_s });
-                return;
-            }
-        }
         self.place(number, now_ns);
     }
 
@@ -273,8 +204,7 @@ impl FleetRun<'_> {
         let incoming =
             IncomingRequest { number, job, chain: &chain, urgency, queued_tokens: &queued_tokens, now_ns };
         let worker = self.router.choose_worker(&incoming, arrivals);
-        let served = &mut self.served[number as usize];
-        (served.worker, served.wait_ns) = (worker, now_ns - self.arrived_ns[number as usize]);
+        self.served[number as usize].worker = worker;
         self.workers[worker].add_request(number, urgency, now_ns, &mut self.state);
     }
 
@@ -299,20 +229,6 @@ impl FleetRun<'_> {
                 served.end_count += 1;
                 self.unfinished_count -= usize::from(served.is_measured);
                 served.answer_ns = now_ns - self.arrived_ns[*job as usize];
-                if let Some(admission) = &mut self.admission {
-                    let turn = ServedTurn {
-                        prompt_tokens: served.prompt_tokens.into(),
-                        cached_tokens: (served.resident_tokens + served.loaded_tokens).into(),
-                        previous_tokens: previous_tokens(self.state.arrivals, *job).into(),
-                    };
-                    admission.record_turn(turn, now_ns / NS_PER_MS);
-                    let session = self.state.arrivals.jobs[*job as usize].session;
-                    if turn.is_loss() && !served.is_cold {
-                        self.evicted_in_queue.insert(session);
-                    } else {
-                        self.evicted_in_queue.remove(&session);
-                    }
-                }
                 if self.answers < self.state.arrivals.answers_max {
                     let job = &self.state.arrivals.jobs[*job as usize];
                     self.answered_tokens += u64::from(job.input_tokens + job.output_tokens);
@@ -355,14 +271,4 @@ impl FleetRun<'_> {
             served: self.served,
         }
     }
-}
-
-/// Returns the length of the session's previous prompt if a request continues it, and otherwise 0.
-fn previous_tokens(arrivals: &Arrivals, number: u32) -> u32 {
-    let job = &arrivals.jobs[number as usize];
-    if arrivals.sessions[job.session as usize].start == number {
-        return 0;
-    }
-    let previous = &arrivals.jobs[number as usize - 1];
-    if arrivals.chain(job).starts_with(&arrivals.chain(previous)) { previous.input_tokens } else { 0 }
 }

@@ -18,8 +18,6 @@ pub(super) struct FleetState<'a> {
 pub(super) enum ScheduledEvent {
     /// A request arrives.
     Arrival(u32),
-    /// The gateway asks the workers for their queues.
-    QueuePoll,
     /// The blocks that a request loads have arrived.
     Loaded { worker: usize, job: u32 },
     /// A step of a worker ends, unless another one has replaced it.

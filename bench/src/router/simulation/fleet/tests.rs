@@ -63,27 +63,12 @@ fn outcomes_depend_on_the_seed_alone() {
 }
 
 #[test]
-fn with_one_worker_all_routers_without_admission_are_equal() {
+fn with_one_worker_all_routers_are_equal() {
     let of = |router| run(router, 1, false, &small()).served;
     let first = of(RouterKind::RoundRobin);
-    for router in RouterKind::ALL.into_iter().filter(|router| *router != RouterKind::Hearth) {
+    for router in RouterKind::ALL {
         assert_eq!(of(router), first, "{router:?}");
     }
-}
-
-#[test]
-fn admission_raises_the_throughput_under_pressure_and_changes_nothing_without() {
-    let compare = |gpu_tokens| {
-        let hardware = Hardware::default().with_memory(gpu_tokens, 0, 3 * gpu_tokens / 2);
-        let arrivals = arrivals(12, &hardware).sustained(600);
-        [RouterKind::Hearth, RouterKind::HearthWithoutAdmission].map(|router| {
-            Fleet { workers: 1, router, priorities: false, seed: 7 }.run(&arrivals, &hardware).unwrap()
-        })
-    };
-    let [with, without] = compare(300_000).map(|outcome| outcome.tokens_per_second);
-    assert!(with > 1.5 * without, "{with} against {without} tokens per second");
-    let [with, without] = compare(10_000_000);
-    assert_eq!((with.wrong, with.served), (0, without.served));
 }
 
 #[test]

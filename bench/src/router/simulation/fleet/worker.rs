@@ -113,11 +113,6 @@ impl SimulatedWorker {
         self.queued_tokens
     }
 
-    /// Returns whether a request waits for memory, or behind the prefill of another one.
-    pub(super) fn has_queue(&self) -> bool {
-        !self.waiting.is_empty() || self.ready.len() > 1
-    }
-
     /// Returns the total computation time.
     pub(super) fn busy_ns(&self) -> u64 {
         self.busy_ns

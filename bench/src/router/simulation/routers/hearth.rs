@@ -14,7 +14,7 @@ use hearth_router::workers::{
 
 use super::prefix_index::FleetIndex;
 use super::{IncomingRequest, RequestRouter};
-use crate::router::simulation::arrivals::{Arrivals, BlockNumber};
+use crate::router::simulation::arrivals::Arrivals;
 use crate::router::simulation::hardware::Hardware;
 use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 
@@ -105,15 +105,6 @@ impl RequestRouter for HearthRouter {
             .expect("placement also works when all workers are full, and no worker is draining or too small");
         self.crowded_requests += u64::from(placed.placement.is_overloaded);
         placed.placement.candidate_index
-    }
-
-    fn count_cached_tokens(&mut self, chain: &[BlockNumber], arrivals: &Arrivals) -> u32 {
-        self.blocks.find(&arrivals.hashes(chain));
-        let candidates = (0..self.reports.len()).map(|number| self.candidate(number, arrivals.block_tokens));
-        let blocks = candidates
-            .map(|candidate| candidate.prefix.host_blocks + candidate.stored.other_disk_blocks)
-            .max();
-        blocks.unwrap_or(0) * arrivals.block_tokens
     }
 
     fn observe(&mut self, notification: &FleetNotification, arrivals: &Arrivals, now_ns: u64) {

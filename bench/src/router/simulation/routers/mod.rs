@@ -29,11 +29,6 @@ pub(super) trait RequestRouter {
     /// Returns the worker for a request.
     fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> usize;
 
-    /// Returns the tokens of the longest prefix of a chain that the router knows a worker or the store to have.
-    fn count_cached_tokens(&mut self, _chain: &[BlockNumber], _arrivals: &Arrivals) -> u32 {
-        0
-    }
-
     /// Processes a notification from an engine or from the store.
     fn observe(&mut self, _notification: &FleetNotification, _arrivals: &Arrivals, _now_ns: u64) {}
 
@@ -53,21 +48,18 @@ pub(super) enum RouterKind {
     /// SMG's rule with `--balance-abs-threshold 1`, which suits low numbers of running requests.
     SmgTuned,
     Dynamo,
-    /// Hearth with its defaults.
-    HearthWithoutAdmission,
     Hearth,
 }
 
 impl RouterKind {
     /// All routers, Hearth last.
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 7] = [
         Self::RoundRobin,
         Self::Sticky,
         Self::Overlap,
         Self::Smg,
         Self::SmgTuned,
         Self::Dynamo,
-        Self::HearthWithoutAdmission,
         Self::Hearth,
     ];
 
@@ -79,7 +71,6 @@ impl RouterKind {
             Self::Smg => "SMG's rule",
             Self::SmgTuned => "SMG's rule, tuned",
             Self::Dynamo => "Dynamo's rule",
-            Self::HearthWithoutAdmission => "Hearth without admission",
             Self::Hearth => "Hearth",
         }
     }
@@ -98,9 +89,7 @@ impl RouterKind {
             Self::Smg => Box::new(cache_aware::SmgCacheAware::new(workers, 64.0)),
             Self::SmgTuned => Box::new(cache_aware::SmgCacheAware::new(workers, 1.0)),
             Self::Dynamo => Box::new(cache_aware::DynamoCost::new(workers)),
-            Self::Hearth | Self::HearthWithoutAdmission => {
-                Box::new(HearthRouter::new(workers, hardware, block_tokens))
-            }
+            Self::Hearth => Box::new(HearthRouter::new(workers, hardware, block_tokens)),
         }
     }
 }
