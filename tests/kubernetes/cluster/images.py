@@ -15,7 +15,7 @@ binaries, folder = map(Path, sys.argv[1:])
 os.umask(0o022)
 for name in (*PROGRAMS, MODULE):
     run("strip", binaries / name, "-o", folder / name)
-release = Release(folder, os.uname().machine, folder, folder)
+release = Release(folder, folder, folder)
 (bill := folder / "empty.cdx.json").touch()
 release.write_image(release.image_packages(Path(os.environ["TOOLS"]) / "debs"), bill)
 
