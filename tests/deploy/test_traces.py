@@ -168,12 +168,12 @@ def test_gets_and_puts_are_children_of_the_callers_span(start: StartNode, collec
     node.fail_get(failed)
     until(lambda: "get" in collector.of(failed_id))
     spans = [span for span in collector.spans if span.trace_id.hex() == trace_id]
-    assert [span.name for span in spans] == ["put", LOOKUP, "get"]
+    assert [span.name for span in spans] == [LOOKUP, "put", LOOKUP, "get"]
     for span in spans:
         assert (span.parent_span_id.hex(), span.kind) == (PARENT_SPAN, Span.SPAN_KIND_SERVER)
         assert span.start_time_unix_nano < span.end_time_unix_nano and span.status.code != Status.STATUS_CODE_ERROR
     expected = {"hearth.blocks": 3, "hearth.ok_blocks": 3, "hearth.bytes": 3 * len(BLOCK), "hearth.transport": transport}
-    assert expected.items() <= attributes(spans[0]).items() and expected.items() <= attributes(spans[2]).items()
+    assert expected.items() <= attributes(spans[1]).items() and expected.items() <= attributes(spans[3]).items()
     failure = collector.of(failed_id)["get"]
     assert (failure.status.code, attributes(failure)["error.type"]) == (Status.STATUS_CODE_ERROR, "buffer_too_small")
     assert not collector.of(unsampled_id)
