@@ -136,7 +136,7 @@ impl Engine {
         let was_failing = std::mem::replace(&mut self.state().health.is_failing, is_failing);
         match result {
             Ok(Err(error)) if is_failing && !was_failing => {
-                tracing::warn!(engine = self.name, %error, "the engine is avoided")
+                tracing::warn!(engine = self.name, %error, "the engine is avoided");
             }
             _ if was_failing && !is_failing => tracing::info!(engine = self.name, "the engine is used again"),
             _ => {}

@@ -377,7 +377,7 @@ impl FollowedEngine {
                 }
             }
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     /// Updates the models that the engine serves, and registers it with the router.

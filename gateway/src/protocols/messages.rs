@@ -294,7 +294,7 @@ fn parse_result(content: Value) -> Result<Vec<Part>, ApiError> {
         let name = block["tool_name"].as_str().or(block["name"].as_str());
         match name {
             Some(name) if block["type"] == "tool_reference" => {
-                parts.push(Part::ToolReference(name.to_owned()))
+                parts.push(Part::ToolReference(name.to_owned()));
             }
             _ => parts.push(parse_part(block)?),
         }

@@ -25,7 +25,7 @@ fn drivers() -> Vec<(&'static str, DiskDriver)> {
     let mut drivers = vec![("threads", DiskDriver::Threads)];
     match io_uring::IoUring::new(1) {
         Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => {
-            eprintln!("NOT TESTED: io_uring, which this system lacks")
+            eprintln!("NOT TESTED: io_uring, which this system lacks");
         }
         _ => drivers.push(("ring", DiskDriver::IoUring)),
     }
