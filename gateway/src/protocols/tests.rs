@@ -226,7 +226,9 @@ fn omitted_fields_and_new_kinds_are_accepted() {
     let request = parse(Protocol::Messages, body).expect("valid");
     assert_eq!(request.conversation.items[0].content, ItemContent::Reasoning("Hm.".into()));
     assert_eq!(calls(&request), [("a", "{\"z\":1,\"b\":null,\"status\":2}")]);
-    assert_eq!(request.conversation.tools[0].function["parameters"].to_string(), schema.to_string());
+    // vLLM's own endpoint appends the missing type too.
+    let completed = json!({ "z": null, "status": {}, "b": {}, "type": "object" });
+    assert_eq!(request.conversation.tools[0].function["parameters"].to_string(), completed.to_string());
     assert_eq!(request.hints.markers.len(), 1);
 }
 
