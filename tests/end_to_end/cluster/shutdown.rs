@@ -222,17 +222,18 @@ async fn a_node_with_a_failed_metadata_log_serves_and_recovers() {
     // More puts cause reports, which cannot be written to the log.
     put_all(&client, &chain(2, 32), BLOCK, AckLevel::Host).await.expect("memory needs no disk");
     node.wait_readyz("its disk is full").await;
-    let status = client.status(&node.control).await.expect("the node answers");
-    // The control group stops too, but only at its next write.
-    let stopped: Vec<_> = status.groups.iter().filter(|group| !group.stopped.is_empty()).collect();
-    assert!(stopped.iter().any(|group| group.group_id == 1), "{status:?}");
-    assert!(stopped.iter().all(|group| group.leader == 0), "{status:?}");
     let output = hearth_command(&node.control).arg("status").output().expect("hearth runs");
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
-    // The status names the first of the stopped groups.
-    let names_group = |group: u32| output.contains(&format!("(group {group} has stopped: its disk is full"));
+    let status = client.status(&node.control).await.expect("the node answers");
+    // Each group stops at its next write. The reports reach the shards of the directory in any order.
+    let stopped: Vec<_> = status.groups.iter().filter(|group| !group.stopped.is_empty()).collect();
+    assert!(stopped.iter().any(|group| group.group_id != 0), "a shard has stopped: {status:?}");
+    assert!(stopped.iter().all(|group| group.leader == 0), "{status:?}");
+    let names_a_stopped_group = stopped
+        .iter()
+        .any(|group| output.contains(&format!("(group {} has stopped: its disk is full", group.group_id)));
     assert!(
-        output.contains(" stopped ") && (names_group(0) || names_group(1)),
+        output.contains(" stopped ") && names_a_stopped_group,
         "the status shows the stopped group:\n{output}"
     );
     let got = get_all(&client, &held, BLOCK, TIMEOUT).await.expect("all bytes are correct");
