@@ -229,9 +229,13 @@ fn join_references(messages: &mut Vec<Value>) {
 fn join_answers(messages: Vec<Value>) -> Vec<Value> {
     let mut joined: Vec<Value> = Vec::new();
     for mut message in messages {
+        if message["role"] != "assistant" {
+            joined.push(message);
+            continue;
+        }
         let previous =
             joined.last_mut().filter(|last| last["role"] == "assistant" && last["tool_calls"].is_null());
-        let Some(previous) = previous.filter(|_| message["role"] == "assistant") else {
+        let Some(previous) = previous else {
             joined.push(message);
             continue;
         };
