@@ -1,16 +1,29 @@
 //! Planted bugs: mistakes that a test switches on, to prove that the simulations find them.
 //!
-//! A crate lists its bugs with [`planted_bugs!`], and checks `is_on()` in the line where the mistake would be made.
-//! Without that crate's feature `planted-bugs` the result is always `false`, and the compiler removes the bug. The
-//! tests call [`assert_all_found`].
+//! A crate lists its bugs with [`planted_bugs!`] in its module `planted_bugs`. Each mistake is one line with
+//! [`planted_bug!`], and the code around that line is complete and correct without it. Without the crate's feature
+//! `planted-bugs`, the compiler removes the line. The tests call [`assert_all_found`].
 //!
 //! ```
-//! hearth_planted_bugs::planted_bugs! {
-//!     /// A deleted block stays in the cache.
-//!     DeleteIgnored,
+//! use hearth_planted_bugs::planted_bug;
+//!
+//! mod planted_bugs {
+//!     hearth_planted_bugs::planted_bugs! {
+//!         /// A deleted block stays in the cache.
+//!         DeleteIgnored,
+//!     }
 //! }
 //!
-//! assert!(!PlantedBug::DeleteIgnored.is_on());
+//! fn delete(cache: &mut Vec<u64>, key: u64) {
+//!     planted_bug!(DeleteIgnored => return);
+//!     cache.retain(|cached| *cached != key);
+//! }
+//!
+//! fn main() {
+//!     let mut cache = vec![1, 2];
+//!     delete(&mut cache, 1);
+//!     assert_eq!(cache, [2]);
+//! }
 //! ```
 
 use std::fmt::Debug;
@@ -46,6 +59,23 @@ macro_rules! planted_bugs {
                 cfg!(feature = "planted-bugs")
                     && ACTIVE_BUG.load(::std::sync::atomic::Ordering::Relaxed) == self as usize
             }
+        }
+    };
+}
+
+/// Makes a mistake if a test has switched the named bug on. Readers of the product can skip every such line.
+///
+/// - `planted_bug!(VoteNotSynced => return Ok(()));` runs a statement.
+/// - `planted_bug!(TimeGoesBack => let now_ms = stamp_ms);` replaces the value of an existing variable.
+#[macro_export]
+#[expect(clippy::crate_in_macro_def, reason = "each crate has its own list of bugs")]
+macro_rules! planted_bug {
+    ($bug:ident => let $variable:ident = $wrong_value:expr) => {
+        let $variable = if crate::planted_bugs::PlantedBug::$bug.is_on() { $wrong_value } else { $variable };
+    };
+    ($bug:ident => $mistake:expr) => {
+        if crate::planted_bugs::PlantedBug::$bug.is_on() {
+            $mistake;
         }
     };
 }
