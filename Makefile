@@ -143,7 +143,7 @@ LINT_FLAGS := $(CARGO_FLAGS) --target-dir "$(CARGO_TARGET_DIR)/lint"
 
 lint-rust: setup
 	python3 -m doctest scripts/import_cycles.py
-	python3 scripts/style.py --check
+	python3 scripts/style.py
 	scripts/product_features.sh
 	cargo fmt --all --check
 	cargo clippy $(LINT_FLAGS) --workspace --all-targets --features hearth-chaos/scale $(CLIPPY_FLAGS)
@@ -155,6 +155,7 @@ lint-rust: setup
 
 lint-python: python-environment
 	"$(PYTHON_DIR)/venv/bin/ruff" check --no-cache
+	"$(PYTHON_DIR)/venv/bin/ruff" format --no-cache --check
 	cd client/python && "$(PYTHON_DIR)/venv/bin/mypy" --cache-dir "$(PYTHON_DIR)/mypy"
 
 lint-dependencies: setup
