@@ -207,8 +207,7 @@ def test_numbers_equal_the_metrics(used: list[ConsoleNode], visit: Callable[...,
     expect(page.locator("#eviction-age")).to_contain_text("No recent evictions")
     for tier in ["host", "nvme"]:
         blocks, used_bytes = (
-            sum(each.metric(name, f'tier="{tier}"') for each in used)
-            for name in ["hearth_tier_blocks", "hearth_tier_used_bytes"]
+            sum(each.metric(name, f'tier="{tier}"') for each in used) for name in ["hearth_tier_blocks", "hearth_tier_used_bytes"]
         )
         assert blocks == 64
         expect(page.locator(f"#{tier}")).to_contain_text(f"{blocks} blocks")
@@ -288,9 +287,7 @@ def test_names_of_tenants_are_text(used: list[ConsoleNode], visit: Callable[...,
     assert page.evaluate("try { document.body.innerHTML = '<b>'; false } catch { true }")
 
 
-def test_keyboard_reaches_the_explanation_and_updates_keep_the_focus(
-    used: list[ConsoleNode], visit: Callable[..., Page]
-) -> None:
+def test_keyboard_reaches_the_explanation_and_updates_keep_the_focus(used: list[ConsoleNode], visit: Callable[..., Page]) -> None:
     page = visit(used[0].url)
     explain = page.get_by_role("button", name="Explain: Evicted")
     expect(explain).to_be_visible()

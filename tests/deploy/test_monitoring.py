@@ -131,9 +131,7 @@ class Deployment:
         self.disk_addr, self.disk_http = (f"127.0.0.1:{free_port()}" for _ in range(2))
         self.start_disk_node()
         self.tls_addr, self.tls_http = (f"127.0.0.1:{free_port()}" for _ in range(2))
-        self.openssl(
-            "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=ca -keyout ca.key -out ca.crt"
-        )
+        self.openssl("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=ca -keyout ca.key -out ca.crt")
         for role in ["node", "operator", "reader"]:
             self.issue(role, days=365)
         self.start_node("tls", self.tls_addr, self.tls_http, "--nvme-capacity", 0, "--tls-dir", self.folder / "node")

@@ -21,7 +21,11 @@ class Worker:
             self.process = subprocess.Popen(
                 # With the script's path, its folder would be on the import path and this file would hide Mooncake's
                 # package.
-                [python, "-c", WORKER.read_text()], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True
+                [python, "-c", WORKER.read_text()],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                text=True,
             )
 
     def call(self, operation: str, **arguments: object) -> dict[str, object]:

@@ -20,8 +20,7 @@ def hearthd() -> Path:
 
 @pytest.fixture(scope="session", autouse=True)
 def sockets(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Sets a socket folder for the tests, so that nodes and clients use shared memory, but not that of other processes.
-    """
+    """Sets a socket folder for the tests, so that nodes and clients use shared memory, but not that of other processes."""
     os.environ["HEARTH_SOCKET_DIR"] = str(tmp_path_factory.mktemp("sockets"))
 
 
@@ -41,9 +40,7 @@ def node(hearthd: Path, tmp_path: Path) -> Iterator[Node]:
 
 
 @pytest.fixture(params=["shm", "tcp"])
-def client(
-    request: pytest.FixtureRequest, cluster: list[Node], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[hearth.Client]:
+def client(request: pytest.FixtureRequest, cluster: list[Node], monkeypatch: pytest.MonkeyPatch) -> Iterator[hearth.Client]:
     """A client over shared memory, and one over TCP."""
     if request.param == "tcp":
         monkeypatch.setenv("HEARTH_SOCKET_DIR", "off")

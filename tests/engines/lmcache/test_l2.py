@@ -16,9 +16,7 @@ KEYS = 192
 def run_bench(adapter: dict[str, Any], report: Path, *flags: str) -> tuple[dict[str, int], str]:
     """Runs `lmcache bench l2`. Returns the number of keys that each operation found or stored, and the output."""
     command = [Path(sys.executable).with_name("lmcache"), "bench", "l2", "--l2-adapter", json.dumps(adapter), *ROUNDS]
-    result = subprocess.run(
-        [*command, *flags, "--format", "json", "--output", str(report)], capture_output=True, text=True
-    )
+    result = subprocess.run([*command, *flags, "--format", "json", "--output", str(report)], capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
     parts = json.loads(report.read_text())["metrics"].values()
     return {part["operation"]: part["total_success"] for part in parts if "operation" in part}, result.stdout

@@ -159,11 +159,9 @@ def test_ranks_with_equal_pages_share_them(engine):
 
 def test_engines_with_other_parallel_sizes_share_groups_of_heads(engine):
     """Two ranks with a head each have stored what one rank with both heads loads, and the other way round."""
+
     def of_ranks(count: int) -> list[Any]:
-        return [
-            engine("mha", "page_head", rank=(rank, count), heads=HEADS // count, tp_lcm_size=HEADS)
-            for rank in range(count)
-        ]
+        return [engine("mha", "page_head", rank=(rank, count), heads=HEADS // count, tp_lcm_size=HEADS) for rank in range(count)]
 
     for writers, readers in ((1, HEADS), (HEADS, 1)):
         tokens = prompt()

@@ -26,9 +26,7 @@ END_SECONDS_MAX = 300
 class Engine:
     """A vLLM engine in a separate process, which logs to `log`. The option `variables` has its further environment."""
 
-    def __init__(
-        self, folder: Path, model: str, log: Path, flags: dict[str, Any], options: dict[str, Any]
-    ) -> None:
+    def __init__(self, folder: Path, model: str, log: Path, flags: dict[str, Any], options: dict[str, Any]) -> None:
         options = flags | options
         variables = options.pop("variables", {})
         environment = os.environ | {

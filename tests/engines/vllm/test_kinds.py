@@ -33,9 +33,7 @@ WINDOWS = {"sliding_window": 4 * BLOCK_TOKENS, "layer_types": ["sliding_attentio
 
 
 @pytest.mark.parametrize("options", KINDS.values(), ids=KINDS)
-def test_a_restarted_engine_loads_its_prompt(
-    engine: Callable[..., Engine], cluster: list[Node], options: dict[str, Any]
-):
+def test_a_restarted_engine_loads_its_prompt(engine: Callable[..., Engine], cluster: list[Node], options: dict[str, Any]):
     options = {"block_size": None, "enable_prefix_caching": True} | options
     asked = prompt(11, PROMPT_TOKENS)
     plain = engine(with_hearth=False, **options)

@@ -311,9 +311,7 @@ class Client:
         """
         return self.submit_pin(keys, ttl_ms=ttl_ms, pin_id=pin_id, deadline_ms=deadline_ms).result()
 
-    def claim(
-        self, keys: Iterable[bytes], claimant: bytes, *, ttl_ms: int, deadline_ms: int | None = None
-    ) -> BlockResults:
+    def claim(self, keys: Iterable[bytes], claimant: bytes, *, ttl_ms: int, deadline_ms: int | None = None) -> BlockResults:
         """Claims the first missing block of a chain, so that only one engine computes it. If another engine has claimed
         it, waits until that has stored the block, and continues with the next missing one.
 

@@ -98,11 +98,7 @@ def _best(tiers: list[Tiers], block_size: int) -> Tiers:
 
 
 def _is_between(found: Tiers, least: Tiers, most: Tiers) -> bool:
-    return (
-        least.gpu <= found.gpu <= most.gpu
-        and least.cpu <= found.cpu <= most.cpu
-        and least.disk <= found.disk <= most.disk
-    )
+    return least.gpu <= found.gpu <= most.gpu and least.cpu <= found.cpu <= most.cpu and least.disk <= found.disk <= most.disk
 
 
 class _QueryResponse:

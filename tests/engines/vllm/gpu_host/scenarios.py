@@ -159,8 +159,9 @@ class Scenarios:
             engine.answer(urgent)
             yield "loaded %", _loaded_percent(engine, [urgent])
             yield "first token s", engine.first_token_at[urgent] - began
-            yield "background loads that end earlier", sum(
-                engine.load_ended_at.get(name, np.inf) < engine.load_ended_at[urgent] for name in background
+            yield (
+                "background loads that end earlier",
+                sum(engine.load_ended_at.get(name, np.inf) < engine.load_ended_at[urgent] for name in background),
             )
 
     def stall(self) -> Figures:

@@ -216,9 +216,7 @@ def test_a_model_is_the_same_under_any_name(memory):
     assert renamed.lookup(request, list(stored)) == [LookupResult.HIT] * 2
 
 
-@pytest.mark.parametrize(
-    ("chunk_bytes", "reason"), [((64 << 20) + 1, "block_size"), (CHUNK_BYTES, "kv_connector_module_path")]
-)
+@pytest.mark.parametrize(("chunk_bytes", "reason"), [((64 << 20) + 1, "block_size"), (CHUNK_BYTES, "kv_connector_module_path")])
 def test_a_tier_with_unusable_settings_is_refused(chunk_bytes, reason):
     view = memoryview(np.zeros((1, chunk_bytes), np.int8))
     with pytest.raises(ValueError, match=reason):

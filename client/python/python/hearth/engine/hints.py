@@ -331,9 +331,7 @@ class FinishedHints:
 
 def _submit(hint: Hint, client: Client, keys: list[bytes], timeout_ms: int) -> Job:
     if hint.action == "retain":
-        return client.submit_retain(
-            keys, priority=hint.priority, duration_ms=hint.duration_ms, deadline_ms=timeout_ms
-        )
+        return client.submit_retain(keys, priority=hint.priority, duration_ms=hint.duration_ms, deadline_ms=timeout_ms)
     if hint.action == "pin":
         return client.submit_pin(keys, ttl_ms=hint.duration_ms or PIN_MS_DEFAULT, deadline_ms=timeout_ms)
     if hint.action == "demote":

@@ -35,9 +35,7 @@ class HearthL2Adapter(NativeConnectorL2Adapter):
         with self._chunks.with_formats([_chunk_format(chunk) for chunk in objects]):
             return super().submit_store_task(keys, objects)
 
-    def submit_lookup_and_lock_task(
-        self, keys: list[ObjectKey], group_layout_descs: dict[int, MemoryLayoutDesc]
-    ) -> int:
+    def submit_lookup_and_lock_task(self, keys: list[ObjectKey], group_layout_descs: dict[int, MemoryLayoutDesc]) -> int:
         groups = {group: format_of(desc.shapes, desc.dtypes) for group, desc in group_layout_descs.items()}
         with self._chunks.with_formats([groups.get(key.object_group_id, UNKNOWN_FORMAT) for key in keys]):
             return super().submit_lookup_and_lock_task(keys, group_layout_descs)

@@ -32,9 +32,7 @@ FILE_ARGUMENTS = (
 """The server arguments with paths of further weights. The layout has the digests of the files in place of the paths."""
 
 
-def traits_of(
-    config: HiCacheStorageConfig, pool: HostKVCache, transfer_mode: str, settings: Settings
-) -> dict[str, str]:
+def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, transfer_mode: str, settings: Settings) -> dict[str, str]:
     """Returns the traits that all ranks of a pipeline stage have in common, except those of the model's own files. `pool`
     is the pool of keys and values.
     """

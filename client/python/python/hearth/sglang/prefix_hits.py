@@ -27,9 +27,7 @@ def loadable_prefixes(stored: Mapping[str, Sequence[bool]], transfers: Sequence[
         lengths = _prefix_lengths(stored[transfer.name][:longest], window)
         hits[transfer.name] = max(lengths, default=0)
         prefixes &= lengths
-    return PoolTransferResult(
-        max(prefixes, default=0), {name: pages for name, pages in hits.items() if pages}, sorted(prefixes)
-    )
+    return PoolTransferResult(max(prefixes, default=0), {name: pages for name, pages in hits.items() if pages}, sorted(prefixes))
 
 
 def _prefix_lengths(pages: Sequence[bool], window: int) -> set[int]:

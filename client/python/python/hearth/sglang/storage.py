@@ -198,9 +198,7 @@ class HearthHiCache(HiCacheStorage):
         results = self._load({PoolName.KV: keys}, {PoolName.KV: tensors})[PoolName.KV]
         return [tensor if is_stored else None for tensor, is_stored in zip(tensors, results, strict=True)]
 
-    def get(
-        self, key: str, target_location: torch.Tensor | None = None, target_sizes: Any = None
-    ) -> torch.Tensor | None:
+    def get(self, key: str, target_location: torch.Tensor | None = None, target_sizes: Any = None) -> torch.Tensor | None:
         """Loads one page, like `batch_get`."""
         return self.batch_get([key], None if target_location is None else [target_location])[0]
 
@@ -215,9 +213,7 @@ class HearthHiCache(HiCacheStorage):
         """Stores pages from tensors, and returns whether all are stored."""
         return all(self._save({PoolName.KV: keys}, {PoolName.KV: values or []})[PoolName.KV])
 
-    def set(
-        self, key: str, value: torch.Tensor | None = None, target_location: Any = None, target_sizes: Any = None
-    ) -> bool:
+    def set(self, key: str, value: torch.Tensor | None = None, target_location: Any = None, target_sizes: Any = None) -> bool:
         """Stores one page, like `batch_set`."""
         return self.batch_set([key], [] if value is None else [value])
 
@@ -336,9 +332,7 @@ class HearthHiCache(HiCacheStorage):
         shard = shard_of(self._config, name, host_pool)
         return PagePool(self._client.with_layout(layout), host_pool, part_bytes, shard, head_groups)
 
-    def _record_stats(
-        self, results: Mapping[str, list[bool]], seconds: float, pages: list[int], bandwidth: list[float]
-    ) -> None:
+    def _record_stats(self, results: Mapping[str, list[bool]], seconds: float, pages: list[int], bandwidth: list[float]) -> None:
         """Records a transfer, if SGLang collects metrics. *Units*: GiB per second."""
         moved_pages = {name: sum(done) for name, done in results.items()}
         if self._config.enable_storage_metrics and any(moved_pages.values()):

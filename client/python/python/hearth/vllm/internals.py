@@ -231,8 +231,7 @@ def has_draft_model(config: VllmConfig) -> bool:
 
 
 def stores_states(config: VllmConfig) -> bool:
-    """Returns whether the engine keeps the states of layers such as Mamba's at the ends of blocks. Since 0.35, all do.
-    """
+    """Returns whether the engine keeps the states of layers such as Mamba's at the ends of blocks. Since 0.35, all do."""
     return RELEASE >= (0, 35) or config.cache_config.mamba_cache_mode == "align"
 
 

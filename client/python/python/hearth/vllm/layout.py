@@ -117,9 +117,7 @@ def worker_registration(
     return WorkerRegistration(layout, traits, (ranks.pipeline[0], ranks.prefill_context, ranks.tensor[0]))
 
 
-def tier_registration(
-    spec: "OffloadingSpec", config: VllmConfig, settings: Settings, chunk_bytes: int
-) -> WorkerRegistration:
+def tier_registration(spec: "OffloadingSpec", config: VllmConfig, settings: Settings, chunk_bytes: int) -> WorkerRegistration:
     """Returns the registration for the tier below vLLM's own cache in host memory, whose chunks have the data of all
     workers.
     """

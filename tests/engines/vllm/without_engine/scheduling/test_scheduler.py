@@ -55,9 +55,7 @@ def make_cache(config: VllmConfig, pages: int = 1_000, is_divided: bool = False)
     spec.page_size_bytes = 1
     spec.max_memory_usage_bytes = group.max_allocated_blocks_per_request = lambda _: 1 << 20
     hash_tokens = BLOCK_TOKENS * (config.parallel_config.decode_context_parallel_size if is_divided else 1)
-    return SimpleNamespace(
-        prefix_cacheable_group_ids=[0], kv_cache_groups=[group], hash_block_size=hash_tokens, num_blocks=pages
-    )
+    return SimpleNamespace(prefix_cacheable_group_ids=[0], kv_cache_groups=[group], hash_block_size=hash_tokens, num_blocks=pages)
 
 
 def make_scheduler(
@@ -346,9 +344,7 @@ def test_a_retrained_adapter_has_blocks_of_its_own(scheduler, tmp_path: Path):
     def keys(number: int) -> list[bytes]:
         """Returns the keys of an engine that loads the adapter now."""
         lora = LoRARequest("adapter", number, str(tmp_path))
-        request = Request(
-            str(number), PROMPT, SamplingParams(), None, lora_request=lora, block_hasher=lambda _: hashes
-        )
+        request = Request(str(number), PROMPT, SamplingParams(), None, lora_request=lora, block_hasher=lambda _: hashes)
         loadable(scheduler, request)
         (move,) = step(scheduler, request, 0, len(PROMPT))
         return move.keys

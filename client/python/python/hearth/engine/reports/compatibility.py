@@ -45,8 +45,7 @@ def report_untested(engine: str, version: str, tested: Sequence[str]) -> None:
     # A suffix such as `+cpu` names a build of the same release.
     if version.partition("+")[0] not in tested:
         log.warning(
-            "%s %s has not been tested with Hearth, and shares blocks only with the same release; the tested releases "
-            "are %s",
+            "%s %s has not been tested with Hearth, and shares blocks only with the same release; the tested releases are %s",
             engine,
             version,
             ", ".join(tested),

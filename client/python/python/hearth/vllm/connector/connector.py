@@ -189,9 +189,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Does nothing, because a request runs only after its blocks are loaded."""
 
-    def save_kv_layer(
-        self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: "AttentionMetadata", **kwargs: Any
-    ) -> None:
+    def save_kv_layer(self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: "AttentionMetadata", **kwargs: Any) -> None:
         """Does nothing: with microbatches, a layer is incomplete at this point."""
 
     def wait_for_save(self) -> None:
@@ -268,8 +266,7 @@ class StepFailures:
 
 
 def check_supported(config: VllmConfig, cache: KVCacheConfig) -> None:
-    """Rejects unsupported configurations at the start of the engine, because their blocks would be stored incorrectly.
-    """
+    """Rejects unsupported configurations at the start of the engine, because their blocks would be stored incorrectly."""
     parallel = config.parallel_config
     unsupported: Iterable[tuple[str, bool]] = (
         (
