@@ -67,7 +67,7 @@ impl HostBlock {
         self.is_queued.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the block was in an eviction queue.
+    /// Records whether the block is in an eviction queue, and returns whether it was in one before.
     pub(crate) fn set_queued(&self, is_queued: bool) -> bool {
         self.is_queued.swap(is_queued, Ordering::Relaxed)
     }
@@ -116,7 +116,9 @@ impl Clone for Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if self.block.leases.fetch_sub(1, Ordering::SeqCst) == 1 {
+        let was_last_lease = self.block.leases.fetch_sub(1, Ordering::SeqCst) == 1;
+        if was_last_lease {
+            // A call that waits for a slot may be able to evict the block now.
             self.block.slot.arena().notify_waiters();
         }
     }

@@ -12,15 +12,17 @@ use rustix::param::page_size;
 
 const NAME: &CStr = c"hearth-arena";
 pub(super) const HUGE_PAGE_BYTES: usize = 2 << 20;
-/// With pages of this size, a transparent huge page has 512 MiB, which a running host rarely has in one piece. A transfer
-/// also has few segments without one.
+/// Page size from which pages are not collapsed into huge pages. A transparent huge page then has 512 MiB, which a running
+/// host rarely has in one piece, and a transfer has few segments even without huge pages.
 const LARGE_PAGE_BYTES: usize = 64 << 10;
 
 /// A shared, writable mapping of a memfd, unmapped on drop.
 pub(super) struct Mapping {
     base: NonNull<u8>,
     len_bytes: usize,
+    /// `len_bytes`, rounded up to whole huge pages if `is_hugetlb`.
     mapped_bytes: usize,
+    /// True if the memory consists of huge pages that the system has reserved.
     is_hugetlb: bool,
     /// Kept open, because clients that share the arena map it through this descriptor.
     memfd: OwnedFd,
@@ -36,7 +38,7 @@ impl Mapping {
     /// Maps `len_bytes` of zeroed memory, in reserved huge pages if the system has enough. Other processes with the
     /// descriptor can neither truncate it nor write to it.
     pub(super) fn new(len_bytes: usize) -> io::Result<Self> {
-        let mapping = Self::map_huge(len_bytes)?;
+        let mapping = Self::map_preferring_huge_pages(len_bytes)?;
         let seals = SealFlags::SHRINK | SealFlags::GROW | SealFlags::FUTURE_WRITE;
         if let Err(error) = fcntl_add_seals(&mapping.memfd, seals) {
             tracing::debug!(%error, "the kernel does not seal the arena");
@@ -44,7 +46,8 @@ impl Mapping {
         Ok(mapping)
     }
 
-    fn map_huge(len_bytes: usize) -> io::Result<Self> {
+    /// Maps reserved huge pages, or else ordinary memory for which transparent huge pages are requested.
+    fn map_preferring_huge_pages(len_bytes: usize) -> io::Result<Self> {
         let huge_bytes = len_bytes.next_multiple_of(HUGE_PAGE_BYTES);
         match Self::map(len_bytes, huge_bytes, libc::MFD_HUGETLB | libc::MFD_HUGE_2MB) {
             Ok(mapping) => Ok(mapping),
@@ -71,6 +74,7 @@ impl Mapping {
         self.base.as_ptr().wrapping_add(offset)
     }
 
+    /// Creates a memfd of `mapped_bytes` with additional `flags` for memfd_create(2), and maps it.
     fn map(len_bytes: usize, mapped_bytes: usize, flags: libc::c_uint) -> io::Result<Self> {
         let flags = libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING | flags;
         // SAFETY: the name is a C string.
@@ -80,11 +84,13 @@ impl Mapping {
         }
         // SAFETY: the call above created this descriptor, and nothing else owns it.
         let memfd = unsafe { OwnedFd::from_raw_fd(fd) };
+
         let size = libc::off_t::try_from(mapped_bytes).map_err(io::Error::other)?;
         // SAFETY: the descriptor is open; the call touches no memory.
         if unsafe { libc::ftruncate(memfd.as_raw_fd(), size) } != 0 {
             return Err(io::Error::last_os_error());
         }
+
         let base = Self::map_aligned(&memfd, mapped_bytes)?;
         let is_hugetlb = flags & libc::MFD_HUGETLB != 0;
         Ok(Self { base, len_bytes, mapped_bytes, is_hugetlb, memfd })
@@ -92,29 +98,36 @@ impl Mapping {
 
     /// Maps the memory at an address where a huge page begins; elsewhere it would consist of single pages.
     fn map_aligned(memfd: &OwnedFd, mapped_bytes: usize) -> io::Result<NonNull<u8>> {
-        let reserved_bytes = mapped_bytes.next_multiple_of(page_size()) + HUGE_PAGE_BYTES;
+        // An address range that is longer by one huge page contains an aligned range of the wanted length.
+        let used_bytes = mapped_bytes.next_multiple_of(page_size());
+        let reserved_bytes = used_bytes + HUGE_PAGE_BYTES;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
         // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing that exists.
         let reserved = unsafe { libc::mmap(ptr::null_mut(), reserved_bytes, libc::PROT_NONE, flags, -1, 0) };
         if reserved == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        let before = reserved.addr().next_multiple_of(HUGE_PAGE_BYTES) - reserved.addr();
-        let base = reserved.wrapping_byte_add(before);
+
+        let head_bytes = reserved.addr().next_multiple_of(HUGE_PAGE_BYTES) - reserved.addr();
+        let base = reserved.wrapping_byte_add(head_bytes);
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_SHARED | libc::MAP_FIXED;
         // SAFETY: it replaces a part of the range that was reserved above, which has no references.
         let mapped = unsafe { libc::mmap(base, mapped_bytes, protection, flags, memfd.as_raw_fd(), 0) };
         // Read before another system call changes it.
         let error = io::Error::last_os_error();
-        // If the mapping failed, another thread may have mapped a part of the range by now, so it is not
-        // unmapped.
-        let kept = mapped_bytes.next_multiple_of(page_size());
-        let rests = [(reserved, before), (base.wrapping_byte_add(kept), reserved_bytes - before - kept)];
-        for (rest, len) in rests.into_iter().filter(|(_, len)| *len > 0) {
-            // SAFETY: that part was reserved above, and nothing is mapped there.
-            unsafe { libc::munmap(rest, len) };
+
+        // Only the unused ends of the reserved range are unmapped. If the mapping failed, another thread may have mapped
+        // a part of the range between them by now.
+        let tail = base.wrapping_byte_add(used_bytes);
+        let tail_bytes = reserved_bytes - head_bytes - used_bytes;
+        for (unused, unused_bytes) in [(reserved, head_bytes), (tail, tail_bytes)] {
+            if unused_bytes > 0 {
+                // SAFETY: that part was reserved above, and nothing is mapped there.
+                unsafe { libc::munmap(unused, unused_bytes) };
+            }
         }
+
         if mapped == libc::MAP_FAILED {
             return Err(error);
         }
@@ -128,21 +141,30 @@ impl Mapping {
     /// 1 MiB takes up to twice as long and twice the CPU time. This is also the fastest way to allocate the
     /// memory. Its contents do not change, and it can be used meanwhile.
     pub(super) fn prefault(&self, range: Range<usize>) -> io::Result<()> {
-        // One call for each huge page, because other threads cannot change mappings during a call.
-        let populate = |len: usize| {
-            let mut offsets = range.clone().step_by(HUGE_PAGE_BYTES);
-            offsets.try_for_each(|at| self.advise(at, len.min(range.end - at), libc::MADV_POPULATE_WRITE))
-        };
         // Only huge pages of which a part is present can be collapsed. They are allocated on the NUMA node of that part.
-        populate(page_size())?;
-        let collapsed = if self.is_hugetlb || page_size() >= LARGE_PAGE_BYTES {
+        self.populate(range.clone(), page_size())?;
+        let collapse_result = if self.is_hugetlb || page_size() >= LARGE_PAGE_BYTES {
             Ok(())
         } else {
             self.advise(range.start, range.len(), libc::MADV_COLLAPSE)
         };
-        populate(HUGE_PAGE_BYTES).and(collapsed)
+
+        // The parts that were not collapsed are allocated in single pages.
+        self.populate(range, HUGE_PAGE_BYTES)?;
+        collapse_result
     }
 
+    /// Allocates the first `prefix_bytes` of each huge page in a range.
+    fn populate(&self, range: Range<usize>, prefix_bytes: usize) -> io::Result<()> {
+        // One call for each huge page, because other threads cannot change mappings during a call.
+        for offset in range.clone().step_by(HUGE_PAGE_BYTES) {
+            let len_bytes = prefix_bytes.min(range.end - offset);
+            self.advise(offset, len_bytes, libc::MADV_POPULATE_WRITE)?;
+        }
+        Ok(())
+    }
+
+    /// Requests transparent huge pages for the whole mapping.
     fn advise_huge(&self) {
         if let Err(error) = self.advise(0, self.mapped_bytes, libc::MADV_HUGEPAGE) {
             tracing::debug!(%error, "the kernel does not back the arena with huge pages");
@@ -152,8 +174,8 @@ impl Mapping {
     /// Calls madvise for a range. The advice must not change its contents.
     fn advise(&self, offset: usize, len: usize, advice: libc::c_int) -> io::Result<()> {
         // SAFETY: the range is part of this mapping, and the advice does not change its contents.
-        let rc = unsafe { libc::madvise(self.at(offset).cast(), len, advice) };
-        if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+        let status = unsafe { libc::madvise(self.at(offset).cast(), len, advice) };
+        if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 }
 

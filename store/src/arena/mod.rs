@@ -15,9 +15,11 @@ mod slot;
 pub(crate) mod space;
 mod wait_queue;
 
+use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+use std::thread::Scope;
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -43,17 +45,24 @@ const LOCALITY_FREE_DIVISOR: u64 = 64;
 /// Smallest part of the arena for which a thread is started to allocate it.
 const PREFAULT_BYTES_MIN: usize = 64 << 20;
 
+/// The memory of the DRAM tier, and the map of its slots.
 pub(crate) struct Arena {
     mapping: Mapping,
-    /// The bytes of each stripe, and their NUMA node. An arena that is not placed has one range without a node.
-    ranges: Vec<(Range<usize>, Option<NumaNode>)>,
+    /// One range for each stripe. An arena that is not divided among NUMA nodes has one range without a node.
+    ranges: Vec<ArenaRange>,
     space: Mutex<SpaceMap>,
     /// Calls that wait for a free slot.
     wait_queues: WaitQueues,
 }
 
+/// The part of the arena that is one stripe of the space map.
+struct ArenaRange {
+    bytes: Range<usize>,
+    node: Option<NumaNode>,
+}
+
 impl Arena {
-    /// An arena that the system places.
+    /// An arena whose memory is not bound to NUMA nodes.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn new(arena_bytes: u64, extent_bytes: usize) -> Result<Arc<Self>, OpenError> {
         Self::on_nodes(arena_bytes, extent_bytes, &[])
@@ -65,34 +74,42 @@ impl Arena {
         extent_bytes: usize,
         nodes: &[NumaNode],
     ) -> Result<Arc<Self>, OpenError> {
-        let extents = arena_bytes / extent_bytes as u64;
-        let bytes = usize::try_from(extents * extent_bytes as u64)
+        let whole_extents_bytes = arena_bytes - arena_bytes % extent_bytes as u64;
+        let len_bytes = usize::try_from(whole_extents_bytes)
             .map_err(|_| OpenError::Config { detail: "arena_bytes exceeds the address space".into() })?;
-        let mapping = Mapping::new(bytes).map_err(OpenError::io(format!("map an arena of {bytes} bytes")))?;
+        let mapping =
+            Mapping::new(len_bytes).map_err(OpenError::io(format!("map an arena of {len_bytes} bytes")))?;
+
         let extent_sectors =
             u32::try_from(extent_bytes / SECTOR_BYTES).expect("checked with the configuration");
-        let extents = bytes / extent_bytes;
-        let nodes = if extents >= nodes.len() * RANGE_EXTENTS_MIN { nodes } else { &[] };
-        let stripes = u16::try_from(nodes.len().max(1)).expect("Linux supports 1,024 NUMA nodes");
-        let mut space = SpaceMap::new(extent_sectors, stripes);
+        let extent_count = len_bytes / extent_bytes;
+        let nodes = if extent_count >= nodes.len() * RANGE_EXTENTS_MIN { nodes } else { &[] };
+        let stripe_count = u16::try_from(nodes.len().max(1)).expect("Linux supports 1,024 NUMA nodes");
+
+        let mut space = SpaceMap::new(extent_sectors, stripe_count);
         let mut ranges = Vec::new();
-        for stripe in 0..stripes {
-            let [first, end] = [stripe, stripe + 1].map(|n| usize::from(n) * extents / usize::from(stripes));
-            for n in first..end {
-                let extent = space.add_extent(stripe, n > first);
+        for stripe in 0..stripe_count {
+            let first_extent = usize::from(stripe) * extent_count / usize::from(stripe_count);
+            let end_extent = usize::from(stripe + 1) * extent_count / usize::from(stripe_count);
+            for index in first_extent..end_extent {
+                let continues_previous = index > first_extent;
+                let extent = space.add_extent(stripe, continues_previous);
                 space.put_in_service(extent);
             }
-            let (range, node) = (first * extent_bytes..end * extent_bytes, nodes.get(usize::from(stripe)));
+
+            let bytes = first_extent * extent_bytes..end_extent * extent_bytes;
+            let node = nodes.get(usize::from(stripe));
             if let Some(node) = node {
-                node.prefer_for(mapping.at(range.start), range.len());
+                node.prefer_for(mapping.at(bytes.start), bytes.len());
                 tracing::info!(
                     numa_node = node.number,
-                    bytes = range.len(),
+                    bytes = bytes.len(),
                     "a range of the arena is on a NUMA node"
                 );
             }
-            ranges.push((range, node.cloned()));
+            ranges.push(ArenaRange { bytes, node: node.cloned() });
         }
+
         Ok(Arc::new(Self { mapping, ranges, space: Mutex::new(space), wait_queues: WaitQueues::default() }))
     }
 
@@ -107,16 +124,16 @@ impl Arena {
     /// True if the range of the caller's NUMA node has no space for `sectors`, and so little of the arena is free that
     /// evicting blocks for it is worthwhile.
     pub(crate) fn needs_local_space(&self, sectors: u32) -> bool {
-        self.local_stripe().is_some_and(|stripe| {
-            let space = self.space.lock();
-            let free_bytes = self.len_bytes() - space.used_bytes();
-            !space.has_space_on(stripe, sectors) && free_bytes < self.len_bytes() / LOCALITY_FREE_DIVISOR
-        })
+        let Some(stripe) = self.local_stripe() else { return false };
+        let space = self.space.lock();
+        let free_bytes = self.len_bytes() - space.used_bytes();
+        !space.has_space_on(stripe, sectors) && free_bytes < self.len_bytes() / LOCALITY_FREE_DIVISOR
     }
 
+    /// The stripe of the NUMA node on which the calling thread runs.
     fn local_stripe(&self) -> Option<u16> {
-        let is_local = |node: &Option<NumaNode>| node.as_ref().is_some_and(NumaNode::is_current);
-        self.ranges.iter().position(|(_, node)| is_local(node)).map(|stripe| stripe as u16)
+        let index = self.ranges.iter().position(ArenaRange::is_local)?;
+        Some(index as u16)
     }
 
     /// Allocates a slot like [`Arena::allocate`], but only from the reserved range. Returns `None` until all blocks
@@ -129,9 +146,13 @@ impl Arena {
 
     /// Zeroes and releases a record that [`SpaceMap::begin_scrub`] has allocated.
     pub(crate) fn erase(self: &Arc<Self>, sectors: Range<u64>) {
-        self.slot_at(sectors.start, (sectors.end - sectors.start) as u32, 0).record_mut().fill(0);
+        let sector_count = (sectors.end - sectors.start) as u32;
+        // Dropping the slot releases the record.
+        let mut slot = self.slot_at(sectors.start, sector_count, 0);
+        slot.record_mut().fill(0);
     }
 
+    /// Returns the exclusive owner of a record that the space map has just allocated.
     fn slot_at(self: &Arc<Self>, sector: u64, sectors: u32, payload_len: usize) -> SlotMut {
         SlotMut::new(Slot::new(Arc::clone(self), sector, sectors, payload_len))
     }
@@ -146,26 +167,34 @@ impl Arena {
 
     /// Allocates all memory of the arena now, in huge pages if possible. The processors of each range share its work.
     pub(crate) fn prefault(&self) {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let result = std::thread::scope(|scope| {
-            let mut threads = Vec::new();
-            for (range, node) in &self.ranges {
-                let count = node.as_ref().map_or(cores, |node| node.cpus.len().clamp(1, cores));
-                let step =
-                    range.len().div_ceil(count).max(PREFAULT_BYTES_MIN).next_multiple_of(HUGE_PAGE_BYTES);
-                for start in range.clone().step_by(step) {
-                    let thread = std::thread::Builder::new().name("hearth-arena".into());
-                    threads.push(thread.spawn_scoped(scope, move || {
-                        node.iter().for_each(NumaNode::pin_thread);
-                        self.mapping.prefault(start..range.end.min(start + step))
-                    })?);
-                }
-            }
-            threads.into_iter().try_for_each(|thread| thread.join().expect("system calls do not panic"))
-        });
-        if let Err(error) = result {
+        if let Err(error) = std::thread::scope(|scope| self.prefault_on_threads(scope)) {
             tracing::info!(%error, "a part of the arena is not in huge pages: large transfers cost more");
         }
+    }
+
+    /// Starts a thread for each part of each range, and returns the first error.
+    fn prefault_on_threads<'scope>(&'scope self, scope: &'scope Scope<'scope, '_>) -> io::Result<()> {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let mut threads = Vec::new();
+        for range in &self.ranges {
+            let part_bytes = range.prefault_part_bytes(cores);
+            for start in range.bytes.clone().step_by(part_bytes) {
+                let part = start..range.bytes.end.min(start + part_bytes);
+                let builder = std::thread::Builder::new().name("hearth-arena".into());
+                let thread = builder.spawn_scoped(scope, move || {
+                    if let Some(node) = &range.node {
+                        node.pin_thread();
+                    }
+                    self.mapping.prefault(part)
+                })?;
+                threads.push(thread);
+            }
+        }
+
+        for thread in threads {
+            thread.join().expect("system calls do not panic")?;
+        }
+        Ok(())
     }
 
     /// The memory behind the arena, and its address range in this process.
@@ -187,8 +216,8 @@ impl Arena {
     /// Waits in the queue of a record size until the call is first, and then until `attempt` returns a value.
     /// `attempt` runs again when a slot may be free, and at the time that `next_retry_at` returns.
     ///
-    /// Cancel safe: a dropped call leaves the queue. With the last one, the reservation for its size
-    /// ends.
+    /// Cancel safe: a dropped call leaves the queue. When the last call leaves a queue, the reservation of a window for
+    /// its record size ends.
     pub(crate) async fn wait_for_slot<T>(
         &self,
         sectors: u32,
@@ -206,15 +235,36 @@ impl Arena {
             // A notification since the start of the attempt is kept, so none is missed.
             let notified = queue.space_freed.notified();
             match next_retry_at() {
-                Some(end) => drop(clock.timeout_at(end, notified).await),
+                Some(retry_at) => {
+                    // The notification and the timeout both lead to the next attempt.
+                    let _ = clock.timeout_at(retry_at, notified).await;
+                }
                 None => notified.await,
             }
         }
     }
 
+    /// Frees the sectors of a slot that is dropped.
     fn release(&self, sector: u64) {
         self.space.lock().release(sector);
         self.notify_waiters();
+    }
+}
+
+impl ArenaRange {
+    /// True if the calling thread runs on the NUMA node of this range.
+    fn is_local(&self) -> bool {
+        self.node.as_ref().is_some_and(NumaNode::is_current)
+    }
+
+    /// The bytes that one thread allocates: an equal share for each usable processor, in whole huge pages.
+    fn prefault_part_bytes(&self, cores: usize) -> usize {
+        let thread_count = match &self.node {
+            Some(node) => node.cpus.len().clamp(1, cores),
+            None => cores,
+        };
+        let share_bytes = self.bytes.len().div_ceil(thread_count);
+        share_bytes.max(PREFAULT_BYTES_MIN).next_multiple_of(HUGE_PAGE_BYTES)
     }
 }
 
@@ -227,8 +277,13 @@ struct SlotWaiter<'a> {
 
 impl Drop for SlotWaiter<'_> {
     fn drop(&mut self) {
-        let last = self.arena.wait_queues.leave(self.sectors, &self.queue);
-        if last && self.arena.space.lock().end_reservation_for(self.sectors) {
+        let was_last_waiter = self.arena.wait_queues.leave(self.sectors, &self.queue);
+        if !was_last_waiter {
+            return;
+        }
+        // No call is left that would use a window for this record size, so other sizes may have its free sectors.
+        let had_reservation = self.arena.space.lock().end_reservation_for(self.sectors);
+        if had_reservation {
             self.arena.notify_waiters();
         }
     }
@@ -289,7 +344,9 @@ mod tests {
         assert_eq!((attempts.take(), ended), (2, 0));
         may.set(true);
         arena.notify_waiters();
-        (0..3).for_each(|_| poll_all(&mut ended));
+        for _ in 0..3 {
+            poll_all(&mut ended);
+        }
         assert_eq!((attempts.take(), ended), (5, 5), "a waiter that was served lets the next one try");
         assert!(!arena.has_waiters(1) && !arena.has_waiters(2));
     }

@@ -5,6 +5,7 @@
 
 use std::fs::{canonicalize, read_dir, read_to_string};
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::ptr::null;
 
@@ -25,9 +26,11 @@ impl NumaNode {
     /// Returns none if there is nothing to place: only one node is allowed, or the operator has chosen a memory policy,
     /// as with `numactl --interleave`.
     pub fn detect() -> Vec<Self> {
+        if has_memory_policy() {
+            return Vec::new();
+        }
         let status = read_to_string("/proc/self/status").unwrap_or_default();
-        let cpu_list = |number| read_to_string(format!("/sys/devices/system/node/node{number}/cpulist")).ok();
-        if has_memory_policy() { Vec::new() } else { Self::allowed(&status, cpu_list) }
+        Self::allowed(&status, read_cpu_list)
     }
 
     /// Returns the numbers of the nodes without processors whose memory this process may use.
@@ -46,7 +49,9 @@ impl NumaNode {
     pub fn pin_thread(&self) {
         let mask = bit_mask(&self.cpus);
         // SAFETY: `sched_setaffinity` reads the given number of bytes, which the mask has.
-        if unsafe { libc::syscall(libc::SYS_sched_setaffinity, 0, size_of_val(&*mask), mask.as_ptr()) } != 0 {
+        let result =
+            unsafe { libc::syscall(libc::SYS_sched_setaffinity, 0, size_of_val(&*mask), mask.as_ptr()) };
+        if result != 0 {
             let error = io::Error::last_os_error();
             tracing::warn!(%error, numa_node = self.number, "a thread cannot be bound to its NUMA node");
         }
@@ -81,20 +86,18 @@ impl NumaNode {
     /// True if the calling thread runs on this node at the moment.
     pub(super) fn is_current(&self) -> bool {
         // SAFETY: `sched_getcpu` has no arguments and no conditions.
-        u32::try_from(unsafe { libc::sched_getcpu() }).is_ok_and(|cpu| self.cpus.binary_search(&cpu).is_ok())
+        let cpu = unsafe { libc::sched_getcpu() };
+        u32::try_from(cpu).is_ok_and(|cpu| self.cpus.binary_search(&cpu).is_ok())
     }
 
     /// Returns the number of the node to which a block device is attached. Virtual devices, such as a RAID, have none.
     pub(crate) fn number_of_device(device: u64) -> Option<u32> {
         let path = canonicalize(format!("/sys/dev/block/{}:{}", major(device), minor(device))).ok()?;
-        let number_in = |folder: &Path| read_to_string(folder.join("numa_node")).ok()?.trim().parse().ok();
-        path.ancestors().find_map(|folder| match folder.file_name()?.to_str()?.starts_with("nvme-subsys") {
-            // With native multipath, a namespace is below its subsystem, which has links to the controllers.
-            true => read_dir(folder).ok()?.find_map(|entry| number_in(&entry.ok()?.path())),
-            false => number_in(folder),
-        })
+        path.ancestors().find_map(number_of_sysfs_device)
     }
 
+    /// Returns the nodes with allowed memory and processors, or none if there is only one. `status` is the text of
+    /// `/proc/PID/status`, and `cpu_list` returns the processors of a node.
     fn allowed(status: &str, cpu_list: impl Fn(u32) -> Option<String>) -> Vec<Self> {
         let allowed_cpus = list_in_status(status, "Cpus_allowed_list:");
         let mut nodes = Vec::new();
@@ -109,6 +112,29 @@ impl NumaNode {
     }
 }
 
+/// Reads the list of the processors of a node.
+fn read_cpu_list(number: u32) -> Option<String> {
+    read_to_string(format!("/sys/devices/system/node/node{number}/cpulist")).ok()
+}
+
+/// Returns the number of the node that a folder of sysfs names for its device.
+fn number_of_sysfs_device(folder: &Path) -> Option<u32> {
+    let name = folder.file_name()?.to_str()?;
+    if !name.starts_with("nvme-subsys") {
+        return read_node_number(folder);
+    }
+    // With native multipath, a namespace is below its subsystem, which has links to the controllers.
+    let entries = read_dir(folder).ok()?;
+    entries.flatten().find_map(|entry| read_node_number(&entry.path()))
+}
+
+/// Reads the file `numa_node` in a folder of sysfs. `None` if it is missing or names no node.
+fn read_node_number(folder: &Path) -> Option<u32> {
+    let text = read_to_string(folder.join("numa_node")).ok()?;
+    text.trim().parse().ok()
+}
+
+/// True if the calling thread has a memory policy other than the default.
 fn has_memory_policy() -> bool {
     let mut mode = libc::MPOL_DEFAULT;
     // SAFETY: without a mask and an address, `get_mempolicy` writes only the mode.
@@ -122,21 +148,29 @@ fn has_memory_policy() -> bool {
 ///
 /// *Source*: proc_pid_status(5).
 fn list_in_status(status: &str, name: &str) -> Vec<u32> {
-    parse_list(status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default())
+    let list = status.lines().find_map(|line| line.strip_prefix(name));
+    parse_list(list.unwrap_or_default())
 }
 
 /// Parses a list such as `0-3,8`.
 fn parse_list(text: &str) -> Vec<u32> {
-    let range = |part: &str| {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        Some(first.parse::<u32>().ok()?..=last.parse().ok()?)
-    };
-    text.trim().split(',').filter_map(range).flatten().collect()
+    text.trim().split(',').filter_map(parse_range).flatten().collect()
 }
 
+/// Parses a range such as `0-3`, or a single number.
+fn parse_range(text: &str) -> Option<RangeInclusive<u32>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    Some(first.parse().ok()?..=last.parse().ok()?)
+}
+
+/// Returns the shortest mask in which the bits with these numbers are set.
 fn bit_mask(numbers: &[u32]) -> Vec<u64> {
-    let mut mask = vec![0; numbers.iter().max().map_or(0, |max| max / u64::BITS + 1) as usize];
-    numbers.iter().for_each(|number| mask[(number / u64::BITS) as usize] |= 1 << (number % u64::BITS));
+    let word_count = numbers.iter().max().map_or(0, |max| max / u64::BITS + 1);
+    let mut mask = vec![0; word_count as usize];
+    for number in numbers {
+        let word = (number / u64::BITS) as usize;
+        mask[word] |= 1 << (number % u64::BITS);
+    }
     mask
 }
 

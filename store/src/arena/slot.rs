@@ -31,6 +31,7 @@ unsafe impl Send for Slot {}
 unsafe impl Sync for Slot {}
 
 impl Slot {
+    /// Takes ownership of a record that the space map of `arena` has allocated at `sector`.
     pub(super) fn new(arena: Arc<Arena>, sector: u64, sectors: u32, payload_len: usize) -> Self {
         let base = arena.mapping.at(sector as usize * SECTOR_BYTES);
         let payload_len = u32::try_from(payload_len).expect("payloads are bounded by BLOCK_BYTES_MAX");
@@ -56,6 +57,7 @@ impl Slot {
         self.sectors
     }
 
+    /// Length of the record in sectors. After [`SlotMut::narrow`], the record is shorter than the slot.
     pub(crate) fn record_sectors(&self) -> u32 {
         self.record_sectors
     }
@@ -163,8 +165,11 @@ impl SlotMut {
     pub(crate) fn stored(&self, stored_len: u32) -> Option<&[u8]> {
         let record = self.slot.record();
         let (stored, tail) = record.split_at_checked(stored_len as usize)?;
-        let padding = &tail[..tail.len().checked_sub(RECORD_FOOTER_BYTES)?];
-        padding.iter().all(|byte| *byte == 0).then_some(stored)
+        let (padding, _footer) = tail.split_last_chunk::<RECORD_FOOTER_BYTES>()?;
+        if padding.iter().any(|byte| *byte != 0) {
+            return None;
+        }
+        Some(stored)
     }
 }
 

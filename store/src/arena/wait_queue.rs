@@ -11,13 +11,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
+/// The wait queues of all record sizes.
 #[derive(Default)]
 pub(super) struct WaitQueues {
+    /// The queues by the number of sectors that their calls need.
     queues: Mutex<BTreeMap<u32, Arc<WaitQueue>>>,
     /// Number of queues. Freeing a slot takes no lock while there is none.
     queue_count: AtomicUsize,
 }
 
+/// The calls that wait for a slot of one size.
 pub(super) struct WaitQueue {
     /// Number of waiters, the first one included.
     waiter_count: AtomicUsize,
@@ -45,7 +48,8 @@ impl WaitQueues {
     /// Adds a waiter to the end of a queue.
     pub(super) fn join(&self, sectors: u32) -> Arc<WaitQueue> {
         let mut queues = self.queues.lock();
-        let queue = Arc::clone(queues.entry(sectors).or_insert_with(|| Arc::new(WaitQueue::new())));
+        let queue = queues.entry(sectors).or_insert_with(|| Arc::new(WaitQueue::new()));
+        let queue = Arc::clone(queue);
         queue.waiter_count.fetch_add(1, Ordering::SeqCst);
         self.queue_count.store(queues.len(), Ordering::SeqCst);
         queue
@@ -54,12 +58,12 @@ impl WaitQueues {
     /// Removes a waiter from any position in a queue. Returns true if it was the last one.
     pub(super) fn leave(&self, sectors: u32, queue: &WaitQueue) -> bool {
         let mut queues = self.queues.lock();
-        let last = queue.waiter_count.fetch_sub(1, Ordering::SeqCst) == 1;
-        if last {
+        let was_last = queue.waiter_count.fetch_sub(1, Ordering::SeqCst) == 1;
+        if was_last {
             queues.remove(&sectors);
             self.queue_count.store(queues.len(), Ordering::SeqCst);
         }
-        last
+        was_last
     }
 }
 

@@ -8,9 +8,16 @@ use std::ops::Range;
 pub(super) struct FreeRuns {
     /// The end of each run by its start.
     by_start: BTreeMap<u64, u64>,
-    /// Stripe, length and start of each run.
-    by_len: BTreeSet<(u16, u64, u64)>,
+    by_len: BTreeSet<RunKey>,
     sectors: u64,
+}
+
+/// Orders runs by stripe, then by length, then by position.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RunKey {
+    stripe: u16,
+    sectors: u64,
+    start: u64,
 }
 
 impl FreeRuns {
@@ -21,41 +28,57 @@ impl FreeRuns {
 
     /// Adds a run without merging it.
     pub(super) fn insert(&mut self, stripe: u16, run: Range<u64>) {
-        self.sectors += run.end - run.start;
-        self.by_len.insert((stripe, run.end - run.start, run.start));
-        let known = self.by_start.insert(run.start, run.end);
-        assert!(known.is_none(), "a sector is free once (INV-LEAK)");
+        let key = RunKey::new(stripe, &run);
+        self.sectors += key.sectors;
+        self.by_len.insert(key);
+        let replaced = self.by_start.insert(run.start, run.end);
+        assert!(replaced.is_none(), "a sector is free once (INV-LEAK)");
     }
 
     /// Removes a whole run.
     pub(super) fn remove(&mut self, stripe: u16, run: &Range<u64>) {
-        self.sectors -= run.end - run.start;
-        let known = self.by_len.remove(&(stripe, run.end - run.start, run.start));
-        assert!(known && self.by_start.remove(&run.start).is_some(), "a removed run was free");
+        let key = RunKey::new(stripe, run);
+        self.sectors -= key.sectors;
+        let was_listed_by_len = self.by_len.remove(&key);
+        let was_listed_by_start = self.by_start.remove(&run.start).is_some();
+        assert!(was_listed_by_len && was_listed_by_start, "a removed run was free");
     }
 
     /// The run that contains a sector.
     pub(super) fn at(&self, sector: u64) -> Option<Range<u64>> {
         let (start, end) = self.by_start.range(..=sector).next_back()?;
-        (*end > sector).then_some(*start..*end)
+        if *end > sector { Some(*start..*end) } else { None }
     }
 
     /// The first run that overlaps a range.
     pub(super) fn first_in(&self, range: &Range<u64>) -> Option<Range<u64>> {
-        let begins_inside = || self.by_start.range(range.clone()).next().map(|(start, end)| *start..*end);
-        self.at(range.start).or_else(begins_inside)
+        if let Some(run) = self.at(range.start) {
+            return Some(run);
+        }
+        let (start, end) = self.by_start.range(range.clone()).next()?;
+        Some(*start..*end)
     }
 
     /// The shortest run of a stripe with at least `sectors`; of equal ones, the first.
     pub(super) fn tightest(&self, stripe: u16, sectors: u64) -> Option<Range<u64>> {
-        let (_, len, start) =
-            *self.by_len.range((stripe, sectors, 0)..=(stripe, u64::MAX, u64::MAX)).next()?;
-        Some(start..start + len)
+        self.shortest_first(stripe, sectors).next()
     }
 
     /// The runs of a stripe, longest first.
     pub(super) fn longest(&self, stripe: u16) -> impl Iterator<Item = Range<u64>> {
-        let runs = self.by_len.range((stripe, 0, 0)..=(stripe, u64::MAX, u64::MAX));
-        runs.rev().map(|(_, len, start)| *start..start + len)
+        self.shortest_first(stripe, 0).rev()
+    }
+
+    /// The runs of a stripe with at least `sectors_min`, shortest first.
+    fn shortest_first(&self, stripe: u16, sectors_min: u64) -> impl DoubleEndedIterator<Item = Range<u64>> {
+        let first = RunKey { stripe, sectors: sectors_min, start: 0 };
+        let last = RunKey { stripe, sectors: u64::MAX, start: u64::MAX };
+        self.by_len.range(first..=last).map(|key| key.start..key.start + key.sectors)
+    }
+}
+
+impl RunKey {
+    fn new(stripe: u16, run: &Range<u64>) -> Self {
+        Self { stripe, sectors: run.end - run.start, start: run.start }
     }
 }

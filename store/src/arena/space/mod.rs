@@ -28,14 +28,13 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use free_runs::FreeRuns;
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::{RECORD_FOOTER_BYTES, SECTOR_BYTES};
 pub(crate) use record_table::Record;
 use record_table::RecordTable;
 use reservation::ReservedRange;
 pub(crate) use scrub::ScrubStep;
 use stripes::StripeCursor;
-
-use crate::planted_bugs::PlantedBug;
 
 /// Up to 1/N of the tier may be free before a window is cleared, where N is this value. A smaller fraction evicts more
 /// valuable blocks, and a larger fraction retains fewer blocks.
@@ -54,9 +53,9 @@ pub(crate) struct SpaceMap {
     extent_sectors: u64,
     extents: Vec<Extent>,
     /// Number of extents in service.
-    in_service: u32,
+    in_service_count: u32,
     /// Number of failed extents. Counting them for each report would keep a large tier locked for milliseconds.
-    failed: usize,
+    failed_count: usize,
     stripes: u16,
     cursor: StripeCursor,
     free: FreeRuns,
@@ -92,8 +91,8 @@ impl SpaceMap {
         Self {
             extent_sectors: extent_sectors.into(),
             extents: Vec::new(),
-            in_service: 0,
-            failed: 0,
+            in_service_count: 0,
+            failed_count: 0,
             stripes,
             cursor: StripeCursor::default(),
             free: FreeRuns::default(),
@@ -107,11 +106,10 @@ impl SpaceMap {
     /// Adds an extent, out of service, and returns its number. `continues` is true if it begins on its device where the
     /// previous one ends.
     pub(crate) fn add_extent(&mut self, stripe: u16, continues: bool) -> u32 {
-        let is_on_stripe = |last: &Extent| last.stripe == stripe;
-        assert!(
-            !continues || self.extents.last().is_some_and(is_on_stripe),
-            "only a device continues itself"
-        );
+        if continues {
+            let previous_stripe = self.extents.last().map(|previous| previous.stripe);
+            assert!(previous_stripe == Some(stripe), "only a device continues itself");
+        }
         self.extents.push(Extent { stripe, continues, state: ExtentState::Absent });
         self.extents.len() as u32 - 1
     }
@@ -137,22 +135,25 @@ impl SpaceMap {
         if !self.contains(start, sectors) {
             return false;
         }
-        let mut extents = self.extents_at(start, sectors).map(|extent| &self.extents[extent as usize]);
-        let is_loading = |extent: &Extent| extent.state == ExtentState::Absent;
-        let is_place =
-            extents.next().is_some_and(is_loading) && extents.all(|next| next.continues && is_loading(next));
-        if is_place {
-            self.records.load(start, sectors, owner);
-            self.used_sectors += u64::from(sectors);
+        let extents = self.extents_at(start, sectors);
+        let are_absent = extents.clone().all(|extent| self.is_absent(extent));
+        let are_contiguous = extents.skip(1).all(|extent| self.extents[extent as usize].continues);
+        if !are_absent || !are_contiguous {
+            return false;
         }
-        is_place
+
+        self.records.load(start, sectors, owner);
+        self.used_sectors += u64::from(sectors);
+        true
     }
 
     /// Removes loaded records until none overlap, which happens only if the index contradicts itself. `prefer` returns
     /// the owner whose record stays. Returns the owners of the others.
     pub(crate) fn resolve_overlaps(&mut self, prefer: impl Fn(u32, u32) -> u32) -> Vec<u32> {
         let removed = self.records.resolve_overlaps(prefer);
-        self.used_sectors -= removed.iter().map(|record| u64::from(record.sectors)).sum::<u64>();
+        for record in &removed {
+            self.used_sectors -= u64::from(record.sectors);
+        }
         removed.into_iter().filter_map(|record| record.owner).collect()
     }
 
@@ -167,20 +168,17 @@ impl SpaceMap {
     /// Takes an extent out of service after an I/O error. Records there are released as usual, but their sectors do not
     /// become free.
     pub(crate) fn mark_failed(&mut self, extent: u32) {
-        self.end_reservation();
-        self.cut_free(self.sectors_of(extent));
-        self.set_state(extent, ExtentState::Failed);
-        self.undiscarded.remove(&extent);
+        self.take_out_of_service(extent, ExtentState::Failed);
     }
 
     /// Takes an extent out of service until its drive returns. Failed and withdrawn extents stay as they are.
     pub(crate) fn mark_absent(&mut self, extent: u32) {
         if self.is_in_service(extent) {
-            self.mark_failed(extent);
-            self.set_state(extent, ExtentState::Absent);
+            self.take_out_of_service(extent, ExtentState::Absent);
         }
     }
 
+    /// True if the extent is on no device at the moment, or was not put into service yet.
     pub(crate) fn is_absent(&self, extent: u32) -> bool {
         self.extents[extent as usize].state == ExtentState::Absent
     }
@@ -193,8 +191,7 @@ impl SpaceMap {
 
     /// Takes an extent out of service because the tier shrinks. Its contents are discarded once its records are released.
     pub(crate) fn withdraw(&mut self, extent: u32) {
-        self.mark_failed(extent);
-        self.set_state(extent, ExtentState::Withdrawn);
+        self.take_out_of_service(extent, ExtentState::Withdrawn);
         self.undiscarded.insert(extent);
     }
 
@@ -206,19 +203,23 @@ impl SpaceMap {
         self.extents[extent as usize].state == ExtentState::Failed
     }
 
+    fn is_withdrawn(&self, extent: u32) -> bool {
+        self.extents[extent as usize].state == ExtentState::Withdrawn
+    }
+
     /// True if the record that begins at a sector lies in an extent out of service, in full or in part.
     pub(crate) fn is_out_of_service(&self, start: u64) -> bool {
         self.extents_of_record(start).any(|extent| !self.is_in_service(extent))
     }
 
-    /// The extents that contain the record that begins at a sector.
+    /// The extents that contain the record that begins at a sector; without such a record, the extent of the sector.
     pub(crate) fn extents_of_record(&self, start: u64) -> Range<u32> {
         let end = self.record_at(start).map_or(start + 1, |record| record.end());
         self.extents_of(start..end)
     }
 
     pub(crate) fn failed_count(&self) -> usize {
-        self.failed
+        self.failed_count
     }
 
     /// True if a record fits into a free run.
@@ -233,7 +234,8 @@ impl SpaceMap {
 
     /// The stripe whose turn it is, if the next record does not fit there.
     pub(crate) fn stripe_to_grow(&self, sectors: u32) -> Option<u16> {
-        self.cursor.order(self.stripes).next().filter(|stripe| !self.has_space_on(*stripe, sectors))
+        let stripe = self.cursor.order(self.stripes).next()?;
+        if self.has_space_on(stripe, sectors) { None } else { Some(stripe) }
     }
 
     /// Allocates the tightest free run for a record, on the stripe whose turn it is if possible. Returns its first
@@ -245,34 +247,39 @@ impl SpaceMap {
     /// Like [`SpaceMap::allocate`], but tries the stripe `preferred` first.
     pub(crate) fn allocate_preferring(&mut self, preferred: Option<u16>, sectors: u32) -> Option<u64> {
         assert!((1..=RECORD_SECTORS_MAX).contains(&sectors), "the length of a record is bounded");
-        let mut order = preferred.into_iter().chain(self.cursor.order(self.stripes));
-        let (stripe, run) =
-            order.find_map(|stripe| Some((stripe, self.free.tightest(stripe, sectors.into())?)))?;
-        self.cursor.advance(stripe, sectors, self.extent_sectors);
-        let cut_sectors =
-            if PlantedBug::SectorAllocatedTwice.is_on() { sectors.div_ceil(2) } else { sectors };
-        self.cut_free(run.start..run.start + u64::from(cut_sectors));
-        self.add_record(run.start, sectors);
-        Some(run.start)
+        let stripe_order = preferred.into_iter().chain(self.cursor.order(self.stripes));
+        for stripe in stripe_order {
+            let Some(run) = self.free.tightest(stripe, sectors.into()) else { continue };
+            self.cursor.advance(stripe, sectors, self.extent_sectors);
+
+            let end = run.start + u64::from(sectors);
+            planted_bug!(SectorAllocatedTwice => let end = run.start + u64::from(sectors.div_ceil(2)));
+            self.cut_free(run.start..end);
+            self.add_record(run.start, sectors);
+            return Some(run.start);
+        }
+        None
     }
 
     /// Releases the record that begins at a sector. The caller no longer reads or writes it.
     pub(crate) fn release(&mut self, start: u64) {
-        let record = self.remove_record(start);
-        let range = record.start..record.end();
+        let range = self.remove_record(start).range();
         self.add_free(range.clone());
+
         for extent in self.extents_of(range) {
-            let is_withdrawn = self.extents[extent as usize].state == ExtentState::Withdrawn;
-            if is_withdrawn || self.is_free(&self.sectors_of(extent)) {
+            // A withdrawn extent has no free runs. `begin_discard` checks whether this was its last record.
+            if self.is_withdrawn(extent) || self.is_free(&self.sectors_of(extent)) {
                 self.undiscarded.insert(extent);
             }
         }
     }
 
-    /// True if an eighth of the tier is free, but scattered: evicting more blocks in order is no longer worth it.
+    /// True if an eighth of the tier is free, and at least `sectors` in total. If no run fits the record even then, the
+    /// free space is scattered, and evicting more blocks in order is no longer worthwhile.
     pub(crate) fn is_scattered(&self, sectors: u32) -> bool {
-        let capacity_sectors = u64::from(self.in_service) * self.extent_sectors;
-        self.free.sectors() >= (capacity_sectors / FREE_DIVISOR).max(sectors.into())
+        let capacity_sectors = u64::from(self.in_service_count) * self.extent_sectors;
+        let free_sectors = self.free.sectors();
+        free_sectors >= capacity_sectors / FREE_DIVISOR && free_sectors >= u64::from(sectors)
     }
 
     /// The record that begins at a sector.
@@ -297,7 +304,9 @@ impl SpaceMap {
 
     /// The extents that contain sectors of a range.
     pub(crate) fn extents_of(&self, range: Range<u64>) -> Range<u32> {
-        (range.start / self.extent_sectors) as u32..range.end.div_ceil(self.extent_sectors) as u32
+        let first = range.start / self.extent_sectors;
+        let end = range.end.div_ceil(self.extent_sectors);
+        first as u32..end as u32
     }
 
     /// The extents that contain `sectors` from `start` on.
@@ -325,21 +334,21 @@ impl SpaceMap {
                 self.cut_free(sectors);
                 return Some(extent);
             }
-            let is_withdrawn = self.extents[extent as usize].state == ExtentState::Withdrawn;
-            if is_withdrawn && self.records_in(extent).next().is_none() {
+            if self.is_withdrawn(extent) && self.records_in(extent).next().is_none() {
                 return Some(extent);
             }
         }
         None
     }
 
-    /// Returns an extent that was discarded.
+    /// Frees the sectors of an extent whose discard has ended.
     pub(crate) fn end_discard(&mut self, extent: u32) {
         self.add_free(self.sectors_of(extent));
     }
 
     pub(crate) fn sectors_of(&self, extent: u32) -> Range<u64> {
-        u64::from(extent) * self.extent_sectors..(u64::from(extent) + 1) * self.extent_sectors
+        let start = u64::from(extent) * self.extent_sectors;
+        start..start + self.extent_sectors
     }
 
     /// The sector after the last extent.
@@ -347,12 +356,28 @@ impl SpaceMap {
         u64::from(self.count()) * self.extent_sectors
     }
 
+    /// Removes the free runs of an extent, cancels a discard that has not begun, and gives it a state other than `InService`.
+    fn take_out_of_service(&mut self, extent: u32, state: ExtentState) {
+        // The reserved window may lie in this extent.
+        self.end_reservation();
+        self.cut_free(self.sectors_of(extent));
+        self.set_state(extent, state);
+        self.undiscarded.remove(&extent);
+    }
+
+    /// Sets the state of an extent and updates the counts of extents.
     fn set_state(&mut self, extent: u32, state: ExtentState) {
-        let before = std::mem::replace(&mut self.extents[extent as usize].state, state);
-        self.in_service += u32::from(state == ExtentState::InService);
-        self.in_service -= u32::from(before == ExtentState::InService);
-        self.failed += usize::from(state == ExtentState::Failed);
-        self.failed -= usize::from(before == ExtentState::Failed);
+        let previous_state = std::mem::replace(&mut self.extents[extent as usize].state, state);
+        match previous_state {
+            ExtentState::InService => self.in_service_count -= 1,
+            ExtentState::Failed => self.failed_count -= 1,
+            ExtentState::Absent | ExtentState::Withdrawn => {}
+        }
+        match state {
+            ExtentState::InService => self.in_service_count += 1,
+            ExtentState::Failed => self.failed_count += 1,
+            ExtentState::Absent | ExtentState::Withdrawn => {}
+        }
     }
 
     fn stripe_of(&self, sector: u64) -> u16 {
@@ -361,10 +386,27 @@ impl SpaceMap {
 
     /// True if no run or record may cross from the previous sector to this one.
     fn is_boundary(&self, sector: u64) -> bool {
-        let extent = (sector / self.extent_sectors) as usize;
-        let is_usable = |at: usize| self.extents.get(at).is_some_and(Extent::is_in_service);
-        sector.is_multiple_of(self.extent_sectors)
-            && !(extent > 0 && is_usable(extent - 1) && is_usable(extent) && self.extents[extent].continues)
+        if !sector.is_multiple_of(self.extent_sectors) {
+            return false;
+        }
+        if sector == 0 || sector >= self.end() {
+            return true;
+        }
+        let index = (sector / self.extent_sectors) as usize;
+        let previous = &self.extents[index - 1];
+        let next = &self.extents[index];
+        let are_joined = next.continues && previous.is_in_service() && next.is_in_service();
+        !are_joined
+    }
+
+    /// The free run that contains the sector before this one, unless a boundary lies between the two.
+    fn free_run_before(&self, sector: u64) -> Option<Range<u64>> {
+        if self.is_boundary(sector) { None } else { self.free.at(sector - 1) }
+    }
+
+    /// The free run that follows a range which ends at `end`, unless a boundary lies between them.
+    fn free_run_after(&self, end: u64) -> Option<Range<u64>> {
+        if self.is_boundary(end) { None } else { self.free.at(end) }
     }
 
     fn add_record(&mut self, start: u64, sectors: u32) {
@@ -378,19 +420,20 @@ impl SpaceMap {
         record
     }
 
+    /// True if one free run contains the whole range.
     fn is_free(&self, range: &Range<u64>) -> bool {
         self.free.at(range.start).is_some_and(|run| run.end >= range.end)
     }
 
     /// Frees the sectors of a range that are in no record.
     fn add_gaps(&mut self, range: Range<u64>) {
-        let mut start = range.start;
         let records: Vec<_> = self.records.overlapping(range.clone()).collect();
+        let mut gap_start = range.start;
         for record in records {
-            self.add_free(start..record.start);
-            start = record.end();
+            self.add_free(gap_start..record.start);
+            gap_start = record.end();
         }
-        self.add_free(start..range.end);
+        self.add_free(gap_start..range.end);
     }
 
     /// Frees sectors, except those in extents out of service. The reservation takes those in its window.
@@ -402,7 +445,7 @@ impl SpaceMap {
             for extent in self.extents_of(part.clone()) {
                 let sectors = self.sectors_of(extent);
                 let piece = part.start.max(sectors.start)..part.end.min(sectors.end);
-                if self.extents[extent as usize].is_in_service() {
+                if self.is_in_service(extent) {
                     self.merge_free(piece);
                 }
             }
@@ -412,15 +455,11 @@ impl SpaceMap {
     /// Adds a free run, merged with those that it touches.
     fn merge_free(&mut self, mut run: Range<u64>) {
         let stripe = self.stripe_of(run.start);
-        if !self.is_boundary(run.start)
-            && let Some(before) = run.start.checked_sub(1).and_then(|last| self.free.at(last))
-        {
+        if let Some(before) = self.free_run_before(run.start) {
             self.free.remove(stripe, &before);
             run.start = before.start;
         }
-        if !self.is_boundary(run.end)
-            && let Some(after) = self.free.at(run.end)
-        {
+        if let Some(after) = self.free_run_after(run.end) {
             self.free.remove(stripe, &after);
             run.end = after.end;
         }
@@ -432,6 +471,7 @@ impl SpaceMap {
         while let Some(run) = self.free.first_in(&range) {
             let stripe = self.stripe_of(run.start);
             self.free.remove(stripe, &run);
+            // The parts of the run before and after the range stay free.
             for rest in [run.start..range.start, range.end..run.end] {
                 if !rest.is_empty() {
                     self.free.insert(stripe, rest);

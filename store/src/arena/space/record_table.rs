@@ -43,11 +43,24 @@ impl Record {
         self.start + u64::from(self.sectors)
     }
 
+    /// The sectors that the record occupies.
+    pub(super) fn range(&self) -> Range<u64> {
+        self.start..self.end()
+    }
+
     fn unpack(page: u64, packed: PackedRecord) -> Self {
         Self {
             start: page * PAGE_SECTORS + u64::from(packed.offset),
             sectors: packed.sectors.into(),
-            owner: Some(packed.owner).filter(|owner| *owner != NO_OWNER),
+            owner: if packed.owner == NO_OWNER { None } else { Some(packed.owner) },
+        }
+    }
+
+    /// True if this record stays in place of an earlier one that it overlaps.
+    fn replaces(&self, earlier: &Self, prefer: impl Fn(u32, u32) -> u32) -> bool {
+        match (earlier.owner, self.owner) {
+            (Some(earlier_owner), Some(owner)) => prefer(earlier_owner, owner) == owner,
+            _ => true,
         }
     }
 }
@@ -64,8 +77,8 @@ impl RecordTable {
     pub(super) fn insert(&mut self, start: u64, sectors: u32) {
         let (page, offset) = position(start);
         let records = self.page_with_space(page);
-        let at = records.partition_point(|record| record.offset < offset);
-        records.insert(at, PackedRecord::new(offset, sectors, NO_OWNER));
+        let index = records.partition_point(|record| record.offset < offset);
+        records.insert(index, PackedRecord::new(offset, sectors, NO_OWNER));
     }
 
     /// Adds a record in any order. The table can be searched again after [`RecordTable::resolve_overlaps`].
@@ -74,32 +87,36 @@ impl RecordTable {
         self.page_with_space(page).push(PackedRecord::new(offset, sectors, owner));
     }
 
-    /// Sorts the records. Of two that overlap, the one stays whose owner `prefer` returns. Returns the others.
+    /// Sorts the records. Of two that overlap, keeps the one whose owner `prefer` returns. Returns the removed records.
     pub(super) fn resolve_overlaps(&mut self, prefer: impl Fn(u32, u32) -> u32) -> Vec<Record> {
         let mut removed: Vec<Record> = Vec::new();
-        let mut last: Option<Record> = None;
+        let mut last_kept: Option<Record> = None;
         for (page, records) in &mut self.pages {
             records.sort_by_key(|record| record.offset);
             for packed in records {
                 let record = Record::unpack(*page, *packed);
-                let before = last.filter(|last| last.end() > record.start);
-                let preferred = before.and_then(|before| Some(prefer(before.owner?, record.owner?)));
-                if preferred.is_some() && preferred != record.owner {
-                    removed.push(record);
-                } else {
-                    removed.extend(before);
-                    last = Some(record);
+                let overlapped = last_kept.filter(|kept| kept.end() > record.start);
+                match overlapped {
+                    None => last_kept = Some(record),
+                    Some(earlier) if record.replaces(&earlier, &prefer) => {
+                        removed.push(earlier);
+                        last_kept = Some(record);
+                    }
+                    Some(_) => removed.push(record),
                 }
             }
         }
+
         for record in &removed {
             let (page, _) = position(record.start);
-            self.pages.entry(page).or_default().retain(|packed| Record::unpack(page, *packed) != *record);
+            let records = self.pages.entry(page).or_default();
+            records.retain(|packed| Record::unpack(page, *packed) != *record);
         }
         self.pages.retain(|_, records| !records.is_empty());
         removed
     }
 
+    /// Returns the records of a page, with capacity for one more. Creates the page if it is missing.
     fn page_with_space(&mut self, page: u64) -> &mut Vec<PackedRecord> {
         let records = self.pages.entry(page).or_default();
         if records.len() == records.capacity() {
@@ -111,8 +128,9 @@ impl RecordTable {
 
     /// Removes the record that begins at a sector.
     pub(super) fn remove(&mut self, start: u64) -> Record {
-        let (page, records, at) = self.find_mut(start).expect("a released record is allocated (INV-LEAK)");
-        let removed = records.remove(at);
+        let (page, _) = position(start);
+        let (records, index) = self.find_mut(start).expect("a released record is allocated (INV-LEAK)");
+        let removed = records.remove(index);
         if records.is_empty() {
             self.pages.remove(&page);
         }
@@ -120,46 +138,62 @@ impl RecordTable {
     }
 
     pub(super) fn set_owner(&mut self, start: u64, owner: Option<u32>) {
-        let (_, records, at) = self.find_mut(start).expect("a record with an owner is allocated");
-        records[at].owner = owner.unwrap_or(NO_OWNER);
+        let (records, index) = self.find_mut(start).expect("a record with an owner is allocated");
+        records[index].owner = owner.unwrap_or(NO_OWNER);
     }
 
     /// The record that begins at a sector.
     pub(super) fn get(&self, start: u64) -> Option<Record> {
         let (page, offset) = position(start);
         let records = self.pages.get(&page)?;
-        let at = records.binary_search_by_key(&offset, |record| record.offset).ok()?;
-        Some(Record::unpack(page, records[at]))
+        let index = records.binary_search_by_key(&offset, |record| record.offset).ok()?;
+        Some(Record::unpack(page, records[index]))
     }
 
-    /// The last record that begins before a sector, if it reaches that sector or ends there.
-    pub(super) fn reaching(&self, sector: u64) -> Option<Record> {
-        let found = self.pages.range(..=position(sector).0).rev().find_map(|(page, records)| {
-            let count = records.partition_point(|record| Record::unpack(*page, *record).start < sector);
-            Some(Record::unpack(*page, records[count.checked_sub(1)?]))
-        });
-        found.filter(|record| record.end() >= sector)
+    /// The last record that begins before a sector.
+    pub(super) fn last_before(&self, sector: u64) -> Option<Record> {
+        let (last_page, _) = position(sector);
+        for (page, records) in self.pages.range(..=last_page).rev() {
+            let count = count_before(*page, records, sector);
+            if count > 0 {
+                return Some(Record::unpack(*page, records[count - 1]));
+            }
+        }
+        None
     }
 
     /// The records that overlap a range, in order.
     pub(super) fn overlapping(&self, range: Range<u64>) -> impl Iterator<Item = Record> {
-        let first = self.reaching(range.start).filter(|record| record.end() > range.start);
-        let later = self.pages.range(position(range.start).0..).flat_map(move |(page, records)| {
-            let unpack = |record: &PackedRecord| Record::unpack(*page, *record);
-            records[records.partition_point(|record| unpack(record).start < range.start)..].iter().map(unpack)
-        });
-        first.into_iter().chain(later.take_while(move |record| record.start < range.end))
+        let reaching_into = self.last_before(range.start).filter(|record| record.end() > range.start);
+        let beginning_inside =
+            self.at_or_after(range.start).take_while(move |record| record.start < range.end);
+        reaching_into.into_iter().chain(beginning_inside)
     }
 
-    /// The number and the records of the page with the record that begins at a sector, and its index there.
-    fn find_mut(&mut self, start: u64) -> Option<(u64, &mut Vec<PackedRecord>, usize)> {
+    /// The records that begin at a sector or later, in order.
+    fn at_or_after(&self, sector: u64) -> impl Iterator<Item = Record> {
+        let (first_page, _) = position(sector);
+        self.pages.range(first_page..).flat_map(move |(page, records)| {
+            let skipped = count_before(*page, records, sector);
+            records[skipped..].iter().map(|packed| Record::unpack(*page, *packed))
+        })
+    }
+
+    /// The records of the page with the record that begins at a sector, and the index of that record.
+    fn find_mut(&mut self, start: u64) -> Option<(&mut Vec<PackedRecord>, usize)> {
         let (page, offset) = position(start);
         let records = self.pages.get_mut(&page)?;
-        let at = records.binary_search_by_key(&offset, |record| record.offset).ok()?;
-        Some((page, records, at))
+        let index = records.binary_search_by_key(&offset, |record| record.offset).ok()?;
+        Some((records, index))
     }
 }
 
+/// The page of a sector, and the offset of the sector in that page.
 fn position(sector: u64) -> (u64, u16) {
     (sector / PAGE_SECTORS, (sector % PAGE_SECTORS) as u16)
+}
+
+/// The number of the sorted `records` of a page that begin before a sector.
+fn count_before(page: u64, records: &[PackedRecord], sector: u64) -> usize {
+    records.partition_point(|packed| Record::unpack(page, *packed).start < sector)
 }

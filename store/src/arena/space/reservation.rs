@@ -2,14 +2,16 @@
 
 use std::ops::Range;
 
+use hearth_planted_bugs::planted_bug;
+
 use super::SpaceMap;
-use crate::planted_bugs::PlantedBug;
 
 /// A range of sectors that is set aside for one waiting record. Sectors that are released within the range are kept for
 /// that record.
 #[derive(Clone, Debug)]
 pub(super) struct ReservedRange {
     range: Range<u64>,
+    /// Sectors of the range that are in no record.
     free_sectors: u64,
 }
 
@@ -20,10 +22,11 @@ impl SpaceMap {
         if self.reserved.is_some() {
             return false;
         }
+
         let range = start..start + u64::from(sectors);
         let mut reserved = ReservedRange { range: range.clone(), free_sectors: sectors.into() };
         for record in self.records.overlapping(range.clone()) {
-            reserved.free_sectors -= reserved.overlap(&(record.start..record.end()));
+            reserved.free_sectors -= reserved.overlap(&record.range());
         }
         self.cut_free(range);
         self.reserved = Some(reserved);
@@ -33,21 +36,19 @@ impl SpaceMap {
     /// Allocates the reserved window if it is for a record of `sectors` and all its records were released, and ends the
     /// reservation.
     pub(crate) fn allocate_reserved(&mut self, sectors: u32) -> Option<u64> {
-        let is_ready = |reserved: &mut ReservedRange| {
-            reserved.range.end - reserved.range.start == u64::from(sectors) && reserved.is_free()
-        };
-        let ReservedRange { range, .. } = self.reserved.take_if(is_ready)?;
+        let ReservedRange { range, .. } =
+            self.reserved.take_if(|reserved| reserved.is_for(sectors) && reserved.is_free())?;
         self.add_record(range.start, sectors);
         Some(range.start)
     }
 
     /// Ends the reservation if it is for a record of `sectors`. Returns false if it is not.
     pub(crate) fn end_reservation_for(&mut self, sectors: u32) -> bool {
-        let is_for = self.reserved_range().is_some_and(|range| range.end - range.start == u64::from(sectors));
-        if is_for {
-            self.end_reservation();
+        if !self.reserved.as_ref().is_some_and(|reserved| reserved.is_for(sectors)) {
+            return false;
         }
-        is_for
+        self.end_reservation();
+        true
     }
 
     /// Ends the reservation: its free sectors serve any record again.
@@ -62,21 +63,36 @@ impl SpaceMap {
         self.reserved.as_ref().map(|reserved| reserved.range.clone())
     }
 
-    /// Gives released sectors to the reservation. Returns the parts that lie before and after it.
+    /// Gives released sectors to the reservation. Returns the parts that lie before and after it, which may be empty.
     pub(super) fn split_reserved(&mut self, run: Range<u64>) -> [Range<u64>; 2] {
         let Some(reserved) = &mut self.reserved else { return [run, 0..0] };
         reserved.free_sectors += reserved.overlap(&run);
-        [run.start..run.end.min(reserved.range.start), run.start.max(reserved.range.end)..run.end]
+        let before = run.start..run.end.min(reserved.range.start);
+        let after = run.start.max(reserved.range.end)..run.end;
+        [before, after]
     }
 }
 
 impl ReservedRange {
+    fn sectors(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+
+    /// True if the range was reserved for a record of `sectors`.
+    fn is_for(&self, sectors: u32) -> bool {
+        self.sectors() == u64::from(sectors)
+    }
+
+    /// True if all records in the range were released.
     fn is_free(&self) -> bool {
-        self.free_sectors == self.range.end - self.range.start || PlantedBug::WindowReusedUnderLease.is_on()
+        planted_bug!(WindowReusedUnderLease => return true);
+        self.free_sectors == self.sectors()
     }
 
     /// The number of reserved sectors in a range.
     pub(super) fn overlap(&self, other: &Range<u64>) -> u64 {
-        self.range.end.min(other.end).saturating_sub(self.range.start.max(other.start))
+        let start = self.range.start.max(other.start);
+        let end = self.range.end.min(other.end);
+        end.saturating_sub(start)
     }
 }

@@ -17,21 +17,31 @@ pub(crate) enum ScrubStep {
 
 impl SpaceMap {
     /// Examines the start of a range within one extent. Returns the step, and the end of the sectors that it covers.
+    /// A record that is allocated for erasing has at most `sectors_max`.
     pub(crate) fn begin_scrub(&mut self, range: Range<u64>, sectors_max: u32) -> (ScrubStep, u64) {
-        let (start, extent) = (range.start, self.extents_of(range.clone()).start);
-        let end = match self.records.overlapping(range.clone()).next() {
-            Some(record) if record.start <= start => {
-                let step = if record.owner.is_some() { ScrubStep::Skip } else { ScrubStep::Defer };
-                return (step, record.end().min(range.end));
-            }
-            next => next.map_or(range.end, |record| record.start).min(start + u64::from(sectors_max)),
-        };
+        let start = range.start;
+        let extent = self.extents_of(range.clone()).start;
+
+        let first_record = self.records.overlapping(range.clone()).next();
+        if let Some(record) = first_record
+            && record.start <= start
+        {
+            let step = if record.owner.is_some() { ScrubStep::Skip } else { ScrubStep::Defer };
+            return (step, record.end().min(range.end));
+        }
+
+        let gap_end = first_record.map_or(range.end, |record| record.start);
+        let step_end = gap_end.min(start + u64::from(sectors_max));
         let end = match self.free.at(start) {
-            Some(run) => run.end.min(end),
-            None if self.is_in_service(extent) || self.is_absent(extent) => return (ScrubStep::Defer, end),
+            Some(run) => run.end.min(step_end),
+            // The sectors are reserved or being discarded, or their drive is out of service.
+            None if self.is_in_service(extent) || self.is_absent(extent) => {
+                return (ScrubStep::Defer, step_end);
+            }
             // Failed and withdrawn extents have no free runs.
-            None => end,
+            None => step_end,
         };
+
         self.cut_free(start..end);
         self.add_record(start, (end - start) as u32);
         (ScrubStep::Erase, end)

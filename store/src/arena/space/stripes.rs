@@ -10,6 +10,7 @@ const STRIPE_EXTENT_DIVISOR: u64 = 4;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct StripeCursor {
     stripe: u16,
+    /// Sectors that `stripe` still receives before the next stripe takes over.
     sectors_left: u64,
 }
 
@@ -22,8 +23,10 @@ impl StripeCursor {
 
     /// Records that `sectors` were allocated on `stripe`.
     pub(super) fn advance(&mut self, stripe: u16, sectors: u32, extent_sectors: u64) {
-        if self.sectors_left == 0 || self.stripe != stripe {
-            *self = Self { stripe, sectors_left: STRIPE_SECTORS.min(extent_sectors / STRIPE_EXTENT_DIVISOR) };
+        let is_new_turn = self.sectors_left == 0 || self.stripe != stripe;
+        if is_new_turn {
+            self.stripe = stripe;
+            self.sectors_left = STRIPE_SECTORS.min(extent_sectors / STRIPE_EXTENT_DIVISOR);
         }
         self.sectors_left = self.sectors_left.saturating_sub(sectors.into());
     }

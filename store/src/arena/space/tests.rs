@@ -28,11 +28,19 @@ fn free_runs(map: &SpaceMap) -> Vec<Range<u64>> {
 /// Asserts the invariant: free runs, records and the reservation cover every sector in service once.
 fn check(map: &SpaceMap) {
     let mut covered = vec![0_u8; map.extents.len() * EXTENT as usize];
-    let mut cover = |range: Range<u64>| range.for_each(|sector| covered[sector as usize] += 1);
+    let mut cover = |range: Range<u64>| {
+        for sector in range {
+            covered[sector as usize] += 1;
+        }
+    };
     let records: Vec<_> = map.overlapping(0..map.end()).collect();
-    records.iter().for_each(|record| cover(record.start..record.end()));
+    for record in &records {
+        cover(record.start..record.end());
+    }
     let runs = free_runs(map);
-    runs.iter().for_each(|run| cover(run.clone()));
+    for run in &runs {
+        cover(run.clone());
+    }
     for touching in runs.windows(2).filter(|pair| pair[0].end == pair[1].start) {
         assert!(map.is_boundary(touching[1].start), "free neighbours merge: {touching:?}");
     }
@@ -56,7 +64,9 @@ fn unless(leased: &[u64]) -> impl Fn(Option<u32>) -> Option<()> {
 /// Fills the map with records of `sectors`, each owned by its first sector.
 fn fill(map: &mut SpaceMap, sectors: u32) -> Vec<u64> {
     let records: Vec<_> = std::iter::from_fn(|| map.allocate(sectors)).collect();
-    records.iter().for_each(|start| map.set_owner(*start, Some(*start as u32)));
+    for start in &records {
+        map.set_owner(*start, Some(*start as u32));
+    }
     records
 }
 
@@ -216,7 +226,8 @@ fn emptied_extents_are_discarded_once() {
     map.release(record);
     assert_eq!((map.begin_discard(), map.begin_discard(), map.begin_discard()), (Some(0), Some(1), None));
     assert_eq!(map.allocate(1), None);
-    [1, 0].into_iter().for_each(|extent| map.end_discard(extent));
+    map.end_discard(1);
+    map.end_discard(0);
     assert_eq!((map.begin_discard(), map.allocate(128)), (None, Some(0)));
 }
 
@@ -236,7 +247,9 @@ fn the_index_may_contradict_itself() {
     let mut removed = map.resolve_overlaps(|one, other| one.max(other));
     removed.sort();
     assert_eq!(removed, [1, 3, 4, 5]);
-    (0..3).for_each(|extent| map.put_in_service(extent));
+    for extent in 0..3 {
+        map.put_in_service(extent);
+    }
     check(&map);
     assert_eq!(free_runs(&map), [9..15, 16..20, 24..69, 70..128, 128..192]);
 }
@@ -249,7 +262,9 @@ fn a_tier_of_a_pebibyte_has_records_at_its_end() {
         map.add_extent(0, n > 0);
     }
     assert!(map.load(END - 100, 95, 7) && !map.load(END - 5, 6, 8));
-    (0..map.count()).for_each(|extent| map.put_in_service(extent));
+    for extent in 0..map.count() {
+        map.put_in_service(extent);
+    }
     assert_eq!(free_runs(&map), [0..END - 100, END - 5..END]);
     assert_eq!((map.allocate(5), map.owners().collect()), (Some(END - 5), vec![7]));
 }
@@ -319,7 +334,9 @@ impl Model {
                     window.owners.iter().all(|owner| !leased.contains(&u64::from(*owner))),
                     "leased records stay"
                 );
-                window.owners.into_iter().for_each(|owner| self.release(owner.into()));
+                for owner in window.owners {
+                    self.release(owner.into());
+                }
                 let start = self.map.allocate(sectors);
                 assert!(start.is_some(), "a cleared window has space for the record");
                 self.add(start, sectors);
@@ -362,9 +379,13 @@ proptest! {
             prop_assert_eq!(known, model.records.iter().map(|(start, len)| (*start, *len)).collect::<Vec<_>>());
         }
         // Every state is reachable again: nothing is left behind once all records are released.
-        model.records.clone().into_keys().for_each(|start| model.release(start));
+        for start in model.records.clone().into_keys() {
+            model.release(start);
+        }
         model.map.end_reservation();
-        (0..6).for_each(|extent| model.map.put_in_service(extent));
+        for extent in 0..6 {
+            model.map.put_in_service(extent);
+        }
         check(&model.map);
         prop_assert_eq!(free_runs(&model.map), free_runs(&map(stripes, 6 / u32::from(stripes))));
     }
@@ -372,7 +393,9 @@ proptest! {
     #[test]
     fn the_index_restores_the_map(steps in prop::collection::vec(step(), 0..120), seed: u64) {
         let mut model = Model { map: map(1, 6), records: BTreeMap::new() };
-        steps.iter().for_each(|step| model.apply(step));
+        for step in &steps {
+            model.apply(step);
+        }
         model.map.end_reservation();
         // The index lists the records in any order.
         let mut listed: Vec<_> = model.records.into_iter().collect();

@@ -23,116 +23,166 @@ pub(crate) struct Window {
 /// A window while it grows.
 struct Candidate<V> {
     range: Range<u64>,
-    records: VecDeque<(Record, V)>,
+    /// The records in the range, in the order of their positions.
+    records: VecDeque<ValuedRecord<V>>,
+}
+
+/// A record that may be evicted, and its value in the order of eviction.
+struct ValuedRecord<V> {
+    record: Record,
+    value: V,
 }
 
 impl SpaceMap {
     /// The window for a record of `sectors` that the order of eviction would open first: the one whose most valuable
-    /// record has the lowest value. Compares the windows around the longest free runs. `value` gets the owner of a record,
-    /// and returns `None` for records that must stay, such as leased ones. `None` if there is no such window.
+    /// record has the lowest value. Compares the windows around the longest free runs. `value_of` gets the owner of a
+    /// record, and returns `None` for records that must stay, such as leased ones. `None` if there is no such window.
     pub(crate) fn cheapest_window<V: Ord + Copy>(
         &self,
         sectors: u32,
-        value: impl Fn(Option<u32>) -> Option<V>,
+        value_of: impl Fn(Option<u32>) -> Option<V>,
     ) -> Option<Window> {
-        let runs = (0..self.stripes).flat_map(|stripe| self.free.longest(stripe).take(WINDOWS_COMPARED_MAX));
-        let runs = runs.chain(self.positions_in_full_tier());
-        let mut cheapest: Option<(V, Candidate<V>)> = None;
-        for run in runs {
-            let bound = cheapest.as_ref().map(|(value, _)| *value);
-            let below_bound = |owner| value(owner).filter(|value| bound.is_none_or(|bound| *value < bound));
-            let Some(window) = self.window_around(run, sectors.into(), &below_bound) else { continue };
-            let Some(value) = window.records.iter().map(|(_, value)| *value).max() else { continue };
-            cheapest = Some((value, window));
-        }
-        let (_, Candidate { range, records }) = cheapest?;
-        let owners = records.iter().filter_map(|(record, _)| record.owner).collect();
+        let Candidate { range, records } = if self.free.sectors() == 0 {
+            self.cheapest_around(self.empty_runs_in_full_tier(), sectors, value_of)?
+        } else {
+            self.cheapest_around(self.longest_free_runs(), sectors, value_of)?
+        };
+        let owners = records.iter().filter_map(|valued| valued.record.owner).collect();
         Some(Window { start: range.start, owners })
     }
 
-    /// Empty runs before some records, if there are no free runs.
-    fn positions_in_full_tier(&self) -> impl Iterator<Item = Range<u64>> {
-        let end = if self.free.sectors() == 0 { self.end() } else { 0 };
-        let positions = (0..end).step_by((end / POSITIONS_COMPARED).max(1) as usize);
-        positions.filter_map(move |at| {
-            self.records.overlapping(at..end).next().map(|record| record.start..record.start)
-        })
+    /// The longest free runs of each stripe.
+    fn longest_free_runs(&self) -> impl Iterator<Item = Range<u64>> {
+        (0..self.stripes).flat_map(|stripe| self.free.longest(stripe).take(WINDOWS_COMPARED_MAX))
     }
 
-    /// Adds to a free run the less valuable of its neighbours until it is long enough.
+    /// Runs without sectors at the starts of evenly spaced records. Windows grow from them if there are no free runs.
+    fn empty_runs_in_full_tier(&self) -> impl Iterator<Item = Range<u64>> {
+        let end = self.end();
+        let step_sectors = (end / POSITIONS_COMPARED).max(1);
+        let positions = (0..end).step_by(step_sectors as usize);
+        let records = positions.filter_map(move |position| self.records.overlapping(position..end).next());
+        records.map(|record| record.start..record.start)
+    }
+
+    /// Grows a window from each of the runs, and returns the first one with the lowest value.
+    fn cheapest_around<V: Ord + Copy>(
+        &self,
+        runs: impl Iterator<Item = Range<u64>>,
+        sectors: u32,
+        value_of: impl Fn(Option<u32>) -> Option<V>,
+    ) -> Option<Candidate<V>> {
+        let mut cheapest = None;
+        let mut lowest_value = None;
+        for run in runs {
+            // Every record must be cheaper than the cheapest window so far, so any window that is found replaces it.
+            let Some(window) = self.window_around(run, sectors.into(), lowest_value, &value_of) else {
+                continue;
+            };
+            let Some(value) = window.records.iter().map(|valued| valued.value).max() else { continue };
+            cheapest = Some(window);
+            lowest_value = Some(value);
+        }
+        cheapest
+    }
+
+    /// Adds to a free run the less valuable of its neighbours until it is long enough. Uses only records whose value is
+    /// below `value_bound`.
     fn window_around<V: Ord + Copy>(
         &self,
         run: Range<u64>,
         sectors: u64,
-        value: &impl Fn(Option<u32>) -> Option<V>,
+        value_bound: Option<V>,
+        value_of: &impl Fn(Option<u32>) -> Option<V>,
     ) -> Option<Candidate<V>> {
         let mut window = Candidate { range: run, records: VecDeque::new() };
-        let valued = |record: Record| {
-            let value = if self.becomes_free(&record) { value(record.owner) } else { None };
-            Some((record, value?))
-        };
         while window.range.end - window.range.start < sectors {
-            let before = self.record_before(window.range.start).and_then(valued);
-            let after = self.record_after(window.range.end).and_then(valued);
-            let goes_back = match (&before, &after) {
-                (Some(before), Some(after)) => before.1 <= after.1,
-                (before, _) => before.is_some(),
-            };
-            if goes_back {
-                let (record, value) = before?;
-                window.range.start = self.free_from(record.start);
-                window.records.push_front((record, value));
-            } else {
-                let (record, value) = after?;
-                window.range.end = self.free_until(record.end());
-                window.records.push_back((record, value));
+            let before = self.record_before(window.range.start);
+            let before = before.and_then(|record| self.evaluate(record, value_bound, value_of));
+            let after = self.record_after(window.range.end);
+            let after = after.and_then(|record| self.evaluate(record, value_bound, value_of));
+
+            match (before, after) {
+                (Some(before), Some(after)) if before.value <= after.value => {
+                    self.prepend(&mut window, before);
+                }
+                (Some(before), None) => self.prepend(&mut window, before),
+                (_, Some(after)) => self.append(&mut window, after),
+                (None, None) => return None,
             }
         }
         window.trim(sectors);
         Some(window)
     }
 
-    /// True if all sectors of a record become free with it.
+    /// Returns a record with its value if it can be part of a window, and its value is below `value_bound`.
+    fn evaluate<V: Ord + Copy>(
+        &self,
+        record: Record,
+        value_bound: Option<V>,
+        value_of: &impl Fn(Option<u32>) -> Option<V>,
+    ) -> Option<ValuedRecord<V>> {
+        if !self.becomes_free(&record) {
+            return None;
+        }
+        let value = value_of(record.owner)?;
+        if value_bound.is_some_and(|bound| value >= bound) {
+            return None;
+        }
+        Some(ValuedRecord { record, value })
+    }
+
+    /// Extends a window by the record before it, and by the free run before that record.
+    fn prepend<V>(&self, window: &mut Candidate<V>, before: ValuedRecord<V>) {
+        let start = before.record.start;
+        window.range.start = self.free_run_before(start).map_or(start, |run| run.start);
+        window.records.push_front(before);
+    }
+
+    /// Extends a window by the record after it, and by the free run after that record.
+    fn append<V>(&self, window: &mut Candidate<V>, after: ValuedRecord<V>) {
+        let end = after.record.end();
+        window.range.end = self.free_run_after(end).map_or(end, |run| run.end);
+        window.records.push_back(after);
+    }
+
+    /// True if all sectors of a record become free when it is released.
     fn becomes_free(&self, record: &Record) -> bool {
-        let range = record.start..record.end();
+        let range = record.range();
         let is_reserved = self.reserved.as_ref().is_some_and(|reserved| reserved.overlap(&range) > 0);
-        !is_reserved && self.extents_of(range).all(|extent| self.extents[extent as usize].is_in_service())
+        !is_reserved && self.extents_of(range).all(|extent| self.is_in_service(extent))
     }
 
     /// The record that ends where a window begins, unless a boundary lies between them.
     fn record_before(&self, start: u64) -> Option<Record> {
-        self.records.reaching(start).filter(|record| record.end() == start && !self.is_boundary(start))
+        if self.is_boundary(start) {
+            return None;
+        }
+        self.records.last_before(start).filter(|record| record.end() == start)
     }
 
+    /// The record that begins where a window ends, unless a boundary lies between them.
     fn record_after(&self, end: u64) -> Option<Record> {
-        self.records.get(end).filter(|_| !self.is_boundary(end))
-    }
-
-    /// The start of the free run that ends at a sector, or the sector itself.
-    fn free_from(&self, sector: u64) -> u64 {
-        let run = sector.checked_sub(1).and_then(|last| self.free.at(last));
-        run.filter(|_| !self.is_boundary(sector)).map_or(sector, |run| run.start)
-    }
-
-    /// The end of the free run that begins at a sector, or the sector itself.
-    fn free_until(&self, sector: u64) -> u64 {
-        self.free.at(sector).filter(|_| !self.is_boundary(sector)).map_or(sector, |run| run.end)
+        if self.is_boundary(end) {
+            return None;
+        }
+        self.records.get(end)
     }
 }
 
 impl<V> Candidate<V> {
-    /// Removes records at both ends that are not needed.
+    /// Removes the records at both ends without which the window still has `sectors`.
     fn trim(&mut self, sectors: u64) {
-        while let Some((record, _)) = self.records.front()
-            && self.range.end - record.end() >= sectors
+        while let Some(first) = self.records.front()
+            && self.range.end - first.record.end() >= sectors
         {
-            self.range.start = record.end();
+            self.range.start = first.record.end();
             self.records.pop_front();
         }
-        while let Some((record, _)) = self.records.back()
-            && record.start - self.range.start >= sectors
+        while let Some(last) = self.records.back()
+            && last.record.start - self.range.start >= sectors
         {
-            self.range.end = record.start;
+            self.range.end = last.record.start;
             self.records.pop_back();
         }
     }
