@@ -105,13 +105,16 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Describes the error with the one of the operating system.
+    /// Returns the message of the error, followed by that of its source in parentheses.
     pub(crate) fn with_cause(&self) -> String {
-        std::error::Error::source(self)
-            .map_or_else(|| self.to_string(), |source| format!("{self} ({source})"))
+        match std::error::Error::source(self) {
+            Some(source) => format!("{self} ({source})"),
+            None => self.to_string(),
+        }
     }
 
-    /// Describes an error of a slab if the drive causes it. Returns the error itself if the configuration does.
+    /// Returns the cause of a drive's fault, if this error of a slab is one. Any other error, such as a mistake in the
+    /// configuration, is returned unchanged.
     pub(crate) fn into_drive_fault(self) -> Result<String, Self> {
         match self {
             Self::Io { .. } | Self::Device(DeviceError::Io { .. } | DeviceError::ReadOnly { .. }) => {
@@ -121,6 +124,7 @@ impl OpenError {
         }
     }
 
+    /// Returns an argument for `map_err` that reports that the store cannot perform `operation`.
     pub(crate) fn io(operation: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let operation = operation.into();
         move |source| Self::Io { operation, source }

@@ -5,6 +5,7 @@
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
-    let Some((&[codec, a, b, c, d], stored)) = input.split_first_chunk::<5>() else { return };
-    hearth_store_fuzz::decode(codec, u32::from_le_bytes([a, b, c, d]), stored);
+    let Some((codec, rest)) = input.split_first() else { return };
+    let Some((payload_len, stored)) = rest.split_first_chunk::<4>() else { return };
+    hearth_store_fuzz::decode(*codec, u32::from_le_bytes(*payload_len), stored);
 });

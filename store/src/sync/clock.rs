@@ -30,7 +30,8 @@ enum TimeSource {
 pub(crate) struct Elapsed;
 
 impl Clock {
-    /// The time at which the store opened. Recovered blocks have earlier times.
+    /// The time at which the store opened. It lies about 200 days after zero, because recovered blocks have earlier
+    /// times.
     pub(crate) const OPENED_US: u64 = 1 << 44;
 
     pub(crate) fn real() -> Self {
@@ -50,18 +51,21 @@ impl Clock {
         }
     }
 
+    /// The time on the store's clock, which starts at [`Self::OPENED_US`].
     pub(crate) fn now_us(&self) -> u64 {
-        let since_origin = match &self.source {
+        let since_opening_us = match &self.source {
             TimeSource::Real { origin } => origin.elapsed().as_micros() as u64,
             #[cfg(any(test, feature = "sim"))]
             TimeSource::Simulated(time) => time.now_us(),
         };
-        Self::OPENED_US + since_origin
+        Self::OPENED_US + since_opening_us
     }
 
     /// The instant at which the store's clock will show `at_us`.
     pub(crate) fn instant_of(&self, at_us: u64) -> Instant {
-        self.now() + Duration::from_micros(at_us.saturating_sub(self.now_us()).min(WAIT_US_MAX))
+        let now = self.now();
+        let wait_us = at_us.saturating_sub(self.now_us()).min(WAIT_US_MAX);
+        now + Duration::from_micros(wait_us)
     }
 
     /// The wall-clock time of a moment on the store's clock. Only retention that outlives the process is
@@ -75,10 +79,14 @@ impl Clock {
         }
     }
 
+    /// Converts a wall-clock time to microseconds on the store's clock. A time in the past becomes the present.
     pub(crate) fn time_of_unix_ms(&self, at_ms: u64) -> u64 {
-        self.now_us().saturating_add(at_ms.saturating_sub(self.unix_ms()).saturating_mul(1_000))
+        let now_us = self.now_us();
+        let remaining_ms = at_ms.saturating_sub(self.unix_ms());
+        now_us.saturating_add(remaining_ms.saturating_mul(1_000))
     }
 
+    /// The wall-clock time, in milliseconds since 1970.
     pub(crate) fn unix_ms(&self) -> u64 {
         match &self.source {
             TimeSource::Real { .. } => {

@@ -33,6 +33,7 @@ impl<T> Mailbox<T> {
             return Err(message);
         }
         state.messages.push_back(message);
+        // The receiver waits only while the queue is empty.
         if state.messages.len() == 1 {
             self.arrived.notify_one();
         }

@@ -22,8 +22,15 @@ pub(crate) struct SimulatedTime {
 #[derive(Default)]
 struct Timers {
     now_us: u64,
-    next_id: u64,
-    waiting: BTreeMap<(u64, u64), Waker>,
+    last_alarm_id: u64,
+    waiting: BTreeMap<AlarmKey, Waker>,
+}
+
+/// Orders alarms by their time, and those with equal times by their first poll.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct AlarmKey {
+    at_us: u64,
+    id: u64,
 }
 
 impl SimulatedTime {
@@ -56,7 +63,7 @@ impl SimulatedTime {
 
     /// Time at which the next wait ends, if there is one.
     pub(crate) fn next_alarm_us(&self) -> Option<u64> {
-        self.state.lock().waiting.first_key_value().map(|((at_us, _), _)| *at_us)
+        self.state.lock().waiting.first_key_value().map(|(key, _)| key.at_us)
     }
 
     /// Advances the time and wakes the waits that have ended.
@@ -64,18 +71,21 @@ impl SimulatedTime {
         let due = {
             let mut state = self.state.lock();
             state.now_us = state.now_us.max(now_us);
-            let next_us = state.now_us + 1;
-            let later = state.waiting.split_off(&(next_us, 0));
+            let first_later_key = AlarmKey { at_us: state.now_us + 1, id: 0 };
+            let later = state.waiting.split_off(&first_later_key);
             std::mem::replace(&mut state.waiting, later)
         };
-        due.into_values().for_each(Waker::wake);
+        for waker in due.into_values() {
+            waker.wake();
+        }
     }
 }
 
 /// One wait for a moment of simulated time.
 struct Alarm<'a> {
     time: &'a SimulatedTime,
-    key: Option<(u64, u64)>,
+    /// `None` until the alarm is registered in [`Timers::waiting`].
+    key: Option<AlarmKey>,
 }
 
 impl Alarm<'_> {
@@ -85,10 +95,14 @@ impl Alarm<'_> {
         if deadline_us <= state.now_us {
             return Poll::Ready(());
         }
-        let key = self.key.unwrap_or_else(|| {
-            state.next_id += 1;
-            (deadline_us, state.next_id)
-        });
+
+        let key = match self.key {
+            Some(key) => key,
+            None => {
+                state.last_alarm_id += 1;
+                AlarmKey { at_us: deadline_us, id: state.last_alarm_id }
+            }
+        };
         self.key = Some(key);
         state.waiting.insert(key, cx.waker().clone());
         Poll::Pending

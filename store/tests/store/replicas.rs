@@ -182,7 +182,9 @@ async fn a_moved_block_keeps_its_rank_and_a_popular_copy_stays_in_memory() {
     assert_eq!(coldest(&store), [2, 1].map(id));
     assert!(store.next_victim().unwrap().rank.idle_ms >= rank.idle_ms);
     assert_eq!((store.contains(&id(3)), store.last_tier().put_bytes), (HOST, BLOCK_BYTES as u64));
-    [1, 3].iter().for_each(|n| store.release_popular_copy(&id(*n)));
+    for n in [1, 3] {
+        store.release_popular_copy(&id(n));
+    }
     assert_eq!([1, 3].map(|n| store.contains(&id(n))), [BOTH, Tiers::default()]);
     store.close().await;
 }

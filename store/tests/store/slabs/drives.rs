@@ -115,7 +115,9 @@ async fn a_drive_that_returns_wrong_bytes_leaves_service() {
 async fn a_store_without_any_drive_serves_from_memory() {
     let dir = tempdir().unwrap();
     let (store, _) = fill_two_drives(dir.path()).await;
-    ["a", "b"].iter().for_each(|name| remove_dir_all(dir.path().join(name)).unwrap());
+    for name in ["a", "b"] {
+        remove_dir_all(dir.path().join(name)).unwrap();
+    }
     wait_until(async || store.drive_faults().len() == 2).await;
     let refused = put_with(&store, 200, BLOCK_BYTES, Retention::default(), AckLevel::Durable).await;
     assert_eq!((refused, store.last_tier().free_bytes), (Err(PutError::NotDurable), 0));
