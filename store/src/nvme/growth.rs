@@ -17,7 +17,8 @@ const METADATA_RESERVE_BYTES: u64 = 512 << 20;
 /// Smallest free space that the slab leaves on a small file system, where a quarter of the size is less than
 /// [`METADATA_RESERVE_BYTES`].
 const METADATA_RESERVE_BYTES_MIN: u64 = 64 << 20;
-/// Pause after growing a slab failed, before the next attempt.
+/// Pause after growing a slab failed, before the next attempt. Without it, every write to a full file system would repeat
+/// the failing system calls.
 pub(crate) const GROWTH_RETRY_MS: u64 = 5_000;
 
 const _: () = assert!(METADATA_RESERVE_BYTES_MIN <= METADATA_RESERVE_BYTES);
@@ -48,13 +49,17 @@ impl GrowthBackoff {
     /// Records a refusal; true if it is the first since the slab grew.
     pub(crate) fn record_refusal(&mut self, now_us: u64) -> bool {
         self.next_try_us = now_us.saturating_add(GROWTH_RETRY_MS * 1_000);
-        !std::mem::replace(&mut self.is_refused, true)
+        let is_first_refusal = !self.is_refused;
+        self.is_refused = true;
+        is_first_refusal
     }
 
     /// Records that the slab grew; true if growth was refused before.
     pub(crate) fn record_success(&mut self) -> bool {
         self.next_try_us = 0;
-        std::mem::take(&mut self.is_refused)
+        let was_refused = self.is_refused;
+        self.is_refused = false;
+        was_refused
     }
 }
 
@@ -66,13 +71,14 @@ pub(crate) fn lengthen(device: &dyn Device, len_bytes: u64, extent_bytes: u64) -
             return Err(GrowthError::Reserve { free_bytes, extent_bytes, reserve_bytes });
         }
     }
-    Ok(device.allocate(len_bytes)?)
+    device.allocate(len_bytes)?;
+    Ok(())
 }
 
 /// Space that stays free on a file system of `total_bytes`.
 pub(crate) fn reserve_bytes(total_bytes: u64) -> u64 {
-    let fixed = (total_bytes / 4).clamp(METADATA_RESERVE_BYTES_MIN, METADATA_RESERVE_BYTES);
-    fixed.max(total_bytes / METADATA_RESERVE_DIVISOR)
+    let base_reserve_bytes = (total_bytes / 4).clamp(METADATA_RESERVE_BYTES_MIN, METADATA_RESERVE_BYTES);
+    base_reserve_bytes.max(total_bytes / METADATA_RESERVE_DIVISOR)
 }
 
 #[cfg(test)]

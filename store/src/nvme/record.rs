@@ -19,9 +19,9 @@ impl SlotMut {
     /// the disk.
     fn write_footer(&mut self, stored_len: usize, footer: &Footer) {
         assert_eq!(footer.stored_len as usize, stored_len, "a footer describes its own record");
-        let (_, tail) = self.record_mut().split_at_mut(stored_len);
-        let (padding, end) = tail.split_at_mut(tail.len() - FOOTER_BYTES);
+        let tail = &mut self.record_mut()[stored_len..];
+        let (padding, footer_bytes) = tail.split_at_mut(tail.len() - FOOTER_BYTES);
         padding.fill(0);
-        end.copy_from_slice(&footer.encode());
+        footer_bytes.copy_from_slice(&footer.encode());
     }
 }

@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::SECTOR_BYTES;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::device::{CompletionCallback, Device, Request};
 use super::format::ExtentLocation;
 use super::growth::{GROWTH_RETRY_MS, GrowthBackoff, GrowthError, lengthen};
-use crate::planted_bugs::PlantedBug;
 
 /// One slab of a volume: a file or a device.
 pub(crate) struct VolumeSlab {
@@ -28,6 +28,7 @@ pub(crate) struct VolumeSlab {
     pub(crate) extents_max: u32,
 }
 
+/// The slabs of a store, and the places of its extents on them.
 pub(crate) struct Volume {
     slabs: Vec<SlabState>,
     extent_bytes: u64,
@@ -35,7 +36,24 @@ pub(crate) struct Volume {
     locations: RwLock<Vec<Option<SlabExtent>>>,
     /// Extents that are missing because their slab is shorter than before, by their former place. They come
     /// back when the slab grows, so that a place never has two numbers, and a failed extent stays failed.
-    cut_off: Mutex<BTreeMap<(usize, u32), u32>>,
+    cut_off: Mutex<BTreeMap<SlabExtent, u32>>,
+}
+
+/// The place of a sector.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SlabOffset {
+    /// Index of the slab in the volume.
+    pub(crate) slab: usize,
+    /// Offset on the slab, in bytes.
+    pub(crate) offset: u64,
+}
+
+/// A slab that has more extents than its maximum.
+pub(crate) struct OversizedSlab {
+    /// All extents of the slab, in ascending order.
+    pub(crate) extents: Vec<u32>,
+    /// The number of extents above the maximum.
+    pub(crate) surplus: usize,
 }
 
 struct SlabState {
@@ -49,12 +67,13 @@ struct SlabState {
 }
 
 struct SlabGrowth {
+    /// Number of extents that the slab has now.
     extents: u32,
     backoff: GrowthBackoff,
 }
 
 /// The place of an extent: the index of its slab, and its number there.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SlabExtent {
     slab: usize,
     local: u32,
@@ -75,38 +94,44 @@ impl Volume {
         extent_bytes: u64,
         known_extents: &[(u32, ExtentLocation)],
     ) -> Self {
-        let listed = |number: u16| {
-            let of_slab = known_extents.iter().filter(|(_, location)| location.slab == number);
-            of_slab.map(|(_, location)| location.local + 1).max().unwrap_or(0)
-        };
         let slabs: Vec<_> =
-            slabs.into_iter().map(|slab| SlabState::new(&slab, extent_bytes, listed(slab.number))).collect();
-        // The extents of a device get consecutive numbers, because only then can records cross from one to the next.
-        let mut unnumbered: BTreeSet<_> = (0..slabs.len())
-            .flat_map(|slab| (0..slabs[slab].growth().extents).map(move |local| (slab, local)))
-            .collect();
-        let count = known_extents.iter().map(|(extent, _)| *extent as usize + 1).max().unwrap_or(0);
-        let mut locations = vec![None; count];
-        let mut free_numbers: BTreeSet<_> = (0..count).collect();
+            slabs.into_iter().map(|slab| SlabState::new(&slab, extent_bytes, known_extents)).collect();
+
+        // The set is ordered, so that the extents of a device get consecutive numbers. Only then can records cross from
+        // one to the next.
+        let mut unnumbered = BTreeSet::new();
+        for (slab, state) in slabs.iter().enumerate() {
+            let extent_count = state.growth().extents;
+            unnumbered.extend((0..extent_count).map(|local| SlabExtent { slab, local }));
+        }
+
+        // Listed extents keep their numbers.
+        let number_count = known_extents.iter().map(|(extent, _)| *extent as usize + 1).max().unwrap_or(0);
+        let mut locations = vec![None; number_count];
+        let mut free_numbers: BTreeSet<_> = (0..number_count).collect();
         let mut cut_off = BTreeMap::new();
-        for (extent, known) in known_extents {
+        for (extent, location) in known_extents {
             free_numbers.remove(&(*extent as usize));
-            let Some(slab) = slabs.iter().position(|slab| slab.number == known.slab) else {
+            let Some(slab) = slabs.iter().position(|slab| slab.number == location.slab) else {
                 continue;
             };
-            if unnumbered.remove(&(slab, known.local)) {
-                locations[*extent as usize] = Some(SlabExtent { slab, local: known.local });
-            } else if known.local >= slabs[slab].growth().extents {
-                cut_off.insert((slab, known.local), *extent);
+            let place = SlabExtent { slab, local: location.local };
+            let is_on_disk = unnumbered.remove(&place);
+            if is_on_disk {
+                locations[*extent as usize] = Some(place);
+            } else if place.local >= slabs[slab].growth().extents {
+                cut_off.insert(place, *extent);
             }
         }
-        for (slab, local) in unnumbered {
-            let location = Some(SlabExtent { slab, local });
+
+        // The other extents fill the gaps between those numbers, and then get new ones.
+        for place in unnumbered {
             match free_numbers.pop_first() {
-                Some(extent) => locations[extent] = location,
-                None => locations.push(location),
+                Some(extent) => locations[extent] = Some(place),
+                None => locations.push(Some(place)),
             }
         }
+
         Self { slabs, extent_bytes, locations: RwLock::new(locations), cut_off: Mutex::new(cut_off) }
     }
 
@@ -122,12 +147,11 @@ impl Volume {
 
     /// True if an extent begins on its slab where the previous one ends.
     pub(crate) fn continues(&self, extent: u32) -> bool {
+        let Some(previous_extent) = extent.checked_sub(1) else { return false };
         let locations = self.locations.read();
-        let location_of = |extent: u32| locations.get(extent as usize).copied().flatten();
-        let before = extent.checked_sub(1).and_then(location_of);
-        let is_next =
-            |before: SlabExtent, own: SlabExtent| (before.slab, before.local + 1) == (own.slab, own.local);
-        before.zip(location_of(extent)).is_some_and(|(before, own)| is_next(before, own))
+        let Some(Some(previous)) = locations.get(previous_extent as usize) else { return false };
+        let Some(Some(place)) = locations.get(extent as usize) else { return false };
+        place.slab == previous.slab && place.local == previous.local + 1
     }
 
     pub(crate) fn slab_count(&self) -> usize {
@@ -146,11 +170,13 @@ impl Volume {
 
     /// The extents of a slab.
     pub(crate) fn extents_of(&self, slab: usize) -> Vec<u32> {
-        (0..)
-            .zip(self.stripes())
-            .filter(|(_, stripe)| stripe.map(usize::from) == Some(slab))
-            .map(|(extent, _)| extent)
-            .collect()
+        let mut extents = Vec::new();
+        for (extent, location) in self.locations.read().iter().enumerate() {
+            if location.is_some_and(|location| location.slab == slab) {
+                extents.push(extent as u32);
+            }
+        }
+        extents
     }
 
     /// The place of an extent; `None` if it is missing.
@@ -160,12 +186,15 @@ impl Volume {
     }
 
     /// The slab of a sector, and the offset there.
-    pub(crate) fn locate(&self, sector: u64) -> (usize, u64) {
-        let at = sector * SECTOR_BYTES as u64;
-        let location = self.locations.read()[(at / self.extent_bytes) as usize];
-        let location = location.expect("the extent of an allocated sector is not missing");
-        let base = self.slabs[location.slab].data_offset + u64::from(location.local) * self.extent_bytes;
-        (location.slab, base + at % self.extent_bytes)
+    pub(crate) fn locate(&self, sector: u64) -> SlabOffset {
+        let volume_offset = sector * SECTOR_BYTES as u64;
+        let extent = (volume_offset / self.extent_bytes) as usize;
+        let offset_in_extent = volume_offset % self.extent_bytes;
+
+        let location = self.locations.read()[extent];
+        let SlabExtent { slab, local } = location.expect("the extent of an allocated sector is not missing");
+        let extent_offset = self.slabs[slab].data_offset + u64::from(local) * self.extent_bytes;
+        SlabOffset { slab, offset: extent_offset + offset_in_extent }
     }
 
     pub(crate) fn extent_bytes(&self) -> u64 {
@@ -178,22 +207,28 @@ impl Volume {
 
     /// Lets the device discard the contents of an extent, if it can.
     pub(crate) fn discard(&self, extent: u32, done: CompletionCallback) {
-        let first = u64::from(extent) * (self.extent_bytes / SECTOR_BYTES as u64);
-        let (slab, offset) = self.locate(first);
+        let first_sector = u64::from(extent) * (self.extent_bytes / SECTOR_BYTES as u64);
+        let SlabOffset { slab, offset } = self.locate(first_sector);
         self.device(slab).submit(Request::Discard { offset, len: self.extent_bytes, done });
     }
 
-    /// The extents of each slab that has more than its maximum, with the number of the surplus.
-    pub(crate) fn surplus(&self) -> Vec<(Vec<u32>, usize)> {
-        let mut extents = vec![Vec::new(); self.slabs.len()];
-        for (extent, location) in (0..).zip(self.locations.read().iter()) {
-            location.iter().for_each(|location| extents[location.slab].push(extent));
+    /// The slabs that have more extents than their maximum.
+    pub(crate) fn oversized_slabs(&self) -> Vec<OversizedSlab> {
+        let mut extents_by_slab = vec![Vec::new(); self.slabs.len()];
+        for (extent, location) in self.locations.read().iter().enumerate() {
+            if let Some(location) = location {
+                extents_by_slab[location.slab].push(extent as u32);
+            }
         }
-        let beyond = |(slab, extents): (&SlabState, Vec<u32>)| {
+
+        let mut oversized = Vec::new();
+        for (slab, extents) in self.slabs.iter().zip(extents_by_slab) {
             let surplus = extents.len().saturating_sub(slab.extents_max as usize);
-            (surplus > 0).then_some((extents, surplus))
-        };
-        self.slabs.iter().zip(extents).filter_map(beyond).collect()
+            if surplus > 0 {
+                oversized.push(OversizedSlab { extents, surplus });
+            }
+        }
+        oversized
     }
 
     /// Maximum size of all slabs in service, in bytes.
@@ -206,6 +241,7 @@ impl Volume {
     /// one that its place had before. Returns `None` if all slabs have their maximum size or no free space.
     /// Those without space pause, and `on_refusal` is called for each.
     pub(crate) fn grow(&self, now_us: u64, on_refusal: &mut dyn FnMut()) -> Option<u32> {
+        // A slab that fails to grow pauses, so the next round tries another one.
         loop {
             let candidates = (0..self.slabs.len()).filter(|slab| self.slabs[*slab].may_grow(now_us));
             let slab = candidates.min_by_key(|slab| self.slabs[*slab].fullness())?;
@@ -221,18 +257,7 @@ impl Volume {
             return None;
         }
         match self.slabs[slab].grow(self.extent_bytes) {
-            Ok(local) => {
-                let mut locations = self.locations.write();
-                let location = Some(SlabExtent { slab, local });
-                if let Some(extent) = self.cut_off.lock().remove(&(slab, local))
-                    && !PlantedBug::ExtentNumberedTwice.is_on()
-                {
-                    locations[extent as usize] = location;
-                    return Some(extent);
-                }
-                locations.push(location);
-                Some(locations.len() as u32 - 1)
-            }
+            Ok(local) => Some(self.assign_number(SlabExtent { slab, local })),
             Err(error) => {
                 on_refusal();
                 self.pause_growth(slab, now_us, &error);
@@ -241,10 +266,28 @@ impl Volume {
         }
     }
 
+    /// Records the place of a new extent, and returns its number: the one that this place had before, or else a new one.
+    fn assign_number(&self, place: SlabExtent) -> u32 {
+        let mut locations = self.locations.write();
+        let former_number = self.cut_off.lock().remove(&place);
+        planted_bug!(ExtentNumberedTwice => let former_number = None);
+        match former_number {
+            Some(extent) => {
+                locations[extent as usize] = Some(place);
+                extent
+            }
+            None => {
+                locations.push(Some(place));
+                locations.len() as u32 - 1
+            }
+        }
+    }
+
     /// Stops growing a slab for a while, because its file system has no free space.
     pub(crate) fn pause_growth(&self, slab: usize, now_us: u64, error: &dyn std::fmt::Display) {
         let mut growth = self.slabs[slab].growth();
-        if growth.backoff.record_refusal(now_us) {
+        let is_first_refusal = growth.backoff.record_refusal(now_us);
+        if is_first_refusal {
             tracing::warn!(
                 %error, slab = self.slabs[slab].number, extents = growth.extents,
                 retry_ms = GROWTH_RETRY_MS,
@@ -256,14 +299,20 @@ impl Volume {
 }
 
 impl SlabState {
-    /// `listed` extents of the slab may be in the index on disk.
-    fn new(slab: &VolumeSlab, extent_bytes: u64, listed: u32) -> Self {
+    /// Derives the number of extents from the length of the slab. `known_extents` are those in the index on disk.
+    fn new(slab: &VolumeSlab, extent_bytes: u64, known_extents: &[(u32, ExtentLocation)]) -> Self {
         let VolumeSlab { ref device, number, data_offset, extents_max } = *slab;
-        let found = device.len_bytes().saturating_sub(data_offset) / extent_bytes;
-        let extents = u32::try_from(found).unwrap_or(u32::MAX);
-        // A device has a fixed size and may be used in part.
-        let is_device = matches!(device.space(), Ok(None));
-        let extents = if is_device { extents.min(extents_max.max(listed)) } else { extents };
+        let listed = known_extents.iter().filter(|(_, location)| location.slab == number);
+        let listed_count = listed.map(|(_, location)| location.local + 1).max().unwrap_or(0);
+
+        let data_bytes = device.len_bytes().saturating_sub(data_offset);
+        let mut extents = u32::try_from(data_bytes / extent_bytes).unwrap_or(u32::MAX);
+        // A block device has a fixed size, so only the configured part is used, or the larger part that the index lists.
+        let is_block_device = matches!(device.space(), Ok(None));
+        if is_block_device {
+            extents = extents.min(extents_max.max(listed_count));
+        }
+
         let growth = Mutex::new(SlabGrowth { extents, backoff: GrowthBackoff::default() });
         Self {
             device: Arc::clone(device),
@@ -286,11 +335,12 @@ impl SlabState {
             && growth.backoff.may_try(now_us)
     }
 
-    /// The fraction of the slab that is in use, as an integer for comparisons.
+    /// The fraction of its maximum size that the slab has, as a fixed-point number with 32 bits after the point.
     fn fullness(&self) -> u64 {
         (u64::from(self.growth().extents) << 32) / u64::from(self.extents_max.max(1))
     }
 
+    /// Adds an extent to the end of the slab, and returns its number within the slab.
     fn grow(&self, extent_bytes: u64) -> Result<u32, GrowthError> {
         let mut growth = self.growth();
         let local = growth.extents;
@@ -298,8 +348,10 @@ impl SlabState {
         if self.device.len_bytes() < len_bytes {
             lengthen(&*self.device, len_bytes, extent_bytes)?;
         }
+
         growth.extents += 1;
-        if growth.backoff.record_success() {
+        let was_refused = growth.backoff.record_success();
+        if was_refused {
             tracing::info!(slab = self.number, extents = growth.extents, "the slab grows again");
         }
         Ok(local)

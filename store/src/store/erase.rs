@@ -17,6 +17,7 @@ use crate::arena::space::{ScrubStep, SpaceMap};
 use crate::index::{EvictionReason, IndexEntry, NvmeReplica};
 use crate::nvme::device::SlabFile;
 use crate::nvme::drive::{Drive, DriveFault};
+use crate::nvme::volume::SlabOffset;
 use crate::tiers::nvme::write::WriterMessage;
 
 /// Free sectors that are unavailable at a time: 1 MiB of the arena and 32 MiB of a drive. Puts evict blocks instead.
@@ -123,7 +124,7 @@ impl Scrub {
             nvme.mailbox.send(WriterMessage::EraseEncoder).map_err(|_| EraseError::Closed)?;
             let before = self.drives.clone();
             scrub(&nvme.space, &mut self.drives, DRIVE_STEP_SECTORS, &mut advance, |sectors| {
-                let (slab, offset) = nvme.volume.locate(sectors.start);
+                let SlabOffset { slab, offset } = nvme.volume.locate(sectors.start);
                 let erased = with_file(&drives[slab], |file| file.erase(offset, bytes_of([&sectors])));
                 nvme.space.lock().release(sectors.start);
                 erased.map_err(|error| failure = Some(error)).is_ok()

@@ -17,6 +17,7 @@ use crate::index::{BlockVersion, EvictionReason, InFlightRead, IndexEntry, Local
 use crate::nvme::device::{ReadCompletion, Request};
 use crate::nvme::format::Footer;
 use crate::nvme::format::codec::{self, Codec};
+use crate::nvme::volume::SlabOffset;
 use crate::planted_bugs::PlantedBug;
 use crate::tiers::{Core, NvmeTier};
 
@@ -286,7 +287,7 @@ pub(crate) async fn read_record(
     };
     slot.narrow(found.sectors);
     let (done, filled_slot) = ReadCompletion::new();
-    let (slab, offset) = nvme.volume.locate(record.sector);
+    let SlabOffset { slab, offset } = nvme.volume.locate(record.sector);
     nvme.volume.device(slab).submit(Request::Read {
         offset,
         slot,
@@ -336,7 +337,7 @@ fn finish_read(
             // After a crash, the index may name slots that were reused. That is no fault of the drive.
             let id = &record.version.id;
             if core.index.shard(id).get(id).is_some_and(IndexEntry::is_verified) {
-                nvme.volume.device(nvme.volume.locate(record.sector).0).record_damage();
+                nvme.volume.device(nvme.volume.locate(record.sector).slab).record_damage();
             }
             core.counters.corrupt_blocks.add(1);
             Some(drop_record(core, nvme, record, MissReason::Corrupt))

@@ -7,6 +7,7 @@ use super::victims::NvmeCandidates;
 use super::{Core, NvmeTier};
 use crate::error::CapacityError;
 use crate::eviction::{BlockValue, EntryHandle, EvictionGoal};
+use crate::nvme::volume::OversizedSlab;
 use crate::tiers::evictor::EvictableBlocks;
 
 impl Core {
@@ -15,7 +16,7 @@ impl Core {
     pub(crate) fn apply_capacity(&self) -> Result<u64, CapacityError> {
         let Some(nvme) = &self.nvme else { return Ok(0) };
         let (mut evicted, mut missing) = (0, 0);
-        for (extents, surplus) in nvme.volume.surplus() {
+        for OversizedSlab { extents, surplus } in nvme.volume.oversized_slabs() {
             let in_service =
                 extents.iter().filter(|extent| nvme.space.lock().is_in_service(**extent)).count();
             let surplus = surplus.saturating_sub(extents.len() - in_service);

@@ -6,6 +6,7 @@ use hearth_proto::BlockId;
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
+use super::notify_waiter;
 use crate::index::{BlockVersion, NvmeReplica};
 use crate::nvme::disk_index::DiskIndexChanges;
 use crate::nvme::format::{BlockEntry, ExtentEntry};
@@ -18,6 +19,7 @@ const DELETES_KEPT_MAX: usize = 4_096;
 /// Number of deletions without a waiting call that cause a commit.
 const DEFERRED_DELETES_MAX: usize = 1_024;
 
+/// The changes of one commit, and the calls that wait for it.
 #[derive(Default)]
 pub(super) struct Batch {
     /// Records whose blocks are published after the commit.
@@ -31,10 +33,12 @@ pub(super) struct Batch {
     extents: BTreeMap<u32, ExtentEntry>,
     /// True if one of the extents was taken out of service.
     has_failed_extents: bool,
-    pub(super) generations: Option<u64>,
+    /// The end of a new reservation of generations.
+    pub(super) generations_until: Option<u64>,
 }
 
 impl Batch {
+    /// True if there is nothing to commit and no call to answer.
     pub(super) fn is_empty(&self) -> bool {
         self.waiters.is_empty() && self.has_no_changes()
     }
@@ -43,14 +47,14 @@ impl Batch {
     pub(super) fn has_no_changes(&self) -> bool {
         self.deletes.is_empty()
             && self.records.is_empty()
-            && self.generations.is_none()
+            && self.generations_until.is_none()
             && self.rank_changes.is_empty()
             && self.extents.is_empty()
     }
 
     /// True if a call or a block waits for the result of the commit.
     pub(super) fn has_waiters(&self) -> bool {
-        !self.records.is_empty() || !self.waiters.is_empty() || self.generations.is_some()
+        !self.records.is_empty() || !self.waiters.is_empty() || self.generations_until.is_some()
     }
 
     /// True if the commit must start at once.
@@ -58,11 +62,14 @@ impl Batch {
         self.has_waiters() || self.has_failed_extents
     }
 
-    /// True if there are enough changes for a commit. When no block is being written, any change is enough.
-    pub(super) fn is_worth_a_commit(&self, is_quiet: bool) -> bool {
-        let has_changes =
-            !self.deletes.is_empty() || !self.rank_changes.is_empty() || !self.extents.is_empty();
-        is_quiet && has_changes || self.deletes.len() >= DEFERRED_DELETES_MAX
+    /// True if the batch has changes that can wait for a later commit: deletions, ranks or extents.
+    pub(super) fn has_deferred_changes(&self) -> bool {
+        !self.deletes.is_empty() || !self.rank_changes.is_empty() || !self.extents.is_empty()
+    }
+
+    /// True if the deletions alone are enough for a commit.
+    pub(super) fn has_many_deletes(&self) -> bool {
+        self.deletes.len() >= DEFERRED_DELETES_MAX
     }
 
     pub(super) fn delete(&mut self, version: BlockVersion) {
@@ -81,35 +88,40 @@ impl Batch {
         self.rank_changes.len()
     }
 
-    /// Records the state of an extent; `None` is an extent without a place on disk, which needs no entry.
-    pub(super) fn set_extent(&mut self, entry: Option<ExtentEntry>) {
-        if let Some(entry) = entry {
-            self.has_failed_extents |= entry.failed;
-            self.extents.insert(entry.extent, entry);
+    /// Records the state of an extent, in place of any earlier one.
+    pub(super) fn set_extent(&mut self, entry: ExtentEntry) {
+        if entry.failed {
+            self.has_failed_extents = true;
         }
+        self.extents.insert(entry.extent, entry);
     }
 
     /// The changes in their order: deletions come first, and an extent is listed before its records.
     pub(super) fn changes(&self, core: &Core) -> DiskIndexChanges {
         let clock = core.nvme.as_ref().map(|nvme| nvme.saved_time.now(&core.clock));
         let mut changes = DiskIndexChanges { clock, ..DiskIndexChanges::default() };
+
         for version in &self.deletes {
-            if !is_stored(core, &version.id) {
+            // A deletion follows the removal from memory. A replica that is in the index in memory now is therefore a
+            // later one, and its entry on disk must stay.
+            if !has_durable_replica(core, &version.id) {
                 changes.delete_block(&version.id);
             }
         }
         for version in self.rank_changes.values() {
-            if let Some(entry) = entry_of(core, version) {
+            if let Some(entry) = durable_entry(core, version) {
                 changes.put_block(entry);
             }
         }
-        self.extents.values().for_each(|extent| changes.put_extent(*extent));
+        for extent in self.extents.values() {
+            changes.put_extent(*extent);
+        }
         for record in &self.records {
             if let Some(entry) = record.job.disk_index_entry(core, record.sector) {
                 changes.put_block(entry);
             }
         }
-        if let Some(reserved_until) = self.generations {
+        if let Some(reserved_until) = self.generations_until {
             changes.reserve_generations(reserved_until);
         }
         changes
@@ -118,8 +130,7 @@ impl Batch {
     /// Answers the calls whose changes are durable now.
     pub(super) fn notify_waiters(&mut self) {
         for done in self.waiters.drain(..) {
-            // Fails if the call no longer waits.
-            let _ = done.send(());
+            notify_waiter(done);
         }
     }
 
@@ -128,25 +139,27 @@ impl Batch {
     /// service.
     pub(super) fn merge_refused(&mut self, refused: Self) {
         let Self { mut deletes, extents, has_failed_extents, .. } = refused;
+
         deletes.append(&mut self.deletes);
         deletes.truncate(DELETES_KEPT_MAX);
         self.deletes = deletes;
+
         for (extent, entry) in extents {
+            // An entry in this batch is newer than the refused one.
             self.extents.entry(extent).or_insert(entry);
         }
         self.has_failed_extents |= has_failed_extents;
     }
 }
 
-/// True if the index in memory names a durable replica of the block. Deletions come after the removal from memory, so this
-/// replica is a later one, and its entry on disk must stay.
-fn is_stored(core: &Core, id: &BlockId) -> bool {
+/// True if the index in memory names a durable replica of the block.
+fn has_durable_replica(core: &Core, id: &BlockId) -> bool {
     let shard = core.index.shard(id);
     shard.get(id).is_some_and(|entry| matches!(entry.nvme(), NvmeReplica::Stored(_)))
 }
 
 /// The index entry of a block; `None` if the block is not durable.
-fn entry_of(core: &Core, version: &BlockVersion) -> Option<BlockEntry> {
+fn durable_entry(core: &Core, version: &BlockVersion) -> Option<BlockEntry> {
     let mut shard = core.index.shard(&version.id);
     let entry = shard.entry_of_version(version)?;
     let NvmeReplica::Stored(sector) = entry.nvme() else { return None };

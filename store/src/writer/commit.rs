@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use super::Writer;
 use super::batch::Batch;
+use super::{Writer, release_slot};
 use crate::error::PutError;
 use crate::tiers::NvmeTier;
 use crate::tiers::nvme::write::WriterMessage;
@@ -16,26 +16,39 @@ impl Writer {
     fn take_deletes(&mut self, nvme: &NvmeTier) {
         let mut deletes = VecDeque::new();
         nvme.mailbox.take_where(|message| matches!(message, WriterMessage::Delete { .. }), &mut deletes);
-        deletes.into_iter().for_each(|delete| self.handle(nvme, delete));
+        for delete in deletes {
+            self.handle(nvme, delete);
+        }
     }
 
-    /// Starts a commit if one is due.
-    pub(super) fn start_commit(&mut self, nvme: &NvmeTier) {
+    /// True if the next batch has to be committed now.
+    fn is_commit_due(&self, nvme: &NvmeTier) -> bool {
+        let batch = &self.next_batch;
         // After the index has refused a commit, the writer retries only if a call waits for the commit or another
         // message has arrived.
-        if self.committing.is_some() || !self.may_commit && !self.next_batch.has_waiters() {
+        if !self.may_commit && !batch.has_waiters() {
+            return false;
+        }
+        if self.is_stopping {
+            return !batch.is_empty();
+        }
+        if batch.is_urgent() || batch.has_many_deletes() {
+            return true;
+        }
+        // While blocks are being written, other changes wait for the commit of their records.
+        batch.has_deferred_changes() && nvme.pending_writes.lock().len() == 0
+    }
+
+    /// Starts a commit if one is due and none is in flight.
+    pub(super) fn start_commit(&mut self, nvme: &NvmeTier) {
+        if self.committing.is_some() || !self.is_commit_due(nvme) {
             return;
         }
-        let is_quiet = self.stopping || nvme.pending_writes.lock().len() == 0;
-        let is_due = self.next_batch.is_urgent()
-            || self.next_batch.is_worth_a_commit(is_quiet)
-            || self.stopping && !self.next_batch.is_empty();
-        if !is_due {
-            return;
-        }
+
         self.take_deletes(nvme);
         let changes = self.next_batch.changes(&self.core);
         self.committing = Some(std::mem::take(&mut self.next_batch));
+
         let mailbox = Arc::clone(&nvme.mailbox);
         let done = move |result| {
             // This thread reads its mailbox until every commit has ended.
@@ -50,12 +63,15 @@ impl Writer {
         if let Err(error) = result {
             return self.handle_refused_commit(nvme, batch, &error);
         }
+
         self.may_commit = true;
-        if std::mem::take(&mut self.index_refuses) {
+        if self.index_refuses {
+            self.index_refuses = false;
             tracing::info!("the index on disk accepts changes again: blocks are written to NVMe again");
         }
+
         batch.notify_waiters();
-        if let Some(reserved_until) = batch.generations {
+        if let Some(reserved_until) = batch.generations_until {
             nvme.generations.extend(reserved_until);
         }
         for record in batch.records {
@@ -67,21 +83,23 @@ impl Writer {
     fn handle_refused_commit(&mut self, nvme: &NvmeTier, mut batch: Batch, error: &io::Error) {
         self.core.counters.io_errors.add(1);
         self.may_commit = false;
-        if !std::mem::replace(&mut self.index_refuses, true) {
+        if !self.index_refuses {
+            self.index_refuses = true;
             tracing::error!(
                 %error,
                 "the index on disk refuses changes: new blocks stay only in memory, durable puts are \
                  refused; if the disk is full, free space on the file system of the data folder"
             );
         }
-        if batch.generations.is_some() {
+
+        if batch.generations_until.is_some() {
             nvme.generations.extend_failed();
         }
         for record in std::mem::take(&mut batch.records) {
             // The index may contain the entries although it refused the commit. They are deleted because their slots
             // will be reused.
             batch.delete(record.job.version());
-            self.release_slot(nvme, &record);
+            release_slot(nvme, &record);
             record.job.give_up(&self.core, nvme, PutError::NotDurable);
         }
         self.next_batch.merge_refused(batch);
@@ -90,11 +108,8 @@ impl Writer {
     /// Drops refused changes when a stopping thread has no writes left. Until then, further blocks need the
     /// entries of their extents.
     pub(super) fn drop_refused_changes(&mut self, nvme: &NvmeTier) {
-        if self.stopping
-            && !self.may_commit
-            && self.committing.is_none()
-            && nvme.pending_writes.lock().len() == 0
-        {
+        let was_refused = !self.may_commit && self.committing.is_none();
+        if self.is_stopping && was_refused && nvme.pending_writes.lock().len() == 0 {
             self.next_batch = Batch::default();
         }
     }

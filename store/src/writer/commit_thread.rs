@@ -20,24 +20,33 @@ pub(crate) trait CommitQueue: Send {
 
 /// The thread that owns the index in RocksDB while the store is open.
 pub(crate) struct CommitThread {
-    queue: Option<SyncSender<(DiskIndexChanges, CommitCallback)>>,
+    queue: Option<SyncSender<QueuedCommit>>,
     thread: Option<JoinHandle<()>>,
 }
 
+struct QueuedCommit {
+    changes: DiskIndexChanges,
+    callback: CommitCallback,
+}
+
 impl CommitThread {
+    /// Starts the thread.
+    ///
     /// # Errors
     /// The system cannot start a thread.
     pub(crate) fn spawn(disk_index: Box<dyn DiskIndex>) -> io::Result<Self> {
-        let (queue, batches) = sync_channel(1);
-        let thread = std::thread::Builder::new().name("hearth-index".into());
-        let thread = thread.spawn(move || run(disk_index, &batches))?;
+        let (queue, commits) = sync_channel(1);
+        let builder = std::thread::Builder::new().name("hearth-index".into());
+        let thread = builder.spawn(move || run(disk_index, &commits))?;
         Ok(Self { queue: Some(queue), thread: Some(thread) })
     }
 }
 
-fn run(mut disk_index: Box<dyn DiskIndex>, batches: &Receiver<(DiskIndexChanges, CommitCallback)>) {
-    while let Ok((changes, callback)) = batches.recv() {
-        callback.complete(disk_index.commit(&changes));
+/// The loop of the thread. It ends when the queue is dropped.
+fn run(mut disk_index: Box<dyn DiskIndex>, commits: &Receiver<QueuedCommit>) {
+    while let Ok(QueuedCommit { changes, callback }) = commits.recv() {
+        let result = disk_index.commit(&changes);
+        callback.complete(result);
     }
 }
 
@@ -64,18 +73,19 @@ impl CommitQueue for CommitThread {
     fn submit(&mut self, changes: DiskIndexChanges, done: CompletionCallback) {
         let queue = self.queue.as_ref().expect("the queue exists until the thread is dropped");
         // If the thread has ended, the dropped callback reports that.
-        let _ = queue.send((changes, CommitCallback(Some(done))));
+        let _ = queue.send(QueuedCommit { changes, callback: CommitCallback(Some(done)) });
     }
 
     fn commit_now(&mut self, changes: DiskIndexChanges) -> io::Result<()> {
-        let (done, wait) = sync_channel(1);
-        self.submit(changes, Box::new(move |result| drop(done.send(result))));
-        wait.recv().unwrap_or_else(|error| Err(io::Error::other(error)))
+        let (sender, receiver) = sync_channel(1);
+        self.submit(changes, Box::new(move |result| drop(sender.send(result))));
+        receiver.recv().map_err(io::Error::other)?
     }
 }
 
 impl Drop for CommitThread {
     fn drop(&mut self) {
+        // The thread ends when its queue is closed.
         self.queue = None;
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()

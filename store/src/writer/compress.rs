@@ -21,14 +21,18 @@ pub(super) fn compress(
     if nvme.compression == Compression::Off {
         return None;
     }
+
     let payload = block.slot().payload();
-    // The compressed record has to be shorter by a sector.
+    // The compressed record has to be shorter by at least one sector.
     let sectors_max = record_sectors(payload.len()) - 1;
     let stored_len_max = (sectors_max as usize * SECTOR_BYTES).checked_sub(FOOTER_BYTES)?;
     let stored = encoder.encode(payload, stored_len_max)?;
-    let footer = Footer::decode(block.slot().record().last_chunk()?).ok()?;
+
+    let raw_footer = Footer::decode(block.slot().record().last_chunk()?).ok()?;
     let mut slot = core.try_reserve(stored.len())?;
     let stored_len = u32::try_from(stored.len()).ok()?;
-    slot.store(stored, &Footer { codec: Codec::Lz4, stored_len, ..footer });
-    Some(Arc::new(HostBlock::new(slot.into_slot(), block.generation(), block.crc32())))
+    slot.store(stored, &Footer { codec: Codec::Lz4, stored_len, ..raw_footer });
+
+    let record = HostBlock::new(slot.into_slot(), block.generation(), block.crc32());
+    Some(Arc::new(record))
 }

@@ -17,24 +17,27 @@ use std::sync::Arc;
 use batch::Batch;
 pub(crate) use commit_thread::{CommitQueue, CommitThread};
 use compress::compress;
+use hearth_planted_bugs::planted_bug;
 use tokio::sync::oneshot;
 
 use crate::arena::HostBlock;
 use crate::error::PutError;
-use crate::index::SHARDS;
+use crate::index::{BlockVersion, SHARDS};
 use crate::nvme::format::codec::Lz4Encoder;
-use crate::planted_bugs::PlantedBug;
 use crate::tiers::nvme::write::{RecordWrite, WriteJob, WriterMessage, start_waiting_writes};
 use crate::tiers::{Core, NvmeTier};
 
 /// Maximum number of slots to which the writer tries to write one block. After that, the block stays only in the arena.
 const ATTEMPTS_MAX: u32 = 3;
-/// Number of changed ranks from which a commit takes no further shards. Durable puts wait for the same commit.
+/// A commit takes the changed ranks of no further shard once it has this number of them, because durable puts wait for
+/// the same commit.
 const RANKS_PER_COMMIT: usize = 8_192;
 
+/// The state of the durability thread.
 pub(crate) struct Writer {
     core: Arc<Core>,
     commits: Box<dyn CommitQueue>,
+    /// Messages that were taken from the mailbox and are not handled yet.
     inbox: VecDeque<WriterMessage>,
     /// Blocks without a slot, in the order in which they came.
     backlog: VecDeque<WriteJob>,
@@ -42,21 +45,30 @@ pub(crate) struct Writer {
     next_batch: Batch,
     /// The changes of the commit in flight.
     committing: Option<Batch>,
-    discarding: bool,
+    /// True while a discard is in flight.
+    is_discarding: bool,
     /// True after a device refused a discard: no further ones are requested.
     discard_refused: bool,
     /// True while the space of withdrawn extents has to be returned.
     is_shrinking: bool,
     encoder: Lz4Encoder,
-    /// True since the index on disk refused changes. The refusal is logged once.
+    /// True from a refused commit until the next successful one, so that the refusal is logged once.
     index_refuses: bool,
-    /// False after a refusal, until another message has arrived.
+    /// False after a refused commit, until another message has arrived.
     may_commit: bool,
-    flushes: Vec<(u64, oneshot::Sender<()>)>,
-    /// Number of shards of the index whose changed ranks are still to be saved, and the first of them.
+    flushes: Vec<PendingFlush>,
+    /// Number of shards of the index whose changed ranks are still to be saved.
     shards_to_save: usize,
+    /// The shard whose changed ranks are saved next.
     next_shard: usize,
-    stopping: bool,
+    is_stopping: bool,
+}
+
+/// A call that waits until all earlier writes have ended.
+struct PendingFlush {
+    /// The number of the first write for which the call does not wait.
+    first_later_write: u64,
+    done: oneshot::Sender<()>,
 }
 
 impl Writer {
@@ -68,7 +80,7 @@ impl Writer {
             backlog: VecDeque::new(),
             next_batch: Batch::default(),
             committing: None,
-            discarding: false,
+            is_discarding: false,
             discard_refused: false,
             is_shrinking: false,
             encoder: Lz4Encoder::new(),
@@ -77,14 +89,16 @@ impl Writer {
             flushes: Vec::new(),
             shards_to_save: 0,
             next_shard: 0,
-            stopping: false,
+            is_stopping: false,
         }
     }
 
+    /// Handles messages until the store stops and all work has ended.
     pub(crate) fn run(mut self) {
         let core = Arc::clone(&self.core);
-        let nvme = core.nvme.as_ref().expect("a store without an NVMe tier has no durability thread");
+        let nvme = nvme_tier(&core);
         let _guard = CloseOnExit { core: &core, nvme };
+
         while !self.has_ended() {
             nvme.mailbox.receive_all(&mut self.inbox);
             self.run_once();
@@ -94,29 +108,33 @@ impl Writer {
 
     /// True when the thread has to stop and nothing is left to do.
     pub(crate) fn has_ended(&self) -> bool {
-        let is_idle = self.next_batch.is_empty() && self.committing.is_none() && !self.discarding;
-        self.stopping
-            && is_idle
-            && self.core.nvme.as_ref().is_none_or(|nvme| nvme.pending_writes.lock().len() == 0)
+        let is_idle = self.next_batch.is_empty() && self.committing.is_none() && !self.is_discarding;
+        self.is_stopping && is_idle && self.pending_write_count() == 0
+    }
+
+    fn pending_write_count(&self) -> usize {
+        self.core.nvme.as_ref().map_or(0, |nvme| nvme.pending_writes.lock().len())
     }
 
     /// Describes the work that prevents the thread from ending.
     #[cfg(feature = "sim")]
     pub(crate) fn describe_pending_work(&self) -> String {
-        let writes = self.core.nvme.as_ref().map_or(0, |nvme| nvme.pending_writes.lock().len());
+        let writes = self.pending_write_count();
         let commits = self.committing.is_some() || !self.next_batch.is_empty();
-        let (backlog, discards) = (self.backlog.len(), self.discarding);
+        let backlog = self.backlog.len();
+        let discards = self.is_discarding;
         format!("{writes} writes, {backlog} without a slot, commits {commits}, discards {discards}")
     }
 
     /// Handles the messages and starts all work that can start. Never waits.
     pub(crate) fn run_once(&mut self) {
         let core = Arc::clone(&self.core);
-        let nvme = core.nvme.as_ref().expect("a store without an NVMe tier has no durability thread");
+        let nvme = nvme_tier(&core);
         nvme.mailbox.take_all(&mut self.inbox);
         while let Some(message) = self.inbox.pop_front() {
             self.handle(nvme, message);
         }
+
         self.start_writes(nvme);
         start_waiting_writes(&core, nvme);
         self.start_discard(nvme);
@@ -129,7 +147,7 @@ impl Writer {
     /// Closes the mailbox, and handles the messages that arrived too late.
     pub(crate) fn shut_down(&mut self) {
         let core = Arc::clone(&self.core);
-        let nvme = core.nvme.as_ref().expect("a store without an NVMe tier has no durability thread");
+        let nvme = nvme_tier(&core);
         // The last failures may have taken extents out of service and removed replicas.
         for message in nvme.mailbox.close() {
             match message {
@@ -137,72 +155,77 @@ impl Writer {
                 message => self.handle(nvme, message),
             }
         }
+
         if !self.next_batch.is_empty() {
-            let result = self.commits.commit_now(self.next_batch.changes(&core));
+            let changes = self.next_batch.changes(&core);
+            let result = self.commits.commit_now(changes);
             self.committing = Some(std::mem::take(&mut self.next_batch));
             self.finish_commit(nvme, result);
         }
     }
 
     fn handle(&mut self, nvme: &NvmeTier, message: WriterMessage) {
-        self.may_commit |= !matches!(message, WriterMessage::Committed(_));
+        // The result of a refused commit does not cause a retry itself, because the thread would then retry without a pause.
+        if !matches!(message, WriterMessage::Committed(_)) {
+            self.may_commit = true;
+        }
+
         match message {
             WriterMessage::Write(job) => self.backlog.push_back(job),
             WriterMessage::Written(record, Ok(())) => self.next_batch.records.push(record),
-            WriterMessage::Written(record, Err(error)) => self.write_failed(nvme, record, &error),
+            WriterMessage::Written(record, Err(error)) => self.handle_failed_write(nvme, record, &error),
             WriterMessage::Committed(result) => self.finish_commit(nvme, result),
             WriterMessage::RetentionChanged(version) => self.next_batch.add_rank_change(version),
             WriterMessage::SaveRanks => self.shards_to_save = SHARDS,
-            WriterMessage::Discarded(extent, result) => {
-                self.discarding = false;
-                self.discard_refused |=
-                    result.is_err_and(|error| error.kind() != io::ErrorKind::NotConnected);
-                nvme.space.lock().end_discard(extent);
-            }
-            WriterMessage::Delete { done, .. } if PlantedBug::RemoveNotLogged.is_on() => {
-                let _ = done.map(|done| done.send(()));
-            }
-            WriterMessage::Delete { version, done } => {
-                self.next_batch.delete(version);
-                if let Some(done) = done {
-                    self.next_batch.add_waiter(done);
-                }
-            }
+            WriterMessage::Discarded(extent, result) => self.finish_discard(nvme, extent, result),
+            WriterMessage::Delete { version, done } => self.delete_replica(version, done),
             WriterMessage::AwaitDeletion { done } => {
                 self.next_batch.add_waiter(done);
-                if self.committing.is_none() && self.next_batch.has_no_changes() {
+                let are_deletions_committed = self.committing.is_none() && self.next_batch.has_no_changes();
+                if are_deletions_committed {
                     self.next_batch.notify_waiters();
                 }
             }
             WriterMessage::DriveFailed { slab, done } => {
                 self.remove_drive(nvme, slab);
-                let _ = done.send(());
+                notify_waiter(done);
             }
             WriterMessage::DriveReturned { slab, is_new } => self.restore_drive(nvme, slab, is_new),
             WriterMessage::ExtentWithdrawn => self.is_shrinking = true,
             WriterMessage::ExtentFailed(extent) => {
-                if !PlantedBug::FailedExtentForgotten.is_on() {
-                    self.next_batch.set_extent(nvme.extent_entry(extent, true));
+                planted_bug!(FailedExtentForgotten => return);
+                if let Some(failed_extent) = nvme.extent_entry(extent, true) {
+                    self.next_batch.set_extent(failed_extent);
                 }
             }
             WriterMessage::EraseEncoder => self.encoder.erase(),
             WriterMessage::GenerationsLow => {
-                self.next_batch.generations = Some(nvme.generations.next_until());
+                self.next_batch.generations_until = Some(nvme.generations.next_until());
             }
             WriterMessage::Flush(done) => {
-                self.flushes.push((nvme.pending_writes.lock().next_number(), done));
+                let first_later_write = nvme.pending_writes.lock().next_number();
+                self.flushes.push(PendingFlush { first_later_write, done });
             }
             WriterMessage::Stop => {
-                self.stopping = true;
+                self.is_stopping = true;
                 self.shards_to_save = SHARDS;
             }
+        }
+    }
+
+    /// Adds the deletion of a replica to the next commit. `done` is notified when that commit has succeeded.
+    fn delete_replica(&mut self, version: BlockVersion, done: Option<oneshot::Sender<()>>) {
+        planted_bug!(RemoveNotLogged => return done.map_or((), notify_waiter));
+        self.next_batch.delete(version);
+        if let Some(done) = done {
+            self.next_batch.add_waiter(done);
         }
     }
 
     /// Adds changed ranks to the next commit. The last commit of a store takes all of them.
     fn collect_changed_ranks(&mut self) {
         while self.shards_to_save > 0 {
-            if !self.stopping && self.next_batch.rank_change_count() >= RANKS_PER_COMMIT {
+            if !self.is_stopping && self.next_batch.rank_change_count() >= RANKS_PER_COMMIT {
                 return;
             }
             let versions = self.core.index.shard_at(self.next_shard).take_unsaved_ranks();
@@ -214,6 +237,7 @@ impl Writer {
         }
     }
 
+    /// Takes the extents of a failed drive out of service, and removes their replicas.
     fn remove_drive(&mut self, nvme: &NvmeTier, slab: usize) {
         nvme.volume.set_online(slab, false);
         for extent in nvme.volume.extents_of(slab) {
@@ -222,12 +246,15 @@ impl Writer {
         }
     }
 
+    /// Returns the extents of a drive to service. If the drive `is_new`, that includes those that had failed.
     fn restore_drive(&mut self, nvme: &NvmeTier, slab: usize, is_new: bool) {
         for extent in nvme.volume.extents_of(slab) {
             let mut space = nvme.space.lock();
             if is_new && space.is_failed(extent) {
                 space.reuse_failed(extent);
-                self.next_batch.set_extent(nvme.extent_entry(extent, false));
+                if let Some(usable_extent) = nvme.extent_entry(extent, false) {
+                    self.next_batch.set_extent(usable_extent);
+                }
             }
             if space.is_absent(extent) {
                 space.put_in_service(extent);
@@ -243,39 +270,50 @@ impl Writer {
                 job.end(nvme);
                 continue;
             }
-            let encode = |block: &Arc<HostBlock>| {
-                let compressed = compress(&mut self.encoder, &self.core, nvme, block);
-                compressed.unwrap_or_else(|| Arc::clone(block))
-            };
-            let record = job.record(encode);
+
+            let record = job.record(|block| self.encode(nvme, block));
             let sectors = record.slot().record_sectors();
-            let Some(sector) = self.allocate(nvme, sectors) else {
-                // Blocks that are being written can be evicted soon, and extents that are being discarded
-                // become free.
-                let others = nvme.write_queue.lock().in_flight() > self.backlog.len() + 1;
-                if others || self.committing.is_some() || self.discarding {
+            match self.allocate(nvme, sectors) {
+                Some(sector) => RecordWrite { job, sector }.submit(&self.core, nvme, record),
+                None if self.expects_free_space(nvme) => {
                     self.backlog.push_front(job);
                     return;
                 }
-                job.give_up(&self.core, nvme, PutError::NotDurable);
-                continue;
-            };
-            RecordWrite { job, sector }.submit(&self.core, nvme, record);
+                None => job.give_up(&self.core, nvme, PutError::NotDurable),
+            }
         }
+    }
+
+    /// Returns the record to write for a block: its compressed form if it has one, and otherwise the block itself.
+    fn encode(&mut self, nvme: &NvmeTier, block: &Arc<HostBlock>) -> Arc<HostBlock> {
+        let compressed = compress(&mut self.encoder, &self.core, nvme, block);
+        compressed.unwrap_or_else(|| Arc::clone(block))
+    }
+
+    /// True if the job that was just taken from the backlog may get a slot once the work in flight has ended. Blocks that
+    /// are being written or committed can then be evicted, and an extent that is being discarded becomes free.
+    fn expects_free_space(&self, nvme: &NvmeTier) -> bool {
+        // The write queue also counts the jobs without a slot as in flight.
+        let jobs_without_slot = self.backlog.len() + 1;
+        let has_other_writes = nvme.write_queue.lock().in_flight() > jobs_without_slot;
+        has_other_writes || self.committing.is_some() || self.is_discarding
     }
 
     /// Discards the old contents of one free extent, unless a discard is in flight. While blocks wait to be written,
     /// extents are discarded only if the tier is shrinking.
     fn start_discard(&mut self, nvme: &NvmeTier) {
-        let busy = !self.is_shrinking && nvme.pending_writes.lock().len() > 0;
-        if busy || self.discarding || self.discard_refused || self.stopping {
+        if self.is_discarding || self.discard_refused || self.is_stopping {
+            return;
+        }
+        if !self.is_shrinking && nvme.pending_writes.lock().len() > 0 {
             return;
         }
         let Some(extent) = nvme.space.lock().begin_discard() else {
             self.is_shrinking = false;
             return;
         };
-        self.discarding = true;
+
+        self.is_discarding = true;
         let mailbox = Arc::clone(&nvme.mailbox);
         let done = move |result| {
             // Fails only if the thread has ended, and then it assigns no extents.
@@ -284,49 +322,61 @@ impl Writer {
         nvme.volume.discard(extent, Box::new(done));
     }
 
+    /// Handles the end of a discard. The extent returns to the space map whatever the result.
+    fn finish_discard(&mut self, nvme: &NvmeTier, extent: u32, result: io::Result<()>) {
+        debug_assert!(self.is_discarding, "a discard that ends was started");
+        self.is_discarding = false;
+        // The error of a stopped device does not show whether the device supports discards.
+        if result.is_err_and(|error| !is_device_stopped(&error)) {
+            self.discard_refused = true;
+        }
+        nvme.space.lock().end_discard(extent);
+    }
+
     /// Publishes a durable record, or discards it if its block is no longer expected.
     fn publish_record(&mut self, nvme: &NvmeTier, record: RecordWrite) {
         let version = record.job.version();
-        if self.core.publish_nvme(nvme, &version, record.sector) {
+        let is_published = self.core.publish_nvme(nvme, &version, record.sector);
+        if is_published {
             self.core.enqueue_host(&version.id, record.job.block());
-            return record.job.end(nvme);
+            record.job.end(nvme);
+        } else {
+            // The index on disk may name the record, whose slot will be reused.
+            self.next_batch.delete(version);
+            self.discard_record(nvme, record);
         }
-        self.next_batch.delete(version);
-        self.discard_record(nvme, record);
     }
 
     /// Releases the slot of an unusable record, and tries another slot if the block is still expected.
     fn discard_record(&mut self, nvme: &NvmeTier, mut record: RecordWrite) {
-        self.release_slot(nvme, &record);
+        release_slot(nvme, &record);
         if !record.job.is_wanted(&self.core) {
             record.job.end(nvme);
-        } else if record.job.count_attempt() < ATTEMPTS_MAX && !self.stopping {
+            return;
+        }
+
+        let attempts = record.job.count_attempt();
+        if attempts < ATTEMPTS_MAX && !self.is_stopping {
             self.backlog.push_back(record.job);
         } else {
             record.job.give_up(&self.core, nvme, PutError::NotDurable);
         }
     }
 
-    fn release_slot(&self, nvme: &NvmeTier, record: &RecordWrite) {
-        if !PlantedBug::SlotLeakedOnRefusal.is_on() {
-            nvme.space.lock().release(record.sector);
-        }
-    }
-
     /// Handles a failed write or sync. Its bytes never count as written: the extent is taken out of service
     /// (INV-EIO).
-    fn write_failed(&mut self, nvme: &NvmeTier, record: RecordWrite, error: &io::Error) {
+    fn handle_failed_write(&mut self, nvme: &NvmeTier, record: RecordWrite, error: &io::Error) {
         self.core.counters.io_errors.add(1);
         match error.raw_os_error() {
             // The file system cannot reserve blocks and has no free space: the extent itself is not damaged.
             Some(libc::ENOSPC | libc::EDQUOT | libc::EFBIG) => {
                 tracing::warn!(%error, "a record could not be written");
                 self.core.counters.growth_failures.add(1);
-                let (slab, _) = nvme.volume.locate(record.sector);
+                let slab = nvme.volume.locate(record.sector).slab;
                 nvme.volume.pause_growth(slab, self.core.clock.now_us(), error);
             }
-            // The device was stopped.
-            None if error.kind() == io::ErrorKind::NotConnected => {}
+            // The error of a stopped device does not show that the extent is damaged.
+            None if is_device_stopped(error) => {}
             _ => {
                 self.core.fail_extents_of(nvme, record.sector);
             }
@@ -334,20 +384,43 @@ impl Writer {
         self.discard_record(nvme, record);
     }
 
+    /// Notifies the flushes whose writes have all ended.
     fn answer_flushes(&mut self, nvme: &NvmeTier) {
         if self.flushes.is_empty() {
             return;
         }
+
+        let flushes = std::mem::take(&mut self.flushes);
         let pending_writes = nvme.pending_writes.lock();
-        let is_done = |(until, _): &(u64, _)| pending_writes.all_ended_before(*until);
-        let (done, waiting): (Vec<_>, _) = std::mem::take(&mut self.flushes).into_iter().partition(is_done);
-        self.flushes = waiting;
+        let (completed, waiting): (Vec<_>, Vec<_>) =
+            flushes.into_iter().partition(|flush| pending_writes.all_ended_before(flush.first_later_write));
         drop(pending_writes);
-        for (_, done) in done {
-            // Fails if the call no longer waits.
-            let _ = done.send(());
+
+        self.flushes = waiting;
+        for flush in completed {
+            notify_waiter(flush.done);
         }
     }
+}
+
+fn nvme_tier(core: &Core) -> &NvmeTier {
+    core.nvme.as_ref().expect("a store without an NVMe tier has no durability thread")
+}
+
+/// Frees the sectors of a record that is not published.
+fn release_slot(nvme: &NvmeTier, record: &RecordWrite) {
+    planted_bug!(SlotLeakedOnRefusal => return);
+    nvme.space.lock().release(record.sector);
+}
+
+fn notify_waiter(done: oneshot::Sender<()>) {
+    // Fails if the call no longer waits.
+    let _ = done.send(());
+}
+
+/// True for the error with which a stopped device refuses requests.
+fn is_device_stopped(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::NotConnected
 }
 
 /// Closes the mailbox when the thread ends, even after a panic, so that later messages fail at once.

@@ -18,8 +18,10 @@ use crate::error::DeviceError;
 /// How long opening a block device waits for its previous user: the kernel releases the ring of an ended
 /// process with a delay.
 const DEVICE_BUSY_MS_MAX: u64 = 1_000;
-/// Pause between attempts to open a block device that is busy.
-const DEVICE_BUSY_RETRY_MS: u64 = 10;
+/// Number of further attempts to open a device that is busy.
+const DEVICE_BUSY_RETRIES_MAX: u64 = 100;
+/// Pause between those attempts, so that they are spread evenly over the longest wait.
+const DEVICE_BUSY_RETRY_MS: u64 = DEVICE_BUSY_MS_MAX / DEVICE_BUSY_RETRIES_MAX;
 /// Bytes of one write on a file system that cannot zero a range by itself.
 const ZEROS_BYTES: usize = 1 << 20;
 /// Unit in which stat counts the blocks of a file, on every file system.
@@ -38,6 +40,13 @@ enum FileKind {
     BlockDevice,
 }
 
+/// The identity of a file or device, which is equal for all paths to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum FileIdentity {
+    File { file_system: u64, inode: u64 },
+    Device { number: u64 },
+}
+
 impl SlabFile {
     /// Opens `path` with direct I/O, where that is possible. A missing file is created, and its name survives
     /// a crash.
@@ -47,46 +56,50 @@ impl SlabFile {
     pub(crate) fn open(path: &Path) -> Result<Self, DeviceError> {
         let kind = kind_of(path)?;
         let mut file = open_direct(path, kind)?;
-        let refuse = |operation| move |source| DeviceError::Io { operation, path: path.into(), source };
         let len_bytes = match kind {
             FileKind::File => {
-                if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-                    let synced = File::open(folder).and_then(|folder| folder.sync_all());
-                    synced.map_err(refuse("sync the folder of"))?;
-                }
-                file.metadata().map_err(refuse("read the length of"))?.len()
+                sync_folder_of(path).map_err(io_error("sync the folder of", path))?;
+                file.metadata().map_err(io_error("read the length of", path))?.len()
             }
             FileKind::BlockDevice => {
                 check_block_device(path, &file)?;
-                file.seek(SeekFrom::End(0)).map_err(refuse("read the length of"))?
+                file.seek(SeekFrom::End(0)).map_err(io_error("read the length of", path))?
             }
         };
         Ok(Self { file, kind, len_bytes: AtomicU64::new(len_bytes) })
     }
 
     /// Identifies the file or device: equal for all paths to it.
-    pub(crate) fn identity(&self) -> io::Result<(u64, u64)> {
+    pub(crate) fn identity(&self) -> io::Result<FileIdentity> {
         self.file.metadata().map(|metadata| identity_of(&metadata))
     }
 
-    /// Why the slab no longer has its contents: it has shrunk, or `path` leads elsewhere. A device that was pulled or has
-    /// lost its controller has length 0, and fails writes with the error of a full disk.
+    /// Returns why the slab no longer has its contents, or `None` if it still has them.
     pub(crate) fn loss(&self, path: &Path) -> Option<String> {
+        match self.detect_change(path) {
+            Ok(change) => change,
+            Err(error) => match error.raw_os_error() {
+                Some(libc::ENOENT | libc::EIO | libc::ENXIO | libc::ESTALE) => Some(error.to_string()),
+                // Other errors do not show that the contents are lost.
+                _ => None,
+            },
+        }
+    }
+
+    /// Describes the change if the slab has shrunk, or if `path` leads to another file or device now.
+    fn detect_change(&self, path: &Path) -> io::Result<Option<String>> {
+        // A device that was pulled or has lost its controller has length 0, and fails writes with the error of a full disk.
         let expected_bytes = self.len_bytes();
-        let check = || {
-            let len_bytes = (&self.file).seek(SeekFrom::End(0))?;
-            if len_bytes < expected_bytes {
-                return Ok(Some(format!("it has shrunk from {expected_bytes} to {len_bytes} bytes")));
-            }
-            io::Result::Ok(
-                (identity_of(&std::fs::metadata(path)?) != self.identity()?)
-                    .then(|| "it was replaced".into()),
-            )
-        };
-        let is_lost = |error: &io::Error| {
-            matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EIO | libc::ENXIO | libc::ESTALE))
-        };
-        check().unwrap_or_else(|error| is_lost(&error).then(|| error.to_string()))
+        let len_bytes = (&self.file).seek(SeekFrom::End(0))?;
+        if len_bytes < expected_bytes {
+            return Ok(Some(format!("it has shrunk from {expected_bytes} to {len_bytes} bytes")));
+        }
+
+        let identity_at_path = identity_of(&std::fs::metadata(path)?);
+        if identity_at_path != self.identity()? {
+            return Ok(Some("it was replaced".into()));
+        }
+        Ok(None)
     }
 
     /// Makes a range read as zeros. [`Self::sync`] makes that durable.
@@ -94,17 +107,30 @@ impl SlabFile {
     /// *Source*: fallocate(2). On a block device both modes send "write zeroes", and the kernel writes the zeros of
     /// `ZERO_RANGE` itself where the device lacks that command.
     pub(crate) fn erase(&self, offset: u64, len: u64) -> io::Result<()> {
-        let zero = |mode| fallocate(&self.file, mode | FallocateFlags::KEEP_SIZE, offset, len);
-        match zero(FallocateFlags::PUNCH_HOLE).or_else(|_| zero(FallocateFlags::ZERO_RANGE)) {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
-            result => return Ok(result?),
+        let punch_hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        if fallocate(&self.file, punch_hole, offset, len).is_ok() {
+            return Ok(());
         }
+
+        let zero_range = FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE;
+        match fallocate(&self.file, zero_range, offset, len) {
+            Ok(()) => Ok(()),
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.write_zeros(offset, len),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
         // Direct transfers need aligned memory.
-        let memory = vec![0; ZEROS_BYTES + SECTOR_BYTES];
-        let zeros: &[u8] = &memory[memory.as_ptr().align_offset(SECTOR_BYTES)..];
-        (0..len).step_by(ZEROS_BYTES).try_for_each(|at| {
-            self.file.write_all_at(&zeros[..ZEROS_BYTES.min((len - at) as usize)], offset + at)
-        })
+        let memory = vec![0_u8; ZEROS_BYTES + SECTOR_BYTES];
+        let aligned_start = memory.as_ptr().align_offset(SECTOR_BYTES);
+        let zeros = &memory[aligned_start..];
+
+        for written_bytes in (0..len).step_by(ZEROS_BYTES) {
+            let write_bytes = ZEROS_BYTES.min((len - written_bytes) as usize);
+            self.file.write_all_at(&zeros[..write_bytes], offset + written_bytes)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn sync(&self) -> io::Result<()> {
@@ -118,7 +144,11 @@ impl SlabFile {
     /// The number of the NUMA node of the device, or of the device that holds the file.
     pub(crate) fn numa_node(&self) -> Option<u32> {
         let metadata = self.file.metadata().ok()?;
-        NumaNode::number_of_device(if self.kind == FileKind::File { metadata.dev() } else { metadata.rdev() })
+        let device = match self.kind {
+            FileKind::File => metadata.dev(),
+            FileKind::BlockDevice => metadata.rdev(),
+        };
+        NumaNode::number_of_device(device)
     }
 
     /// Locks a file, so that no other store writes to it. Block devices are opened exclusively instead.
@@ -126,15 +156,20 @@ impl SlabFile {
     /// # Errors
     /// [`DeviceError::InUse`].
     pub(crate) fn lock(&self, path: &Path) -> Result<(), DeviceError> {
-        let lock = || match self.file.try_lock() {
-            Err(TryLockError::WouldBlock) => Err(io::Error::from_raw_os_error(libc::EBUSY)),
-            // Some network file systems have no locks.
-            Ok(()) | Err(TryLockError::Error(_)) => Ok(()),
-        };
         if self.kind == FileKind::BlockDevice {
             return Ok(());
         }
-        retry_while_busy(lock).map_err(|source| DeviceError::InUse { path: path.into(), source })
+        retry_while_busy(|| self.try_lock())
+            .map_err(|source| DeviceError::InUse { path: path.into(), source })
+    }
+
+    /// Locks the file, or fails with `EBUSY` if another store has locked it.
+    fn try_lock(&self) -> io::Result<()> {
+        match self.file.try_lock() {
+            Err(TryLockError::WouldBlock) => Err(io::Error::from_raw_os_error(libc::EBUSY)),
+            // Some network file systems have no locks.
+            Ok(()) | Err(TryLockError::Error(_)) => Ok(()),
+        }
     }
 
     /// Ends the lock, so that the slab can be opened again while handles to this store exist.
@@ -156,13 +191,14 @@ impl SlabFile {
         if self.kind == FileKind::BlockDevice {
             return Ok(None);
         }
-        let volume = fstatvfs(&self.file)?;
+        let file_system = fstatvfs(&self.file)?;
+        let available_bytes = file_system.f_bavail.saturating_mul(file_system.f_frsize);
         let metadata = self.file.metadata()?;
         // Unwritten parts of a sparse file still need this space.
         let unwritten_bytes = metadata.len().saturating_sub(metadata.blocks() * STAT_BLOCK_BYTES);
         Ok(Some(FileSystemSpace {
-            free_bytes: volume.f_bavail.saturating_mul(volume.f_frsize).saturating_sub(unwritten_bytes),
-            total_bytes: volume.f_blocks.saturating_mul(volume.f_frsize),
+            free_bytes: available_bytes.saturating_sub(unwritten_bytes),
+            total_bytes: file_system.f_blocks.saturating_mul(file_system.f_frsize),
         }))
     }
 
@@ -179,17 +215,37 @@ impl SlabFile {
                 format!("the block device has {from_bytes} bytes and cannot grow to {len_bytes}"),
             ));
         }
+
         match fallocate(&self.file, FallocateFlags::empty(), from_bytes, len_bytes - from_bytes) {
+            Ok(()) => {}
+            // The file system cannot reserve blocks, so the file is sparse.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.file.set_len(len_bytes)?,
-            result => result?,
+            Err(error) => return Err(error.into()),
         }
         self.len_bytes.store(len_bytes, Ordering::Release);
         Ok(())
     }
 }
 
-fn identity_of(metadata: &std::fs::Metadata) -> (u64, u64) {
-    if metadata.is_file() { (metadata.dev(), metadata.ino()) } else { (u64::MAX, metadata.rdev()) }
+fn identity_of(metadata: &std::fs::Metadata) -> FileIdentity {
+    if metadata.is_file() {
+        FileIdentity::File { file_system: metadata.dev(), inode: metadata.ino() }
+    } else {
+        FileIdentity::Device { number: metadata.rdev() }
+    }
+}
+
+/// Returns an argument for `map_err` that reports that `operation` failed on `path`.
+fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DeviceError {
+    move |source| DeviceError::Io { operation, path: path.into(), source }
+}
+
+/// Makes the name of a new file durable.
+fn sync_folder_of(path: &Path) -> io::Result<()> {
+    match path.parent() {
+        Some(folder) if !folder.as_os_str().is_empty() => File::open(folder)?.sync_all(),
+        _ => Ok(()),
+    }
 }
 
 /// The kind of `path`; a missing one will be created as a file.
@@ -205,23 +261,14 @@ fn kind_of(path: &Path) -> Result<FileKind, DeviceError> {
 
 /// Opens `path` with direct I/O, or without where the file system does not support it.
 fn open_direct(path: &Path, kind: FileKind) -> Result<File, DeviceError> {
-    let open = |flags| {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).mode(0o600);
-        match kind {
-            FileKind::File => options.create(true).truncate(false).custom_flags(flags),
-            // For block devices, O_EXCL fails if the device is mounted or was opened with O_EXCL.
-            FileKind::BlockDevice => options.custom_flags(flags | libc::O_EXCL),
-        };
-        options.open(path)
-    };
-    let opened = match retry_while_busy(|| open(libc::O_DIRECT)) {
+    let opened = match retry_while_busy(|| open_with_flags(path, kind, libc::O_DIRECT)) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
             tracing::warn!("the file system has no direct I/O: the slab goes through the page cache");
-            open(0)
+            open_with_flags(path, kind, 0)
         }
         opened => opened,
     };
+
     opened.map_err(|source| {
         let path = path.into();
         match source.raw_os_error() {
@@ -232,29 +279,42 @@ fn open_direct(path: &Path, kind: FileKind) -> Result<File, DeviceError> {
     })
 }
 
+/// Opens `path` for reading and writing, with additional `flags` for open(2).
+fn open_with_flags(path: &Path, kind: FileKind, flags: libc::c_int) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).mode(0o600);
+    match kind {
+        FileKind::File => options.create(true).truncate(false).custom_flags(flags),
+        // For block devices, O_EXCL fails if the device is mounted or was opened with O_EXCL.
+        FileKind::BlockDevice => options.custom_flags(flags | libc::O_EXCL),
+    };
+    options.open(path)
+}
+
 /// Retries while the previous user of the device still has it open.
-fn retry_while_busy<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
-    for _ in 0..DEVICE_BUSY_MS_MAX / DEVICE_BUSY_RETRY_MS {
-        match open() {
+fn retry_while_busy<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    for _ in 0..DEVICE_BUSY_RETRIES_MAX {
+        match attempt() {
             Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
                 std::thread::sleep(Duration::from_millis(DEVICE_BUSY_RETRY_MS));
             }
-            opened => return opened,
+            result => return result,
         }
     }
-    open()
+    attempt()
 }
 
+/// Checks that a block device can address the sectors of records, and is writable.
 fn check_block_device(path: &Path, file: &File) -> Result<(), DeviceError> {
-    let refuse = |operation| move |source| DeviceError::Io { operation, path: path.into(), source };
     let found_bytes =
-        ioctl_blksszget(file).map_err(io::Error::from).map_err(refuse("read the sector size of"))?;
+        ioctl_blksszget(file).map_err(io::Error::from).map_err(io_error("read the sector size of", path))?;
     if found_bytes == 0 || !SECTOR_BYTES.is_multiple_of(found_bytes as usize) {
         return Err(DeviceError::SectorSize { path: path.into(), found_bytes });
     }
+
     // Some kernels open a write-protected device for writing and fail each write. Without sysfs, the first
     // write fails.
-    let number = file.metadata().map_err(refuse("read the metadata of"))?.rdev();
+    let number = file.metadata().map_err(io_error("read the metadata of", path))?.rdev();
     let read_only = std::fs::read_to_string(format!("/sys/dev/block/{}:{}/ro", major(number), minor(number)));
     if read_only.is_ok_and(|value| value.trim() == "1") {
         let source = io::Error::from_raw_os_error(libc::EROFS);

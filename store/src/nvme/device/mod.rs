@@ -76,22 +76,25 @@ pub(crate) trait Device: Send + Sync {
 /// The system refuses threads, or a ring for [`DiskDriver::IoUring`].
 pub(crate) fn start(slab: impl Into<Arc<SlabFile>>, driver: DiskDriver) -> io::Result<Arc<dyn Device>> {
     let slab = slab.into();
-    if driver != DiskDriver::Threads {
-        match ring::start(&slab) {
-            Ok(started) => {
-                tracing::info!("the slab is read and written through io_uring");
-                return Ok(started);
-            }
-            Err(error) if driver == DiskDriver::IoUring => return Err(error),
-            Err(error) => tracing::warn!(
+    if driver == DiskDriver::Threads {
+        tracing::info!("the slab is read and written by threads, as configured");
+        return thread_pool::start(&slab);
+    }
+
+    match ring::start(&slab) {
+        Ok(device) => {
+            tracing::info!("the slab is read and written through io_uring");
+            Ok(device)
+        }
+        Err(error) if driver == DiskDriver::IoUring => Err(error),
+        Err(error) => {
+            tracing::warn!(
                 %error,
                 "the system refuses io_uring: threads access the slab, which costs more CPU time"
-            ),
+            );
+            thread_pool::start(&slab)
         }
-    } else {
-        tracing::info!("the slab is read and written by threads, as configured");
     }
-    thread_pool::start(&slab)
 }
 
 /// The error of a device that was stopped.

@@ -3,7 +3,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 pub(crate) use hearth_proto::Urgency;
@@ -44,7 +44,10 @@ impl Request {
 pub(crate) type CompletionCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// The device's end of a read.
-pub(crate) struct ReadCompletion(oneshot::Sender<io::Result<SlotMut>>, Option<ReadObserver>);
+pub(crate) struct ReadCompletion {
+    sender: oneshot::Sender<io::Result<SlotMut>>,
+    observer: Option<ReadObserver>,
+}
 
 /// Called with the error of a read, if it has one, before its waiter is notified.
 type ReadObserver = Box<dyn FnOnce(Option<&io::Error>) + Send>;
@@ -56,24 +59,26 @@ pub(crate) struct ReadFuture(oneshot::Receiver<io::Result<SlotMut>>);
 impl ReadCompletion {
     pub(crate) fn new() -> (Self, ReadFuture) {
         let (sender, receiver) = oneshot::channel();
-        (Self(sender, None), ReadFuture(receiver))
+        (Self { sender, observer: None }, ReadFuture(receiver))
     }
 
+    /// Sets the function that is called when the read ends.
     pub(crate) fn observed(self, observer: ReadObserver) -> Self {
-        Self(self.0, Some(observer))
+        Self { sender: self.sender, observer: Some(observer) }
     }
 
     /// Ends the read. The slot returns to the arena if it was not filled or the read was abandoned.
     pub(crate) fn end(self, slot: io::Result<SlotMut>) {
-        if let Some(observer) = self.1 {
+        if let Some(observer) = self.observer {
             observer(slot.as_ref().err());
         }
-        drop(self.0.send(slot));
+        // Fails if the waiter has abandoned the read.
+        drop(self.sender.send(slot));
     }
 
     /// True if the waiter has abandoned the read.
     pub(crate) fn is_abandoned(&self) -> bool {
-        self.0.is_closed()
+        self.sender.is_closed()
     }
 }
 
@@ -89,7 +94,10 @@ impl Future for ReadFuture {
     type Output = io::Result<SlotMut>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        // A device that drops the request without an answer was stopped.
-        Pin::new(&mut self.0).poll(context).map(|result| result.map_err(|_| stopped())?)
+        match ready!(Pin::new(&mut self.0).poll(context)) {
+            Ok(result) => Poll::Ready(result),
+            // A device that drops the request without an answer was stopped.
+            Err(_) => Poll::Ready(Err(stopped())),
+        }
     }
 }

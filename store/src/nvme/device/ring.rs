@@ -1,5 +1,5 @@
 //! The io_uring driver: one thread that owns the ring.
-#![allow(unsafe_code)] // Of what is submitted the table of transfers keeps the memory.
+#![allow(unsafe_code)] // The kernel is given addresses; the transfer table keeps the memory valid.
 
 use std::io;
 use std::sync::{Arc, mpsc};
@@ -19,31 +19,33 @@ use super::{Device, FileSystemSpace, stopped};
 /// # Errors
 /// The kernel refuses a ring, or the system a thread.
 pub(super) fn start(slab: &Arc<SlabFile>) -> io::Result<Arc<dyn Device>> {
-    let (made_sender, made) = mpsc::sync_channel(1);
-    let slab_of_thread = Arc::clone(slab);
-    let body = move || {
-        // Only the thread that creates the ring may use it.
-        let made = Uring::new(&slab_of_thread).and_then(|uring| {
-            let waker = uring.waker()?;
-            Ok((uring, Arc::new(RingShared { slab: slab_of_thread, inbox: Mutex::default(), waker })))
-        });
-        let (uring, shared) = match made {
-            Ok(made) => made,
-            Err(error) => return drop(made_sender.send(Err(error))),
-        };
-        let _ = made_sender.send(Ok(Arc::clone(&shared)));
-        RingDriver { uring, transfers: TransferTable::new(RING_IN_FLIGHT_MAX), shared }.run();
-    };
-    let thread = std::thread::Builder::new().name("hearth-disk".into()).spawn(body)?;
-    let shared = match made.recv().map_err(io::Error::other)? {
-        Ok(shared) => shared,
+    let (setup_sender, setup_receiver) = mpsc::sync_channel(1);
+    let slab = Arc::clone(slab);
+    let builder = std::thread::Builder::new().name("hearth-disk".into());
+    let thread = builder.spawn(move || run_thread(slab, &setup_sender))?;
+
+    match setup_receiver.recv().map_err(io::Error::other)? {
+        Ok(shared) => Ok(Arc::new(RingDevice { shared, thread: Mutex::new(Some(thread)) })),
         Err(error) => {
             // Wait for the thread, so that it has released everything before another driver starts.
             let _ = thread.join();
-            return Err(error);
+            Err(error)
         }
-    };
-    Ok(Arc::new(RingDevice { shared, thread: Mutex::new(Some(thread)) }))
+    }
+}
+
+/// Creates the ring, reports the result to [`start`], and serves requests until the device stops.
+fn run_thread(slab: Arc<SlabFile>, setup_sender: &mpsc::SyncSender<io::Result<Arc<RingShared>>>) {
+    // Only the thread that creates the ring may use it.
+    match RingDriver::new(slab) {
+        Ok(driver) => {
+            let _ = setup_sender.send(Ok(Arc::clone(&driver.shared)));
+            driver.run();
+        }
+        Err(error) => {
+            let _ = setup_sender.send(Err(error));
+        }
+    }
 }
 
 /// A device whose transfers run on an io_uring.
@@ -52,6 +54,7 @@ struct RingDevice {
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
+/// The state that the callers of a device share with its thread.
 struct RingShared {
     slab: Arc<SlabFile>,
     inbox: Mutex<RequestInbox>,
@@ -64,6 +67,14 @@ struct RequestInbox {
     /// True while the thread sleeps and has to be woken.
     sleeping: bool,
     stopping: bool,
+}
+
+/// What the thread finds in its inbox before it sleeps.
+enum InboxStatus {
+    HasRequests,
+    Empty,
+    /// The inbox is empty, and accepts no further requests.
+    Stopping,
 }
 
 impl Device for RingDevice {
@@ -86,7 +97,8 @@ impl Device for RingDevice {
             return request.refuse(stopped());
         }
         inbox.requests.push(request);
-        if std::mem::take(&mut inbox.sleeping) {
+        if inbox.sleeping {
+            inbox.sleeping = false;
             drop(inbox);
             self.shared.waker.wake();
         }
@@ -124,6 +136,14 @@ struct RingDriver {
 }
 
 impl RingDriver {
+    fn new(slab: Arc<SlabFile>) -> io::Result<Self> {
+        let uring = Uring::new(&slab)?;
+        let waker = uring.waker()?;
+        let shared = Arc::new(RingShared { slab, inbox: Mutex::default(), waker });
+        Ok(Self { uring, transfers: TransferTable::new(RING_IN_FLIGHT_MAX), shared })
+    }
+
+    /// Performs transfers until the device stops and all of them have ended, or until the ring fails.
     fn run(mut self) {
         let _guard = AbortOnPanic;
         loop {
@@ -136,19 +156,20 @@ impl RingDriver {
                 unsafe { self.uring.push(&submission) };
             }
             self.notify_completed();
-            let entered = match self.prepare_to_sleep() {
-                Some(true) if self.transfers.is_idle() => return self.uring.release(),
-                Some(_) => self.uring.wait(),
-                // Another request has arrived.
-                None => self.uring.submit(),
+
+            let submitted = match self.prepare_to_sleep() {
+                InboxStatus::HasRequests => self.uring.submit(),
+                InboxStatus::Stopping if self.transfers.is_idle() => return self.uring.release(),
+                InboxStatus::Stopping | InboxStatus::Empty => self.uring.wait(),
             };
-            if let Err(error) = entered {
+            if let Err(error) = submitted {
                 return self.abandon(&error);
             }
             self.uring.reap(|id, result| self.transfers.complete(id, result));
         }
     }
 
+    /// Moves the requests of the inbox to the transfer table.
     fn take_requests(&mut self) {
         let requests = {
             let mut inbox = self.shared.inbox.lock();
@@ -160,16 +181,16 @@ impl RingDriver {
         }
     }
 
-    /// Arranges that the next request wakes this thread. Returns `None` if one has already arrived, and
-    /// otherwise whether the device is stopping.
-    fn prepare_to_sleep(&mut self) -> Option<bool> {
+    /// Arranges that the next request wakes this thread, unless one has already arrived.
+    fn prepare_to_sleep(&mut self) -> InboxStatus {
+        // Arming discards earlier wake-ups, so the inbox is checked afterwards.
         self.uring.arm_wake();
         let mut inbox = self.shared.inbox.lock();
         if !inbox.requests.is_empty() {
-            return None;
+            return InboxStatus::HasRequests;
         }
         inbox.sleeping = true;
-        Some(inbox.stopping)
+        if inbox.stopping { InboxStatus::Stopping } else { InboxStatus::Empty }
     }
 
     fn notify_completed(&mut self) {
@@ -190,6 +211,7 @@ impl RingDriver {
         for request in requests {
             request.refuse(stopped());
         }
+
         self.transfers.abandon();
         self.notify_completed();
         std::mem::forget(self);

@@ -2,9 +2,10 @@
 
 use std::io;
 
+use hearth_planted_bugs::planted_bug;
+
 use super::stopped;
-use super::transfer::{CompletedTransfer, Transfer};
-use crate::planted_bugs::PlantedBug;
+use super::transfer::{CompletedTransfer, Transfer, TransferKind};
 
 /// The writes of one device that have ended and are not durable yet.
 ///
@@ -20,6 +21,7 @@ pub(super) struct SyncGroup {
 impl SyncGroup {
     /// Adds a write that the device has ended. It becomes durable with the next sync.
     pub(super) fn add(&mut self, write: Transfer) {
+        debug_assert_eq!(write.kind(), TransferKind::Write, "only writes wait for a sync");
         self.written.push(write);
     }
 
@@ -29,7 +31,9 @@ impl SyncGroup {
         self.syncing.is_none() && !self.written.is_empty() && self.written.len() >= writes_in_flight
     }
 
+    /// Records that a sync starts. It covers the writes that have ended by now.
     pub(super) fn begin_sync(&mut self) {
+        assert!(self.syncing.is_none(), "one sync runs at a time (INV-ACK)");
         self.syncing = Some(std::mem::take(&mut self.written));
     }
 
@@ -39,16 +43,17 @@ impl SyncGroup {
     /// the next sync may succeed. So the writes that ended while the sync ran fail as well.
     pub(super) fn end_sync(&mut self, result: &io::Result<()>) -> impl Iterator<Item = CompletedTransfer> {
         let mut covered = self.syncing.take().expect("a sync that ends has begun");
-        if result.is_err() || PlantedBug::SyncCoversLaterWrites.is_on() {
+        if result.is_err() {
             covered.append(&mut self.written);
         }
+        planted_bug!(SyncCoversLaterWrites => covered.append(&mut self.written));
         covered.into_iter().map(move |write| write.end(clone_result(result)))
     }
 
     /// Ends all writes after the driver failed.
     pub(super) fn abandon(&mut self) -> impl Iterator<Item = CompletedTransfer> {
-        let left = self.written.drain(..).chain(self.syncing.take().into_iter().flatten());
-        left.map(|write| write.end(Err(stopped())))
+        let syncing = self.syncing.take().unwrap_or_default();
+        self.written.drain(..).chain(syncing).map(|write| write.end(Err(stopped())))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -58,8 +63,9 @@ impl SyncGroup {
 
 /// Copies a result for each of the writes.
 fn clone_result(result: &io::Result<()>) -> io::Result<()> {
-    result.as_ref().copied().map_err(|error| match error.raw_os_error() {
-        Some(number) => io::Error::from_raw_os_error(number),
-        None => io::Error::new(error.kind(), error.to_string()),
-    })
+    let Err(error) = result else { return Ok(()) };
+    match error.raw_os_error() {
+        Some(number) => Err(io::Error::from_raw_os_error(number)),
+        None => Err(io::Error::new(error.kind(), error.to_string())),
+    }
 }

@@ -28,10 +28,11 @@ pub(super) fn start(slab: &Arc<SlabFile>) -> io::Result<Arc<dyn Device>> {
         changed: Condvar::new(),
     });
     let device = ThreadPoolDevice { shared, threads: Mutex::default() };
+
     for number in 0..DISK_THREADS {
         let shared = Arc::clone(&device.shared);
-        let name = format!("hearth-disk-{number}");
-        match std::thread::Builder::new().name(name).spawn(move || shared.serve()) {
+        let builder = std::thread::Builder::new().name(format!("hearth-disk-{number}"));
+        match builder.spawn(move || shared.serve()) {
             Ok(thread) => device.threads.lock().push(thread),
             Err(error) => {
                 device.stop();
@@ -104,12 +105,18 @@ impl ThreadPoolShared {
         loop {
             let submission = state.transfers.next(Instant::now());
             // Reads that were late, and transfers that this thread performed.
-            let completed: Vec<_> = std::iter::from_fn(|| state.transfers.pop_completed()).collect();
+            let mut completed = Vec::new();
+            while let Some(transfer) = state.transfers.pop_completed() {
+                completed.push(transfer);
+            }
+
             if let Some(submission) = submission {
                 let mut memory = state.transfers.take_memory(submission.id);
                 drop(state);
+
                 notify_waiters(completed);
                 let result = self.perform(&submission, memory.as_mut());
+
                 state = self.state.lock();
                 if let Some(memory) = memory {
                     state.transfers.return_memory(submission.id, memory);
@@ -120,6 +127,7 @@ impl ThreadPoolShared {
                 notify_waiters(completed);
                 state = self.state.lock();
             } else if state.stopping && state.transfers.is_idle() {
+                // The other threads may be waiting for the last transfer to end.
                 self.changed.notify_all();
                 return;
             } else {
@@ -128,6 +136,7 @@ impl ThreadPoolShared {
         }
     }
 
+    /// Makes the system call of a submission, and returns the number of transferred bytes.
     fn perform(&self, submission: &Submission, memory: Option<&mut TransferMemory>) -> io::Result<usize> {
         let file = self.slab.file();
         match (&submission.operation, memory) {
@@ -142,7 +151,8 @@ impl ThreadPoolShared {
             (Operation::Sync, _) => file.sync_data().map(|()| 0),
             (Operation::Discard { offset, len }, _) => {
                 let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-                Ok(fallocate(file, punch, *offset, *len).map(|()| 0)?)
+                fallocate(file, punch, *offset, *len)?;
+                Ok(0)
             }
             _ => unreachable!("reads come with a slot and writes with a block"),
         }
@@ -150,7 +160,7 @@ impl ThreadPoolShared {
 }
 
 fn notify_waiters(completed: Vec<CompletedTransfer>) {
-    for completed in completed {
-        completed.notify();
+    for transfer in completed {
+        transfer.notify();
     }
 }

@@ -4,16 +4,17 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::SECTOR_BYTES;
 
 use super::request::{CompletionCallback, ReadCompletion, Request, Urgency};
-use crate::arena::{HostBlock, SlotMut};
-use crate::planted_bugs::PlantedBug;
+use crate::arena::{HostBlock, Slot, SlotMut};
 
 /// Maximum submissions of one transfer, the first included. It is resubmitted after an interruption or a
 /// short count.
 const TRANSFER_SUBMISSIONS_MAX: u32 = 64;
 
+/// The memory that a transfer owns until it ends.
 pub(crate) enum TransferMemory {
     /// A slot of the arena that a read fills.
     Slot(SlotMut),
@@ -33,6 +34,7 @@ pub(super) enum TransferKind {
     Discard,
 }
 
+/// The receiver of the result of a transfer.
 enum Waiter {
     Read(ReadCompletion),
     Callback(CompletionCallback),
@@ -46,6 +48,7 @@ pub(super) enum TransferStep {
     Completed(io::Result<()>),
 }
 
+/// A request or a sync, from its arrival until it ends. Offsets and lengths are in bytes.
 pub(super) struct Transfer {
     kind: TransferKind,
     offset: u64,
@@ -69,25 +72,31 @@ pub(crate) struct CompletedTransfer {
 
 impl Transfer {
     pub(super) fn new(request: Request) -> Self {
-        let (kind, offset, len, memory, waiter) = match request {
-            Request::Read { offset, slot, urgency, deadline, done } => {
-                let len = slot.slot().record_len() as u64;
-                let kind = TransferKind::Read { urgency, deadline };
-                (kind, offset, len, Some(TransferMemory::Slot(slot)), Waiter::Read(done))
-            }
-            Request::Write { offset, block, done } => {
-                let len = block.slot().record_len() as u64;
-                (TransferKind::Write, offset, len, Some(TransferMemory::Block(block)), Waiter::Callback(done))
-            }
+        match request {
+            Request::Read { offset, slot, urgency, deadline, done } => Self {
+                offset,
+                len: slot.slot().record_len() as u64,
+                memory: Some(TransferMemory::Slot(slot)),
+                ..Self::empty(TransferKind::Read { urgency, deadline }, Waiter::Read(done))
+            },
+            Request::Write { offset, block, done } => Self {
+                offset,
+                len: block.slot().record_len() as u64,
+                memory: Some(TransferMemory::Block(block)),
+                ..Self::empty(TransferKind::Write, Waiter::Callback(done))
+            },
             Request::Discard { offset, len, done } => {
-                (TransferKind::Discard, offset, len, None, Waiter::Callback(done))
+                Self { offset, len, ..Self::empty(TransferKind::Discard, Waiter::Callback(done)) }
             }
-        };
-        Self { kind, offset, len, progress: 0, submissions: 0, must_fail: false, memory, waiter }
+        }
     }
 
     pub(super) fn sync() -> Self {
-        let (kind, waiter) = (TransferKind::Sync, Waiter::Absent);
+        Self::empty(TransferKind::Sync, Waiter::Absent)
+    }
+
+    /// A transfer without a range and without memory.
+    fn empty(kind: TransferKind, waiter: Waiter) -> Self {
         Self { kind, offset: 0, len: 0, progress: 0, submissions: 0, must_fail: false, memory: None, waiter }
     }
 
@@ -111,6 +120,14 @@ impl Transfer {
         &mut self.memory
     }
 
+    /// The slot that a read fills or a write stores; `None` while the driver has taken it.
+    pub(super) fn slot(&self) -> Option<&Slot> {
+        match self.memory.as_ref()? {
+            TransferMemory::Slot(slot) => Some(slot.slot()),
+            TransferMemory::Block(block) => Some(block.slot()),
+        }
+    }
+
     /// True if the waiter has abandoned the transfer.
     pub(super) fn is_abandoned(&self) -> bool {
         matches!(&self.waiter, Waiter::Read(done) if done.is_abandoned())
@@ -122,26 +139,16 @@ impl Transfer {
 
     /// Makes a write fail whatever its result, because a sync failed while it was in flight.
     pub(super) fn fail_on_completion(&mut self) {
-        self.must_fail = self.kind == TransferKind::Write;
+        if self.kind == TransferKind::Write {
+            self.must_fail = true;
+        }
     }
 
     /// Handles the result of one submission.
     pub(super) fn record_result(&mut self, result: io::Result<usize>) -> TransferStep {
-        let step = match (self.kind, result) {
-            // Nothing was transferred, and the device is not at fault.
-            (_, Err(error))
-                if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock) =>
-            {
-                TransferStep::Resubmit
-            }
-            (TransferKind::Write | TransferKind::Sync, Err(_)) if PlantedBug::EioTakenAsClean.is_on() => {
-                TransferStep::Completed(Ok(()))
-            }
-            (_, Err(error)) => TransferStep::Completed(Err(error)),
-            (TransferKind::Sync | TransferKind::Discard, Ok(_)) => TransferStep::Completed(Ok(())),
-            (TransferKind::Read { .. } | TransferKind::Write, Ok(count)) => {
-                self.record_progress(count as u64)
-            }
+        let step = match result {
+            Ok(transferred_bytes) => self.record_success(transferred_bytes as u64),
+            Err(error) => self.step_after_error(error),
         };
         match step {
             TransferStep::Completed(Ok(())) if self.must_fail => {
@@ -154,40 +161,41 @@ impl Transfer {
         }
     }
 
-    fn record_progress(&mut self, count: u64) -> TransferStep {
-        if self.is_footer_first() {
+    /// Decides whether an error ends the transfer.
+    fn step_after_error(&self, error: io::Error) -> TransferStep {
+        // Nothing was transferred, and the device is not at fault.
+        if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock) {
             return TransferStep::Resubmit;
         }
-        let transferred = self.progress + count;
-        if PlantedBug::ShortReadAccepted.is_on() && matches!(self.kind, TransferKind::Read { .. }) {
+        planted_bug!(EioTakenAsClean => if self.is_write_or_sync() { return TransferStep::Completed(Ok(())) });
+        TransferStep::Completed(Err(error))
+    }
+
+    /// Records the bytes that a successful submission has transferred, and decides whether another one follows.
+    fn record_success(&mut self, transferred_bytes: u64) -> TransferStep {
+        if matches!(self.kind, TransferKind::Sync | TransferKind::Discard) {
             return TransferStep::Completed(Ok(()));
         }
-        if transferred >= self.len {
+        planted_bug!(FooterBeforePayload => if self.is_first_write() { return TransferStep::Resubmit });
+        planted_bug!(ShortReadAccepted => if self.is_read() { return TransferStep::Completed(Ok(())) });
+
+        let total_bytes = self.progress + transferred_bytes;
+        if total_bytes >= self.len {
             return TransferStep::Completed(Ok(()));
         }
+
         // Direct I/O can continue only at the start of a sector. A transfer of less than a sector means that
         // the device ends there.
-        let whole = transferred - transferred % SECTOR_BYTES as u64;
-        if whole == self.progress {
-            let kind = match self.kind {
+        let whole_sectors_bytes = total_bytes - total_bytes % SECTOR_BYTES as u64;
+        if whole_sectors_bytes == self.progress {
+            let error_kind = match self.kind {
                 TransferKind::Write => io::ErrorKind::WriteZero,
                 _ => io::ErrorKind::UnexpectedEof,
             };
-            return TransferStep::Completed(Err(kind.into()));
+            return TransferStep::Completed(Err(error_kind.into()));
         }
-        self.progress = whole;
+        self.progress = whole_sectors_bytes;
         TransferStep::Resubmit
-    }
-
-    /// True while only the footer is submitted, for the planted bug that writes it first.
-    pub(super) fn is_footer_first(&self) -> bool {
-        PlantedBug::FooterBeforePayload.is_on() && self.kind == TransferKind::Write && self.submissions == 1
-    }
-
-    /// Ends the transfer for its waiter, while the transfer itself continues.
-    pub(super) fn end_early(&mut self) -> Self {
-        let waiter = std::mem::replace(&mut self.waiter, Waiter::Absent);
-        Self { memory: None, waiter, ..*self }
     }
 
     pub(super) fn end(self, result: io::Result<()>) -> CompletedTransfer {
@@ -201,11 +209,40 @@ impl Transfer {
     }
 }
 
+/// Only planted bugs use these methods.
+impl Transfer {
+    fn is_read(&self) -> bool {
+        matches!(self.kind, TransferKind::Read { .. })
+    }
+
+    fn is_write_or_sync(&self) -> bool {
+        matches!(self.kind, TransferKind::Write | TransferKind::Sync)
+    }
+
+    /// True during the first submission of a write.
+    pub(super) fn is_first_write(&self) -> bool {
+        self.kind == TransferKind::Write && self.submissions == 1
+    }
+
+    /// The start of the next submission within the record, if a write submits only its last sector first.
+    pub(super) fn start_with_footer_first(&self) -> usize {
+        if self.is_first_write() { self.len as usize - SECTOR_BYTES } else { self.progress as usize }
+    }
+
+    /// Moves the waiter to a new transfer that can end at once, while this transfer continues.
+    pub(super) fn end_early(&mut self) -> Self {
+        let waiter = std::mem::replace(&mut self.waiter, Waiter::Absent);
+        Self { memory: None, waiter, ..*self }
+    }
+}
+
 impl CompletedTransfer {
+    /// Passes the result to the waiter.
     pub(crate) fn notify(self) {
         match (self.waiter, self.memory) {
             (Waiter::Read(done), Some(TransferMemory::Slot(slot))) => done.end(self.result.map(|()| slot)),
             (Waiter::Read(done), _) => {
+                // The slot was in flight when the driver failed, and is never freed.
                 let error = self.result.err().unwrap_or_else(|| io::Error::other("the slot is lost"));
                 done.end(Err(error));
             }

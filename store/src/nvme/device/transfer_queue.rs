@@ -12,18 +12,27 @@ use super::transfer::{Transfer, TransferKind};
 #[derive(Default)]
 pub(super) struct TransferQueue {
     /// One for each of [`Urgency::ALL`].
-    reads: [BTreeMap<(Instant, u64), Transfer>; Urgency::ALL.len()],
+    reads: [BTreeMap<ReadOrder, Transfer>; Urgency::ALL.len()],
+    /// Number of reads that were queued so far.
     arrivals: u64,
     writes: VecDeque<Transfer>,
     discards: VecDeque<Transfer>,
+}
+
+/// Orders the reads of one urgency: by deadline, then by arrival.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ReadOrder {
+    deadline: Instant,
+    arrival: u64,
 }
 
 impl TransferQueue {
     pub(super) fn push(&mut self, transfer: Transfer) {
         match transfer.kind() {
             TransferKind::Read { urgency, deadline } => {
-                let class = Urgency::ALL.iter().position(|one| *one == urgency).expect("ALL is complete");
-                self.reads[class].insert((deadline, self.arrivals), transfer);
+                let index =
+                    Urgency::ALL.iter().position(|listed| *listed == urgency).expect("ALL is complete");
+                self.reads[index].insert(ReadOrder { deadline, arrival: self.arrivals }, transfer);
                 self.arrivals += 1;
             }
             TransferKind::Write => self.writes.push_back(transfer),
@@ -35,16 +44,23 @@ impl TransferQueue {
     /// Takes a read whose deadline has passed, of any urgency, or the first one of an urgency if it was
     /// abandoned.
     pub(super) fn pop_expired_read(&mut self, now: Instant) -> Option<Transfer> {
-        let class = self.reads.iter_mut().find(|class| {
-            class
-                .first_key_value()
-                .is_some_and(|((deadline, _), transfer)| *deadline <= now || transfer.is_abandoned())
-        })?;
-        class.pop_first().map(|(_, transfer)| transfer)
+        for reads in &mut self.reads {
+            let Some(first) = reads.first_entry() else { continue };
+            if first.key().deadline <= now || first.get().is_abandoned() {
+                return Some(first.remove());
+            }
+        }
+        None
     }
 
+    /// Takes the most urgent read, and among those the one with the earliest deadline.
     pub(super) fn pop_read(&mut self) -> Option<Transfer> {
-        self.reads.iter_mut().find_map(BTreeMap::pop_first).map(|(_, transfer)| transfer)
+        for reads in &mut self.reads {
+            if let Some((_, read)) = reads.pop_first() {
+                return Some(read);
+            }
+        }
+        None
     }
 
     pub(super) fn pop_write(&mut self) -> Option<Transfer> {
@@ -56,7 +72,13 @@ impl TransferQueue {
     }
 
     pub(super) fn pop_any(&mut self) -> Option<Transfer> {
-        self.pop_read().or_else(|| self.pop_discard()).or_else(|| self.pop_write())
+        if let Some(read) = self.pop_read() {
+            return Some(read);
+        }
+        if let Some(discard) = self.pop_discard() {
+            return Some(discard);
+        }
+        self.pop_write()
     }
 
     pub(super) fn is_empty(&self) -> bool {

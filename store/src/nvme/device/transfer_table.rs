@@ -12,14 +12,13 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Instant;
 
-use hearth_proto::limits::SECTOR_BYTES;
+use hearth_planted_bugs::planted_bug;
 
 use super::request::Request;
 use super::stopped;
 use super::sync_group::SyncGroup;
 use super::transfer::{CompletedTransfer, Transfer, TransferKind, TransferMemory, TransferStep};
 use super::transfer_queue::TransferQueue;
-use crate::planted_bugs::PlantedBug;
 
 /// Smallest capacity of the transfer table at which no kind of transfer starves.
 pub(crate) const TRANSFERS_MIN: usize = 8;
@@ -58,10 +57,13 @@ pub(crate) struct RecordSpan {
     pub(crate) len: usize,
 }
 
+/// The transfers of one device that wait, are in flight, or have ended.
 pub(crate) struct TransferTable {
     queue: TransferQueue,
+    /// The transfers in flight, by their ids.
     table: Vec<Option<Transfer>>,
-    free: Vec<TransferId>,
+    free_ids: Vec<TransferId>,
+    /// Transfers in flight whose rest has to be submitted.
     resubmissions: VecDeque<TransferId>,
     completed: VecDeque<CompletedTransfer>,
     reads: TransferQuota,
@@ -91,15 +93,17 @@ impl TransferTable {
     /// any number of gets.
     pub(crate) fn new(capacity: usize) -> Self {
         assert!(capacity >= TRANSFERS_MIN, "every kind of transfer needs capacity");
-        let count = u32::try_from(capacity).expect("the capacity is small");
+        let id_count = u32::try_from(capacity).expect("the capacity is small");
+        let reserved_for_reads = capacity / 4;
+        let reserved_for_others = (capacity / 8).max(OTHERS_RESERVED_MIN);
         Self {
             queue: TransferQueue::default(),
             table: (0..capacity).map(|_| None).collect(),
-            free: (0..count).rev().map(TransferId).collect(),
+            free_ids: (0..id_count).rev().map(TransferId).collect(),
             resubmissions: VecDeque::new(),
             completed: VecDeque::new(),
-            reads: TransferQuota { in_flight: 0, max: capacity - (capacity / 8).max(OTHERS_RESERVED_MIN) },
-            others: TransferQuota { in_flight: 0, max: capacity - capacity / 4 },
+            reads: TransferQuota { in_flight: 0, max: capacity - reserved_for_others },
+            others: TransferQuota { in_flight: 0, max: capacity - reserved_for_reads },
             writes_in_flight: 0,
             sync_group: SyncGroup::default(),
             is_discarding: false,
@@ -116,8 +120,12 @@ impl TransferTable {
         while let Some(read) = self.queue.pop_expired_read(now) {
             self.completed.push_back(read.end(Err(io::ErrorKind::TimedOut.into())));
         }
-        let id = self.resubmissions.pop_front().or_else(|| self.start_next())?;
-        Some(self.submission(id))
+
+        let id = match self.resubmissions.pop_front() {
+            Some(id) => id,
+            None => self.start_next()?,
+        };
+        Some(self.begin_submission(id))
     }
 
     /// Handles the result of a submission: the transferred bytes, or an error. A short count or an
@@ -126,21 +134,23 @@ impl TransferTable {
         let transfer = self.table[id.0 as usize].as_mut().expect("completions belong to transfers");
         match transfer.record_result(result) {
             TransferStep::Resubmit => {
-                if transfer.is_footer_first() {
-                    self.sync_group.add(transfer.end_early());
-                }
+                planted_bug!(FooterBeforePayload => end_after_footer(transfer, &mut self.sync_group));
                 self.resubmissions.push_back(id);
             }
-            TransferStep::Completed(result) => {
-                let transfer = self.remove(id);
-                match (transfer.kind(), result) {
-                    (TransferKind::Write, Ok(())) if !PlantedBug::SyncIgnored.is_on() => {
-                        self.sync_group.add(transfer);
-                    }
-                    (TransferKind::Sync, result) => self.end_sync(&result),
-                    (_, result) => self.completed.push_back(transfer.end(result)),
-                }
+            TransferStep::Completed(result) => self.end_transfer(id, result),
+        }
+    }
+
+    /// Removes a transfer that needs no further submission. A successful write then waits for a sync.
+    fn end_transfer(&mut self, id: TransferId, result: io::Result<()>) {
+        let transfer = self.remove(id);
+        match transfer.kind() {
+            TransferKind::Write if result.is_ok() => {
+                planted_bug!(SyncIgnored => return self.completed.push_back(transfer.end(result)));
+                self.sync_group.add(transfer);
             }
+            TransferKind::Sync => self.end_sync(&result),
+            _ => self.completed.push_back(transfer.end(result)),
         }
     }
 
@@ -149,7 +159,9 @@ impl TransferTable {
     fn end_sync(&mut self, result: &io::Result<()>) {
         self.completed.extend(self.sync_group.end_sync(result));
         if result.is_err() {
-            self.table.iter_mut().flatten().for_each(Transfer::fail_on_completion);
+            for transfer in self.table.iter_mut().flatten() {
+                transfer.fail_on_completion();
+            }
         }
     }
 
@@ -161,11 +173,13 @@ impl TransferTable {
     /// Moves the memory of a transfer to the driver, if the driver uses it only during a system call. It must
     /// come back with [`TransferTable::return_memory`] before the completion.
     pub(crate) fn take_memory(&mut self, id: TransferId) -> Option<TransferMemory> {
-        self.table[id.0 as usize].as_mut()?.memory_mut().take()
+        let transfer = self.table[id.0 as usize].as_mut()?;
+        transfer.memory_mut().take()
     }
 
     pub(crate) fn return_memory(&mut self, id: TransferId, memory: TransferMemory) {
         let transfer = self.table[id.0 as usize].as_mut().expect("a transfer waits for its memory");
+        debug_assert!(transfer.slot().is_none(), "the driver returns only memory that it has taken");
         *transfer.memory_mut() = Some(memory);
     }
 
@@ -194,15 +208,20 @@ impl TransferTable {
         }
     }
 
-    /// Starts the next transfer.
+    /// Moves the next transfer that may start into the table.
     fn start_next(&mut self) -> Option<TransferId> {
-        let id = *self.free.last()?;
+        let id = *self.free_ids.last()?;
         let transfer = self.pop_startable()?;
-        self.free.pop();
-        self.table[id.0 as usize] = Some(transfer);
+        self.free_ids.pop();
+
+        let entry = &mut self.table[id.0 as usize];
+        // Replacing a transfer would free memory that the kernel still uses.
+        assert!(entry.is_none(), "a free id has no transfer");
+        *entry = Some(transfer);
         Some(id)
     }
 
+    /// Takes the next transfer within the quotas, and counts it as in flight. Reads come first.
     fn pop_startable(&mut self) -> Option<Transfer> {
         if self.reads.has_capacity()
             && let Some(read) = self.queue.pop_read()
@@ -210,42 +229,50 @@ impl TransferTable {
             self.reads.in_flight += 1;
             return Some(read);
         }
+
         if !self.others.has_capacity() {
             return None;
         }
-        // One sync and one discard at a time leave capacity for the writes.
-        let other = if self.sync_group.is_sync_due(self.writes_in_flight) {
-            self.sync_group.begin_sync();
-            Transfer::sync()
-        } else if !self.is_discarding
-            && let Some(discard) = self.queue.pop_discard()
-        {
-            self.is_discarding = true;
-            discard
-        } else {
-            let write = self.queue.pop_write()?;
-            self.writes_in_flight += 1;
-            write
-        };
+        let other = self.pop_other()?;
         self.others.in_flight += 1;
         Some(other)
     }
 
-    fn submission(&mut self, id: TransferId) -> Submission {
+    /// Takes a sync, a discard or a write, in this order of preference. One sync and one discard at a time leave
+    /// capacity for the writes.
+    fn pop_other(&mut self) -> Option<Transfer> {
+        if self.sync_group.is_sync_due(self.writes_in_flight) {
+            self.sync_group.begin_sync();
+            return Some(Transfer::sync());
+        }
+        if !self.is_discarding
+            && let Some(discard) = self.queue.pop_discard()
+        {
+            self.is_discarding = true;
+            return Some(discard);
+        }
+        let write = self.queue.pop_write()?;
+        self.writes_in_flight += 1;
+        Some(write)
+    }
+
+    /// Counts a submission of a transfer in the table, and returns the operation for the driver.
+    fn begin_submission(&mut self, id: TransferId) -> Submission {
         let transfer = self.table[id.0 as usize].as_mut().expect("the transfer is in the table");
         transfer.count_submission();
         let operation = match transfer.kind() {
-            TransferKind::Read { .. } => Operation::Read(span(transfer)),
-            TransferKind::Write => Operation::Write(span(transfer)),
+            TransferKind::Read { .. } => Operation::Read(remaining_span(transfer)),
+            TransferKind::Write => Operation::Write(remaining_span(transfer)),
             TransferKind::Sync => Operation::Sync,
             TransferKind::Discard => Operation::Discard { offset: transfer.offset(), len: transfer.len() },
         };
         Submission { id, operation }
     }
 
+    /// Takes a transfer out of the table, and releases its id and its share of the quotas.
     fn remove(&mut self, id: TransferId) -> Transfer {
         let transfer = self.table[id.0 as usize].take().expect("the transfer is in the table");
-        self.free.push(id);
+        self.free_ids.push(id);
         match transfer.kind() {
             TransferKind::Read { .. } => self.reads.in_flight -= 1,
             TransferKind::Write => {
@@ -262,19 +289,23 @@ impl TransferTable {
     }
 }
 
-fn span(transfer: &mut Transfer) -> RecordSpan {
-    let (offset, progress, footer_first) =
-        (transfer.offset(), transfer.progress(), transfer.is_footer_first());
-    let slot = match transfer.memory_mut().as_ref().expect("memory is in the table when it is submitted") {
-        TransferMemory::Slot(slot) => slot.slot(),
-        TransferMemory::Block(block) => block.slot(),
-    };
+/// The part of the record that a read or a write has not transferred yet.
+fn remaining_span(transfer: &Transfer) -> RecordSpan {
+    let slot = transfer.slot().expect("memory is in the table when it is submitted");
     // Records are shorter than an extent, whose length fits into `usize`.
-    let start = if footer_first { slot.record_len() - SECTOR_BYTES } else { progress as usize };
+    let start = transfer.progress() as usize;
+    planted_bug!(FooterBeforePayload => let start = transfer.start_with_footer_first());
     RecordSpan {
-        offset: offset + start as u64,
+        offset: transfer.offset() + start as u64,
         address: slot.record_address().wrapping_add(start),
         start,
         len: slot.record_len() - start,
+    }
+}
+
+/// Lets a write wait for its sync after its first submission. Only a planted bug does this.
+fn end_after_footer(transfer: &mut Transfer, sync_group: &mut SyncGroup) {
+    if transfer.is_first_write() {
+        sync_group.add(transfer.end_early());
     }
 }

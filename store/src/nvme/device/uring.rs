@@ -27,6 +27,7 @@ pub(super) struct Uring {
 /// The poll that completes when another thread uses the [`RingWaker`].
 struct WakePoll {
     eventfd: OwnedFd,
+    /// True while the poll is in the ring.
     armed: bool,
     /// False on kernels whose polls complete once.
     multishot: bool,
@@ -36,6 +37,8 @@ struct WakePoll {
 pub(super) struct RingWaker(OwnedFd);
 
 impl Uring {
+    /// Creates a ring with `slab` as its only registered file.
+    ///
     /// # Errors
     /// The kernel refuses a ring.
     pub(super) fn new(slab: &SlabFile) -> io::Result<Self> {
@@ -43,13 +46,15 @@ impl Uring {
         // No polled completions (IOPOLL): long transfers would need a second ring, and no gain was measured.
         // No fixed buffers: for blocks of MiBs they save 3 to 5 ms of CPU time per GB,
         // and Linux 6.1 registers them in quadratic time.
-        let ring = IoUring::builder()
+        let tuned_ring = IoUring::builder()
             .setup_single_issuer()
             .setup_defer_taskrun()
             // Reports when entering the kernel without waiting would return completions.
             .setup_taskrun_flag()
-            .build(ENTRIES)
-            .or_else(|_| IoUring::new(ENTRIES))?;
+            .build(ENTRIES);
+        // Older kernels refuse these flags.
+        let ring = tuned_ring.or_else(|_| IoUring::new(ENTRIES))?;
+
         ring.submitter().register_files(&[slab.file().as_raw_fd()])?;
         let eventfd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Self { ring, wake: WakePoll { eventfd, armed: false, multishot: true } })
@@ -65,6 +70,7 @@ impl Uring {
     /// Until [`Uring::reap`] returns its completion, which may be never, the memory that the submission names stays
     /// valid, and no other thread uses it in a way that conflicts with the transfer.
     pub(super) unsafe fn push(&mut self, submission: &Submission) {
+        // The slab is the only registered file.
         let fd = Fixed(0);
         let entry = match &submission.operation {
             Operation::Read(span) => {
@@ -79,16 +85,19 @@ impl Uring {
                 .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)
                 .build(),
         };
+        let entry = entry.user_data(u64::from(submission.id.0));
         // SAFETY: the caller keeps the memory valid; the file is registered.
-        unsafe { self.push_entry(&entry.user_data(u64::from(submission.id.0))) };
+        unsafe { self.push_entry(&entry) };
     }
 
     /// Lets a [`RingWaker`] end the next [`Uring::wait`]. Earlier wake-ups do not end it: the caller has to check
     /// afterwards for the events that they announced.
     pub(super) fn arm_wake(&mut self) {
-        if std::mem::replace(&mut self.wake.armed, true) {
+        if self.wake.armed {
             return;
         }
+        self.wake.armed = true;
+
         // Earlier wake-ups would complete the poll at once.
         let _ = rustix::io::read(&self.wake.eventfd, &mut [0; 8]);
         let fd = Fd(self.wake.eventfd.as_raw_fd());
@@ -110,10 +119,15 @@ impl Uring {
     /// Hands every completion to `complete`.
     pub(super) fn reap(&mut self, mut complete: impl FnMut(TransferId, io::Result<usize>)) {
         for completion in self.ring.completion() {
-            let (tag, result) = (completion.user_data(), completion.result());
+            let tag = completion.user_data();
+            // A negative result is the negated number of an error.
+            let result = completion.result();
             if tag == WAKE {
                 self.wake.armed = cqueue::more(completion.flags());
-                self.wake.multishot &= result >= 0;
+                // A kernel without multishot polls fails the poll. The next ones then complete once.
+                if result < 0 {
+                    self.wake.multishot = false;
+                }
             } else {
                 let transferred = usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result));
                 complete(TransferId(tag as u32), transferred);
@@ -137,12 +151,13 @@ impl Uring {
         pushed.expect("the submission queue has an entry for each transfer and for the wake-up");
     }
 
+    /// Submits what was pushed, and waits for `count` completions or until the call is interrupted.
     fn submit_and_wait(&self, count: usize) -> io::Result<()> {
-        match self.ring.submitter().submit_and_wait(count) {
-            Err(error) if matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::EBUSY)) => {
-                Ok(())
-            }
-            result => result.map(drop),
+        let Err(error) = self.ring.submitter().submit_and_wait(count) else { return Ok(()) };
+        match error.raw_os_error() {
+            // These errors are transient: the driver reaps the completions and enters the kernel again.
+            Some(libc::EINTR | libc::EAGAIN | libc::EBUSY) => Ok(()),
+            _ => Err(error),
         }
     }
 }

@@ -38,7 +38,7 @@ pub(crate) struct DiskIndexMetadata {
 /// One moment, on two clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SavedClock {
-    /// Microseconds of the time in which the last uses of blocks are saved.
+    /// Microseconds on the clock that continues across restarts, which the saved last uses of blocks refer to.
     pub(crate) saved_us: u64,
     /// Milliseconds since 1970.
     pub(crate) unix_ms: u64,

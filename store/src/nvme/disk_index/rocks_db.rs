@@ -60,36 +60,34 @@ impl RocksDiskIndex {
         if path.exists() {
             return Err(OpenError::EarlierBuild { path, dir: dir.to_path_buf() });
         }
-        let disk_index =
-            Self { db: Some(Self::open_database(dir)?), must_reopen: false, dir: dir.to_path_buf() };
-        disk_index.check_format(&create_options)?;
+
+        let db = Self::open_database(dir)?;
+        let disk_index = Self { db: Some(db), must_reopen: false, dir: dir.to_path_buf() };
+        match disk_index.read_u64(FORMAT_KEY)? {
+            Some(format) => disk_index.check_and_upgrade(format, create_options.extent_bytes)?,
+            None => disk_index.initialize(&create_options)?,
+        }
         Ok(disk_index)
     }
 
+    /// Opens or creates the database with all its column families.
     fn open_database(dir: &Path) -> Result<DB, OpenError> {
         let path = dir.join(INDEX_FOLDER);
-        let mut options = Options::default();
-        options.create_if_missing(true);
-        options.create_missing_column_families(true);
-        options.set_paranoid_checks(true);
-        options.set_keep_log_file_num(2);
-        options.set_max_open_files(256);
-        options.set_write_buffer_size(WRITE_BUFFER_BYTES);
-        options.set_max_total_wal_size(WAL_BYTES_MAX);
-        let mut table = BlockBasedOptions::default();
-        table.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
-        table.set_cache_index_and_filter_blocks(true);
-        options.set_block_based_table_factory(&table);
+        let options = database_options();
+
         // Column families of newer versions are opened too, so that the error can name the newer format.
-        let mut names = match path.join("CURRENT").exists() {
-            true => DB::list_cf(&options, &path).map_err(|error| open_error(dir, &error))?,
-            false => Vec::new(),
+        let database_exists = path.join("CURRENT").exists();
+        let mut names = if database_exists {
+            DB::list_cf(&options, &path).map_err(|error| open_error(dir, &error))?
+        } else {
+            Vec::new()
         };
-        for name in [DEFAULT_COLUMN_FAMILY_NAME, BLOCKS, EXTENTS] {
-            if !names.iter().any(|known| known == name) {
-                names.push(name.into());
+        for required in [DEFAULT_COLUMN_FAMILY_NAME, BLOCKS, EXTENTS] {
+            if !names.iter().any(|name| name == required) {
+                names.push(required.into());
             }
         }
+
         let families = names.into_iter().map(|name| ColumnFamilyDescriptor::new(name, options.clone()));
         DB::open_cf_descriptors(&options, &path, families).map_err(|error| open_error(dir, &error))
     }
@@ -116,34 +114,46 @@ impl RocksDiskIndex {
         Ok(aside)
     }
 
-    fn check_format(&self, create_options: &CreateOptions) -> Result<(), OpenError> {
-        let Some(format) = self.read_u64(FORMAT_KEY)? else {
-            if self.db().iterator(IteratorMode::Start).next().is_some() {
-                return Err(self.damaged("it has no format number"));
-            }
-            let mut batch = WriteBatch::default();
-            batch.put(FORMAT_KEY, u64::from(FORMAT).to_le_bytes());
-            batch.put(STORE_KEY, create_options.store.0);
-            batch.put(EXTENT_BYTES_KEY, create_options.extent_bytes.to_le_bytes());
-            batch.put(GENERATION_KEY, create_options.generation.to_le_bytes());
-            return self.db().write_opt(batch, &synced()).map_err(|error| open_error(&self.dir, &error));
-        };
-        let found = u32::try_from(format).unwrap_or(u32::MAX);
-        if found > FORMAT {
-            return Err(OpenError::NewerFormat { dir: self.dir.clone(), found, supported: FORMAT });
+    /// Writes the first entries of a database without a format number, which must be empty.
+    fn initialize(&self, create_options: &CreateOptions) -> Result<(), OpenError> {
+        let has_entries = self.db().iterator(IteratorMode::Start).next().is_some();
+        if has_entries {
+            return Err(self.damaged("it has no format number"));
         }
-        if found < FORMAT_MIN {
+
+        let mut batch = WriteBatch::default();
+        batch.put(FORMAT_KEY, u64::from(FORMAT).to_le_bytes());
+        batch.put(STORE_KEY, create_options.store.0);
+        batch.put(EXTENT_BYTES_KEY, create_options.extent_bytes.to_le_bytes());
+        batch.put(GENERATION_KEY, create_options.generation.to_le_bytes());
+        self.db().write_opt(batch, &synced()).map_err(|error| open_error(&self.dir, &error))
+    }
+
+    /// Checks the format and the extent size of an existing index, and marks it with the current format.
+    fn check_and_upgrade(&self, format: u64, configured_extent_bytes: u64) -> Result<(), OpenError> {
+        let format = u32::try_from(format).unwrap_or(u32::MAX);
+        if format > FORMAT {
+            return Err(OpenError::NewerFormat { dir: self.dir.clone(), found: format, supported: FORMAT });
+        }
+        if format < FORMAT_MIN {
             return Err(self.damaged("it has an earlier format"));
         }
-        let found = self.read_u64(EXTENT_BYTES_KEY)?.ok_or_else(|| self.damaged("it has no extent size"))?;
-        let configured = create_options.extent_bytes;
-        if found != configured {
-            return Err(OpenError::ExtentBytesChanged { dir: self.dir.clone(), found, configured });
+
+        let Some(extent_bytes) = self.read_u64(EXTENT_BYTES_KEY)? else {
+            return Err(self.damaged("it has no extent size"));
+        };
+        if extent_bytes != configured_extent_bytes {
+            return Err(OpenError::ExtentBytesChanged {
+                dir: self.dir.clone(),
+                found: extent_bytes,
+                configured: configured_extent_bytes,
+            });
         }
-        if format < u64::from(FORMAT) {
+
+        if format < FORMAT {
             // An earlier build must refuse the index from now on, because it cannot read new entries.
-            let put = self.db().put_opt(FORMAT_KEY, u64::from(FORMAT).to_le_bytes(), &synced());
-            put.map_err(|error| open_error(&self.dir, &error))?;
+            let result = self.db().put_opt(FORMAT_KEY, u64::from(FORMAT).to_le_bytes(), &synced());
+            result.map_err(|error| open_error(&self.dir, &error))?;
         }
         Ok(())
     }
@@ -159,6 +169,31 @@ impl RocksDiskIndex {
         Ok(extents)
     }
 
+    fn encode_changes(&self, changes: &DiskIndexChanges) -> WriteBatch {
+        let blocks = self.family(BLOCKS);
+        let extents = self.family(EXTENTS);
+
+        let mut batch = WriteBatch::default();
+        for change in &changes.list {
+            match change {
+                DiskIndexChange::PutBlock(entry) => {
+                    batch.put_cf(blocks, BlockEntry::key_of(&entry.id), entry.value());
+                }
+                DiskIndexChange::DeleteBlock(id) => batch.delete_cf(blocks, BlockEntry::key_of(id)),
+                DiskIndexChange::PutExtent(entry) => batch.put_cf(extents, entry.key(), entry.value()),
+                DiskIndexChange::ReserveGenerations(reserved_until) => {
+                    batch.put(GENERATION_KEY, reserved_until.to_le_bytes());
+                }
+            }
+        }
+        if let Some(clock) = changes.clock {
+            batch.put(SAVED_TIME_KEY, clock.saved_us.to_le_bytes());
+            batch.put(UNIX_TIME_KEY, clock.unix_ms.to_le_bytes());
+        }
+        batch
+    }
+
+    /// Reads a number from the default column family; `None` if the key is missing.
     fn read_u64(&self, key: &[u8]) -> Result<Option<u64>, OpenError> {
         let Some(value) = self.db().get(key).map_err(|error| open_error(&self.dir, &error))? else {
             return Ok(None);
@@ -178,16 +213,22 @@ impl RocksDiskIndex {
 
 impl DiskIndex for RocksDiskIndex {
     fn metadata(&self) -> Result<DiskIndexMetadata, OpenError> {
-        let uuid = self.db().get(STORE_KEY).map_err(|error| open_error(&self.dir, &error))?;
-        let uuid = uuid.and_then(|bytes| bytes.try_into().ok());
+        let store_bytes = self.db().get(STORE_KEY).map_err(|error| open_error(&self.dir, &error))?;
         let generation = self.read_u64(GENERATION_KEY)?;
-        let times = self.read_u64(SAVED_TIME_KEY)?.zip(self.read_u64(UNIX_TIME_KEY)?);
-        Ok(DiskIndexMetadata {
-            store: StoreId(uuid.ok_or_else(|| self.damaged("it has no store id"))?),
-            generation: generation.ok_or_else(|| self.damaged("it has no generation"))?,
-            extents: self.extents()?,
-            clock: times.map(|(saved_us, unix_ms)| SavedClock { saved_us, unix_ms }),
-        })
+        let saved_us = self.read_u64(SAVED_TIME_KEY)?;
+        let unix_ms = self.read_u64(UNIX_TIME_KEY)?;
+
+        let Some(store) = store_bytes.and_then(|bytes| bytes.try_into().ok()) else {
+            return Err(self.damaged("it has no store id"));
+        };
+        let Some(generation) = generation else {
+            return Err(self.damaged("it has no generation"));
+        };
+        let clock = match (saved_us, unix_ms) {
+            (Some(saved_us), Some(unix_ms)) => Some(SavedClock { saved_us, unix_ms }),
+            _ => None,
+        };
+        Ok(DiskIndexMetadata { store: StoreId(store), generation, extents: self.extents()?, clock })
     }
 
     fn blocks(&self, visit: &mut dyn FnMut(BlockEntry)) -> Result<u64, OpenError> {
@@ -209,48 +250,53 @@ impl DiskIndex for RocksDiskIndex {
         if self.must_reopen {
             self.reopen()?;
         }
-        let [blocks, extents] = [BLOCKS, EXTENTS].map(|name| self.family(name));
-        let mut batch = WriteBatch::default();
-        for change in &changes.list {
-            match change {
-                DiskIndexChange::PutBlock(entry) => {
-                    batch.put_cf(blocks, BlockEntry::key_of(&entry.id), entry.value());
-                }
-                DiskIndexChange::DeleteBlock(id) => batch.delete_cf(blocks, BlockEntry::key_of(id)),
-                DiskIndexChange::PutExtent(entry) => batch.put_cf(extents, entry.key(), entry.value()),
-                DiskIndexChange::ReserveGenerations(reserved_until) => {
-                    batch.put(GENERATION_KEY, reserved_until.to_le_bytes());
-                }
-            }
+
+        let batch = self.encode_changes(changes);
+        if let Err(error) = self.db().write_opt(batch, &synced()) {
+            // The index is not opened again after an I/O error, because the kernel may have dropped data that it still
+            // returns to readers (INV-EIO).
+            let is_io_error = error.as_ref().contains("Input/output error");
+            self.must_reopen = !is_io_error;
+            return Err(io::Error::other(error));
         }
-        if let Some(clock) = changes.clock {
-            batch.put(SAVED_TIME_KEY, clock.saved_us.to_le_bytes());
-            batch.put(UNIX_TIME_KEY, clock.unix_ms.to_le_bytes());
-        }
-        self.db().write_opt(batch, &synced()).map_err(|error| {
-            // After an I/O error the kernel may have dropped data that it still returns to readers (INV-EIO).
-            self.must_reopen = !error.as_ref().contains("Input/output error");
-            io::Error::other(error)
-        })
+        Ok(())
     }
 }
 
+fn database_options() -> Options {
+    let mut options = Options::default();
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    options.set_paranoid_checks(true);
+    options.set_keep_log_file_num(2);
+    options.set_max_open_files(256);
+    options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+    options.set_max_total_wal_size(WAL_BYTES_MAX);
+
+    let mut table = BlockBasedOptions::default();
+    table.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
+    table.set_cache_index_and_filter_blocks(true);
+    options.set_block_based_table_factory(&table);
+    options
+}
+
+/// Options for a write that is durable when it returns.
 fn synced() -> WriteOptions {
     let mut options = WriteOptions::default();
     options.set_sync(true);
     options
 }
 
+/// Classifies an error of RocksDB: the index is in use, the system refused an operation, or the index is damaged.
 fn open_error(dir: &Path, error: &rocksdb::Error) -> OpenError {
     let detail = error.to_string();
     let dir = dir.to_path_buf();
+    // A locked index and a missing file are both I/O errors for RocksDB. Only the text distinguishes them.
+    let is_locked = detail.contains("lock hold by current process") || detail.contains("While lock file");
+    let is_file_missing = detail.contains("No such file");
     match error.kind() {
-        rocksdb::ErrorKind::IOError
-            if detail.contains("lock hold by current process") || detail.contains("While lock file") =>
-        {
-            OpenError::InUse { dir, detail }
-        }
-        rocksdb::ErrorKind::IOError if !detail.contains("No such file") => OpenError::Io {
+        rocksdb::ErrorKind::IOError if is_locked => OpenError::InUse { dir, detail },
+        rocksdb::ErrorKind::IOError if !is_file_missing => OpenError::Io {
             operation: format!("open the index at {}", dir.display()),
             source: io::Error::other(detail),
         },

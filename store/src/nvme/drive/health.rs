@@ -6,11 +6,17 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+/// Time between two samples. The limits below that count samples assume one second.
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// A sample counts as busy if the drive had transfers in flight for more than half of the interval.
+const BUSY_TIME_THRESHOLD: Duration = SAMPLE_INTERVAL.checked_div(2).expect("the divisor is not zero");
 /// Number of seconds that are compared. The garbage collection of an SSD stalls it for less.
 const WINDOW_SAMPLES: usize = 15;
-/// Seconds with errors that fail a drive. A bad sector causes one, because its extent leaves service.
+/// Busy seconds from which the speed of a drive is compared with that of the others: most of the window.
+const BUSY_SAMPLES_MIN: usize = WINDOW_SAMPLES * 2 / 3;
+/// Seconds with errors that fail a drive. A bad sector causes only one such second, because its extent leaves service.
 const ERROR_SAMPLES_MAX: usize = 3;
-/// Errors that fail a drive within any time. One failed sync fails up to 64 writes.
+/// Errors within the window that fail a drive, even if all occur in one second. One failed sync fails up to 64 writes.
 const ERRORS_MAX: u64 = 128;
 /// A drive fails if it is busy most of the time, and another one is this many times as fast.
 const SLOWDOWN_MAX: f64 = 20.0;
@@ -28,68 +34,105 @@ pub(crate) struct DriveActivity {
 
 /// The recent samples of one drive.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct DriveHealth(VecDeque<DriveActivity>);
+pub(crate) struct DriveHealth {
+    /// The sums at the end of each second of the window, and those at its start.
+    samples: VecDeque<DriveActivity>,
+}
 
 impl DriveHealth {
+    /// Adds the sums of all transfers until now, and drops the sample that leaves the window.
     pub(crate) fn record(&mut self, sample: DriveActivity) {
-        if self.0.len() > WINDOW_SAMPLES {
-            self.0.pop_front();
+        if self.samples.len() > WINDOW_SAMPLES {
+            self.samples.pop_front();
         }
-        self.0.push_back(sample);
+        self.samples.push_back(sample);
     }
 
-    /// Why the drive should leave service, given the other drives in service.
+    /// Why the drive should leave service, given the other drives in service. `None` if it should stay.
     pub(crate) fn fault<'a>(&self, others: impl Iterator<Item = &'a Self>) -> Option<String> {
-        let mut others = others.filter(|other| other.0.len() > 1 && other.sum().errors == 0).peekable();
-        others.peek()?;
-        let DriveActivity { errors, cost_bytes, .. } = self.sum();
-        if errors >= ERRORS_MAX
-            || self.count(|before, after| after.errors > before.errors) >= ERROR_SAMPLES_MAX
-        {
+        let healthy_others: Vec<&Self> = others.filter(|other| other.is_observed_without_errors()).collect();
+        if healthy_others.is_empty() {
+            return None;
+        }
+
+        let DriveActivity { errors, cost_bytes, .. } = self.window_activity();
+        let error_samples = self.count_samples(|before, after| after.errors > before.errors);
+        if errors >= ERRORS_MAX || error_samples >= ERROR_SAMPLES_MAX {
             return Some(format!("{errors} transfers have failed or returned damaged data"));
         }
-        if self.busy_samples() < WINDOW_SAMPLES * 2 / 3 {
+
+        if self.busy_samples() < BUSY_SAMPLES_MIN {
             return None;
         }
         if cost_bytes == 0 {
-            return others
-                .any(|other| other.busy_samples() == 0 || other.rate() > 0.0)
-                .then(|| "it completes no transfers".into());
+            let has_responsive_other = healthy_others.iter().any(|other| other.is_responsive());
+            return if has_responsive_other { Some("it completes no transfers".into()) } else { None };
         }
+
         // The median, so that one drive of a faster kind does not fail all others.
-        let mut rates: Vec<f64> = others.map(Self::rate).filter(|rate| *rate > 0.0).collect();
-        rates.sort_by(f64::total_cmp);
-        let slowdown = rates.get(rates.len().saturating_sub(1) / 2)? / self.rate();
-        (slowdown > SLOWDOWN_MAX).then(|| format!("it is {slowdown:.0} times slower than the other drives"))
+        let slowdown = median_rate(&healthy_others)? / self.rate();
+        if slowdown > SLOWDOWN_MAX {
+            return Some(format!("it is {slowdown:.0} times slower than the other drives"));
+        }
+        None
     }
 
     /// Why the drive would leave service beside a healthy one that is idle.
     pub(crate) fn own_fault(&self) -> Option<String> {
-        self.fault([Self([DriveActivity::default(); 2].into())].iter())
+        let idle_drive = Self { samples: VecDeque::from([DriveActivity::default(); 2]) };
+        self.fault(std::iter::once(&idle_drive))
     }
 
-    /// Samples are counted instead of time, so that a pause of the whole process counts once.
+    /// True if the window covers at least one interval, and has no errors.
+    fn is_observed_without_errors(&self) -> bool {
+        self.samples.len() > 1 && self.window_activity().errors == 0
+    }
+
+    /// True if the drive does not hang: it is never busy for long, or it completes transfers.
+    fn is_responsive(&self) -> bool {
+        self.busy_samples() == 0 || self.rate() > 0.0
+    }
+
+    /// The number of intervals in which the drive was busy. Samples are counted instead of time, so that a pause of the
+    /// whole process counts once.
     fn busy_samples(&self) -> usize {
-        self.count(|before, after| after.busy - before.busy > Duration::from_millis(500))
+        self.count_samples(|before, after| after.busy - before.busy > BUSY_TIME_THRESHOLD)
     }
 
-    fn count(&self, condition: impl Fn(&DriveActivity, &DriveActivity) -> bool) -> usize {
-        self.0.iter().zip(self.0.iter().skip(1)).filter(|(before, after)| condition(before, after)).count()
+    /// The number of intervals for which `condition` holds. It receives the sums before and after the interval.
+    fn count_samples(&self, condition: impl Fn(&DriveActivity, &DriveActivity) -> bool) -> usize {
+        let intervals = self.samples.iter().zip(self.samples.iter().skip(1));
+        intervals.filter(|(before, after)| condition(before, after)).count()
     }
 
     /// Bytes per second while the drive is busy.
     fn rate(&self) -> f64 {
-        self.sum().cost_bytes as f64 / self.sum().busy.as_secs_f64().max(1e-6)
+        let activity = self.window_activity();
+        // The lower bound avoids a division by zero for an idle drive.
+        let busy_seconds = activity.busy.as_secs_f64().max(1e-6);
+        activity.cost_bytes as f64 / busy_seconds
     }
 
-    fn sum(&self) -> DriveActivity {
-        let Some((first, last)) = self.0.front().zip(self.0.back()) else { return DriveActivity::default() };
+    /// The sums of the transfers within the window.
+    fn window_activity(&self) -> DriveActivity {
+        let Some(first) = self.samples.front() else { return DriveActivity::default() };
+        let last = self.samples.back().expect("there is a first sample");
         DriveActivity {
             busy: last.busy - first.busy,
             cost_bytes: last.cost_bytes - first.cost_bytes,
             errors: last.errors - first.errors,
         }
     }
+}
+
+/// The lower median of the rates of those drives that have completed transfers.
+fn median_rate(drives: &[&DriveHealth]) -> Option<f64> {
+    let mut rates: Vec<f64> = drives.iter().map(|drive| drive.rate()).filter(|rate| *rate > 0.0).collect();
+    if rates.is_empty() {
+        return None;
+    }
+    rates.sort_by(f64::total_cmp);
+    Some(rates[(rates.len() - 1) / 2])
 }
 
 #[cfg(test)]

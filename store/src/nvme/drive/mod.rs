@@ -46,8 +46,10 @@ pub(crate) struct Drive {
     pub(crate) tolerated_fault: Mutex<Option<String>>,
 }
 
+/// The requests of a drive that are in flight, and the measurements of all its requests.
 #[derive(Default)]
 struct DriveTransfers {
+    /// The number of the latest request.
     last_number: u64,
     /// The requests in flight, with the callbacks of writes and discards.
     in_flight: FxHashMap<u64, Option<CompletionCallback>>,
@@ -56,6 +58,23 @@ struct DriveTransfers {
     /// The time up to which `activity` is counted.
     counted_at: Option<Instant>,
     activity: DriveActivity,
+}
+
+/// What a request contributes to the measurements.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RequestLoad {
+    /// A read or a write.
+    Record {
+        bytes: u64,
+    },
+    Discard,
+}
+
+/// A request in flight, whose end has to be recorded.
+struct TrackedRequest {
+    transfers: Arc<Mutex<DriveTransfers>>,
+    number: u64,
+    load: RequestLoad,
 }
 
 impl Drive {
@@ -68,9 +87,13 @@ impl Drive {
         self.slab.lock().clone().map_err(|cause| DriveFault { path: self.path.clone(), cause })
     }
 
+    /// The fault that keeps the drive out of service, or else the one with which it stays in service.
     pub(crate) fn fault(&self) -> Option<DriveFault> {
-        let tolerated = self.tolerated_fault.lock().clone();
-        self.slab().err().or_else(|| tolerated.map(|cause| DriveFault { path: self.path.clone(), cause }))
+        let tolerated_cause = self.tolerated_fault.lock().clone();
+        if let Err(fault) = self.slab() {
+            return Some(fault);
+        }
+        tolerated_cause.map(|cause| DriveFault { path: self.path.clone(), cause })
     }
 
     /// The sums of all transfers until now.
@@ -83,56 +106,75 @@ impl Drive {
     /// Replaces the slab, or the cause of the fault. Returns when the previous driver has stopped, after which no late
     /// write can reach the drive.
     pub(crate) fn replace(&self, slab: Result<OpenSlab, String>) {
-        let Ok(previous) = std::mem::replace(&mut *self.slab.lock(), slab) else { return };
+        let previous = std::mem::replace(&mut *self.slab.lock(), slab);
+        let Ok(previous) = previous else { return };
+
         // Writes to a drive that hangs would use up the bytes that all drives may have in flight. They fail now and go to
         // other drives. The driver keeps their memory until the kernel has released it.
         let abandoned = std::mem::take(&mut self.transfers.lock().in_flight);
-        abandoned.into_values().flatten().for_each(|done| done(Err(stopped())));
+        for done in abandoned.into_values().flatten() {
+            done(Err(stopped()));
+        }
         previous.device.stop();
     }
 
-    /// Records the start of a request, and returns the function that records its end and returns `done`. A discard has
-    /// no `bytes`.
-    fn begin(
-        &self,
-        bytes: Option<u64>,
-        done: Option<CompletionCallback>,
-    ) -> impl FnOnce(Option<&io::Error>) -> Option<CompletionCallback> + use<> {
-        let shared = Arc::clone(&self.transfers);
+    /// Records the start of a request. The drive keeps `done`, so that [`Drive::replace`] can fail the request early.
+    fn begin(&self, load: RequestLoad, done: Option<CompletionCallback>) -> TrackedRequest {
         let mut transfers = self.transfers.lock();
         transfers.count_time();
+        if load == RequestLoad::Discard {
+            transfers.discards += 1;
+        }
         transfers.last_number += 1;
-        transfers.discards += usize::from(bytes.is_none());
         let number = transfers.last_number;
         transfers.in_flight.insert(number, done);
-        move |error| {
-            let mut transfers = shared.lock();
-            transfers.count_time();
-            transfers.discards -= usize::from(bytes.is_none());
-            let done = transfers.in_flight.remove(&number)?;
-            transfers.activity.cost_bytes +=
-                bytes.filter(|_| error.is_none()).map_or(0, |bytes| bytes + TRANSFER_COST_BYTES);
-            transfers.activity.errors += u64::from(error.is_some_and(is_fault_of_drive));
-            done
-        }
+        TrackedRequest { transfers: Arc::clone(&self.transfers), number, load }
     }
 
-    fn track(&self, bytes: Option<u64>, done: CompletionCallback) -> CompletionCallback {
-        let end = self.begin(bytes, Some(done));
+    /// Records the start of a write or a discard. Returns a callback that records its end and then calls `done`.
+    fn track(&self, load: RequestLoad, done: CompletionCallback) -> CompletionCallback {
+        let tracked = self.begin(load, Some(done));
         Box::new(move |result| {
-            if let Some(done) = end(result.as_ref().err()) {
+            if let Some(done) = tracked.end(result.as_ref().err()) {
                 done(result);
             }
         })
     }
 }
 
+impl TrackedRequest {
+    /// Records the end of the request, and returns its callback. Returns `None` for a read, and for a request that
+    /// [`Drive::replace`] has already failed.
+    fn end(self, error: Option<&io::Error>) -> Option<CompletionCallback> {
+        let mut transfers = self.transfers.lock();
+        transfers.count_time();
+        if self.load == RequestLoad::Discard {
+            transfers.discards -= 1;
+        }
+
+        // A request to a slab that was replaced is no longer listed, and does not count for the present slab.
+        let done = transfers.in_flight.remove(&self.number)?;
+        if let Some(error) = error {
+            if is_fault_of_drive(error) {
+                transfers.activity.errors += 1;
+            }
+        } else if let RequestLoad::Record { bytes } = self.load {
+            transfers.activity.cost_bytes += bytes + TRANSFER_COST_BYTES;
+        }
+        done
+    }
+}
+
 impl DriveTransfers {
+    /// Adds the time since the previous call to the busy time, if reads or writes were in flight. Called before a request
+    /// starts or ends.
     fn count_time(&mut self) {
         let now = Instant::now();
-        if let Some(since) = self.counted_at.replace(now).filter(|_| self.in_flight.len() > self.discards) {
-            self.activity.busy += now - since;
+        let was_busy = self.in_flight.len() > self.discards;
+        if was_busy && let Some(counted_at) = self.counted_at {
+            self.activity.busy += now - counted_at;
         }
+        self.counted_at = Some(now);
     }
 }
 
@@ -152,24 +194,20 @@ impl Device for Drive {
     fn submit(&self, request: Request) {
         let request = match request {
             Request::Read { offset, slot, urgency, deadline, done } => {
-                let end = self.begin(Some(slot.slot().record_len() as u64), None);
-                Request::Read {
-                    offset,
-                    slot,
-                    urgency,
-                    deadline,
-                    done: done.observed(Box::new(|error| drop(end(error)))),
-                }
+                let load = RequestLoad::Record { bytes: slot.slot().record_len() as u64 };
+                let tracked = self.begin(load, None);
+                let done = done.observed(Box::new(move |error| drop(tracked.end(error))));
+                Request::Read { offset, slot, urgency, deadline, done }
             }
-            Request::Write { offset, block, done } => Request::Write {
-                offset,
-                done: self.track(Some(block.slot().record_len() as u64), done),
-                block,
-            },
+            Request::Write { offset, block, done } => {
+                let load = RequestLoad::Record { bytes: block.slot().record_len() as u64 };
+                Request::Write { offset, block, done: self.track(load, done) }
+            }
             Request::Discard { offset, len, done } => {
-                Request::Discard { offset, len, done: self.track(None, done) }
+                Request::Discard { offset, len, done: self.track(RequestLoad::Discard, done) }
             }
         };
+
         match self.slab() {
             Ok(slab) => slab.device.submit(request),
             Err(_) => request.refuse(stopped()),
@@ -187,7 +225,8 @@ impl Device for Drive {
     }
 }
 
-/// False for the refusals of the driver itself, of a full file system, and of a device without discards.
+/// True if an error counts against the health of the drive. The refusals of the driver itself, of a full file system, and
+/// of a device without discards do not.
 fn is_fault_of_drive(error: &io::Error) -> bool {
     match error.raw_os_error() {
         Some(number) => ![libc::ENOSPC, libc::EDQUOT, libc::EFBIG, libc::EOPNOTSUPP].contains(&number),

@@ -50,6 +50,7 @@ pub(crate) struct SavedUse {
 }
 
 impl SavedUse {
+    /// Decodes the last two fields of an entry; `None` if the segment is unknown or `time` does not have 8 bytes.
     fn decode(segment: u8, time: &[u8]) -> Option<Self> {
         let segment = match segment {
             0 => Segment::Demoted,
@@ -57,7 +58,8 @@ impl SavedUse {
             2 => Segment::Protected,
             _ => return None,
         };
-        Some(Self { segment, saved_us: u64::from_le_bytes(time.try_into().ok()?) })
+        let saved_us = u64::from_le_bytes(time.try_into().ok()?);
+        Some(Self { segment, saved_us })
     }
 }
 
@@ -69,9 +71,13 @@ impl BlockEntry {
         key
     }
 
+    /// Encodes the value of the entry.
     pub(crate) fn value(&self) -> Vec<u8> {
+        let sector_bytes = self.sector.to_le_bytes();
+        let sector_high = sector_bytes[4];
+
         let mut value = vec![0; BLOCK_VALUE_BYTES + 1];
-        value[0..4].copy_from_slice(&self.sector.to_le_bytes()[..4]);
+        value[0..4].copy_from_slice(&sector_bytes[..4]);
         value[4..8].copy_from_slice(&self.payload_len.to_le_bytes());
         value[8..16].copy_from_slice(&self.generation.0.to_le_bytes());
         value[16..20].copy_from_slice(&self.payload_crc.to_le_bytes());
@@ -79,11 +85,13 @@ impl BlockEntry {
         value[24..32].copy_from_slice(&self.expires_at_ms.unwrap_or(NEVER).to_le_bytes());
         value[32] = self.priority.value();
         value[33..35].copy_from_slice(&length_bytes(self.sectors));
-        value[35] = self.sector.to_le_bytes()[4];
+        value[35] = sector_high;
+
         if let Some(last_use) = self.last_use {
             value.push(last_use.segment as u8);
             value.extend(last_use.saved_us.to_le_bytes());
-        } else if value[35] == 0 {
+        } else if sector_high == 0 {
+            // Without a last use, this is an entry of an earlier version, which omits a `sector_high` of zero.
             value.pop();
         }
         value
@@ -96,26 +104,28 @@ impl BlockEntry {
         let (value, rest) = value.split_first_chunk::<BLOCK_VALUE_BYTES>()?;
         let (sector_high, last_use) = match rest {
             [] => (0, None),
+            // This would be a second encoding of the entry that ends before `sector_high`.
             [0] => return None,
             [high] => (*high, None),
             [high, segment, time @ ..] => (*high, Some(SavedUse::decode(*segment, time)?)),
         };
-        let (namespace, block) = key.split_first_chunk()?;
-        let u32_at = |at: usize| value[at..].first_chunk().copied().map(u32::from_le_bytes);
-        let u64_at = |at: usize| value[at..].first_chunk().copied().map(u64::from_le_bytes);
+
+        let (namespace, block_key) = key.split_first_chunk()?;
+        let sector_low = u32::from_le_bytes(field_at(value, 0));
+        let expires_at_ms = u64::from_le_bytes(field_at(value, 24));
         Some(Self {
             id: BlockId {
                 namespace: NamespaceId(u32::from_be_bytes(*namespace)),
-                key: BlockKey::try_from(block).ok()?,
+                key: BlockKey::try_from(block_key).ok()?,
             },
-            sector: u64::from(sector_high) << 32 | u64::from(u32_at(0)?),
-            payload_len: u32_at(4)?,
-            generation: Generation(u64_at(8)?),
-            payload_crc: u32_at(16)?,
-            depth: u32_at(20)?,
+            sector: (u64::from(sector_high) << 32) | u64::from(sector_low),
+            payload_len: u32::from_le_bytes(field_at(value, 4)),
+            generation: Generation(u64::from_le_bytes(field_at(value, 8))),
+            payload_crc: u32::from_le_bytes(field_at(value, 16)),
+            depth: u32::from_le_bytes(field_at(value, 20)),
+            expires_at_ms: if expires_at_ms == NEVER { None } else { Some(expires_at_ms) },
             priority: Priority::new(value[32]).ok()?,
-            expires_at_ms: u64_at(24).filter(|ms| *ms != NEVER),
-            sectors: u16::from_le_bytes([value[33], value[34]]).into(),
+            sectors: u16::from_le_bytes(field_at(value, 33)).into(),
             last_use,
         })
     }
@@ -157,13 +167,26 @@ impl ExtentEntry {
         value
     }
 
+    /// Decodes an entry; `None` if the bytes are not one.
     pub(crate) fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
         let extent = u32::from_be_bytes(key.try_into().ok()?);
         let value: &[u8; EXTENT_VALUE_BYTES] = value.try_into().ok()?;
-        let [l0, l1, l2, l3, m0, m1, failed @ (0 | 1)] = *value else { return None };
-        let (slab, local) = (u16::from_le_bytes([m0, m1]), u32::from_le_bytes([l0, l1, l2, l3]));
-        Some(Self { extent, failed: failed == 1, location: ExtentLocation { slab, local } })
+        let local = u32::from_le_bytes(field_at(value, 0));
+        let slab = u16::from_le_bytes(field_at(value, 4));
+        let failed = match value[6] {
+            0 => false,
+            1 => true,
+            _ => return None,
+        };
+        Some(Self { extent, failed, location: ExtentLocation { slab, local } })
     }
+}
+
+/// The bytes of the field at `offset` in a value whose length was checked.
+fn field_at<const N: usize>(value: &[u8], offset: usize) -> [u8; N] {
+    let mut field = [0; N];
+    field.copy_from_slice(&value[offset..offset + N]);
+    field
 }
 
 /// The length of a record as it is stored.

@@ -7,9 +7,8 @@
 //!
 //! Numbers are little-endian. `footer_crc` is the crc32 of the 124 bytes before it, `payload_crc` that of the
 //! original payload, whatever the codec. The record begins with the stored bytes and has as many whole sectors
-//! as they and the footer need. The footer
-//! is in its last 128 bytes. So the footer's crc detects a torn write of the last sector, and the payload's
-//! crc a torn write of any other.
+//! as they and the footer need. The footer is in its last 128 bytes. So the footer's crc detects a torn write of
+//! the last sector, and the payload's crc a torn write of any other.
 
 use hearth_proto::limits::RECORD_FOOTER_BYTES;
 use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId};
@@ -57,6 +56,7 @@ pub(crate) enum FooterError {
 impl Footer {
     pub(crate) fn encode(&self) -> [u8; FOOTER_BYTES] {
         assert!(lengths_agree(self.codec, self.payload_len, self.stored_len), "{self:?} contradicts itself");
+
         let mut bytes = [0; FOOTER_BYTES];
         bytes[0..8].copy_from_slice(MAGIC);
         bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
@@ -67,6 +67,7 @@ impl Footer {
         bytes[52..56].copy_from_slice(&self.stored_len.to_le_bytes());
         bytes[56..64].copy_from_slice(&self.generation.0.to_le_bytes());
         bytes[64..68].copy_from_slice(&self.payload_crc.to_le_bytes());
+
         let crc = crc32fast::hash(&bytes[..CRC_AT]);
         bytes[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -79,18 +80,21 @@ impl Footer {
         if le_u32(bytes, CRC_AT) != crc32fast::hash(&bytes[..CRC_AT]) {
             return Err(FooterError::Checksum);
         }
+
         let version = u16::from_le_bytes([bytes[8], bytes[9]]);
         if version != VERSION {
             return Err(FooterError::Version(version));
         }
         let codec = Codec::from_number(bytes[10]).ok_or(FooterError::Codec(bytes[10]))?;
-        let (payload_len, stored_len) = (le_u32(bytes, 48), le_u32(bytes, 52));
+        let payload_len = le_u32(bytes, 48);
+        let stored_len = le_u32(bytes, 52);
         if !lengths_agree(codec, payload_len, stored_len) {
             return Err(FooterError::Lengths);
         }
         if bytes[11] != 0 || bytes[FIELDS_END..CRC_AT].iter().any(|byte| *byte != 0) {
             return Err(FooterError::Reserved);
         }
+
         let mut key = [0; 32];
         key.copy_from_slice(&bytes[16..48]);
         Ok(Self {
@@ -117,7 +121,9 @@ fn le_u32(bytes: &[u8; FOOTER_BYTES], at: usize) -> u32 {
 }
 
 fn le_u64(bytes: &[u8; FOOTER_BYTES], at: usize) -> u64 {
-    u64::from(le_u32(bytes, at)) | u64::from(le_u32(bytes, at + 4)) << 32
+    let low = u64::from(le_u32(bytes, at));
+    let high = u64::from(le_u32(bytes, at + 4));
+    (high << 32) | low
 }
 
 #[cfg(test)]

@@ -47,16 +47,20 @@ impl fmt::Debug for StoreId {
 pub(crate) struct CreatedWith(String);
 
 impl CreatedWith {
-    /// This program with the index of the store in `dir`.
+    /// The name and version of this program, and the hash of `dir`, the folder of the store's index.
     pub(crate) fn hearth_in(dir: &Path) -> Self {
-        let folder = crc32fast::hash(dir.as_os_str().as_bytes());
-        Self::new(&format!(concat!("hearth ", env!("CARGO_PKG_VERSION"), " {:08x}"), folder))
+        let folder_hash = crc32fast::hash(dir.as_os_str().as_bytes());
+        Self::new(&format!(concat!("hearth ", env!("CARGO_PKG_VERSION"), " {:08x}"), folder_hash))
     }
 
     /// True if both programs used the same folder.
     pub(crate) fn is_from_folder_of(&self, other: &Self) -> bool {
-        let folder = |text: &Self| text.0.split(' ').nth(2).map(str::to_owned);
-        folder(self) == folder(other)
+        self.folder_hash() == other.folder_hash()
+    }
+
+    /// The word after the name and the version of the program.
+    fn folder_hash(&self) -> Option<&str> {
+        self.0.split(' ').nth(2)
     }
 
     /// Takes the printable ASCII characters of a text, up to the maximum length.
@@ -73,8 +77,10 @@ impl CreatedWith {
         let len = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
         let (text, padding) = field.split_at(len);
         let text = std::str::from_utf8(text).ok()?;
-        let sound = text.chars().all(is_printable) && padding.iter().all(|byte| *byte == 0);
-        sound.then(|| Self(text.to_owned()))
+        if !text.chars().all(is_printable) || !is_all_zeros(padding) {
+            return None;
+        }
+        Some(Self(text.to_owned()))
     }
 }
 
@@ -129,6 +135,7 @@ impl Superblock {
 
     pub(crate) fn encode(&self) -> [u8; SUPERBLOCK_BYTES] {
         assert!(is_extent_size(self.extent_bytes) && is_data_offset(self.data_offset), "{self:?} is invalid");
+
         let mut bytes = [0; SUPERBLOCK_BYTES];
         bytes[0..8].copy_from_slice(MAGIC);
         bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
@@ -138,6 +145,7 @@ impl Superblock {
         bytes[40..48].copy_from_slice(&self.data_offset.to_le_bytes());
         let text = self.created_with.as_str().as_bytes();
         bytes[CREATED_WITH_AT..][..text.len()].copy_from_slice(text);
+
         let crc = crc32fast::hash(&bytes[..CRC_AT]);
         bytes[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -148,33 +156,49 @@ impl Superblock {
             return Err(SuperblockError::EarlierBuild);
         }
         if bytes[0..8] != *MAGIC {
-            let blank = bytes.iter().all(|byte| *byte == 0);
-            return Err(if blank { SuperblockError::Blank } else { SuperblockError::NoSuperblock });
+            let error =
+                if is_all_zeros(bytes) { SuperblockError::Blank } else { SuperblockError::NoSuperblock };
+            return Err(error);
         }
         if u32::from_le_bytes(array(bytes, CRC_AT)) != crc32fast::hash(&bytes[..CRC_AT]) {
             return Err(SuperblockError::Checksum);
         }
+
         let version = u16::from_le_bytes(array(bytes, 8));
         if version > VERSION {
             return Err(SuperblockError::Newer { found: version, supported: VERSION });
         }
-        let sound = |sound: bool, field| if sound { Ok(()) } else { Err(SuperblockError::Field(field)) };
-        sound(version == VERSION, "version")?;
-        let zeros = |range: &[u8]| range.iter().all(|byte| *byte == 0);
-        sound(zeros(&bytes[12..16]) && zeros(&bytes[FIELDS_END..CRC_AT]), "reserved part")?;
+        if version != VERSION {
+            return Err(SuperblockError::Field("version"));
+        }
+
+        if !is_all_zeros(&bytes[12..16]) || !is_all_zeros(&bytes[FIELDS_END..CRC_AT]) {
+            return Err(SuperblockError::Field("reserved part"));
+        }
         let extent_bytes = u64::from_le_bytes(array(bytes, 32));
-        sound(is_extent_size(extent_bytes), "extent size")?;
+        if !is_extent_size(extent_bytes) {
+            return Err(SuperblockError::Field("extent size"));
+        }
         let data_offset = u64::from_le_bytes(array(bytes, 40));
-        sound(is_data_offset(data_offset), "data offset")?;
-        let created_with = CreatedWith::from_field(&bytes[CREATED_WITH_AT..FIELDS_END]);
+        if !is_data_offset(data_offset) {
+            return Err(SuperblockError::Field("data offset"));
+        }
+        let Some(created_with) = CreatedWith::from_field(&bytes[CREATED_WITH_AT..FIELDS_END]) else {
+            return Err(SuperblockError::Field("creator"));
+        };
+
         Ok(Self {
             store_id: StoreId(array(bytes, 16)),
             slab: u16::from_le_bytes(array(bytes, 10)),
             extent_bytes,
             data_offset,
-            created_with: created_with.ok_or(SuperblockError::Field("creator"))?,
+            created_with,
         })
     }
+}
+
+fn is_all_zeros(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == 0)
 }
 
 fn is_extent_size(bytes: u64) -> bool {

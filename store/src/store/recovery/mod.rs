@@ -26,7 +26,7 @@ use crate::index::{HashSeed, Index, NewBlock, NvmeReplica, SECTORS_MAX};
 use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges, DiskIndexMetadata};
 use crate::nvme::format::codec::Compression;
 use crate::nvme::format::{BlockEntry, ExtentEntry, SavedUse};
-use crate::nvme::volume::{Volume, VolumeSlab};
+use crate::nvme::volume::{OversizedSlab, Volume, VolumeSlab};
 use crate::planted_bugs::PlantedBug;
 use crate::sync::Clock;
 use crate::tiers::deltas::DeltaQueue;
@@ -274,7 +274,7 @@ impl<'a> IndexLoader<'a> {
         let listed: BTreeSet<_> = listed.iter().map(|entry| entry.extent).collect();
         // If the tier has become smaller, empty extents stay out of service. `Core::apply_capacity` withdraws others.
         let mut unused = BTreeSet::new();
-        for (extents, surplus) in volume.surplus() {
+        for OversizedSlab { extents, surplus } in volume.oversized_slabs() {
             let is_empty = |extent: &u32| self.space.records_in(*extent).next().is_none();
             unused.extend(extents.into_iter().rev().filter(is_empty).take(surplus));
         }

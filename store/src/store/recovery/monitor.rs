@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use super::slabs::{reopen, start_driver};
-use crate::nvme::drive::health::DriveHealth;
+use crate::nvme::drive::health::{DriveHealth, SAMPLE_INTERVAL};
 use crate::nvme::drive::{Drive, OpenSlab};
 use crate::nvme::format::Superblock;
 use crate::nvme::growth::lengthen;
@@ -21,7 +21,7 @@ use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::{Core, NvmeTier};
 
 /// Interval of all checks, and the unit of the pauses.
-const TICK: Duration = Duration::from_secs(1);
+const TICK: Duration = SAMPLE_INTERVAL;
 /// Longest wait until the index has forgotten the blocks of a failed drive.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before each attempt to open a drive that is out of service.

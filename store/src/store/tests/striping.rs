@@ -28,7 +28,8 @@ fn location(store: &Store, n: u64) -> (usize, u64) {
     let Some(NvmeReplica::Stored(sector)) = shard.get(&id(n)).map(|entry| entry.nvme()) else {
         panic!("block {n} is not durable");
     };
-    core.nvme.as_ref().unwrap().volume.locate(sector)
+    let place = core.nvme.as_ref().unwrap().volume.locate(sector);
+    (place.slab, place.offset)
 }
 
 async fn put_all(store: &Store, blocks: std::ops::Range<u64>) -> Vec<(usize, u64)> {

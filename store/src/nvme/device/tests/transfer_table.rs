@@ -365,7 +365,9 @@ fn concurrent_writes_share_a_sync() {
         finish(&mut transfers, write);
     }
     let sync = next_named(&mut transfers, "sync");
-    writes[4..].iter().for_each(|write| finish(&mut transfers, write));
+    for write in &writes[4..] {
+        finish(&mut transfers, write);
+    }
     finish(&mut transfers, &sync);
     assert_eq!(waits.iter().filter(|wait| wait.has_ended().is_some()).count(), 4);
 }

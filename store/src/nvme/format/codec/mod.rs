@@ -70,7 +70,9 @@ impl Codec {
 
 /// Compresses payloads as [`Codec::Lz4`] and reuses its buffers.
 pub(crate) struct Lz4Encoder {
+    /// The stored bytes of the latest payload.
     stored: Vec<u8>,
+    /// The lz4 block of the latest piece.
     packed: Box<[u8]>,
     table: CompressTable,
 }
@@ -88,6 +90,7 @@ impl Lz4Encoder {
     /// Overwrites what the buffers still hold of earlier payloads.
     pub(crate) fn erase(&mut self) {
         self.stored.clear();
+        // The spare capacity may hold bytes of an earlier, longer payload.
         self.stored.resize(self.stored.capacity(), 0);
         self.packed.fill(0);
     }
@@ -99,15 +102,16 @@ impl Lz4Encoder {
             let packed_len = compress_into_with_table(piece, &mut self.packed, &mut self.table)
                 .expect("the buffer has the length that lz4 requires");
             let saving_min = piece.len().div_ceil(PIECE_SAVING_DIVISOR);
-            let (bytes, kind) = if packed_len + saving_min <= piece.len() {
-                (&self.packed[..packed_len], 0)
-            } else {
-                (piece, PLAIN)
-            };
+            let is_plain = packed_len + saving_min > piece.len();
+            let bytes = if is_plain { piece } else { &self.packed[..packed_len] };
             if self.stored.len() + PIECE_HEADER_BYTES + bytes.len() > len_max {
                 return None;
             }
-            let header = kind | u32::try_from(bytes.len()).expect("a piece is shorter than 2 GiB");
+
+            let mut header = u32::try_from(bytes.len()).expect("a piece is shorter than 2 GiB");
+            if is_plain {
+                header |= PLAIN;
+            }
             self.stored.extend_from_slice(&header.to_le_bytes());
             self.stored.extend_from_slice(bytes);
         }
@@ -141,8 +145,9 @@ pub(crate) fn decode(codec: Codec, stored: &[u8], payload: &mut [u8]) -> Result<
     let mut rest = stored;
     match codec {
         Codec::Raw => {
-            let lengths = DecodeError::RawLength { stored: stored.len(), expected: payload.len() };
-            let (bytes, trailing) = stored.split_at_checked(payload.len()).ok_or(lengths)?;
+            let Some((bytes, trailing)) = stored.split_at_checked(payload.len()) else {
+                return Err(DecodeError::RawLength { stored: stored.len(), expected: payload.len() });
+            };
             payload.copy_from_slice(bytes);
             rest = trailing;
         }
@@ -159,19 +164,22 @@ pub(crate) fn decode(codec: Codec, stored: &[u8], payload: &mut [u8]) -> Result<
 fn decode_piece<'a>(stored: &'a [u8], piece: &mut [u8]) -> Result<&'a [u8], DecodeError> {
     let (header, rest) = stored.split_first_chunk::<PIECE_HEADER_BYTES>().ok_or(DecodeError::Truncated)?;
     let header = u32::from_le_bytes(*header);
-    let (is_plain, claimed) = (header & PLAIN != 0, (header & !PLAIN) as usize);
-    if claimed > piece.len() || is_plain != (claimed == piece.len()) {
-        return Err(DecodeError::PieceLength { claimed, piece: piece.len() });
+    let is_plain = header & PLAIN != 0;
+    let stored_len = (header & !PLAIN) as usize;
+    // The encoder stores an lz4 block only if it is shorter than the piece.
+    let is_valid_len = if is_plain { stored_len == piece.len() } else { stored_len < piece.len() };
+    if !is_valid_len {
+        return Err(DecodeError::PieceLength { claimed: stored_len, piece: piece.len() });
     }
-    let (bytes, rest) = rest.split_at_checked(claimed).ok_or(DecodeError::Truncated)?;
+
+    let (bytes, rest) = rest.split_at_checked(stored_len).ok_or(DecodeError::Truncated)?;
     if is_plain {
         piece.copy_from_slice(bytes);
         return Ok(rest);
     }
-    let decoded = decompress_into(bytes, piece).map_err(DecodeError::Lz4)?;
-    if decoded == piece.len() {
-        Ok(rest)
-    } else {
-        Err(DecodeError::DecodedLength { decoded, expected: piece.len() })
+    let decoded_len = decompress_into(bytes, piece).map_err(DecodeError::Lz4)?;
+    if decoded_len != piece.len() {
+        return Err(DecodeError::DecodedLength { decoded: decoded_len, expected: piece.len() });
     }
+    Ok(rest)
 }

@@ -9,6 +9,7 @@ use super::{WriteJob, WriterMessage};
 use crate::arena::HostBlock;
 use crate::error::PutError;
 use crate::nvme::device::{CompletionCallback, Request};
+use crate::nvme::volume::SlabOffset;
 use crate::planted_bugs::PlantedBug;
 use crate::tiers::{Core, NvmeTier};
 
@@ -73,7 +74,7 @@ impl RecordWrite {
         core.counters.nvme_written_bytes.add(record.slot().record_len() as u64);
         core.counters.nvme_written_payload_bytes.add(u64::from(self.job.block().payload_len().get()));
         self.publish_early(core, nvme);
-        let (slab, offset) = nvme.volume.locate(self.sector);
+        let SlabOffset { slab, offset } = nvme.volume.locate(self.sector);
         let core = Arc::clone(core);
         let done: CompletionCallback = if PlantedBug::CommitBeforeSync.is_on() {
             self.finish_write(&core, Ok(()));
