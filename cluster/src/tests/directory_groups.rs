@@ -74,8 +74,12 @@ fn several_directory_groups_act_as_one_directory() {
         eventually("every block again", || sees_all(member, &[1, 2, 3]));
     }
     // All members restart from their disks.
-    members.iter_mut().for_each(Member::crash);
-    members.iter_mut().for_each(|member| member.start(3, true));
+    for member in &mut members {
+        member.crash();
+    }
+    for member in &mut members {
+        member.start(3, true);
+    }
     for member in &members {
         eventually("every block after all were down", || sees_all(member, &[1, 2, 3]));
     }
@@ -92,7 +96,9 @@ fn a_group_without_a_majority_does_not_block_others() {
         member.block_on(async |cluster| cluster.0.node.groups.find(broken).unwrap().shutdown().await);
     }
     let added = BLOCKS..BLOCKS + 60;
-    added.clone().for_each(|number| members[2].source.add(block(number), Tier::Host));
+    for number in added.clone() {
+        members[2].source.add(block(number), Tier::Host);
+    }
     let (blocked, others): (Vec<u8>, Vec<u8>) =
         added.partition(|number| groups().group_of(&key(*number)) == broken);
     assert!(blocked.len() > 5 && others.len() > 5);
@@ -142,8 +148,12 @@ fn blocks_and_claims_of_a_storage_node_survive_restarts_of_directory_nodes() {
     assert!(matches!(claim(&storage, "first"), ClaimState::Granted(again) if again.token == grant.token));
     storage.source.add(block(202), Tier::Host);
     eventually("a block that is stored after the crash", || replica_nodes(&storage, 202) == [4]);
-    members.iter_mut().for_each(Member::crash);
-    members.iter_mut().for_each(|member| member.start(3, true));
+    for member in &mut members {
+        member.crash();
+    }
+    for member in &mut members {
+        member.start(3, true);
+    }
     eventually("every block after a restart", || sees_all(&members[2], &[1, 2, 3]));
 }
 
@@ -192,7 +202,9 @@ fn directory_nodes_become_storage_nodes_and_return() {
     resize(&members[0], 3);
     eventually("the end of the fourth copy", || has_no_copy(&members[3]));
     members[3].source.add(block(201), Tier::Host);
-    members.iter().for_each(|member| eventually("a new block", || replica_nodes(member, 201) == [4]));
+    for member in &members {
+        eventually("a new block", || replica_nodes(member, 201) == [4]);
+    }
     members[3].crash();
     members[3].start(2, true);
     assert!(has_no_copy(&members[3]));

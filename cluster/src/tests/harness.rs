@@ -190,7 +190,10 @@ impl Source {
 impl BlockSource for Source {
     fn for_each_replica(&self, visit: &mut dyn FnMut(BlockDelta) -> ControlFlow<()>) -> ControlFlow<()> {
         let state: Vec<_> = self.state.lock().blocks.iter().copied().collect();
-        state.into_iter().try_for_each(|entry| visit(delta(entry, true)))
+        for entry in state {
+            visit(delta(entry, true))?;
+        }
+        ControlFlow::Continue(())
     }
 
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {

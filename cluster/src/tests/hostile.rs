@@ -64,8 +64,12 @@ fn assert_healthy(members: &mut [Member]) {
             }
         }
         if round == 1 {
-            members.iter_mut().for_each(Member::kill);
-            members.iter_mut().for_each(|member| member.start(10, true));
+            for member in members.iter_mut() {
+                member.kill();
+            }
+            for member in members.iter_mut() {
+                member.start(10, true);
+            }
         }
     }
 }
