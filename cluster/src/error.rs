@@ -103,13 +103,13 @@ impl From<StoredGroupsError> for StartError {
 impl From<GroupError> for StartError {
     fn from(error: GroupError) -> Self {
         match error {
-            GroupError::Store { group, source } if source.kind() == io::ErrorKind::InvalidData => {
-                Self::Damaged { detail: format!("group {group}: {source}") }
-            }
-            GroupError::Store { group, source } if source.kind() == io::ErrorKind::Unsupported => {
-                Self::NewerCommands { detail: format!("group {group}: {source}") }
-            }
-            GroupError::Store { source, .. } => Self::Io(source),
+            GroupError::Store { group, source } => match source.kind() {
+                io::ErrorKind::InvalidData => Self::Damaged { detail: format!("group {group}: {source}") },
+                io::ErrorKind::Unsupported => {
+                    Self::NewerCommands { detail: format!("group {group}: {source}") }
+                }
+                _ => Self::Io(source),
+            },
             GroupError::Raft { .. } => Self::Raft { detail: error.to_string() },
         }
     }
@@ -125,9 +125,10 @@ pub struct UnreachableVoters(pub Vec<(NodeId, String)>);
 
 impl fmt::Display for UnreachableVoters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (position, (node, address)) in self.0.iter().enumerate() {
-            f.write_str(if position == 0 { "; unreachable voters: node " } else { ", node " })?;
-            write!(f, "{node} at {address}")?;
+        let mut prefix = "; unreachable voters:";
+        for (node, address) in &self.0 {
+            write!(f, "{prefix} node {node} at {address}")?;
+            prefix = ",";
         }
         Ok(())
     }
@@ -269,7 +270,7 @@ impl CommandError {
         Self::Refused { reason: RefusalReason::UnknownNamespace, detail }
     }
 
-    /// Converts an outcome that does not match the command.
+    /// Converts an outcome other than the success of the command: a refusal, or the outcome of another command.
     pub(crate) fn unexpected(kind: &Kind) -> Self {
         match kind {
             Kind::Refused(refused) => {
@@ -365,7 +366,7 @@ pub enum RecoverError {
         "node {node} is not a member of the cluster according to its metadata; recover the cluster on another node"
     )]
     NoMember { node: NodeId },
-    /// Enough voters run.
+    /// A majority of the voters can run, so the cluster needs no recovery.
     #[error(
         "the cluster has not lost its majority: {answering} of its {voters} voters can run, this node included; start \
          hearthd on this node"

@@ -15,7 +15,7 @@ use crate::config::ClusterConfig;
 use crate::error::MemberError;
 use crate::membership::discovery::{Answer, introduce_to};
 use crate::node::{ControlState, Leaders, LocalGroups, NodeParts};
-use crate::raft::Peers;
+use crate::raft::{AddressSource, Peers};
 
 /// Pause between two rounds of introductions.
 const INTRODUCTION_PAUSE: Duration = Duration::from_secs(1);
@@ -100,7 +100,7 @@ impl Introductions {
     pub(crate) async fn introduce_to_all(&self) -> Vec<NodeId> {
         let own = self.config.node_id;
         let mut addresses = self.config.seeds.clone();
-        let members = self.peers.addresses(self.leaders.other_directory_nodes().into_iter(), true);
+        let members = self.peers.addresses(self.leaders.other_directory_nodes().into_iter());
         addresses.extend(members.into_iter().map(|member| member.control_address));
         let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), ..Default::default() };
 
@@ -123,7 +123,12 @@ impl Introductions {
             self.record_address(&node);
             for v1::MemberAddress { node_id, control_address, start_count } in response.members {
                 if node_id != own.0 {
-                    self.peers.record_address(NodeId(node_id), control_address, start_count, true);
+                    self.peers.record_address(
+                        NodeId(node_id),
+                        control_address,
+                        start_count,
+                        AddressSource::Relayed,
+                    );
                     named.push(NodeId(node_id));
                 }
             }
@@ -185,9 +190,12 @@ impl Introductions {
         let is_member = self.is_in_own_cluster(caller);
         // Only members of this cluster receive the addresses of the other members.
         if is_member {
-            response.members = self.peers.addresses(self.leaders.other_directory_nodes().into_iter(), false);
+            response.members =
+                self.peers.addresses_to_pass_on(self.leaders.other_directory_nodes().into_iter());
             response.has_leader = self.leaders.leaderless_group().is_none();
-            (response.last_log_term, response.last_log_index) = self.groups.last_control_entry().await;
+            let last_entry = self.groups.last_control_entry().await;
+            response.last_log_term = last_entry.term;
+            response.last_log_index = last_entry.index;
         }
         let control = self.control.read();
         response.has_old_folder =
@@ -272,7 +280,7 @@ impl Introductions {
                 NodeId(node.node_id),
                 node.control_address.clone(),
                 node.start_count,
-                false,
+                AddressSource::Direct,
             );
         }
     }

@@ -15,7 +15,7 @@ use crate::config::{DataDir, Member};
 use crate::environment::spawn_blocking;
 use crate::error::{RecoverError, StartError};
 use crate::membership::discovery::{Answer, introduce_to};
-use crate::raft::{Identity, StoredGroups};
+use crate::raft::{Identity, LogPosition, StoredGroups};
 use crate::state::{Control, command};
 
 /// Timeout of connecting to a node that does not answer.
@@ -131,7 +131,8 @@ impl Survivor {
                 return Err(RecoverError::OldFolder);
             }
             running.insert(NodeId(node.node_id));
-            if (response.last_log_term, response.last_log_index) > self.groups.last_control_entry() {
+            let last_entry = LogPosition { term: response.last_log_term, index: response.last_log_index };
+            if last_entry > self.groups.last_control_entry() {
                 newer = Some(RecoverError::NewerNode { name: node.name, address });
             }
         }

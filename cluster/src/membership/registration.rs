@@ -17,7 +17,7 @@ use super::other_clusters::{OtherClusters, RecentMember};
 use crate::config::{ClusterConfig, HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, Tuning};
 use crate::error::{MemberError, ProposeError};
 use crate::node::{ControlState, Leaders, NodeParts, Proposer, leader_from_wire};
-use crate::raft::Peers;
+use crate::raft::{MemberContact, Peers};
 use crate::state::command;
 
 /// Interval at which a directory node advances the start counter in its folder.
@@ -296,12 +296,12 @@ impl Registration {
 
     async fn send_heartbeat_to(
         &self,
-        mut leader: Option<(NodeId, String)>,
+        mut leader: Option<MemberContact>,
         heartbeat: &v1::SendHeartbeatRequest,
     ) -> Option<HeartbeatReply> {
         let mut answer = None;
         for _ in 0..2 {
-            let (id, address) = leader.take()?;
+            let MemberContact { node: id, address } = leader.take()?;
             let result = if id == self.config.node_id {
                 self.receiver.receive(heartbeat)
             } else {

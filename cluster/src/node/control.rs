@@ -50,6 +50,7 @@ impl ControlState {
     /// Whether the state lists other nodes as the directory nodes.
     pub(crate) fn is_storage_node(&self) -> bool {
         let control = self.read();
+        // An empty state lists no members, and says nothing about the role of this node.
         control.applied_index() > 0 && !control.has_member(self.node)
     }
 
@@ -65,7 +66,8 @@ impl ControlState {
 
     /// The interval at which each node may send a message, so that all nodes together send `per_second` of them.
     pub(crate) fn paced_interval(&self, per_second: u32) -> Duration {
-        Duration::from_secs(self.read().serving_count() as u64) / per_second
+        let node_count = self.read().serving_count() as u64;
+        Duration::from_secs(node_count) / per_second
     }
 
     /// The replicated time as far as this node knows it, in milliseconds since 1970.
@@ -125,15 +127,17 @@ impl ControlState {
     /// # Errors
     /// `InvalidData` if the entry is damaged or not the next one, `Unsupported` if only a newer build knows it.
     pub(crate) fn apply_relayed(&self, entry: &[u8]) -> io::Result<()> {
-        self.events.publish(self.copies.apply(entry)?);
+        let effects = self.copies.apply(entry)?;
+        self.events.publish(effects);
         Ok(())
     }
 
-    /// The copy of Raft and the relayed one.
+    /// Both copies of the state: the one that Raft changes, and the relayed one.
     pub(crate) fn copies(&self) -> &Arc<ControlCopies> {
         &self.copies
     }
 
+    /// The control group as it was loaded from the folder, from which Raft is started.
     pub(super) fn loaded(&self) -> &LoadedGroup {
         &self.loaded
     }

@@ -19,14 +19,19 @@ use super::control::ControlState;
 use crate::config::{ClusterConfig, Tuning};
 use crate::environment::spawn_blocking;
 use crate::error::{MemberError, StartError};
-use crate::raft::{Database, Group, Identity, LoadedGroup, Peers, RaftService, WalSync};
+use crate::raft::{Database, Group, Identity, LoadedGroup, LogPosition, Peers, RaftService, WalSync};
 
-/// Pauses before the attempts to restart the groups. Each pause is twice as long as the previous one.
+/// Pause before the first attempt to restart the groups. Each further pause is twice as long as the previous one,
+/// because the cause, such as a full disk, may last long.
 const RESTART_PAUSE_MIN: Duration = Duration::from_millis(500);
+/// Longest pause between two attempts to restart the groups. It limits how long the groups stay stopped after the cause
+/// has ended (INV-RECOVER).
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(8);
 /// Shortest time for which the groups run. A leader's first message may arrive before the control state lists this node
 /// as a member.
 const RUNNING_TIME_MIN: Duration = Duration::from_secs(5);
+
+const _: () = assert!(RESTART_PAUSE_MIN.as_millis() < RESTART_PAUSE_MAX.as_millis(), "the pauses must grow");
 
 /// The Raft groups of this node.
 #[derive(Debug)]
@@ -37,7 +42,7 @@ pub(crate) struct LocalGroups {
     peers: Peers,
     /// The control group, then the directory groups. Empty on a storage node.
     running: watch::Sender<Vec<Arc<Group>>>,
-    /// The directory groups among them.
+    /// The running directory groups; `None` until all of them have started.
     directory: watch::Sender<Option<Arc<GroupSet>>>,
     /// When the control group has started.
     started_at: Mutex<Instant>,
@@ -145,7 +150,8 @@ impl LocalGroups {
     pub(crate) async fn wait_for_control(&self) -> Arc<Group> {
         let mut running = self.subscribe();
         let groups = running.wait_for(|groups| !groups.is_empty()).await;
-        groups.expect("this object owns the sender")[0].clone()
+        let groups = groups.expect("this object owns the sender");
+        groups[0].clone()
     }
 
     /// The directory groups if they run. A node that joins or leaves them has only a part of the directory.
@@ -164,7 +170,7 @@ impl LocalGroups {
     }
 
     /// Term and index of the last entry of the control group in this node's folder; zeros if it has none.
-    pub(crate) async fn last_control_entry(&self) -> (u64, u64) {
+    pub(crate) async fn last_control_entry(&self) -> LogPosition {
         match self.control() {
             Some(group) => group.last_entry().await,
             // A former directory node still has its log.
@@ -186,11 +192,12 @@ impl LocalGroups {
         if self.has_failed_update.load(Ordering::Relaxed) {
             return Some("the Raft groups cannot start; this node's log has the cause".into());
         }
-        let groups = self.all();
-        let stopped = groups.iter().filter_map(|group| Some((group.id(), group.stopped()?)));
+
         // After the failure of one group, the others are shut down. The reason to report is that failure, which sorts
         // first.
-        let (group, reason) = stopped.min_by_key(|(_, reason)| *reason)?;
+        let groups = self.all();
+        let stopped_groups = groups.iter().filter_map(|group| Some((group.id(), group.stopped()?)));
+        let (group, reason) = stopped_groups.min_by_key(|(_, reason)| *reason)?;
         Some(format!("group {group} {reason}"))
     }
 
@@ -227,10 +234,18 @@ impl LocalGroups {
 
     /// Saves the relayed control state. Returns false if the folder is closed or groups are starting.
     pub(crate) async fn save_relayed_control(&self) -> bool {
-        let Ok(Some(storage)) = self.storage.try_lock().map(|storage| storage.clone()) else { return false };
+        let storage = match self.storage.try_lock() {
+            Ok(storage) => storage.clone(),
+            Err(_) => return false,
+        };
+        let Some(storage) = storage else { return false };
+
         let copies = self.control.copies().clone();
-        let saved = spawn_blocking(move || storage.database.save_relayed_control(copies.encode()?.1)).await;
-        if let Ok(Err(error)) = saved {
+        let task = spawn_blocking(move || {
+            let state = copies.encode()?;
+            storage.database.save_relayed_control(state.bytes)
+        });
+        if let Ok(Err(error)) = task.await {
             tracing::warn!(%error, "cannot save the control state; after a restart this node may need --join");
         }
         true
@@ -256,10 +271,11 @@ impl LocalGroups {
         if self.control().is_some() {
             return Ok(());
         }
+
         let loaded = self.control.loaded().clone();
         let group =
             Group::run(loaded, database, sync, self.node_id(), self.peers.clone(), &self.tuning).await?;
-        group.allow_votes(self.may_vote.load(Ordering::Relaxed));
+        group.set_may_vote(self.may_vote.load(Ordering::Relaxed));
         *self.started_at.lock() = Instant::now();
         self.running.send_replace(vec![Arc::new(group)]);
         Ok(())
@@ -276,12 +292,14 @@ impl LocalGroups {
         if self.control().is_none() {
             return Ok(());
         }
+
         let partitioning = self.control.read().directory_groups();
         if let Some(partitioning) = partitioning
             && self.directory().is_none()
         {
             self.start_directory_groups(storage, partitioning).await?;
         }
+
         if self.control.is_storage_node() {
             self.discard_former_copies(storage, &left_groups).await?;
             if self.may_retire() {
@@ -311,17 +329,20 @@ impl LocalGroups {
     /// Returns the argument `stopped` if the cause is permanent or the node is being shut down, or
     /// [`MemberError::Damaged`].
     pub(crate) async fn restart(&self, stopped: MemberError) -> Result<(), MemberError> {
+        // The reasons are read first, because every group reports a shutdown after `stop`.
         let is_permanent =
             self.all().iter().filter_map(|group| group.stopped()).any(|reason| !reason.is_transient());
         self.stop().await;
         if is_permanent {
             return Err(stopped);
         }
+
         let mut pause = RESTART_PAUSE_MIN;
         let mut last_message = String::new();
         while !self.stopping.is_cancelled() {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(RESTART_PAUSE_MAX);
+
             let error = match self.try_restart().await {
                 Ok(()) => {
                     tracing::info!("the metadata plane works again");
@@ -330,19 +351,23 @@ impl LocalGroups {
                 Err(StartError::Damaged { detail }) => return Err(MemberError::Damaged { detail }),
                 Err(error) => error,
             };
+            // Some groups may have restarted before the attempt failed.
             self.stop().await;
+
             // A full disk may last for days, so only a new cause is logged.
-            if error.to_string() != last_message {
+            let message = error.to_string();
+            if message != last_message {
                 tracing::warn!(
                     error = &error as &dyn std::error::Error,
                     "the metadata plane cannot restart yet"
                 );
-                last_message = error.to_string();
+                last_message = message;
             }
         }
         Err(stopped)
     }
 
+    /// Opens the folder again, and restarts every group on it.
     async fn try_restart(&self) -> Result<(), StartError> {
         let storage = MetadataStorage::open(&self.config).await?;
         for group in self.all() {
@@ -354,6 +379,7 @@ impl LocalGroups {
         Ok(())
     }
 
+    /// Loads and starts all directory groups. If one of them fails, none of them keeps running.
     async fn start_directory_groups(
         &self,
         storage: &MetadataStorage,
@@ -366,6 +392,7 @@ impl LocalGroups {
                 start_group(id, storage.clone(), self.node_id(), self.peers.clone(), self.tuning.clone());
             tasks.push(AbortOnDropHandle::new(tokio::spawn(start)));
         }
+
         let mut groups = Vec::new();
         let mut failure = None;
         for started in join_all(tasks).await {
@@ -379,8 +406,11 @@ impl LocalGroups {
             join_all(groups.iter().map(|group| group.shutdown())).await;
             return Err(error);
         }
+
+        // `GroupSet::group_of` finds a group by its position.
+        debug_assert!(groups.iter().map(|group| group.id()).eq(partitioning.ids()));
         for group in &groups {
-            group.allow_votes(self.may_vote.load(Ordering::Relaxed));
+            group.set_may_vote(self.may_vote.load(Ordering::Relaxed));
         }
         self.running.send_modify(|running| running.extend(groups.iter().cloned()));
         self.directory.send_replace(Some(Arc::new(GroupSet { partitioning, groups })));
@@ -390,37 +420,31 @@ impl LocalGroups {
     /// Frees the directory on a node that has become a storage node. Its small copy of the control group remains.
     async fn discard_former_copies(
         &self,
-        MetadataStorage { database, sync }: &MetadataStorage,
+        storage: &MetadataStorage,
         left_groups: &[v1::GroupIndex],
     ) -> Result<(), StartError> {
-        let Some(set) = self.directory() else { return Ok(()) };
-        for group in &set.groups {
+        let Some(directory) = self.directory() else { return Ok(()) };
+        let MetadataStorage { database, sync } = storage;
+        for group in &directory.groups {
             let Some(left) = left_groups.iter().find(|left| left.group_id == group.id().0) else { continue };
-            if group.stopped().is_none() && group.is_former_copy(left.index) {
-                tracing::info!(group = %group.id(), "this node is a storage node now, and discards its copy");
-                group
-                    .discard_copy(
-                        left.index,
-                        database,
-                        sync,
-                        self.node_id(),
-                        self.peers.clone(),
-                        &self.tuning,
-                    )
-                    .await?;
+            if group.stopped().is_some() || !group.is_former_copy(left.index) {
+                continue;
             }
+            tracing::info!(group = %group.id(), "this node is a storage node now, and discards its copy");
+            let peers = self.peers.clone();
+            group.discard_copy(left.index, database, sync, self.node_id(), peers, &self.tuning).await?;
         }
         Ok(())
     }
 
-    /// Whether this storage node has no log that could belong to a membership.
+    /// Whether this storage node may stop its groups: it has no log that could belong to a membership.
     fn may_retire(&self) -> bool {
         if self.started_at.lock().elapsed() < RUNNING_TIME_MIN {
             return false;
         }
         let applied_index = self.control.read().applied_index();
         self.all().iter().all(|group| {
-            // An entry after the control state may add this node again.
+            // A control entry that is not applied yet may add this node again. A directory group must be empty.
             let last_index_max = if group.id() == GroupId::CONTROL { applied_index } else { 0 };
             group.stopped().is_none() && group.last_log_index() <= last_index_max
         })
@@ -435,14 +459,15 @@ impl LocalGroups {
         tracing::info!("this storage node has stopped its Raft groups");
     }
 
-    /// A group whose copy was discarded refuses to vote until it has applied those entries again, so this is repeated.
+    /// Lets every group vote once the data folder is verified. The call is repeated with each update, because a group whose
+    /// copy was discarded refuses to vote until it has applied those entries again.
     fn update_votes(&self) {
         if !self.may_vote.load(Ordering::Relaxed) {
             return;
         }
         for group in self.all() {
             if !group.may_vote() {
-                group.allow_votes(true);
+                group.set_may_vote(true);
             }
         }
     }
@@ -460,9 +485,9 @@ impl GroupSet {
 
     /// Whether this node is a member of the control group and of each of these groups.
     pub(crate) fn is_whole(&self, control: &ControlState) -> bool {
-        let own = control.node_id();
-        let is_directory_node = control.read().has_member(own);
-        is_directory_node && self.groups.iter().all(|group| group.replicated().has_member(own))
+        let own_id = control.node_id();
+        let is_directory_node = control.read().has_member(own_id);
+        is_directory_node && self.groups.iter().all(|group| group.replicated().has_member(own_id))
     }
 }
 
@@ -477,9 +502,11 @@ impl OpenFolder {
         run_blocking(move || Self::load(node, storage)).await
     }
 
+    /// Loads the control group, and the control state that was relayed to this node. Blocks the thread.
     fn load(node: NodeId, storage: MetadataStorage) -> Result<Self, StartError> {
         let loaded = LoadedGroup::load(GroupId::CONTROL, node, &storage.database, &storage.sync)?;
         let control = Arc::new(ControlState::new(node, loaded));
+
         let relayed = match storage.database.relayed_control() {
             Ok(Some(state)) => control.copies().install(&state),
             Ok(None) => Ok(()),
@@ -489,7 +516,9 @@ impl OpenFolder {
         if let Err(error) = relayed {
             tracing::warn!(%error, "the saved control state is unreadable");
         }
-        Ok(Self { epoch: storage.database.epoch()?, storage, control })
+
+        let epoch = storage.database.epoch()?;
+        Ok(Self { storage, control, epoch })
     }
 }
 
@@ -498,10 +527,12 @@ impl MetadataStorage {
         let dir = config.dir.clone();
         let identity = Identity { node: config.node_id, cluster: config.cluster_id };
         let database = run_blocking(move || Ok(Arc::new(Database::open(&dir, identity)?))).await?;
-        Ok(Self { sync: Group::start_wal_sync(&database).map_err(StartError::Io)?, database })
+        let sync = Group::start_wal_sync(&database).map_err(StartError::Io)?;
+        Ok(Self { database, sync })
     }
 }
 
+/// Loads a group from the folder, and starts it.
 async fn start_group(
     id: GroupId,
     storage: MetadataStorage,

@@ -15,7 +15,7 @@ use super::control::ControlState;
 use super::groups::LocalGroups;
 use crate::config::PROPOSE_RETRY_MS;
 use crate::error::UnreachableVoters;
-use crate::raft::{Peers, QUORUM_LOST_AFTER};
+use crate::raft::{MemberContact, Peers, QUORUM_LOST_AFTER};
 
 /// Nodes that are known only from introductions, and that a storage node tries as directory nodes.
 const INTRODUCED_NODES_MAX: usize = 16;
@@ -56,11 +56,15 @@ impl Leaders {
     }
 
     /// The leader of a group and its address. The address is empty if it is unknown.
-    pub(crate) fn leader_with_address(&self, group: GroupId) -> Option<(NodeId, String)> {
+    pub(crate) fn leader_with_address(&self, group: GroupId) -> Option<MemberContact> {
         let leader = self.leader(group)?;
-        let address =
-            self.peers.known_address(leader).or_else(|| self.groups.find(group)?.member_address(leader));
-        Some((leader, address.unwrap_or_default()))
+        let mut address = self.peers.known_address(leader);
+        if address.is_none()
+            && let Some(local) = self.groups.find(group)
+        {
+            address = local.member_address(leader);
+        }
+        Some(MemberContact { node: leader, address: address.unwrap_or_default() })
     }
 
     /// Whether a leader has confirmed the state of a group recently.
@@ -108,10 +112,12 @@ impl Leaders {
     /// Waits before a call to the leader of a group is repeated. The wait grows with the cluster, and ends early once
     /// `tried` no longer leads.
     pub(crate) async fn back_off(&self, group: GroupId, tried: Option<NodeId>) {
-        let shortest = Duration::from_millis(PROPOSE_RETRY_MS);
-        tokio::time::sleep(shortest).await;
-        if let Some(rest) = self.control.paced_interval(RETRIES_PER_SECOND).checked_sub(shortest) {
-            tokio::time::timeout(rest, self.leader_changed(group, tried)).await.ok();
+        let pause_min = Duration::from_millis(PROPOSE_RETRY_MS);
+        tokio::time::sleep(pause_min).await;
+
+        let paced_pause = self.control.paced_interval(RETRIES_PER_SECOND);
+        if let Some(remaining) = paced_pause.checked_sub(pause_min) {
+            tokio::time::timeout(remaining, self.leader_changed(group, tried)).await.ok();
         }
     }
 
@@ -129,9 +135,11 @@ impl Leaders {
     /// The voters of a group whose last call from this node failed recently.
     pub(crate) fn unreachable_voters(&self, group: GroupId) -> UnreachableVoters {
         let mut voters = self.groups.find(group).map(|group| group.membership().voters).unwrap_or_default();
+        // The group does not run on this node, or has not received its members yet.
         if voters.is_empty() {
             voters = self.control.read().members().voters;
         }
+
         let mut unreachable = Vec::new();
         for voter in voters {
             if self.peers.is_unreachable(voter) {
@@ -155,29 +163,36 @@ impl Leaders {
 
     /// Returns the other directory nodes. A new node knows them only from introductions.
     pub(crate) fn other_directory_nodes(&self) -> BTreeSet<NodeId> {
-        let own = self.control.node_id();
+        let own_id = self.control.node_id();
         let mut nodes: BTreeSet<NodeId> = self.control.read().members().all().collect();
+
+        // The log of a new node or a directory node may contain members that were not applied yet.
         if let Some(group) = self.groups.control()
-            && (nodes.is_empty() || nodes.contains(&own))
+            && (nodes.is_empty() || nodes.contains(&own_id))
         {
-            // The log may contain members that were not applied yet.
             nodes.extend(group.membership().all());
         }
+
         // All directory nodes may have been replaced while this node was offline.
-        if !self.has_leader(GroupId::CONTROL) && !nodes.contains(&own) {
+        if !self.has_leader(GroupId::CONTROL) && !nodes.contains(&own_id) {
             nodes.extend(self.peers.introduced_nodes().into_iter().take(INTRODUCED_NODES_MAX));
             nodes.extend(&*self.named_members.lock());
         }
-        nodes.remove(&own);
+
+        nodes.remove(&own_id);
         nodes
     }
 
-    /// Returns the next of the other directory nodes, to ask it for the current leader.
-    pub(crate) fn next_member(&self, member_position: &mut usize) -> Option<(NodeId, String)> {
-        let members = self.peers.addresses(self.other_directory_nodes().into_iter(), true);
-        let member = members.get(*member_position % members.len().max(1))?;
+    /// Returns the next of the other directory nodes, to ask it for the current leader. The caller keeps
+    /// `member_position` between calls, so that it gets each of these nodes in turn.
+    pub(crate) fn next_member(&self, member_position: &mut usize) -> Option<MemberContact> {
+        let members = self.peers.addresses(self.other_directory_nodes().into_iter());
+        if members.is_empty() {
+            return None;
+        }
+        let member = &members[*member_position % members.len()];
         *member_position += 1;
-        Some((NodeId(member.node_id), member.control_address.clone()))
+        Some(MemberContact { node: NodeId(member.node_id), address: member.control_address.clone() })
     }
 
     fn relayed_leader(&self, group: GroupId) -> Option<RelayedLeader> {
@@ -186,24 +201,28 @@ impl Leaders {
 }
 
 impl RelayedLeader {
+    /// The leader, unless the directory node has had no contact with it for [`QUORUM_LOST_AFTER`].
     fn recent_leader(&self) -> Option<NodeId> {
-        if self.confirmed_at?.elapsed() >= QUORUM_LOST_AFTER {
+        let confirmed_at = self.confirmed_at?;
+        if confirmed_at.elapsed() >= QUORUM_LOST_AFTER {
             return None;
         }
         self.leader
     }
 }
 
-/// Converts a known leader to its wire format.
-pub(crate) fn not_leader(leader: Option<(NodeId, String)>) -> v1::NotLeader {
-    let (leader_id, leader_address) = leader.unwrap_or_default();
-    v1::NotLeader { leader_id: leader_id.0, leader_address }
+/// Converts the leader that this node knows to its wire format, in which the id zero stands for no leader.
+pub(crate) fn not_leader(leader: Option<MemberContact>) -> v1::NotLeader {
+    match leader {
+        Some(leader) => v1::NotLeader { leader_id: leader.node.0, leader_address: leader.address },
+        None => v1::NotLeader::default(),
+    }
 }
 
 /// Returns the leader that another node has named, if it knows one.
-pub(crate) fn leader_from_wire(answer: v1::NotLeader) -> Option<(NodeId, String)> {
+pub(crate) fn leader_from_wire(answer: v1::NotLeader) -> Option<MemberContact> {
     if answer.leader_id == 0 {
         return None;
     }
-    Some((NodeId(answer.leader_id), answer.leader_address))
+    Some(MemberContact { node: NodeId(answer.leader_id), address: answer.leader_address })
 }

@@ -58,14 +58,18 @@ impl NodeParts {
     /// [`StartError`]. None of them is transient.
     pub(crate) async fn open(mut config: ClusterConfig, tuning: Tuning) -> Result<Self, StartError> {
         let folder = OpenFolder::open(&config).await?;
+        // A recovery on this node has begun an epoch that replaces the one from joining.
         if let Some(epoch) = folder.epoch {
             config.epoch = epoch;
         }
         let config = Arc::new(config);
+
         let control = folder.control.clone();
+        let own_folder =
+            v1::DataFolder { boot_id: config.boot_id.to_vec().into(), start_count: config.start_count };
         let peers = Peers::new(
             config.epoch,
-            v1::DataFolder { boot_id: config.boot_id.to_vec().into(), start_count: config.start_count },
+            own_folder,
             control.copies().clone(),
             config.tls.clone(),
             Duration::from_millis(config.election_timeout_ms),
@@ -78,6 +82,7 @@ impl NodeParts {
             peers.clone(),
             stopping.clone(),
         ));
+
         let leaders = Arc::new(Leaders::new(control.clone(), groups.clone(), peers.clone()));
         let reads = Arc::new(Reads::new(control.clone(), groups.clone(), leaders.clone(), peers.clone()));
         let gate = Arc::new(ProposalGate::new(
@@ -111,6 +116,7 @@ pub(crate) async fn restart_on_change<T: Clone, F: Future<Output = ()>>(
             () = work(value) => values.changed().await,
         };
         if changed.is_err() {
+            // The sender was dropped, so no further value will arrive.
             return std::future::pending().await;
         }
     }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, try_join_all};
-use hearth_proto::{GroupId, LogIndex, NodeId, v1};
+use hearth_planted_bugs::planted_bug;
+use hearth_proto::{GroupId, LogIndex, v1};
 use tonic::Request;
 use v1::freshness::Kind;
 use v1::read_index_response::Result as ReadIndexReply;
@@ -17,8 +18,11 @@ use super::groups::LocalGroups;
 use super::leaders::{Leaders, leader_from_wire};
 use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, QUERY_LEADER_AFTER_MS};
 use crate::error::ReadError;
-use crate::planted_bugs::PlantedBug;
-use crate::raft::{ApplyWaitResult, Peers, ReadIndexResult};
+use crate::raft::{ApplyWaitResult, MemberContact, Peers, ReadIndexResult};
+
+/// Timeout of asking one member for the leader. A silent member must not use up the deadline, because the next member may
+/// know the leader.
+const LEADER_QUERY_TIMEOUT: Duration = Duration::from_millis(HEARTBEAT_MS);
 
 /// How new the result of a read must be.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,12 +38,12 @@ pub enum Freshness {
 
 impl Freshness {
     pub(crate) fn to_wire(&self) -> Option<v1::Freshness> {
-        let index =
-            |(group, index): &(GroupId, LogIndex)| v1::GroupIndex { group_id: group.0, index: index.0 };
         let kind = match self {
             Self::Any => return None,
             Self::AtLeast(indexes) => {
-                Kind::AtLeast(v1::AtLeast { indexes: indexes.iter().map(index).collect() })
+                let indexes =
+                    indexes.iter().map(|(group, index)| v1::GroupIndex { group_id: group.0, index: index.0 });
+                Kind::AtLeast(v1::AtLeast { indexes: indexes.collect() })
             }
             Self::Linearizable => Kind::Linearizable(v1::Linearizable {}),
         };
@@ -49,23 +53,21 @@ impl Freshness {
     /// The freshness that a request asks for: `any` if it names none, and `None` if only a newer build knows it.
     pub fn from_wire(message: Option<v1::Freshness>) -> Option<Self> {
         let Some(message) = message else { return Some(Self::Any) };
-        Some(match message.kind? {
-            Kind::Linearizable(_) => Self::Linearizable,
-            Kind::AtLeast(minimum) => Self::AtLeast(
-                minimum
-                    .indexes
-                    .iter()
-                    .map(|entry| (GroupId(entry.group_id), LogIndex(entry.index)))
-                    .collect(),
-            ),
-        })
+        match message.kind? {
+            Kind::Linearizable(_) => Some(Self::Linearizable),
+            Kind::AtLeast(minimum) => {
+                let indexes =
+                    minimum.indexes.iter().map(|entry| (GroupId(entry.group_id), LogIndex(entry.index)));
+                Some(Self::AtLeast(indexes.collect()))
+            }
+        }
     }
 }
 
 /// Result of one attempt to confirm a read.
 enum ReadIndexAttempt {
     Index(LogIndex),
-    NotLeader(Option<(NodeId, String)>),
+    NotLeader(Option<MemberContact>),
     NoAnswer,
     Stopped,
 }
@@ -113,13 +115,12 @@ impl Reads {
         match freshness {
             Freshness::Any => {}
             Freshness::AtLeast(indexes) => {
-                try_join_all(
-                    indexes.iter().map(|(group, index)| self.wait_applied(*group, *index, deadline)),
-                )
-                .await?;
+                let waits = indexes.iter().map(|(group, index)| self.wait_applied(*group, *index, deadline));
+                try_join_all(waits).await?;
             }
             Freshness::Linearizable => {
-                try_join_all(groups.iter().map(|group| self.confirm(*group, deadline))).await?;
+                let confirmations = groups.iter().map(|group| self.confirm(*group, deadline));
+                try_join_all(confirmations).await?;
             }
         }
         Ok(())
@@ -145,6 +146,7 @@ impl Reads {
         }
     }
 
+    /// Waits until either copy of the control state reflects the log up to `wanted`.
     async fn wait_for_control(&self, wanted: LogIndex, deadline: Instant) -> ApplyWaitResult {
         // The entry may arrive through Raft or through the relay. Only the group can end the wait by stopping.
         let local = self.groups.control();
@@ -157,6 +159,7 @@ impl Reads {
                 result = local.wait_applied(wanted, deadline) => return result,
             }
         }
+
         if self.control.wait_applied(wanted, deadline).await {
             return ApplyWaitResult::Reached;
         }
@@ -166,16 +169,15 @@ impl Reads {
     /// Waits until this node has applied everything that a group had committed when the call began.
     async fn confirm(&self, group: GroupId, deadline: Instant) -> Result<(), ReadError> {
         let index = self.read_index(group, deadline).await?;
-        if PlantedBug::ReadNotAwaited.is_on() {
-            return Ok(());
-        }
+        planted_bug!(ReadNotAwaited => return Ok(()));
         self.wait_applied(group, index, deadline).await
     }
 
     /// Asks one leader after the other until one of them confirms the end of its log with a quorum.
     async fn read_index(&self, group: GroupId, deadline: Instant) -> Result<LogIndex, ReadError> {
         let started = Instant::now();
-        let mut hint: Option<(NodeId, String)> = None;
+        // The leader that another member has named. It takes precedence for one attempt.
+        let mut hint: Option<MemberContact> = None;
         let mut member_position = 0;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
@@ -185,31 +187,46 @@ impl Reads {
                     unreachable: self.leaders.unreachable_voters(group),
                 });
             }
+
             let limit = remaining.min(Duration::from_millis(PROPOSE_ATTEMPT_MS));
-            let known = self.leaders.leader(group);
-            let attempt = match hint.take().or_else(|| self.leaders.leader_with_address(group)) {
-                Some((leader, _)) if leader == self.control.node_id() => {
-                    self.read_index_locally(group, limit).await
-                }
-                Some((leader, address)) => tokio::select! {
-                    attempt = self.read_index_from(group, leader, &address, limit) => attempt,
-                    // A stopped leader does not answer, but its connection stays open.
-                    () = self.leaders.leader_lost(group, leader) => ReadIndexAttempt::NoAnswer,
-                },
-                None if self.groups.failure_of(group).is_some() => ReadIndexAttempt::Stopped,
-                None => ReadIndexAttempt::NoAnswer,
-            };
-            match attempt {
+            let known_leader = self.leaders.leader(group);
+            let leader = hint.take().or_else(|| self.leaders.leader_with_address(group));
+            match self.attempt(group, leader, limit).await {
                 ReadIndexAttempt::Index(index) => return Ok(index),
                 ReadIndexAttempt::NotLeader(leader) => hint = leader,
                 ReadIndexAttempt::NoAnswer => {}
                 ReadIndexAttempt::Stopped => return Err(ReadError::Stopped { group }),
             }
+
+            // A node that no longer receives the log, or not yet, knows no leader or an outdated one.
             let remaining = deadline.saturating_duration_since(Instant::now());
             if hint.is_none() && started.elapsed() > Duration::from_millis(QUERY_LEADER_AFTER_MS) {
                 hint = self.query_leader(group, &mut member_position, remaining).await;
             }
-            tokio::time::timeout_at(deadline.into(), self.leaders.back_off(group, known)).await.ok();
+            tokio::time::timeout_at(deadline.into(), self.leaders.back_off(group, known_leader)).await.ok();
+        }
+    }
+
+    /// Asks the node that is believed to lead for a read index, once.
+    async fn attempt(
+        &self,
+        group: GroupId,
+        leader: Option<MemberContact>,
+        limit: Duration,
+    ) -> ReadIndexAttempt {
+        let Some(leader) = leader else {
+            return match self.groups.failure_of(group) {
+                Some(_) => ReadIndexAttempt::Stopped,
+                None => ReadIndexAttempt::NoAnswer,
+            };
+        };
+        if leader.node == self.control.node_id() {
+            return self.read_index_locally(group, limit).await;
+        }
+        tokio::select! {
+            attempt = self.read_index_from(group, &leader, limit) => attempt,
+            // A stopped leader does not answer, but its connection stays open.
+            () = self.leaders.leader_lost(group, leader.node) => ReadIndexAttempt::NoAnswer,
         }
     }
 
@@ -229,33 +246,34 @@ impl Reads {
         group: GroupId,
         member_position: &mut usize,
         limit: Duration,
-    ) -> Option<(NodeId, String)> {
-        let (member, address) = self.leaders.next_member(member_position)?;
-        let limit = limit.min(Duration::from_millis(HEARTBEAT_MS));
-        match self.read_index_from(group, member, &address, limit).await {
-            ReadIndexAttempt::Index(_) => Some((member, address)),
+    ) -> Option<MemberContact> {
+        let member = self.leaders.next_member(member_position)?;
+        match self.read_index_from(group, &member, limit.min(LEADER_QUERY_TIMEOUT)).await {
+            // Only a leader confirms a read.
+            ReadIndexAttempt::Index(_) => Some(member),
             ReadIndexAttempt::NotLeader(leader) => leader,
             ReadIndexAttempt::NoAnswer | ReadIndexAttempt::Stopped => None,
         }
     }
 
+    /// Asks another member for a read index. A member that does not lead names the leader instead.
     async fn read_index_from(
         &self,
         group: GroupId,
-        leader: NodeId,
-        address: &str,
+        member: &MemberContact,
         limit: Duration,
     ) -> ReadIndexAttempt {
-        let Ok(mut client) = self.peers.cluster_client(leader, address) else {
+        let Ok(mut client) = self.peers.cluster_client(member.node, &member.address) else {
             return ReadIndexAttempt::NoAnswer;
         };
         let mut request =
             Request::new(v1::ReadIndexRequest { epoch: self.peers.epoch_bytes(), group_id: group.0 });
         request.set_timeout(limit);
+
         let response = match tokio::time::timeout(limit, client.read_index(request)).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => {
-                tracing::debug!(%leader, %group, %status, "a read was not confirmed");
+                tracing::debug!(leader = %member.node, %group, %status, "a read was not confirmed");
                 return ReadIndexAttempt::NoAnswer;
             }
             Err(_) => return ReadIndexAttempt::NoAnswer,

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::NodeId;
 use parking_lot::Mutex;
 
 use super::types::Vote;
 use crate::environment::now_ms;
-use crate::planted_bugs::PlantedBug;
 
 /// Largest difference between a time that another member reports and the time of the group as this node knows it.
 const STEP_MS_MAX: u64 = 3_600_000;
@@ -19,11 +19,14 @@ const FIRST_STEP_MS_MAX: u64 = 10 * 366 * 24 * 3_600_000;
 /// How far the stamp of an entry may be ahead of the group's time. The limit exceeds [`STEP_MS_MAX`], because a node
 /// that refuses entries stops replicating.
 const STAMP_LEAD_MS_MAX: u64 = 24 * STEP_MS_MAX;
-/// How long a leader must report an implausible time until this node adopts it.
+/// How long a leader must report an implausible time until this node adopts it. A single wrong message must not
+/// suffice, because the time never goes back.
 const ADOPT_AFTER_MS: u64 = 5_000;
 /// While a leader reports an implausible time: the largest difference between the progress of that time and the
 /// progress of this node's monotonic clock. It allows for delayed appends.
 const DRIFT_MS_MAX: u64 = 2_000;
+
+const _: () = assert!(DRIFT_MS_MAX < ADOPT_AFTER_MS, "a time that stands still must not be adopted");
 
 /// The time of a group on this node. Clones share it.
 ///
@@ -35,16 +38,26 @@ const DRIFT_MS_MAX: u64 = 2_000;
 pub(super) struct GroupTime(Arc<Mutex<TimeState>>);
 
 /// A time in milliseconds since 1970, and when this node learned it.
-type Observation = (u64, Instant);
+#[derive(Clone, Copy, Debug)]
+struct TimeObservation {
+    time_ms: u64,
+    observed_at: Instant,
+}
+
+/// The first of the implausible times that a leader has reported without interruption.
+#[derive(Clone, Copy, Debug)]
+struct DoubtedTime {
+    leader: Vote,
+    first: TimeObservation,
+}
 
 #[derive(Debug)]
 struct TimeState {
     /// The latest known time of the group; `None` until this node has led the group or followed its leader.
-    latest: Option<Observation>,
+    latest: Option<TimeObservation>,
     /// The clock of this machine when the process started, and those of the voters that answered this candidate.
-    clocks: BTreeMap<NodeId, Observation>,
-    /// The first of the implausible times that a leader has reported without interruption.
-    doubted: Option<(Vote, Observation)>,
+    clocks: BTreeMap<NodeId, TimeObservation>,
+    doubted: Option<DoubtedTime>,
 }
 
 impl GroupTime {
@@ -53,28 +66,29 @@ impl GroupTime {
     }
 
     fn start(own: NodeId, clock_ms: u64, now: Instant) -> Self {
-        let clocks = BTreeMap::from([(own, (clock_ms, now))]);
+        let clocks = BTreeMap::from([(own, TimeObservation { time_ms: clock_ms, observed_at: now })]);
         Self(Arc::new(Mutex::new(TimeState { latest: None, clocks, doubted: None })))
     }
 
     /// Returns the time with which this node stamps a command. `replicated_ms` is the time of the state. Only a leader
     /// keeps the result, so that a node that soon follows another leader does not spread the time of its own clock.
     pub(super) fn stamp_ms(&self, replicated_ms: u64, is_leader: bool, now: Instant) -> u64 {
-        if PlantedBug::TimeGoesBack.is_on() {
-            return now_ms();
-        }
+        planted_bug!(TimeGoesBack => return now_ms());
         let mut state = self.0.lock();
-        let continued_ms = state.latest.map(|latest| continue_until(latest, now));
-        let now_ms = continued_ms.unwrap_or_else(|| state.median_ms(now)).max(replicated_ms);
+        let time_ms = match state.latest {
+            Some(latest) => latest.continued_ms(now),
+            None => state.median_ms(now),
+        };
+        let stamp_ms = time_ms.max(replicated_ms);
         if is_leader {
-            state.advance(now_ms, now);
+            state.advance(stamp_ms, now);
         }
-        now_ms
+        stamp_ms
     }
 
     /// The time of the group, if this node has led it or followed its leader.
     pub(super) fn known_ms(&self, now: Instant) -> Option<u64> {
-        self.0.lock().latest.map(|latest| continue_until(latest, now))
+        self.0.lock().latest.map(|latest| latest.continued_ms(now))
     }
 
     /// The latest stamp that an entry may have. `replicated_ms` is the time of the state. The machine's clock counts too,
@@ -82,7 +96,8 @@ impl GroupTime {
     pub(super) fn stamp_ms_max(&self, replicated_ms: u64, now: Instant) -> u64 {
         let known_ms = self.known_ms(now);
         let lead_ms = if known_ms.is_some() { STAMP_LEAD_MS_MAX } else { FIRST_STEP_MS_MAX };
-        known_ms.unwrap_or(0).max(replicated_ms).max(now_ms()).saturating_add(lead_ms)
+        let latest_ms = known_ms.unwrap_or(0).max(replicated_ms).max(now_ms());
+        latest_ms.saturating_add(lead_ms)
     }
 
     /// Records the time that another member has sent; zero means that it sent none. An implausible time is ignored,
@@ -101,26 +116,29 @@ impl GroupTime {
     /// consistently, because a node whose own time is wrong would otherwise refuse all entries (INV-RECOVER).
     pub(super) fn record_leader_time(&self, leader: Vote, time_ms: u64, now: Instant) {
         let mut state = self.0.lock();
-        let doubted = state.doubted.take();
         if time_ms <= state.plausible_ms_max(now) {
+            state.doubted = None;
             return;
         }
-        let passed_ms = |since| continue_until((0, since), now);
-        let consistent = doubted.filter(|&(vote, (first_ms, since))| {
-            vote == leader && time_ms.saturating_sub(first_ms).abs_diff(passed_ms(since)) <= DRIFT_MS_MAX
-        });
-        if consistent.is_some_and(|(_, (_, since))| passed_ms(since) >= ADOPT_AFTER_MS) {
-            tracing::warn!(time_ms, "adopted the much later time of the leader; check the clocks");
-            state.advance(time_ms, now);
+
+        let reported = TimeObservation { time_ms, observed_at: now };
+        if let Some(doubted) = state.doubted
+            && doubted.is_continued_by(leader, reported)
+        {
+            if doubted.first.age_ms(now) >= ADOPT_AFTER_MS {
+                tracing::warn!(time_ms, "adopted the much later time of the leader; check the clocks");
+                state.advance(time_ms, now);
+                state.doubted = None;
+            }
         } else {
-            state.doubted = consistent.or(Some((leader, (time_ms, now))));
+            state.doubted = Some(DoubtedTime { leader, first: reported });
         }
     }
 
     /// Records the clock of a voter that has answered this candidate. Zero stands for none.
     pub(super) fn record_clock(&self, voter: NodeId, clock_ms: u64, now: Instant) {
         if clock_ms > 0 {
-            self.0.lock().clocks.insert(voter, (clock_ms, now));
+            self.0.lock().clocks.insert(voter, TimeObservation { time_ms: clock_ms, observed_at: now });
         }
     }
 }
@@ -129,29 +147,46 @@ impl TimeState {
     /// Continues from a later time. An equal time is not adopted, because each adoption rounds to whole milliseconds
     /// and would slow the time down.
     fn advance(&mut self, time_ms: u64, now: Instant) {
-        if self.latest.is_none_or(|latest| continue_until(latest, now) < time_ms) {
-            self.latest = Some((time_ms, now));
+        if self.latest.is_none_or(|latest| latest.continued_ms(now) < time_ms) {
+            self.latest = Some(TimeObservation { time_ms, observed_at: now });
         }
     }
 
+    /// The latest time that this node accepts from another member at once.
     fn plausible_ms_max(&self, now: Instant) -> u64 {
         match self.latest {
-            Some(latest) => continue_until(latest, now).saturating_add(STEP_MS_MAX),
+            Some(latest) => latest.continued_ms(now).saturating_add(STEP_MS_MAX),
             None => now_ms().saturating_add(FIRST_STEP_MS_MAX),
         }
     }
 
+    /// The median of the known clocks; of an even number of clocks, the earlier of the two in the middle.
     fn median_ms(&self, now: Instant) -> u64 {
-        let mut clocks: Vec<u64> = self.clocks.values().map(|clock| continue_until(*clock, now)).collect();
+        let mut clocks: Vec<u64> = self.clocks.values().map(|clock| clock.continued_ms(now)).collect();
         clocks.sort_unstable();
         clocks[(clocks.len() - 1) / 2]
     }
 }
 
-/// The time at `now`, by the monotonic clock.
-fn continue_until((time_ms, observed_at): Observation, now: Instant) -> u64 {
-    let passed_ms = now.saturating_duration_since(observed_at).as_millis();
-    time_ms.saturating_add(u64::try_from(passed_ms).unwrap_or(u64::MAX))
+impl TimeObservation {
+    /// The observed time, continued until `now` by the monotonic clock.
+    fn continued_ms(self, now: Instant) -> u64 {
+        self.time_ms.saturating_add(self.age_ms(now))
+    }
+
+    fn age_ms(self, now: Instant) -> u64 {
+        let age = now.saturating_duration_since(self.observed_at);
+        u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
+impl DoubtedTime {
+    /// Whether the same leader has sent `reported`, and its time has advanced like this node's monotonic clock.
+    fn is_continued_by(self, leader: Vote, reported: TimeObservation) -> bool {
+        let reported_progress_ms = reported.time_ms.saturating_sub(self.first.time_ms);
+        let own_progress_ms = self.first.age_ms(reported.observed_at);
+        leader == self.leader && reported_progress_ms.abs_diff(own_progress_ms) <= DRIFT_MS_MAX
+    }
 }
 
 #[cfg(test)]

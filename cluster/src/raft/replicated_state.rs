@@ -18,6 +18,15 @@ pub(crate) struct Members {
 }
 
 impl Members {
+    pub(super) fn of(stored: &StoredMembership) -> Self {
+        let membership = stored.membership();
+        Self {
+            voters: membership.voter_ids().map(NodeId).collect(),
+            learners: membership.non_write_voter_ids().map(NodeId).collect(),
+            joint: membership.get_joint_config().len() > 1,
+        }
+    }
+
     /// The voters, then the learners.
     pub(crate) fn all(&self) -> impl Iterator<Item = NodeId> {
         self.voters.iter().chain(&self.learners).copied()
@@ -25,6 +34,28 @@ impl Members {
 
     pub(crate) fn contains(&self, node: NodeId) -> bool {
         self.all().any(|member| member == node)
+    }
+}
+
+/// A member of a group, and the address at which to call it.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberContact {
+    pub(crate) node: NodeId,
+    /// Of the form `host:port`; empty if it is unknown.
+    pub(crate) address: String,
+}
+
+/// Term and index of a log entry; zeros stand for no entry. Of two logs, the one with the greater last position is the
+/// more up-to-date one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LogPosition {
+    pub(crate) term: u64,
+    pub(crate) index: u64,
+}
+
+impl LogPosition {
+    pub(super) fn of(log_id: LogId) -> Self {
+        Self { term: log_id.leader_id.term, index: log_id.index }
     }
 }
 
@@ -38,7 +69,7 @@ pub(crate) struct ReplicatedState {
     pub(super) required_version: u32,
     /// The applied index of the snapshot from which this copy was restored, or zero.
     pub(crate) restored_index: u64,
-    /// The last entry since then that may have changed a node or the members.
+    /// The index of the last entry after that snapshot that may have changed a node or the members.
     nodes_changed_index: u64,
     /// Whether a command is being applied. Another thread sees `true` only if applying the command panicked.
     pub(super) is_applying: bool,
@@ -71,9 +102,10 @@ impl ReplicatedState {
     /// Records that an entry was applied. `command` is `None` for the entries of Raft itself.
     pub(super) fn set_applied(&mut self, log_id: LogId, command: Option<&v1::Command>) {
         self.applied = Some(log_id);
+
+        // Only the frequent commands are listed. Every other entry counts as a change of the nodes.
         let body = command.and_then(|command| command.body.as_ref());
-        // Only these commands are frequent.
-        if !matches!(
+        let leaves_nodes_unchanged = matches!(
             body,
             Some(
                 Body::PinBlocks(_)
@@ -84,7 +116,8 @@ impl ReplicatedState {
                     | Body::RemoveEngine(_)
                     | Body::PutLayout(_)
             )
-        ) {
+        );
+        if !leaves_nodes_unchanged {
             self.nodes_changed_index = log_id.index;
         }
     }
@@ -96,12 +129,7 @@ impl ReplicatedState {
 
     /// The members according to the applied entries, which no leader can revoke.
     pub(crate) fn members(&self) -> Members {
-        let membership = self.membership.membership();
-        Members {
-            voters: membership.voter_ids().map(NodeId).collect(),
-            learners: membership.non_write_voter_ids().map(NodeId).collect(),
-            joint: membership.get_joint_config().len() > 1,
-        }
+        Members::of(&self.membership)
     }
 
     /// Whether a node is a voter or a learner according to the applied entries.

@@ -15,7 +15,7 @@ use prost::Message;
 
 use super::group::GroupError;
 use super::log::{Database, Identity, LogStore, OpenError, WalSync};
-use super::replicated_state::ReplicatedState;
+use super::replicated_state::{LogPosition, ReplicatedState};
 use super::snapshot::SnapshotFolder;
 use super::state_machine::{ControlCopies, StateMachine};
 use super::types::{CommandBytes, Entry, LogId, Proposal, StoredMembership};
@@ -34,6 +34,7 @@ pub(crate) enum StoredGroupsError {
 #[derive(Debug)]
 pub(crate) struct StoredGroups {
     database: Arc<Database>,
+    /// The control group, then the directory groups.
     groups: Vec<StoredGroup>,
     /// The state of the control group after its whole log.
     control: Arc<RwLock<ReplicatedState>>,
@@ -43,6 +44,7 @@ pub(crate) struct StoredGroups {
 struct StoredGroup {
     id: GroupId,
     log: LogStore,
+    /// The last entry in the log, or in the snapshot if no entry follows that.
     last: LogId,
     /// The last membership in the log, whether it is committed or not.
     membership: StoredMembership,
@@ -56,28 +58,26 @@ impl StoredGroups {
     pub(crate) fn open(dir: &Path, identity: Identity) -> Result<Self, StoredGroupsError> {
         let database = Arc::new(Database::open(dir, identity)?);
         let sync = WalSync::start(database.clone()).map_err(OpenError::Io)?;
-        let open = |id| {
-            let log = LogStore::new(id, database.clone(), sync.clone());
-            StoredGroup::open(id, &database, log).map_err(|source| GroupError::Store { group: id, source })
-        };
-        let mut groups = vec![open(GroupId::CONTROL)?];
-        let control = StateMachine::open(GroupId::CONTROL, &database)
-            .and_then(|machine| machine.apply_log(&groups[0].log).map(|()| machine.replicated()))
-            .map_err(|source| GroupError::Store { group: GroupId::CONTROL, source })?;
-        if let State::Control(state) = &control.read().state {
-            for id in state.directory_groups().into_iter().flat_map(|groups| groups.ids()) {
-                groups.push(open(id)?);
+
+        let control_group = StoredGroup::open(GroupId::CONTROL, &database, &sync)?;
+        let control = control_group.replay(&database).map_err(control_store_error)?;
+
+        let mut groups = vec![control_group];
+        if let State::Control(state) = &control.read().state
+            && let Some(partitioning) = state.directory_groups()
+        {
+            for id in partitioning.ids() {
+                groups.push(StoredGroup::open(id, &database, &sync)?);
             }
         }
+
         // A former directory node has an outdated log, and a later copy of the control state that was relayed to it.
         let copies = ControlCopies::new(control.clone());
         if let Some(relayed) = database.relayed_control().map_err(OpenError::Io)? {
             copies.install(&relayed).map_err(OpenError::Io)?;
         }
         if !copies.read().has_member(identity.node) {
-            return Err(
-                GroupError::Store { group: GroupId::CONTROL, source: no_copy(GroupId::CONTROL) }.into()
-            );
+            return Err(control_store_error(no_copy_error(GroupId::CONTROL)).into());
         }
         Ok(Self { database, groups, control })
     }
@@ -91,21 +91,27 @@ impl StoredGroups {
     }
 
     /// Term and index of the last entry in the log of the control group.
-    pub(crate) fn last_control_entry(&self) -> (u64, u64) {
-        let last = self.groups[0].last;
-        (last.leader_id.term, last.index)
+    pub(crate) fn last_control_entry(&self) -> LogPosition {
+        LogPosition::of(self.control_group().last)
     }
 
     /// The nodes that vote in the control group, including those before and after an unfinished change.
     pub(crate) fn voters(&self) -> BTreeSet<NodeId> {
-        self.groups[0].membership.voter_ids().map(NodeId).collect()
+        self.control_group().membership.voter_ids().map(NodeId).collect()
     }
 
     /// Whether `nodes` are a quorum of every group.
     pub(crate) fn have_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        let mut configs = self.groups.iter().flat_map(|group| group.membership.get_joint_config());
-        configs
-            .all(|voters| voters.iter().filter(|id| nodes.contains(&NodeId(**id))).count() > voters.len() / 2)
+        for group in &self.groups {
+            // During a change of voters, a quorum needs a majority of the old voters and one of the new voters.
+            for voters in group.membership.get_joint_config() {
+                let present_count = voters.iter().filter(|id| nodes.contains(&NodeId(**id))).count();
+                if present_count <= voters.len() / 2 {
+                    return false;
+                }
+            }
+        }
+        true
     }
 
     /// The epoch that began with an earlier recovery, if there was one.
@@ -132,6 +138,7 @@ impl StoredGroups {
         let membership = Membership::new(vec![BTreeSet::from([node.0])], nodes)
             .expect("the only voter is among the nodes");
         let stamp_ms = self.with_control(Control::time_ms);
+
         let mut batch = self.database.log_batch();
         batch.put_epoch(epoch);
         for group in &self.groups {
@@ -140,23 +147,37 @@ impl StoredGroups {
                 let command = CommandBytes(command.encode_to_vec().into());
                 payloads.push(EntryPayload::Normal(Proposal { stamp_ms, command }));
             }
+
             // The new entries have the term of the last entry. The node commits them once it has won an election.
-            let ids = (group.last.index + 1..).map(|index| LogId::new(group.last.leader_id, index));
-            let entries: Vec<Entry> =
-                ids.zip(payloads).map(|(id, payload)| Entry::new(id, payload)).collect();
+            let mut entries = Vec::new();
+            for (index, payload) in (group.last.index + 1..).zip(payloads) {
+                entries.push(Entry::new(LogId::new(group.last.leader_id, index), payload));
+            }
             group.log.put_entries(&mut batch, &entries)?;
         }
         self.database.write_synced(batch)
     }
+
+    fn control_group(&self) -> &StoredGroup {
+        &self.groups[0]
+    }
 }
 
 impl StoredGroup {
-    fn open(id: GroupId, database: &Database, log: LogStore) -> io::Result<Self> {
-        let snapshot = SnapshotFolder::open(database, id)?.current();
-        let (mut last, mut membership) = match snapshot {
-            Some((meta, _)) => (meta.last_log_id, meta.last_membership),
-            None => (None, StoredMembership::default()),
-        };
+    fn open(id: GroupId, database: &Arc<Database>, sync: &WalSync) -> Result<Self, GroupError> {
+        let log = LogStore::new(id, database.clone(), sync.clone());
+        Self::scan(id, database, log).map_err(|source| GroupError::Store { group: id, source })
+    }
+
+    /// Finds the last entry and the last membership, in the snapshot and in the log after it.
+    fn scan(id: GroupId, database: &Database, log: LogStore) -> io::Result<Self> {
+        let mut last = None;
+        let mut membership = StoredMembership::default();
+        if let Some(snapshot) = SnapshotFolder::open(database, id)?.current() {
+            last = snapshot.meta.last_log_id;
+            membership = snapshot.meta.last_membership;
+        }
+
         log.check(last)?;
         log.visit_after(last, |entry| {
             last = Some(entry.log_id());
@@ -165,11 +186,24 @@ impl StoredGroup {
             }
             Ok(())
         })?;
-        Ok(Self { id, log, last: last.ok_or_else(|| no_copy(id))?, membership })
+
+        let last = last.ok_or_else(|| no_copy_error(id))?;
+        Ok(Self { id, log, last, membership })
+    }
+
+    /// Returns the state after the snapshot and the whole log.
+    fn replay(&self, database: &Database) -> io::Result<Arc<RwLock<ReplicatedState>>> {
+        let machine = StateMachine::open(self.id, database)?;
+        machine.apply_log(&self.log)?;
+        Ok(machine.replicated())
     }
 }
 
-fn no_copy(group: GroupId) -> io::Error {
+fn control_store_error(source: io::Error) -> GroupError {
+    GroupError::Store { group: GroupId::CONTROL, source }
+}
+
+fn no_copy_error(group: GroupId) -> io::Error {
     io::Error::other(format!(
         "this node has no current copy of group {group}; run the command on a directory node"
     ))

@@ -114,31 +114,35 @@ thread_local! {
 
 /// Decodes a message. Large commands in it share the memory of the message instead of being copied.
 pub(super) fn decode_shared<T: DeserializeOwned>(message: &Bytes) -> postcard::Result<T> {
+    // serde cannot pass an argument to a visitor, so `BytesVisitor` finds the message in a thread-local variable.
     DECODED_MESSAGE.set(Some(message.clone()));
     let decoded = postcard::from_bytes(message);
     DECODED_MESSAGE.set(None);
     decoded
 }
 
-/// Returns `bytes` as a part of the message that is being decoded.
+/// Returns `bytes` as a shared part of the message that is being decoded, or `None` if they have to be copied.
 fn slice_of_message(bytes: &[u8]) -> Option<Bytes> {
     // A small command must not keep a large message in memory.
     if bytes.len() < SHARED_BYTES_MIN {
         return None;
     }
-    DECODED_MESSAGE.with_borrow(|source| {
-        let source = source.as_ref()?;
-        let (whole, part) = (source.as_ptr_range(), bytes.as_ptr_range());
-        (whole.start <= part.start && part.end <= whole.end).then(|| source.slice_ref(bytes))
+    DECODED_MESSAGE.with_borrow(|message| {
+        let message = message.as_ref()?;
+        let whole = message.as_ptr_range();
+        let part = bytes.as_ptr_range();
+        if part.start < whole.start || part.end > whole.end {
+            return None;
+        }
+        Some(message.slice_ref(bytes))
     })
 }
 
 /// Encodes with postcard. The result can be decoded by builds with the same version of openraft.
 pub(super) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
-    let encoded = postcard::experimental::serialized_size(value).and_then(|size| {
-        postcard::serialize_with_flavor(value, PreallocatedBuffer(Vec::with_capacity(size)))
-    });
-    encoded.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    let size_bytes = postcard::experimental::serialized_size(value).map_err(postcard_error)?;
+    let buffer = PreallocatedBuffer(Vec::with_capacity(size_bytes));
+    postcard::serialize_with_flavor(value, buffer).map_err(postcard_error)
 }
 
 /// Buffer that is allocated with its final size. Entries are large, and a growing buffer would copy them repeatedly.
@@ -164,9 +168,14 @@ impl postcard::ser_flavors::Flavor for PreallocatedBuffer {
 
 /// Decodes the output of [`encode`]. Other bytes give `InvalidData`.
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    postcard::from_bytes(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    postcard::from_bytes(bytes).map_err(postcard_error)
 }
 
+fn postcard_error(error: postcard::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
+}
+
+/// Decodes a byte string, without a copy if it can share the memory of its message.
 struct BytesVisitor;
 
 impl Visitor<'_> for BytesVisitor {

@@ -18,6 +18,7 @@ use hearth_proto::{ClusterId, GroupId, Incarnation, NamespaceId, NodeId, Tier, v
 use crate::config::Tuning;
 use crate::error::{JoinError, MemberError, StartError};
 use crate::membership::discovery::{JoinRequest, request_join};
+use crate::raft::AddressSource;
 pub(crate) use harness::copy_dir;
 use harness::{
     CLUSTER, LIMIT, Member, block, declare_down, electing, eventually, in_time, key, leader_of, sees,
@@ -25,7 +26,7 @@ use harness::{
 };
 
 fn voters(member: &Member, group: GroupId) -> usize {
-    member.group(group).members().0.len()
+    member.group(group).membership().voters.len()
 }
 
 #[test]
@@ -228,7 +229,7 @@ fn a_node_can_change_its_address() {
         eventually("the new address", || address(member) == moved);
         // A message from before the move arrives late.
         let peers = &member.cluster().0.node.peers;
-        peers.record_address(members[2].id, before.clone(), 1, false);
+        peers.record_address(members[2].id, before.clone(), 1, AddressSource::Direct);
         assert_eq!(peers.known_address(members[2].id), Some(moved.clone()));
     }
     // The current leader sends the log to the new address.

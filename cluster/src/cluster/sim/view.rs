@@ -94,7 +94,7 @@ impl Cluster {
         let view = |group: std::sync::Arc<crate::raft::Group>| GroupView {
             group: group.id(),
             leads: group.leading_term().map(|term| (term, self.node_id().0)),
-            voters: group.members().0,
+            voters: group.membership().voters,
             applied: group.replicated().applied_id().map(entry_id),
         };
         self.0.node.groups.all().into_iter().map(view).collect()

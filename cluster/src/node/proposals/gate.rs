@@ -50,18 +50,18 @@ impl ProposalGate {
         match self.version_refusal(command, limit).await {
             Ok(None) => {}
             Ok(Some(refused)) => return refusal(refused),
+            // The command has not entered the log, and this result makes the proposer try again.
             Err(_) => return ProposalResult::NotLeader(None),
         }
         if let Some(refused) = self.removal_refusal(group, command) {
             return refusal(refused);
         }
+
         let proposed = tokio::time::timeout(limit, self.propose_within_limits(group, command)).await;
         proposed.unwrap_or(ProposalResult::Unknown)
     }
 
-    /// Returns why the version of a command forbids proposing it, if it does. The proposer gives up after a refusal, so a
-    /// refusal must reflect everything that was committed: this leader may not have applied yet what allows the
-    /// command.
+    /// Returns why the version of a command forbids proposing it, if it does.
     ///
     /// # Errors
     /// [`ReadError`] within `limit`. The answer is unknown, and the caller may retry.
@@ -73,6 +73,8 @@ impl ProposalGate {
         if self.check_version(command).is_none() {
             return Ok(None);
         }
+        // The proposer gives up after a refusal, so a refusal must reflect everything that was committed. This leader may
+        // not have applied yet what allows the command.
         self.reads.refresh_control(Instant::now() + limit).await?;
         Ok(self.check_version(command))
     }
@@ -89,22 +91,30 @@ impl ProposalGate {
         Ok(self.control.read().finalized_version())
     }
 
+    /// Checks the version of a command against this node's copy of the control state, which may be outdated.
     fn check_version(&self, command: &v1::Command) -> Option<v1::CommandRefused> {
         let control = self.control.read();
-        VersionCheck { control: &control, node: self.control.node_id(), own_version: self.command_version }
-            .refusal(command)
+        let check = VersionCheck {
+            control: &control,
+            node: self.control.node_id(),
+            own_version: self.command_version,
+        };
+        check.refusal(command)
     }
 
     /// Returns the refusal of a command that removes a node which a group cannot lose. Only the leader checks this,
     /// because it knows the members of the groups.
     fn removal_refusal(&self, group: &Group, command: &v1::Command) -> Option<v1::CommandRefused> {
         let Some(Body::RemoveNode(remove)) = &command.body else { return None };
-        group.leading_term()?;
+        if !group.is_leader() {
+            return None;
+        }
         let groups = self.groups.all();
         let detail = removal_risk(&self.control.read(), &groups, NodeId(remove.node_id))?;
         Some(v1::CommandRefused { reason: RefusalReason::LastVoter.into(), detail })
     }
 
+    /// Proposes a command, unless it admits a node while too many admitted nodes have not registered.
     async fn propose_within_limits(&self, group: &Group, command: &v1::Command) -> ProposalResult {
         let Some(Body::AdmitNode(admit)) = &command.body else { return group.propose(command).await };
         let _permit = self.admission.acquire().await;
@@ -116,6 +126,7 @@ impl ProposalGate {
     }
 }
 
+/// Wraps a refusal as an outcome. Its log index is zero, because the command has not entered the log.
 fn refusal(refused: v1::CommandRefused) -> ProposalResult {
     ProposalResult::Applied(LogIndex(0), v1::Outcome { kind: Some(Kind::Refused(refused)) })
 }

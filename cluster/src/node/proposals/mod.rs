@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use hearth_proto::{DirectoryGroups, GroupId, LogIndex, NodeId, v1};
+use hearth_proto::{DirectoryGroups, GroupId, LogIndex, v1};
 use tonic::{Code, Request};
 use v1::command::Body;
 use v1::outcome::Kind;
@@ -28,7 +28,7 @@ use super::leaders::{Leaders, leader_from_wire};
 use super::reads::Reads;
 use crate::config::{PROPOSE_ATTEMPT_MS, PROPOSE_RETRY_MS, QUERY_LEADER_AFTER_MS};
 use crate::error::{CommandError, OperateError, ProposeError, UnreachableVoters};
-use crate::raft::{Peers, ProposalResult};
+use crate::raft::{MemberContact, Peers, ProposalResult};
 use crate::state::command;
 
 /// Commits commands through the leaders of the groups, wherever these are.
@@ -68,12 +68,11 @@ impl Proposer {
         command: v1::Command,
         deadline: Instant,
     ) -> Result<(LogIndex, Kind), ProposeError> {
-        match self.commit(group, command, deadline).await? {
-            (_, Kind::Refused(refused)) => {
-                Err(ProposeError::Refused { reason: refused.reason(), detail: refused.detail })
-            }
-            outcome => Ok(outcome),
+        let (index, kind) = self.commit(group, command, deadline).await?;
+        if let Kind::Refused(refused) = kind {
+            return Err(ProposeError::Refused { reason: refused.reason(), detail: refused.detail });
         }
+        Ok((index, kind))
     }
 
     /// Like [`Self::propose`], but returns a refusal as an outcome.
@@ -97,7 +96,8 @@ impl Proposer {
         Ok(done.changed)
     }
 
-    /// Like [`Self::change_control`] for the commands that change nodes, which have other errors.
+    /// Commits a command of an operator to the control group, and waits until this node has applied it. Returns whether
+    /// the command has changed anything. Only the errors differ from those of [`Self::change_control`].
     pub(crate) async fn operate(&self, body: Body, deadline: Instant) -> Result<bool, OperateError> {
         let (index, kind) = self.propose(GroupId::CONTROL, command::new(body), deadline).await?;
         let Kind::Done(done) = kind else {
@@ -113,12 +113,13 @@ impl Proposer {
         &self,
         deadline: Instant,
     ) -> Result<DirectoryGroups, ProposeError> {
-        let group = GroupId::CONTROL;
-        let known = tokio::time::timeout_at(deadline.into(), self.control.wait_for_partitioning()).await;
-        known
-            .map_err(|_| ProposeError::Unknown { group, unreachable: self.leaders.unreachable_voters(group) })
+        match tokio::time::timeout_at(deadline.into(), self.control.wait_for_partitioning()).await {
+            Ok(partitioning) => Ok(partitioning),
+            Err(_) => Err(self.unknown_outcome_error(GroupId::CONTROL)),
+        }
     }
 
+    /// Sends a command to one leader after the other, until one returns its outcome or the deadline has passed.
     async fn try_leaders(
         &self,
         group: GroupId,
@@ -128,79 +129,87 @@ impl Proposer {
         if !self.control.group_ids().contains(&group) {
             return Err(ProposeError::NoLeader { group, unreachable: UnreachableVoters::default() });
         }
+
         let started = Instant::now();
         let mut may_be_committed = false;
         let mut member_position = 0;
-        let mut hint: Option<(NodeId, String)> = None;
+        // The leader that another member has named. It takes precedence for one attempt.
+        let mut hint: Option<MemberContact> = None;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
-                let unreachable = self.leaders.unreachable_voters(group);
                 if may_be_committed {
-                    return Err(ProposeError::Unknown { group, unreachable });
+                    return Err(self.unknown_outcome_error(group));
                 }
-                return Err(ProposeError::NoLeader { group, unreachable });
+                return Err(ProposeError::NoLeader {
+                    group,
+                    unreachable: self.leaders.unreachable_voters(group),
+                });
             }
+
             let limit = remaining.min(Duration::from_millis(PROPOSE_ATTEMPT_MS));
-            let known = self.leaders.leader(group);
+            let known_leader = self.leaders.leader(group);
             let leader = hint.take().or_else(|| self.leaders.leader_with_address(group));
             match self.attempt(group, leader, &command, limit).await {
                 ProposalResult::Applied(index, outcome) => return outcome_kind(index, outcome),
                 ProposalResult::NotLeader(leader) => hint = leader,
                 ProposalResult::Unknown => may_be_committed = true,
+                // `Stopped` would promise that the command is not committed, but an earlier attempt may have succeeded.
                 ProposalResult::Stopped(_) if may_be_committed => {
-                    return Err(ProposeError::Unknown {
-                        group,
-                        unreachable: self.leaders.unreachable_voters(group),
-                    });
+                    return Err(self.unknown_outcome_error(group));
                 }
                 ProposalResult::Stopped(detail) => return Err(ProposeError::Stopped { group, detail }),
             }
-            let remaining = deadline.saturating_duration_since(Instant::now());
+
             // A node that no longer receives the log, or not yet, knows no leader or an outdated one.
+            let remaining = deadline.saturating_duration_since(Instant::now());
             if hint.is_none() && started.elapsed() > Duration::from_millis(QUERY_LEADER_AFTER_MS) {
                 hint = self.reads.query_leader(group, &mut member_position, remaining).await;
             }
-            tokio::time::timeout_at(deadline.into(), self.leaders.back_off(group, known)).await.ok();
+            tokio::time::timeout_at(deadline.into(), self.leaders.back_off(group, known_leader)).await.ok();
         }
+    }
+
+    fn unknown_outcome_error(&self, group: GroupId) -> ProposeError {
+        ProposeError::Unknown { group, unreachable: self.leaders.unreachable_voters(group) }
     }
 
     /// Sends a command once to the node that is believed to lead.
     async fn attempt(
         &self,
         group: GroupId,
-        leader: Option<(NodeId, String)>,
+        leader: Option<MemberContact>,
         command: &v1::Command,
         limit: Duration,
     ) -> ProposalResult {
-        let Some((leader, address)) = leader else {
+        let Some(leader) = leader else {
             return match self.groups.failure_of(group) {
                 Some(detail) => ProposalResult::Stopped(detail),
                 None => ProposalResult::NotLeader(None),
             };
         };
-        if leader == self.control.node_id() {
+        if leader.node == self.control.node_id() {
             return match self.groups.find(group) {
                 Some(local) => self.gate.propose(&local, command, limit).await,
                 None => ProposalResult::NotLeader(None),
             };
         }
         tokio::select! {
-            result = self.propose_to(group, leader, &address, command.clone(), limit) => result,
+            result = self.propose_to(group, &leader, command.clone(), limit) => result,
             // A stopped leader does not answer, but its connection stays open.
-            () = self.leaders.leader_lost(group, leader) => ProposalResult::Unknown,
+            () = self.leaders.leader_lost(group, leader.node) => ProposalResult::Unknown,
         }
     }
 
+    /// Sends a command to a leader on another node.
     async fn propose_to(
         &self,
         group: GroupId,
-        leader: NodeId,
-        address: &str,
+        leader: &MemberContact,
         command: v1::Command,
         limit: Duration,
     ) -> ProposalResult {
-        let Ok(mut client) = self.peers.cluster_client(leader, address) else {
+        let Ok(mut client) = self.peers.cluster_client(leader.node, &leader.address) else {
             return ProposalResult::NotLeader(None);
         };
         let mut request = Request::new(v1::ProposeCommandRequest {
@@ -209,16 +218,20 @@ impl Proposer {
             command: Some(command),
         });
         request.set_timeout(limit);
+
         let response = match tokio::time::timeout(limit, client.propose_command(request)).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) if is_refusal(status.code()) => {
-                tracing::warn!(%leader, %status, "a proposal was refused");
+                tracing::warn!(leader = %leader.node, %status, "a proposal was refused");
                 return ProposalResult::NotLeader(None);
             }
             // The request may have arrived although no answer did.
             Ok(Err(_)) | Err(_) => return ProposalResult::Unknown,
         };
-        response.result.map_or(ProposalResult::Unknown, result_from_wire)
+        match response.result {
+            Some(reply) => result_from_wire(reply),
+            None => ProposalResult::Unknown,
+        }
     }
 }
 
@@ -237,6 +250,7 @@ fn result_from_wire(reply: ProposeReply) -> ProposalResult {
     }
 }
 
+/// Returns the kind of an outcome. A kind that only a newer build knows is decoded as none, and becomes an error.
 fn outcome_kind(index: LogIndex, outcome: v1::Outcome) -> Result<(LogIndex, Kind), ProposeError> {
     match outcome.kind {
         Some(kind) => Ok((index, kind)),

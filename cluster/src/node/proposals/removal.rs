@@ -16,11 +16,13 @@ pub(crate) fn removal_risk(control: &Control, groups: &[Arc<Group>], node: NodeI
     groups.iter().find_map(|group| risk_in_group(control, group, node))
 }
 
+/// Returns why one group cannot lose a node, if it cannot.
 fn risk_in_group(control: &Control, group: &Group, node: NodeId) -> Option<String> {
     let voters = group.membership().voters;
     if !voters.contains(&node) || has_replacement(control, &voters) {
         return None;
     }
+
     let other_voters: Vec<NodeId> = voters.into_iter().filter(|id| *id != node).collect();
     let down_voters: Vec<String> =
         other_voters.iter().filter(|id| !is_up(control, **id)).map(ToString::to_string).collect();
@@ -28,6 +30,7 @@ fn risk_in_group(control: &Control, group: &Group, node: NodeId) -> Option<Strin
     if up_count > other_voters.len() / 2 {
         return None;
     }
+
     let group = group.id();
     if let Some(leaving) = other_voters.iter().find(|id| control.is_retired(**id)) {
         return Some(format!("node {leaving} has not left group {group} yet; retry in a few seconds"));
@@ -48,6 +51,7 @@ fn has_replacement(control: &Control, voters: &[NodeId]) -> bool {
     })
 }
 
+/// Whether a node serves, which a draining node does too.
 fn is_up(control: &Control, node: NodeId) -> bool {
     control.serving_incarnation(node).is_some()
 }

@@ -16,14 +16,19 @@ impl Proposer {
     /// Waits until this node may report its inventory to a group. Returns `None` if it continues without a permit: as the
     /// leader, in a small cluster, or after a longer wait than all other nodes together can cause.
     pub(crate) async fn await_resync_permit(&self, group: GroupId) -> Option<ResyncPermit> {
-        let nodes = self.control.read().node_count();
-        if nodes <= RESYNCS_MAX {
+        let node_count = self.control.read().node_count();
+        if node_count <= RESYNCS_MAX {
             return None;
         }
-        let limit = RESYNC_LEASE * nodes.div_ceil(RESYNCS_MAX) as u32;
-        tokio::time::timeout(limit, self.queue_at_leaders(group)).await.ok()?
+
+        // The leader serves `RESYNCS_MAX` nodes at a time, each for at most one lease.
+        let rounds = node_count.div_ceil(RESYNCS_MAX) as u32;
+        let queued = tokio::time::timeout(RESYNC_LEASE * rounds, self.queue_at_leaders(group)).await;
+        queued.unwrap_or(None)
     }
 
+    /// Waits for a permit from the leader of a group, and asks again after each failure or change of the leader. Returns
+    /// `None` if this node leads.
     async fn queue_at_leaders(&self, group: GroupId) -> Option<ResyncPermit> {
         loop {
             let leader = self.leaders.leader(group);
@@ -40,13 +45,17 @@ impl Proposer {
         }
     }
 
+    /// Waits for a permit from the leader that this node knows. Returns `None` if there is no leader, or the call fails.
     pub(crate) async fn request_resync_permit(&self, group: GroupId) -> Option<ResyncPermit> {
-        let (leader, address) = self.leaders.leader_with_address(group)?;
+        let leader = self.leaders.leader_with_address(group)?;
         let request = v1::AdmitResyncRequest { epoch: self.peers.epoch_bytes(), group_id: group.0 };
-        let mut client = self.peers.cluster_client(leader, &address).ok()?;
+        let mut client = self.peers.cluster_client(leader.node, &leader.address).ok()?;
         let mut permit = client.admit_resync(request).await.ok()?.into_inner();
+
         // The leader sends one message when it admits the node.
-        permit.message().await.ok()??;
-        Some(permit)
+        match permit.message().await {
+            Ok(Some(_)) => Some(permit),
+            Ok(None) | Err(_) => None,
+        }
     }
 }

@@ -20,10 +20,9 @@ type Outcomes = FuturesOrdered<futures::future::BoxFuture<'static, ProposalResul
 /// A stream of proposals to the leader of a group. When it ends, proposals without an answer may or may not be
 /// committed.
 pub(crate) enum ProposalStream {
-    Local {
-        group: Arc<Group>,
-        outcomes: Outcomes,
-    },
+    /// This node leads the group.
+    Local { group: Arc<Group>, outcomes: Outcomes },
+    /// Another node leads the group.
     Remote {
         proposals: mpsc::Sender<v1::OrderedProposal>,
         responses: Box<Streaming<v1::ProposeCommandResponse>>,
@@ -48,10 +47,13 @@ impl ProposalStream {
     pub(crate) async fn send(&mut self, command: Bytes) {
         match self {
             Self::Local { group, outcomes } => {
-                outcomes.push_back(group.begin_propose(command).await.outcome().boxed());
+                let pending = group.begin_propose(command).await;
+                outcomes.push_back(pending.outcome().boxed());
             }
-            // A broken stream is reported by `next`.
-            Self::Remote { proposals, target, .. } => drop(proposals.send(target.proposal(command)).await),
+            Self::Remote { proposals, target, .. } => {
+                // A broken stream is reported by `next`.
+                let _ = proposals.send(target.proposal(command)).await;
+            }
         }
     }
 
@@ -63,7 +65,7 @@ impl ProposalStream {
         match self {
             Self::Local { outcomes, .. } => outcomes.next().await,
             Self::Remote { responses, .. } => {
-                let response = responses.message().await.ok()??;
+                let Ok(Some(response)) = responses.message().await else { return None };
                 response.result.map(result_from_wire)
             }
         }
@@ -73,24 +75,28 @@ impl ProposalStream {
 impl Proposer {
     /// Opens a stream to the leader that this node knows. Returns `None` if there is none, or if it cannot be reached.
     pub(crate) async fn open_stream(&self, group: GroupId) -> Option<ProposalStream> {
-        let (leader, address) = self.leaders.leader_with_address(group)?;
-        if leader == self.control.node_id() {
-            return Some(ProposalStream::Local {
-                group: self.groups.find(group)?,
-                outcomes: Outcomes::new(),
-            });
+        let leader = self.leaders.leader_with_address(group)?;
+        if leader.node == self.control.node_id() {
+            let local = self.groups.find(group)?;
+            return Some(ProposalStream::Local { group: local, outcomes: Outcomes::new() });
         }
-        let mut client = self.peers.cluster_client(leader, &address).ok()?;
+
+        let mut client = self.peers.cluster_client(leader.node, &leader.address).ok()?;
         let (proposals, queue) = mpsc::channel(PROPOSALS_IN_FLIGHT_MAX);
-        let queue = futures::stream::unfold(queue, async |mut queue| Some((queue.recv().await?, queue)));
-        let opened = client.propose_commands_in_order(queue);
+        let requests = futures::stream::unfold(queue, async |mut queue| {
+            let proposal = queue.recv().await?;
+            Some((proposal, queue))
+        });
+        let call = client.propose_commands_in_order(requests);
         let limit = Duration::from_millis(PROPOSE_ATTEMPT_MS);
-        let responses = tokio::select! {
-            opened = tokio::time::timeout(limit, opened) => opened.ok()?.ok()?.into_inner(),
+        let opened = tokio::select! {
+            opened = tokio::time::timeout(limit, call) => opened,
             // A stopped leader does not answer, but its connection stays open.
-            () = self.leaders.leader_changed(group, Some(leader)) => return None,
+            () = self.leaders.leader_changed(group, Some(leader.node)) => return None,
         };
+        let Ok(Ok(responses)) = opened else { return None };
+
         let target = ProposalTarget { epoch: self.peers.epoch_bytes(), group };
-        Some(ProposalStream::Remote { proposals, responses: Box::new(responses), target })
+        Some(ProposalStream::Remote { proposals, responses: Box::new(responses.into_inner()), target })
     }
 }

@@ -9,8 +9,7 @@ use hearth_proto::v1::command::Body;
 use hearth_proto::{NodeId, v1};
 use v1::RefusalReason;
 
-use crate::state::is_retired;
-use crate::state::{Control, command};
+use crate::state::{Control, command, is_retired};
 
 /// What a leader knows when it checks the version of a command.
 pub(super) struct VersionCheck<'a> {
@@ -26,8 +25,9 @@ impl VersionCheck<'_> {
     pub(super) fn refusal(&self, command: &v1::Command) -> Option<v1::CommandRefused> {
         if let Some(Body::RecoverCluster(_)) = &command.body {
             let detail = "only `hearth recover` may append this command, while the node does not run".into();
-            return refused(RefusalReason::NotAllowed, detail);
+            return Some(refused(RefusalReason::NotAllowed, detail));
         }
+
         let finalized = self.control.finalized_version();
         if let Some(Body::FinalizeVersion(v1::FinalizeVersion { version })) = command.body
             && version > finalized
@@ -35,24 +35,30 @@ impl VersionCheck<'_> {
         {
             let detail =
                 format!("not every node knows version {version}: {nodes}; upgrade them, or remove them");
-            return refused(RefusalReason::Version, detail);
+            return Some(refused(RefusalReason::Version, detail));
         }
+
         // In the log, a later version would stop every replica that does not know it.
-        if command.version <= finalized.clamp(command::FIRST_VERSION, self.own_version) {
+        let version_max = finalized.clamp(command::FIRST_VERSION, self.own_version);
+        if command.version <= version_max {
             return None;
         }
+        Some(self.explain_newer_version(command.version, finalized))
+    }
+
+    /// Returns the refusal of a command whose version is too new, with the step that would allow the command.
+    fn explain_newer_version(&self, version: u32, finalized: u32) -> v1::CommandRefused {
         if self.control.cluster_record().is_none() {
             return refused(RefusalReason::NotFounded, "the cluster is not bootstrapped yet".into());
         }
         if let Some(detail) = outdated_build(self.own_version, finalized) {
             return refused(RefusalReason::Version, detail);
         }
-        let next = match self.nodes_below_version(command.version) {
+        let next_step = match self.nodes_below_version(version) {
             None => "run `hearth upgrade finalize` first".to_owned(),
             Some(nodes) => format!("upgrade these nodes, then run `hearth upgrade finalize`: {nodes}"),
         };
-        let detail =
-            format!("this needs version {} and the cluster is at {finalized}: {next}", command.version);
+        let detail = format!("this needs version {version} and the cluster is at {finalized}: {next_step}");
         refused(RefusalReason::Version, detail)
     }
 
@@ -60,14 +66,18 @@ impl VersionCheck<'_> {
     fn nodes_below_version(&self, wanted: u32) -> Option<String> {
         let mut outdated = Vec::new();
         for node in self.control.nodes() {
-            let known = self.version_of(node);
-            if !is_retired(node) && known < wanted {
-                outdated.push(format!("node {} {} (knows {known})", node.node_id, node.name));
+            let known_version = self.version_of(node);
+            if !is_retired(node) && known_version < wanted {
+                outdated.push(format!("node {} {} (knows {known_version})", node.node_id, node.name));
             }
         }
-        (!outdated.is_empty()).then(|| outdated.join(", "))
+        if outdated.is_empty() {
+            return None;
+        }
+        Some(outdated.join(", "))
     }
 
+    /// The newest command version that a node knows.
     fn version_of(&self, node: &v1::NodeRecord) -> u32 {
         if NodeId(node.node_id) == self.node {
             return self.own_version;
@@ -77,13 +87,14 @@ impl VersionCheck<'_> {
     }
 }
 
-fn refused(reason: RefusalReason, detail: String) -> Option<v1::CommandRefused> {
-    Some(v1::CommandRefused { reason: reason.into(), detail })
+fn refused(reason: RefusalReason, detail: String) -> v1::CommandRefused {
+    v1::CommandRefused { reason: reason.into(), detail }
 }
 
 /// Returns why a build that knows only version `known` cannot join a cluster at version `finalized`, if it cannot.
 pub(crate) fn outdated_build(known: u32, finalized: u32) -> Option<String> {
-    (known < finalized).then(|| {
-        format!("the cluster is at version {finalized} and this node knows {known}: start a newer build")
-    })
+    if known >= finalized {
+        return None;
+    }
+    Some(format!("the cluster is at version {finalized} and this node knows {known}: start a newer build"))
 }

@@ -25,7 +25,8 @@ pub struct ReplicaLocation {
 impl ReplicaLocation {
     /// Returns `None` if only a newer build knows the tier.
     pub(crate) fn from_wire(replica: &v1::Replica) -> Option<Self> {
-        let tier = Tier::from_wire(u8::try_from(replica.tier).ok()?)?;
+        let tier_number = u8::try_from(replica.tier).ok()?;
+        let tier = Tier::from_wire(tier_number)?;
         Some(Self { node: NodeId(replica.node_id), incarnation: Incarnation(replica.incarnation), tier })
     }
 
@@ -90,13 +91,14 @@ impl ChainReplicas {
         self.ends.push(self.locations.len() as u32);
     }
 
-    /// Adds a replica to the block after the completed ones.
+    /// Adds a replica to the open block: the one that follows the complete blocks. [`Self::close_until`] completes it.
     #[inline]
     pub(crate) fn add_to_open_block(&mut self, replica: ReplicaLocation) {
         self.locations.push(replica);
     }
 
-    /// Completes blocks until the chain has `blocks` of them. Blocks without new replicas have none.
+    /// Completes the open block, and appends blocks without replicas, until the chain has `blocks` blocks. Does nothing if
+    /// the chain is that long already.
     #[inline]
     pub(crate) fn close_until(&mut self, blocks: usize) {
         while self.ends.len() < blocks {
@@ -109,8 +111,9 @@ impl Index<usize> for ChainReplicas {
     type Output = [ReplicaLocation];
 
     fn index(&self, position: usize) -> &[ReplicaLocation] {
-        let start = position.checked_sub(1).map_or(0, |before| self.ends[before]);
-        &self.locations[start as usize..self.ends[position] as usize]
+        let start = if position == 0 { 0 } else { self.ends[position - 1] };
+        let end = self.ends[position];
+        &self.locations[start as usize..end as usize]
     }
 }
 
@@ -153,7 +156,7 @@ pub(crate) fn fingerprints_of(namespace: NamespaceId, keys: &[BlockKey]) -> Vec<
     keys.iter().map(|key| Fingerprint::of(&BlockId { namespace, key: *key })).collect()
 }
 
-/// Merges the replicas of one block to one entry per node.
+/// Merges the replicas of one block to one entry per node. The replicas of a node must be adjacent.
 pub(crate) fn copies_by_node(replicas: &[ReplicaLocation]) -> Vec<NodeReplica> {
     let mut copies = Vec::new();
     for on_node in replicas.chunk_by(|a, b| a.node == b.node) {

@@ -28,6 +28,7 @@ pub struct ReplicationPolicy {
 
 impl ReplicationPolicy {
     pub(crate) fn of(control: &Control) -> Self {
+        // Zero replicas mean that a namespace follows the policy of the cluster.
         let specs = control.tenancy().namespaces().all().filter(|spec| spec.replicas > 0);
         let namespaces = specs.map(|spec| (NamespaceId(spec.namespace_id), spec.replicas)).collect();
         Self { cluster: control.policy(), namespaces }
@@ -35,15 +36,17 @@ impl ReplicationPolicy {
 
     /// Replicas that each block of a namespace should have.
     pub fn replicas_of(&self, namespace: NamespaceId) -> usize {
-        let own = self.namespaces.get(&namespace).copied().unwrap_or(0);
-        let replicas = if own == 0 { self.cluster.replicas } else { own };
+        let replicas = match self.namespaces.get(&namespace) {
+            Some(&overridden) if overridden > 0 => overridden,
+            _ => self.cluster.replicas,
+        };
         replicas.max(1) as usize
     }
 
     /// The largest number of replicas that any block should have.
     pub fn replicas_max(&self) -> usize {
-        let most = self.namespaces.values().copied().max().unwrap_or(0);
-        most.max(self.cluster.replicas).max(1) as usize
+        let namespace_max = self.namespaces.values().copied().max().unwrap_or(0);
+        namespace_max.max(self.cluster.replicas).max(1) as usize
     }
 }
 
@@ -57,6 +60,7 @@ pub(crate) fn assignment_of(
     // not change how long a node has been up.
     let now_ms = control.time_ms();
     let control = control.read();
+
     let mut nodes = Vec::new();
     for record in control.nodes() {
         let node = NodeId(record.node_id);
@@ -81,14 +85,15 @@ pub(crate) fn assignment_of(
 
 /// Whether one of the copies is on another node that is up and not draining, and is as durable as one of this node.
 pub(crate) fn has_durable_copy(control: &ControlState, copies: &[NodeReplica]) -> bool {
-    let own = control.node_id();
+    let own_id = control.node_id();
     let control = control.read();
     // A replica in another node's memory counts only if this node has no disk either, because it is then as durable as
     // the local one.
-    let has_disk = control.node(own).is_none_or(|node| node.nvme_capacity_bytes > 0);
+    let has_disk = control.node(own_id).is_none_or(|node| node.nvme_capacity_bytes > 0);
     copies.iter().any(|copy| {
         let is_up = control.node(copy.node).is_some_and(|node| node.state() == v1::NodeState::Up);
-        copy.node != own && is_up && (copy.nvme || !has_disk)
+        let is_as_durable = copy.nvme || !has_disk;
+        copy.node != own_id && is_up && is_as_durable
     })
 }
 

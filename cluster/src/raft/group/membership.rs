@@ -1,6 +1,7 @@
 //! Changes of a group's members, made by its leader, and the end of a former member's copy.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 
 use hearth_proto::NodeId;
@@ -17,23 +18,20 @@ use crate::raft::replicated_state::Members;
 /// Progress of [`Group::discard_copy`] and [`Group::retire`].
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Discard {
+    /// Neither of the two operations has stopped the group.
     Idle,
+    /// The group is stopped while its copy is deleted, and then runs again.
     InProgress,
+    /// The group was stopped on purpose, and does not run again.
     Retired,
+    /// The copy could not be deleted, or the group could not run again.
     Failed(StopReason),
 }
 
 impl Group {
     /// The members as this node knows them, including those of a change that is not committed yet.
     pub(crate) fn membership(&self) -> Members {
-        let (voters, learners) = self.members();
-        let receiver = self.raft().metrics();
-        let metrics = receiver.borrow_watched();
-        Members {
-            voters,
-            learners,
-            joint: metrics.membership_config.membership().get_joint_config().len() > 1,
-        }
+        Members::of(&self.raft().metrics().borrow_watched().membership_config)
     }
 
     /// Adds one voter and removes another one in one joint change. A quorum of the old voters and a quorum of the new
@@ -47,16 +45,15 @@ impl Group {
         add: Option<NodeId>,
         remove: Option<NodeId>,
     ) -> Result<(), GroupError> {
-        let ids = |node: Option<NodeId>| node.map(|node| node.0).into_iter().collect::<BTreeSet<_>>();
-        let change = ChangeMembers::Batch(vec![
-            ChangeMembers::AddVoterIds(ids(add)),
-            ChangeMembers::RemoveVoters(ids(remove)),
-        ]);
-        self.change(change).await
+        let added = add.iter().map(|node| node.0).collect();
+        let removed = remove.iter().map(|node| node.0).collect();
+        let steps = vec![ChangeMembers::AddVoterIds(added), ChangeMembers::RemoveVoters(removed)];
+        self.change(ChangeMembers::Batch(steps)).await
     }
 
     /// Finishes a change of voters that another leader could not finish.
     pub(crate) async fn finish_change(&self) -> Result<(), GroupError> {
+        // An empty change leads from the joint membership to its new voters.
         self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
 
@@ -72,7 +69,7 @@ impl Group {
 
     /// The index of the last entry in this node's log or snapshot of the group; zero if there is none.
     pub(crate) fn last_log_index(&self) -> u64 {
-        self.log_state().1
+        self.log_state().last_index
     }
 
     /// Stops a group in which this node is no member. That is no failure, so the group does not count as stopped.
@@ -81,10 +78,11 @@ impl Group {
         self.shutdown().await;
     }
 
-    /// Whether this node has a copy that ends by the committed entry `left_at`, at which the node was no member. A
-    /// longer log may belong to a later membership.
+    /// Whether this node has a copy of the group that is left over from an earlier membership. `left_at` is the index of a
+    /// committed entry at which the node was no member. A log that reaches beyond it may belong to a later membership.
     pub(crate) fn is_former_copy(&self, left_at: u64) -> bool {
-        (1..=left_at).contains(&self.last_log_index())
+        let last_index = self.last_log_index();
+        last_index > 0 && last_index <= left_at
     }
 
     /// Frees the memory and the files of a [former copy](Self::is_former_copy). The group continues empty, and does not
@@ -101,26 +99,32 @@ impl Group {
         peers: Peers,
         tuning: &Tuning,
     ) -> Result<(), GroupError> {
-        let set_discard = |discard| *self.discard.write() = discard;
-        set_discard(Discard::InProgress);
-        self.allow_votes(false);
+        *self.discard.write() = Discard::InProgress;
+        self.set_may_vote(false);
         self.shutdown().await;
-        let delete = async {
-            if LogStore::new(self.id, database.clone(), sync.clone()).discard_until(left_at).await? {
-                let snapshots = self.machine.snapshots();
-                spawn_blocking(move || snapshots.discard()).await??;
-            }
-            Ok::<_, std::io::Error>(())
-        };
-        let result = match delete.await {
+
+        let result = match self.delete_files(left_at, database, sync).await {
             Ok(()) => self.restart(database, sync, node, peers, tuning).await,
             Err(source) => Err(GroupError::Store { group: self.id, source }),
         };
         if let Err(error) = &result {
-            let cause = std::error::Error::source(error).unwrap_or(error).to_string();
-            set_discard(Discard::Failed(StopReason::of_storage_error(&cause)));
+            // The message of the operating system is in the source, if the error has one.
+            let cause = std::error::Error::source(error).unwrap_or(error);
+            let reason = StopReason::of_storage_error(&cause.to_string());
+            *self.discard.write() = Discard::Failed(reason);
         }
         result
+    }
+
+    /// Deletes the log and the snapshot of the stopped group, unless the log reaches beyond the index `left_at`.
+    async fn delete_files(&self, left_at: u64, database: &Arc<Database>, sync: &WalSync) -> io::Result<()> {
+        let log = LogStore::new(self.id, database.clone(), sync.clone());
+        let was_log_deleted = log.discard_until(left_at).await?;
+        if was_log_deleted {
+            let snapshots = self.machine.snapshots();
+            spawn_blocking(move || snapshots.discard()).await??;
+        }
+        Ok(())
     }
 
     /// Begins a change of voters without finishing it, like a leader that stops during the change.
@@ -136,7 +140,11 @@ impl Group {
         self.raft().append_membership(joint, openraft::EntryPayload::Blank, []).await.unwrap();
     }
 
+    /// Commits a change of the members.
     async fn change(&self, change: ChangeMembers<u64, openraft::impls::BasicNode>) -> Result<(), GroupError> {
-        self.raft().change_membership(change, true).await.map(drop).map_err(|error| self.raft_error(&error))
+        let keeps_removed_voters_as_learners = true;
+        let changed = self.raft().change_membership(change, keeps_removed_voters_as_learners).await;
+        changed.map_err(|error| self.raft_error(&error))?;
+        Ok(())
     }
 }

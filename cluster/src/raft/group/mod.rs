@@ -31,8 +31,8 @@ use self::staleness::StalenessTracker;
 use super::group_time::GroupTime;
 use super::log::{Database, LogStore, WalSync};
 use super::network::{Network, Peers};
-use super::replicated_state::ReplicatedState;
-use super::snapshot::SnapshotReceiver;
+use super::replicated_state::{LogPosition, MemberContact, ReplicatedState};
+use super::snapshot::{SNAPSHOT_SEND_MS, SnapshotReceiver};
 use super::state_machine::{ApplyEvents, SnapshotTrigger, StateCheck, StateMachine};
 use super::types::{AppendAnswer, CommandBytes, LogId, Proposal, TypeConfig, Vote};
 use crate::config::{RESYNCS_MAX, Tuning};
@@ -46,14 +46,18 @@ pub(crate) const QUORUM_LOST_AFTER: Duration = Duration::from_secs(10);
 const RAFT_LAG_ENTRIES_MAX: u64 = 5_000;
 /// Log entries in one append message.
 const RAFT_APPEND_ENTRIES_MAX: u64 = 256;
-/// Timeout of one attempt to transfer a snapshot. The next attempt continues where it has ended.
-pub(in crate::raft) const SNAPSHOT_SEND_MS: u64 = 120_000;
 /// Largest number of log entries by which a learner may lag behind the leader and still become a voter.
 const VOTER_LAG_ENTRIES_MAX: u64 = 1_000;
-/// Pause before a snapshot is requested again while another one is being written.
-const SNAPSHOT_RETRY_MS: u64 = 100;
+/// Longest wait before a snapshot is requested again. A request has no effect while another snapshot is being written.
+const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which a caller that waits for another leader checks whether a stopped group runs again. A restarted group
+/// publishes its metrics in a new channel, so the old one cannot report the restart.
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(RAFT_ELECTION_MS_MAX);
 
-const _: () = assert!(RAFT_ELECTION_MS_MAX * 4 < QUORUM_LOST_AFTER.as_millis() as u64);
+const _: () = assert!(
+    RAFT_ELECTION_MS_MAX * 4 < QUORUM_LOST_AFTER.as_millis() as u64,
+    "a node must stay ready during an election"
+);
 
 /// Why a group cannot do an operation.
 #[derive(Debug, thiserror::Error)]
@@ -67,9 +71,10 @@ pub(crate) enum GroupError {
 /// Result of a proposal on this node.
 #[derive(Debug)]
 pub(crate) enum ProposalResult {
+    /// Committed at this log index, and applied with this outcome.
     Applied(LogIndex, v1::Outcome),
     /// Not committed. Contains the leader that this node knows, if any.
-    NotLeader(Option<(NodeId, String)>),
+    NotLeader(Option<MemberContact>),
     /// May or may not be committed (INV-IDEMPOTENT).
     Unknown,
     /// Not committed, because the group has stopped on this node permanently.
@@ -150,8 +155,23 @@ impl StopReason {
             ("Cannot allocate memory", Self::NoMemory),
             ("Resource temporarily unavailable", Self::NoMemory),
         ];
-        causes.into_iter().find(|(text, _)| message.contains(text)).map_or(Self::Storage, |(_, cause)| cause)
+        for (text, cause) in causes {
+            if message.contains(text) {
+                return cause;
+            }
+        }
+        Self::Storage
     }
+}
+
+/// The progress of a group's log on this node.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LogProgress {
+    pub(super) vote: Vote,
+    /// The index of the last entry; zero if there is none.
+    pub(super) last_index: u64,
+    /// The last entry that this node knows to be committed.
+    pub(super) committed: Option<LogId>,
 }
 
 /// A running group.
@@ -164,8 +184,9 @@ pub(crate) struct Group {
     replicated: Arc<RwLock<ReplicatedState>>,
     apply_events: Arc<ApplyEvents>,
     snapshot_trigger: SnapshotTrigger,
-    /// The replicated time.
+    /// The replicated time: the latest stamp of an applied command.
     time_ms: Arc<AtomicU64>,
+    /// The running time of the group, which also advances between commands.
     time: GroupTime,
     state_check: StateCheck,
     snapshot_receiver: tokio::sync::Mutex<SnapshotReceiver>,
@@ -201,11 +222,16 @@ impl LoadedGroup {
         database: &Arc<Database>,
         sync: &WalSync,
     ) -> Result<Self, GroupError> {
-        let store_error = |source| GroupError::Store { group: id, source };
-        let machine = StateMachine::open(id, database).map_err(store_error)?;
+        Self::read_folder(id, node, database, sync).map_err(|source| GroupError::Store { group: id, source })
+    }
+
+    fn read_folder(id: GroupId, node: NodeId, database: &Arc<Database>, sync: &WalSync) -> io::Result<Self> {
+        let machine = StateMachine::open(id, database)?;
         let log = LogStore::new(id, database.clone(), sync.clone());
-        log.check(machine.applied()).map_err(store_error)?;
-        let was_stored = machine.applied().is_some() || !log.is_empty().map_err(store_error)?;
+        log.check(machine.applied())?;
+
+        let has_snapshot = machine.applied().is_some();
+        let was_stored = has_snapshot || !log.is_empty()?;
         Ok(Self { id, machine, time: GroupTime::new(node), was_stored })
     }
 
@@ -224,8 +250,8 @@ impl LoadedGroup {
     }
 
     /// Term and index of the last entry that the state reflects; zeros if it is empty.
-    pub(crate) fn last_applied(&self) -> (u64, u64) {
-        self.machine.applied().map_or((0, 0), |last| (last.leader_id.term, last.index))
+    pub(crate) fn last_applied(&self) -> LogPosition {
+        self.machine.applied().map(LogPosition::of).unwrap_or_default()
     }
 
     /// Records the time of the group that a directory node has sent.
@@ -246,7 +272,7 @@ impl Group {
         WalSync::start(database.clone())
     }
 
-    /// Starts the group. It does not vote before [`Self::allow_votes`].
+    /// Starts the group. It does not vote before [`Self::set_may_vote`].
     ///
     /// # Errors
     /// [`GroupError::Raft`] if openraft refuses the stored log.
@@ -266,6 +292,8 @@ impl Group {
         let discarded_index =
             log.discarded_index().map_err(|source| GroupError::Store { group: id, source })?;
         let raft = run_raft(network, tuning, log, machine.clone()).await?;
+
+        let snapshot_receiver = SnapshotReceiver::new(machine.snapshots().unfinished_path("arrival"));
         Ok(Self {
             id,
             raft: RwLock::new(raft),
@@ -275,9 +303,7 @@ impl Group {
             time_ms: machine.time_ms(),
             time,
             state_check,
-            snapshot_receiver: tokio::sync::Mutex::new(SnapshotReceiver::new(
-                machine.snapshots().unfinished_path("arrival"),
-            )),
+            snapshot_receiver: tokio::sync::Mutex::new(snapshot_receiver),
             staleness: Mutex::default(),
             machine,
             may_vote: AtomicBool::new(false),
@@ -304,27 +330,37 @@ impl Group {
         peers: Peers,
         tuning: &Tuning,
     ) -> Result<(), GroupError> {
-        let (group, machine) = (self.id, self.machine.clone());
+        let group = self.id;
         let log = LogStore::new(group, database.clone(), sync.clone());
-        let stored = log.clone();
-        let prepare = move || {
-            if !stored.reaches(machine.applied())? {
-                machine.reload()?;
-            }
-            stored.check(machine.applied())?;
-            Ok::<_, io::Error>((machine, stored.discarded_index()?))
-        };
-        let prepared = spawn_blocking(prepare).await.map_err(io::Error::other).and_then(|prepared| prepared);
-        let (machine, discarded_index) = prepared.map_err(|source| GroupError::Store { group, source })?;
+        let discarded_index =
+            self.prepare_restart(&log).await.map_err(|source| GroupError::Store { group, source })?;
         self.discarded_index.store(discarded_index, Ordering::Relaxed);
-        let (time, state_check) = (self.time.clone(), self.state_check.clone());
-        let network = Network { group, node, peers, time, state_check };
-        let raft = run_raft(network, tuning, log, machine).await?;
-        self.allow_votes(self.may_vote());
+
+        let network =
+            Network { group, node, peers, time: self.time.clone(), state_check: self.state_check.clone() };
+        let raft = run_raft(network, tuning, log, self.machine.clone()).await?;
+
+        // The permission to vote is checked again, because the state and the discarded index may have changed.
+        self.set_may_vote(self.may_vote());
         raft.runtime_config().elect(self.may_vote());
         *self.raft.write() = raft;
         *self.discard.write() = Discard::Idle;
         Ok(())
+    }
+
+    /// Resets the state to the last snapshot if it is ahead of the log on disk, and checks that log. Returns the index up
+    /// to which the log was discarded.
+    async fn prepare_restart(&self, log: &LogStore) -> io::Result<u64> {
+        let machine = self.machine.clone();
+        let log = log.clone();
+        let task = spawn_blocking(move || {
+            if !log.reaches(machine.applied())? {
+                machine.reload()?;
+            }
+            log.check(machine.applied())?;
+            log.discarded_index()
+        });
+        task.await.map_err(io::Error::other)?
     }
 
     /// The metrics of openraft: term, vote, log, leader and members.
@@ -333,28 +369,28 @@ impl Group {
         self.raft().metrics().borrow_watched().to_string()
     }
 
-    /// Allows this node to vote and to start elections, or forbids both. Both stay forbidden while discarded entries are missing.
-    pub(crate) fn allow_votes(&self, allowed: bool) {
-        let allowed =
-            allowed && self.replicated().applied_index() >= self.discarded_index.load(Ordering::Relaxed);
-        self.raft().runtime_config().elect(allowed);
-        self.may_vote.store(allowed, Ordering::Relaxed);
+    /// Allows this node to vote and to start elections, or forbids both. Both stay forbidden until the node has applied
+    /// again the entries that it has discarded.
+    pub(crate) fn set_may_vote(&self, is_allowed: bool) {
+        let may_vote = is_allowed && self.applied_index() >= self.discarded_index.load(Ordering::Relaxed);
+        self.raft().runtime_config().elect(may_vote);
+        self.may_vote.store(may_vote, Ordering::Relaxed);
     }
 
     /// Compares the states of the members, if this node leads. Returns the log index at which the state of this node
     /// differs from that of the majority, if it does.
     pub(crate) fn diverged_at(&self) -> Option<u64> {
-        if self.leading_term().is_some() {
-            let (voters, learners) = self.members();
-            self.state_check.compare(voters.len() + learners.len());
+        if self.is_leader() {
+            let member_count = self.membership().all().count();
+            self.state_check.compare(member_count);
         }
         self.state_check.diverged_at()
     }
 
-    /// Whether this leader should append a command at which the states of the members are compared.
-    pub(crate) fn is_state_check_due(&self, interval: Duration) -> bool {
-        let applied = self.replicated().applied_index();
-        self.state_check.is_due(interval, applied, Instant::now())
+    /// Begins the next comparison of the members' states if it is due. If the result is true, this leader appends the
+    /// command at which the states are compared.
+    pub(crate) fn begin_state_check_if_due(&self, interval: Duration) -> bool {
+        self.state_check.begin_if_due(interval, self.applied_index(), Instant::now())
     }
 
     pub(super) fn state_check(&self) -> &StateCheck {
@@ -376,6 +412,11 @@ impl Group {
         self.replicated.read()
     }
 
+    /// The index of the last applied entry.
+    fn applied_index(&self) -> u64 {
+        self.replicated().applied_index()
+    }
+
     /// The events from entries that are applied here.
     pub(crate) fn apply_events(&self) -> &ApplyEvents {
         &self.apply_events
@@ -391,12 +432,13 @@ impl Group {
 
     /// Records the time and the commit index that a leader sent with an append, unless the append was refused.
     pub(super) fn record_append(&self, answer: AppendAnswer, report: CommitReport) {
-        if answer == AppendAnswer::Accepted {
-            self.time.observe(report.time_ms, report.received_at);
-            self.state_check.record_agreed(report.agreed_digest, report.received_at);
-            let applied = self.replicated().applied_index();
-            self.staleness.lock().record_report(report, applied);
+        if answer != AppendAnswer::Accepted {
+            return;
         }
+        self.time.observe(report.time_ms, report.received_at);
+        self.state_check.record_agreed(report.agreed_digest, report.received_at);
+        let applied = self.applied_index();
+        self.staleness.lock().record_report(report, applied);
     }
 
     /// How old the applied state may be: the time since a leader, or a quorum if this node leads, last confirmed that
@@ -413,6 +455,7 @@ impl Group {
                 return Some(acked.elapsed());
             }
         }
+
         let mut tracker = self.staleness.lock();
         tracker.advance(applied);
         tracker.confirmed_at.map(|at| at.elapsed())
@@ -420,8 +463,7 @@ impl Group {
 
     /// [`Self::staleness`] of the state that is applied now.
     pub(crate) fn own_staleness(&self) -> Option<Duration> {
-        let applied = self.replicated().applied_index();
-        self.staleness(applied)
+        self.staleness(self.applied_index())
     }
 
     /// The leader that this node knows. `None` after the group has stopped here, because its metrics then keep their
@@ -429,7 +471,10 @@ impl Group {
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let receiver = self.raft().metrics();
         let metrics = receiver.borrow_watched();
-        metrics.current_leader.filter(|_| metrics.running_state.is_ok()).map(NodeId)
+        if metrics.running_state.is_err() {
+            return None;
+        }
+        metrics.current_leader.map(NodeId)
     }
 
     /// Whether a leader, or a quorum if this node leads, has confirmed the state recently. After a restart a leader is
@@ -444,7 +489,7 @@ impl Group {
         while self.leader() == leader {
             if metrics.changed().await.is_err() {
                 // The group has stopped, and may be restarted with other metrics.
-                tokio::time::sleep(Duration::from_millis(RAFT_ELECTION_MS_MAX)).await;
+                tokio::time::sleep(RESTART_POLL_INTERVAL).await;
                 metrics = self.raft().metrics();
             }
         }
@@ -455,7 +500,15 @@ impl Group {
         let receiver = self.raft().metrics();
         let metrics = receiver.borrow_watched();
         let leads = metrics.state.is_leader() && metrics.current_leader == Some(metrics.id);
-        (leads && metrics.running_state.is_ok()).then_some(metrics.current_term)
+        if !leads || metrics.running_state.is_err() {
+            return None;
+        }
+        Some(metrics.current_term)
+    }
+
+    /// Whether the group runs, and this node leads it.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.leading_term().is_some()
     }
 
     /// The address of a member, according to the group's membership.
@@ -484,7 +537,7 @@ impl Group {
     /// The time stamp of a command that this node proposes now.
     pub(crate) fn stamp_ms(&self) -> u64 {
         let replicated_ms = self.time_ms.load(Ordering::Relaxed);
-        self.time.stamp_ms(replicated_ms, self.leading_term().is_some(), Instant::now())
+        self.time.stamp_ms(replicated_ms, self.is_leader(), Instant::now())
     }
 
     /// The latest time stamp that a correct leader may have given to an entry.
@@ -497,7 +550,8 @@ impl Group {
     /// # Cancel safety
     /// The command may still be committed after the future was dropped.
     pub(crate) async fn propose(&self, command: &v1::Command) -> ProposalResult {
-        self.begin_propose(command.encode_to_vec().into()).await.outcome().await
+        let pending = self.begin_propose(command.encode_to_vec().into()).await;
+        pending.outcome().await
     }
 
     /// Proposes an encoded command. Commands that are proposed one after the other have the same order in the log, if
@@ -509,18 +563,18 @@ impl Group {
 
     /// Adds a member that receives the log but does not vote.
     pub(crate) async fn add_learner(&self, node: NodeId, address: &str) -> Result<(), GroupError> {
-        self.raft()
-            .add_learner(node.0, BasicNode::new(address), false)
-            .await
-            .map(drop)
-            .map_err(|error| self.raft_error(&error))
+        let waits_until_caught_up = false;
+        let added = self.raft().add_learner(node.0, BasicNode::new(address), waits_until_caught_up).await;
+        added.map_err(|error| self.raft_error(&error))?;
+        Ok(())
     }
 
     /// Starts a snapshot if one is due.
     pub(crate) async fn snapshot_if_due(&self) {
-        if self.snapshot_trigger.is_due()
-            && let Err(error) = self.raft().trigger().snapshot().await
-        {
+        if !self.snapshot_trigger.is_due() {
+            return;
+        }
+        if let Err(error) = self.raft().trigger().snapshot().await {
             tracing::debug!(group = %self.id, %error, "no snapshot was started");
         }
     }
@@ -530,53 +584,51 @@ impl Group {
     /// # Cancel safety
     /// Dropping the future does not stop the write.
     pub(crate) async fn write_snapshot(&self) -> Result<(), GroupError> {
-        let index = self.replicated().applied_index();
+        let index = self.applied_index();
         let mut metrics = self.raft().metrics();
-        let is_done = |metrics: &RaftMetrics<TypeConfig>| {
-            metrics.snapshot.is_some_and(|snapshot| snapshot.index >= index) || metrics.running_state.is_err()
-        };
-        while !is_done(&metrics.borrow_watched()) {
+        while is_snapshot_pending(&metrics.borrow_watched(), index) {
             // The request has no effect while an earlier snapshot is being written, so it is repeated.
             self.raft().trigger().snapshot().await.map_err(|error| self.raft_error(&error))?;
-            let changed =
-                tokio::time::timeout(Duration::from_millis(SNAPSHOT_RETRY_MS), metrics.changed()).await;
-            changed.unwrap_or(Ok(())).map_err(|error| self.raft_error(&error))?;
+            let changed = tokio::time::timeout(SNAPSHOT_RETRY_INTERVAL, metrics.changed()).await;
+            if let Ok(Err(closed)) = changed {
+                return Err(self.raft_error(&closed));
+            }
         }
+
         match self.failure() {
             None => Ok(()),
             Some(detail) => Err(GroupError::Raft { group: self.id, detail }),
         }
     }
 
-    /// The members as this node knows them: voters, then learners.
-    pub(crate) fn members(&self) -> (Vec<NodeId>, Vec<NodeId>) {
+    /// The vote of this node, the end of its log, and the last entry that it knows to be committed.
+    pub(super) fn log_state(&self) -> LogProgress {
         let receiver = self.raft().metrics();
         let metrics = receiver.borrow_watched();
-        let voters = metrics.membership_config.voter_ids().map(NodeId).collect();
-        (voters, metrics.membership_config.membership().non_write_voter_ids().map(NodeId).collect())
-    }
-
-    /// The vote of this node, the index of the last entry in its log, and the last entry that it knows to be committed.
-    pub(super) fn log_state(&self) -> (Vote, u64, Option<LogId>) {
-        let receiver = self.raft().metrics();
-        let metrics = receiver.borrow_watched();
-        (metrics.vote, metrics.last_log_index.unwrap_or(0), metrics.local_committed)
+        LogProgress {
+            vote: metrics.vote,
+            last_index: metrics.last_log_index.unwrap_or(0),
+            committed: metrics.local_committed,
+        }
     }
 
     /// Term and index of the last entry in the log; zeros if it is empty or the group has stopped.
-    pub(crate) async fn last_entry(&self) -> (u64, u64) {
+    pub(crate) async fn last_entry(&self) -> LogPosition {
         let last = self.raft().with_raft_state(|state| state.log_ids.last().copied()).await;
-        last.ok().flatten().map_or((0, 0), |last| (last.leader_id.term, last.index))
+        match last {
+            Ok(Some(last)) => LogPosition::of(last),
+            Ok(None) | Err(_) => LogPosition::default(),
+        }
     }
 
     /// Whether a member's log is close enough to the leader's for the member to vote. Only the leader knows this.
     pub(crate) fn is_caught_up(&self, node: NodeId) -> bool {
         let receiver = self.raft().metrics();
         let metrics = receiver.borrow_watched();
-        let last = metrics.last_log_index.unwrap_or(0);
-        let matched =
-            metrics.replication.as_ref().and_then(|progress| progress.get(&node.0).copied().flatten());
-        matched.is_some_and(|matched| matched.index + VOTER_LAG_ENTRIES_MAX >= last)
+        let Some(matched_by_member) = &metrics.replication else { return false };
+        let Some(Some(matched)) = matched_by_member.get(&node.0) else { return false };
+        let last_index = metrics.last_log_index.unwrap_or(0);
+        matched.index + VOTER_LAG_ENTRIES_MAX >= last_index
     }
 
     /// Memory of this node's copy of a directory group.
@@ -611,27 +663,35 @@ impl Group {
     /// Why the group no longer runs on this node, for other machines: without details such as file names. `None` if it
     /// runs.
     pub(crate) fn stopped(&self) -> Option<StopReason> {
+        // The lock is held to the end, so that no discard can begin and shut the group down before its metrics are read.
         let discard = self.discard.read();
         match *discard {
             Discard::Idle => {}
             Discard::InProgress | Discard::Retired => return None,
             Discard::Failed(reason) => return Some(reason),
         }
+
         let receiver = self.raft().metrics();
-        let fatal = receiver.borrow_watched().running_state.clone().err()?;
-        Some(match fatal {
-            // openraft reports a panic of the state machine as an error of its storage.
-            _ if self.replicated.read().is_applying => StopReason::Panicked,
-            Fatal::StorageError(error) => StopReason::of_storage_error(&error.to_string()),
-            Fatal::Panicked => StopReason::Panicked,
-            Fatal::Stopped => StopReason::ShutDown,
-        })
+        let running_state = receiver.borrow_watched().running_state.clone();
+        let Err(fatal) = running_state else { return None };
+        // openraft reports a panic of the state machine as an error of its storage.
+        if self.replicated.read().is_applying {
+            return Some(StopReason::Panicked);
+        }
+        match fatal {
+            Fatal::StorageError(error) => Some(StopReason::of_storage_error(&error.to_string())),
+            Fatal::Panicked => Some(StopReason::Panicked),
+            Fatal::Stopped => Some(StopReason::ShutDown),
+        }
     }
 
     /// Why the group no longer runs on this node, with all details, for the log. `None` if it runs.
     pub(crate) fn failure(&self) -> Option<String> {
+        // openraft also reports an error for a group that was shut down for a discard or a retirement.
         self.stopped()?;
-        self.raft().metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string)
+        let receiver = self.raft().metrics();
+        let metrics = receiver.borrow_watched();
+        metrics.running_state.as_ref().err().map(ToString::to_string)
     }
 
     /// Stops the group. Its log and its state remain.
@@ -661,9 +721,17 @@ impl Group {
     }
 }
 
-fn leader_of(forward: &ForwardToLeader<TypeConfig>) -> Option<(NodeId, String)> {
-    let address = forward.leader_node.as_ref().map(|node| node.addr.clone()).unwrap_or_default();
-    forward.leader_id.map(|leader| (NodeId(leader), address))
+/// The leader to which openraft refers a caller, if it knows one.
+fn leader_of(forward: &ForwardToLeader<TypeConfig>) -> Option<MemberContact> {
+    let node = NodeId(forward.leader_id?);
+    let address = forward.leader_node.as_ref().map(|leader| leader.addr.clone()).unwrap_or_default();
+    Some(MemberContact { node, address })
+}
+
+/// Whether the group still runs, and has no snapshot yet that includes the entry at `index`.
+fn is_snapshot_pending(metrics: &RaftMetrics<TypeConfig>, index: u64) -> bool {
+    let has_snapshot = metrics.snapshot.is_some_and(|snapshot| snapshot.index >= index);
+    metrics.running_state.is_ok() && !has_snapshot
 }
 
 /// Starts openraft for a group.
@@ -673,12 +741,10 @@ async fn run_raft(
     log: LogStore,
     machine: StateMachine,
 ) -> Result<Raft<TypeConfig, StateMachine>, GroupError> {
-    let id = network.group;
-    let failed = |detail: String| GroupError::Raft { group: id, detail };
-    let config = raft_config(id, tuning).map_err(failed)?;
-    Raft::new(network.node.0, Arc::new(config), network, log, machine)
-        .await
-        .map_err(|error| failed(error.to_string()))
+    let group = network.group;
+    let config = raft_config(group, tuning).map_err(|detail| GroupError::Raft { group, detail })?;
+    let started = Raft::new(network.node.0, Arc::new(config), network, log, machine).await;
+    started.map_err(|error| GroupError::Raft { group, detail: error.to_string() })
 }
 
 fn raft_config(id: GroupId, tuning: &Tuning) -> Result<Config, String> {
@@ -693,7 +759,7 @@ fn raft_config(id: GroupId, tuning: &Tuning) -> Result<Config, String> {
         max_in_snapshot_log_to_keep: tuning.snapshot_keep_entries,
         replication_lag_threshold: RAFT_LAG_ENTRIES_MAX,
         enable_pre_vote: Some(true),
-        // Elections stay off until `allow_votes`, because the data folder may be an older copy.
+        // Elections stay off until `set_may_vote`, because the data folder may be an older copy.
         enable_elect: false,
         // A restarted leader waits for its election timeout like a follower, because the group may have a new leader.
         enable_leader_restore: Some(false),

@@ -6,13 +6,14 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_proto::{LogIndex, NodeId};
+use hearth_planted_bugs::planted_bug;
+use hearth_proto::LogIndex;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::metrics::WaitError;
 use openraft::raft::linearizable_read::LinearizerOption;
 
 use super::{Group, leader_of};
-use crate::planted_bugs::PlantedBug;
+use crate::raft::replicated_state::MemberContact;
 
 /// Result of a request for a read index on this node.
 #[derive(Debug)]
@@ -21,7 +22,7 @@ pub(crate) enum ReadIndexResult {
     /// newest state.
     Index(LogIndex),
     /// The leader that this node knows, if any.
-    NotLeader(Option<(NodeId, String)>),
+    NotLeader(Option<MemberContact>),
     /// This node leads, but no quorum has confirmed that in time.
     NoQuorum,
     /// The group has stopped on this node permanently.
@@ -43,36 +44,45 @@ impl Group {
     /// # Cancel safety
     /// Dropping the future cancels the read and has no other effect.
     pub(crate) async fn read_index(&self, limit: Duration) -> ReadIndexResult {
-        if PlantedBug::LeaseReadAfterPause.is_on() && self.leading_term().is_some() {
-            return ReadIndexResult::Index(LogIndex(self.replicated().applied_index()));
-        }
+        planted_bug!(LeaseReadAfterPause => if self.is_leader() { return ReadIndexResult::Index(LogIndex(self.applied_index())) });
+
         // The maximum age is zero: only answers to heartbeats that are sent after this call count.
-        let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit);
-        match tokio::time::timeout(limit, self.raft().get_read_linearizer(option)).await {
-            Ok(Ok(linearizer)) => ReadIndexResult::Index(LogIndex(linearizer.read_log_id().index())),
-            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
+        let quorum_ack_age_max = Some(Duration::ZERO);
+        let sends_heartbeats_at_once = true;
+        let option =
+            LinearizerOption::new(quorum_ack_age_max, sends_heartbeats_at_once).with_wait_timeout(limit);
+        let Ok(confirmed) = tokio::time::timeout(limit, self.raft().get_read_linearizer(option)).await else {
+            return ReadIndexResult::NoQuorum;
+        };
+
+        match confirmed {
+            Ok(linearizer) => ReadIndexResult::Index(LogIndex(linearizer.read_log_id().index())),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                 ReadIndexResult::NotLeader(leader_of(&forward))
             }
-            Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => {
-                ReadIndexResult::NoQuorum
-            }
-            Ok(Err(RaftError::Fatal(_))) => ReadIndexResult::Stopped,
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => ReadIndexResult::NoQuorum,
+            Err(RaftError::Fatal(_)) => ReadIndexResult::Stopped,
         }
     }
 
     /// Waits until this node's state reflects the log up to `index`.
     pub(crate) async fn wait_applied(&self, index: LogIndex, deadline: Instant) -> ApplyWaitResult {
-        if self.replicated().applied_index() >= index.0 {
+        if self.applied_index() >= index.0 {
             return ApplyWaitResult::Reached;
         }
+
         let remaining = deadline.saturating_duration_since(Instant::now());
         let wait = self.raft().wait(Some(remaining));
         match wait.applied_index_at_least(Some(index.0), "a read waits for it").await {
             Ok(_) => ApplyWaitResult::Reached,
-            Err(WaitError::Timeout(..)) => match self.replicated().applied_index() {
-                reached if reached >= index.0 => ApplyWaitResult::Reached,
-                reached => ApplyWaitResult::Behind(LogIndex(reached)),
-            },
+            Err(WaitError::Timeout(..)) => {
+                // openraft's metrics follow the state, so the state may have reached the index nevertheless.
+                let applied = self.applied_index();
+                if applied >= index.0 {
+                    return ApplyWaitResult::Reached;
+                }
+                ApplyWaitResult::Behind(LogIndex(applied))
+            }
             Err(WaitError::ShuttingDown) => ApplyWaitResult::Stopped,
         }
     }

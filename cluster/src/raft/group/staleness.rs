@@ -34,6 +34,7 @@ impl CommitReport {
 pub(super) struct StalenessTracker {
     /// When the last commit index arrived that this node has applied.
     pub(super) confirmed_at: Option<Instant>,
+    /// The oldest report whose commit index is not known to be applied.
     pending: Option<CommitReport>,
 }
 
@@ -43,12 +44,18 @@ impl StalenessTracker {
         self.advance(applied);
         // The older report is kept until its index is applied. If each report replaced the previous one, none would
         // ever be reached while the log grows.
-        self.pending.get_or_insert(report);
+        if self.pending.is_none() {
+            self.pending = Some(report);
+        }
     }
 
+    /// Counts the pending report as confirmed if the log is applied up to its commit index.
     pub(super) fn advance(&mut self, applied: u64) {
-        if let Some(report) = self.pending.take_if(|report| applied >= report.commit_index) {
+        if let Some(report) = self.pending
+            && applied >= report.commit_index
+        {
             self.confirmed_at = Some(report.received_at);
+            self.pending = None;
         }
     }
 }

@@ -64,7 +64,9 @@ impl LogBatch<'_> {
 impl Database {
     /// The control state that this node saved last as a storage node.
     pub(crate) fn relayed_control(&self) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.vote_value(RELAYED_CONTROL_KEY)?.filter(|state| !state.is_empty()))
+        let state = self.vote_value(RELAYED_CONTROL_KEY)?;
+        // `put_epoch` drops the state by writing an empty one.
+        Ok(state.filter(|state| !state.is_empty()))
     }
 
     /// Saves the relayed control state. A crash may restore the previous one.
@@ -107,6 +109,7 @@ impl Database {
         }
     }
 
+    /// Reads a value from the column family of the votes and pointers.
     pub(super) fn vote_value(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         match &self.backend {
             LogBackend::Rocks(db) => db.get_cf(self.vote(), key).map_err(io_error),
@@ -131,7 +134,8 @@ impl Database {
                 let mut iterator = db.raw_iterator_cf_opt(self.log(), options);
                 iterator.seek(from);
                 while let Some((key, value)) = iterator.item() {
-                    if !visit(key, value)? {
+                    let wants_more = visit(key, value)?;
+                    if !wants_more {
                         break;
                     }
                     iterator.next();

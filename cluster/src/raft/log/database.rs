@@ -17,9 +17,11 @@ const MAGIC: &[u8; 8] = b"HEARTHRL";
 const IDENTITY_KEY: &[u8] = b"identity";
 /// Key of the cluster's epoch. It exists only after this node has recovered the cluster.
 pub(super) const EPOCH_KEY: &[u8] = b"epoch";
+/// Size of the identity record: magic, format, node, cluster and checksum.
 const IDENTITY_BYTES: usize = 8 + 4 + 8 + 16 + 4;
 /// Size of the write-ahead log at which RocksDB flushes column families, so that it can delete old log files.
 const WAL_BYTES_MAX: u64 = 256 << 20;
+/// Size of the memtable of each column family except the log.
 const WRITE_BUFFER_BYTES: usize = 8 << 20;
 /// Size of the log's memtable. It is large, because entries can have megabytes. RocksDB reserves the same size on disk
 /// for the write-ahead log, so a larger value would need more free space.
@@ -74,49 +76,33 @@ impl Database {
         if let Some(disk) = crate::environment::sim_hooks::disk_of(dir) {
             return Ok(Self { backend: LogBackend::Simulated(disk), snapshots });
         }
-        let mut options = Options::default();
-        options.create_if_missing(true);
-        options.create_missing_column_families(true);
-        // A torn last record was never acknowledged and may be dropped. Damage that looks like a torn record is found
-        // before this, because acknowledged votes and entries may follow it (INV-ACK).
-        options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-        options.set_max_total_wal_size(WAL_BYTES_MAX);
-        options.set_keep_log_file_num(4);
-        let families = ["default", "log", "vote"].map(|name| {
-            let mut options = Options::default();
-            options.set_write_buffer_size(if name == "log" { LOG_BUFFER_BYTES } else { WRITE_BUFFER_BYTES });
-            // Most of the data are hashes, which cannot be compressed.
-            options.set_compression_type(rocksdb::DBCompressionType::None);
-            ColumnFamilyDescriptor::new(name, options)
-        });
+
         let path = dir.join("rocksdb");
         wal_check::check(&path).map_err(|error| match error {
             WalCheckError::Damaged(damage) => OpenError::Damaged(damage.to_string()),
             WalCheckError::Io(error) => OpenError::Io(error),
         })?;
+
         // A folder with a snapshot but without a database has lost its votes. The node must not vote again, so the
         // database is not created again.
         let is_new = !path.join("CURRENT").exists();
         if is_new && has_snapshot(&snapshots).map_err(OpenError::Io)? {
             return Err(OpenError::Damaged("it has snapshots, but its log and votes are missing".into()));
         }
-        let db = DB::open_cf_descriptors(&options, path, families).map_err(open_error)?;
+
+        let families = ["default", "log", "vote"].map(column_family_descriptor);
+        let db = DB::open_cf_descriptors(&database_options(), path, families).map_err(open_error)?;
         let database = Self { backend: LogBackend::Rocks(db), snapshots };
         database.check_identity(identity)?;
         Ok(database)
     }
 
+    /// Checks that the database belongs to `expected`. A new database gets that identity.
     fn check_identity(&self, expected: Identity) -> Result<(), OpenError> {
         let Some(bytes) = self.db().get(IDENTITY_KEY).map_err(open_error)? else {
-            let empty = self.db().iterator_cf(self.vote(), rocksdb::IteratorMode::Start).next().is_none();
-            if !empty {
-                return Err(OpenError::Damaged("it has data but no identity record".into()));
-            }
-            let mut options = WriteOptions::default();
-            options.set_sync(true);
-            return self.db().put_opt(IDENTITY_KEY, encode(expected), &options).map_err(open_error);
+            return self.write_first_identity(expected);
         };
-        let found = decode(&bytes)?;
+        let found = decode_identity(&bytes)?;
         if found.cluster != expected.cluster {
             return Err(OpenError::OtherCluster { found, expected });
         }
@@ -126,6 +112,17 @@ impl Database {
         Ok(())
     }
 
+    /// Writes the identity record of a database that has none. Only a database without votes may lack it.
+    fn write_first_identity(&self, identity: Identity) -> Result<(), OpenError> {
+        let has_votes = self.db().iterator_cf(self.vote(), rocksdb::IteratorMode::Start).next().is_some();
+        if has_votes {
+            return Err(OpenError::Damaged("it has data but no identity record".into()));
+        }
+        let mut options = WriteOptions::default();
+        options.set_sync(true);
+        self.db().put_opt(IDENTITY_KEY, encode_identity(identity), &options).map_err(open_error)
+    }
+
     /// The epoch that began when this node recovered its cluster from the loss of its majority, if it has.
     pub(crate) fn epoch(&self) -> Result<Option<ClusterEpoch>, OpenError> {
         let bytes = match &self.backend {
@@ -133,11 +130,11 @@ impl Database {
             #[cfg(feature = "sim")]
             LogBackend::Simulated(_) => None,
         };
-        let read = |bytes: Vec<u8>| {
-            ClusterEpoch::try_from(&bytes[..])
-                .map_err(|_| OpenError::Damaged("its epoch is unreadable".into()))
-        };
-        bytes.map(read).transpose()
+        let Some(bytes) = bytes else { return Ok(None) };
+        match ClusterEpoch::try_from(&bytes[..]) {
+            Ok(epoch) => Ok(Some(epoch)),
+            Err(_) => Err(OpenError::Damaged("its epoch is unreadable".into())),
+        }
     }
 
     pub(crate) fn db(&self) -> &DB {
@@ -175,6 +172,27 @@ impl Database {
     }
 }
 
+fn database_options() -> Options {
+    let mut options = Options::default();
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    // A torn last record was never acknowledged and may be dropped. `wal_check` first refuses damage that looks like a
+    // torn record, because acknowledged votes and entries may follow it (INV-ACK).
+    options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+    options.set_max_total_wal_size(WAL_BYTES_MAX);
+    options.set_keep_log_file_num(4);
+    options
+}
+
+fn column_family_descriptor(name: &str) -> ColumnFamilyDescriptor {
+    let buffer_bytes = if name == "log" { LOG_BUFFER_BYTES } else { WRITE_BUFFER_BYTES };
+    let mut options = Options::default();
+    options.set_write_buffer_size(buffer_bytes);
+    // Most of the data are hashes, which cannot be compressed.
+    options.set_compression_type(rocksdb::DBCompressionType::None);
+    ColumnFamilyDescriptor::new(name, options)
+}
+
 fn has_snapshot(dir: &Path) -> io::Result<bool> {
     for entry in std::fs::read_dir(dir)? {
         if entry?.path().extension().is_some_and(|extension| extension == "snap") {
@@ -189,7 +207,7 @@ pub(crate) fn group_key(group: GroupId) -> [u8; 4] {
     group.0.to_be_bytes()
 }
 
-fn encode(identity: Identity) -> Vec<u8> {
+fn encode_identity(identity: Identity) -> Vec<u8> {
     let mut out = Vec::with_capacity(IDENTITY_BYTES);
     out.extend_from_slice(MAGIC);
     out.extend_from_slice(&FORMAT.to_le_bytes());
@@ -200,25 +218,31 @@ fn encode(identity: Identity) -> Vec<u8> {
     out
 }
 
-fn decode(bytes: &[u8]) -> Result<Identity, OpenError> {
-    let damaged = || OpenError::Damaged("its identity record is unreadable".into());
-    let rest = bytes.strip_prefix(MAGIC.as_slice()).ok_or_else(damaged)?;
-    let (format, rest) = rest.split_first_chunk::<4>().ok_or_else(damaged)?;
-    let found = u32::from_le_bytes(*format);
-    // The version comes before everything that a later format may change, including the checksum.
-    if found > FORMAT {
-        return Err(OpenError::NewerFormat { found, supported: FORMAT });
+fn decode_identity(record: &[u8]) -> Result<Identity, OpenError> {
+    let rest = record.strip_prefix(MAGIC.as_slice()).ok_or_else(unreadable_identity)?;
+
+    // The format comes before everything that a later format may change, including the checksum.
+    let (format, rest) = rest.split_first_chunk::<4>().ok_or_else(unreadable_identity)?;
+    let format = u32::from_le_bytes(*format);
+    if format > FORMAT {
+        return Err(OpenError::NewerFormat { found: format, supported: FORMAT });
     }
-    if found < FORMAT {
-        return Err(OpenError::Damaged(format!("it has format {found}, which this build no longer reads")));
+    if format < FORMAT {
+        return Err(OpenError::Damaged(format!("it has format {format}, which this build no longer reads")));
     }
-    let (node, rest) = rest.split_first_chunk::<8>().ok_or_else(damaged)?;
-    let (cluster, crc) = rest.split_first_chunk::<16>().ok_or_else(damaged)?;
-    let crc: [u8; 4] = crc.try_into().map_err(|_| damaged())?;
-    if crc32fast::hash(&bytes[..IDENTITY_BYTES - 4]) != u32::from_le_bytes(crc) {
-        return Err(damaged());
+
+    let (node, rest) = rest.split_first_chunk::<8>().ok_or_else(unreadable_identity)?;
+    let (cluster, crc) = rest.split_first_chunk::<16>().ok_or_else(unreadable_identity)?;
+    let crc: [u8; 4] = crc.try_into().map_err(|_| unreadable_identity())?;
+    let checked_bytes = &record[..IDENTITY_BYTES - crc.len()];
+    if crc32fast::hash(checked_bytes) != u32::from_le_bytes(crc) {
+        return Err(unreadable_identity());
     }
     Ok(Identity { node: NodeId(u64::from_le_bytes(*node)), cluster: ClusterId(*cluster) })
+}
+
+fn unreadable_identity() -> OpenError {
+    OpenError::Damaged("its identity record is unreadable".into())
 }
 
 /// Converts an error of the database. Damage becomes `InvalidData`.
@@ -274,13 +298,13 @@ mod tests {
     #[test]
     fn a_newer_or_damaged_identity_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let bytes = encode(identity(1, 1));
+        let bytes = encode_identity(identity(1, 1));
         let open_with = |bytes: &[u8]| {
             let database = Database::open(dir.path(), identity(1, 1)).unwrap();
             database.db().put(IDENTITY_KEY, bytes).unwrap();
             drop(database);
             let result = Database::open(dir.path(), identity(1, 1)).map(drop);
-            let good = encode(identity(1, 1));
+            let good = encode_identity(identity(1, 1));
             let db = DB::open_cf(&Options::default(), dir.path().join("rocksdb"), ["log", "vote"]);
             db.unwrap().put(IDENTITY_KEY, good).unwrap();
             result

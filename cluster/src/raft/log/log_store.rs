@@ -6,6 +6,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::GroupId;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -20,14 +21,17 @@ use super::database::{Database, group_key};
 use super::wal_sync::WalSync;
 #[cfg(feature = "sim")]
 use crate::environment::SimDisk;
-use crate::planted_bugs::PlantedBug;
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote, decode, encode};
 
 /// Log bytes that a group also keeps in memory, for followers and for the state machine.
 const RAFT_RECENT_BYTES_MAX: usize = 8 << 20;
+/// Name of the pointer with the group's vote. A pointer is a small value whose key is the group's id and its name.
 const VOTE: u8 = b'V';
+/// Name of the pointer to the last entry that is known to be committed.
 const COMMITTED: u8 = b'C';
+/// Name of the pointer to the last entry that was deleted because a snapshot includes it.
 const PURGED: u8 = b'P';
+/// Name of the pointer with the index up to which the node has deleted its copy after it left the group.
 const DISCARDED: u8 = b'D';
 /// Approximate memory of a log entry in addition to its command.
 const RECENT_ENTRY_BYTES: usize = 128;
@@ -49,30 +53,36 @@ pub(crate) struct LogStore {
 struct RecentEntries {
     /// Consecutive entries, the last of which is the end of the log.
     entries: VecDeque<Entry>,
+    /// The sum of [`memory_bytes`] over the entries.
     bytes: usize,
 }
 
 impl RecentEntries {
+    /// Adds the next entry, and evicts the oldest ones beyond the memory limit.
     fn append(&mut self, entry: Entry) {
+        // `read` finds an entry by its distance from the first one, so the entries before a gap are dropped.
         let index = entry.log_id().index;
         if self.entries.back().is_some_and(|last| last.log_id().index + 1 != index) {
             self.clear();
         }
+
         self.bytes += memory_bytes(&entry);
         self.entries.push_back(entry);
-        while self.bytes > RAFT_RECENT_BYTES_MAX
-            && let Some(oldest) = self.entries.pop_front()
-        {
-            self.bytes -= memory_bytes(&oldest);
+        while self.bytes > RAFT_RECENT_BYTES_MAX {
+            self.remove_oldest();
         }
     }
 
+    /// Removes the entries up to `index`, inclusive.
     fn purge(&mut self, index: u64) {
-        while self.entries.front().is_some_and(|first| first.log_id().index <= index)
-            && let Some(oldest) = self.entries.pop_front()
-        {
-            self.bytes -= memory_bytes(&oldest);
+        while self.entries.front().is_some_and(|first| first.log_id().index <= index) {
+            self.remove_oldest();
         }
+    }
+
+    fn remove_oldest(&mut self) {
+        let oldest = self.entries.pop_front().expect("the caller has found an entry, or the bytes of one");
+        self.bytes -= memory_bytes(&oldest);
     }
 
     fn clear(&mut self) {
@@ -82,29 +92,33 @@ impl RecentEntries {
     /// Returns entries from `start` up to `end`, exclusive, until they have `bytes_max`. Returns `None` if the first of
     /// them is not in memory.
     fn read(&self, start: u64, end: u64, bytes_max: usize) -> Option<Vec<Entry>> {
-        let first = self.entries.front()?.log_id().index;
-        let from =
-            usize::try_from(start.checked_sub(first)?).ok().filter(|from| *from < self.entries.len())?;
+        let first_index = self.entries.front()?.log_id().index;
+        let position = usize::try_from(start.checked_sub(first_index)?).ok()?;
+        if position >= self.entries.len() {
+            return None;
+        }
+        debug_assert_eq!(self.entries[position].log_id().index, start, "the entries are consecutive");
+
         let mut bytes = 0;
-        let mut read = Vec::new();
-        for entry in self.entries.range(from..).take_while(|entry| entry.log_id().index < end) {
+        let mut entries = Vec::new();
+        for entry in self.entries.range(position..).take_while(|entry| entry.log_id().index < end) {
             bytes += memory_bytes(entry);
-            read.push(entry.clone());
+            entries.push(entry.clone());
             if bytes >= bytes_max {
                 break;
             }
         }
-        Some(read)
+        Some(entries)
     }
 }
 
 /// Approximate memory of an entry.
 fn memory_bytes(entry: &Entry) -> usize {
-    let command = match &entry.payload {
+    let command_bytes = match &entry.payload {
         EntryPayload::Normal(proposal) => proposal.command.0.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     };
-    command + RECENT_ENTRY_BYTES
+    command_bytes + RECENT_ENTRY_BYTES
 }
 
 impl LogStore {
@@ -114,7 +128,9 @@ impl LogStore {
 
     fn cache_recent(&self, entries: Vec<Entry>) {
         let mut recent = self.recent.lock();
-        entries.into_iter().for_each(|entry| recent.append(entry));
+        for entry in entries {
+            recent.append(entry);
+        }
     }
 
     fn entry_key(&self, index: u64) -> [u8; 12] {
@@ -129,7 +145,10 @@ impl LogStore {
     }
 
     fn read_pointer<T: DeserializeOwned>(&self, name: u8) -> io::Result<Option<T>> {
-        self.database.vote_value(&self.pointer_key(name))?.map(|bytes| decode(&bytes)).transpose()
+        match self.database.vote_value(&self.pointer_key(name))? {
+            Some(bytes) => Ok(Some(decode(&bytes)?)),
+            None => Ok(None),
+        }
     }
 
     fn write_pointer<T: Serialize>(&self, batch: &mut LogBatch<'_>, name: u8, value: &T) -> io::Result<()> {
@@ -148,6 +167,7 @@ impl LogStore {
         if let Some(recent) = self.recent.lock().read(start, end, bytes_max) {
             return Ok(recent);
         }
+
         let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0;
         self.database.visit_log(&self.entry_key(start), &self.entry_key(end), |key, value| {
@@ -159,7 +179,8 @@ impl LogStore {
             }
             bytes += value.len();
             entries.push(entry);
-            Ok(bytes < bytes_max)
+            let wants_more = bytes < bytes_max;
+            Ok(wants_more)
         })?;
         Ok(entries)
     }
@@ -174,7 +195,9 @@ impl LogStore {
         self.read_pointer::<Option<LogId>>(COMMITTED)?;
         let purged = self.read_pointer::<LogId>(PURGED)?;
         self.last_entry_id()?;
-        if purged.is_some() && purged > applied {
+
+        // Purged entries exist only in a snapshot. `None` is less than every entry.
+        if purged > applied {
             let group = self.group;
             let detail = format!("the snapshot before the log of group {group} is missing");
             return Err(io::Error::new(io::ErrorKind::InvalidData, detail));
@@ -199,21 +222,23 @@ impl LogStore {
         last: Option<LogId>,
         mut visit: impl FnMut(Entry) -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut next = last.map_or(0, |last| last.index + 1);
+        let mut next_index = last.map_or(0, |last| last.index + 1);
         loop {
-            let entries = self.read_entries(next, u64::MAX, RAFT_APPEND_BYTES_MAX)?;
-            let Some(last) = entries.last() else { return Ok(()) };
-            next = last.log_id().index + 1;
-            entries.into_iter().try_for_each(&mut visit)?;
+            let entries = self.read_entries(next_index, u64::MAX, RAFT_APPEND_BYTES_MAX)?;
+            let Some(last_read) = entries.last() else { return Ok(()) };
+            next_index = last_read.log_id().index + 1;
+            for entry in entries {
+                visit(entry)?;
+            }
         }
     }
 
     /// Adds entries to a batch.
     pub(in crate::raft) fn put_entries(&self, batch: &mut LogBatch<'_>, entries: &[Entry]) -> io::Result<()> {
-        entries.iter().try_for_each(|entry| {
+        for entry in entries {
             batch.put_log(&self.entry_key(entry.log_id().index), encode(entry)?);
-            Ok(())
-        })
+        }
+        Ok(())
     }
 
     /// Whether the log reaches up to the entry `applied`.
@@ -222,7 +247,8 @@ impl LogStore {
     /// The end of the log cannot be read.
     pub(in crate::raft) fn reaches(&self, applied: Option<LogId>) -> io::Result<bool> {
         let purged = self.read_pointer::<LogId>(PURGED)?;
-        Ok(self.last_entry_id()?.or(purged) >= applied)
+        let log_end = self.last_entry_id()?.or(purged);
+        Ok(log_end >= applied)
     }
 
     /// The index up to which this node has discarded its log; zero if it never has.
@@ -233,16 +259,22 @@ impl LogStore {
     /// Durably deletes all entries but keeps the vote, unless the log reaches beyond `index`. Returns whether it has
     /// deleted them. The group must not run.
     pub(in crate::raft) async fn discard_until(&self, index: u64) -> io::Result<bool> {
-        if self.last_entry_id()?.or(self.read_pointer(PURGED)?).is_some_and(|last| last.index > index) {
+        let last_entry = self.last_entry_id()?;
+        let purged = self.read_pointer::<LogId>(PURGED)?;
+        let log_end = last_entry.or(purged);
+        if log_end.is_some_and(|last| last.index > index) {
             return Ok(false);
         }
+
+        let discarded_index = index.max(self.discarded_index()?);
         let mut batch = self.database.log_batch();
-        self.write_pointer(&mut batch, DISCARDED, &index.max(self.discarded_index()?))?;
+        self.write_pointer(&mut batch, DISCARDED, &discarded_index)?;
         batch.delete_vote(&self.pointer_key(COMMITTED));
         batch.delete_vote(&self.pointer_key(PURGED));
         batch.delete_log(&self.entry_key(0), &self.entry_key(u64::MAX));
         self.database.write_unsynced(batch)?;
-        self.sync.wait().await.map(|()| true)
+        self.sync.wait().await?;
+        Ok(true)
     }
 
     /// Flushes RocksDB's memory to table files.
@@ -253,9 +285,12 @@ impl LogStore {
         }
     }
 
+    /// The last entry that the database has; `None` also if all entries were purged.
     fn last_entry_id(&self) -> io::Result<Option<LogId>> {
         let last = self.database.last_log_value(&self.entry_key(0), &self.entry_key(u64::MAX))?;
-        Ok(last.map(|bytes| decode::<Entry>(&bytes)).transpose()?.map(|entry| entry.log_id()))
+        let Some(bytes) = last else { return Ok(None) };
+        let entry: Entry = decode(&bytes)?;
+        Ok(Some(entry.log_id()))
     }
 }
 
@@ -279,17 +314,21 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let entries = self.read_entries(start, end, RAFT_APPEND_BYTES_MAX)?;
-        if start >= end || entries.first().is_some_and(|first| first.log_id().index == start) {
+        let begins_at_start = entries.first().is_some_and(|first| first.log_id().index == start);
+        if start >= end || begins_at_start {
             return Ok(entries);
         }
-        // A stream that the leader has abandoned may still request entries that were purged meanwhile. openraft would
-        // treat an empty answer as a pause and repeat the request without end. The stream therefore gets the remaining
-        // entries, and `network` ends it because they do not follow the previous entry.
-        let left = self.read_pointer::<LogId>(PURGED)?.map_or(0, |purged| purged.index + 1);
-        match entries.is_empty() || start < left {
-            true => self.read_entries(left.max(start), u64::MAX, 1),
-            false => Err(gap_error(self.group, start)),
+
+        let first_unpurged = self.read_pointer::<LogId>(PURGED)?.map_or(0, |purged| purged.index + 1);
+        if !entries.is_empty() && start >= first_unpurged {
+            return Err(gap_error(self.group, start));
         }
+
+        // A stream that the leader has abandoned may still request entries that were purged meanwhile. openraft would
+        // treat an empty answer as a pause and repeat the request without end. The stream therefore gets the first
+        // remaining entry, and `network` ends it because that entry does not follow the previous one.
+        let single_entry_bytes_max = 1;
+        self.read_entries(first_unpurged.max(start), u64::MAX, single_entry_bytes_max)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -314,9 +353,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut batch = self.database.log_batch();
         self.write_pointer(&mut batch, VOTE, vote)?;
         self.database.write_unsynced(batch)?;
-        if PlantedBug::VoteNotSynced.is_on() {
-            return Ok(());
-        }
+        planted_bug!(VoteNotSynced => return Ok(()));
         self.sync.wait().await
     }
 
@@ -341,21 +378,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let bytes = entries.iter().map(|entry| memory_bytes(entry) + BATCH_ENTRY_BYTES).sum();
         let mut batch = self.database.log_batch_with_capacity(bytes);
         self.put_entries(&mut batch, &entries)?;
+
         // The entries are readable from here on, but they are acknowledged only after the sync (INV-ACK).
         self.database.write_unsynced(batch)?;
         self.cache_recent(entries);
-        if PlantedBug::AppendNotSynced.is_on() {
-            callback.io_completed(Ok(()));
-            return Ok(());
-        }
+        planted_bug!(AppendNotSynced => { callback.io_completed(Ok(())); return Ok(()) });
         self.sync.notify(callback).await;
         Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
-        if PlantedBug::TruncateIgnored.is_on() {
-            return Ok(());
-        }
+        planted_bug!(TruncateIgnored => return Ok(()));
         let from = last_log_id.map_or(0, |last| last.index + 1);
         let mut batch = self.database.log_batch();
         batch.delete_log(&self.entry_key(from), &self.entry_key(u64::MAX));

@@ -22,6 +22,9 @@ use crate::state::command::COMMAND_BYTES_MAX;
 pub(super) const RAFT_APPEND_BYTES_MAX: usize = 8 << 20;
 
 const _: () = {
-    assert!(COMMAND_BYTES_MAX <= RAFT_APPEND_BYTES_MAX);
-    assert!(RAFT_APPEND_BYTES_MAX * 2 <= GRPC_MESSAGE_BYTES_MAX);
+    assert!(COMMAND_BYTES_MAX <= RAFT_APPEND_BYTES_MAX, "every command must fit into an append");
+    assert!(
+        RAFT_APPEND_BYTES_MAX * 2 <= GRPC_MESSAGE_BYTES_MAX,
+        "the last entry of an append may exceed the limit"
+    );
 };

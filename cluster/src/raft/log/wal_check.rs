@@ -26,6 +26,10 @@ const HEADER_BYTES: usize = 7;
 const PAGE_BYTES: u64 = 4_096;
 /// The record types full, first, middle and last. Other types belong to features that this database does not use.
 const RECORD_TYPES: std::ops::RangeInclusive<u8> = 1..=4;
+/// RocksDB stores a checksum rotated, and with this number added.
+const CRC_MASK_DELTA: u32 = 0xa282_ead8;
+/// The polynomial of CRC-32C, with its bits reversed.
+const CRC_POLYNOMIAL: u32 = 0x82f6_3b78;
 
 /// A log file that does not contain what was written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -47,20 +51,27 @@ pub(super) enum WalCheckError {
 /// Checks the log files of the database in `dir`, which need not exist.
 pub(super) fn check(dir: &Path) -> Result<(), WalCheckError> {
     let entries = match std::fs::read_dir(dir) {
+        Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
+        Err(error) => return Err(error.into()),
     };
     for entry in entries {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let is_log = name.strip_suffix(".log").is_some_and(|stem| stem.bytes().all(|b| b.is_ascii_digit()));
-        if (is_log || name.starts_with("MANIFEST-"))
-            && let WalFileState::Damaged(offset) = check_file(&path)?
-        {
+        if !has_log_format(name) {
+            continue;
+        }
+        if let WalFileState::Damaged(offset) = check_file(&path)? {
             return Err(WalDamage { name: name.to_owned(), offset }.into());
         }
     }
     Ok(())
+}
+
+/// Whether a file is a write-ahead log, such as `000004.log`, or a manifest.
+fn has_log_format(name: &str) -> bool {
+    let is_wal = name.strip_suffix(".log").is_some_and(|stem| stem.bytes().all(|byte| byte.is_ascii_digit()));
+    is_wal || name.starts_with("MANIFEST-")
 }
 
 /// How a log file ends.
@@ -74,28 +85,34 @@ enum WalFileState {
     Damaged(u64),
 }
 
+/// Checks one log file, and cuts off the pages at its end that were never written.
 fn check_file(path: &Path) -> io::Result<WalFileState> {
     let mut file = File::options().read(true).write(true).open(path)?;
-    let found = check_blocks(&mut file)?;
-    if let WalFileState::Unwritten(offset) = found {
+    let state = check_blocks(&mut file)?;
+    if let WalFileState::Unwritten(offset) = state {
         tracing::warn!(?path, offset, "the file ends with pages that were never written; they are cut off");
         file.set_len(offset)?;
         file.sync_all()?;
     }
-    Ok(found)
+    Ok(state)
 }
 
+/// Checks a file block by block, up to the first block that is not good.
 fn check_blocks(file: &mut File) -> io::Result<WalFileState> {
     let end = FileEnd { written: find_written_end(file)?, size: file.metadata()?.len() };
+
     file.rewind()?;
-    let (mut block, mut start) = (vec![0; BLOCK_BYTES], 0);
-    while start < end.size {
-        let size = usize::try_from(end.size - start).unwrap_or(usize::MAX).min(BLOCK_BYTES);
-        file.read_exact(&mut block[..size])?;
-        match check_block(&block[..size], start, end) {
-            WalFileState::Good => start += size as u64,
-            other => return Ok(other),
+    let mut buffer = vec![0; BLOCK_BYTES];
+    let mut block_offset = 0;
+    while block_offset < end.size {
+        let block_bytes = (end.size - block_offset).min(BLOCK_BYTES as u64);
+        let block = &mut buffer[..block_bytes as usize];
+        file.read_exact(block)?;
+        let state = check_block(block, block_offset, end);
+        if state != WalFileState::Good {
+            return Ok(state);
         }
+        block_offset += block_bytes;
     }
     Ok(WalFileState::Good)
 }
@@ -108,78 +125,130 @@ struct FileEnd {
     size: u64,
 }
 
+/// Returns the offset after the last byte that is not zero.
 fn find_written_end(file: &mut File) -> io::Result<u64> {
     file.rewind()?;
-    let (mut bytes, mut start, mut written) = (vec![0; BLOCK_BYTES], 0, 0);
+    let mut buffer = vec![0; BLOCK_BYTES];
+    let mut offset = 0;
+    let mut written_end = 0;
     loop {
-        let size = file.read(&mut bytes)?;
-        if size == 0 {
-            return Ok(written);
+        let read_bytes = file.read(&mut buffer)?;
+        if read_bytes == 0 {
+            return Ok(written_end);
         }
-        if let Some(last) = bytes[..size].iter().rposition(|byte| *byte != 0) {
-            written = start + last as u64 + 1;
+        if let Some(last_nonzero) = buffer[..read_bytes].iter().rposition(|byte| *byte != 0) {
+            written_end = offset + last_nonzero as u64 + 1;
         }
-        start += size as u64;
+        offset += read_bytes as u64;
     }
 }
 
-/// Checks a block that begins at offset `start`.
-fn check_block(block: &[u8], start: u64, end: FileEnd) -> WalFileState {
-    let is_last = start + block.len() as u64 == end.size;
-    let mut at = 0;
-    while block.len() - at >= HEADER_BYTES {
-        let offset = start + at as u64;
-        match complete_record_size(&block[at..]) {
-            Some(size) => at += size,
-            None if is_unwritten(&block[at..], offset, end) => return WalFileState::Unwritten(offset),
-            None if is_last && is_torn(&block[at..]) => return WalFileState::Good,
-            None => return WalFileState::Damaged(offset),
+/// Checks the records of a block that begins at `block_offset` in its file.
+fn check_block(block: &[u8], block_offset: u64, end: FileEnd) -> WalFileState {
+    let is_last_block = block_offset + block.len() as u64 == end.size;
+    let mut position = 0;
+    while let Some(record) = WalRecord::parse(&block[position..]) {
+        if record.is_complete() {
+            position += record.size_bytes();
+            continue;
         }
+
+        let offset = block_offset + position as u64;
+        if record.is_unwritten(offset, end) {
+            return WalFileState::Unwritten(offset);
+        }
+        if is_last_block && record.is_torn() {
+            return WalFileState::Good;
+        }
+        return WalFileState::Damaged(offset);
     }
     WalFileState::Good
 }
 
-/// Whether nothing was written from this record on, or a page of the record and everything after it are missing.
-fn is_unwritten(rest: &[u8], offset: u64, end: FileEnd) -> bool {
-    if offset >= end.written {
-        return true;
+/// What seems to be a record. Each field of its header may be wrong.
+struct WalRecord<'a> {
+    masked_crc: u32,
+    payload_bytes: usize,
+    record_type: u8,
+    /// The bytes from the start of the header to the end of the block.
+    rest_of_block: &'a [u8],
+}
+
+impl<'a> WalRecord<'a> {
+    /// Reads the header at the start of `rest_of_block`. Returns `None` if too few bytes remain for one.
+    fn parse(rest_of_block: &'a [u8]) -> Option<Self> {
+        let header = rest_of_block.first_chunk::<HEADER_BYTES>()?;
+        Some(Self {
+            masked_crc: u32::from_le_bytes([header[0], header[1], header[2], header[3]]),
+            payload_bytes: usize::from(u16::from_le_bytes([header[4], header[5]])),
+            record_type: header[6],
+            rest_of_block,
+        })
     }
-    // The record itself may contain zeros, but whole pages of zeros at its end show that it was not written completely.
-    let missing = end.written.next_multiple_of(PAGE_BYTES);
-    let length = u64::from(u16::from_le_bytes([rest[4], rest[5]]));
-    let reaches = offset + HEADER_BYTES as u64 + length > missing;
-    missing < end.size && reaches && (1..rest.len()).all(|at| complete_record_size(&rest[at..]).is_none())
-}
 
-/// The size of the complete record at the start of `bytes`.
-fn complete_record_size(bytes: &[u8]) -> Option<usize> {
-    let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
-    let length = usize::from(u16::from_le_bytes([header[4], header[5]]));
-    let is_complete = RECORD_TYPES.contains(&header[6]) && length <= rest.len() && crc_matches(bytes, length);
-    is_complete.then_some(HEADER_BYTES + length)
-}
+    /// The size of header and payload, according to the header.
+    fn size_bytes(&self) -> usize {
+        HEADER_BYTES + self.payload_bytes
+    }
 
-/// Whether the rest of the last block is a record that was never written completely. That is so if its length exceeds
-/// the file, no complete record follows its start, and a corrected length would not make it valid.
-fn is_torn(rest: &[u8]) -> bool {
-    let length = usize::from(u16::from_le_bytes([rest[4], rest[5]]));
-    RECORD_TYPES.contains(&rest[6])
-        && HEADER_BYTES + length > rest.len()
-        && !crc_matches(rest, rest.len() - HEADER_BYTES)
-        && (1..rest.len()).all(|at| complete_record_size(&rest[at..]).is_none())
-}
+    /// Whether the record has a known type, ends within its block, and has the right checksum.
+    fn is_complete(&self) -> bool {
+        RECORD_TYPES.contains(&self.record_type)
+            && self.size_bytes() <= self.rest_of_block.len()
+            && self.crc_matches(self.size_bytes())
+    }
 
-fn crc_matches(record: &[u8], length: usize) -> bool {
-    let stored = u32::from_le_bytes([record[0], record[1], record[2], record[3]]);
-    let crc = crc32c(&record[HEADER_BYTES - 1..HEADER_BYTES + length]);
-    crc.rotate_right(15).wrapping_add(0xa282_ead8) == stored
+    /// Whether nothing was written from this record on, or a page of the record and everything after it are missing.
+    /// `offset` is the position of the record in its file.
+    fn is_unwritten(&self, offset: u64, end: FileEnd) -> bool {
+        if offset >= end.written {
+            return true;
+        }
+        // The record itself may contain zeros, but whole pages of zeros at its end show that it was not written completely.
+        let zero_pages_offset = end.written.next_multiple_of(PAGE_BYTES);
+        let has_zero_pages = zero_pages_offset < end.size;
+        let reaches_zero_pages = offset + self.size_bytes() as u64 > zero_pages_offset;
+        has_zero_pages && reaches_zero_pages && !self.precedes_complete_record()
+    }
+
+    /// Whether this record in the last block was never written completely.
+    fn is_torn(&self) -> bool {
+        let exceeds_file = self.size_bytes() > self.rest_of_block.len();
+        if !RECORD_TYPES.contains(&self.record_type) || !exceeds_file {
+            return false;
+        }
+        // A damaged length also makes a record exceed the file. The record then really ends with the file, or other
+        // records follow it.
+        let ends_with_file = self.crc_matches(self.rest_of_block.len());
+        !ends_with_file && !self.precedes_complete_record()
+    }
+
+    /// Whether a complete record begins at any later byte of the block.
+    fn precedes_complete_record(&self) -> bool {
+        (1..self.rest_of_block.len())
+            .filter_map(|position| WalRecord::parse(&self.rest_of_block[position..]))
+            .any(|record| record.is_complete())
+    }
+
+    /// Whether the checksum is right if header and payload together have `size_bytes`.
+    fn crc_matches(&self, size_bytes: usize) -> bool {
+        let type_and_payload = &self.rest_of_block[HEADER_BYTES - 1..size_bytes];
+        let masked_crc = crc32c(type_and_payload).rotate_right(15).wrapping_add(CRC_MASK_DELTA);
+        masked_crc == self.masked_crc
+    }
 }
 
 /// CRC-32C (Castagnoli), as in RocksDB. The other checksums of this crate use another polynomial.
 fn crc32c(bytes: &[u8]) -> u32 {
-    !bytes.iter().fold(!0u32, |crc, byte| (crc >> 8) ^ CRC_TABLE[usize::from(crc.to_le_bytes()[0] ^ byte)])
+    let mut crc = u32::MAX;
+    for byte in bytes {
+        let low_byte = crc.to_le_bytes()[0];
+        crc = (crc >> 8) ^ CRC_TABLE[usize::from(low_byte ^ byte)];
+    }
+    !crc
 }
 
+/// The remainder of each byte, so that [`crc32c`] takes one step for eight bits.
 const CRC_TABLE: [u32; 256] = {
     let mut table = [0; 256];
     let mut byte = 0;
@@ -187,7 +256,7 @@ const CRC_TABLE: [u32; 256] = {
         let mut crc = byte as u32;
         let mut bit = 0;
         while bit < 8 {
-            crc = if crc & 1 == 1 { (crc >> 1) ^ 0x82f6_3b78 } else { crc >> 1 };
+            crc = if crc & 1 == 1 { (crc >> 1) ^ CRC_POLYNOMIAL } else { crc >> 1 };
             bit += 1;
         }
         table[byte] = crc;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use openraft::storage::IOFlushed;
+use tokio::sync::mpsc::error::SendError;
 use tokio::sync::{mpsc, oneshot};
 
 use super::database::Database;
@@ -45,15 +46,16 @@ impl WalSync {
             tokio::spawn(run_simulated(disk, queue));
             return Ok(Self(Arc::new(SyncThread { waiters: Some(waiters), thread: None })));
         }
-        let run = move || run(&database, queue);
-        let thread = std::thread::Builder::new().name("hearth-raft-sync".into()).spawn(run)?;
+
+        let builder = std::thread::Builder::new().name("hearth-raft-sync".into());
+        let thread = builder.spawn(move || run(&database, queue))?;
         Ok(Self(Arc::new(SyncThread { waiters: Some(waiters), thread: Some(thread) })))
     }
 
     /// Calls `flushed` once everything that was written before this call is on disk (INV-ACK).
     pub(crate) async fn notify(&self, flushed: IOFlushed<TypeConfig>) {
-        if let Err(refused) = self.waiters().send(SyncWaiter::Append(flushed)).await {
-            complete(refused.0, Err(stopped()));
+        if let Err(SendError(waiter)) = self.waiters().send(SyncWaiter::Append(flushed)).await {
+            complete(waiter, Err(stopped()));
         }
     }
 
@@ -75,34 +77,40 @@ impl WalSync {
 impl Drop for SyncThread {
     /// Waits for the thread, which blocks for at most one sync. This happens only when the database is closed.
     fn drop(&mut self) {
+        // The thread ends when its queue is closed.
         self.waiters = None;
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
+        let Some(thread) = self.thread.take() else { return };
+        if thread.join().is_err() {
             tracing::error!("the sync thread panicked");
         }
     }
 }
 
+/// Syncs the write-ahead log once for all callers that wait in the queue, until the queue is closed.
 fn run(database: &Database, mut queue: mpsc::Receiver<SyncWaiter>) {
     let mut batch = Vec::new();
-    let mut failed: Option<String> = None;
+    let mut failure: Option<String> = None;
     while let Some(first) = queue.blocking_recv() {
         batch.push(first);
-        while batch.len() < SYNC_QUEUE_MAX
-            && let Ok(waiter) = queue.try_recv()
-        {
+        while batch.len() < SYNC_QUEUE_MAX {
+            let Ok(waiter) = queue.try_recv() else { break };
             batch.push(waiter);
         }
+
         // A failed sync may have dropped the dirty pages, so a later success proves nothing (INV-EIO).
-        if failed.is_none()
-            && let Err(error) = database.db().flush_wal(true)
-        {
-            tracing::error!(%error, "the metadata log cannot be synced; this node stops writing it");
-            failed = Some(error.into_string());
+        if failure.is_none() {
+            let syncs_to_disk = true;
+            if let Err(error) = database.db().flush_wal(syncs_to_disk) {
+                tracing::error!(%error, "the metadata log cannot be synced; this node stops writing it");
+                failure = Some(error.into_string());
+            }
         }
+
         for waiter in batch.drain(..) {
-            complete(waiter, failed.as_ref().map_or(Ok(()), |error| Err(io::Error::other(error.clone()))));
+            match &failure {
+                None => complete(waiter, Ok(())),
+                Some(message) => complete(waiter, Err(io::Error::other(message.clone()))),
+            }
         }
     }
 }
@@ -115,10 +123,13 @@ async fn run_simulated(disk: crate::environment::SimDisk, mut queue: mpsc::Recei
         let written = disk.written();
         tokio::time::sleep(crate::environment::sim_hooks::sync_duration()).await;
         disk.sync_to(written);
-        batch.drain(..).for_each(|waiter| complete(waiter, Ok(())));
+        for waiter in batch.drain(..) {
+            complete(waiter, Ok(()));
+        }
     }
 }
 
+/// Reports the result of a sync to a caller that waits for it.
 fn complete(waiter: SyncWaiter, result: io::Result<()>) {
     match waiter {
         SyncWaiter::Append(flushed) => flushed.io_completed(result),

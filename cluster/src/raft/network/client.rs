@@ -1,10 +1,13 @@
 //! Client side of the Raft transport. Every call names its cluster, group and target, and has a deadline.
 
 use std::future::Future;
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use futures::{FutureExt, Stream, StreamExt};
+use hearth_planted_bugs::planted_bug;
+use hearth_proto::v1::raft_client::RaftClient;
 use hearth_proto::{GroupId, NodeId, v1};
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry;
@@ -17,20 +20,24 @@ use openraft::raft::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
-use tonic::{Code, Response, Status};
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status, Streaming};
 
 use super::connections::Peers;
 use super::plausibility::{ImplausibleMessage, PeerAnswer, is_contiguous};
 use crate::config::RAFT_HEARTBEAT_MS;
 use crate::environment::spawn_blocking;
-use crate::planted_bugs::PlantedBug;
 use crate::raft::group_time::GroupTime;
 use crate::raft::snapshot::{RateLimiter, SNAPSHOT_CHUNK_BYTES, SnapshotFile};
 use crate::raft::state_machine::StateCheck;
 use crate::raft::types::{AppendAnswer, LogId, RaftNode, SnapshotMeta, TypeConfig, Vote, decode, encode};
 
-/// How long a follower may take to sync and answer one append of a stream. Elections do not depend on it.
-const RAFT_APPEND_MS: u64 = 1_200;
+/// How long a follower may take at least to sync and answer one append. openraft's own timeout suits a heartbeat, and is
+/// too short for an append with entries. Elections do not depend on this timeout.
+pub(in crate::raft) const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(1_200);
+/// Pause after a stream could not be opened. openraft pauses between attempts inside the request stream, but a refused
+/// connection never polls that stream. Without this pause openraft would retry in a busy loop.
+const REFUSED_STREAM_PAUSE: Duration = Duration::from_millis(RAFT_HEARTBEAT_MS);
 /// Highest rate at which a snapshot is sent, so that the log is still replicated meanwhile.
 const SNAPSHOT_BYTES_PER_SECOND: u64 = 256 << 20;
 /// Lowest expected rate at which a member restores a snapshot. The timeout grows accordingly, because a restore that
@@ -39,6 +46,7 @@ const RESTORE_BYTES_PER_SECOND_MIN: u64 = 4 << 20;
 
 type OutgoingSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+type CallResult = Result<Response<v1::RaftResponse>, Status>;
 type BoxStream<'a, T> = std::pin::Pin<Box<dyn Stream<Item = T> + Send + 'a>>;
 type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -65,13 +73,13 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             network: self.clone(),
             target: NodeId(target),
             address: node.addr.clone(),
-            streams: true,
+            uses_stream: true,
         }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &RaftNode) -> PeerClient {
         // A heartbeat is a single message, for which a stream costs too much.
-        PeerClient { streams: false, ..self.new_client(target, node).await }
+        PeerClient { uses_stream: false, ..self.new_client(target, node).await }
     }
 }
 
@@ -82,25 +90,34 @@ pub(crate) struct PeerClient {
     target: NodeId,
     /// The member's address in the group's membership. It is used until the control state has an address.
     address: String,
-    streams: bool,
+    /// Whether appends share a stream. Otherwise each is a call of its own.
+    uses_stream: bool,
+}
+
+/// The round of an election in which a candidate asks for a vote.
+#[derive(Clone, Copy, Debug)]
+enum ElectionRound {
+    /// The candidate asks whether it would be elected, before it increases its term.
+    PreVote,
+    Vote,
 }
 
 impl PeerClient {
-    fn client(&self) -> RpcResult<v1::raft_client::RaftClient<tonic::transport::Channel>> {
+    /// Returns a gRPC client for the member, unless calls to it are paused.
+    fn client(&self) -> RpcResult<RaftClient<Channel>> {
         if self.network.peers.is_paused(self.target) {
             let detail = "the node has never registered, and does not answer";
             return Err(RPCError::Unreachable(Unreachable::from_string(detail)));
         }
-        self.network
-            .peers
-            .raft_client(self.target, &self.address)
-            .map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
+        let client = self.network.peers.raft_client(self.target, &self.address);
+        client.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
     }
 
+    /// Encodes a message of openraft, and adds its destination, the time of the group and the agreed digest.
     fn request<T: Serialize>(&self, message: &T) -> RpcResult<v1::RaftRequest> {
-        let payload = encode(message).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+        let payload = encode(message).map_err(network_error)?;
         Ok(v1::RaftRequest {
-            epoch: self.network.peers.epoch().0.to_vec().into(),
+            epoch: self.network.peers.epoch_bytes(),
             group_id: self.network.group.0,
             target: self.target.0,
             payload: payload.into(),
@@ -111,20 +128,23 @@ impl PeerClient {
         })
     }
 
+    /// Makes one call with a timeout, and returns the checked answer. `sent` is the vote in the request.
     async fn call<T, F>(
         &self,
         action: RPCTypes,
         limit: Duration,
         sent: &Vote,
-        call: impl FnOnce(v1::raft_client::RaftClient<tonic::transport::Channel>) -> F,
+        call: impl FnOnce(RaftClient<Channel>) -> F,
     ) -> RpcResult<T>
     where
         T: DeserializeOwned + PeerAnswer,
-        F: Future<Output = Result<Response<v1::RaftResponse>, Status>>,
+        F: Future<Output = CallResult>,
     {
         let client = self.client()?;
         let called = tokio::time::timeout(limit, call(client)).await;
-        self.record_call(matches!(&called, Ok(Ok(_))));
+        let has_answered = matches!(&called, Ok(Ok(_)));
+        self.network.peers.record_call(self.target, has_answered);
+
         match called {
             Ok(Ok(response)) => {
                 let response = response.into_inner();
@@ -133,61 +153,58 @@ impl PeerClient {
                 read_response(&response, sent)
             }
             Ok(Err(status)) => Err(status_error(&status)),
-            Err(_) => Err(RPCError::Timeout(self.timed_out(action, limit))),
+            Err(_) => Err(self.timeout_error(action, limit)),
         }
-    }
-
-    fn record_call(&self, answered: bool) {
-        self.network.peers.record_call(self.target, answered);
     }
 
     async fn request_vote(
         &self,
         rpc: &VoteRequest<TypeConfig>,
         option: &RPCOption,
-        is_pre_vote: bool,
+        round: ElectionRound,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         let candidate = Some(self.network.peers.own_folder());
         let request = v1::RaftRequest { candidate, ..self.request(rpc)? };
-        let vote = |mut client: v1::raft_client::RaftClient<_>| async move {
-            let answer = if is_pre_vote {
-                client.request_pre_vote(request).await
-            } else {
-                client.request_vote(request).await
-            };
-            self.record_time(answer)
-        };
-        self.call(RPCTypes::Vote, option.soft_ttl(), &rpc.vote, vote).await
+        self.call(RPCTypes::Vote, option.soft_ttl(), &rpc.vote, |client| {
+            self.send_candidacy(client, request, round)
+        })
+        .await
     }
 
-    /// Records the clock and the time that a voter sent, in case this candidate becomes the leader.
-    fn record_time(
+    /// Asks a voter for its vote. Records the clock and the time in its answer, in case this candidate becomes the leader.
+    async fn send_candidacy(
         &self,
-        answer: Result<Response<v1::RaftResponse>, Status>,
-    ) -> Result<Response<v1::RaftResponse>, Status> {
-        if let Ok(response) = &answer {
-            let (now, response) = (Instant::now(), response.get_ref());
-            self.network.time.observe(response.time_ms, now);
-            self.network.time.record_clock(self.target, response.clock_ms, now);
-        }
-        answer
+        mut client: RaftClient<Channel>,
+        request: v1::RaftRequest,
+        round: ElectionRound,
+    ) -> CallResult {
+        let response = match round {
+            ElectionRound::PreVote => client.request_pre_vote(request).await?,
+            ElectionRound::Vote => client.request_vote(request).await?,
+        };
+
+        let now = Instant::now();
+        let answer = response.get_ref();
+        self.network.time.observe(answer.time_ms, now);
+        self.network.time.record_clock(self.target, answer.clock_ms, now);
+        Ok(response)
     }
 
     /// Checks the data folder of the member that answered, before the answer counts. A node whose folder was replaced
     /// by an older copy has lost its votes, and would acknowledge a leader that was replaced.
     fn check_folder(&self, response: &v1::RaftResponse) -> RpcResult<()> {
-        match self.network.peers.is_old_folder(self.target, response.folder.as_ref()) {
-            true => Err(RPCError::Network(NetworkError::from_string(
-                "the member has an older copy of its data folder",
-            ))),
-            false => Ok(()),
+        if self.network.peers.is_old_folder(self.target, response.folder.as_ref()) {
+            let detail = "the member has an older copy of its data folder";
+            return Err(RPCError::Network(NetworkError::from_string(detail)));
         }
+        Ok(())
     }
 
-    fn timed_out(&self, action: RPCTypes, timeout: Duration) -> Timeout<TypeConfig> {
-        Timeout { action, id: self.network.node.0, target: self.target.0, timeout }
+    fn timeout_error(&self, action: RPCTypes, timeout: Duration) -> RPCError<TypeConfig> {
+        RPCError::Timeout(Timeout { action, id: self.network.node.0, target: self.target.0, timeout })
     }
 
+    /// Opens a stream that sends the appends of `input`. Returns their results, in the same order.
     async fn open_stream<S>(
         &self,
         input: S,
@@ -196,61 +213,43 @@ impl PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        // openraft's timeout suits a heartbeat. An append with entries gets more time, because the follower has to sync
-        // them.
-        let limit = option.soft_ttl().max(Duration::from_millis(RAFT_APPEND_MS));
-        // openraft pauses between attempts inside the request stream, but a refused connection never polls that
-        // stream. Without this pause openraft would retry in a busy loop.
-        let fail = async |error| {
-            tokio::time::sleep(Duration::from_millis(RAFT_HEARTBEAT_MS)).await;
-            Err(error)
-        };
+        let limit = option.soft_ttl().max(APPEND_TIMEOUT_MIN);
         let mut client = match self.client() {
             Ok(client) => client,
-            Err(error) => return fail(error).await,
+            Err(error) => {
+                tokio::time::sleep(REFUSED_STREAM_PAUSE).await;
+                return Err(error);
+            }
         };
+
         let (body, mut requests) = mpsc::channel(1);
         let requests = futures::stream::poll_fn(move |context| requests.poll_recv(context));
-        // Responses arrive in the order of the requests. The queue has the entry range of each request.
-        let (sent, ranges) = mpsc::channel(STREAM_IN_FLIGHT_MAX);
+        let (sent, unanswered) = mpsc::channel(STREAM_IN_FLIGHT_MAX);
         let opened = tokio::time::timeout(limit, client.stream_entries(requests)).await;
-        self.record_call(matches!(&opened, Ok(Ok(_))));
+        let has_answered = matches!(&opened, Ok(Ok(_)));
+        self.network.peers.record_call(self.target, has_answered);
         let responses = match opened {
             Ok(Ok(responses)) => responses.into_inner(),
-            Ok(Err(status)) => return fail(status_error(&status)).await,
-            Err(_) => return Err(RPCError::Timeout(self.timed_out(RPCTypes::AppendEntries, limit))),
-        };
-        let peer = self.clone();
-        let state = (responses, ranges, false);
-        let results = futures::stream::unfold(state, move |(mut responses, mut ranges, ended)| {
-            let peer = peer.clone();
-            async move {
-                if ended {
-                    return None;
-                }
-                // Without a request in flight no answer is due, so the timeout has not started.
-                let append: SentAppend = ranges.recv().await?;
-                let item = match tokio::time::timeout(limit, responses.message()).await {
-                    Ok(Ok(Some(response))) => {
-                        peer.network.state_check.record_other(peer.target, response.digest);
-                        peer.check_folder(&response)
-                            .and_then(|()| read_response(&response, &append.vote))
-                            .and_then(|answer| append.result(answer))
-                    }
-                    Ok(Ok(None)) => return None,
-                    Ok(Err(status)) => Err(status_error(&status)),
-                    Err(_) if PlantedBug::CommitWithoutQuorum.is_on() => Ok(Ok(append.last)),
-                    Err(_) => Err(RPCError::Timeout(peer.timed_out(RPCTypes::AppendEntries, limit))),
-                };
-                let ended = !matches!(item, Ok(Ok(_)));
-                Some((item, (responses, ranges, ended)))
+            Ok(Err(status)) => {
+                tokio::time::sleep(REFUSED_STREAM_PAUSE).await;
+                return Err(status_error(&status));
             }
+            Err(_) => return Err(self.timeout_error(RPCTypes::AppendEntries, limit)),
+        };
+
+        let answers = StreamAnswers { peer: self.clone(), responses, unanswered, limit, has_ended: false };
+        let results = futures::stream::unfold(answers, |mut answers| async move {
+            let result = answers.next().await?;
+            Some((result, answers))
         });
+
         // All streams to a member share one position in the log. The results own `input`, because the connection may
         // poll its body after openraft has abandoned the stream. It would then consume entries of the next stream, and
         // the member of an idle group would never receive them (INV-RECOVER).
         let forwarding = self.clone().forward_requests(input, body, sent);
-        Ok(Box::pin(results.take_until(forwarding.then(|()| std::future::pending::<()>()))))
+        // `take_until` only drives the forwarding. The end of the input must not cut off the answers that are still due.
+        let endless_forwarding = forwarding.then(|()| std::future::pending::<()>());
+        Ok(Box::pin(results.take_until(endless_forwarding)))
     }
 
     /// Encodes requests into the body of a call until either ends, and queues the entry range of each in `sent`.
@@ -261,14 +260,40 @@ impl PeerClient {
         sent: mpsc::Sender<SentAppend>,
     ) {
         let mut input = std::pin::pin!(input.take_until(body.closed()));
-        // A request has a gap if entries were purged meanwhile. openraft then continues with a new stream.
-        while let Some(request) = input.next().await.filter(is_contiguous)
-            && let Ok(encoded) = self.request(&request)
-        {
-            if sent.send(SentAppend::new(&request)).await.is_err() || body.send(encoded).await.is_err() {
+        while let Some(request) = input.next().await {
+            // A request has a gap if entries were purged meanwhile. openraft then continues with a new stream.
+            if !is_contiguous(&request) {
+                return;
+            }
+            let Ok(encoded) = self.request(&request) else { return };
+            if sent.send(SentAppend::new(&request)).await.is_err() {
+                return;
+            }
+            if body.send(encoded).await.is_err() {
                 return;
             }
         }
+    }
+
+    /// Describes a snapshot for its receiver, as for a transfer from the beginning.
+    fn snapshot_header(
+        &self,
+        vote: Vote,
+        meta: SnapshotMeta,
+        file: &SnapshotFile,
+    ) -> io::Result<v1::SnapshotHeader> {
+        let payload = encode(&(vote, meta))?;
+        let checksum = file.checksum()?;
+        Ok(v1::SnapshotHeader {
+            epoch: self.network.peers.epoch_bytes(),
+            group_id: self.network.group.0,
+            target: self.target.0,
+            payload: payload.into(),
+            size_bytes: file.size_bytes,
+            payload_version: PAYLOAD_VERSION,
+            checksum,
+            offset: 0,
+        })
     }
 }
 
@@ -284,20 +309,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let detail = "the entries of the append are not contiguous";
             return Err(RPCError::Network(NetworkError::from_string(detail)));
         }
+
         let request = self.request(&rpc)?;
         let limit = option.hard_ttl();
-        // The call continues in a task when openraft stops waiting. A cancelled heartbeat might never reach a busy
-        // follower, which would then depose a healthy leader.
-        let append = |mut client: v1::raft_client::RaftClient<_>| async move {
-            let call = async move { client.append_entries(request).await };
-            match tokio::spawn(tokio::time::timeout(Duration::from_millis(RAFT_APPEND_MS).max(limit), call))
-                .await
-            {
-                Ok(Ok(answer)) => answer,
-                _ => Err(Status::deadline_exceeded("no answer in time")),
-            }
-        };
-        let answer = self.call(RPCTypes::AppendEntries, limit, &rpc.vote, append).await?;
+        let answer = self
+            .call(RPCTypes::AppendEntries, limit, &rpc.vote, |client| append_in_task(client, request, limit))
+            .await?;
         SentAppend::new(&rpc).result(answer)
     }
 
@@ -309,7 +326,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        if !self.streams {
+        if !self.uses_stream {
             return openraft::network::stream_append_sequential(self, input, option);
         }
         let peer = self.clone();
@@ -324,7 +341,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.request_vote(&rpc, &option, false).await
+        self.request_vote(&rpc, &option, ElectionRound::Vote).await
     }
 
     async fn pre_vote(
@@ -332,7 +349,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.request_vote(&rpc, &option, true).await
+        self.request_vote(&rpc, &option, ElectionRound::PreVote).await
     }
 
     async fn transfer_leader(
@@ -341,8 +358,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         let request = self.request(&req)?;
-        let transfer =
-            |mut client: v1::raft_client::RaftClient<_>| async move { client.transfer_leader(request).await };
+        let transfer = |mut client: RaftClient<Channel>| async move { client.transfer_leader(request).await };
         self.call(RPCTypes::TransferLeader, option.soft_ttl(), req.from_leader(), transfer).await
     }
 
@@ -353,76 +369,150 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let payload: (Vote, SnapshotMeta) = (vote, snapshot.meta);
-        let payload = encode(&payload).map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
         let file = snapshot.snapshot;
-        let checksum = file.checksum().map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
-        let header = v1::SnapshotHeader {
-            epoch: self.network.peers.epoch().0.to_vec().into(),
-            group_id: self.network.group.0,
-            target: self.target.0,
-            payload: payload.into(),
-            size_bytes: file.size_bytes,
-            payload_version: PAYLOAD_VERSION,
-            checksum,
-            offset: 0,
+        let header = self.snapshot_header(vote, snapshot.meta, &file);
+        let header = header.map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
+        let restore_duration = Duration::from_secs(file.size_bytes / RESTORE_BYTES_PER_SECOND_MIN);
+        let limit = option.soft_ttl() + restore_duration;
+
+        let transfer =
+            self.call(RPCTypes::InstallSnapshot, limit, &vote, |client| send_snapshot(client, header, file));
+        let sent = tokio::select! {
+            closed = cancel => return Err(StreamingError::Closed(closed)),
+            sent = transfer => sent,
         };
-        let limit = option.soft_ttl() + Duration::from_secs(file.size_bytes / RESTORE_BYTES_PER_SECOND_MIN);
-        let install = |mut client: v1::raft_client::RaftClient<_>| async move {
-            // If an earlier transfer of this snapshot was interrupted, this one continues at the offset that the
-            // receiver reports.
-            let offset = client.read_snapshot_offset(header.clone()).await?.into_inner().offset;
-            let offset = offset.min(header.size_bytes);
-            let header = v1::SnapshotHeader { offset, ..header };
-            let first = v1::SnapshotChunk { header: Some(header), data: bytes::Bytes::new() };
-            let chunks = futures::stream::iter([first]).chain(chunks(file, offset));
-            client.install_snapshot(chunks).await
-        };
-        let send = self.call(RPCTypes::InstallSnapshot, limit, &vote, install);
-        // openraft retries without a log line.
-        let log = |error: &RPCError<TypeConfig>| {
-            tracing::info!(group = %self.network.group, node = %self.target, %error, "a snapshot is sent again");
-        };
-        tokio::select! {
-            closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = send => sent.inspect_err(log).map_err(|error| match error {
-                RPCError::Timeout(error) => StreamingError::Timeout(error),
-                RPCError::Unreachable(error) => StreamingError::Unreachable(error),
-                RPCError::Network(error) => StreamingError::Network(error),
-                RPCError::RemoteError(error) => StreamingError::Network(NetworkError::new(&error)),
-            }),
+        match sent {
+            Ok(response) => Ok(response),
+            Err(error) => {
+                // openraft retries without a log line.
+                tracing::info!(group = %self.network.group, node = %self.target, %error, "a snapshot is sent again");
+                Err(streaming_error(error))
+            }
         }
     }
 }
 
-/// The file's content from `offset` on, at a limited rate. If the file cannot be read, the stream ends early, and the
-/// receiver refuses the snapshot because its size is wrong.
-fn chunks(snapshot: SnapshotFile, offset: u64) -> impl Stream<Item = v1::SnapshotChunk> + Send {
+/// Sends an append in a task of its own, which continues when openraft stops waiting. A cancelled heartbeat might never
+/// reach a busy follower, which would then depose a healthy leader.
+async fn append_in_task(
+    mut client: RaftClient<Channel>,
+    request: v1::RaftRequest,
+    limit: Duration,
+) -> CallResult {
+    let call = async move { client.append_entries(request).await };
+    let task = tokio::spawn(tokio::time::timeout(limit.max(APPEND_TIMEOUT_MIN), call));
+    match task.await {
+        Ok(Ok(answer)) => answer,
+        Ok(Err(_)) | Err(_) => Err(Status::deadline_exceeded("no answer in time")),
+    }
+}
+
+/// Transfers a snapshot. If an earlier transfer of it was interrupted, this one continues at the offset that the receiver
+/// reports.
+async fn send_snapshot(
+    mut client: RaftClient<Channel>,
+    header: v1::SnapshotHeader,
+    file: SnapshotFile,
+) -> CallResult {
+    let received_bytes = client.read_snapshot_offset(header.clone()).await?.into_inner().offset;
+    let offset = received_bytes.min(header.size_bytes);
+
+    let header = v1::SnapshotHeader { offset, ..header };
+    let header_chunk = v1::SnapshotChunk { header: Some(header), data: bytes::Bytes::new() };
     let limiter = RateLimiter::new(SNAPSHOT_BYTES_PER_SECOND, Duration::ZERO, Instant::now());
-    futures::stream::unfold((snapshot, offset, limiter), |(snapshot, offset, mut limiter)| async move {
-        if offset >= snapshot.size_bytes {
+    let reader = ChunkReader { snapshot: file, offset, limiter };
+    let data_chunks = futures::stream::unfold(reader, |mut reader| async move {
+        let chunk = reader.next().await?;
+        Some((chunk, reader))
+    });
+    client.install_snapshot(futures::stream::iter([header_chunk]).chain(data_chunks)).await
+}
+
+/// Reads a snapshot file in chunks, at a limited rate.
+struct ChunkReader {
+    snapshot: SnapshotFile,
+    /// Where the next chunk begins.
+    offset: u64,
+    limiter: RateLimiter,
+}
+
+impl ChunkReader {
+    /// Returns the next chunk, or `None` at the end of the file. If the file cannot be read, the chunks end early, and
+    /// the receiver refuses the snapshot because its size is wrong.
+    async fn next(&mut self) -> Option<v1::SnapshotChunk> {
+        let offset = self.offset;
+        if offset >= self.snapshot.size_bytes {
             return None;
         }
-        let remaining = usize::try_from(snapshot.size_bytes - offset).unwrap_or(usize::MAX);
-        let wanted = remaining.min(SNAPSHOT_CHUNK_BYTES);
-        let reader = snapshot.file.clone();
-        let read = spawn_blocking(move || {
-            let mut data = vec![0; wanted];
-            reader.read_exact_at(&mut data, offset).map(|()| data)
+
+        let chunk_bytes = (self.snapshot.size_bytes - offset).min(SNAPSHOT_CHUNK_BYTES as u64);
+        let file = self.snapshot.file.clone();
+        let task = spawn_blocking(move || -> io::Result<Vec<u8>> {
+            let mut data = vec![0; chunk_bytes as usize];
+            file.read_exact_at(&mut data, offset)?;
+            Ok(data)
         });
-        match read.await {
-            Ok(Ok(data)) => {
-                tokio::time::sleep(limiter.consume(wanted as u64, Instant::now())).await;
-                let chunk = v1::SnapshotChunk { header: None, data: data.into() };
-                Some((chunk, (snapshot, offset + wanted as u64, limiter)))
-            }
+        let data = match task.await {
+            Ok(Ok(data)) => data,
             Ok(Err(error)) => {
                 tracing::error!(%error, "a snapshot file cannot be read");
-                None
+                return None;
             }
-            Err(_) => None,
+            Err(_) => return None,
+        };
+
+        let wait = self.limiter.consume(chunk_bytes, Instant::now());
+        tokio::time::sleep(wait).await;
+        self.offset += chunk_bytes;
+        Some(v1::SnapshotChunk { header: None, data: data.into() })
+    }
+}
+
+/// The answers of a member to a stream of appends. They arrive in the order of the appends.
+struct StreamAnswers {
+    peer: PeerClient,
+    responses: Streaming<v1::RaftResponse>,
+    /// The appends that were sent and have no answer yet, the oldest first.
+    unanswered: mpsc::Receiver<SentAppend>,
+    /// Timeout of each answer.
+    limit: Duration,
+    has_ended: bool,
+}
+
+impl StreamAnswers {
+    /// Returns the result of the next append. The stream ends after the first append that the member has not accepted.
+    async fn next(&mut self) -> Option<RpcResult<AppendResult<TypeConfig>>> {
+        if self.has_ended {
+            return None;
         }
-    })
+        // Without a request in flight no answer is due, so the timeout has not started.
+        let append = self.unanswered.recv().await?;
+        let result = match tokio::time::timeout(self.limit, self.responses.message()).await {
+            Ok(Ok(Some(response))) => self.read_result(&append, &response),
+            Ok(Ok(None)) => return None,
+            Ok(Err(status)) => Err(status_error(&status)),
+            Err(_) => {
+                planted_bug!(CommitWithoutQuorum => return Some(Ok(Ok(append.last))));
+                Err(self.peer.timeout_error(RPCTypes::AppendEntries, self.limit))
+            }
+        };
+
+        let is_accepted = matches!(result, Ok(Ok(_)));
+        self.has_ended = !is_accepted;
+        Some(result)
+    }
+
+    /// Checks and decodes the response to `append`, and records the digest in it.
+    fn read_result(
+        &self,
+        append: &SentAppend,
+        response: &v1::RaftResponse,
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        self.peer.network.state_check.record_other(self.peer.target, response.digest);
+        self.peer.check_folder(response)?;
+        let answer = read_response(response, &append.vote)?;
+        append.result(answer)
+    }
 }
 
 /// What the leader remembers of an append until its answer arrives.
@@ -447,8 +537,7 @@ impl SentAppend {
             (AppendAnswer::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
             (AppendAnswer::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
             (AppendAnswer::Conflict, None) => {
-                let error = ImplausibleMessage::Content("a conflict with the beginning of the log");
-                Err(RPCError::Network(NetworkError::new(&error)))
+                Err(network_error(ImplausibleMessage::Content("a conflict with the beginning of the log")))
             }
         }
     }
@@ -456,10 +545,23 @@ impl SentAppend {
 
 /// Decodes the answer to a request with the vote `sent`.
 fn read_response<T: DeserializeOwned + PeerAnswer>(response: &v1::RaftResponse, sent: &Vote) -> RpcResult<T> {
-    let answer: T =
-        decode(&response.payload).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-    answer.check(sent).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+    let answer: T = decode(&response.payload).map_err(network_error)?;
+    answer.check(sent).map_err(network_error)?;
     Ok(answer)
+}
+
+fn network_error(error: impl std::error::Error + 'static) -> RPCError<TypeConfig> {
+    RPCError::Network(NetworkError::new(&error))
+}
+
+/// Converts the error of a call to the type that openraft expects from the transfer of a snapshot.
+fn streaming_error(error: RPCError<TypeConfig>) -> StreamingError<TypeConfig> {
+    match error {
+        RPCError::Timeout(error) => StreamingError::Timeout(error),
+        RPCError::Unreachable(error) => StreamingError::Unreachable(error),
+        RPCError::Network(error) => StreamingError::Network(error),
+        RPCError::RemoteError(error) => StreamingError::Network(NetworkError::new(&error)),
+    }
 }
 
 /// Converts a gRPC error. openraft backs off after errors that an immediate retry cannot fix.

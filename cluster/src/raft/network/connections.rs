@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, NODE_TEXT_BYTES_MAX, NODES_MAX, RAFT_ELECTION_MS_MAX};
 use hearth_proto::v1::announce_client::AnnounceClient;
 use hearth_proto::v1::cluster_client::ClusterClient;
@@ -16,18 +17,22 @@ use rustc_hash::FxHashMap;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{GRPC_CONNECTION_WINDOW_BYTES, GRPC_STREAM_WINDOW_BYTES};
-use crate::planted_bugs::PlantedBug;
 use crate::raft::state_machine::ControlCopies;
 use crate::state::State;
 
-/// Idle time after which a keep-alive is sent to a peer.
-const PEER_KEEP_ALIVE_MS: u64 = 600;
-/// How long a peer may take to answer a keep-alive. A peer that is only busy keeps its connection.
-const PEER_KEEP_ALIVE_ANSWER_MS: u64 = 1_200;
-/// Timeout of opening a connection to a peer.
-const PEER_CONNECT_MS: u64 = 600;
+/// Idle time after which a keep-alive is sent to a peer. It detects a connection that a partition has cut.
+const PEER_KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(600);
+/// Number of election timeouts that a peer may take to answer a keep-alive. A peer that is only busy keeps its
+/// connection.
+const ELECTION_TIMEOUTS_PER_ANSWER: u32 = 3;
+/// How long a peer may take to answer a keep-alive, with the default election timeout.
+const PEER_ANSWER_TIMEOUT: Duration =
+    Duration::from_millis(RAFT_ELECTION_MS_MAX).saturating_mul(ELECTION_TIMEOUTS_PER_ANSWER);
 
-const _: () = assert!(RAFT_ELECTION_MS_MAX * 2 < PEER_KEEP_ALIVE_MS + PEER_KEEP_ALIVE_ANSWER_MS);
+const _: () = assert!(
+    RAFT_ELECTION_MS_MAX as u128 * 2 < PEER_KEEP_ALIVE_INTERVAL.as_millis() + PEER_ANSWER_TIMEOUT.as_millis(),
+    "a silent leader must be replaced before the connections to it are closed"
+);
 
 /// How long a failed call shows that a node is unreachable. Without a leader, voters call each other several times in
 /// this period.
@@ -37,6 +42,11 @@ const FAILED_CALL_VALID: Duration = Duration::from_millis(RAFT_ELECTION_MS_MAX *
 const INTRODUCTION_VALID: Duration = Duration::from_secs(10);
 /// Longest pause between two attempts to reach a node that has never registered.
 const UNREGISTERED_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+const _: () = assert!(
+    UNREGISTERED_PAUSE_MAX.as_millis() < FAILED_CALL_VALID.as_millis(),
+    "a node must count as unreachable during the whole pause between two attempts"
+);
 
 /// The connections to other nodes. Clones share them.
 #[derive(Clone, Debug)]
@@ -54,9 +64,32 @@ struct Inner {
     /// How long a peer may take to answer a keep-alive. It grows with the election timeout.
     answer_timeout: Duration,
     introduced: Mutex<FxHashMap<NodeId, IntroducedAddress>>,
-    channels: Mutex<FxHashMap<NodeId, (String, Channel)>>,
-    /// Nodes whose last call failed, with the times of the first and the last failure since their last answer.
-    failed_calls: Mutex<FxHashMap<NodeId, (Instant, Instant)>>,
+    channels: Mutex<FxHashMap<NodeId, PeerChannel>>,
+    /// Nodes whose last call failed.
+    failed_calls: Mutex<FxHashMap<NodeId, FailedCalls>>,
+}
+
+/// The connection to a node, and the address that it leads to.
+#[derive(Debug)]
+struct PeerChannel {
+    address: String,
+    channel: Channel,
+}
+
+/// The times of the first and the last failed call to a node since its last answer.
+#[derive(Clone, Copy, Debug)]
+struct FailedCalls {
+    first_at: Instant,
+    last_at: Instant,
+}
+
+/// Which node has sent the address of a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AddressSource {
+    /// The member itself.
+    Direct,
+    /// A third node. Such an address is not passed on, because it would then circulate and never expire.
+    Relayed,
 }
 
 /// An address that a member has sent. It is used until the control state has an address from the same start or a later
@@ -66,9 +99,7 @@ struct IntroducedAddress {
     address: String,
     start_count: u64,
     confirmed_at: Instant,
-    /// Whether a third node has sent the address. Such an address is not passed on, because it would then circulate and
-    /// never expire.
-    is_relayed: bool,
+    source: AddressSource,
 }
 
 impl IntroducedAddress {
@@ -98,7 +129,7 @@ impl Peers {
             is_registered: AtomicBool::new(false),
             control,
             tls,
-            answer_timeout: election_timeout * 3,
+            answer_timeout: election_timeout * ELECTION_TIMEOUTS_PER_ANSWER,
             introduced: Mutex::default(),
             channels: Mutex::default(),
             failed_calls: Mutex::default(),
@@ -126,7 +157,10 @@ impl Peers {
     /// Returns the identity of this node's data folder as long as it may be an old copy. Answers contain it, so that a
     /// leader of an earlier term does not count them.
     pub(in crate::raft) fn unregistered_folder(&self) -> Option<v1::DataFolder> {
-        (!self.0.is_registered.load(Ordering::Relaxed)).then(|| self.own_folder())
+        if self.0.is_registered.load(Ordering::Relaxed) {
+            return None;
+        }
+        Some(self.own_folder())
     }
 
     /// Whether the folder of another node is older than its last registration.
@@ -140,91 +174,127 @@ impl Peers {
     /// The newest known address of a node. It changes when the node restarts at another address: a leader commits the
     /// new one to the control state, and nodes without a leader introduce themselves to each other.
     pub(crate) fn known_address(&self, node: NodeId) -> Option<String> {
-        self.newest_address(node, true).map(|(address, _)| address)
+        self.newest_address(node).map(|newest| newest.control_address)
     }
 
-    /// The address that a node had at its last known start, and the number of that start.
-    fn newest_address(&self, node: NodeId, with_relayed: bool) -> Option<(String, u64)> {
-        let registered = {
-            let control = self.0.control.read();
-            let State::Control(control) = &control.state else { return None };
-            control.node(node).map(|node| (node.control_address.clone(), node.start_count))
-        };
-        let registered = registered.filter(|(address, _)| !address.is_empty());
+    /// The newest known addresses of `nodes`. Nodes without one are left out.
+    pub(crate) fn addresses(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<v1::MemberAddress> {
+        nodes.filter_map(|node| self.newest_address(node)).collect()
+    }
+
+    /// The addresses of `nodes` that this node may pass on to other members: the newest ones that were not relayed.
+    pub(crate) fn addresses_to_pass_on(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<v1::MemberAddress> {
+        let mut addresses = Vec::new();
+        for node in nodes {
+            let registered = self.registered_address(node);
+            let introduced =
+                self.introduced_address(node).filter(|introduced| introduced.source == AddressSource::Direct);
+            addresses.extend(newer_address(node, registered, introduced));
+        }
+        addresses
+    }
+
+    /// The address that a node had at its last known start.
+    fn newest_address(&self, node: NodeId) -> Option<v1::MemberAddress> {
+        newer_address(node, self.registered_address(node), self.introduced_address(node))
+    }
+
+    /// The address of a node according to the control state.
+    fn registered_address(&self, node: NodeId) -> Option<v1::MemberAddress> {
+        let control = self.0.control.read();
+        let State::Control(control) = &control.state else { return None };
+        let record = control.node(node)?;
+        if record.control_address.is_empty() {
+            return None;
+        }
+        Some(v1::MemberAddress {
+            node_id: node.0,
+            control_address: record.control_address.clone(),
+            start_count: record.start_count,
+        })
+    }
+
+    /// The address of a node according to an introduction, unless that has expired.
+    fn introduced_address(&self, node: NodeId) -> Option<IntroducedAddress> {
         let introduced = self.0.introduced.lock().get(&node).cloned();
-        let introduced = introduced
-            .filter(|introduced| introduced.is_valid() && (with_relayed || !introduced.is_relayed))
-            .map(|introduced| (introduced.address, introduced.start_count));
-        [introduced, registered].into_iter().flatten().max_by_key(|(_, start_count)| *start_count)
+        introduced.filter(IntroducedAddress::is_valid)
     }
 
-    /// Records an address that a node has sent itself, or with `is_relayed` that another member has passed on.
-    /// `start_count` is the number of the node's start at which it got the address, so that a delayed message cannot
-    /// replace a newer address.
-    pub(crate) fn record_address(&self, node: NodeId, address: String, start_count: u64, is_relayed: bool) {
-        let is_new = self
-            .newest_address(node, true)
-            .is_none_or(|known| known.1 < start_count || !is_relayed && known.0 == address);
-        if !is_new || address.len() > NODE_TEXT_BYTES_MAX || PlantedBug::IntroductionIgnored.is_on() {
+    /// Records the address of a node from an introduction. `start_count` is the number of the node's start at which it
+    /// got the address, so that a delayed message cannot replace a newer address.
+    pub(crate) fn record_address(
+        &self,
+        node: NodeId,
+        address: String,
+        start_count: u64,
+        source: AddressSource,
+    ) {
+        planted_bug!(IntroductionIgnored => return);
+        if let Some(known) = self.newest_address(node) {
+            let is_from_later_start = start_count > known.start_count;
+            // Only the node itself can keep its address from expiring.
+            let is_confirmation = source == AddressSource::Direct && address == known.control_address;
+            if !is_from_later_start && !is_confirmation {
+                return;
+            }
+        }
+        if address.len() > NODE_TEXT_BYTES_MAX {
             return;
         }
+
         let mut introduced = self.0.introduced.lock();
         introduced.retain(|_, introduced| introduced.is_valid());
         if introduced.len() < NODES_MAX || introduced.contains_key(&node) {
             let confirmed_at = Instant::now();
-            introduced.insert(node, IntroducedAddress { address, start_count, confirmed_at, is_relayed });
+            introduced.insert(node, IntroducedAddress { address, start_count, confirmed_at, source });
         }
     }
 
-    /// The newest known addresses of `nodes`. Other members receive them without the relayed ones.
-    pub(crate) fn addresses(
-        &self,
-        nodes: impl Iterator<Item = NodeId>,
-        with_relayed: bool,
-    ) -> Vec<v1::MemberAddress> {
-        let address = |node| {
-            let (control_address, start_count) = self.newest_address(node, with_relayed)?;
-            Some(v1::MemberAddress { node_id: node.0, control_address, start_count })
-        };
-        nodes.filter_map(address).collect()
-    }
-
     /// Records whether a node answered a call, so that errors can name unreachable voters.
-    pub(crate) fn record_call(&self, node: NodeId, answered: bool) {
+    pub(crate) fn record_call(&self, node: NodeId, has_answered: bool) {
         let now = Instant::now();
         let mut failed_calls = self.0.failed_calls.lock();
-        if answered {
+        if has_answered {
             failed_calls.remove(&node);
+            // An answer confirms the address from an introduction.
             let mut introduced = self.0.introduced.lock();
-            if let Some(introduced) = introduced.get_mut(&node).filter(|introduced| introduced.is_valid()) {
+            if let Some(introduced) = introduced.get_mut(&node)
+                && introduced.is_valid()
+            {
                 introduced.confirmed_at = now;
             }
             return;
         }
+
         if failed_calls.len() >= NODES_MAX {
-            failed_calls.retain(|_, (_, last)| now.duration_since(*last) < FAILED_CALL_VALID);
+            failed_calls.retain(|_, failures| now.duration_since(failures.last_at) < FAILED_CALL_VALID);
         }
-        failed_calls.entry(node).or_insert((now, now)).1 = now;
+        let failures = failed_calls.entry(node).or_insert(FailedCalls { first_at: now, last_at: now });
+        failures.last_at = now;
     }
 
     /// Whether the last call to the node failed recently.
     pub(crate) fn is_unreachable(&self, node: NodeId) -> bool {
-        self.failures(node).is_some_and(|(_, last)| last.elapsed() < FAILED_CALL_VALID)
+        self.failures(node).is_some_and(|failures| failures.last_at.elapsed() < FAILED_CALL_VALID)
     }
 
     /// Whether calls to a node must wait. The address of a node that has never registered is only that of a request to
     /// join, and may belong to another service. The pauses grow, so that such a request causes little traffic there.
     pub(crate) fn is_paused(&self, node: NodeId) -> bool {
-        let Some((first, last)) = self.failures(node) else { return false };
-        if last.elapsed() >= (last.duration_since(first) / 2).min(UNREGISTERED_PAUSE_MAX) {
+        let Some(failures) = self.failures(node) else { return false };
+        let failing_for = failures.last_at.duration_since(failures.first_at);
+        let pause = (failing_for / 2).min(UNREGISTERED_PAUSE_MAX);
+        if failures.last_at.elapsed() >= pause {
             return false;
         }
+
         let control = self.0.control.read();
         let State::Control(control) = &control.state else { return false };
-        control.node(node).is_some_and(|node| node.incarnation == 0)
+        // A node gets its first incarnation when it registers.
+        control.node(node).is_some_and(|record| record.incarnation == 0)
     }
 
-    fn failures(&self, node: NodeId) -> Option<(Instant, Instant)> {
+    fn failures(&self, node: NodeId) -> Option<FailedCalls> {
         self.0.failed_calls.lock().get(&node).copied()
     }
 
@@ -259,39 +329,63 @@ impl Peers {
         self.0.introduced.lock().keys().copied().collect()
     }
 
-    /// Closes the connections to all nodes except these, once their calls have ended.
+    /// Closes the connections to the nodes for which `is_kept` returns false, once their calls have ended.
     pub(crate) fn retain_connections(&self, is_kept: impl Fn(NodeId) -> bool) {
         self.0.channels.lock().retain(|node, _| is_kept(*node));
     }
 
+    /// Returns the connection to a node, or a new one if its address has changed. `fallback` is the address to use if
+    /// this node knows none.
     pub(crate) fn channel(&self, node: NodeId, fallback: &str) -> Result<Channel, AddressError> {
         let address = self.known_address(node).unwrap_or_else(|| fallback.to_owned());
         let mut channels = self.0.channels.lock();
-        if let Some((held, channel)) = channels.get(&node)
-            && *held == address
+        if let Some(existing) = channels.get(&node)
+            && existing.address == address
         {
-            return Ok(channel.clone());
+            return Ok(existing.channel.clone());
         }
-        let timeout = self.0.answer_timeout;
-        let endpoint = endpoint(&address)?.connect_timeout(timeout / 2).keep_alive_timeout(timeout);
+
+        let endpoint = endpoint_with_timeout(&address, self.0.answer_timeout)?;
         let channel = hearth_tls::connect_grpc_lazy(&endpoint, self.0.tls.as_ref());
+        // The table is bounded (INV-BOUND). Connections that are still needed are opened again.
         if channels.len() >= NODES_MAX {
             channels.clear();
         }
-        channels.insert(node, (address, channel.clone()));
+        channels.insert(node, PeerChannel { address, channel: channel.clone() });
         Ok(channel)
     }
 }
 
-/// Configures a connection from this node to another one.
+/// Chooses the address from the later start of a node. Of two addresses from one start, the registered one counts.
+fn newer_address(
+    node: NodeId,
+    registered: Option<v1::MemberAddress>,
+    introduced: Option<IntroducedAddress>,
+) -> Option<v1::MemberAddress> {
+    let Some(introduced) = introduced else { return registered };
+    if registered.as_ref().is_some_and(|registered| registered.start_count >= introduced.start_count) {
+        return registered;
+    }
+    Some(v1::MemberAddress {
+        node_id: node.0,
+        control_address: introduced.address,
+        start_count: introduced.start_count,
+    })
+}
+
+/// Configures a connection from this node to another one, with the timeouts for the default election timeout.
 pub(crate) fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
+    endpoint_with_timeout(address, PEER_ANSWER_TIMEOUT)
+}
+
+/// Configures a connection whose peer may take `answer_timeout` to answer a keep-alive, and half of that to accept it.
+fn endpoint_with_timeout(address: &str, answer_timeout: Duration) -> Result<Endpoint, AddressError> {
     let endpoint =
         hearth_tls::grpc_endpoint(address).map_err(|_| AddressError { address: address.to_owned() })?;
     Ok(endpoint
-        .connect_timeout(Duration::from_millis(PEER_CONNECT_MS))
-        // Without a keep-alive, a connection that a partition has cut would stay open.
-        .http2_keep_alive_interval(Duration::from_millis(PEER_KEEP_ALIVE_MS))
-        .keep_alive_timeout(Duration::from_millis(PEER_KEEP_ALIVE_ANSWER_MS))
+        .connect_timeout(answer_timeout / 2)
+        .http2_keep_alive_interval(PEER_KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(answer_timeout)
         .keep_alive_while_idle(true)
         .initial_connection_window_size(GRPC_CONNECTION_WINDOW_BYTES)
         .initial_stream_window_size(GRPC_STREAM_WINDOW_BYTES))

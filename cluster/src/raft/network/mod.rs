@@ -6,5 +6,5 @@ pub(super) mod plausibility;
 #[cfg(test)]
 mod tests;
 
-pub(super) use client::{Network, PAYLOAD_VERSION};
-pub(crate) use connections::{Peers, endpoint};
+pub(super) use client::{APPEND_TIMEOUT_MIN, Network, PAYLOAD_VERSION};
+pub(crate) use connections::{AddressSource, Peers, endpoint};

@@ -36,6 +36,13 @@ pub(in crate::raft) enum ImplausibleMessage {
     Content(&'static str),
 }
 
+/// The role in which a member sends a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::raft) enum SenderRole {
+    Leader,
+    Candidate,
+}
+
 /// What a member knows about its group when a message arrives.
 #[derive(Debug)]
 pub(in crate::raft) struct LocalKnowledge {
@@ -43,68 +50,94 @@ pub(in crate::raft) struct LocalKnowledge {
     pub(in crate::raft) vote: Vote,
     pub(in crate::raft) last_index: u64,
     pub(in crate::raft) committed: Option<LogId>,
+    /// The latest time stamp that a correct leader may have given to an entry.
     pub(in crate::raft) stamp_ms_max: u64,
 }
 
 impl LocalKnowledge {
-    /// Checks the vote of a leader, or that of a candidate. A committed vote would make its node the leader without an
-    /// election.
+    /// Checks the vote with which the sender of a message identifies itself.
     pub(in crate::raft) fn check_sender(
         &self,
         vote: &Vote,
-        is_leader: bool,
+        role: SenderRole,
     ) -> Result<(), ImplausibleMessage> {
         check_vote(vote, self.vote.leader_id().term())?;
-        require(vote.committed == is_leader, "a vote of the wrong kind")?;
+        // A committed vote would make a candidate the leader without an election.
+        let must_be_committed = role == SenderRole::Leader;
+        require(vote.committed == must_be_committed, "a vote of the wrong kind")?;
         require(node_of(vote) != self.node, "its receiver as its sender")
     }
 
     /// Whether the vote is that of a leader which has not been replaced.
     pub(in crate::raft) fn may_lead(&self, vote: &Vote) -> bool {
-        self.check_sender(vote, true).is_ok() && *vote >= self.vote
+        self.check_sender(vote, SenderRole::Leader).is_ok() && *vote >= self.vote
     }
 
+    /// Checks a request for a vote.
     pub(in crate::raft) fn check_candidate(
         &self,
         request: &VoteRequest<TypeConfig>,
     ) -> Result<(), ImplausibleMessage> {
-        self.check_sender(&request.vote, false)?;
-        request.last_log_id.iter().try_for_each(|last| self.check_position(last, &request.vote))
+        self.check_sender(&request.vote, SenderRole::Candidate)?;
+        if let Some(last) = &request.last_log_id {
+            self.check_position(last, &request.vote)?;
+        }
+        Ok(())
     }
 
+    /// Checks the sender, the commit index, and the positions and contents of the entries of an append.
     pub(in crate::raft) fn check_append(
         &self,
         append: &AppendEntriesRequest<TypeConfig>,
     ) -> Result<(), ImplausibleMessage> {
-        self.check_sender(&append.vote, true)?;
-        append.leader_commit.iter().try_for_each(|commit| self.check_committed(commit, &append.vote))?;
-        // A replaced leader may have entries that were never committed, so they are not compared with the commit index.
-        // openraft answers that leader with the higher vote.
-        let committed = self.committed.filter(|_| append.vote >= self.vote);
-        let mut before = None;
-        for position in append.prev_log_id.iter().chain(append.entries.iter().map(|entry| &entry.log_id)) {
-            self.check_position(position, &append.vote)?;
-            let others = [before, append.leader_commit, committed];
-            let is_consistent = others.iter().flatten().all(|other| are_in_one_log(position, other));
-            require(is_consistent, "entries that contradict each other or committed ones")?;
-            before = Some(*position);
+        self.check_sender(&append.vote, SenderRole::Leader)?;
+        if let Some(commit) = &append.leader_commit {
+            self.check_committed(commit, &append.vote)?;
         }
-        require(is_contiguous(append), "a gap between its entries")?;
-        append.entries.iter().try_for_each(|entry| match &entry.payload {
-            EntryPayload::Blank => Ok(()),
-            EntryPayload::Normal(proposal) => self.check_proposal(proposal),
-            EntryPayload::Membership(membership) => check_membership(membership),
-        })
+        self.check_entry_positions(append)?;
+
+        for entry in &append.entries {
+            match &entry.payload {
+                EntryPayload::Blank => {}
+                EntryPayload::Normal(proposal) => self.check_proposal(proposal)?,
+                EntryPayload::Membership(membership) => check_membership(membership)?,
+            }
+        }
+        Ok(())
     }
 
+    /// Checks that the entries of an append have no gap, and can be in one log with each other and with committed entries.
+    fn check_entry_positions(
+        &self,
+        append: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<(), ImplausibleMessage> {
+        // A replaced leader may have entries that were never committed, so they are not compared with the commit index.
+        // openraft answers that leader with the higher vote.
+        let may_lead = append.vote >= self.vote;
+        let committed = if may_lead { self.committed } else { None };
+
+        let entry_positions = append.entries.iter().map(|entry| &entry.log_id);
+        let mut previous = None;
+        for position in append.prev_log_id.iter().chain(entry_positions) {
+            self.check_position(position, &append.vote)?;
+            let others = [previous, append.leader_commit, committed];
+            let is_consistent = others.iter().flatten().all(|other| are_in_one_log(position, other));
+            require(is_consistent, "entries that contradict each other or committed ones")?;
+            previous = Some(*position);
+        }
+        require(is_contiguous(append), "a gap between its entries")
+    }
+
+    /// Checks the sender and the metadata of a snapshot.
     pub(in crate::raft) fn check_snapshot(
         &self,
         vote: &Vote,
         meta: &SnapshotMeta,
     ) -> Result<(), ImplausibleMessage> {
-        self.check_sender(vote, true)?;
+        self.check_sender(vote, SenderRole::Leader)?;
         let last = meta.last_log_id.ok_or(ImplausibleMessage::Content("a snapshot without entries"))?;
         self.check_committed(&last, vote)?;
+
         let changed_at = meta.last_membership.log_id();
         let is_contained = changed_at.is_some_and(|at| at.index <= last.index && are_in_one_log(&at, &last));
         require(is_contained, "members from outside its snapshot")?;
@@ -115,9 +148,13 @@ impl LocalKnowledge {
     /// everything with an earlier deadline expires.
     pub(in crate::raft) fn check_time(&self, given_ms: u64) -> Result<(), ImplausibleMessage> {
         let max_ms = self.stamp_ms_max;
-        if given_ms <= max_ms { Ok(()) } else { Err(ImplausibleMessage::Time { given_ms, max_ms }) }
+        if given_ms > max_ms {
+            return Err(ImplausibleMessage::Time { given_ms, max_ms });
+        }
+        Ok(())
     }
 
+    /// Checks the stamp of a command, and that this build can decode it. Applying it would otherwise stop the group.
     fn check_proposal(&self, proposal: &Proposal) -> Result<(), ImplausibleMessage> {
         self.check_time(proposal.stamp_ms)?;
         // Keys and deltas are neither copied nor read: they share the memory of the message.
@@ -137,9 +174,12 @@ impl LocalKnowledge {
 
     /// Checks the position of an entry in the log of the owner of `vote`.
     fn check_position(&self, position: &LogId, vote: &Vote) -> Result<(), ImplausibleMessage> {
-        let (given, known) = (position.index, self.last_index);
-        if given > known.saturating_add(INDEX_STEP_MAX) {
-            return Err(ImplausibleMessage::Number { name: "log index", given, known });
+        if position.index > self.last_index.saturating_add(INDEX_STEP_MAX) {
+            return Err(ImplausibleMessage::Number {
+                name: "log index",
+                given: position.index,
+                known: self.last_index,
+            });
         }
         require(position.leader_id <= *vote.leader_id(), "an entry from a later term than its own")
     }
@@ -159,8 +199,9 @@ pub(in crate::raft) fn node_of(vote: &Vote) -> NodeId {
 
 /// Whether one log can contain both entries: terms never decrease in a log.
 fn are_in_one_log(one: &LogId, other: &LogId) -> bool {
-    let order = one.leader_id.cmp(&other.leader_id);
-    order == Ordering::Equal || order == one.index.cmp(&other.index)
+    let leader_order = one.leader_id.cmp(&other.leader_id);
+    let index_order = one.index.cmp(&other.index);
+    leader_order == Ordering::Equal || leader_order == index_order
 }
 
 /// Refuses a membership without voters, with which a group never has a leader again, and a voter without an address, at
@@ -169,7 +210,9 @@ fn check_membership(membership: &Membership<u64, RaftNode>) -> Result<(), Implau
     let configs = membership.get_joint_config();
     let has_voters = !configs.is_empty() && configs.iter().all(|voters| !voters.is_empty());
     require(has_voters, "members without voters")?;
-    require(membership.voter_ids().all(|id| membership.get_node(&id).is_some()), "a voter without an address")
+
+    let have_addresses = membership.voter_ids().all(|id| membership.get_node(&id).is_some());
+    require(have_addresses, "a voter without an address")
 }
 
 /// Returns an error that names `content` unless the condition holds.
@@ -177,11 +220,14 @@ pub(in crate::raft) fn require(holds: bool, content: &'static str) -> Result<(),
     if holds { Ok(()) } else { Err(ImplausibleMessage::Content(content)) }
 }
 
-/// Checks the term of a vote. `known` is the term of the node that checks it.
-pub(super) fn check_vote(vote: &Vote, known: u64) -> Result<(), ImplausibleMessage> {
-    let given = vote.leader_id().term();
-    let max = if known == 0 { FIRST_TERM_MAX } else { known.saturating_add(TERM_STEP_MAX) };
-    if given <= max { Ok(()) } else { Err(ImplausibleMessage::Number { name: "term", given, known }) }
+/// Checks the term of a vote. `own_term` is the term of the node that checks it.
+pub(super) fn check_vote(vote: &Vote, own_term: u64) -> Result<(), ImplausibleMessage> {
+    let term = vote.leader_id().term();
+    let term_max = if own_term == 0 { FIRST_TERM_MAX } else { own_term.saturating_add(TERM_STEP_MAX) };
+    if term > term_max {
+        return Err(ImplausibleMessage::Number { name: "term", given: term, known: own_term });
+    }
+    Ok(())
 }
 
 /// An answer of another member, which may contain a vote.

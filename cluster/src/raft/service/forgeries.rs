@@ -12,7 +12,7 @@ use openraft::{EntryPayload, Membership};
 use prost::Message;
 use serde::Serialize;
 
-use crate::raft::group::Group;
+use crate::raft::group::{Group, LogProgress};
 use crate::raft::network::PAYLOAD_VERSION;
 use crate::raft::snapshot::{SnapshotFile, SnapshotRate, SnapshotWriter};
 use crate::raft::types::{
@@ -39,7 +39,7 @@ impl Forger {
             self.request(&VoteRequest::<TypeConfig> {
                 vote,
                 last_log_id: Some(last),
-                leadership_transfer_from: Some(self.group.log_state().0),
+                leadership_transfer_from: Some(self.group.log_state().vote),
             })
         };
         vec![
@@ -66,7 +66,8 @@ impl Forger {
             let body = Some(v1::command::Body::AdvanceTime(v1::AdvanceTime {}));
             v1::Command { version, stamp_ms: 0, body }.encode_to_vec()
         };
-        let (term, earlier) = (vote.leader_id.term, |index| LogId::new(last.leader_id, index));
+        let term = vote.leader_id.term;
+        let earlier = |index| LogId::new(last.leader_id, index);
         let blank = Entry::new_blank;
         vec![
             ("a leader without a quorum", append(&Vote::new(term, self.sender.0), None, vec![], None)),
@@ -125,13 +126,15 @@ impl Forger {
         let file = std::fs::File::create(&path).unwrap();
         let rate = SnapshotRate::new(Arc::default(), Instant::now());
         let mut writer = SnapshotWriter::create(file, self.group.id(), 0, stored, rate).unwrap();
-        key.into_iter().for_each(|key| writer.write_record(key, &[]).unwrap());
+        if let Some(key) = key {
+            writer.write_record(key, &[]).unwrap();
+        }
         writer.finish().unwrap();
         let data = Bytes::from(std::fs::read(&path).unwrap());
         let v1::RaftRequest { epoch, group_id, target, payload, payload_version, .. } =
             self.request(&(self.next_leader().0, sent));
-        let (size_bytes, checksum) =
-            (data.len() as u64, SnapshotFile::open(path).unwrap().checksum().unwrap());
+        let size_bytes = data.len() as u64;
+        let checksum = SnapshotFile::open(path).unwrap().checksum().unwrap();
         let header = v1::SnapshotHeader {
             epoch,
             group_id,
@@ -150,7 +153,7 @@ impl Forger {
 
     /// The vote of the sender as the leader of a later term, and the last entry that the receiver has committed.
     fn next_leader(&self) -> (Vote, LogId) {
-        let (vote, _, committed) = self.group.log_state();
+        let LogProgress { vote, committed, .. } = self.group.log_state();
         (Vote::new_committed(vote.leader_id.term + 100, self.sender.0), committed.unwrap())
     }
 

@@ -4,33 +4,41 @@
 pub(crate) mod forgeries;
 
 use std::collections::VecDeque;
-use std::pin::Pin;
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt};
 use hearth_proto::v1::raft_server::Raft;
 use hearth_proto::{ClusterEpoch, GroupId, NodeId, v1};
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::errors::Fatal;
+use openraft::raft::{AppendEntriesRequest, AppendResult, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{MutexGuard, Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::environment::now_ms;
-use crate::raft::group::{CommitReport, Group, SNAPSHOT_SEND_MS};
-use crate::raft::network::plausibility::{ImplausibleMessage, LocalKnowledge, node_of, require};
-use crate::raft::network::{PAYLOAD_VERSION, Peers};
-use crate::raft::snapshot::SnapshotFile;
-use crate::raft::state_machine::verify;
+use crate::environment::{now_ms, spawn_blocking};
+use crate::raft::group::{CommitReport, Group, LogProgress};
+use crate::raft::network::plausibility::{ImplausibleMessage, LocalKnowledge, SenderRole, node_of, require};
+use crate::raft::network::{APPEND_TIMEOUT_MIN, PAYLOAD_VERSION, Peers};
+use crate::raft::snapshot::{SNAPSHOT_SEND_MS, SnapshotFile, SnapshotReceiver};
+use crate::raft::state_machine::{VerifiedSnapshot, verify};
 use crate::raft::types::{AppendAnswer, SnapshotMeta, TypeConfig, Vote, decode, decode_shared, encode};
 use crate::state::State;
 
 /// How long an append waits for the start of the groups on a new member.
 const GROUP_START_TIMEOUT: Duration = Duration::from_secs(1);
+
+const _: () = assert!(
+    GROUP_START_TIMEOUT.as_millis() < APPEND_TIMEOUT_MIN.as_millis(),
+    "the leader must still wait for the answer when the groups have started"
+);
+
+type MessageStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Serves the Raft calls of every group of this node.
 #[derive(Clone, Debug)]
@@ -58,8 +66,15 @@ impl RaftService {
         Self { epoch: peers.epoch(), node, peers, groups, groups_needed, stopping }
     }
 
-    /// Checks that a message is for this node and its cluster before the payload is decoded.
-    fn group(&self, epoch: &[u8], group_id: u32, target: u64, version: u32) -> Result<Arc<Group>, Status> {
+    /// Returns the group that a message is for. Refuses a message for another node or cluster, or with a payload of another
+    /// version, before the payload is decoded.
+    fn find_group(
+        &self,
+        epoch: &[u8],
+        group_id: u32,
+        target: u64,
+        version: u32,
+    ) -> Result<Arc<Group>, Status> {
         check_epoch(self.epoch, epoch)?;
         if version != PAYLOAD_VERSION {
             let detail = format!("the payload has version {version}, this build knows {PAYLOAD_VERSION}");
@@ -69,6 +84,7 @@ impl RaftService {
             let node = self.node;
             return Err(Status::failed_precondition(format!("this is node {node}, not node {target}")));
         }
+
         let groups = self.groups.borrow();
         if groups.is_empty() {
             self.groups_needed.notify_one();
@@ -80,14 +96,38 @@ impl RaftService {
     /// Waits for the start of the groups if this append is the first one for a new member. After a refusal, the leader
     /// would pause much longer than the start takes.
     async fn wait_for_groups(&self, request: &v1::RaftRequest) {
-        let found = self.group(&request.epoch, request.group_id, request.target, request.payload_version);
-        if found.is_err_and(|status| status.code() == Code::NotFound) {
-            let mut groups = self.groups.clone();
-            let started =
-                groups.wait_for(|groups| groups.iter().any(|group| group.id().0 == request.group_id));
-            // After a timeout the append is refused, and the leader repeats it.
-            let _ = tokio::time::timeout(GROUP_START_TIMEOUT, started).await;
+        let group =
+            self.find_group(&request.epoch, request.group_id, request.target, request.payload_version);
+        let is_missing = group.is_err_and(|status| status.code() == Code::NotFound);
+        if !is_missing {
+            return;
         }
+
+        let mut groups = self.groups.clone();
+        let started = groups.wait_for(|groups| groups.iter().any(|group| group.id().0 == request.group_id));
+        // After a timeout the append is refused, and the leader repeats it.
+        let _ = tokio::time::timeout(GROUP_START_TIMEOUT, started).await;
+    }
+
+    /// Passes a stream of appends to the group that its first message names, and returns the answers.
+    async fn answer_stream(
+        self,
+        mut requests: MessageStream<v1::RaftRequest>,
+    ) -> Result<MessageStream<v1::RaftResponse>, Status> {
+        let first = requests.try_next().await?.ok_or_else(|| Status::invalid_argument("an empty stream"))?;
+        self.wait_for_groups(&first).await;
+        let (group, first_append) = self.decode_request::<AppendEntriesRequest<TypeConfig>>(&first)?;
+
+        let reports = Mutex::new(VecDeque::from([CommitReport::new(&first_append, &first)]));
+        let stream = Arc::new(AppendStream { service: self, group_id: first.group_id, reports });
+
+        // `scan` ends the appends at the first request that is not accepted.
+        let later_appends =
+            requests.scan(stream.clone(), |stream, request| std::future::ready(stream.accept(request)));
+        let appends = futures::stream::iter([first_append]).chain(later_appends);
+        // Boxed, because the opaque type would seem to borrow from the handle.
+        let results: BoxStream<'static, _> = group.raft().stream_append(appends).boxed();
+        Ok(results.map(move |result| stream.respond(&group, result)).boxed())
     }
 
     /// Answers an append. The answer includes this member's digest, with which the leader compares the states of the
@@ -118,17 +158,23 @@ impl RaftService {
         Ok(response)
     }
 
+    /// Decodes and checks the message of another member, and returns it with its group.
     fn decode_request<T: PeerMessage>(&self, request: &v1::RaftRequest) -> Result<(Arc<Group>, T), Status> {
-        let group = self.group(&request.epoch, request.group_id, request.target, request.payload_version)?;
+        let group =
+            self.find_group(&request.epoch, request.group_id, request.target, request.payload_version)?;
         let message: T =
             decode_shared(&request.payload).map_err(|_| Status::invalid_argument("an unreadable payload"))?;
         self.check_not_removed(&group, message.sender())?;
+
         let local = self.local_knowledge(&group);
         // The leader's time is recorded before the plausibility check, because the check refuses the leader's entries
         // until this node has adopted that time.
-        if let Some(leader) = message.append_vote().filter(|vote| local.may_lead(vote)) {
+        if let Some(leader) = message.append_vote()
+            && local.may_lead(&leader)
+        {
             group.time().record_leader_time(leader, request.time_ms, Instant::now());
         }
+
         message.check(&local).map_err(implausible)?;
         if self.peers.is_old_folder(message.sender(), request.candidate.as_ref()) {
             return Err(Status::failed_precondition("the data folder of the candidate is an older copy"));
@@ -139,24 +185,75 @@ impl RaftService {
     /// Refuses messages from a removed node that has left the group. While the node is still a member, the group may
     /// need its vote, even to remove it.
     fn check_not_removed(&self, group: &Group, sender: NodeId) -> Result<(), Status> {
-        let control = self.groups.borrow().first().cloned();
-        let removed = control.is_some_and(|control| match &control.replicated().state {
-            State::Control(control) => control.is_removed(sender),
+        if self.is_removed(sender) && !group.membership().contains(sender) {
+            return Err(Status::failed_precondition(format!("node {sender} was removed from the cluster")));
+        }
+        Ok(())
+    }
+
+    /// Whether the control group on this node lists a node as removed from the cluster.
+    fn is_removed(&self, node: NodeId) -> bool {
+        let Some(control_group) = self.groups.borrow().first().cloned() else { return false };
+        match &control_group.replicated().state {
+            State::Control(control) => control.is_removed(node),
             State::Directory(_) => false,
-        });
-        if !removed {
-            return Ok(());
         }
-        let (voters, learners) = group.members();
-        if voters.contains(&sender) || learners.contains(&sender) {
-            return Ok(());
-        }
-        Err(Status::failed_precondition(format!("node {sender} was removed from the cluster")))
+    }
+
+    /// Checks a snapshot again after its transfer, during which entries may have been committed. The metadata in the file
+    /// must equal that in the header, because a restart reads the file.
+    fn check_received_snapshot(
+        &self,
+        group: &Group,
+        vote: &Vote,
+        header_meta: &SnapshotMeta,
+        received: &VerifiedSnapshot,
+    ) -> Result<(), ImplausibleMessage> {
+        let local = self.local_knowledge(group);
+        require(received.meta == *header_meta, "other metadata than its snapshot")?;
+        local.check_snapshot(vote, header_meta)?;
+        local.check_time(received.time_ms)
     }
 
     fn local_knowledge(&self, group: &Group) -> LocalKnowledge {
-        let (vote, last_index, committed) = group.log_state();
+        let LogProgress { vote, last_index, committed } = group.log_state();
         LocalKnowledge { node: self.node, vote, last_index, committed, stamp_ms_max: group.stamp_ms_max() }
+    }
+}
+
+/// A stream of appends from the leader of one group.
+struct AppendStream {
+    service: RaftService,
+    group_id: u32,
+    /// The reports of the appends without an answer. Each append is answered, in the order of the appends.
+    reports: Mutex<VecDeque<CommitReport>>,
+}
+
+impl AppendStream {
+    /// Decodes the next append. Returns `None` if the stream has broken, changes to another group, or has a message that
+    /// is refused. The stream then ends, and the sender opens a new one.
+    fn accept(&self, request: Result<v1::RaftRequest, Status>) -> Option<AppendEntriesRequest<TypeConfig>> {
+        let request = request.ok()?;
+        if request.group_id != self.group_id {
+            return None;
+        }
+        let (_, append) = self.service.decode_request(&request).ok()?;
+        self.reports.lock().push_back(CommitReport::new(&append, &request));
+        Some(append)
+    }
+
+    /// Answers the oldest append without an answer, for which the group has returned `result`.
+    fn respond(
+        &self,
+        group: &Group,
+        result: Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>,
+    ) -> Result<v1::RaftResponse, Status> {
+        let answer = AppendAnswer::from(result.map_err(stopped)?);
+        let report = self.reports.lock().pop_front();
+        if let Some(report) = report {
+            group.record_append(answer, report);
+        }
+        self.service.respond_to_append(group, &answer).map(Response::into_inner)
     }
 }
 
@@ -202,7 +299,7 @@ impl PeerMessage for TransferLeaderRequest<TypeConfig> {
     }
 
     fn check(&self, local: &LocalKnowledge) -> Result<(), ImplausibleMessage> {
-        local.check_sender(self.from_leader(), true)
+        local.check_sender(self.from_leader(), SenderRole::Leader)
     }
 }
 
@@ -224,55 +321,28 @@ impl Raft for RaftService {
         self.wait_for_groups(request.get_ref()).await;
         let (group, message) = self.decode_request::<AppendEntriesRequest<TypeConfig>>(request.get_ref())?;
         let report = CommitReport::new(&message, request.get_ref());
-        let answer = AppendAnswer::from(group.raft().append_entries(message).await.map_err(stopped)?);
+        let result = group.raft().append_entries(message).await.map_err(stopped)?;
+        let answer = AppendAnswer::from(result);
         group.record_append(answer, report);
         self.respond_to_append(&group, &answer)
     }
 
-    type StreamEntriesStream = Pin<Box<dyn Stream<Item = Result<v1::RaftResponse, Status>> + Send>>;
+    type StreamEntriesStream = MessageStream<v1::RaftResponse>;
 
     async fn stream_entries(
         &self,
         request: Request<Streaming<v1::RaftRequest>>,
     ) -> Result<Response<Self::StreamEntriesStream>, Status> {
-        let (service, responder) = (self.clone(), self.clone());
         let stopping = self.stopping.clone().cancelled_owned();
-        let mut requests = Box::pin(request.into_inner().take_until(stopping));
-        // The first message names the group of the stream. The response headers must not wait for it.
-        let responses = futures::stream::once(async move {
-            let first =
-                requests.try_next().await?.ok_or_else(|| Status::invalid_argument("an empty stream"))?;
-            service.wait_for_groups(&first).await;
-            let (group, message) = service.decode_request::<AppendEntriesRequest<TypeConfig>>(&first)?;
-            let raft = group.raft().clone();
-            // Commit indexes of the appends without an answer. Each append is answered, in the order of the appends.
-            let reports = Arc::new(Mutex::new(VecDeque::from([CommitReport::new(&message, &first)])));
-            let accepted = reports.clone();
-            // A stream that breaks, or changes to another group, ends here. The sender opens a new one.
-            let accept = move |next: Result<v1::RaftRequest, Status>| {
-                let next = next.ok().filter(|next| next.group_id == first.group_id)?;
-                let (_, message) = service.decode_request(&next).ok()?;
-                accepted.lock().push_back(CommitReport::new(&message, &next));
-                Some(message)
-            };
-            let rest = requests.scan((), move |(), next| std::future::ready(accept(next)));
-            let answers = raft.stream_append(futures::stream::iter([message]).chain(rest));
-            // Boxed, because the opaque type would seem to borrow from the handle.
-            let answers: BoxStream<'static, _> = answers.boxed();
-            Ok::<_, Status>(answers.map(move |answer| {
-                let answer = AppendAnswer::from(answer.map_err(stopped)?);
-                let report = reports.lock().pop_front();
-                if let Some(report) = report {
-                    group.record_append(answer, report);
-                }
-                responder.respond_to_append(&group, &answer).map(Response::into_inner)
-            }))
-        });
-        let flat = responses.flat_map(|opened| match opened {
-            Ok(answers) => answers.boxed(),
+        let requests = request.into_inner().take_until(stopping).boxed();
+
+        // The first message is awaited within the stream of responses, because the response headers must not wait for it.
+        let opening = futures::stream::once(self.clone().answer_stream(requests));
+        let responses = opening.flat_map(|opened| match opened {
+            Ok(answers) => answers,
             Err(status) => futures::stream::iter([Err(status)]).boxed(),
         });
-        Ok(Response::new(Box::pin(flat)))
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn request_vote(
@@ -281,7 +351,8 @@ impl Raft for RaftService {
     ) -> Result<Response<v1::RaftResponse>, Status> {
         let (group, message) = self.decode_request(request.get_ref())?;
         check_may_vote(&group)?;
-        self.respond_to_candidate(&group, &group.raft().vote(message).await.map_err(stopped)?)
+        let answer = group.raft().vote(message).await.map_err(stopped)?;
+        self.respond_to_candidate(&group, &answer)
     }
 
     async fn request_pre_vote(
@@ -290,7 +361,8 @@ impl Raft for RaftService {
     ) -> Result<Response<v1::RaftResponse>, Status> {
         let (group, message) = self.decode_request(request.get_ref())?;
         check_may_vote(&group)?;
-        self.respond_to_candidate(&group, &group.raft().pre_vote(message).await.map_err(stopped)?)
+        let answer = group.raft().pre_vote(message).await.map_err(stopped)?;
+        self.respond_to_candidate(&group, &answer)
     }
 
     async fn transfer_leader(
@@ -298,7 +370,8 @@ impl Raft for RaftService {
         request: Request<v1::RaftRequest>,
     ) -> Result<Response<v1::RaftResponse>, Status> {
         let (group, message) = self.decode_request(request.get_ref())?;
-        respond(&group.raft().handle_transfer_leader(message).await.map_err(stopped)?)
+        let answer = group.raft().handle_transfer_leader(message).await.map_err(stopped)?;
+        respond(&answer)
     }
 
     async fn install_snapshot(
@@ -306,40 +379,36 @@ impl Raft for RaftService {
         request: Request<Streaming<v1::SnapshotChunk>>,
     ) -> Result<Response<v1::RaftResponse>, Status> {
         let mut chunks = request.into_inner();
-        let header = chunks.message().await?.and_then(|first| first.header);
-        let header =
-            header.ok_or_else(|| Status::invalid_argument("a snapshot must begin with its header"))?;
-        let group = &self.group(&header.epoch, header.group_id, header.target, header.payload_version)?;
+        let Some(v1::SnapshotChunk { header: Some(header), .. }) = chunks.message().await? else {
+            return Err(Status::invalid_argument("a snapshot must begin with its header"));
+        };
+        let group = self.find_group(&header.epoch, header.group_id, header.target, header.payload_version)?;
         let (vote, meta): (Vote, SnapshotMeta) =
             decode(&header.payload).map_err(|_| Status::invalid_argument("an unreadable payload"))?;
-        self.local_knowledge(group).check_snapshot(&vote, &meta).map_err(implausible)?;
-        self.check_not_removed(group, node_of(&vote))?;
-        let receiver = group.snapshot_receiver().try_lock();
-        let mut receiver =
-            receiver.map_err(|_| Status::resource_exhausted("another snapshot is being received"))?;
+        self.local_knowledge(&group).check_snapshot(&vote, &meta).map_err(implausible)?;
+        self.check_not_removed(&group, node_of(&vote))?;
+
         // The transfer has a timeout, because a group receives one snapshot at a time and a stalled sender would block
         // all others.
+        let mut receiver = lock_snapshot_receiver(&group)?;
         let limit = Duration::from_millis(SNAPSHOT_SEND_MS);
-        let received = tokio::time::timeout(limit, receiver.receive(&header, chunks)).await;
-        let received =
-            received.map_err(|_| Status::deadline_exceeded("the snapshot did not arrive in time"))??;
-        let (stored_meta, time_ms) = verify_received(&received.file, group.id()).await?;
-        // The check is repeated, because entries may have been committed during the transfer. It uses the metadata in
-        // the file, which is what a restart reads.
-        let local = self.local_knowledge(group);
-        require(stored_meta == meta, "other metadata than its snapshot")
-            .and_then(|()| local.check_snapshot(&vote, &meta))
-            .and_then(|()| local.check_time(time_ms))
-            .map_err(implausible)?;
-        let snapshot = openraft::storage::Snapshot { meta, snapshot: received.file.clone() };
-        let raft = group.raft().clone();
+        let received = match tokio::time::timeout(limit, receiver.receive(&header, chunks)).await {
+            Ok(received) => received?,
+            Err(_) => return Err(Status::deadline_exceeded("the snapshot did not arrive in time")),
+        };
+        let verified = verify_received(&received.file, group.id()).await?;
+        self.check_received_snapshot(&group, &vote, &meta, &verified).map_err(implausible)?;
+
         // The installation continues even if the sender disconnects, because the file is in use until it ends.
-        let installed = tokio::spawn(async move {
+        let snapshot = openraft::storage::Snapshot { meta, snapshot: received.file.clone() };
+        let raft = group.raft();
+        let installation = tokio::spawn(async move {
             let answer = raft.install_full_snapshot(vote, snapshot).await;
             drop(received);
             answer
         });
-        respond(&installed.await.map_err(stopped)?.map_err(stopped)?)
+        let installed = installation.await.map_err(stopped)?;
+        respond(&installed.map_err(stopped)?)
     }
 
     async fn read_snapshot_offset(
@@ -347,41 +416,47 @@ impl Raft for RaftService {
         request: Request<v1::SnapshotHeader>,
     ) -> Result<Response<v1::ReadSnapshotOffsetResponse>, Status> {
         let header = request.into_inner();
-        let group = &self.group(&header.epoch, header.group_id, header.target, header.payload_version)?;
-        let receiver = group.snapshot_receiver().try_lock();
-        let receiver =
-            receiver.map_err(|_| Status::resource_exhausted("another snapshot is being received"))?;
+        let group = self.find_group(&header.epoch, header.group_id, header.target, header.payload_version)?;
+        let receiver = lock_snapshot_receiver(&group)?;
         Ok(Response::new(v1::ReadSnapshotOffsetResponse { offset: receiver.offset(&header) }))
     }
 }
 
+/// Locks the receiver of a group's snapshots, or refuses the call while a transfer is in progress.
+fn lock_snapshot_receiver(group: &Group) -> Result<MutexGuard<'_, SnapshotReceiver>, Status> {
+    let receiver = group.snapshot_receiver().try_lock();
+    receiver.map_err(|_| Status::resource_exhausted("another snapshot is being received"))
+}
+
 /// Verifies a received snapshot. Installing a damaged one would stop the group on this node, although the damage is at
 /// the sender.
-async fn verify_received(snapshot: &SnapshotFile, group: GroupId) -> Result<(SnapshotMeta, u64), Status> {
+async fn verify_received(snapshot: &SnapshotFile, group: GroupId) -> Result<VerifiedSnapshot, Status> {
     let received = snapshot.clone();
-    let verified = crate::environment::spawn_blocking(move || verify(&received, group)).await;
-    match verified.map_err(std::io::Error::other).and_then(|verified| verified) {
-        Ok(verified) => Ok(verified),
-        Err(error) if error.kind() == std::io::ErrorKind::Unsupported => {
+    match spawn_blocking(move || verify(&received, group)).await {
+        Ok(Ok(verified)) => Ok(verified),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::Unsupported => {
             Err(Status::failed_precondition(error.to_string()))
         }
-        Err(error) => Err(Status::data_loss(error.to_string())),
+        Ok(Err(error)) => Err(Status::data_loss(error.to_string())),
+        Err(join_error) => Err(Status::data_loss(join_error.to_string())),
     }
 }
 
 /// Refuses a candidate while the data folder of this node may be an old copy, which lacks votes and entries.
 fn check_may_vote(group: &Group) -> Result<(), Status> {
-    match group.may_vote() {
-        true => Ok(()),
-        false => Err(Status::unavailable("this node is verifying its data folder")),
+    if !group.may_vote() {
+        return Err(Status::unavailable("this node is verifying its data folder"));
     }
+    Ok(())
 }
 
+/// Encodes an answer as the payload of a response whose other fields are empty.
 fn respond<T: Serialize>(answer: &T) -> Result<Response<v1::RaftResponse>, Status> {
     let payload = encode(answer).map_err(|error| Status::internal(error.to_string()))?;
     Ok(Response::new(v1::RaftResponse { payload: payload.into(), ..Default::default() }))
 }
 
+/// Logs an implausible message, and returns the status that refuses it.
 fn implausible(error: ImplausibleMessage) -> Status {
     tracing::warn!(%error, "refused a message of another member");
     Status::invalid_argument(error.to_string())

@@ -37,8 +37,12 @@ use crate::state::command;
 const SNAPSHOT_SYNC_BYTES: usize = 8 << 20;
 /// Bytes of a snapshot in one message.
 pub(in crate::raft) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
+/// Timeout of one attempt to transfer a snapshot. The next attempt continues where it has ended.
+pub(in crate::raft) const SNAPSHOT_SEND_MS: u64 = 120_000;
+/// Size of the buffer through which a snapshot file is read or written.
+const FILE_BUFFER_BYTES: usize = 1 << 20;
 
-const _: () = assert!(SNAPSHOT_CHUNK_BYTES < GRPC_MESSAGE_BYTES_MAX);
+const _: () = assert!(SNAPSHOT_CHUNK_BYTES < GRPC_MESSAGE_BYTES_MAX, "a chunk must fit into a message");
 
 const MAGIC: &[u8; 8] = b"HEARTHRS";
 const FORMAT: u32 = 2;
@@ -67,10 +71,17 @@ impl SnapshotFile {
     /// The checksum at the end of the file.
     pub(super) fn checksum(&self) -> io::Result<u32> {
         let mut bytes = [0; 4];
-        let at = self.size_bytes.checked_sub(4).ok_or_else(|| damaged("it is too short"))?;
-        self.file.read_exact_at(&mut bytes, at)?;
+        let offset = self.size_bytes.checked_sub(4).ok_or_else(|| damaged("it is too short"))?;
+        self.file.read_exact_at(&mut bytes, offset)?;
         Ok(u32::from_le_bytes(bytes))
     }
+}
+
+/// A snapshot file under its final name, and the metadata in it.
+#[derive(Clone, Debug)]
+pub(super) struct StoredSnapshot {
+    pub(super) meta: SnapshotMeta,
+    pub(super) file: SnapshotFile,
 }
 
 /// The snapshot files of one group.
@@ -78,7 +89,7 @@ impl SnapshotFile {
 pub(super) struct SnapshotFolder {
     dir: PathBuf,
     group: GroupId,
-    current: Mutex<Option<(SnapshotMeta, SnapshotFile)>>,
+    current: Mutex<Option<StoredSnapshot>>,
     /// Held while a snapshot is built or installed, so that neither sees the other unfinished.
     pub(super) exclusive: Mutex<()>,
 }
@@ -88,7 +99,7 @@ impl SnapshotFolder {
     pub(super) fn open(database: &Database, group: GroupId) -> io::Result<Self> {
         let dir = database.snapshot_dir();
         let prefix = format!("{group}-");
-        let mut found: Vec<PathBuf> = Vec::new();
+        let mut snapshot_paths: Vec<PathBuf> = Vec::new();
         for entry in std::fs::read_dir(dir)? {
             let path = entry?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -96,28 +107,29 @@ impl SnapshotFolder {
                 continue;
             }
             if name.ends_with(".snap") {
-                found.push(path);
+                snapshot_paths.push(path);
             } else {
                 std::fs::remove_file(&path)?;
             }
         }
-        found.sort();
-        // A snapshot that cannot be opened is an error. It is the only copy of the state, so continuing without it
-        // would lose acknowledged entries.
-        let current = match found.pop() {
-            Some(path) => {
-                let file = SnapshotFile::open(path)?;
-                Some((SnapshotReader::open(&file, group)?.meta, file))
-            }
-            None => None,
-        };
-        for path in found {
-            std::fs::remove_file(&path)?;
+
+        // A name contains the last log index with leading zeros, so the newest snapshot sorts last.
+        snapshot_paths.sort();
+        let mut current = None;
+        if let Some(newest_path) = snapshot_paths.pop() {
+            // A snapshot that cannot be opened is an error. It is the only copy of the state, so continuing without it
+            // would lose acknowledged entries.
+            let file = SnapshotFile::open(newest_path)?;
+            let meta = SnapshotReader::open(&file, group)?.meta;
+            current = Some(StoredSnapshot { meta, file });
+        }
+        for older_path in snapshot_paths {
+            std::fs::remove_file(&older_path)?;
         }
         Ok(Self { dir: dir.to_owned(), group, current: Mutex::new(current), exclusive: Mutex::new(()) })
     }
 
-    pub(super) fn current(&self) -> Option<(SnapshotMeta, SnapshotFile)> {
+    pub(super) fn current(&self) -> Option<StoredSnapshot> {
         self.current.lock().clone()
     }
 
@@ -126,26 +138,31 @@ impl SnapshotFolder {
         self.dir.join(format!("{}-{purpose}.tmp", self.group))
     }
 
-    /// Renames a complete, synced file to its final name, and removes the older snapshot.
+    /// Makes a complete, synced file the current snapshot, and removes the older one. If the current snapshot is at least
+    /// as new, the written file is removed instead. Returns the file that remains.
     pub(super) fn adopt(&self, meta: &SnapshotMeta, written: &Path) -> io::Result<SnapshotFile> {
         let mut current = self.current.lock();
-        if let Some((held, file)) = &*current
-            && held.last_log_id >= meta.last_log_id
+        if let Some(current) = &*current
+            && current.meta.last_log_id >= meta.last_log_id
         {
-            if file.path != written {
+            if current.file.path != written {
                 std::fs::remove_file(written)?;
             }
-            return Ok(file.clone());
+            return Ok(current.file.clone());
         }
+
         let index = meta.last_log_id.map_or(0, |last| last.index);
         let path = self.dir.join(format!("{}-{index:020}.snap", self.group));
         std::fs::rename(written, &path)?;
+        // The new name must be on disk before the older snapshot is removed.
         File::open(&self.dir)?.sync_all()?;
+
         let file = SnapshotFile::open(path)?;
-        if let Some((_, older)) = current.replace((meta.clone(), file.clone()))
-            && older.path != file.path
+        let older = current.replace(StoredSnapshot { meta: meta.clone(), file: file.clone() });
+        if let Some(older) = older
+            && older.file.path != file.path
         {
-            std::fs::remove_file(&older.path)?;
+            std::fs::remove_file(&older.file.path)?;
         }
         Ok(file)
     }
@@ -153,8 +170,8 @@ impl SnapshotFolder {
     /// Deletes the snapshot.
     pub(super) fn discard(&self) -> io::Result<()> {
         let _exclusive = self.exclusive.lock();
-        let Some((_, file)) = self.current.lock().take() else { return Ok(()) };
-        std::fs::remove_file(&file.path)?;
+        let Some(snapshot) = self.current.lock().take() else { return Ok(()) };
+        std::fs::remove_file(&snapshot.file.path)?;
         File::open(&self.dir)?.sync_all()
     }
 }
@@ -163,12 +180,13 @@ impl SnapshotFolder {
 pub(super) struct SnapshotWriter {
     out: BufWriter<File>,
     rate: SnapshotRate,
-    unsynced: usize,
+    unsynced_bytes: usize,
     crc: crc32fast::Hasher,
     records: u64,
 }
 
 impl SnapshotWriter {
+    /// Begins a snapshot in `file` by writing everything that precedes the records.
     pub(super) fn create(
         file: File,
         group: GroupId,
@@ -176,8 +194,9 @@ impl SnapshotWriter {
         meta: &SnapshotMeta,
         rate: SnapshotRate,
     ) -> io::Result<Self> {
-        let out = BufWriter::with_capacity(1 << 20, file);
-        let mut writer = Self { out, rate, unsynced: 0, crc: crc32fast::Hasher::new(), records: 0 };
+        let out = BufWriter::with_capacity(FILE_BUFFER_BYTES, file);
+        let mut writer = Self { out, rate, unsynced_bytes: 0, crc: crc32fast::Hasher::new(), records: 0 };
+
         let meta = encode(meta)?;
         writer.write(MAGIC)?;
         writer.write(&FORMAT.to_le_bytes())?;
@@ -188,19 +207,24 @@ impl SnapshotWriter {
         Ok(writer)
     }
 
+    /// Appends a record, and blocks the thread as long as the rate limit requires.
     pub(super) fn write_record(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.write(&field_len(key)?.to_le_bytes())?;
         self.write(&field_len(value)?.to_le_bytes())?;
         self.write(key)?;
         self.write(value)?;
         self.records += 1;
-        self.unsynced += key.len() + value.len();
-        if self.unsynced >= SNAPSHOT_SYNC_BYTES {
+
+        let record_bytes = key.len() + value.len();
+        self.unsynced_bytes += record_bytes;
+        if self.unsynced_bytes >= SNAPSHOT_SYNC_BYTES {
             self.out.flush()?;
             self.out.get_ref().sync_all()?;
-            self.unsynced = 0;
+            self.unsynced_bytes = 0;
         }
-        crate::environment::blocking_sleep(self.rate.consume(key.len() + value.len(), Instant::now()));
+
+        let wait = self.rate.consume(record_bytes, Instant::now());
+        crate::environment::blocking_sleep(wait);
         Ok(())
     }
 
@@ -210,9 +234,12 @@ impl SnapshotWriter {
         self.write(&self.records.to_le_bytes())?;
         let crc = self.crc.clone().finalize();
         self.write(&crc.to_le_bytes())?;
-        self.out.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()
+
+        let file = self.out.into_inner().map_err(io::IntoInnerError::into_error)?;
+        file.sync_all()
     }
 
+    /// Writes bytes, and adds them to the checksum.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.crc.update(bytes);
         self.out.write_all(bytes)
@@ -230,71 +257,109 @@ pub(super) struct SnapshotReader {
 }
 
 impl SnapshotReader {
+    /// Reads and checks everything that precedes the records.
+    ///
+    /// # Errors
+    /// `InvalidData` if that part is damaged, `Unsupported` if only a newer build can use the snapshot.
     pub(super) fn open(file: &SnapshotFile, group: GroupId) -> io::Result<Self> {
-        let input = BufReader::with_capacity(1 << 20, FileCursor::new(file.file.clone()));
-        let (crc, meta) = (crc32fast::Hasher::new(), SnapshotMeta::default());
-        let mut reader = Self { input, crc, records: 0, meta, required_version: 0 };
-        if reader.array::<8>()? != *MAGIC {
+        let mut reader = Self {
+            input: BufReader::with_capacity(FILE_BUFFER_BYTES, FileCursor::new(file.file.clone())),
+            crc: crc32fast::Hasher::new(),
+            records: 0,
+            meta: SnapshotMeta::default(),
+            required_version: 0,
+        };
+
+        if reader.read_array::<8>()? != *MAGIC {
             return Err(damaged("it does not begin with the magic bytes"));
         }
-        let format = u32::from_le_bytes(reader.array()?);
+        let format = reader.read_u32()?;
         if format != FORMAT {
             return Err(damaged(&format!("it has format {format}, this build knows {FORMAT}")));
         }
-        let found = u32::from_le_bytes(reader.array()?);
-        if found != group.0 {
-            return Err(damaged(&format!("it is of group {found}, not of group {group}")));
+        let stored_group = reader.read_u32()?;
+        if stored_group != group.0 {
+            return Err(damaged(&format!("it is of group {stored_group}, not of group {group}")));
         }
-        reader.required_version = u32::from_le_bytes(reader.array()?);
-        if reader.required_version > command::VERSION {
-            let (required_version, known) = (reader.required_version, command::VERSION);
-            let detail =
-                format!("the snapshot needs command version {required_version}, this build knows {known}");
+
+        let required_version = reader.read_u32()?;
+        if required_version > command::VERSION {
+            let detail = format!(
+                "the snapshot needs command version {required_version}, this build knows {}",
+                command::VERSION
+            );
             return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
         }
-        let size = u32::from_le_bytes(reader.array()?);
-        let meta = reader.bytes(size)?;
-        reader.meta = decode(&meta)?;
+        reader.required_version = required_version;
+
+        let meta_bytes = reader.read_u32()?;
+        reader.meta = decode(&reader.read_field(meta_bytes)?)?;
         Ok(reader)
     }
 
-    /// Returns the next record, or `None` after the last one if the record count and the checksum match.
+    /// Returns the key and the value of the next record, or `None` after the last one if the record count and the
+    /// checksum match.
     pub(super) fn next_record(&mut self) -> io::Result<Option<(Vec<u8>, Vec<u8>)>> {
-        let key_size = u32::from_le_bytes(self.array()?);
-        if key_size == END_MARKER {
-            let records = u64::from_le_bytes(self.array()?);
-            let crc = self.crc.clone().finalize();
-            if records != self.records || u32::from_le_bytes(self.array()?) != crc {
-                return Err(damaged("its checksum or record count is wrong"));
-            }
+        let key_bytes = self.read_u32()?;
+        if key_bytes == END_MARKER {
+            self.check_end()?;
             return Ok(None);
         }
-        let value_size = u32::from_le_bytes(self.array()?);
+
+        let value_bytes = self.read_u32()?;
         self.records += 1;
-        Ok(Some((self.bytes(key_size)?, self.bytes(value_size)?)))
+        let key = self.read_field(key_bytes)?;
+        let value = self.read_field(value_bytes)?;
+        Ok(Some((key, value)))
     }
 
-    fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+    /// Checks the record count and the checksum that follow the end marker.
+    fn check_end(&mut self) -> io::Result<()> {
+        const MISMATCH: &str = "its checksum or record count is wrong";
+
+        let stored_records = u64::from_le_bytes(self.read_array()?);
+        if stored_records != self.records {
+            return Err(damaged(MISMATCH));
+        }
+        // The checksum does not cover itself, so it is computed before the stored one is read.
+        let computed_crc = self.crc.clone().finalize();
+        let stored_crc = self.read_u32()?;
+        if stored_crc != computed_crc {
+            return Err(damaged(MISMATCH));
+        }
+        Ok(())
+    }
+
+    fn read_u32(&mut self) -> io::Result<u32> {
+        self.read_array().map(u32::from_le_bytes)
+    }
+
+    /// Reads `N` bytes, and adds them to the checksum.
+    fn read_array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
         self.input.read_exact(&mut bytes).map_err(read_error)?;
         self.crc.update(&bytes);
         Ok(bytes)
     }
 
-    fn bytes(&mut self, size: u32) -> io::Result<Vec<u8>> {
-        if size > FIELD_BYTES_MAX {
+    /// Reads a key, a value or the metadata, and adds it to the checksum.
+    fn read_field(&mut self, size_bytes: u32) -> io::Result<Vec<u8>> {
+        if size_bytes > FIELD_BYTES_MAX {
             return Err(damaged("a length is over the limit"));
         }
-        let mut bytes = vec![0; size as usize];
+        let mut bytes = vec![0; size_bytes as usize];
         self.input.read_exact(&mut bytes).map_err(read_error)?;
         self.crc.update(&bytes);
         Ok(bytes)
     }
 }
 
+/// The length of a key, a value or the metadata. Fails for a length that a reader would treat as damage.
 fn field_len(bytes: &[u8]) -> io::Result<u32> {
-    let length = u32::try_from(bytes.len()).ok().filter(|length| *length <= FIELD_BYTES_MAX);
-    length.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "a snapshot record is too large"))
+    match u32::try_from(bytes.len()) {
+        Ok(length) if length <= FIELD_BYTES_MAX => Ok(length),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "a snapshot record is too large")),
+    }
 }
 
 /// Converts an early end of the file to damage. Other errors are those of the disk.

@@ -22,22 +22,31 @@ impl RateLimiter {
 
     /// Changes the rate, also for the bytes that still cause a wait.
     pub fn set_rate(&mut self, bytes_per_second: u64, now: Instant) {
-        let before = std::mem::replace(&mut self.bytes_per_second, bytes_per_second.max(1));
-        let wait = self.due.saturating_duration_since(now);
-        self.due = self.due.min(now) + wait.mul_f64(before as f64 / self.bytes_per_second as f64);
+        let old_rate = self.bytes_per_second;
+        self.bytes_per_second = bytes_per_second.max(1);
+
+        let old_wait = self.due.saturating_duration_since(now);
+        let new_wait = old_wait.mul_f64(old_rate as f64 / self.bytes_per_second as f64);
+        // An idle limiter is due in the past, and keeps that credit.
+        self.due = self.due.min(now) + new_wait;
     }
 
     /// Counts the bytes of one transfer. Returns how long to wait before the next one.
     pub fn consume(&mut self, bytes: u64, now: Instant) -> Duration {
-        let idle = now.saturating_duration_since(self.due).min(self.burst);
-        let duration = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
-        self.due = self.due.max(now - idle) + duration;
+        let idle_credit = now.saturating_duration_since(self.due).min(self.burst);
+        let transfer_start = self.due.max(now - idle_credit);
+        let transfer_duration = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
+        self.due = transfer_start + transfer_duration;
         self.wait(now)
     }
 
     /// How long to wait before the next transfer.
     pub fn wait(&self, now: Instant) -> Duration {
-        Some(self.due.saturating_duration_since(now)).filter(|wait| *wait >= WAIT_MIN).unwrap_or_default()
+        let wait = self.due.saturating_duration_since(now);
+        if wait < WAIT_MIN {
+            return Duration::ZERO;
+        }
+        wait
     }
 }
 

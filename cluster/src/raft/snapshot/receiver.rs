@@ -10,12 +10,17 @@ use futures::{Stream, TryStreamExt};
 use hearth_proto::v1;
 use tonic::Status;
 
-use super::{SNAPSHOT_CHUNK_BYTES, SnapshotFile};
+use super::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_SEND_MS, SnapshotFile};
 use crate::environment::spawn_blocking;
 
 /// Longest wait for a chunk. The connection of a sender behind a partition stays open, and the next leader cannot send
 /// its snapshot until this transfer has ended (INV-RECOVER).
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
+
+const _: () = assert!(
+    CHUNK_TIMEOUT.as_millis() < SNAPSHOT_SEND_MS as u128,
+    "a stalled sender must be detected before the whole transfer times out"
+);
 
 /// The file for the chunks, and the snapshot that it belongs to. Each group receives one snapshot at a time
 /// (INV-BOUND).
@@ -27,11 +32,12 @@ pub(in crate::raft) struct SnapshotReceiver {
     received_count: u64,
 }
 
+/// A snapshot of which a part is in the file. Its size and its checksum identify it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PartialSnapshot {
     size_bytes: u64,
     checksum: u32,
-    received: u64,
+    received_bytes: u64,
 }
 
 impl SnapshotReceiver {
@@ -41,10 +47,14 @@ impl SnapshotReceiver {
 
     /// Bytes of this snapshot that were received already.
     pub(in crate::raft) fn offset(&self, header: &v1::SnapshotHeader) -> u64 {
-        let is_same = |partial: &PartialSnapshot| {
-            (partial.size_bytes, partial.checksum) == (header.size_bytes, header.checksum)
-        };
-        self.partial.filter(is_same).map_or(0, |partial| partial.received)
+        match self.partial {
+            Some(partial)
+                if partial.size_bytes == header.size_bytes && partial.checksum == header.checksum =>
+            {
+                partial.received_bytes
+            }
+            _ => 0,
+        }
     }
 
     /// Receives the rest of a snapshot.
@@ -59,44 +69,61 @@ impl SnapshotReceiver {
         header: &v1::SnapshotHeader,
         mut chunks: impl Stream<Item = Result<v1::SnapshotChunk, Status>> + Unpin,
     ) -> Result<ReceivedSnapshot, Status> {
-        let has = self.offset(header);
-        if header.offset > has {
-            return Err(Status::out_of_range(format!("only {has} bytes of this snapshot were received")));
-        }
-        let (size_bytes, checksum) = (header.size_bytes, header.checksum);
-        let mut partial = PartialSnapshot { size_bytes, checksum, received: header.offset };
-        let path = self.path.clone();
+        let kept_bytes = self.offset(header);
         let offset = header.offset;
+        if offset > kept_bytes {
+            return Err(Status::out_of_range(format!(
+                "only {kept_bytes} bytes of this snapshot were received"
+            )));
+        }
+
+        let path = self.path.clone();
         let mut file = run_blocking(move || open_at(&path, offset)).await?;
+        let mut partial = PartialSnapshot {
+            size_bytes: header.size_bytes,
+            checksum: header.checksum,
+            received_bytes: offset,
+        };
         self.partial = Some(partial);
-        let stalled = |_| Status::deadline_exceeded("the sender of the snapshot has stalled");
-        while let Some(chunk) =
-            tokio::time::timeout(CHUNK_TIMEOUT, chunks.try_next()).await.map_err(stalled)??
-        {
-            partial.received += chunk.data.len() as u64;
-            if partial.received > size_bytes || chunk.data.len() > SNAPSHOT_CHUNK_BYTES {
+
+        while let Some(chunk) = next_chunk(&mut chunks).await? {
+            partial.received_bytes += chunk.data.len() as u64;
+            if partial.received_bytes > partial.size_bytes || chunk.data.len() > SNAPSHOT_CHUNK_BYTES {
                 self.partial = None;
                 return Err(Status::invalid_argument("the snapshot is larger than its header says"));
             }
             // A chunk counts as received only after it is written, so that a later transfer never continues behind a
             // gap.
-            file = run_blocking(move || file.write_all(&chunk.data).map(|()| file)).await?;
+            file = run_blocking(move || {
+                file.write_all(&chunk.data)?;
+                Ok(file)
+            })
+            .await?;
             self.partial = Some(partial);
         }
-        if partial.received != size_bytes {
+        if partial.received_bytes != partial.size_bytes {
             return Err(Status::data_loss("the snapshot ended early"));
         }
+
         run_blocking(move || file.sync_all()).await?;
+        self.take_complete_file(header.checksum)
+    }
+
+    /// Takes the completely received file out of the receiver, and checks that it ends with the checksum of its header.
+    fn take_complete_file(&mut self, expected_checksum: u32) -> Result<ReceivedSnapshot, Status> {
         // If the transfer fails from here on, the next one starts at the beginning.
         self.partial = None;
+
         // The file gets its own name, because it may still be in use when the next snapshot arrives.
         self.received_count += 1;
-        let complete = self.path.with_extension(format!("{}.tmp", self.received_count));
-        std::fs::rename(&self.path, &complete).map_err(storage_error)?;
-        let file = SnapshotFile::open(complete).map_err(storage_error)?;
+        let complete_path = self.path.with_extension(format!("{}.tmp", self.received_count));
+        std::fs::rename(&self.path, &complete_path).map_err(storage_error)?;
+        let file = SnapshotFile::open(complete_path).map_err(storage_error)?;
+
+        // The file is wrapped first, so that it is deleted if the check fails.
         let snapshot = ReceivedSnapshot { file };
-        let found = snapshot.file.checksum().map_err(storage_error)?;
-        if found != checksum {
+        let stored_checksum = snapshot.file.checksum().map_err(storage_error)?;
+        if stored_checksum != expected_checksum {
             return Err(Status::data_loss("the checksum of the snapshot is not that of its header"));
         }
         Ok(snapshot)
@@ -112,12 +139,20 @@ pub(in crate::raft) struct ReceivedSnapshot {
 impl Drop for ReceivedSnapshot {
     /// Deletes the file. If the snapshot was installed, the file has another name now.
     fn drop(&mut self) {
-        match std::fs::remove_file(&self.file.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(%error, path = %self.file.path.display(), "a received snapshot cannot be deleted");
-            }
-            _ => {}
+        let Err(error) = std::fs::remove_file(&self.file.path) else { return };
+        if error.kind() != io::ErrorKind::NotFound {
+            tracing::warn!(%error, path = %self.file.path.display(), "a received snapshot cannot be deleted");
         }
+    }
+}
+
+/// Waits for the next chunk, at most for [`CHUNK_TIMEOUT`]. Returns `None` at the end of the stream.
+async fn next_chunk(
+    chunks: &mut (impl Stream<Item = Result<v1::SnapshotChunk, Status>> + Unpin),
+) -> Result<Option<v1::SnapshotChunk>, Status> {
+    match tokio::time::timeout(CHUNK_TIMEOUT, chunks.try_next()).await {
+        Ok(chunk) => chunk,
+        Err(_) => Err(Status::deadline_exceeded("the sender of the snapshot has stalled")),
     }
 }
 
@@ -129,10 +164,14 @@ fn open_at(path: &Path, offset: u64) -> io::Result<File> {
     Ok(file)
 }
 
+/// Runs an operation on the file in a thread that may block.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
-    spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(storage_error)
+    match spawn_blocking(work).await {
+        Ok(result) => result.map_err(storage_error),
+        Err(join_error) => Err(storage_error(io::Error::other(join_error))),
+    }
 }
 
 fn storage_error(error: io::Error) -> Status {
@@ -161,7 +200,9 @@ mod tests {
         let rate = SnapshotRate::new(Arc::default(), Instant::now());
         let file = File::create(&written).unwrap();
         let mut writer = SnapshotWriter::create(file, GroupId(1), 0, &SnapshotMeta::default(), rate).unwrap();
-        (0..100_u32).for_each(|number| writer.write_record(&number.to_le_bytes(), &[7; 100]).unwrap());
+        for number in 0..100_u32 {
+            writer.write_record(&number.to_le_bytes(), &[7; 100]).unwrap();
+        }
         writer.finish().unwrap();
         let bytes = std::fs::read(&written).unwrap();
         let checksum = SnapshotFile::open(written).unwrap().checksum().unwrap();

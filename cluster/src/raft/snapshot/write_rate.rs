@@ -11,17 +11,22 @@ const SNAPSHOT_WRITE_BYTES_PER_SECOND: u64 = 64 << 20;
 /// The slowest rate of writing a snapshot. While many entries are applied, it is written twice as fast as the log
 /// grows.
 const SNAPSHOT_WRITE_BYTES_PER_SECOND_MIN: u64 = 16 << 20;
-/// How often the writer of a snapshot measures how fast the log grows.
-const SNAPSHOT_RATE_INTERVAL_MS: u64 = 100;
+/// Each byte per second of the log lowers the rate of a snapshot by this many. The rate thus reaches its minimum exactly
+/// where twice the rate of the log takes over.
+const SLOWDOWN_FACTOR: u64 = 6;
+/// Shortest period over which the writer of a snapshot measures how fast the log grows.
+const MEASUREMENT_PERIOD_MIN: Duration = Duration::from_millis(100);
 
 /// Limits the rate at which a snapshot is written: the faster the log grows, the lower, because both need the same
 /// processor and disk. The rate is always high enough to end the snapshot long before the next one is due.
 #[derive(Debug)]
 pub(in crate::raft) struct SnapshotRate {
     limiter: RateLimiter,
-    /// Log bytes that were applied so far.
+    /// Log bytes that were applied since the last snapshot began.
     applied_bytes: Arc<AtomicU64>,
+    /// When the current period of measurement began.
     measured_at: Instant,
+    /// The value of `applied_bytes` at that time.
     measured_bytes: u64,
 }
 
@@ -34,27 +39,29 @@ impl SnapshotRate {
 
     /// Counts bytes that were written. Returns how long to wait before the next ones.
     pub(super) fn consume(&mut self, bytes: usize, now: Instant) -> Duration {
-        let since = now.saturating_duration_since(self.measured_at);
-        if since >= Duration::from_millis(SNAPSHOT_RATE_INTERVAL_MS) {
-            let applied = self.applied_bytes.load(Ordering::Relaxed);
-            let log_bytes_per_second =
-                u128::from(applied.saturating_sub(self.measured_bytes)) * 1_000_000 / since.as_micros();
+        let period = now.saturating_duration_since(self.measured_at);
+        if period >= MEASUREMENT_PERIOD_MIN {
+            let applied_bytes = self.applied_bytes.load(Ordering::Relaxed);
+            // The counter returns to zero when another snapshot begins.
+            let growth_bytes = applied_bytes.saturating_sub(self.measured_bytes);
+            let log_bytes_per_second = u128::from(growth_bytes) * 1_000_000 / period.as_micros();
             let log_bytes_per_second = u64::try_from(log_bytes_per_second).unwrap_or(u64::MAX);
             self.limiter.set_rate(snapshot_rate(log_bytes_per_second), now);
-            (self.measured_at, self.measured_bytes) = (now, applied);
+            self.measured_at = now;
+            self.measured_bytes = applied_bytes;
         }
         self.limiter.consume(bytes as u64, now)
     }
 }
 
 /// The rate of a snapshot for the rate at which the log grows, both in bytes per second.
-fn snapshot_rate(log: u64) -> u64 {
+fn snapshot_rate(log_rate: u64) -> u64 {
+    let slowdown = log_rate.saturating_mul(SLOWDOWN_FACTOR);
+    let slowed_rate = SNAPSHOT_WRITE_BYTES_PER_SECOND.saturating_sub(slowdown);
     // The next snapshot is due when the log has grown by the size of this snapshot. Writing at twice the rate of the
     // log ends this snapshot before that.
-    SNAPSHOT_WRITE_BYTES_PER_SECOND
-        .saturating_sub(log.saturating_mul(6))
-        .max(SNAPSHOT_WRITE_BYTES_PER_SECOND_MIN)
-        .max(log.saturating_mul(2))
+    let required_rate = log_rate.saturating_mul(2);
+    slowed_rate.max(required_rate).max(SNAPSHOT_WRITE_BYTES_PER_SECOND_MIN)
 }
 
 #[cfg(test)]

@@ -87,6 +87,7 @@ impl PinQueue {
         self.filled.notify_one();
     }
 
+    /// Makes the store read all pins again.
     pub(crate) fn push_all(&self) {
         *self.lock() = PinChanges::All;
         self.filled.notify_one();
@@ -96,10 +97,10 @@ impl PinQueue {
     pub(crate) async fn take(&self) -> PinChanges {
         loop {
             let changes = std::mem::replace(&mut *self.lock(), PinChanges::Blocks(Vec::new()));
-            if changes != PinChanges::Blocks(Vec::new()) {
-                return changes;
+            match changes {
+                PinChanges::Blocks(blocks) if blocks.is_empty() => self.filled.notified().await,
+                changes => return changes,
             }
-            self.filled.notified().await;
         }
     }
 
@@ -114,8 +115,15 @@ pub(crate) struct ClaimWaiters(Mutex<ClaimWaiterTable>);
 
 #[derive(Debug, Default)]
 struct ClaimWaiterTable {
-    by_block: BlockMap<(Arc<Notify>, usize)>,
+    by_block: BlockMap<BlockWaiters>,
     counts: NamespaceCounts,
+}
+
+/// The calls that wait for one block.
+#[derive(Debug, Default)]
+struct BlockWaiters {
+    notify: Arc<Notify>,
+    count: usize,
 }
 
 /// A waiting call. It counts until it is dropped.
@@ -133,10 +141,11 @@ impl ClaimWaiters {
         if !table.counts.may_add(id.namespace, 1, CLAIM_WAITERS_MAX) {
             return None;
         }
+
         table.counts.add(id.namespace, 1);
-        let (notify, count) = table.by_block.entry(id).or_default();
-        *count += 1;
-        let notify = Arc::clone(notify);
+        let block_waiters = table.by_block.entry(id).or_default();
+        block_waiters.count += 1;
+        let notify = Arc::clone(&block_waiters.notify);
         drop(table);
         Some(ClaimWaiter { waiters: self, id, notify })
     }
@@ -145,15 +154,18 @@ impl ClaimWaiters {
     pub(crate) fn wake(&self, blocks: &[BlockId]) {
         let table = self.lock();
         for id in blocks {
-            if let Some((notify, _)) = table.by_block.get(id) {
-                notify.notify_waiters();
+            if let Some(block_waiters) = table.by_block.get(id) {
+                block_waiters.notify.notify_waiters();
             }
         }
     }
 
     /// Wakes every call. Used after the state was replaced, because it is unknown which claims ended.
     pub(crate) fn wake_all(&self) {
-        self.lock().by_block.values().for_each(|(notify, _)| notify.notify_waiters());
+        let table = self.lock();
+        for block_waiters in table.by_block.values() {
+            block_waiters.notify.notify_waiters();
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, ClaimWaiterTable> {
@@ -173,11 +185,11 @@ impl Drop for ClaimWaiter<'_> {
     fn drop(&mut self) {
         let mut table = self.waiters.lock();
         table.counts.subtract(self.id.namespace, 1);
-        if let Some((_, count)) = table.by_block.get_mut(&self.id) {
-            *count -= 1;
-            if *count == 0 {
-                table.by_block.remove(&self.id);
-            }
+        let block_waiters =
+            table.by_block.get_mut(&self.id).expect("a block stays while a call waits for it");
+        block_waiters.count -= 1;
+        if block_waiters.count == 0 {
+            table.by_block.remove(&self.id);
         }
     }
 }

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use futures::{Stream, TryStreamExt};
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::{GroupId, v1};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -26,13 +27,14 @@ pub(crate) use self::relay::ControlCopies;
 pub(super) use self::state_check::StateCheck;
 use super::log::{Database, LogStore};
 use super::replicated_state::ReplicatedState;
-use super::snapshot::{SnapshotFile, SnapshotFolder, SnapshotRate, SnapshotReader, SnapshotWriter};
+use super::snapshot::{
+    SnapshotFile, SnapshotFolder, SnapshotRate, SnapshotReader, SnapshotWriter, StoredSnapshot,
+};
 use super::types::{Entry, LogId, Proposal, Reply, SnapshotMeta, StoredMembership, TypeConfig, encode};
 #[cfg(feature = "sim")]
 use crate::environment::sim_hooks;
 use crate::environment::spawn_blocking;
-use crate::planted_bugs::PlantedBug;
-use crate::state::{RecordKey, SnapshotCursor, SnapshotSuperseded, command};
+use crate::state::{RecordKey, SnapshotCursor, command};
 
 /// Number of applied log bytes after which a group takes a snapshot, or the size of its last snapshot if that is
 /// larger.
@@ -53,6 +55,7 @@ pub(crate) struct StateMachine {
     /// The replicated time, for readers that must not wait for the lock of the state.
     time_ms: Arc<AtomicU64>,
     apply_events: Arc<ApplyEvents>,
+    /// Number of snapshots that have begun, from which each snapshot takes its own number.
     snapshots_started: Arc<AtomicU64>,
     state_check: StateCheck,
     /// Whether entries may be missing, as in openraft's test suite.
@@ -70,8 +73,9 @@ impl SnapshotTrigger {
     /// Whether as many log bytes were applied since the last snapshot as it contains. A start therefore takes at most
     /// twice as long as reading a snapshot, and writing snapshots costs no more than writing the log.
     pub(crate) fn is_due(&self) -> bool {
-        let saved = self.snapshots.current().map_or(0, |(_, file)| file.size_bytes);
-        self.unsnapshotted_bytes.load(Ordering::Relaxed) >= saved.max(SNAPSHOT_EVERY_BYTES)
+        let snapshot_bytes = self.snapshots.current().map_or(0, |snapshot| snapshot.file.size_bytes);
+        let due_after_bytes = snapshot_bytes.max(SNAPSHOT_EVERY_BYTES);
+        self.unsnapshotted_bytes.load(Ordering::Relaxed) >= due_after_bytes
     }
 }
 
@@ -160,6 +164,7 @@ impl StateMachine {
         self.snapshots.clone()
     }
 
+    /// Applies the next entry of the log, publishes its effects, and returns the outcome for its proposer.
     fn apply_entry(&self, entry: Entry) -> io::Result<Reply> {
         self.unsnapshotted_bytes.fetch_add(ENTRY_BYTES, Ordering::Relaxed);
         let log_id = entry.log_id();
@@ -170,22 +175,30 @@ impl StateMachine {
             }
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         };
+
         let mut replicated = self.replicated.write();
         self.check_follows(replicated.applied, log_id)?;
         if self.group == GroupId::CONTROL {
+            // Directory nodes relay these entries to the storage nodes.
             self.apply_events.applied_entries.push(log_id.index, encode(&entry)?.into());
         }
         if let EntryPayload::Membership(membership) = entry.payload {
             replicated.membership = StoredMembership::new(Some(log_id), membership);
         }
-        let version = command.as_ref().map_or(0, |command| command.version);
-        replicated.required_version = replicated.required_version.max(version);
+
         replicated.is_applying = true;
-        let outcome = command.as_ref().map(|command| replicated.state.apply(command)).unwrap_or_default();
+        let mut outcome = v1::Outcome::default();
+        if let Some(command) = &command {
+            replicated.required_version = replicated.required_version.max(command.version);
+            outcome = replicated.state.apply(command);
+        }
         replicated.set_applied(log_id, command.as_ref());
-        if let Some(Body::CheckState(_)) = command.as_ref().and_then(|command| command.body.as_ref()) {
-            let (log_index, digest) = (log_id.index, replicated.state.digest());
-            self.state_check.record_own(v1::StateDigest { log_index, digest });
+
+        if let Some(command) = &command
+            && let Some(Body::CheckState(_)) = command.body
+        {
+            let digest = v1::StateDigest { log_index: log_id.index, digest: replicated.state.digest() };
+            self.state_check.record_own(digest);
         }
         #[cfg(feature = "sim")]
         sim_hooks::applied(self.group, log_id.index, command, replicated.state.time_ms(), &outcome);
@@ -198,14 +211,14 @@ impl StateMachine {
     /// Returns an error if an entry before `next` is missing. The group must then stop, because continuing would make
     /// this replica differ from the others.
     fn check_follows(&self, applied: Option<LogId>, next: LogId) -> io::Result<()> {
-        let follows = applied.is_none_or(|applied| applied.index + 1 == next.index);
-        if follows || self.allows_gaps {
+        let Some(applied) = applied else { return Ok(()) };
+        if applied.index + 1 == next.index || self.allows_gaps {
             return Ok(());
         }
-        let (group, applied) = (self.group, applied.map_or(0, |applied| applied.index));
-        let detail =
-            format!("the log of group {group} has a gap: entry {} follows entry {applied}", next.index);
-        Err(invalid_data(detail))
+        Err(invalid_data(format!(
+            "the log of group {} has a gap: entry {} follows entry {}",
+            self.group, next.index, applied.index
+        )))
     }
 }
 
@@ -214,16 +227,16 @@ fn decode_command(group: GroupId, proposal: &Proposal) -> io::Result<v1::Command
     let command = v1::Command::decode(proposal.command.0.clone()).map_err(invalid_data)?;
     // Skipping a command that newer builds apply would make this replica differ from the others (INV-WIRE).
     if command.version > command::VERSION {
-        let (found, known) = (command.version, command::VERSION);
         let detail = format!(
-            "the log of group {group} contains a command of version {found}, this build knows {known}"
+            "the log of group {group} contains a command of version {}, this build knows {}",
+            command.version,
+            command::VERSION
         );
         return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
     }
-    let stamp_ms = match PlantedBug::LocalClockUsed.is_on() {
-        true => crate::environment::now_ms(),
-        false => proposal.stamp_ms,
-    };
+
+    let stamp_ms = proposal.stamp_ms;
+    planted_bug!(LocalClockUsed => let stamp_ms = crate::environment::now_ms());
     Ok(v1::Command { stamp_ms, ..command })
 }
 
@@ -253,28 +266,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> PendingSnapshot {
         self.unsnapshotted_bytes.store(0, Ordering::Relaxed);
-        // The snapshot must not contain entries that are applied from here on.
-        let number = self.snapshots_started.fetch_add(1, Ordering::Relaxed) + 1;
-        let (replicated, snapshots) = (self.replicated.clone(), self.snapshots.clone());
-        let job =
-            SnapshotJob::begin(self.group, number, replicated, snapshots, self.unsnapshotted_bytes.clone());
+        // The job begins before this call returns, because the snapshot must not contain entries that are applied later.
+        let job = SnapshotJob::begin(self);
         PendingSnapshot { task: Some(spawn_blocking(move || job.write())) }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
-        let (snapshots, group) = (self.snapshots.clone(), self.group);
+        let group = self.group;
+        let snapshots = self.snapshots.clone();
         let meta = meta.clone();
-        let install = move || {
-            let _exclusive = snapshots.exclusive.lock();
-            let verified = snapshot.verified.lock().take();
-            let replicated =
-                verified.map_or_else(|| load(group, &meta, &snapshot), Ok).inspect_err(|_| {
-                    std::fs::remove_file(&snapshot.path).ok();
-                })?;
-            snapshots.adopt(&meta, &snapshot.path)?;
-            Ok::<_, io::Error>(replicated)
-        };
-        let installed = spawn_blocking(install).await.map_err(io::Error::other)??;
+        let task = spawn_blocking(move || adopt_received(group, &snapshots, &meta, &snapshot));
+        let installed = task.await.map_err(io::Error::other)??;
+
         self.time_ms.store(installed.state.time_ms(), Ordering::Relaxed);
         let replaced = std::mem::replace(&mut *self.replicated.write(), installed);
         // Freeing millions of blocks takes long, and readers need not wait for it.
@@ -284,7 +287,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        Ok(self.snapshots.current().map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+        Ok(self.snapshots.current().map(|current| Snapshot { meta: current.meta, snapshot: current.file }))
     }
 }
 
@@ -293,7 +296,7 @@ type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 /// A snapshot whose content is fixed, and whose file is being written.
 #[derive(Debug)]
 pub(crate) struct PendingSnapshot {
-    task: Option<JoinHandle<io::Result<(SnapshotMeta, SnapshotFile)>>>,
+    task: Option<JoinHandle<io::Result<StoredSnapshot>>>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for PendingSnapshot {
@@ -301,8 +304,8 @@ impl RaftSnapshotBuilder<TypeConfig> for PendingSnapshot {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let task = self.task.take().ok_or_else(|| io::Error::other("the snapshot was built before"))?;
-        let (meta, snapshot) = task.await.map_err(io::Error::other)??;
-        Ok(Snapshot { meta, snapshot })
+        let written = task.await.map_err(io::Error::other)??;
+        Ok(Snapshot { meta: written.meta, snapshot: written.file })
     }
 }
 
@@ -311,66 +314,79 @@ struct SnapshotJob {
     group: GroupId,
     replicated: Arc<RwLock<ReplicatedState>>,
     snapshots: Arc<SnapshotFolder>,
+    /// Log bytes that were applied since the job began.
     applied_bytes: Arc<AtomicU64>,
     meta: SnapshotMeta,
     required_version: u32,
+    /// The records other than blocks, which were copied when the job began.
     records: Vec<(RecordKey, Vec<u8>)>,
+    /// The position among the blocks, which are read piece by piece. `None` in the control group, which has no blocks.
     cursor: Option<SnapshotCursor>,
 }
 
 impl SnapshotJob {
-    fn begin(
-        group: GroupId,
-        number: u64,
-        replicated: Arc<RwLock<ReplicatedState>>,
-        snapshots: Arc<SnapshotFolder>,
-        applied_bytes: Arc<AtomicU64>,
-    ) -> Self {
-        let (meta, required_version, (records, cursor)) = {
-            let mut replicated = replicated.write();
-            let last_membership = replicated.membership.clone();
-            let meta = SnapshotMeta { last_log_id: replicated.applied, last_membership };
-            (meta, replicated.required_version, replicated.state.begin_snapshot(number))
-        };
-        Self { group, replicated, snapshots, applied_bytes, meta, required_version, records, cursor }
+    /// Fixes the content of the snapshot: the state as it is now.
+    fn begin(machine: &StateMachine) -> Self {
+        let number = machine.snapshots_started.fetch_add(1, Ordering::Relaxed) + 1;
+
+        let mut replicated = machine.replicated.write();
+        let meta =
+            SnapshotMeta { last_log_id: replicated.applied, last_membership: replicated.membership.clone() };
+        let required_version = replicated.required_version;
+        let (records, cursor) = replicated.state.begin_snapshot(number);
+        drop(replicated);
+
+        Self {
+            group: machine.group,
+            replicated: machine.replicated.clone(),
+            snapshots: machine.snapshots.clone(),
+            applied_bytes: machine.unsnapshotted_bytes.clone(),
+            meta,
+            required_version,
+            records,
+            cursor,
+        }
     }
 
-    fn write(mut self) -> io::Result<(SnapshotMeta, SnapshotFile)> {
+    /// Writes the file, and makes it the current snapshot. Blocks the thread.
+    fn write(mut self) -> io::Result<StoredSnapshot> {
         let snapshots = self.snapshots.clone();
         let _exclusive = snapshots.exclusive.lock();
         let path = self.snapshots.unfinished_path("build");
         let rate = SnapshotRate::new(self.applied_bytes.clone(), Instant::now());
         let file = std::fs::File::create(&path)?;
         let mut writer = SnapshotWriter::create(file, self.group, self.required_version, &self.meta, rate)?;
-        if PlantedBug::SnapshotDropsRecord.is_on() {
-            self.records.pop();
-        }
+
+        planted_bug!(SnapshotDropsRecord => self.records.pop());
         for (key, value) in std::mem::take(&mut self.records) {
             writer.write_record(&key.encode(), &value)?;
         }
-        let key = RecordKey::Blocks.encode();
-        let mut piece = Vec::new();
-        while let Some(cursor) = &self.cursor {
-            piece.clear();
-            // The lock is held for one piece at a time, so that entries do not wait long.
-            let written =
-                self.replicated.read().state.write_snapshot(cursor, SNAPSHOT_BATCH_SLOTS, &mut piece);
-            let more = match (written, self.snapshots.current()) {
-                (Ok(more), _) => more,
-                // A snapshot that was received meanwhile has replaced the state. It is newer than this one.
-                (Err(SnapshotSuperseded), Some(current)) => return Ok(current),
-                (Err(superseded), None) => return Err(io::Error::other(superseded)),
-            };
-            if !piece.is_empty() {
-                writer.write_record(&key, &piece)?;
-            }
-            if !more {
-                break;
+
+        if let Some(cursor) = &self.cursor {
+            let key = RecordKey::Blocks.encode();
+            let mut piece = Vec::new();
+            let mut has_more = true;
+            while has_more {
+                piece.clear();
+                // The lock is held for one piece at a time, so that entries do not wait long.
+                let written =
+                    self.replicated.read().state.write_snapshot(cursor, SNAPSHOT_BATCH_SLOTS, &mut piece);
+                has_more = match written {
+                    Ok(has_more) => has_more,
+                    // A snapshot that was received meanwhile has replaced the state. It is newer than this one.
+                    Err(superseded) => {
+                        return snapshots.current().ok_or_else(|| io::Error::other(superseded));
+                    }
+                };
+                if !piece.is_empty() {
+                    writer.write_record(&key, &piece)?;
+                }
             }
         }
+
         writer.finish()?;
         let file = self.snapshots.adopt(&self.meta, &path)?;
-        Ok((self.meta.clone(), file))
+        Ok(StoredSnapshot { meta: self.meta.clone(), file })
     }
 }
 
@@ -388,24 +404,57 @@ impl Drop for SnapshotJob {
 /// Loads the last snapshot, or returns an empty state if there is none.
 fn load_last(group: GroupId, snapshots: &SnapshotFolder) -> io::Result<ReplicatedState> {
     match snapshots.current() {
-        Some((meta, file)) => load(group, &meta, &file),
+        Some(snapshot) => load(group, &snapshot.meta, &snapshot.file),
         None => Ok(ReplicatedState::new(group)),
     }
 }
 
-/// Restores the state in a received snapshot, and keeps it for the installation. Returns the metadata in the file, and the
-/// replicated time in milliseconds.
+/// Makes a received file the current snapshot, and returns the state in it. Deletes the file if it cannot be loaded.
+fn adopt_received(
+    group: GroupId,
+    snapshots: &SnapshotFolder,
+    meta: &SnapshotMeta,
+    received: &SnapshotFile,
+) -> io::Result<ReplicatedState> {
+    let _exclusive = snapshots.exclusive.lock();
+    let verified = received.verified.lock().take();
+    let loaded = match verified {
+        Some(replicated) => Ok(replicated),
+        None => load(group, meta, received),
+    };
+    match loaded {
+        Ok(replicated) => {
+            snapshots.adopt(meta, &received.path)?;
+            Ok(replicated)
+        }
+        Err(error) => {
+            std::fs::remove_file(&received.path).ok();
+            Err(error)
+        }
+    }
+}
+
+/// What a received snapshot file says about itself.
+#[derive(Debug)]
+pub(super) struct VerifiedSnapshot {
+    pub(super) meta: SnapshotMeta,
+    /// The replicated time of the state in the file.
+    pub(super) time_ms: u64,
+}
+
+/// Restores the state in a received snapshot, and keeps it for the installation.
 ///
 /// # Errors
 /// `InvalidData` if the file is damaged, `Unsupported` if only a newer build can use it.
-pub(super) fn verify(snapshot: &SnapshotFile, group: GroupId) -> io::Result<(SnapshotMeta, u64)> {
+pub(super) fn verify(snapshot: &SnapshotFile, group: GroupId) -> io::Result<VerifiedSnapshot> {
     let meta = SnapshotReader::open(snapshot, group)?.meta;
     let replicated = load(group, &meta, snapshot)?;
     let time_ms = replicated.state.time_ms();
     *snapshot.verified.lock() = Some(replicated);
-    Ok((meta, time_ms))
+    Ok(VerifiedSnapshot { meta, time_ms })
 }
 
+/// Restores the state from the records of a snapshot file.
 fn load(group: GroupId, meta: &SnapshotMeta, snapshot: &SnapshotFile) -> io::Result<ReplicatedState> {
     let mut reader = SnapshotReader::open(snapshot, group)?;
     let mut loaded = ReplicatedState::restoring(

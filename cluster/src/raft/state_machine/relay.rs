@@ -14,6 +14,7 @@ use hearth_proto::GroupId;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use serde::{Deserialize, Serialize};
 
 use super::{decode_command, invalid_data};
 use crate::raft::replicated_state::ReplicatedState;
@@ -22,11 +23,25 @@ use crate::state::ApplyEffects;
 
 /// Size of the applied entries that a directory node keeps. A node that lags further receives the whole state.
 const APPLIED_BYTES_MAX: usize = 8 << 20;
-/// Size of the entries in one message, unless a single entry is larger.
+/// Size of the entries from which on a message takes no further entry.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// The control state as it is sent and stored: last entry, members, newest command version, and records.
-type EncodedState = (Option<LogId>, StoredMembership, u32, Vec<(Vec<u8>, Vec<u8>)>);
+/// The control state as it is sent and stored. The order of the fields is a part of the format.
+#[derive(Serialize, Deserialize)]
+struct ControlImage {
+    applied: Option<LogId>,
+    membership: StoredMembership,
+    /// The newest command version that contributed to the state.
+    required_version: u32,
+    /// The key and the value of each record.
+    records: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+/// An encoded control state, and the index of the last entry that it reflects.
+pub(crate) struct EncodedControl {
+    pub(crate) applied_index: u64,
+    pub(crate) bytes: Vec<u8>,
+}
 
 /// The last applied entries of the control group, encoded.
 #[derive(Debug, Default)]
@@ -35,21 +50,27 @@ pub(crate) struct AppliedEntries(Mutex<EntryWindow>);
 #[derive(Debug, Default)]
 struct EntryWindow {
     first_index: u64,
+    /// Consecutive entries, beginning at `first_index`.
     entries: VecDeque<Bytes>,
+    /// The total size of the entries.
     bytes: usize,
 }
 
 impl AppliedEntries {
+    /// Adds the entry that was just applied, and evicts the oldest ones beyond the size limit.
     pub(super) fn push(&self, index: u64, entry: Bytes) {
         let mut window = self.0.lock();
-        // A snapshot has replaced the state.
-        if window.first_index + window.entries.len() as u64 != index {
+        // The entry does not follow the previous one if a snapshot has replaced the state.
+        let next_index = window.first_index + window.entries.len() as u64;
+        if index != next_index {
             *window = EntryWindow { first_index: index, ..EntryWindow::default() };
         }
+
         window.bytes += entry.len();
         window.entries.push_back(entry);
         while window.bytes > APPLIED_BYTES_MAX {
-            window.bytes -= window.entries.pop_front().map_or(0, |oldest| oldest.len());
+            let oldest = window.entries.pop_front().expect("only entries count as bytes");
+            window.bytes -= oldest.len();
             window.first_index += 1;
         }
     }
@@ -58,12 +79,17 @@ impl AppliedEntries {
     pub(crate) fn after(&self, index: u64) -> Vec<Bytes> {
         let window = self.0.lock();
         let Some(skipped) = (index + 1).checked_sub(window.first_index) else { return Vec::new() };
+
+        let mut entries = Vec::new();
         let mut bytes = 0;
-        let fits = |entry: &&Bytes| {
+        for entry in window.entries.iter().skip(skipped as usize) {
+            entries.push(entry.clone());
             bytes += entry.len();
-            bytes - entry.len() < MESSAGE_BYTES_MAX
-        };
-        window.entries.iter().skip(skipped as usize).take_while(fits).cloned().collect()
+            if bytes >= MESSAGE_BYTES_MAX {
+                break;
+            }
+        }
+        entries
     }
 }
 
@@ -97,14 +123,19 @@ impl ControlCopies {
         self.relayed_index.load(Ordering::Acquire)
     }
 
-    /// Encodes the newer copy, and returns it with its applied index.
-    pub(crate) fn encode(&self) -> io::Result<(u64, Vec<u8>)> {
+    /// Encodes the newer copy.
+    pub(crate) fn encode(&self) -> io::Result<EncodedControl> {
         let copy = self.read();
-        let state: EncodedState =
-            (copy.applied, copy.membership.clone(), copy.required_version, copy.state.records());
-        let index = copy.applied_index();
+        let image = ControlImage {
+            applied: copy.applied,
+            membership: copy.membership.clone(),
+            required_version: copy.required_version,
+            records: copy.state.records(),
+        };
+        let applied_index = copy.applied_index();
         drop(copy);
-        Ok((index, encode(&state)?))
+
+        Ok(EncodedControl { applied_index, bytes: encode(&image)? })
     }
 
     /// Replaces the relayed copy by the result of [`Self::encode`].
@@ -112,9 +143,12 @@ impl ControlCopies {
     /// # Errors
     /// `InvalidData` if the bytes are damaged. The copy is unchanged then.
     pub(crate) fn install(&self, bytes: &[u8]) -> io::Result<()> {
-        let (applied, membership, required_version, records): EncodedState = decode(bytes)?;
+        let ControlImage { applied, membership, required_version, records } = decode(bytes)?;
         let mut copy = ReplicatedState::restoring(GroupId::CONTROL, applied, membership, required_version);
-        records.iter().try_for_each(|(key, value)| copy.state.restore(key, value)).map_err(invalid_data)?;
+        for (key, value) in &records {
+            copy.state.restore(key, value).map_err(invalid_data)?;
+        }
+
         let index = copy.applied_index();
         *self.relayed.write() = copy;
         self.relayed_index.store(index, Ordering::Release);
@@ -129,24 +163,25 @@ impl ControlCopies {
         let entry: Entry = decode(bytes)?;
         let log_id = entry.log_id();
         let mut copy = self.relayed.write();
-        if log_id.index != copy.applied_index() + 1 {
-            return Err(invalid_data(format!(
-                "entry {} follows entry {}",
-                log_id.index,
-                copy.applied_index()
-            )));
+        let applied_index = copy.applied_index();
+        if log_id.index != applied_index + 1 {
+            return Err(invalid_data(format!("entry {} follows entry {applied_index}", log_id.index)));
         }
-        let mut command = None;
+
+        let mut applied_command = None;
         match entry.payload {
             EntryPayload::Normal(proposal) => {
-                copy.state.apply(command.insert(decode_command(GroupId::CONTROL, &proposal)?));
+                let command = decode_command(GroupId::CONTROL, &proposal)?;
+                copy.state.apply(&command);
+                applied_command = Some(command);
             }
             EntryPayload::Membership(members) => {
                 copy.membership = StoredMembership::new(Some(log_id), members);
             }
             EntryPayload::Blank => {}
         }
-        copy.set_applied(log_id, command.as_ref());
+
+        copy.set_applied(log_id, applied_command.as_ref());
         self.relayed_index.store(log_id.index, Ordering::Release);
         Ok(copy.state.take_effects())
     }

@@ -11,9 +11,16 @@ use std::time::{Duration, Instant};
 use hearth_proto::{NodeId, v1};
 use parking_lot::Mutex;
 
+use crate::config::RAFT_HEARTBEAT_MS;
+
 /// How long all appends must contain the same digest of the majority before it counts. A member discards its metadata
 /// because of that digest, so a single wrong message must not suffice.
 const AGREEMENT_DELAY: Duration = Duration::from_millis(500);
+
+const _: () = assert!(
+    AGREEMENT_DELAY.as_millis() > 2 * RAFT_HEARTBEAT_MS as u128,
+    "several heartbeats must confirm a digest"
+);
 
 /// The digests of one group that this member knows. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -26,9 +33,16 @@ struct Digests {
     others: BTreeMap<NodeId, v1::StateDigest>,
     /// The digest on which the majority agrees.
     agreed: Option<v1::StateDigest>,
-    /// The digest in the leader's last append, and since when all appends have contained it.
-    reported: Option<(v1::StateDigest, Instant)>,
-    last_request: Option<Instant>,
+    reported: Option<ReportedDigest>,
+    /// When this node began the last comparison, or first checked as a leader whether one is due.
+    interval_start: Option<Instant>,
+}
+
+/// The digest in the leader's last append, and since when all appends have contained it.
+#[derive(Clone, Copy, Debug)]
+struct ReportedDigest {
+    digest: v1::StateDigest,
+    since: Instant,
 }
 
 impl StateCheck {
@@ -53,47 +67,61 @@ impl StateCheck {
         self.0.lock().agreed
     }
 
-    /// Records the digest of the majority that the leader has sent.
+    /// Records the digest of the majority that the leader has sent. It counts after [`AGREEMENT_DELAY`].
     pub(in crate::raft) fn record_agreed(&self, agreed: Option<v1::StateDigest>, now: Instant) {
         let mut digests = self.0.lock();
-        let repeated = digests.reported.filter(|(reported, _)| Some(*reported) == agreed);
-        digests.reported = repeated.or(agreed.map(|agreed| (agreed, now)));
-        if repeated.is_some_and(|(_, since)| now.saturating_duration_since(since) >= AGREEMENT_DELAY) {
-            digests.agreed = agreed;
+        let Some(digest) = agreed else {
+            digests.reported = None;
+            return;
+        };
+        match digests.reported {
+            Some(reported) if reported.digest == digest => {
+                if now.saturating_duration_since(reported.since) >= AGREEMENT_DELAY {
+                    digests.agreed = Some(digest);
+                }
+            }
+            _ => digests.reported = Some(ReportedDigest { digest, since: now }),
         }
     }
 
     /// Determines the digest on which more than half of the group's members agree. Only the leader can do this.
     pub(in crate::raft) fn compare(&self, member_count: usize) {
         let mut digests = self.0.lock();
-        let known = digests.own.iter().chain(digests.others.values());
         let mut counts: BTreeMap<(u64, u64), usize> = BTreeMap::new();
-        known.for_each(|digest| *counts.entry((digest.log_index, digest.digest)).or_default() += 1);
-        let majority =
-            counts.into_iter().filter(|(_, count)| count * 2 > member_count).map(|(key, _)| key).max();
-        if let Some((log_index, digest)) = majority {
-            digests.agreed = Some(v1::StateDigest { log_index, digest });
+        for known in digests.own.iter().chain(digests.others.values()) {
+            *counts.entry((known.log_index, known.digest)).or_default() += 1;
+        }
+
+        // Former members keep their digests here, so there may be several majorities. The latest one is the last in the map.
+        for ((log_index, digest), count) in counts {
+            if count * 2 > member_count {
+                digests.agreed = Some(v1::StateDigest { log_index, digest });
+            }
         }
     }
 
     /// The log index at which the state of this member differs from that of the majority, if it does.
     pub(in crate::raft) fn diverged_at(&self) -> Option<u64> {
         let digests = self.0.lock();
-        let (own, agreed) = (digests.own?, digests.agreed?);
-        (own.log_index == agreed.log_index && own.digest != agreed.digest).then_some(own.log_index)
+        let own = digests.own?;
+        let agreed = digests.agreed?;
+        if own.log_index == agreed.log_index && own.digest != agreed.digest {
+            return Some(own.log_index);
+        }
+        None
     }
 
-    /// Whether the leader should append another entry at which the states are compared. Returns true once in each
-    /// interval, and only if entries were applied since the last comparison.
-    pub(in crate::raft) fn is_due(&self, interval: Duration, applied: u64, now: Instant) -> bool {
+    /// Begins the next interval, and returns true, if the leader should append another entry at which the states are
+    /// compared. That is so once `interval` has passed, and only if entries were applied since the last comparison.
+    pub(in crate::raft) fn begin_if_due(&self, interval: Duration, applied: u64, now: Instant) -> bool {
         let mut digests = self.0.lock();
-        let last = *digests.last_request.get_or_insert(now);
-        let is_due =
-            now.duration_since(last) >= interval && digests.own.is_none_or(|own| own.log_index < applied);
-        if is_due {
-            digests.last_request = Some(now);
+        let interval_start = *digests.interval_start.get_or_insert(now);
+        let has_new_entries = digests.own.is_none_or(|own| own.log_index < applied);
+        if now.duration_since(interval_start) < interval || !has_new_entries {
+            return false;
         }
-        is_due
+        digests.interval_start = Some(now);
+        true
     }
 }
 
@@ -145,11 +173,11 @@ mod tests {
     fn a_comparison_is_due_once_in_each_interval_with_entries() {
         let (start, interval) = (Instant::now(), Duration::from_secs(600));
         let check = StateCheck::default();
-        assert!(!check.is_due(interval, 5, start), "the first interval begins with the leader");
-        assert!(check.is_due(interval, 5, start + interval));
+        assert!(!check.begin_if_due(interval, 5, start), "the first interval begins with the leader");
+        assert!(check.begin_if_due(interval, 5, start + interval));
         check.record_own(digest(6, 1));
-        assert!(!check.is_due(interval, 7, start + interval * 3 / 2));
-        assert!(!check.is_due(interval, 6, start + interval * 2), "nothing was applied since then");
-        assert!(check.is_due(interval, 7, start + interval * 2));
+        assert!(!check.begin_if_due(interval, 7, start + interval * 3 / 2));
+        assert!(!check.begin_if_due(interval, 6, start + interval * 2), "nothing was applied since then");
+        assert!(check.begin_if_due(interval, 7, start + interval * 2));
     }
 }

@@ -157,10 +157,10 @@ impl UpdateStream {
             self.index += update.entries.len() as u64;
             self.has_sent_entries = !update.entries.is_empty();
             if update.entries.is_empty() {
-                let (index, state) =
+                let encoded =
                     control.copies().encode().map_err(|error| Status::internal(error.to_string()))?;
-                self.index = index;
-                self.state = state.into();
+                self.index = encoded.applied_index;
+                self.state = encoded.bytes.into();
             }
         }
         update.state_part = self.state.split_to(self.state.len().min(STATE_PART_BYTES));

@@ -110,7 +110,7 @@ impl LeaderDuties {
             return;
         }
         self.member_changes.advance(group).await;
-        if group.is_state_check_due(Duration::from_millis(self.tuning.state_check_ms)) {
+        if group.begin_state_check_if_due(Duration::from_millis(self.tuning.state_check_ms)) {
             propose_to_group(group, Body::CheckState(v1::CheckState {})).await;
         }
         if group.id() != GroupId::CONTROL {

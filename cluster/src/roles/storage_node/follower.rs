@@ -114,7 +114,7 @@ impl Follower {
     /// of a directory node that has failed.
     fn preferred_directory_node(&self, tried: &[NodeId]) -> Option<(NodeId, String)> {
         let untried = self.leaders.other_directory_nodes().into_iter().filter(|node| !tried.contains(node));
-        let members = self.peers.addresses(untried, true);
+        let members = self.peers.addresses(untried);
         let control = self.control.read();
         let preferred = members.into_iter().max_by_key(|member| {
             let is_up = control.serving_incarnation(NodeId(member.node_id)).is_some();

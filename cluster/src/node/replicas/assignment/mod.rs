@@ -11,7 +11,8 @@ use hearth_proto::{Fingerprint, NodeId};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-/// How long a new or returned node is ramped in, unless the policy defines it.
+/// How long a new or returned node takes to reach its full weight, unless the policy defines it. Its free capacity would
+/// otherwise attract most new replicas at once.
 const RAMP_MS_DEFAULT: u64 = 300_000;
 /// Weight of a node that has just started, as a fraction of its full weight.
 const RAMP_WEIGHT_MIN: f64 = 1.0 / 16.0;
@@ -20,7 +21,8 @@ const FREE_STEPS: u64 = 16;
 /// The free capacity, in steps, with which a full node is weighted. It is above zero, because a full node can store a
 /// block by evicting others.
 const FULL_STEP: f64 = 0.25;
-/// Up to 1/N of a full node is unused, where N is this value: the gaps between its records.
+/// A node counts as full while its free space is at most its capacity divided by this value, because the gaps between
+/// its records may take that space.
 const GAPS_DIVISOR: u64 = 64;
 
 /// A node that serves blocks, with the properties that assignment uses.
@@ -73,6 +75,7 @@ pub struct ReplicaShortage {
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaAssignment {
     nodes: Vec<WeightedNode>,
+    /// The position of each node in `nodes`.
     by_id: FxHashMap<NodeId, usize>,
     /// Number of nodes that accept durable replicas, or any replicas if no node is durable.
     accepting_count: usize,
@@ -82,13 +85,28 @@ pub struct ReplicaAssignment {
 #[derive(Clone, Debug)]
 struct WeightedNode {
     node: NodeId,
+    /// A number that is equal for the nodes of one zone.
     zone: usize,
     /// Whether the node's replicas remain, because it is not being drained.
     keeps_blocks: bool,
+    /// Whether the node may be chosen for new replicas.
     accepts_blocks: bool,
     /// Whether replicas in memory count as durable, because no node has NVMe.
     memory_is_durable: bool,
     weight: f64,
+}
+
+/// A node in the race for a block, and the time at which it finishes.
+struct RaceEntry<'a> {
+    time: f64,
+    candidate: &'a WeightedNode,
+}
+
+/// The replicas of a block that count towards the required number.
+struct SettledReplicas {
+    nodes: NodeList,
+    /// Whether the block has a durable replica, even if only on a draining node.
+    is_durable: bool,
 }
 
 impl WeightedNode {
@@ -99,26 +117,29 @@ impl WeightedNode {
 
 impl ReplicaAssignment {
     /// Computes the weight of each node that serves blocks. A new node starts with a small weight and reaches its full
-    /// weight after `ramp_ms`; zero is the default.
+    /// weight after `ramp_ms`; zero stands for the default.
     pub fn new(storage_nodes: &[CandidateNode], ramp_ms: u64) -> Self {
         let mut zones: Vec<&str> = storage_nodes.iter().map(|candidate| candidate.zone.as_str()).collect();
         zones.sort_unstable();
         zones.dedup();
+
         // If there are nodes with NVMe, a node with memory only does not count as durable.
         let any_durable = storage_nodes.iter().any(|candidate| candidate.accepts_blocks && candidate.durable);
-        let weigh = |candidate: &CandidateNode| WeightedNode {
-            node: candidate.node,
-            zone: zones.binary_search(&candidate.zone.as_str()).expect("every zone is in the list"),
-            keeps_blocks: candidate.accepts_blocks,
-            memory_is_durable: !any_durable,
-            accepts_blocks: candidate.accepts_blocks
-                && candidate.capacity_bytes > 0
-                && (candidate.durable || !any_durable),
-            weight: weight(candidate, ramp_ms),
-        };
-        let mut nodes: Vec<WeightedNode> = storage_nodes.iter().map(weigh).collect();
+        let mut nodes = Vec::with_capacity(storage_nodes.len());
+        for candidate in storage_nodes {
+            let is_durable_enough = candidate.durable || !any_durable;
+            nodes.push(WeightedNode {
+                node: candidate.node,
+                zone: zones.binary_search(&candidate.zone.as_str()).expect("every zone is in the list"),
+                keeps_blocks: candidate.accepts_blocks,
+                memory_is_durable: !any_durable,
+                accepts_blocks: candidate.accepts_blocks && candidate.capacity_bytes > 0 && is_durable_enough,
+                weight: weight(candidate, ramp_ms),
+            });
+        }
         nodes.sort_unstable_by_key(|candidate| candidate.node);
         nodes.dedup_by_key(|candidate| candidate.node);
+
         let by_id = nodes.iter().enumerate().map(|(index, candidate)| (candidate.node, index)).collect();
         let accepting_count = nodes.iter().filter(|candidate| candidate.accepts_blocks).count();
         let mut assignment = Self { nodes, by_id, accepting_count, emptiest: None };
@@ -126,13 +147,15 @@ impl ReplicaAssignment {
         assignment
     }
 
+    /// Computes [`Self::emptiest`].
     fn find_emptiest(&self, storage_nodes: &[CandidateNode]) -> Option<NodeId> {
         let mut emptiest = None;
         let mut most_free_bytes = 0;
         for candidate in storage_nodes {
             let free_bytes = candidate.capacity_bytes.saturating_sub(candidate.used_bytes);
             let is_accepting = self.find(candidate.node).is_some_and(|node| node.accepts_blocks);
-            if is_accepting && free_bytes > most_free_bytes.max(candidate.capacity_bytes / GAPS_DIVISOR) {
+            let is_full = free_bytes <= candidate.capacity_bytes / GAPS_DIVISOR;
+            if is_accepting && !is_full && free_bytes > most_free_bytes {
                 emptiest = Some(candidate.node);
                 most_free_bytes = free_bytes;
             }
@@ -147,8 +170,8 @@ impl ReplicaAssignment {
 
     /// Whether a node is in the zone of one of `others`.
     pub fn shares_zone(&self, node: NodeId, others: &[NodeId]) -> bool {
-        let Some(own) = self.find(node) else { return false };
-        others.iter().filter_map(|other| self.find(*other)).any(|other| other.zone == own.zone)
+        let Some(candidate) = self.find(node) else { return false };
+        others.iter().filter_map(|other| self.find(*other)).any(|other| other.zone == candidate.zone)
     }
 
     /// Returns the nodes that should store a block. The list begins with those of `current_nodes` that can keep the
@@ -164,38 +187,36 @@ impl ReplicaAssignment {
         replicas: usize,
         avoid: &[NodeId],
     ) -> NodeList {
-        let mut uses: SmallVec<[(usize, usize); 4]> = SmallVec::new();
         let mut chosen = NodeList::new();
+        let mut chosen_zones: SmallVec<[usize; 4]> = SmallVec::new();
         for node in current_nodes {
-            if let Some(candidate) =
-                self.find(*node).filter(|candidate| candidate.keeps_blocks && !chosen.contains(node))
-            {
+            let Some(candidate) = self.find(*node) else { continue };
+            if candidate.keeps_blocks && !chosen.contains(node) {
                 chosen.push(*node);
-                count_use(&mut uses, candidate.zone);
+                chosen_zones.push(candidate.zone);
             }
         }
         if chosen.len() >= replicas {
             return chosen;
         }
-        let is_open = |candidate: &&WeightedNode| {
-            candidate.accepts_blocks && !chosen.contains(&candidate.node) && !avoid.contains(&candidate.node)
-        };
-        let mut open: Vec<(f64, &WeightedNode)> = self
-            .nodes
-            .iter()
-            .filter(is_open)
-            .map(|candidate| (race_time(fingerprint, candidate), candidate))
-            .collect();
+
+        let mut race = Vec::new();
+        for candidate in &self.nodes {
+            if candidate.accepts_blocks
+                && !chosen.contains(&candidate.node)
+                && !avoid.contains(&candidate.node)
+            {
+                race.push(RaceEntry { time: race_time(fingerprint, candidate), candidate });
+            }
+        }
         // The earliest time wins. The id decides between equal times.
-        open.sort_unstable_by(|(a, x), (b, y)| a.total_cmp(b).then(x.node.cmp(&y.node)));
-        while chosen.len() < replicas && !open.is_empty() {
-            let used = |candidate: &WeightedNode| {
-                uses.iter().find(|(zone, _)| *zone == candidate.zone).map_or(0, |(_, n)| *n)
-            };
-            let best = (0..open.len()).min_by_key(|at| used(open[*at].1)).expect("it is not empty");
-            let (_, candidate) = open.remove(best);
-            chosen.push(candidate.node);
-            count_use(&mut uses, candidate.zone);
+        race.sort_unstable_by(|a, b| a.time.total_cmp(&b.time).then(a.candidate.node.cmp(&b.candidate.node)));
+
+        while chosen.len() < replicas {
+            let Some(position) = first_in_least_used_zone(&race, &chosen_zones) else { break };
+            let winner = race.remove(position).candidate;
+            chosen.push(winner.node);
+            chosen_zones.push(winner.zone);
         }
         chosen
     }
@@ -214,38 +235,52 @@ impl ReplicaAssignment {
         copies: &[NodeReplica],
         replicas: usize,
     ) -> Option<ReplicaShortage> {
-        let (mut settled, durable) = self.settled(copies);
+        let SettledReplicas { nodes: mut settled, is_durable } = self.settled(copies);
         settled.sort_unstable();
-        let wanted = if durable { replicas.max(1) } else { 1 };
-        let missing = wanted.min(self.accepting_count).saturating_sub(settled.len());
+
+        let wanted = if is_durable { replicas.max(1) } else { 1 };
+        let attainable = wanted.min(self.accepting_count);
+        let missing = attainable.saturating_sub(settled.len());
         if missing == 0 {
             return None;
         }
-        let responsible = self
-            .live(copies)
-            .map(|(copy, candidate)| {
-                (!candidate.is_durable(copy), !candidate.keeps_blocks, mix(fingerprint, copy.node), copy.node)
-            })
-            .min()
-            .map(|(.., node)| node)?;
-        Some(ReplicaShortage { responsible, settled, missing, durable })
+
+        let responsible = self.responsible_node(fingerprint, copies)?;
+        Some(ReplicaShortage { responsible, settled, missing, durable: is_durable })
+    }
+
+    /// Chooses the node that creates the missing replicas of a block. A node with a durable replica is preferred, then one
+    /// that is not being drained. Among equal nodes a hash decides, which spreads the work.
+    fn responsible_node(&self, fingerprint: &Fingerprint, copies: &[NodeReplica]) -> Option<NodeId> {
+        let (best, _) = self.live(copies).min_by_key(|(copy, candidate)| {
+            let is_volatile = !candidate.is_durable(copy);
+            let is_draining = !candidate.keeps_blocks;
+            (is_volatile, is_draining, mix(fingerprint, copy.node), copy.node)
+        })?;
+        Some(best.node)
     }
 
     /// Whether the block would be lost when the draining nodes are removed, because no other node has an equally
     /// durable replica. It does not matter whether another node could store the block.
     pub fn is_only_on_draining(&self, copies: &[NodeReplica]) -> bool {
-        self.settled(copies).0.is_empty()
+        self.settled(copies).nodes.is_empty()
     }
 
-    /// Returns the nodes whose replicas count towards the required number, and whether any replica is durable.
-    fn settled(&self, copies: &[NodeReplica]) -> (NodeList, bool) {
-        let durable = self.live(copies).any(|(copy, candidate)| candidate.is_durable(copy));
-        let settled = self
-            .live(copies)
-            .filter(|(copy, candidate)| candidate.keeps_blocks && (!durable || candidate.is_durable(copy)));
-        (settled.map(|(copy, _)| copy.node).collect(), durable)
+    /// Finds the replicas that count towards the required number: those on nodes that are not being drained. If the block
+    /// has a durable replica, only durable ones count.
+    fn settled(&self, copies: &[NodeReplica]) -> SettledReplicas {
+        let is_durable = self.live(copies).any(|(copy, candidate)| candidate.is_durable(copy));
+        let mut nodes = NodeList::new();
+        for (copy, candidate) in self.live(copies) {
+            let is_durable_enough = !is_durable || candidate.is_durable(copy);
+            if candidate.keeps_blocks && is_durable_enough {
+                nodes.push(copy.node);
+            }
+        }
+        SettledReplicas { nodes, is_durable }
     }
 
+    /// The copies on nodes that serve blocks, each with its node.
     fn live<'a>(
         &'a self,
         copies: &'a [NodeReplica],
@@ -268,28 +303,34 @@ impl ReplicaAssignment {
     }
 }
 
-fn count_use(uses: &mut SmallVec<[(usize, usize); 4]>, zone: usize) {
-    match uses.iter_mut().find(|(of, _)| *of == zone) {
-        Some((_, count)) => *count += 1,
-        None => uses.push((zone, 1)),
-    }
+/// Returns the position of the first entry among those whose zones occur least often in `chosen_zones`.
+fn first_in_least_used_zone(race: &[RaceEntry<'_>], chosen_zones: &[usize]) -> Option<usize> {
+    (0..race.len()).min_by_key(|position| {
+        let zone = race[*position].candidate.zone;
+        chosen_zones.iter().filter(|chosen| **chosen == zone).count()
+    })
 }
 
 /// The weight of a node: its free capacity, in steps, multiplied by how far it is ramped in.
 fn weight(candidate: &CandidateNode, ramp_ms: u64) -> f64 {
     let free_bytes = candidate.capacity_bytes.saturating_sub(candidate.used_bytes);
-    let steps = u128::from(free_bytes) * u128::from(FREE_STEPS) / u128::from(candidate.capacity_bytes.max(1));
-    let free = (steps as f64).max(FULL_STEP) / FREE_STEPS as f64;
+    let free_steps =
+        u128::from(free_bytes) * u128::from(FREE_STEPS) / u128::from(candidate.capacity_bytes.max(1));
+    let free_fraction = (free_steps as f64).max(FULL_STEP) / FREE_STEPS as f64;
+
     let ramp_ms = if ramp_ms == 0 { RAMP_MS_DEFAULT } else { ramp_ms };
-    let ramp = (candidate.up_ms as f64 / ramp_ms as f64).clamp(RAMP_WEIGHT_MIN, 1.0);
-    candidate.capacity_bytes as f64 * free * ramp
+    let ramp_fraction = (candidate.up_ms as f64 / ramp_ms as f64).clamp(RAMP_WEIGHT_MIN, 1.0);
+    candidate.capacity_bytes as f64 * free_fraction * ramp_fraction
 }
 
 /// The time at which a node finishes the race for a block. A node with twice the weight is twice as fast.
 fn race_time(fingerprint: &Fingerprint, candidate: &WeightedNode) -> f64 {
-    // A uniform random number that is strictly between zero and one, so that its logarithm is finite.
-    let uniform = ((mix(fingerprint, candidate.node) >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
-    -uniform.ln() / candidate.weight.max(f64::MIN_POSITIVE)
+    // An `f64` represents 53 bits exactly.
+    let random_bits = mix(fingerprint, candidate.node) >> 11;
+    // The half keeps the uniform random number above zero, so that its logarithm is finite.
+    let uniform = (random_bits as f64 + 0.5) / (1_u64 << 53) as f64;
+    let exponential = -uniform.ln();
+    exponential / candidate.weight.max(f64::MIN_POSITIVE)
 }
 
 /// Hashes a block and a node.

@@ -1,4 +1,5 @@
-use hearth_proto::{BlockId, BlockKey, NamespaceId};
+use hearth_proto::Tier::{Host, Nvme};
+use hearth_proto::{BlockId, BlockKey, NamespaceId, Tier};
 use proptest::prelude::*;
 
 use super::*;
@@ -28,14 +29,17 @@ fn ids(nodes: &[u64]) -> Vec<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-fn on(node: u64, host: bool, nvme: bool) -> NodeReplica {
-    NodeReplica { node: NodeId(node), host, nvme }
+fn on(node: u64, tiers: &[Tier]) -> NodeReplica {
+    NodeReplica { node: NodeId(node), host: tiers.contains(&Host), nvme: tiers.contains(&Nvme) }
 }
 
 /// How often each node is the first choice for many blocks, by node.
 fn shares(assignment: &ReplicaAssignment) -> FxHashMap<NodeId, u32> {
     let mut shares = FxHashMap::default();
-    (0..40_000).for_each(|n| *shares.entry(assignment.choose(&block(n), &[], 1, &[])[0]).or_default() += 1);
+    for number in 0..40_000 {
+        let first_choice = assignment.choose(&block(number), &[], 1, &[])[0];
+        *shares.entry(first_choice).or_default() += 1;
+    }
     shares
 }
 
@@ -116,7 +120,8 @@ proptest! {
         held in proptest::collection::vec((1..14_u64, any::<bool>(), any::<bool>()), 0..5),
     ) {
         let assignment = ReplicaAssignment::new(&storage_nodes, 0);
-        let copies: Vec<_> = held.iter().map(|(node, host, nvme)| on(*node, *host, *nvme)).collect();
+        let copies: Vec<_> =
+            held.iter().map(|&(node, host, nvme)| NodeReplica { node: NodeId(node), host, nvme }).collect();
         let mut reversed = copies.clone();
         reversed.reverse();
         let shortage = assignment.find_shortage(&block(number), &copies, replicas);
@@ -177,12 +182,12 @@ fn draining_nodes_are_sources_only() {
     ];
     let assignment = ReplicaAssignment::new(&storage_nodes, 0);
     let only_there = assignment
-        .find_shortage(&block(1), &[on(1, true, true)], 1)
+        .find_shortage(&block(1), &[on(1, &[Host, Nvme])], 1)
         .expect("its last replica is on a drained node");
     assert_eq!((only_there.responsible, only_there.missing, only_there.durable), (NodeId(1), 1, true));
-    assert_eq!(assignment.find_shortage(&block(1), &[on(1, true, true), on(2, false, true)], 1), None);
+    assert_eq!(assignment.find_shortage(&block(1), &[on(1, &[Host, Nvme]), on(2, &[Nvme])], 1), None);
     let second = assignment
-        .find_shortage(&block(1), &[on(1, true, true), on(2, false, true)], 2)
+        .find_shortage(&block(1), &[on(1, &[Host, Nvme]), on(2, &[Nvme])], 2)
         .expect("one is short");
     assert_eq!((second.responsible, second.missing), (NodeId(2), 1), "a node that is not drained acts");
     assert_eq!(assignment.choose(&block(1), &second.settled, 2, &[])[..], ids(&[2, 3])[..]);
@@ -196,25 +201,25 @@ fn blocks_without_a_durable_replica_are_moved_not_replicated() {
         storage_node(3, ""),
     ];
     let assignment = ReplicaAssignment::new(&storage_nodes, 0);
-    let saved = assignment.find_shortage(&block(1), &[on(1, true, false)], 3).expect("no other node has it");
+    let saved = assignment.find_shortage(&block(1), &[on(1, &[Host])], 3).expect("no other node has it");
     assert_eq!((saved.missing, saved.durable), (1, false));
-    assert_eq!(assignment.find_shortage(&block(1), &[on(1, true, false), on(2, true, false)], 3), None);
-    assert_eq!(assignment.find_shortage(&block(1), &[on(2, true, false)], 3), None);
+    assert_eq!(assignment.find_shortage(&block(1), &[on(1, &[Host]), on(2, &[Host])], 3), None);
+    assert_eq!(assignment.find_shortage(&block(1), &[on(2, &[Host])], 3), None);
     // A replica in another node's memory does not replace one on NVMe.
-    assert!(assignment.find_shortage(&block(1), &[on(1, false, true), on(2, true, false)], 1).is_some());
+    assert!(assignment.find_shortage(&block(1), &[on(1, &[Nvme]), on(2, &[Host])], 1).is_some());
 }
 
 #[test]
 fn memory_counts_as_durable_without_nvme_nodes() {
     let memory = |node| CandidateNode { durable: false, ..storage_node(node, "") };
     let alone = ReplicaAssignment::new(&[memory(1), memory(2)], 0);
-    let short = alone.find_shortage(&block(1), &[on(1, true, false)], 2).expect("one is short");
+    let short = alone.find_shortage(&block(1), &[on(1, &[Host])], 2).expect("one is short");
     assert_eq!((short.missing, short.durable), (1, true));
-    assert_eq!(alone.find_shortage(&block(1), &[on(1, true, false), on(2, true, false)], 2), None);
+    assert_eq!(alone.find_shortage(&block(1), &[on(1, &[Host]), on(2, &[Host])], 2), None);
     let mixed = ReplicaAssignment::new(&[memory(1), storage_node(2, ""), storage_node(3, "")], 0);
     assert!((0..100).all(|n| !mixed.choose(&block(n), &[], 2, &[]).contains(&NodeId(1))));
     assert_eq!(
-        mixed.find_shortage(&block(1), &[on(1, true, false)], 2),
+        mixed.find_shortage(&block(1), &[on(1, &[Host])], 2),
         None,
         "memory is not durable if there is NVMe"
     );
@@ -223,7 +228,7 @@ fn memory_counts_as_durable_without_nvme_nodes() {
 #[test]
 fn no_shortage_without_a_node_that_accepts_the_block() {
     let assignment = ReplicaAssignment::new(&[storage_node(1, "")], 0);
-    assert_eq!(assignment.find_shortage(&block(1), &[on(1, true, true)], 3), None);
+    assert_eq!(assignment.find_shortage(&block(1), &[on(1, &[Host, Nvme])], 3), None);
     assert_eq!(
         assignment.find_shortage(&block(1), &[], 3),
         None,
@@ -236,15 +241,15 @@ fn no_shortage_without_a_node_that_accepts_the_block() {
         ],
         1,
     );
-    let copies = [on(1, true, true), on(2, true, true)];
+    let copies = [on(1, &[Host, Nvme]), on(2, &[Host, Nvme])];
     assert_eq!(drained.find_shortage(&block(1), &copies, 1), None, "no node accepts it");
     assert!(drained.is_only_on_draining(&copies), "it is lost with the drained nodes");
     assert!(
-        !assignment.is_only_on_draining(&[on(1, true, true)])
-            && assignment.is_only_on_draining(&[on(7, true, true)])
+        !assignment.is_only_on_draining(&[on(1, &[Host, Nvme])])
+            && assignment.is_only_on_draining(&[on(7, &[Host, Nvme])])
     );
     assert_eq!(
-        assignment.find_shortage(&block(1), &[on(7, true, true)], 3),
+        assignment.find_shortage(&block(1), &[on(7, &[Host, Nvme])], 3),
         None,
         "replicas on a node that is down do not count"
     );
