@@ -2,9 +2,8 @@
 
 use crossbeam_epoch::Guard;
 
-use super::runs::MemberSet;
 use super::sweep::SweepAction;
-use super::{Member, PrefixIndex};
+use super::{LocatedBlock, Member, PrefixIndex};
 
 impl PrefixIndex {
     /// Adds all blocks of `from` to `to`. Returns the number of blocks that `to` did not hold before.
@@ -19,42 +18,45 @@ impl PrefixIndex {
     /// number of blocks that `to` did not hold before.
     pub fn copy_blocks(&self, from: Member, to: Member, blocks: &[u64]) -> usize {
         let guard = &crossbeam_epoch::pin();
-        blocks.iter().filter(|hash| self.copy_block(from, to, **hash, guard)).count()
+        let mut copied = 0;
+        for hash in blocks {
+            if self.copy_block(from, to, *hash, guard) {
+                copied += 1;
+            }
+        }
+        copied
     }
 
     /// Sorts blocks by their current locations. Removing many blocks is cheaper in this order, because neighbours are
     /// removed together.
     pub(crate) fn sort_by_location<T>(&self, blocks: &mut [T], hash: impl Fn(&T) -> u64) {
         let guard = &crossbeam_epoch::pin();
-        blocks.sort_by_cached_key(|block| {
-            self.locate(hash(block), guard).map(|(location, ..)| (location.run, location.offset))
-        });
+        blocks.sort_by_cached_key(|block| self.locate(hash(block), guard).map(|located| located.location));
     }
 
     /// Returns whether a member holds a block.
     pub fn holds(&self, member: Member, hash: u64) -> bool {
         let guard = &crossbeam_epoch::pin();
-        self.locate(hash, guard).is_some_and(|(location, _, body)| {
-            body.intervals().any(|interval| {
-                interval.members.contains(MemberSet::single(member))
-                    && interval.range().contains(&location.offset)
-            })
-        })
+        let Some(LocatedBlock { location, body, .. }) = self.locate(hash, guard) else { return false };
+        body.intervals().any(|interval| interval.has_member(member) && interval.has_block(location.offset))
     }
 
+    /// Adds a block to `to` if `from` holds it. Returns whether `to` has gained the block.
     fn copy_block(&self, from: Member, to: Member, hash: u64, guard: &Guard) -> bool {
-        while let Some((location, _, body)) = self.locate(hash, guard) {
-            let mut is_held = [false; 2];
-            for interval in body.intervals().filter(|interval| interval.range().contains(&location.offset)) {
-                is_held[0] |= interval.members.contains(MemberSet::single(from));
-                is_held[1] |= interval.members.contains(MemberSet::single(to));
+        while let Some(LocatedBlock { location, body, .. }) = self.locate(hash, guard) {
+            let mut is_in_source = false;
+            let mut is_in_target = false;
+            for interval in body.intervals().filter(|interval| interval.has_block(location.offset)) {
+                is_in_source |= interval.has_member(from);
+                is_in_target |= interval.has_member(to);
             }
-            if is_held != [true, false] {
+            if !is_in_source || is_in_target {
                 return false;
             }
+
             let copied = self.change_run(location.run, guard, |locked| {
-                locked.body().filter(|body| body.hash_at(location.offset) == Some(hash))?;
-                locked.add_interval(to, location.offset, 1)
+                locked.body_with_block(location.offset, hash)?;
+                locked.add_interval(to, location.offset..location.offset + 1)
             });
             // `None` means that the block has moved: look it up again.
             if let Some(copied) = copied {

@@ -7,19 +7,22 @@ use crate::sync::atomic::{AtomicU64, Ordering};
 /// Hashes that are compared at once, so that their cache misses overlap.
 const PROBES: usize = 8;
 
-/// A run and a chain, from a block on that both contain.
+/// The comparison of a run with a chain. It starts at a block that both contain, and counts positions from there.
 pub(super) struct Divergence<'a> {
-    /// Position of this block in the whole chain.
+    /// Position of the first compared block in the whole chain.
     pub(super) chain_offset: usize,
     /// Slots for the hashes of the run. The first `len` of them are filled.
     pub(super) hashes: &'a [AtomicU64],
+    /// Number of blocks in the run, from the first compared block on.
     pub(super) len: usize,
+    /// The hashes of the chain, from the first compared block on.
     pub(super) chain: &'a [u64],
     /// True if members reported contradicting chains, so that a hash may not cover all blocks before it.
     pub(super) is_disputed: bool,
     /// The estimated minimum and maximum number of equal blocks.
     pub(super) expected_common: Range<usize>,
-    /// The `held` of the previous call. Many members hold equal lengths, so its result is reused.
+    /// The argument of the previous call of [`Self::common_blocks`]. Many members hold equal lengths, so its result
+    /// is reused.
     pub(super) last_held: usize,
     /// The result of the previous call.
     pub(super) last_common: usize,
@@ -38,76 +41,96 @@ impl Divergence<'_> {
         self.last_common as u32
     }
 
+    /// Compares the first `last_held` blocks, and records where the search continues.
     fn compare(&mut self) {
         let count = self.last_held.min(self.chain.len());
-        let same =
-            if self.is_disputed { self.common_prefix(count) } else { self.common_prefix_by_probes(count) };
-        self.last_common = same;
+        let common =
+            if self.is_disputed { self.count_equal(0..count) } else { self.common_prefix_by_probes(count) };
+        self.last_common = common;
         // Shorter and longer intervals have the same point of divergence.
-        self.expected_common = same..same;
-        // Continue in another run, unless the next block of the chain is the next one of this run: then these members
-        // do not hold it.
-        if same < count || same >= self.len || !self.is_same(same) {
-            self.pending.insert(self.chain_offset + same);
+        self.expected_common = common..common;
+
+        // If the next block of the chain is the next one of this run, these members do not hold it, so no other run
+        // can extend their match.
+        let continues_in_this_run = common >= count && common < self.len && self.is_same(common);
+        if !continues_in_this_run {
+            self.pending.insert(self.chain_offset + common);
         }
     }
 
+    /// Returns whether the run and the chain have the same block at a position.
     #[inline]
     fn is_same(&self, at: usize) -> bool {
-        self.hashes
-            .get(at)
-            .zip(self.chain.get(at))
-            .is_some_and(|(hash, other)| hash.load(Ordering::Relaxed) == *other)
+        match (self.hashes.get(at), self.chain.get(at)) {
+            (Some(run_hash), Some(chain_hash)) => run_hash.load(Ordering::Relaxed) == *chain_hash,
+            _ => false,
+        }
     }
 
-    /// Counts the equal blocks at the start one by one.
-    fn common_prefix(&self, count: usize) -> usize {
-        (0..count).take_while(|at| self.is_same(*at)).count()
+    /// Counts the equal blocks at the start of `positions` one by one.
+    #[inline]
+    fn count_equal(&self, positions: Range<usize>) -> usize {
+        positions.take_while(|at| self.is_same(*at)).count()
     }
 
-    /// Returns the same number with few comparisons, beginning with the estimate.
+    /// Returns how many of the first `count` blocks are equal, with few comparisons.
     ///
     /// This search requires that one member holds all of these blocks and reported them in this order. Only then do
     /// equal hashes imply that all earlier blocks are equal too.
     #[inline]
     fn common_prefix_by_probes(&self, count: usize) -> usize {
         let count = count.min(self.hashes.len());
-        let (hashes, chain) = (&self.hashes[..count], &self.chain[..count]);
-        let is_same = |at: usize| at < count && hashes[at].load(Ordering::Relaxed) == chain[at];
-        let (mut same, mut differs) = (0, count);
-        let Range { start, end } = self.expected_common;
-        if start > 0 && start <= differs {
-            (same, differs) = if is_same(start - 1) { (start, differs) } else { (0, start - 1) };
+        // The result is between these bounds, both included. Each comparison narrows them.
+        let mut common_min = 0;
+        let mut common_max = count;
+
+        // Test both ends of the estimate, if there is one.
+        let Range { start: expected_min, end: expected_max } = self.expected_common;
+        if expected_min > 0 {
+            if expected_min <= common_max {
+                if self.is_same(expected_min - 1) {
+                    common_min = expected_min;
+                } else {
+                    common_max = expected_min - 1;
+                }
+            }
+            if (common_min..common_max).contains(&expected_max) {
+                if self.is_same(expected_max) {
+                    common_min = expected_max + 1;
+                } else {
+                    common_max = expected_max;
+                }
+            }
         }
-        if start > 0 && same <= end && end < differs {
-            (same, differs) = if is_same(end) { (end + 1, differs) } else { (same, end) };
-        }
-        if differs == count && same < differs {
-            differs -= 1;
-            if is_same(differs) {
+
+        // If no difference was found yet, the last block shows whether all blocks are equal.
+        if common_max == count && common_min < common_max {
+            if self.is_same(count - 1) {
                 return count;
             }
+            common_max = count - 1;
         }
-        while differs - same >= PROBES {
-            let step = (differs - same) / PROBES;
-            let (mut at, mut found) = (same + step - 1, 0);
+
+        // Divide the rest into `PROBES` parts, and continue in the first part that ends with a different block.
+        while common_max - common_min >= PROBES {
+            let part_len = (common_max - common_min) / PROBES;
+            let part_ends = (1..PROBES).map(|part| common_min + part * part_len - 1);
             // The comparisons do not depend on each other, so their cache misses overlap.
-            for _ in 1..PROBES {
-                found += usize::from(is_same(at));
-                at += step;
+            let equal_parts = part_ends.filter(|at| self.is_same(*at)).count();
+            common_min += equal_parts * part_len;
+            let is_last_part = equal_parts + 1 == PROBES;
+            if !is_last_part {
+                common_max = common_min + part_len - 1;
             }
-            if found + 1 < PROBES {
-                differs = same + (found + 1) * step - 1;
-            }
-            same += found * step;
         }
-        same + (same..differs).take_while(|at| is_same(*at)).count()
+        common_min + self.count_equal(common_min..common_max)
     }
 }
 
 /// A set of positions in a chain, from which the smallest is taken first.
 #[derive(Debug, Default)]
 pub(super) struct PendingPositions {
+    /// The smallest position.
     next: Option<usize>,
     /// Further positions. There are some only if members hold different lengths or reported contradicting chains.
     others: Vec<usize>,
@@ -126,10 +149,12 @@ impl PendingPositions {
         }
     }
 
+    /// Removes the smallest position, and returns it.
     #[inline]
     pub(super) fn pop(&mut self) -> Option<usize> {
         let taken = self.next.take()?;
         if !self.others.is_empty() {
+            // `others` may contain a position several times.
             self.others.retain(|at| *at != taken);
             self.next = self.others.iter().copied().min();
             self.others.retain(|at| Some(*at) != self.next);

@@ -3,25 +3,29 @@
 use super::Member;
 use super::runs::MemberSet;
 
+/// Ends the linked list of a group. No entry has this position.
+const END_OF_LIST: u32 = u32::MAX;
+
 /// The number of blocks that each member holds from the start of a chain, without a gap.
 ///
-/// Members of one group with equal numbers share an entry.
+/// Members of one group that hold equally many blocks share an entry.
 #[derive(Clone, Debug, Default)]
 pub struct PrefixMatches {
     groups: Vec<MatchGroup>,
+    /// The entries of all groups. Those of one group form a linked list.
     prefixes: Vec<PrefixEntry>,
-    /// Scratch memory for the entries that cover the current block.
-    pub(super) words: Vec<u64>,
+    /// Scratch memory for the packed intervals that cover the current block.
+    pub(super) scratch_words: Vec<u64>,
 }
 
 /// The matches of one group of members.
 #[derive(Clone, Copy, Debug)]
 struct MatchGroup {
-    /// The first entry in the group's linked list, counted from one; zero if the list is empty.
+    /// The position of the group's first entry, or [`END_OF_LIST`].
     first: u32,
-    /// Members without an entry.
+    /// The bits of the members without an entry.
     unmatched: u32,
-    /// All members of the group.
+    /// The bits of all members of the group.
     all: u32,
 }
 
@@ -30,26 +34,25 @@ struct MatchGroup {
 struct PrefixEntry {
     members: MemberSet,
     len: u32,
-    /// The next entry of the group, counted from one; zero at the end.
+    /// The position of the group's next entry, or [`END_OF_LIST`].
     next: u32,
 }
 
 impl PrefixMatches {
     /// Creates an empty result for members with numbers below `members`.
     pub fn new(members: usize) -> Self {
-        let group = |group| {
-            let all = MemberSet::below(group as u32, members).bits;
-            MatchGroup { first: 0, unmatched: all, all }
-        };
-        let groups = (0..MemberSet::group_count(members)).map(group).collect();
-        Self { groups, prefixes: Vec::new(), words: Vec::new() }
+        let group_count = MemberSet::group_count(members) as u32;
+        let groups =
+            (0..group_count).map(|group| MatchGroup::new(MemberSet::below(group, members))).collect();
+        Self { groups, prefixes: Vec::new(), scratch_words: Vec::new() }
     }
 
     /// Returns the number of blocks that a member holds from the start of the chain.
     pub fn prefix_len(&self, member: Member) -> u32 {
         let members = MemberSet::single(member);
-        let mut next = self.groups.get(members.group as usize).map_or(0, |group| group.first);
-        while let Some(entry) = self.prefixes.get((next as usize).wrapping_sub(1)) {
+        let Some(group) = self.groups.get(members.group as usize) else { return 0 };
+        let mut next = group.first;
+        while let Some(entry) = self.prefixes.get(next as usize) {
             if entry.members.bits & members.bits != 0 {
                 return entry.len;
             }
@@ -67,7 +70,8 @@ impl PrefixMatches {
     pub(crate) fn clear(&mut self) {
         for entry in self.prefixes.drain(..) {
             if let Some(group) = self.groups.get_mut(entry.members.group as usize) {
-                (group.first, group.unmatched) = (0, group.all);
+                group.first = END_OF_LIST;
+                group.unmatched = group.all;
             }
         }
     }
@@ -79,42 +83,47 @@ impl PrefixMatches {
         // A member that moves from one entry of a run to another may be found in both.
         let bits = members.bits & group.unmatched;
         if bits != 0 {
-            group.unmatched ^= bits;
-            self.prefixes.push(PrefixEntry {
-                members: MemberSet { bits, ..members },
-                len,
-                next: group.first,
-            });
-            group.first = self.prefixes.len() as u32;
+            group.unmatched &= !bits;
+            group.push_entry(&mut self.prefixes, MemberSet { bits, ..members }, len);
         }
     }
 
-    /// Extends the match of those members whose match ends at block `at` by the result of `more`. `more` is called
-    /// only if there are such members.
+    /// Extends the match of those members whose match ends at block `at`. `count_more` returns by how many blocks. It
+    /// is called at most once, and only if there are such members.
     #[inline]
-    pub(super) fn extend(&mut self, members: MemberSet, at: u32, more: impl FnOnce() -> u32) {
+    pub(super) fn extend(&mut self, members: MemberSet, at: u32, mut count_more: impl FnMut() -> u32) {
         let Some(group) = self.groups.get_mut(members.group as usize) else { return };
-        let (mut next, mut more, mut len) = (group.first, Some(more), at);
-        while let Some(entry) = self.prefixes.get_mut((next as usize).wrapping_sub(1)) {
+        let mut extended_len = None;
+        let mut next = group.first;
+        while let Some(entry) = self.prefixes.get_mut(next as usize) {
             next = entry.next;
             let bits = entry.members.bits & members.bits;
             if entry.len != at || bits == 0 {
                 continue;
             }
-            if let Some(more) = more.take() {
-                len += more();
-            }
+
+            let len = *extended_len.get_or_insert_with(|| at + count_more());
             if entry.members.bits == bits {
                 entry.len = len;
             } else if len > at {
-                entry.members.bits ^= bits;
-                self.prefixes.push(PrefixEntry {
-                    members: MemberSet { bits, ..members },
-                    len,
-                    next: group.first,
-                });
-                group.first = self.prefixes.len() as u32;
+                // Only some members of the entry hold more blocks, so they move to an entry of their own.
+                entry.members.bits &= !bits;
+                group.push_entry(&mut self.prefixes, MemberSet { bits, ..members }, len);
             }
         }
+    }
+}
+
+impl MatchGroup {
+    fn new(members: MemberSet) -> Self {
+        Self { first: END_OF_LIST, unmatched: members.bits, all: members.bits }
+    }
+
+    /// Adds an entry at the front of the group's linked list.
+    #[inline]
+    fn push_entry(&mut self, prefixes: &mut Vec<PrefixEntry>, members: MemberSet, len: u32) {
+        let position = prefixes.len() as u32;
+        prefixes.push(PrefixEntry { members, len, next: self.first });
+        self.first = position;
     }
 }

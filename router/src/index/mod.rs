@@ -46,7 +46,9 @@ pub struct PrefixIndex {
     table: BlockTable,
     runs: Runs,
     run_filter: RunFilter,
+    /// Memory of the bodies of all runs.
     body_bytes: AtomicUsize,
+    /// The time from [`Self::set_now`].
     now: AtomicU32,
     /// The run number at which the search for the next eviction candidate starts.
     clock_hand: AtomicU32,
@@ -96,6 +98,14 @@ pub enum IndexError {
     Full,
 }
 
+/// A block in the index, with its run and the body in which the block was found.
+#[derive(Clone, Copy)]
+struct LocatedBlock<'g> {
+    location: BlockLocation,
+    run: &'g Run,
+    body: RunBody<'g>,
+}
+
 impl PrefixIndex {
     /// Creates an empty index. `seed` keys the hash table. Engines that report blocks must not know it.
     pub fn new(seed: [u64; 2]) -> Self {
@@ -125,44 +135,49 @@ impl PrefixIndex {
     /// `chain` has the hashes of the chain from its first block on. Each hash covers all blocks before it.
     pub fn find(&self, chain: &[u64], matches: &mut PrefixMatches) {
         matches.clear();
-        // A chain can enter a run only at its head or at a recorded branch point. The filter contains both.
-        let may_start_run = |at: usize| self.run_filter.may_contain(self.table.keyed_hash(chain[at]));
-        if chain.is_empty() || !may_start_run(0) {
+        if !self.may_enter_run(chain, 0) {
             return;
         }
         let guard = &crossbeam_epoch::pin();
         self.prefetch_samples(chain, guard);
         let now = self.now.load(Ordering::Relaxed);
-        let mut words = std::mem::take(&mut matches.words);
+
+        let mut words = std::mem::take(&mut matches.scratch_words);
         // Positions in the chain at which the search continues. There are several only if members hold different
         // lengths or reported contradicting chains.
-        let (mut at, mut pending, mut prediction) = (0, PendingPositions::default(), None::<RunPrediction>);
+        let mut pending = PendingPositions::default();
+        let mut prediction: Option<RunPrediction> = None;
+        let mut at = 0;
         loop {
-            let predicted = prediction
-                .and_then(|prediction| self.block_at(prediction.location_of(at)?, chain[at], guard));
-            if let Some((location, run, body)) = predicted.or_else(|| self.locate(chain[at], guard)) {
+            let predicted_block = self.predicted_block(prediction, at, chain[at], guard);
+            let block = predicted_block.or_else(|| self.locate(chain[at], guard));
+            if let Some(LocatedBlock { location, run, body }) = block {
                 run.touch(now);
                 body.intervals_at(location.offset, &mut words);
-                let guess = prediction.map_or(0..0, |prediction| prediction.common_range(at, location));
-                let mut divergence = body.divergence(location.offset, chain, at, guess, &mut pending);
+                let expected_common = match prediction {
+                    Some(prediction) => prediction.common_range(at, location),
+                    None => 0..0,
+                };
+                let mut divergence =
+                    body.divergence(location.offset, chain, at, expected_common, &mut pending);
                 for interval in words.iter().copied().map(HeldInterval::from_word) {
-                    let mut common = || divergence.common_blocks((interval.until - location.offset) as usize);
+                    let held_blocks = (interval.until - location.offset) as usize;
                     if at == 0 {
-                        matches.insert(interval.members, common());
+                        matches.insert(interval.members, divergence.common_blocks(held_blocks));
                     } else {
                         // Members with a gap before this block are not extended.
-                        matches.extend(interval.members, at as u32, common);
+                        matches.extend(interval.members, at as u32, || divergence.common_blocks(held_blocks));
                     }
                 }
             }
-            let mut next = std::iter::from_fn(|| pending.pop());
-            let Some(next) = next.find(|at| *at < chain.len() && may_start_run(*at)) else { break };
+
+            let Some(next) = self.pop_next_position(chain, &mut pending) else { break };
             if at == 0 {
                 prediction = self.predict_run(chain, guard);
             }
             at = next;
         }
-        matches.words = words;
+        matches.scratch_words = words;
     }
 
     /// Returns the size of the index.
@@ -176,27 +191,62 @@ impl PrefixIndex {
         }
     }
 
-    /// Returns the block at a location, if it has this hash.
+    /// Returns false if the chain has no block `at`, or certainly enters no run there.
+    #[inline]
+    fn may_enter_run(&self, chain: &[u64], at: usize) -> bool {
+        // A chain can enter a run only at its head or at a recorded branch point. The filter contains both.
+        at < chain.len() && self.run_filter.may_contain(self.table.keyed_hash(chain[at]))
+    }
+
+    /// Removes pending positions up to the first at which the chain may enter a run, and returns that position.
+    #[inline]
+    fn pop_next_position(&self, chain: &[u64], pending: &mut PendingPositions) -> Option<usize> {
+        while let Some(at) = pending.pop() {
+            if self.may_enter_run(chain, at) {
+                return Some(at);
+            }
+        }
+        None
+    }
+
+    /// Returns block `at` of a chain, if the block at its predicted location has this hash.
+    #[inline]
+    fn predicted_block<'g>(
+        &'g self,
+        prediction: Option<RunPrediction>,
+        at: usize,
+        hash: u64,
+        guard: &'g Guard,
+    ) -> Option<LocatedBlock<'g>> {
+        let location = prediction?.location_of(at)?;
+        let run = self.runs.get(location.run)?;
+        let body = run.body(guard)?;
+        if body.published_hash(location.offset) != Some(hash) {
+            return None;
+        }
+        Some(LocatedBlock { location, run, body })
+    }
+
+    /// Looks a block up in the table.
+    #[inline]
+    fn locate<'g>(&'g self, hash: u64, guard: &'g Guard) -> Option<LocatedBlock<'g>> {
+        self.table.find(self.table.keyed_hash(hash), guard, |location| self.block_at(location, hash, guard))
+    }
+
+    /// Returns the block at a location if it has this hash, even if it is not published yet.
     #[inline]
     fn block_at<'g>(
         &'g self,
         location: BlockLocation,
         hash: u64,
         guard: &'g Guard,
-    ) -> Option<(BlockLocation, &'g Run, RunBody<'g>)> {
+    ) -> Option<LocatedBlock<'g>> {
         let run = self.runs.get(location.run)?;
         let body = run.body(guard)?;
-        (body.published_hash(location.offset)? == hash).then_some((location, run, body))
-    }
-
-    /// Looks up the location of a block.
-    #[inline]
-    fn locate<'g>(&'g self, hash: u64, guard: &'g Guard) -> Option<(BlockLocation, &'g Run, RunBody<'g>)> {
-        self.table.find(self.table.keyed_hash(hash), guard, |location| {
-            let run = self.runs.get(location.run)?;
-            let body = run.body(guard)?;
-            (body.hash_at(location.offset)? == hash).then_some((location, run, body))
-        })
+        if body.hash_at(location.offset) != Some(hash) {
+            return None;
+        }
+        Some(LocatedBlock { location, run, body })
     }
 
     /// Returns the number of runs.

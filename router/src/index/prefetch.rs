@@ -14,13 +14,16 @@ use super::table::BlockLocation;
 /// Number of samples.
 const SAMPLES: usize = 8;
 /// Minimum length of a chain for which the run is predicted. Shorter chains are searched without a prediction.
-const CHAIN_MIN: usize = 64;
+const CHAIN_BLOCKS_MIN: usize = 64;
+
+const _: () = assert!(SAMPLES <= CHAIN_BLOCKS_MIN, "the distance between samples is at least one block");
 
 /// The last sample that the table contains, and its location. The location is a guess, because another block may have
 /// the same tag.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RunPrediction {
-    at: usize,
+    /// Position of the sample in the chain.
+    sample_at: usize,
     location: BlockLocation,
     /// Distance between samples, in blocks.
     step: usize,
@@ -30,7 +33,7 @@ impl RunPrediction {
     /// Returns the predicted location of another block of the chain, if it is in the same run.
     #[inline]
     pub(super) fn location_of(self, at: usize) -> Option<BlockLocation> {
-        let offset = (self.location.offset as usize + at).checked_sub(self.at)?;
+        let offset = (self.location.offset as usize + at).checked_sub(self.sample_at)?;
         Some(BlockLocation { offset: offset as u32, ..self.location })
     }
 
@@ -38,10 +41,11 @@ impl RunPrediction {
     /// the table gives the minimum, the next one the maximum.
     #[inline]
     pub(super) fn common_range(self, at: usize, location: BlockLocation) -> Range<usize> {
-        match (self.at + 1).checked_sub(at) {
-            Some(same) if self.location_of(at) == Some(location) => same..same + self.step - 1,
-            _ => 0..0,
+        let Some(common_min) = (self.sample_at + 1).checked_sub(at) else { return 0..0 };
+        if self.location_of(at) != Some(location) {
+            return 0..0;
         }
+        common_min..common_min + self.step - 1
     }
 }
 
@@ -49,8 +53,8 @@ impl PrefixIndex {
     /// Prefetches the table slots of the samples.
     #[inline]
     pub(super) fn prefetch_samples(&self, chain: &[u64], guard: &Guard) {
-        let step = sample_distance(chain);
-        let mut at = step.wrapping_sub(1);
+        let Some(step) = sample_distance(chain) else { return };
+        let mut at = step - 1;
         while let Some(hash) = chain.get(at) {
             self.table.prefetch(self.table.keyed_hash(*hash), 1, guard);
             at += step;
@@ -60,23 +64,24 @@ impl PrefixIndex {
     /// Queries the table for the samples, and prefetches the run of the last one that it contains.
     #[inline]
     pub(super) fn predict_run(&self, chain: &[u64], guard: &Guard) -> Option<RunPrediction> {
-        let step = sample_distance(chain);
-        let mut at = (SAMPLES * step).checked_sub(1)?;
-        let location = loop {
-            match self.table.first_match(self.table.keyed_hash(chain[at]), guard) {
-                Some(location) => break location,
-                None => at = at.checked_sub(step)?,
-            }
-        };
-        let prediction = RunPrediction { at, location, step };
-        let end = location.offset + prediction.step.min(chain.len() - at) as u32;
-        self.runs.get(location.run)?.prefetch(location.offset..end, guard);
-        Some(prediction)
+        let step = sample_distance(chain)?;
+        for sample in (1..=SAMPLES).rev() {
+            let sample_at = sample * step - 1;
+            let keyed = self.table.keyed_hash(chain[sample_at]);
+            let Some(location) = self.table.first_match(keyed, guard) else { continue };
+
+            // The search compares the blocks between this sample and the next one.
+            let compared_blocks = step.min(chain.len() - sample_at) as u32;
+            let run = self.runs.get(location.run)?;
+            run.prefetch(location.offset..location.offset + compared_blocks, guard);
+            return Some(RunPrediction { sample_at, location, step });
+        }
+        None
     }
 }
 
-/// Returns the distance between samples in blocks, or zero for a short chain.
+/// Returns the distance between samples in blocks, or `None` for a short chain.
 #[inline]
-fn sample_distance(chain: &[u64]) -> usize {
-    if chain.len() < CHAIN_MIN { 0 } else { chain.len() / SAMPLES }
+fn sample_distance(chain: &[u64]) -> Option<usize> {
+    if chain.len() < CHAIN_BLOCKS_MIN { None } else { Some(chain.len() / SAMPLES) }
 }

@@ -28,32 +28,36 @@ impl RunFilter {
     /// Returns false only for a block that is not in the filter.
     #[inline]
     pub(super) fn may_contain(&self, keyed: KeyedHash) -> bool {
-        keyed
-            .filter_positions()
-            .into_iter()
-            .map(bit_position)
-            .all(|(word, bit)| self.bits[word].load(Ordering::Acquire) & bit != 0)
+        keyed.filter_positions().into_iter().all(|at| {
+            let (word, mask) = bit_position(at);
+            self.bits[word].load(Ordering::Acquire) & mask != 0
+        })
     }
 
     /// Adds a block. Each call must be matched by a call of [`Self::remove`].
     pub(super) fn add(&self, keyed: KeyedHash) {
-        self.update(keyed, |count| if count == SATURATED { SATURATED } else { count + 1 });
+        self.update(keyed, |count| count + 1);
     }
 
     pub(super) fn remove(&self, keyed: KeyedHash) {
-        self.update(keyed, |count| if count == SATURATED { SATURATED } else { count.saturating_sub(1) });
+        self.update(keyed, |count| count.saturating_sub(1));
     }
 
+    /// Changes the counters of a block, unless they are saturated, and updates their bits.
     fn update(&self, keyed: KeyedHash, change: impl Fn(u8) -> u8) {
         let mut counters = self.counters.lock();
         for at in keyed.filter_positions() {
-            let (word, bit) = bit_position(at);
             let count = &mut counters[usize::from(at)];
-            *count = change(*count);
-            match *count {
-                0 => self.bits[word].fetch_and(!bit, Ordering::AcqRel),
-                _ => self.bits[word].fetch_or(bit, Ordering::AcqRel),
-            };
+            if *count != SATURATED {
+                *count = change(*count);
+            }
+
+            let (word, mask) = bit_position(at);
+            if *count == 0 {
+                self.bits[word].fetch_and(!mask, Ordering::AcqRel);
+            } else {
+                self.bits[word].fetch_or(mask, Ordering::AcqRel);
+            }
         }
     }
 
@@ -96,8 +100,12 @@ mod tests {
     fn saturated_counters_are_never_reduced() {
         let (filter, table) = (RunFilter::new(), BlockTable::new([3, 5]));
         let keyed = table.keyed_hash(7);
-        (0..1_000).for_each(|_| filter.add(keyed));
-        (0..2_000).for_each(|_| filter.remove(keyed));
+        for _ in 0..1_000 {
+            filter.add(keyed);
+        }
+        for _ in 0..2_000 {
+            filter.remove(keyed);
+        }
         assert!(filter.may_contain(keyed));
     }
 }

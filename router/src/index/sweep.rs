@@ -3,7 +3,8 @@
 //! While a sweep is in progress, a writer may move blocks to a run that the sweep has already visited. The writer
 //! then applies the operation to the blocks that it moves.
 
-use crate::planted_bugs::PlantedBug;
+use hearth_planted_bugs::planted_bug;
+
 use crate::sync::atomic::{AtomicUsize, Ordering};
 use crate::sync::{RwLock, RwLockReadGuard};
 
@@ -41,42 +42,38 @@ impl Sweeps {
 
     /// Registers a sweep, so that writers apply its operation to the blocks that they move.
     pub(super) fn begin(&self, member: Member, action: SweepAction) {
-        self.update(|sweeps| sweeps.push(Sweep { member, action, moved_blocks: AtomicUsize::new(0) }));
+        self.0.write().push(Sweep { member, action, moved_blocks: AtomicUsize::new(0) });
     }
 
     /// Unregisters a sweep. Returns the number of blocks to which writers applied its operation.
     pub(super) fn end(&self, member: Member, action: SweepAction) -> usize {
-        let moved = self.update(|sweeps| {
-            let at = sweeps.iter().position(|sweep| sweep.member == member && sweep.action == action)?;
-            Some(sweeps.swap_remove(at).moved_blocks.into_inner())
-        });
-        moved.unwrap_or(0)
-    }
-
-    fn update<T>(&self, change: impl FnOnce(&mut Vec<Sweep>) -> T) -> T {
-        change(&mut self.0.write())
+        let mut sweeps = self.0.write();
+        let position = sweeps.iter().position(|sweep| sweep.member == member && sweep.action == action);
+        let Some(position) = position else { return 0 };
+        sweeps.swap_remove(position).moved_blocks.into_inner()
     }
 }
 
 impl ActiveSweeps<'_> {
-    /// Returns the members of an interval, except those that are being cleared.
-    pub(super) fn remaining_members(&self, interval: HeldInterval) -> MemberSet {
-        let clears = self.0.iter().filter(|sweep| {
-            sweep.action == SweepAction::Clear && !PlantedBug::SweepMissesMovedBlocks.is_on()
-        });
-        clears.fold(interval.members, |members, sweep| {
+    /// Applies the clears in progress to an interval that is being moved. Returns the members that still hold it.
+    pub(super) fn apply_clears(&self, interval: HeldInterval) -> MemberSet {
+        planted_bug!(SweepMissesMovedBlocks => return interval.members);
+        let mut members = interval.members;
+        for sweep in self.0.iter().filter(|sweep| sweep.action == SweepAction::Clear) {
             let cleared = MemberSet::single(sweep.member);
             if members.contains(cleared) {
                 sweep.moved_blocks.fetch_add(interval.range().len(), Ordering::Relaxed);
+                members = members.without(cleared);
             }
-            members.without(cleared)
-        })
+        }
+        members
     }
 
     /// Applies the copies in progress to blocks that were moved. `copy_member` adds the moved blocks of its first
     /// member to its second, and returns their number.
-    pub(super) fn copy_members(&self, mut copy_member: impl FnMut(Member, Member) -> Option<usize>) {
-        for sweep in self.0.iter().filter(|_| !PlantedBug::SweepMissesMovedBlocks.is_on()) {
+    pub(super) fn apply_copies(&self, mut copy_member: impl FnMut(Member, Member) -> Option<usize>) {
+        planted_bug!(SweepMissesMovedBlocks => return);
+        for sweep in self.0.iter() {
             if let SweepAction::Copy(to) = sweep.action {
                 let copied = copy_member(sweep.member, to).unwrap_or(0);
                 sweep.moved_blocks.fetch_add(copied, Ordering::Relaxed);

@@ -3,10 +3,10 @@
 //! Readers take no locks. Writers lock one of four groups of shards, once for all of their changes in it.
 
 use crossbeam_epoch::Guard;
+use hearth_planted_bugs::planted_bug;
 
 use super::runs::{OFFSET_BITS, RUN_NUMBER_BITS};
 use crate::keyed_hash::keyed_hash;
-use crate::planted_bugs::PlantedBug;
 use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use crate::sync::epoch::{OwnedWords, SharedWords};
 use crate::sync::{Mutex, MutexGuard};
@@ -20,11 +20,12 @@ const SLOTS_MIN: usize = 8;
 const EMPTY: u64 = 0;
 /// A removed entry. Searches continue behind it, because later entries may have been displaced.
 const TOMBSTONE: u64 = u64::MAX;
+/// An entry consists of the tag, the run number and the offset, from its highest bits to its lowest.
 const TAG_SHIFT: u32 = RUN_NUMBER_BITS + OFFSET_BITS;
 const TAG_BITS: u32 = u64::BITS - TAG_SHIFT;
 
 /// The location of a block: a run, and the position in it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BlockLocation {
     pub(super) run: u32,
     pub(super) offset: u32,
@@ -48,7 +49,8 @@ struct TableShard {
     len: AtomicUsize,
 }
 
-/// The alignment keeps groups in separate cache lines.
+/// The lock for writers of some shards, and the counts of these shards. The alignment keeps groups in separate cache
+/// lines.
 #[derive(Debug)]
 #[repr(align(64))]
 struct LockGroup(Mutex<[ShardCounts; SHARDS / LOCK_GROUPS]>);
@@ -69,6 +71,17 @@ impl KeyedHash {
         (self.0 >> 56) as usize
     }
 
+    #[inline]
+    fn lock_group(self) -> usize {
+        self.shard() % LOCK_GROUPS
+    }
+
+    /// Returns the position of the shard in its lock group.
+    #[inline]
+    fn shard_in_group(self) -> usize {
+        self.shard() / LOCK_GROUPS
+    }
+
     /// Returns two positions in the run filter, from bits that determine neither the shard nor the tag.
     #[inline]
     pub(super) fn filter_positions(self) -> [u16; 2] {
@@ -83,10 +96,17 @@ impl KeyedHash {
 }
 
 impl BlockLocation {
+    /// Returns the location that is `blocks` blocks later in the same run.
+    #[inline]
+    pub(super) fn advanced_by(self, blocks: usize) -> Self {
+        Self { offset: self.offset + blocks as u32, ..self }
+    }
+
     /// Packs the location. Run numbers are neither zero nor the maximum, so no entry equals [`EMPTY`] or
     /// [`TOMBSTONE`].
     #[inline]
     fn entry(self, keyed: KeyedHash) -> u64 {
+        debug_assert!(self.offset < 1 << OFFSET_BITS, "the offset would overwrite the run number");
         keyed.tag() << TAG_SHIFT | u64::from(self.run) << OFFSET_BITS | u64::from(self.offset)
     }
 
@@ -101,11 +121,9 @@ impl BlockLocation {
 
 impl BlockTable {
     pub(super) fn new(keys: [u64; 2]) -> Self {
-        let shard = |_| TableShard { slots: SharedWords::empty(), len: AtomicUsize::new(0) };
-        let group = |_| LockGroup(Mutex::new([ShardCounts::default(); SHARDS / LOCK_GROUPS]));
         Self {
-            shards: Box::new(std::array::from_fn(shard)),
-            groups: std::array::from_fn(group),
+            shards: Box::new(std::array::from_fn(|_| TableShard::new())),
+            groups: std::array::from_fn(|_| LockGroup::new()),
             bytes: AtomicUsize::new(0),
             keys,
         }
@@ -134,11 +152,11 @@ impl BlockTable {
                 }
                 // Either another block has the same tag, or the block was moved after its entry was read. In the
                 // second case the search starts again.
-                let current = shard.slots.get(guard)?;
-                let is_changed =
-                    || !std::ptr::eq(current, slots) || slots[at].load(Ordering::Acquire) != entry;
-                if !PlantedBug::LookupNotRetried.is_on() && is_changed() {
-                    slots = current;
+                let current_slots = shard.slots.get(guard)?;
+                planted_bug!(LookupNotRetried => continue);
+                let is_resized = !std::ptr::eq(current_slots, slots);
+                if is_resized || slots[at].load(Ordering::Acquire) != entry {
+                    slots = current_slots;
                     continue 'again;
                 }
             }
@@ -150,19 +168,23 @@ impl BlockTable {
     #[inline]
     pub(super) fn first_match(&self, keyed: KeyedHash, guard: &Guard) -> Option<BlockLocation> {
         let shard = &self.shards[keyed.shard()];
-        shard.probe(shard.slots.get(guard)?, keyed).next().map(|(_, entry)| BlockLocation::from_entry(entry))
+        let slots = shard.slots.get(guard)?;
+        let (_, entry) = shard.probe(slots, keyed).next()?;
+        Some(BlockLocation::from_entry(entry))
     }
 
-    /// Prefetches `slots` slots from the one on where the search for a hash starts.
+    /// Prefetches the first `slot_count` slots that the search for a hash visits.
     #[inline]
-    pub(super) fn prefetch(&self, keyed: KeyedHash, slots: usize, guard: &Guard) {
+    pub(super) fn prefetch(&self, keyed: KeyedHash, slot_count: usize, guard: &Guard) {
         let shard = &self.shards[keyed.shard()];
         let at = home_slot(keyed.tag(), shard.len.load(Ordering::Relaxed));
-        shard.slots.prefetch(at..at + slots, guard);
+        shard.slots.prefetch(at..at + slot_count, guard);
     }
 
-    /// Inserts neighbouring blocks of a run, up to the first that the table already contains. Returns the number of
-    /// inserted blocks.
+    /// Inserts at most [`BATCH`] neighbouring blocks of a run, up to the first that the table already contains.
+    /// Returns the number of inserted blocks.
+    ///
+    /// `is_same_block` returns whether the block at a location has a hash.
     pub(super) fn insert(
         &self,
         hashes: &[u64],
@@ -171,39 +193,49 @@ impl BlockTable {
         is_same_block: impl Fn(BlockLocation, u64) -> bool,
     ) -> usize {
         let hashes = &hashes[..hashes.len().min(BATCH)];
-        let location = |at: usize| BlockLocation { offset: first.offset + at as u32, ..first };
+
         // Sort the blocks by lock group, and keep their order within each group.
         let mut keyed_hashes = [KeyedHash::default(); BATCH];
-        let (mut sorted, mut group_sizes) = ([[0_u8; BATCH]; LOCK_GROUPS], [0; LOCK_GROUPS]);
-        for (at, (keyed, hash)) in keyed_hashes.iter_mut().zip(hashes).enumerate() {
-            *keyed = self.keyed_hash(*hash);
-            let group = keyed.shard() % LOCK_GROUPS;
-            sorted[group][group_sizes[group]] = at as u8;
+        let mut positions_by_group = [[0_u8; BATCH]; LOCK_GROUPS];
+        let mut group_sizes = [0; LOCK_GROUPS];
+        for (at, hash) in hashes.iter().enumerate() {
+            keyed_hashes[at] = self.keyed_hash(*hash);
+            let group = keyed_hashes[at].lock_group();
+            positions_by_group[group][group_sizes[group]] = at as u8;
             group_sizes[group] += 1;
         }
+
+        // The position of the first block that is known to be in the table already.
         let mut end = hashes.len();
-        for (group, shard_counts) in
-            self.groups.iter().enumerate().filter(|(group, _)| group_sizes[*group] > 0)
-        {
-            let mut shard_counts = shard_counts.lock();
-            for at in sorted[group][..group_sizes[group]].iter().map(|at| usize::from(*at)) {
+        for (group, positions) in positions_by_group.iter().enumerate() {
+            if group_sizes[group] == 0 {
+                continue;
+            }
+            let mut shard_counts = self.groups[group].lock();
+            for at in positions[..group_sizes[group]].iter().copied().map(usize::from) {
+                if at >= end {
+                    break;
+                }
                 let keyed = keyed_hashes[at];
-                let count = &mut shard_counts[keyed.shard() / LOCK_GROUPS];
-                let is_same_block = |found: BlockLocation| is_same_block(found, hashes[at]);
-                if at >= end || !self.insert_one(count, keyed, location(at), guard, is_same_block) {
-                    end = end.min(at);
+                let count = &mut shard_counts[keyed.shard_in_group()];
+                let location = first.advanced_by(at);
+                let is_inserted =
+                    self.insert_one(count, keyed, location, guard, |other| is_same_block(other, hashes[at]));
+                if !is_inserted {
+                    end = at;
                     break;
                 }
             }
         }
-        // Remove the blocks behind it that other lock groups had already inserted.
-        for (at, keyed) in keyed_hashes.iter().enumerate().take(hashes.len()).skip(end + 1) {
-            self.replace(*keyed, location(at), None, guard);
+
+        // Earlier lock groups may have inserted blocks behind `end`.
+        for (at, keyed) in keyed_hashes[..hashes.len()].iter().enumerate().skip(end + 1) {
+            self.remove(*keyed, first.advanced_by(at), guard);
         }
         end
     }
 
-    /// Inserts a block. Returns false if the table already contains it.
+    /// Inserts a block. Returns false if the table already contains it. The caller holds the lock of the shard.
     fn insert_one(
         &self,
         count: &mut ShardCounts,
@@ -214,66 +246,66 @@ impl BlockTable {
     ) -> bool {
         let shard = &self.shards[keyed.shard()];
         let slots = shard.reserve_slot(count, &self.bytes, guard);
-        // The lock excludes other writers.
-        let (tag, mut tombstone) = (keyed.tag(), None);
-        let mut at = home_slot(tag, slots.len());
+
+        // The search continues to an empty slot, because the block may be behind a tombstone.
+        let mut first_tombstone = None;
+        let mut at = home_slot(keyed.tag(), slots.len());
         loop {
+            // The lock excludes other writers.
             match slots[at].load(Ordering::Relaxed) {
                 EMPTY => break,
-                TOMBSTONE => tombstone = tombstone.or(Some(at)),
-                entry
-                    if entry >> TAG_SHIFT == tag
-                        && !PlantedBug::InsertUnchecked.is_on()
-                        && is_same_block(BlockLocation::from_entry(entry)) =>
-                {
-                    return false;
-                }
+                TOMBSTONE if first_tombstone.is_none() => first_tombstone = Some(at),
+                TOMBSTONE => {}
+                entry if is_entry_of_block(entry, keyed, &is_same_block) => return false,
                 _ => {}
             }
             at = next_slot(at, slots.len());
         }
-        count.tombstones -= usize::from(tombstone.is_some());
+
+        if let Some(tombstone) = first_tombstone {
+            at = tombstone;
+            count.tombstones -= 1;
+        }
         count.entries += 1;
-        slots[tombstone.unwrap_or(at)].store(location.entry(keyed), Ordering::Release);
+        slots[at].store(location.entry(keyed), Ordering::Release);
         true
     }
 
-    /// Changes or removes the entry of a block at the location `from`. Returns false if there is no such entry.
-    pub(super) fn replace(
-        &self,
-        keyed: KeyedHash,
-        from: BlockLocation,
-        to: Option<BlockLocation>,
-        guard: &Guard,
-    ) -> bool {
+    /// Changes the location of a block, if the table has it at the location `from`.
+    pub(super) fn relocate(&self, keyed: KeyedHash, from: BlockLocation, to: BlockLocation, guard: &Guard) {
         let shard = &self.shards[keyed.shard()];
-        let mut shard_counts = self.groups[keyed.shard() % LOCK_GROUPS].lock();
-        let count = &mut shard_counts[keyed.shard() / LOCK_GROUPS];
-        let Some(slots) = shard.slots.get(guard) else { return false };
-        let entry = from.entry(keyed);
-        let Some((mut at, _)) = shard.probe(slots, keyed).find(|(_, found)| *found == entry) else {
-            return false;
-        };
-        if let Some(to) = to {
-            slots[at].store(to.entry(keyed), Ordering::Release);
-            return true;
-        }
+        let _lock = self.groups[keyed.lock_group()].lock();
+        let Some(slots) = shard.slots.get(guard) else { return };
+        let Some(at) = shard.find_slot(slots, keyed, from) else { return };
+        slots[at].store(to.entry(keyed), Ordering::Release);
+    }
+
+    /// Removes a block, if the table has it at this location.
+    pub(super) fn remove(&self, keyed: KeyedHash, location: BlockLocation, guard: &Guard) {
+        let shard = &self.shards[keyed.shard()];
+        let mut shard_counts = self.groups[keyed.lock_group()].lock();
+        let count = &mut shard_counts[keyed.shard_in_group()];
+        let Some(slots) = shard.slots.get(guard) else { return };
+        let Some(mut at) = shard.find_slot(slots, keyed, location) else { return };
+
         slots[at].store(TOMBSTONE, Ordering::Release);
         count.entries -= 1;
         count.tombstones += 1;
+
         // No search continues behind an entry whose next slot is empty. So this tombstone, and those directly before
         // it, can become empty.
         if slots[next_slot(at, slots.len())].load(Ordering::Relaxed) == EMPTY {
             while slots[at].load(Ordering::Relaxed) == TOMBSTONE {
                 slots[at].store(EMPTY, Ordering::Release);
                 count.tombstones -= 1;
-                at = at.checked_sub(1).unwrap_or(slots.len() - 1);
+                at = previous_slot(at, slots.len());
             }
         }
-        if slots.len() > SLOTS_MIN && count.entries * 4 < slots.len() {
+
+        let is_sparse = count.entries * 4 < slots.len();
+        if is_sparse && slots.len() > SLOTS_MIN {
             shard.resize(count, &self.bytes, guard);
         }
-        true
     }
 
     /// Returns the memory in bytes.
@@ -283,20 +315,29 @@ impl BlockTable {
 
     /// Returns the number of blocks.
     pub(super) fn len(&self) -> usize {
-        self.groups
-            .iter()
-            .map(|shard_counts| shard_counts.lock().iter().map(|count| count.entries).sum::<usize>())
-            .sum()
+        self.groups.iter().map(LockGroup::entry_count).sum()
     }
 }
 
 impl LockGroup {
+    fn new() -> Self {
+        Self(Mutex::new([ShardCounts::default(); SHARDS / LOCK_GROUPS]))
+    }
+
+    fn entry_count(&self) -> usize {
+        self.lock().iter().map(|count| count.entries).sum()
+    }
+
     fn lock(&self) -> MutexGuard<'_, [ShardCounts; SHARDS / LOCK_GROUPS]> {
         self.0.lock()
     }
 }
 
 impl TableShard {
+    fn new() -> Self {
+        Self { slots: SharedWords::empty(), len: AtomicUsize::new(0) }
+    }
+
     /// Returns slots with space for another entry. A quarter of them stays empty: with an eighth, an insertion passes
     /// a dozen entries.
     #[inline]
@@ -307,14 +348,15 @@ impl TableShard {
         guard: &'g Guard,
     ) -> &'g [AtomicU64] {
         let len = self.len.load(Ordering::Relaxed);
+        let has_space = (count.entries + count.tombstones + 1) * 4 <= len * 3;
         match self.slots.get(guard) {
-            Some(slots) if (count.entries + count.tombstones + 1) * 4 <= len * 3 => slots,
+            Some(slots) if has_space => slots,
             _ => self.resize(count, bytes, guard),
         }
     }
 
-    /// Replaces the slots by two and a half for each entry. With fewer slots, half of the insertion time goes into
-    /// resizing.
+    /// Moves the entries to a new array with two and a half slots for each, and returns that array. With fewer slots,
+    /// half of the insertion time goes into resizing.
     #[cold]
     fn resize<'g>(
         &'g self,
@@ -335,6 +377,7 @@ impl TableShard {
             }
         }
         count.tombstones = 0;
+
         bytes.fetch_add(size_of_val(&*resized), Ordering::Relaxed);
         bytes.fetch_sub(size_of_val(old_slots), Ordering::Relaxed);
         self.slots.replace(Some(resized), guard);
@@ -350,6 +393,13 @@ impl TableShard {
         let len = self.len.load(Ordering::Relaxed);
         let at = home_slot(tag, len);
         if slots.len() == len { at } else { home_slot_after_resize(tag, slots) }
+    }
+
+    /// Returns the position of the entry for a block at this location.
+    fn find_slot(&self, slots: &[AtomicU64], keyed: KeyedHash, location: BlockLocation) -> Option<usize> {
+        let wanted = location.entry(keyed);
+        let (at, _) = self.probe(slots, keyed).find(|(_, entry)| *entry == wanted)?;
+        Some(at)
     }
 
     /// Returns the entries with the tag of this hash, and their positions, in search order.
@@ -377,19 +427,31 @@ impl TableShard {
     }
 }
 
+/// Returns whether an entry belongs to a block. Blocks can share a tag, so `is_same_block` has to check the location.
+#[inline]
+fn is_entry_of_block(entry: u64, keyed: KeyedHash, is_same_block: impl Fn(BlockLocation) -> bool) -> bool {
+    planted_bug!(InsertUnchecked => return false);
+    entry >> TAG_SHIFT == keyed.tag() && is_same_block(BlockLocation::from_entry(entry))
+}
+
 /// Returns the slot at which the search for a tag starts. Higher tags have higher slots, whatever the number of
 /// slots.
 #[inline]
-fn home_slot(tag: u64, slots: usize) -> usize {
-    ((tag * slots as u64) >> TAG_BITS) as usize
+fn home_slot(tag: u64, slot_count: usize) -> usize {
+    ((tag * slot_count as u64) >> TAG_BITS) as usize
 }
 
 #[inline]
-fn next_slot(at: usize, slots: usize) -> usize {
-    if at + 1 == slots { 0 } else { at + 1 }
+fn next_slot(at: usize, slot_count: usize) -> usize {
+    if at + 1 == slot_count { 0 } else { at + 1 }
 }
 
-/// Handles an array that has just replaced another one.
+#[inline]
+fn previous_slot(at: usize, slot_count: usize) -> usize {
+    if at == 0 { slot_count - 1 } else { at - 1 }
+}
+
+/// Returns the home slot of a tag while the shard's copy of the number of slots belongs to another array.
 #[cold]
 #[inline(never)]
 fn home_slot_after_resize(tag: u64, slots: &[AtomicU64]) -> usize {

@@ -345,7 +345,9 @@ fn readers_see_unchanged_members_during_writes() {
             writer.join().unwrap();
         }
         is_over.store(true, Ordering::Relaxed);
-        readers.into_iter().for_each(|reader| reader.join().unwrap());
+        for reader in readers {
+            reader.join().unwrap();
+        }
     });
     for chain in &chains {
         assert_eq!(lookup(&index, chain), [(Member(0), 320)]);
@@ -362,7 +364,9 @@ fn a_member_that_changes_entries_is_always_found() {
     // The member moves from the first entry to the last and back. Many entries are between them.
     let add = |member, len| index.add(Member(member), None, &chain[..len]).unwrap();
     add(0, 100);
-    (28..8_000).step_by(28).for_each(|member| _ = add(member, 120));
+    for member in (28..8_000).step_by(28) {
+        add(member, 120);
+    }
     add(1, 150);
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {

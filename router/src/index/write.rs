@@ -1,12 +1,14 @@
 //! Changes of the index: members add and remove blocks.
 
-use crossbeam_epoch::Guard;
+use std::ops::Range;
 
-use super::runs::{BLOCKS_MAX, ENTRIES_MIN, HeldInterval, MemberSet, Run, RunBody, RunCounts};
+use crossbeam_epoch::Guard;
+use hearth_planted_bugs::planted_bug;
+
+use super::runs::{BLOCKS_MAX, ENTRIES_MIN, HeldInterval, Run, RunBody, RunCounts};
 use super::sweep::SweepAction;
 use super::table::{BATCH, BlockLocation};
-use super::{AddResult, IndexError, Member, PrefixIndex, RemoveResult};
-use crate::planted_bugs::PlantedBug;
+use super::{AddResult, IndexError, LocatedBlock, Member, PrefixIndex, RemoveResult};
 use crate::sync::atomic::Ordering;
 use crate::sync::epoch::OwnedWords;
 
@@ -26,6 +28,22 @@ pub(super) struct LockedRun<'g, 'w> {
     guard: &'g Guard,
 }
 
+/// The leading blocks of a call of [`PrefixIndex::add`] that one run has taken.
+struct AddedBlocks {
+    /// Number of these blocks. Never zero.
+    count: usize,
+    /// Location of the last of them.
+    last: BlockLocation,
+    result: AddResult,
+}
+
+/// The result of appending blocks to a run.
+enum AppendOutcome {
+    Appended(AddedBlocks),
+    /// Another writer has added the first block to the index in the meantime.
+    AlreadyIndexed,
+}
+
 impl PrefixIndex {
     /// Adds consecutive blocks of a chain to a member. `parent` is the block before them, or `None` if they start the
     /// chain.
@@ -35,53 +53,52 @@ impl PrefixIndex {
     pub fn add(&self, member: Member, parent: Option<u64>, blocks: &[u64]) -> Result<AddResult, IndexError> {
         let guard = &crossbeam_epoch::pin();
         self.prefetch_blocks(&blocks[..blocks.len().min(BATCH)], guard);
-        let (mut parent, mut rest, mut added) = (parent, blocks, AddResult::default());
-        let mut last = parent.and_then(|hash| self.locate(hash, guard)).map(|(location, ..)| location);
+
+        let mut total = AddResult::default();
+        let mut rest = blocks;
+        let mut parent = parent;
+        let mut parent_location =
+            parent.and_then(|hash| self.locate(hash, guard)).map(|block| block.location);
         while let Some(hash) = rest.first() {
-            let processed = match self.locate(*hash, guard) {
-                Some((location, ..)) => {
-                    self.add_known(member, location, parent, rest, guard).map(|(processed, newly_held)| {
-                        added.newly_held += newly_held;
-                        (
-                            BlockLocation { offset: location.offset + processed as u32 - 1, ..location },
-                            processed,
-                        )
-                    })
-                }
-                None => self.add_new(member, last, parent, rest, guard)?.inspect(|(_, processed)| {
-                    added.new_blocks += processed;
-                    added.newly_held += processed;
+            let added = match self.locate(*hash, guard) {
+                Some(block) => self.change_run(block.location.run, guard, |locked| {
+                    locked.add_known(member, block.location.offset, parent, rest)
                 }),
+                None => self.add_new(member, parent_location, parent, rest, guard)?,
             };
             // `None` means that another writer has changed the run: look the block up again.
-            if let Some((location, processed)) = processed {
-                last = Some(location);
-                parent = Some(rest[processed - 1]);
-                rest = &rest[processed..];
-            }
+            let Some(added) = added else { continue };
+
+            total.new_blocks += added.result.new_blocks;
+            total.newly_held += added.result.newly_held;
+            parent = Some(rest[added.count - 1]);
+            parent_location = Some(added.last);
+            rest = &rest[added.count..];
         }
-        Ok(added)
+        Ok(total)
     }
 
     /// Removes blocks from a member.
     pub fn remove(&self, member: Member, blocks: &[u64]) -> RemoveResult {
         let guard = &crossbeam_epoch::pin();
-        let (mut removed, mut rest) = (RemoveResult::default(), blocks);
-        while let Some((hash, others)) = rest.split_first() {
-            let Some((location, ..)) = self.locate(*hash, guard) else {
-                removed.unknown += 1;
-                rest = others;
+        let mut total = RemoveResult::default();
+        let mut rest = blocks;
+        while let Some(hash) = rest.first() {
+            let Some(LocatedBlock { location, .. }) = self.locate(*hash, guard) else {
+                total.unknown += 1;
+                rest = &rest[1..];
                 continue;
             };
-            let processed =
+            let removed =
                 self.change_run(location.run, guard, |locked| locked.remove(member, location.offset, rest));
-            if let Some((processed, held)) = processed {
-                removed.held += held;
-                removed.unknown += processed - held;
-                rest = &rest[processed..];
-            }
+            // `None` means that another writer has changed the run: look the block up again.
+            let Some(removed) = removed else { continue };
+
+            total.held += removed.held;
+            total.unknown += removed.unknown;
+            rest = &rest[removed.held + removed.unknown..];
         }
-        removed
+        total
     }
 
     /// Removes all blocks of a member. Returns the number of blocks that it held.
@@ -103,69 +120,55 @@ impl PrefixIndex {
         let mut changed = 0;
         for number in 1..self.runs.numbers_end() {
             let guard = &crossbeam_epoch::pin();
-            let is_affected = |run: &Run| {
-                run.body(guard).is_some_and(|body| {
-                    body.intervals().any(|interval| interval.members.contains(MemberSet::single(member)))
-                })
-            };
-            if self.runs.get(number).is_some_and(is_affected) {
+            let Some(body) = self.runs.get(number).and_then(|run| run.body(guard)) else { continue };
+            if body.intervals().any(|interval| interval.has_member(member)) {
                 changed += self.change_run(number, guard, &change).unwrap_or(0);
             }
         }
-        changed + self.sweeps.end(member, action)
+        let changed_by_writers = self.sweeps.end(member, action);
+        changed + changed_by_writers
     }
 
     /// Prefetches the table slots of blocks.
     #[inline]
     fn prefetch_blocks(&self, blocks: &[u64], guard: &Guard) {
-        blocks
-            .iter()
-            .for_each(|hash| self.table.prefetch(self.table.keyed_hash(*hash), PREFETCHED_SLOTS, guard));
+        for hash in blocks {
+            self.table.prefetch(self.table.keyed_hash(*hash), PREFETCHED_SLOTS, guard);
+        }
     }
 
-    /// Adds blocks that are in the index already. Returns the number of processed blocks, and how many of them the
-    /// member did not hold before. Returns `None` if the first block is no longer there.
-    fn add_known(
-        &self,
-        member: Member,
-        location: BlockLocation,
-        parent: Option<u64>,
-        blocks: &[u64],
-        guard: &Guard,
-    ) -> Option<(usize, usize)> {
-        self.change_run(location.run, guard, |locked| locked.add(member, location.offset, parent, blocks))
-    }
-
-    /// Adds blocks that are not in the index. If `last` is the end of its run, they are appended to it; otherwise
-    /// they start a new run. Returns the location of the last added block and the number of added blocks, or `None`
-    /// if another writer has added the first one.
+    /// Adds leading blocks that are not in the index. If their parent is the end of its run, they are appended to it;
+    /// otherwise they start a new run. Returns `None` if another writer has added the first block.
     fn add_new(
         &self,
         member: Member,
-        last: Option<BlockLocation>,
+        parent_location: Option<BlockLocation>,
         parent: Option<u64>,
         blocks: &[u64],
         guard: &Guard,
-    ) -> Result<Option<(BlockLocation, usize)>, IndexError> {
-        let appended = last.and_then(|last| {
-            self.change_run(last.run, guard, |locked| {
-                let is_end = |body: &RunBody<'_>| {
-                    let len = body.len();
-                    last.offset as usize + 1 == len && len < BLOCKS_MAX && body.hash_at(last.offset) == parent
-                };
-                locked.body().filter(is_end)?;
-                Some(locked.append(member, blocks))
-            })
-        });
-        if let Some(processed) = appended {
-            return Ok(processed);
+    ) -> Result<Option<AddedBlocks>, IndexError> {
+        let mut outcome = None;
+        if let Some(parent_location) = parent_location {
+            outcome = self.change_run(parent_location.run, guard, |locked| {
+                if !locked.can_append_after(parent_location.offset, parent) {
+                    return None;
+                }
+                locked.append(member, blocks)
+            });
         }
-        let (number, _) = self.runs.allocate().ok_or(IndexError::Full)?;
-        let processed = self.change_run(number, guard, |locked| {
-            locked.replace_body(Some(RunBody::empty(ENTRIES_MIN, blocks.len().max(BLOCKS_MIN))));
-            Some(locked.append(member, blocks))
-        });
-        Ok(processed.flatten())
+
+        if outcome.is_none() {
+            let (number, _) = self.runs.allocate().ok_or(IndexError::Full)?;
+            outcome = self.change_run(number, guard, |locked| {
+                locked.replace_body(Some(RunBody::empty(ENTRIES_MIN, blocks.len().max(BLOCKS_MIN))));
+                locked.append(member, blocks)
+            });
+        }
+
+        match outcome {
+            Some(AppendOutcome::Appended(added)) => Ok(Some(added)),
+            Some(AppendOutcome::AlreadyIndexed) | None => Ok(None),
+        }
     }
 
     /// Locks a run and changes it. Then deletes the run if no member holds any of it, or compacts it if enough blocks
@@ -180,6 +183,7 @@ impl PrefixIndex {
         let mut counts = run.lock();
         let mut locked = LockedRun { index: self, number, run, counts: &mut counts, guard };
         let changed = change(&mut locked);
+
         if let Some(body) = locked.body() {
             if locked.counts.copies == 0 {
                 locked.delete(body);
@@ -192,156 +196,193 @@ impl PrefixIndex {
 }
 
 impl<'g> LockedRun<'g, '_> {
+    /// Returns the current body, or `None` if the run was deleted.
     pub(super) fn body(&self) -> Option<RunBody<'g>> {
         self.run.body(self.guard)
     }
 
-    /// Replaces the body, and updates the memory count.
-    fn replace_body(&mut self, body: Option<OwnedWords>) {
-        let before = self.body().map_or(0, |body| body.bytes());
-        let after = body.as_ref().map_or(0, |body| size_of_val(&**body));
-        self.run.replace_body(body, self.guard);
-        self.index.body_bytes.fetch_add(after, Ordering::Relaxed);
-        self.index.body_bytes.fetch_sub(before, Ordering::Relaxed);
+    /// Returns the body if it has this block at `offset`. Another writer may have moved or removed the block between
+    /// its lookup and the locking of the run.
+    pub(super) fn body_with_block(&self, offset: u32, hash: u64) -> Option<RunBody<'g>> {
+        self.body().filter(|body| body.hash_at(offset) == Some(hash))
     }
 
-    /// Grows the body if its capacities are below `entries` and `blocks`.
+    /// Replaces the body, and updates the memory count.
+    fn replace_body(&mut self, body: Option<OwnedWords>) {
+        let old_bytes = self.body().map_or(0, |body| body.bytes());
+        let new_bytes = body.as_ref().map_or(0, |body| size_of_val(&**body));
+        self.run.replace_body(body, self.guard);
+        self.index.body_bytes.fetch_add(new_bytes, Ordering::Relaxed);
+        self.index.body_bytes.fetch_sub(old_bytes, Ordering::Relaxed);
+    }
+
+    /// Grows the body if its capacities are below `entries` and `blocks`. Returns the body that is current then.
     fn reserve(&mut self, entries: usize, blocks: usize) -> Option<RunBody<'g>> {
         let body = self.body()?;
-        let (entry_capacity, block_capacity) = body.capacity();
-        if entries > entry_capacity || blocks > block_capacity {
-            let entries = if entries > entry_capacity { entry_capacity * 2 } else { entry_capacity };
-            let blocks =
-                if blocks > block_capacity { blocks.max(block_capacity * 3 / 2) } else { block_capacity };
-            self.replace_body(Some(body.grown(entries, blocks)));
+        let capacity = body.capacity();
+        let mut needed = capacity;
+        if entries > capacity.entries {
+            needed.entries = capacity.entries * 2;
+        }
+        if blocks > capacity.blocks {
+            needed.blocks = blocks.max(capacity.blocks * 3 / 2);
+        }
+
+        if needed != capacity {
+            self.replace_body(Some(body.grown(needed.entries, needed.blocks)));
         }
         self.body()
     }
 
-    fn add(
+    /// Adds the leading blocks that this run has from `offset` on to a member. Returns `None` if the first block is no
+    /// longer there.
+    fn add_known(
         &mut self,
         member: Member,
         offset: u32,
         parent: Option<u64>,
         blocks: &[u64],
-    ) -> Option<(usize, usize)> {
-        let body = self.body().filter(|body| body.hash_at(offset) == blocks.first().copied())?;
+    ) -> Option<AddedBlocks> {
+        let body = self.body_with_block(offset, blocks[0])?;
         // Only published blocks count. The writer of any other block has withdrawn it before it released this lock.
-        let common = Some(body.common_blocks(offset, blocks)).filter(|common| *common > 0)?;
-        if offset.checked_sub(1).is_some_and(|known| body.hash_at(known) != parent) {
+        let count = body.common_blocks(offset, blocks);
+        if count == 0 {
+            return None;
+        }
+
+        let has_other_parent = offset > 0 && body.hash_at(offset - 1) != parent;
+        if has_other_parent {
             body.mark_disputed();
             // Chains can now enter the run at this block. The filter keeps it for ever, because no event shows that
             // the entry has become unnecessary.
             self.index.run_filter.add(self.index.table.keyed_hash(blocks[0]));
         }
-        let newly_held = self.add_interval(member, offset, common as u32)?;
-        Some((common, newly_held as usize))
+
+        let end = offset + count as u32;
+        let newly_held = self.add_interval(member, offset..end)? as usize;
+        Some(AddedBlocks {
+            count,
+            last: self.location(end - 1),
+            result: AddResult { new_blocks: 0, newly_held },
+        })
     }
 
-    /// Removes the first block from the run filter. Its table entry must be removed before.
-    fn remove_head(&self, body: RunBody<'_>) {
-        if let Some(hash) = body.published_hash(0) {
-            self.index.run_filter.remove(self.index.table.keyed_hash(hash));
-        }
+    fn location(&self, offset: u32) -> BlockLocation {
+        BlockLocation { run: self.number, offset }
     }
 
-    /// Adds `blocks` blocks from `offset` on to a member. Returns the number of blocks that it did not hold before.
-    pub(super) fn add_interval(&mut self, member: Member, offset: u32, blocks: u32) -> Option<u32> {
+    /// Adds the blocks at these offsets to a member. Returns the number of blocks that it did not hold before.
+    pub(super) fn add_interval(&mut self, member: Member, offsets: Range<u32>) -> Option<u32> {
         let newly_held = loop {
             let body = self.body()?;
-            match body.add(member, offset..offset + blocks) {
-                Some(newly_held) => break newly_held,
-                None => self.reserve(body.capacity().0 + 1, 0)?,
-            };
+            if let Some(newly_held) = body.add(member, offsets.clone()) {
+                break newly_held;
+            }
+            // The body has no free entry.
+            self.reserve(body.capacity().entries + 1, 0)?;
         };
         self.counts.copies += newly_held;
         self.run.touch(self.index.now.load(Ordering::Relaxed));
         Some(newly_held)
     }
 
-    /// Appends new blocks. Returns the location of the last one and the number of appended blocks, or `None` if the
-    /// index already contains the first.
-    fn append(&mut self, member: Member, blocks: &[u64]) -> Option<(BlockLocation, usize)> {
-        let len = self.body()?.len();
-        let blocks = &blocks[..blocks.len().min(BLOCKS_MAX - len)];
-        let body = self.reserve(0, len + blocks.len())?;
-        let head = blocks.first().filter(|_| len == 0).map(|hash| self.index.table.keyed_hash(*hash));
-        if let Some(head) = head {
-            self.index.run_filter.add(head);
-        }
-        let (index, guard) = (self.index, self.guard);
-        let is_same_block = |location: BlockLocation, hash: u64| {
-            let body = index.runs.get(location.run).and_then(|run| run.body(guard));
-            body.is_some_and(|body| body.hash_at(location.offset) == Some(hash))
-        };
-        let mut processed = 0;
-        for batch in blocks.chunks(BATCH) {
-            let first = BlockLocation { run: self.number, offset: (len + processed) as u32 };
-            body.write_hashes(first.offset, batch);
-            if processed > 0 {
-                index.prefetch_blocks(batch, guard);
-            }
-            let added = index.table.insert(batch, first, guard, is_same_block);
-            processed += added;
-            if added < batch.len() {
-                break;
-            }
-        }
-        if processed == 0 {
-            if let Some(head) = head {
-                self.index.run_filter.remove(head);
-            }
-            return None;
-        }
-        body.publish(processed as u32);
-        self.add_interval(member, len as u32, processed as u32)?;
-        Some((BlockLocation { run: self.number, offset: (len + processed - 1) as u32 }, processed))
+    /// Returns whether the run ends with the block `parent` at `parent_offset`, and may have more blocks.
+    fn can_append_after(&self, parent_offset: u32, parent: Option<u64>) -> bool {
+        let Some(body) = self.body() else { return false };
+        let len = body.len();
+        let is_last_block = parent_offset as usize + 1 == len;
+        is_last_block && len < BLOCKS_MAX && body.hash_at(parent_offset) == parent
     }
 
-    /// Removes blocks from a member, from the first on as long as they are neighbours in the run. Returns the number
-    /// of processed blocks, and how many of them the member held.
-    fn remove(&mut self, member: Member, offset: u32, blocks: &[u64]) -> Option<(usize, usize)> {
-        let body = self.body().filter(|body| body.hash_at(offset) == blocks.first().copied())?;
-        let (mut range, mut processed) = (offset..offset + 1, 1);
-        // Engines remove chains forwards or backwards. Only one direction is followed, so that a repeated block is
-        // not counted twice.
-        let mut is_forwards = None;
-        while let Some(next) = blocks.get(processed) {
-            let is_next = |at: u32| body.published_hash(at) == Some(*next);
-            if is_forwards != Some(false) && is_next(range.end) {
-                (is_forwards, range.end) = (Some(true), range.end + 1);
-            } else if is_forwards != Some(true) && range.start > 0 && is_next(range.start - 1) {
-                (is_forwards, range.start) = (Some(false), range.start - 1);
-            } else {
+    /// Appends the leading blocks that are not in the index and fit into the run, and adds them to a member. Returns
+    /// `None` if the run was deleted.
+    fn append(&mut self, member: Member, blocks: &[u64]) -> Option<AppendOutcome> {
+        let old_len = self.body()?.len();
+        let blocks = &blocks[..blocks.len().min(BLOCKS_MAX - old_len)];
+        debug_assert!(!blocks.is_empty(), "the caller has a block to add, and a run that is not full");
+        let body = self.reserve(0, old_len + blocks.len())?;
+
+        // The filter has no false negatives, so it gets the head of a run before the table does.
+        let is_new_run = old_len == 0;
+        if is_new_run {
+            self.index.run_filter.add(self.index.table.keyed_hash(blocks[0]));
+        }
+        let count = self.insert_blocks(body, old_len as u32, blocks);
+        if count == 0 {
+            if is_new_run {
+                self.index.run_filter.remove(self.index.table.keyed_hash(blocks[0]));
+            }
+            return Some(AppendOutcome::AlreadyIndexed);
+        }
+
+        body.publish(count as u32);
+        let new_len = (old_len + count) as u32;
+        self.add_interval(member, old_len as u32..new_len)?;
+        let result = AddResult { new_blocks: count, newly_held: count };
+        Some(AppendOutcome::Appended(AddedBlocks { count, last: self.location(new_len - 1), result }))
+    }
+
+    /// Writes blocks to the body from `offset` on and inserts them into the table, up to the first that the table
+    /// already contains. Returns the number of inserted blocks.
+    fn insert_blocks(&self, body: RunBody<'g>, offset: u32, blocks: &[u64]) -> usize {
+        let mut count = 0;
+        for batch in blocks.chunks(BATCH) {
+            let first = self.location(offset).advanced_by(count);
+            // Other threads verify an entry of the table by the hash in the body, so the hashes are written first.
+            body.write_hashes(first.offset, batch);
+            // `PrefixIndex::add` prefetches the blocks with which it starts.
+            if count > 0 {
+                self.index.prefetch_blocks(batch, self.guard);
+            }
+            let inserted = self.index.table.insert(batch, first, self.guard, |location, hash| {
+                self.index.block_at(location, hash, self.guard).is_some()
+            });
+            count += inserted;
+            if inserted < batch.len() {
                 break;
             }
-            processed += 1;
         }
+        count
+    }
+
+    /// Removes blocks from a member, from the first on as long as they are neighbours in the run. Returns `None` if
+    /// the first block is no longer at `offset`.
+    fn remove(&mut self, member: Member, offset: u32, blocks: &[u64]) -> Option<RemoveResult> {
+        let body = self.body_with_block(offset, blocks[0])?;
+        let offsets = neighbour_offsets(body, offset, &blocks[1..]);
+
+        // Each round removes the part of the blocks that one entry covers.
         let mut held = 0;
         loop {
             let body = self.body()?;
-            match body.remove(member, range.clone()) {
+            match body.remove(member, offsets.clone()) {
                 Some(0) => break,
-                Some(more) => held += more,
-                None => _ = self.reserve(body.capacity().0 + 1, 0)?,
+                Some(removed) => held += removed,
+                None => {
+                    // The body has no free entry.
+                    self.reserve(body.capacity().entries + 1, 0)?;
+                }
             }
         }
+
         self.counts.copies -= held;
         self.counts.removed += held;
-        Some((processed, held as usize))
+        Some(RemoveResult { held: held as usize, unknown: offsets.len() - held as usize })
     }
 
     /// Adds the blocks of `from` to `to`. Returns the number of blocks that `to` did not hold before.
     pub(super) fn copy_member(&mut self, from: Member, to: Member) -> Option<usize> {
-        let is_of_member = |interval: &HeldInterval| interval.members.contains(MemberSet::single(from));
-        let intervals: Vec<HeldInterval> = self.body()?.intervals().filter(is_of_member).collect();
-        let copied: Option<u32> = intervals
-            .iter()
-            .map(|interval| self.add_interval(to, interval.from, interval.until - interval.from))
-            .sum();
-        copied.map(|copied| copied as usize)
+        // The intervals are collected first, because adding one changes the entries.
+        let intervals: Vec<HeldInterval> =
+            self.body()?.intervals().filter(|interval| interval.has_member(from)).collect();
+        let mut copied = 0;
+        for interval in intervals {
+            copied += self.add_interval(to, interval.range())?;
+        }
+        Some(copied as usize)
     }
 
+    /// Removes all blocks of the run from a member. Returns the number of blocks that it held.
     fn clear(&mut self, member: Member) -> Option<usize> {
         let held = self.body()?.clear(member);
         self.counts.copies -= held;
@@ -352,14 +393,25 @@ impl<'g> LockedRun<'g, '_> {
     /// Deletes the run, even if members hold blocks of it. Returns the number of held blocks.
     pub(super) fn delete(&mut self, body: RunBody<'_>) -> u32 {
         for (offset, hash) in (0..).zip(body.block_hashes()) {
-            let location = BlockLocation { run: self.number, offset };
-            self.index.table.replace(self.index.table.keyed_hash(hash), location, None, self.guard);
+            self.remove_from_table(hash, offset);
         }
-        self.remove_head(body);
-        self.replace_body(None);
-        let copies = std::mem::take(self.counts).copies;
-        self.index.runs.free(self.number);
+        let copies = self.counts.copies;
+        self.release(body);
         copies
+    }
+
+    fn remove_from_table(&self, hash: u64, offset: u32) {
+        self.index.table.remove(self.index.table.keyed_hash(hash), self.location(offset), self.guard);
+    }
+
+    /// Frees the body and the number of the run. The table must have no entries for the run any more.
+    fn release(&mut self, body: RunBody<'_>) {
+        if let Some(head) = body.published_hash(0) {
+            self.index.run_filter.remove(self.index.table.keyed_hash(head));
+        }
+        self.replace_body(None);
+        *self.counts = RunCounts::default();
+        self.index.runs.free(self.number);
     }
 
     /// Removes blocks that no member holds, if they are a quarter of the run. The held blocks at the start stay, and
@@ -368,83 +420,107 @@ impl<'g> LockedRun<'g, '_> {
         self.counts.removed = 0;
         let hashes: Vec<u64> = body.block_hashes().collect();
         let mut is_held = vec![false; hashes.len()];
-        body.intervals().for_each(|interval| {
-            let range = interval.range();
-            is_held[range.start as usize..range.end as usize].fill(true);
-        });
-        let unused = is_held.iter().filter(|is_held| !**is_held).count();
-        if unused * 4 < hashes.len() {
+        for interval in body.intervals() {
+            is_held[interval.from as usize..interval.until as usize].fill(true);
+        }
+        let unheld_blocks = is_held.iter().filter(|is_held| !**is_held).count();
+        if unheld_blocks * 4 < hashes.len() {
             return;
         }
-        let mut first = 0;
+
+        let mut start = 0;
         for stretch in is_held.chunk_by(|a, b| a == b) {
-            let range = first..first + stretch.len();
-            first = range.end;
-            if stretch[0] && range.start > 0 && self.split_off(body, &hashes, range.clone()).is_some() {
-                continue;
+            let end = start + stretch.len() as u32;
+            let is_stretch_held = stretch[0];
+            if !is_stretch_held {
+                self.remove_range_from_table(&hashes, start..end);
+            } else if start > 0 {
+                self.split_off(body, &hashes, start..end);
             }
-            if !stretch[0] || range.start > 0 {
-                for offset in range {
-                    let location = BlockLocation { run: self.number, offset: offset as u32 };
-                    self.index.table.replace(
-                        self.index.table.keyed_hash(hashes[offset]),
-                        location,
-                        None,
-                        self.guard,
-                    );
-                }
-            }
+            start = end;
         }
-        if !is_held[0] {
-            self.remove_head(body);
+
+        let kept_blocks = is_held.iter().take_while(|is_held| **is_held).count();
+        if kept_blocks == 0 {
+            self.release(body);
+            return;
         }
-        let kept = is_held.iter().take_while(|is_held| **is_held).count();
-        let copies = |part: Option<&OwnedWords>| {
-            part.map_or(0, |part| RunBody::new(part).intervals().map(|interval| interval.copies()).sum())
-        };
-        let kept = (kept > 0).then(|| body.extract(0..kept as u32, &hashes, |interval| interval.members));
-        self.counts.copies = copies(kept.as_ref());
-        let is_gone = kept.is_none();
-        self.replace_body(kept);
-        if is_gone {
-            std::mem::take(self.counts);
-            self.index.runs.free(self.number);
+        let kept = body.extract(0..kept_blocks as u32, &hashes, |interval| interval.members);
+        self.counts.copies = RunBody::new(&kept).copies();
+        self.replace_body(Some(kept));
+    }
+
+    /// Removes the blocks at these offsets from the table. `hashes` has all blocks of the run.
+    fn remove_range_from_table(&self, hashes: &[u64], offsets: Range<u32>) {
+        for offset in offsets {
+            self.remove_from_table(hashes[offset as usize], offset);
         }
     }
 
-    /// Moves a part of the run to a new run.
-    fn split_off(&mut self, body: RunBody<'g>, hashes: &[u64], range: std::ops::Range<usize>) -> Option<()> {
+    /// Moves the blocks at these offsets to a new run, or drops them if the index has the maximum number of runs.
+    /// `hashes` has all blocks of this run.
+    fn split_off(&self, body: RunBody<'g>, hashes: &[u64], offsets: Range<u32>) {
         let index = self.index;
-        let (number, run) = index.runs.allocate()?;
-        let sweeps = index.sweeps.active();
-        let part = body.extract(range.start as u32..range.end as u32, hashes, |interval| {
-            sweeps.remaining_members(interval)
-        });
-        let mut counts = run.lock();
-        counts.copies = RunBody::new(&part).intervals().map(|interval| interval.copies()).sum();
-        counts.removed = 0;
-        let mut moved = LockedRun { index, number, run, counts: &mut counts, guard: self.guard };
-        let update_table = || {
-            for (to, from) in (0..).zip(range.clone()) {
-                let keyed = index.table.keyed_hash(hashes[from]);
-                let from = BlockLocation { run: self.number, offset: from as u32 };
-                index.table.replace(keyed, from, Some(BlockLocation { run: number, offset: to }), self.guard);
-            }
+        let Some((number, run)) = index.runs.allocate() else {
+            self.remove_range_from_table(hashes, offsets);
+            return;
         };
-        if PlantedBug::TableUpdatedBeforeMove.is_on() {
-            update_table();
-        }
-        moved.replace_body(Some(part));
-        sweeps.copy_members(|from, to| moved.copy_member(from, to));
+
+        // A sweep in progress may have passed the number of the new run, so its operation is applied here.
+        let sweeps = index.sweeps.active();
+        let part = body.extract(offsets.clone(), hashes, |interval| sweeps.apply_clears(interval));
+        let mut counts = run.lock();
+        *counts = RunCounts { copies: RunBody::new(&part).copies(), removed: 0 };
+        let mut new_run = LockedRun { index, number, run, counts: &mut counts, guard: self.guard };
+        planted_bug!(TableUpdatedBeforeMove => self.relocate_in_table(hashes, offsets.clone(), number));
+        new_run.replace_body(Some(part));
+        sweeps.apply_copies(|from, to| new_run.copy_member(from, to));
         run.touch(self.run.last_used.load(Ordering::Relaxed));
-        index.run_filter.add(index.table.keyed_hash(hashes[range.start]));
-        update_table();
-        if moved.counts.copies == 0
-            && let Some(body) = moved.body()
+
+        // Lookups follow the table, so it changes only when the new run is complete.
+        index.run_filter.add(index.table.keyed_hash(hashes[offsets.start as usize]));
+        self.relocate_in_table(hashes, offsets, number);
+
+        if new_run.counts.copies == 0
+            && let Some(body) = new_run.body()
         {
             // All members of the part are being cleared.
-            moved.delete(body);
+            new_run.delete(body);
         }
-        Some(())
     }
+
+    /// Points the table entries of the blocks at these offsets to the start of another run. `hashes` has all blocks of
+    /// this run.
+    fn relocate_in_table(&self, hashes: &[u64], offsets: Range<u32>, new_number: u32) {
+        for (new_offset, old_offset) in (0..).zip(offsets) {
+            let keyed = self.index.table.keyed_hash(hashes[old_offset as usize]);
+            let new_location = BlockLocation { run: new_number, offset: new_offset };
+            self.index.table.relocate(keyed, self.location(old_offset), new_location, self.guard);
+        }
+    }
+}
+
+/// Returns the offsets of the block at `offset` and of the leading `next_blocks` that follow or precede it in the run.
+///
+/// Engines remove chains forwards or backwards. Only one direction is followed, so that a repeated block is not counted
+/// twice.
+fn neighbour_offsets(body: RunBody<'_>, offset: u32, next_blocks: &[u64]) -> Range<u32> {
+    let mut offsets = offset..offset + 1;
+    for hash in next_blocks {
+        if body.published_hash(offsets.end) != Some(*hash) {
+            break;
+        }
+        offsets.end += 1;
+    }
+    if offsets.len() > 1 {
+        return offsets;
+    }
+
+    for hash in next_blocks {
+        if offsets.start == 0 || body.published_hash(offsets.start - 1) != Some(*hash) {
+            break;
+        }
+        offsets.start -= 1;
+    }
+    offsets
 }

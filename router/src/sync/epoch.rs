@@ -37,9 +37,8 @@ impl SharedWords {
     #[inline]
     pub(crate) fn prefetch(&self, words: Range<usize>, guard: &Guard) {
         let array = self.0.load(Ordering::Relaxed, guard).into_usize();
-        // `crossbeam_epoch` stores the length of the array in front of the first word.
-        let address = |word: usize| array.wrapping_add(word.wrapping_add(1).wrapping_mul(size_of::<u64>()));
-        let (mut next, end) = (address(words.start), address(words.end));
+        let mut next = word_address(array, words.start);
+        let end = word_address(array, words.end);
         while next < end {
             hearth_proto::prefetch_address(next);
             next = next.wrapping_add(CACHE_LINE_BYTES);
@@ -49,7 +48,10 @@ impl SharedWords {
     /// Replaces the array. The old one is freed when no reader can use it any more.
     pub(crate) fn replace(&self, words: Option<OwnedWords>, guard: &Guard) {
         yield_point();
-        let words = words.map_or(Shared::null(), |words| words.0.into_shared(guard));
+        let words = match words {
+            Some(OwnedWords(words)) => words.into_shared(guard),
+            None => Shared::null(),
+        };
         let old = self.0.swap(words, Ordering::AcqRel, guard);
         if !old.is_null() {
             // SAFETY: the swap has removed the only pointer to the array, so no new reader can find it, and no other
@@ -88,6 +90,14 @@ impl std::ops::Deref for OwnedWords {
     fn deref(&self) -> &[AtomicU64] {
         initialized(&self.0)
     }
+}
+
+/// Returns the address of a word in the array at `array_address`.
+#[inline]
+fn word_address(array_address: usize, word_index: usize) -> usize {
+    // `crossbeam_epoch` stores the length of the array in front of the first word.
+    let offset_bytes = word_index.wrapping_add(1).wrapping_mul(size_of::<u64>());
+    array_address.wrapping_add(offset_bytes)
 }
 
 /// Converts an array that [`OwnedWords::zeroed`] has created.

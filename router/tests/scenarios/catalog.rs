@@ -97,7 +97,9 @@ pub(super) fn member_numbers_are_reused() {
     });
     assert_eq!(fixture.query(&chain), BTreeMap::from([(1, [4; 3]), (2, [0; 3]), (3, [0; 3])]));
     assert_eq!(fixture.query(&others), BTreeMap::from([(1, [0; 3]), (2, [3; 3]), (3, [3; 3])]));
-    (1..4).for_each(|number| fixture.unregister(number));
+    for number in 1..4 {
+        fixture.unregister(number);
+    }
     let stats = fixture.partition.stats();
     assert_eq!((stats.copies, stats.index.blocks, stats.index.runs), (0, 0, 0));
 }
@@ -127,7 +129,9 @@ pub(super) fn tiers_are_added_and_removed() {
     assert_eq!(fixture.query(&chain[5..]), BTreeMap::from([(0, [3; 3]), (1, [3; 3])]));
     fixture.store(1, Tier::Nvme, &chain[..1]);
     assert_eq!(fixture.query(&chain)[&1], [0, 0, 3]);
-    (0..2).for_each(|number| fixture.unregister(number));
+    for number in 0..2 {
+        fixture.unregister(number);
+    }
     let stats = fixture.partition.stats();
     assert_eq!((stats.copies, stats.index.blocks, stats.index.runs), (0, 0, 0));
 }
@@ -157,7 +161,9 @@ pub(super) fn the_memory_limit_is_exceeded() {
         });
     });
     assert!(fixture.partition.stats().index.evicted_runs > 0);
-    (0..2).for_each(|number| fixture.unregister(number));
+    for number in 0..2 {
+        fixture.unregister(number);
+    }
     let stats = fixture.partition.stats();
     assert_eq!((stats.copies, stats.index.blocks, stats.index.runs), (0, 0, 0));
     assert_eq!(fixture.catalog.bytes(), stats.bytes, "the budget equals the size of the partitions");

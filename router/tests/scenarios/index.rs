@@ -25,7 +25,11 @@ pub(super) fn runs_are_split() {
             index.remove(1, &chain[4..8]);
             index.remove(1, &chain);
         });
-        threads.spawn(|| (0..2).for_each(|_| index.check_find(&chain)));
+        threads.spawn(|| {
+            for _ in 0..2 {
+                index.check_find(&chain);
+            }
+        });
     });
     index.check_final_state(&[&chain]);
 }
@@ -45,7 +49,11 @@ pub(super) fn chains_branch() {
             index.add(1, &chains[1], 0);
             index.remove(1, &chains[1]);
         });
-        threads.spawn(|| chains.iter().for_each(|chain| index.check_find(chain)));
+        threads.spawn(|| {
+            for chain in &chains {
+                index.check_find(chain);
+            }
+        });
     });
     index.check_final_state(&[&chains[0], &chains[1], &trunk]);
 }
@@ -81,7 +89,11 @@ pub(super) fn intervals_are_merged() {
                 index.remove(member, &chain[5..6]);
             });
         }
-        threads.spawn(|| (0..3).for_each(|_| index.check_find(&chain)));
+        threads.spawn(|| {
+            for _ in 0..3 {
+                index.check_find(&chain);
+            }
+        });
     });
     index.check_final_state(&[&chain]);
 }
@@ -95,7 +107,11 @@ pub(super) fn cleared_while_blocks_move() {
         index.remove(1, &chain[2..5]);
     }
     scope(|threads| {
-        threads.spawn(|| chains.iter().for_each(|chain| index.remove(0, &chain[2..5])));
+        threads.spawn(|| {
+            for chain in &chains {
+                index.remove(0, &chain[2..5]);
+            }
+        });
         threads.spawn(|| {
             assert_eq!(index.clear(1), 10);
             index.assert_holds(1, &[]);
@@ -115,7 +131,11 @@ pub(super) fn copied_while_blocks_move() {
     }
     let ends: Vec<u8> = chains.iter().flat_map(|chain| [&chain[..2], &chain[5..]].concat()).collect();
     scope(|threads| {
-        threads.spawn(|| chains.iter().for_each(|chain| index.remove(0, &chain[2..5])));
+        threads.spawn(|| {
+            for chain in &chains {
+                index.remove(0, &chain[2..5]);
+            }
+        });
         threads.spawn(|| {
             assert_eq!(index.copy(1, 3), 10);
             index.assert_holds(3, &ends);
@@ -142,12 +162,16 @@ pub(super) fn runs_are_evicted() {
             index.add(1, &chains[2], 0);
             index.evict_one();
         });
-        threads.spawn(|| chains.iter().for_each(|chain| index.check_find_with_eviction(chain)));
+        threads.spawn(|| {
+            for chain in &chains {
+                index.check_find_with_eviction(chain);
+            }
+        });
     });
     let stats = index.index.stats();
     assert!(stats.evicted_runs > 0, "{stats:?}");
-    (0..2).for_each(|member| {
+    for member in 0..2 {
         index.clear(member);
-    });
+    }
     index.assert_empty();
 }

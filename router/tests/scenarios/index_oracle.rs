@@ -124,7 +124,9 @@ impl CheckedIndex {
     /// Checks the index after all threads have ended: lookups find all blocks, and the index is empty after all
     /// members are cleared.
     pub(super) fn check_final_state(&self, chains: &[&[u8]]) {
-        chains.iter().for_each(|chain| self.check_find(chain));
+        for chain in chains {
+            self.check_find(chain);
+        }
         for member in 0..MEMBERS as u16 {
             let held = self.current()[usize::from(member)].certain.count_ones();
             assert_eq!(self.clear(member), held as usize, "{member}");

@@ -10,11 +10,12 @@
 
 use std::ops::Range;
 
+use hearth_planted_bugs::planted_bug;
+
 use super::OFFSET_BITS;
 use super::holders::{HeldInterval, MemberSet, is_held, merge_equal_intervals};
 use crate::index::Member;
 use crate::index::divergence::{Divergence, PendingPositions};
-use crate::planted_bugs::PlantedBug;
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::epoch::OwnedWords;
 
@@ -26,6 +27,8 @@ pub(in crate::index) const ENTRIES_MIN: usize = 2;
 /// bits of its high half. The second word is the move counter.
 const HEADER_WORDS: usize = 2;
 const MOVES_WORD: usize = 1;
+/// Position of the capacity for entries in the first word of the header.
+const ENTRY_CAPACITY_SHIFT: u32 = 32;
 /// Flag in the first word of the header: a member reported one of these blocks after a different block.
 ///
 /// One of the reports is wrong, so a hash no longer implies the blocks before it, and a member that holds blocks on
@@ -38,16 +41,30 @@ pub(in crate::index) struct RunBody<'g> {
     words: &'g [AtomicU64],
 }
 
+/// The number of entries and of blocks that fit into a body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::index) struct BodyCapacity {
+    pub(in crate::index) entries: usize,
+    pub(in crate::index) blocks: usize,
+}
+
+/// A planned change of an entry.
+#[derive(Clone, Copy)]
+struct EntryWrite<'g> {
+    entry: &'g AtomicU64,
+    word: u64,
+}
+
 impl<'g> RunBody<'g> {
     #[inline]
     pub(in crate::index) fn new(words: &'g [AtomicU64]) -> Self {
         Self { words }
     }
 
-    /// Creates the words of an empty run.
+    /// Creates the words of an empty run with these capacities.
     pub(in crate::index) fn empty(entries: usize, blocks: usize) -> OwnedWords {
         let words = OwnedWords::zeroed(HEADER_WORDS + entries + blocks.min(BLOCKS_MAX));
-        words[0].store((entries as u64) << 32, Ordering::Relaxed);
+        words[0].store((entries as u64) << ENTRY_CAPACITY_SHIFT, Ordering::Relaxed);
         words
     }
 
@@ -56,10 +73,16 @@ impl<'g> RunBody<'g> {
         let grown = Self::empty(entries, blocks);
         let body = RunBody::new(&grown);
         let flags = self.words[0].load(Ordering::Relaxed) & DISPUTED;
-        body.words[0].store(flags | (entries as u64) << 32 | self.len() as u64, Ordering::Relaxed);
-        let held = self.entries().iter().filter(|word| word.load(Ordering::Relaxed) != 0);
-        body.entries().iter().zip(held).for_each(|(to, from)| copy(to, from));
-        body.hash_slots().iter().zip(self.hashes()).for_each(|(to, from)| copy(to, from));
+        let header = flags | (entries as u64) << ENTRY_CAPACITY_SHIFT | self.len() as u64;
+        body.words[0].store(header, Ordering::Relaxed);
+
+        let used_entries = self.entries().iter().filter(|entry| entry.load(Ordering::Relaxed) != 0);
+        for (to, from) in body.entries().iter().zip(used_entries) {
+            copy(to, from);
+        }
+        for (to, from) in body.hash_slots().iter().zip(self.hashes()) {
+            copy(to, from);
+        }
         grown
     }
 
@@ -71,7 +94,7 @@ impl<'g> RunBody<'g> {
     /// Returns the number of blocks.
     #[inline]
     pub(in crate::index) fn len(self) -> usize {
-        self.header() as u32 as usize
+        block_count(self.header())
     }
 
     #[inline]
@@ -79,6 +102,7 @@ impl<'g> RunBody<'g> {
         first_hash_word(self.header()) - HEADER_WORDS
     }
 
+    /// Sets the flag [`DISPUTED`].
     pub(in crate::index) fn mark_disputed(self) {
         self.words[0].fetch_or(DISPUTED, Ordering::AcqRel);
     }
@@ -94,9 +118,11 @@ impl<'g> RunBody<'g> {
         &self.words[first_hash_word(self.header())..]
     }
 
+    /// Returns the hashes of the published blocks.
     #[inline]
     fn hashes(self) -> &'g [AtomicU64] {
-        let (len, slots) = (self.len(), self.hash_slots());
+        let len = self.len();
+        let slots = self.hash_slots();
         &slots[..len.min(slots.len())]
     }
 
@@ -119,15 +145,21 @@ impl<'g> RunBody<'g> {
         words.filter(|word| *word != 0).map(HeldInterval::from_word)
     }
 
-    /// Replaces `words` by the entries that cover a block.
+    /// Returns the number of held blocks, counted once for each member.
+    pub(in crate::index) fn copies(self) -> u32 {
+        self.intervals().map(|interval| interval.copies()).sum()
+    }
+
+    /// Replaces `words` by the entries that cover a block. It reads them again if a member has moved to another entry
+    /// in the meantime, because the member might be missing.
     #[inline]
     pub(in crate::index) fn intervals_at(self, offset: u32, words: &mut Vec<u64>) {
         let entries = self.entries();
         loop {
             let moves = self.words[MOVES_WORD].load(Ordering::Acquire);
             words.clear();
-            let held = entries.iter().map(|word| word.load(Ordering::Acquire));
-            words.extend(held.filter(|word| is_held(*word, offset)));
+            let all_words = entries.iter().map(|entry| entry.load(Ordering::Acquire));
+            words.extend(all_words.filter(|word| is_held(*word, offset)));
             if self.words[MOVES_WORD].load(Ordering::Relaxed) == moves {
                 return;
             }
@@ -138,8 +170,8 @@ impl<'g> RunBody<'g> {
     #[inline]
     pub(in crate::index) fn common_blocks(self, offset: u32, chain: &[u64]) -> usize {
         let hashes = self.hashes().get(offset as usize..).unwrap_or_default();
-        let both = hashes.iter().zip(chain);
-        both.take_while(|(hash, other)| hash.load(Ordering::Relaxed) == **other).count()
+        let pairs = hashes.iter().zip(chain);
+        pairs.take_while(|(run_hash, chain_hash)| run_hash.load(Ordering::Relaxed) == **chain_hash).count()
     }
 
     /// Prepares the comparison of the run with a chain, from a block on that both contain. The caller has already
@@ -156,11 +188,12 @@ impl<'g> RunBody<'g> {
     where
         'g: 'a,
     {
-        let (header, offset) = (self.header(), offset as usize);
+        let header = self.header();
+        let offset = offset as usize;
         Divergence {
             chain_offset,
             hashes: self.words.get(first_hash_word(header) + offset..).unwrap_or_default(),
-            len: (header as u32 as usize).saturating_sub(offset),
+            len: block_count(header).saturating_sub(offset),
             chain: &chain[chain_offset..],
             is_disputed: header & DISPUTED != 0,
             expected_common,
@@ -174,7 +207,9 @@ impl<'g> RunBody<'g> {
     #[inline]
     pub(in crate::index) fn write_hashes(self, offset: u32, hashes: &[u64]) {
         let slots = self.hash_slots().get(offset as usize..).unwrap_or_default();
-        slots.iter().zip(hashes).for_each(|(slot, hash)| slot.store(*hash, Ordering::Relaxed));
+        for (slot, hash) in slots.iter().zip(hashes) {
+            slot.store(*hash, Ordering::Relaxed);
+        }
     }
 
     /// Publishes the next `blocks` blocks.
@@ -192,31 +227,41 @@ impl<'g> RunBody<'g> {
         self.hashes().iter().map(|hash| hash.load(Ordering::Relaxed))
     }
 
-    /// Creates a body for some of the blocks. `chain` has the hashes of all blocks, and `remaining` returns the
-    /// members to keep for an interval.
+    /// Creates a body for the blocks in `range`. `hashes` has the hashes of all blocks, and `kept_members` returns the
+    /// members to keep for an interval of the new body.
     pub(in crate::index) fn extract(
         self,
         range: Range<u32>,
-        chain: &[u64],
-        remaining: impl Fn(HeldInterval) -> MemberSet,
+        hashes: &[u64],
+        kept_members: impl Fn(HeldInterval) -> MemberSet,
     ) -> OwnedWords {
-        let clip = |interval: HeldInterval| {
-            let (from, until) = (interval.from.max(range.start), interval.until.min(range.end));
-            if from >= until {
-                return None;
+        let mut entry_words = Vec::new();
+        for interval in self.intervals() {
+            let overlap = interval.overlap(&range);
+            if overlap.is_empty() {
+                continue;
             }
-            let clipped = HeldInterval { from: from - range.start, until: until - range.start, ..interval };
-            Some(HeldInterval { members: remaining(clipped), ..clipped }.to_word()).filter(|word| *word != 0)
-        };
-        let mut words: Vec<u64> = self.intervals().filter_map(clip).collect();
-        merge_equal_intervals(&mut words);
-        let blocks = &chain[range.start as usize..range.end as usize];
-        let part = Self::empty(words.len().max(1), blocks.len());
+            let mut clipped = HeldInterval {
+                from: overlap.start - range.start,
+                until: overlap.end - range.start,
+                ..interval
+            };
+            clipped.members = kept_members(clipped);
+            if !clipped.members.is_empty() {
+                entry_words.push(clipped.to_word());
+            }
+        }
+        merge_equal_intervals(&mut entry_words);
+
+        let blocks = &hashes[range.start as usize..range.end as usize];
+        let part = Self::empty(entry_words.len().max(1), blocks.len());
         let body = RunBody::new(&part);
         let flags = self.words[0].load(Ordering::Relaxed) & DISPUTED;
         body.words[0].fetch_or(flags | blocks.len() as u64, Ordering::Relaxed);
-        body.entries().iter().zip(words).for_each(|(to, word)| to.store(word, Ordering::Relaxed));
-        body.hash_slots().iter().zip(blocks).for_each(|(slot, hash)| slot.store(*hash, Ordering::Relaxed));
+        for (entry, word) in body.entries().iter().zip(entry_words) {
+            entry.store(word, Ordering::Relaxed);
+        }
+        body.write_hashes(0, blocks);
         part
     }
 
@@ -224,86 +269,117 @@ impl<'g> RunBody<'g> {
     /// change if there is no free entry.
     pub(in crate::index) fn add(self, member: Member, range: Range<u32>) -> Option<u32> {
         let members = MemberSet::single(member);
-        let (mut from, mut until, mut known) = (range.start, range.end, 0);
-        let mut own = None;
+
         // The new interval absorbs the intervals of this member that it touches.
-        let touches = |word: &&AtomicU64| {
-            let interval = HeldInterval::from_word(word.load(Ordering::Relaxed));
-            interval.members.contains(members) && interval.from <= range.end && interval.until >= range.start
-        };
-        for word in self.entries().iter().filter(touches) {
-            let interval = HeldInterval::from_word(word.load(Ordering::Relaxed));
-            known += interval.until.min(range.end).saturating_sub(interval.from.max(range.start));
-            (from, until) = (from.min(interval.from), until.max(interval.until));
-            own = if interval.members == members { Some(word) } else { own };
+        let mut merged = HeldInterval { members, from: range.start, until: range.end };
+        let mut already_held = 0;
+        let mut unshared_entry = None;
+        for entry in self.touching_entries(member, range.clone()) {
+            let interval = read_entry(entry);
+            already_held += interval.overlap(&range).len() as u32;
+            merged.from = merged.from.min(interval.from);
+            merged.until = merged.until.max(interval.until);
+            if interval.members == members {
+                unshared_entry = Some(entry);
+            }
         }
-        let new = range.end - range.start - known;
-        if new == 0 {
+        let newly_held = range.end - range.start - already_held;
+        if newly_held == 0 {
             return Some(0);
         }
-        let whole = HeldInterval { members, from, until };
-        let to = self.mergeable_entry(whole).or(own).or_else(|| self.free_entries().next())?;
-        let with =
-            |word: u64| if whole.is_mergeable(word) { word | whole.to_word() } else { whole.to_word() };
-        let others = || self.entries().iter().filter(touches).filter(|other| !std::ptr::eq(*other, to));
-        if PlantedBug::IntervalsRemovedFirst.is_on() {
-            others().for_each(|other| remove_members(other, members));
-        }
-        to.store(with(to.load(Ordering::Relaxed)), Ordering::Release);
-        if others().next().is_some() {
+
+        let target = match (self.mergeable_entry(merged), unshared_entry) {
+            (Some(entry), _) | (None, Some(entry)) => entry,
+            (None, None) => self.free_entries().next()?,
+        };
+        planted_bug!(IntervalsRemovedFirst => self.leave_absorbed_entries(member, range.clone(), target));
+        let old_word = target.load(Ordering::Relaxed);
+        let new_word =
+            if merged.is_mergeable(old_word) { old_word | merged.to_word() } else { merged.to_word() };
+        target.store(new_word, Ordering::Release);
+
+        // The member leaves its other entries last, so that readers always find it in at least one.
+        if self.touching_entries(member, range.clone()).any(|entry| !std::ptr::eq(entry, target)) {
             self.count_move();
         }
-        others().for_each(|other| remove_members(other, members));
-        Some(new)
+        self.leave_absorbed_entries(member, range, target);
+        Some(newly_held)
+    }
+
+    /// Returns the entries of a member whose intervals overlap `range` or are next to it.
+    fn touching_entries(self, member: Member, range: Range<u32>) -> impl Iterator<Item = &'g AtomicU64> {
+        self.entries().iter().filter(move |entry| {
+            let interval = read_entry(entry);
+            interval.has_member(member) && interval.from <= range.end && interval.until >= range.start
+        })
+    }
+
+    /// Removes a member from the entries that touch `range`, except `target`, which has absorbed their intervals.
+    fn leave_absorbed_entries(self, member: Member, range: Range<u32>, target: &AtomicU64) {
+        for entry in self.touching_entries(member, range) {
+            if !std::ptr::eq(entry, target) {
+                remove_member(entry, member);
+            }
+        }
     }
 
     /// Removes blocks from a member, as far as one entry covers them. Returns the number of removed blocks, which is
     /// zero if no entry covers any of them, or `None` without any change if there is no free entry.
     pub(in crate::index) fn remove(self, member: Member, range: Range<u32>) -> Option<u32> {
+        let source = self.entries().iter().find(|entry| {
+            let interval = read_entry(entry);
+            interval.has_member(member) && interval.from < range.end && interval.until > range.start
+        });
+        let Some(source) = source else { return Some(0) };
+        let interval = read_entry(source);
+        let removed = interval.overlap(&range);
+
+        // The member keeps the parts before and behind the removed blocks. Each needs an entry, and nothing is written
+        // until both have one.
         let members = MemberSet::single(member);
-        let holds = |word: &&AtomicU64| {
-            let interval = HeldInterval::from_word(word.load(Ordering::Relaxed));
-            interval.members.contains(members) && interval.from < range.end && interval.until > range.start
-        };
-        let Some(word) = self.entries().iter().find(holds) else { return Some(0) };
-        let interval = HeldInterval::from_word(word.load(Ordering::Relaxed));
-        let removed = interval.from.max(range.start)..interval.until.min(range.end);
-        let rest = [
-            HeldInterval { members, until: removed.start, ..interval },
-            HeldInterval { members, from: removed.end, ..interval },
+        let kept_parts = [
+            HeldInterval { members, from: interval.from, until: removed.start },
+            HeldInterval { members, from: removed.end, until: interval.until },
         ];
-        let mut remaining = HeldInterval { members: interval.members.without(members), ..interval }.to_word();
-        let (mut moved, mut free) = ([None; 2], self.free_entries());
-        for (moved, part) in moved.iter_mut().zip(rest) {
-            let with_part = part.to_word();
-            if with_part == 0 {
-            } else if let Some(same) = self.mergeable_entry(part) {
-                *moved = Some((same, same.load(Ordering::Relaxed) | with_part));
-            } else if remaining == 0 {
-                remaining = with_part;
+        let mut source_word = interval.without_member(member).to_word();
+        let mut moves = [None; 2];
+        let mut free_entries = self.free_entries();
+        for (planned, part) in moves.iter_mut().zip(kept_parts) {
+            if part.range().is_empty() {
+                continue;
+            }
+            if let Some(entry) = self.mergeable_entry(part) {
+                *planned = Some(EntryWrite { entry, word: entry.load(Ordering::Relaxed) | part.to_word() });
+            } else if source_word == 0 {
+                // No other member uses the source entry, so the part stays in it.
+                source_word = part.to_word();
             } else {
-                *moved = Some((free.next()?, with_part));
+                *planned = Some(EntryWrite { entry: free_entries.next()?, word: part.to_word() });
             }
         }
-        moved.iter().flatten().for_each(|(to, word)| to.store(*word, Ordering::Release));
-        if moved.iter().any(Option::is_some) {
+
+        // The source entry changes last, so that readers always find the kept parts in at least one entry.
+        for EntryWrite { entry, word } in moves.into_iter().flatten() {
+            entry.store(word, Ordering::Release);
+        }
+        if moves.iter().any(Option::is_some) {
             self.count_move();
         }
-        word.store(remaining, Ordering::Release);
+        source.store(source_word, Ordering::Release);
         Some(removed.end - removed.start)
     }
 
     /// Removes a member from all entries. Returns the number of blocks that it held.
     pub(in crate::index) fn clear(self, member: Member) -> u32 {
-        let (members, mut blocks) = (MemberSet::single(member), 0);
-        for word in self.entries() {
-            let interval = HeldInterval::from_word(word.load(Ordering::Relaxed));
-            if interval.members.contains(members) {
-                blocks += interval.until - interval.from;
-                remove_members(word, members);
+        let mut held_blocks = 0;
+        for entry in self.entries() {
+            let interval = read_entry(entry);
+            if interval.has_member(member) {
+                held_blocks += interval.until - interval.from;
+                remove_member(entry, member);
             }
         }
-        blocks
+        held_blocks
     }
 
     /// Returns the entry with the same interval and group.
@@ -317,8 +393,8 @@ impl<'g> RunBody<'g> {
     }
 
     /// Returns the capacities for entries and for blocks.
-    pub(in crate::index) fn capacity(self) -> (usize, usize) {
-        (self.entry_capacity(), self.hash_slots().len())
+    pub(in crate::index) fn capacity(self) -> BodyCapacity {
+        BodyCapacity { entries: self.entry_capacity(), blocks: self.hash_slots().len() }
     }
 
     /// Returns the positions of some blocks' hashes in a body with the initial capacity for entries, which most runs
@@ -337,16 +413,25 @@ impl<'g> RunBody<'g> {
 /// Returns the position of the first hash, which follows the header and the entries.
 #[inline]
 fn first_hash_word(header: u64) -> usize {
-    HEADER_WORDS + ((header & !DISPUTED) >> 32) as usize
+    HEADER_WORDS + ((header & !DISPUTED) >> ENTRY_CAPACITY_SHIFT) as usize
 }
 
-/// Removes members from an entry.
-fn remove_members(word: &AtomicU64, members: MemberSet) {
-    let interval = HeldInterval::from_word(word.load(Ordering::Relaxed));
-    word.store(
-        HeldInterval { members: interval.members.without(members), ..interval }.to_word(),
-        Ordering::Release,
-    );
+/// Returns the number of published blocks, which is the low half of the header's first word.
+#[inline]
+fn block_count(header: u64) -> usize {
+    header as u32 as usize
+}
+
+/// Reads an entry for the holder of the run's lock, which is the only writer.
+#[inline]
+fn read_entry(entry: &AtomicU64) -> HeldInterval {
+    HeldInterval::from_word(entry.load(Ordering::Relaxed))
+}
+
+/// Removes a member from an entry.
+fn remove_member(entry: &AtomicU64, member: Member) {
+    let remaining = read_entry(entry).without_member(member);
+    entry.store(remaining.to_word(), Ordering::Release);
 }
 
 fn copy(to: &AtomicU64, from: &AtomicU64) {
@@ -362,14 +447,14 @@ mod tests {
         let (entries, blocks) = (if cfg!(miri) { 2_000 } else { 200_000 }, 10);
         let words = RunBody::empty(entries, blocks);
         let body = RunBody::new(&words);
-        assert_eq!(body.capacity(), (entries, blocks));
+        assert_eq!(body.capacity(), BodyCapacity { entries, blocks });
         body.write_hashes(0, &[7]);
         body.publish(1);
         body.mark_disputed();
         assert_eq!(body.add(Member(u16::MAX), 0..1), Some(1));
         let grown = body.grown(2 * entries, blocks);
         let body = RunBody::new(&grown);
-        assert_eq!((body.capacity(), body.len()), ((2 * entries, blocks), 1));
+        assert_eq!((body.capacity(), body.len()), (BodyCapacity { entries: 2 * entries, blocks }, 1));
         assert!(body.divergence(0, &[], 0, 0..0, &mut PendingPositions::default()).is_disputed);
         assert_eq!(
             body.intervals().collect::<Vec<_>>(),

@@ -1,6 +1,7 @@
 //! Intervals of a run that members hold, packed into words.
 //!
-//! One word covers up to 28 members, because many members hold the same blocks.
+//! One word covers up to 28 members, because many members hold the same blocks. From its lowest bits to its highest,
+//! a word has one bit for each member, the number of their group, the offset of the first block, and that of the last.
 
 use std::ops::Range;
 
@@ -14,8 +15,8 @@ const GROUP_BITS: u32 = 12;
 const FROM_SHIFT: u32 = GROUP_MEMBERS + GROUP_BITS;
 const LAST_SHIFT: u32 = FROM_SHIFT + OFFSET_BITS;
 
-const _: () =
-    assert!(LAST_SHIFT + OFFSET_BITS == u64::BITS && (u16::MAX as u32) / GROUP_MEMBERS < 1 << GROUP_BITS);
+const _: () = assert!(LAST_SHIFT + OFFSET_BITS == u64::BITS, "the fields fill a word");
+const _: () = assert!((u16::MAX as u32) / GROUP_MEMBERS < 1 << GROUP_BITS, "every member has a group");
 
 /// A set of members from one group. A group has 28 consecutive numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,13 +76,16 @@ impl MemberSet {
     /// Returns the members in ascending order.
     #[inline]
     pub(in crate::index) fn iter(self) -> impl Iterator<Item = Member> {
-        let (first, mut bits) = ((self.group * GROUP_MEMBERS) as u16, self.bits);
+        let first_number = self.group * GROUP_MEMBERS;
+        let mut remaining_bits = self.bits;
         std::iter::from_fn(move || {
-            let place = bits.trailing_zeros() as u16;
-            let left = bits.wrapping_sub(1);
-            let member = (bits != 0).then_some(Member(first.wrapping_add(place)));
-            bits &= left;
-            member
+            if remaining_bits == 0 {
+                return None;
+            }
+            let number = first_number + remaining_bits.trailing_zeros();
+            // Clears the lowest bit that is set.
+            remaining_bits &= remaining_bits - 1;
+            Some(Member(number as u16))
         })
     }
 }
@@ -89,12 +93,11 @@ impl MemberSet {
 impl HeldInterval {
     #[inline]
     pub(in crate::index) fn from_word(word: u64) -> Self {
-        let field = |shift: u32, bits: u32| (word >> shift) as u32 & ((1 << bits) - 1);
-        Self {
-            members: MemberSet { group: field(GROUP_MEMBERS, GROUP_BITS), bits: field(0, GROUP_MEMBERS) },
-            from: field(FROM_SHIFT, OFFSET_BITS),
-            until: (word >> LAST_SHIFT) as u32 + 1,
-        }
+        let group = bit_field(word, GROUP_MEMBERS, GROUP_BITS);
+        let bits = bit_field(word, 0, GROUP_MEMBERS);
+        let from = bit_field(word, FROM_SHIFT, OFFSET_BITS);
+        let last = bit_field(word, LAST_SHIFT, OFFSET_BITS);
+        Self { members: MemberSet { group, bits }, from, until: last + 1 }
     }
 
     /// Packs the interval. The result is zero if no member holds a block.
@@ -103,6 +106,7 @@ impl HeldInterval {
         if self.members.is_empty() || self.range().is_empty() {
             return 0;
         }
+        debug_assert!(self.until <= 1 << OFFSET_BITS, "the last offset does not fit into its field");
         u64::from(self.until - 1) << LAST_SHIFT
             | u64::from(self.from) << FROM_SHIFT
             | u64::from(self.members.group) << GROUP_MEMBERS
@@ -113,6 +117,27 @@ impl HeldInterval {
         self.from..self.until
     }
 
+    #[inline]
+    pub(in crate::index) fn has_member(&self, member: Member) -> bool {
+        self.members.contains(MemberSet::single(member))
+    }
+
+    #[inline]
+    pub(in crate::index) fn has_block(&self, offset: u32) -> bool {
+        self.range().contains(&offset)
+    }
+
+    #[inline]
+    pub(in crate::index) fn without_member(self, member: Member) -> Self {
+        Self { members: self.members.without(MemberSet::single(member)), ..self }
+    }
+
+    /// Returns the offsets that are both in the interval and in `range`. The result may be empty.
+    #[inline]
+    pub(in crate::index) fn overlap(&self, range: &Range<u32>) -> Range<u32> {
+        self.from.max(range.start)..self.until.min(range.end)
+    }
+
     /// Returns the number of blocks, counted once for each member.
     pub(in crate::index) fn copies(&self) -> u32 {
         self.range().len() as u32 * self.members.bits.count_ones()
@@ -121,7 +146,7 @@ impl HeldInterval {
     /// Returns whether a word has the same interval, for members of the same group.
     #[inline]
     pub(in crate::index) fn is_mergeable(&self, word: u64) -> bool {
-        word != 0 && (word ^ self.to_word()) >> GROUP_MEMBERS == 0
+        word != 0 && differ_only_in_members(word, self.to_word())
     }
 }
 
@@ -135,14 +160,27 @@ pub(in crate::index) fn is_held(word: u64, offset: u32) -> bool {
 
 /// Merges words with the same interval and group.
 pub(in crate::index) fn merge_equal_intervals(words: &mut Vec<u64>) {
+    // The members are the lowest bits, so sorting makes such words neighbours.
     words.sort_unstable();
-    words.dedup_by(|next, word| {
-        let is_same = (*next ^ *word) >> GROUP_MEMBERS == 0;
-        if is_same {
-            *word |= *next;
+    words.dedup_by(|next, kept| {
+        let is_mergeable = differ_only_in_members(*next, *kept);
+        if is_mergeable {
+            *kept |= *next;
         }
-        is_same
+        is_mergeable
     });
+}
+
+/// Returns whether two words have the same interval and group.
+#[inline]
+fn differ_only_in_members(word: u64, other: u64) -> bool {
+    word >> GROUP_MEMBERS == other >> GROUP_MEMBERS
+}
+
+/// Returns `width` bits of a word, from bit `shift` on.
+#[inline]
+fn bit_field(word: u64, shift: u32, width: u32) -> u32 {
+    (word >> shift) as u32 & ((1 << width) - 1)
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ impl Run {
     }
 }
 
-/// All runs.
+/// All runs. They are in arrays that are allocated on demand and never move, so readers need no lock.
 #[derive(Debug)]
 pub(in crate::index) struct Runs {
     arrays: [OnceLock<Box<[Run]>>; ARRAY_COUNT],
@@ -95,17 +95,14 @@ pub(in crate::index) struct Runs {
 #[derive(Debug)]
 struct RunNumbers {
     free: Vec<u32>,
-    /// Numbers from one up to this one are assigned or free. Zero and the last number are never assigned, because
-    /// table entries with them would look empty or deleted.
+    /// Numbers from one up to this one, exclusive, are assigned or free. Zero and the last number are never assigned,
+    /// because table entries with them would look empty or deleted.
     next: u32,
 }
 
 impl Runs {
     pub(in crate::index) fn new() -> Self {
-        Self {
-            arrays: [const { OnceLock::new() }; ARRAY_COUNT],
-            numbers: Mutex::new(RunNumbers { free: Vec::new(), next: 1 }),
-        }
+        Self { arrays: [const { OnceLock::new() }; ARRAY_COUNT], numbers: Mutex::new(RunNumbers::new()) }
     }
 
     /// Returns the run with this number, if the number was ever assigned.
@@ -117,20 +114,9 @@ impl Runs {
 
     /// Assigns a number to a new run. Returns `None` if all numbers are in use.
     pub(in crate::index) fn allocate(&self) -> Option<(u32, &Run)> {
-        let number = {
-            let mut numbers = self.lock();
-            match numbers.free.pop() {
-                Some(number) => number,
-                None if numbers.next < RUN_NUMBER_LAST => {
-                    numbers.next += 1;
-                    numbers.next - 1
-                }
-                None => return None,
-            }
-        };
+        let number = self.lock().take()?;
         let (array, at) = position(number);
-        let runs =
-            self.arrays.get(array)?.get_or_init(|| (0..array_len(array)).map(|_| Run::new()).collect());
+        let runs = self.arrays.get(array)?.get_or_init(|| new_array(array));
         Some((number, &runs[at]))
     }
 
@@ -140,7 +126,7 @@ impl Runs {
         numbers.free.push(number);
         // Start again at one when no run is left, so that sweeps do not visit unused numbers.
         if numbers.free.len() + 1 == numbers.next as usize {
-            *numbers = RunNumbers { free: Vec::new(), next: 1 };
+            *numbers = RunNumbers::new();
         }
     }
 
@@ -158,8 +144,9 @@ impl Runs {
     /// Returns the memory in bytes, without the bodies.
     pub(in crate::index) fn bytes(&self) -> usize {
         let arrays = self.arrays.iter().filter_map(OnceLock::get);
-        arrays.map(|runs| size_of_val(&**runs)).sum::<usize>()
-            + self.lock().free.capacity() * size_of::<u32>()
+        let array_bytes: usize = arrays.map(|runs| size_of_val(&**runs)).sum();
+        let free_list_bytes = self.lock().free.capacity() * size_of::<u32>();
+        array_bytes + free_list_bytes
     }
 
     fn lock(&self) -> MutexGuard<'_, RunNumbers> {
@@ -167,13 +154,39 @@ impl Runs {
     }
 }
 
+impl RunNumbers {
+    fn new() -> Self {
+        Self { free: Vec::new(), next: 1 }
+    }
+
+    /// Assigns a number, if possible one that was freed. Returns `None` if all numbers are in use.
+    fn take(&mut self) -> Option<u32> {
+        if let Some(number) = self.free.pop() {
+            return Some(number);
+        }
+        if self.next == RUN_NUMBER_LAST {
+            return None;
+        }
+        let number = self.next;
+        self.next += 1;
+        Some(number)
+    }
+}
+
 /// Returns the array of a run number, and the position in it.
 #[inline]
 fn position(number: u32) -> (usize, usize) {
-    match (number >> FIRST_ARRAY_BITS).checked_ilog2() {
-        None => (0, number as usize),
-        Some(doubled) => (doubled as usize + 1, (number - (FIRST_ARRAY_RUNS << doubled)) as usize),
+    if number < FIRST_ARRAY_RUNS {
+        return (0, number as usize);
     }
+    // Each further array starts at twice the number of the one before.
+    let doublings = (number >> FIRST_ARRAY_BITS).ilog2();
+    let first_number = FIRST_ARRAY_RUNS << doublings;
+    (doublings as usize + 1, (number - first_number) as usize)
+}
+
+fn new_array(array: usize) -> Box<[Run]> {
+    (0..array_len(array)).map(|_| Run::new()).collect()
 }
 
 fn array_len(array: usize) -> u32 {
@@ -202,7 +215,9 @@ mod tests {
     fn numbers_restart_when_no_run_is_left() {
         let runs = Runs::new();
         let taken: Vec<u32> = (0..600).map(|_| runs.allocate().unwrap().0).collect();
-        taken.iter().for_each(|number| runs.free(*number));
+        for number in &taken {
+            runs.free(*number);
+        }
         assert_eq!((runs.len(), runs.numbers_end(), runs.allocate().unwrap().0), (0, 1, 1));
     }
 
