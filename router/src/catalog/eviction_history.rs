@@ -34,12 +34,16 @@ const SETS: usize = SLOTS / WAYS;
 const TIME_BITS: u32 = 40;
 /// Size of a worker's number in bits.
 const WORKER_BITS: u32 = 20;
+/// Size of a tier in bits.
+const TIER_BITS: u32 = 2;
+/// A packed record has the time in its lowest bits, then the worker, then the tier.
+const TIER_SHIFT: u32 = TIME_BITS + WORKER_BITS;
 /// Set in every used word, which distinguishes it from an empty slot.
 const OCCUPIED: u64 = 1 << 63;
 
 const _: () = assert!(SETS * WAYS == SLOTS && SETS.is_power_of_two());
-// A record has two bits for its tier.
-const _: () = assert!(TIME_BITS + WORKER_BITS + 2 < u64::BITS && Tier::ALL.len() <= 4);
+const _: () = assert!(TIER_SHIFT + TIER_BITS < u64::BITS, "the highest bit is `OCCUPIED`");
+const _: () = assert!(Tier::ALL.len() <= 1 << TIER_BITS);
 
 /// The eviction records of all partitions.
 #[derive(Debug, Default)]
@@ -52,8 +56,18 @@ pub(super) struct EvictionHistory {
 
 #[derive(Debug, Default)]
 struct HistorySlot {
+    /// The hash of the block, combined with `word` by exclusive or.
     key: AtomicU64,
+    /// The packed record, or zero if the slot is empty.
     word: AtomicU64,
+}
+
+/// The content of a slot, in the order in which a new record replaces it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum ReplacementOrder {
+    SameBlockAndWorker,
+    Empty,
+    OtherRecord { at_ms: u64 },
 }
 
 /// The removal of a block from a worker.
@@ -73,29 +87,32 @@ impl WorkerNumber {
     /// Stands for all workers that held a block when the router evicted it to free memory.
     pub(super) const ALL_WORKERS: Self = Self((1 << WORKER_BITS) - 1);
 
-    pub(super) fn new(count: u64) -> Self {
-        Self((count % u64::from(Self::ALL_WORKERS.0)) as u32)
+    /// Returns the number of the worker that is registered after `registrations` others.
+    pub(super) fn new(registrations: u64) -> Self {
+        Self((registrations % u64::from(Self::ALL_WORKERS.0)) as u32)
     }
 }
 
 impl EvictionRecord {
     fn to_word(self) -> u64 {
         let at_ms = self.at_ms.min((1 << TIME_BITS) - 1);
-        OCCUPIED
-            | (self.tier as u64 - 1) << (TIME_BITS + WORKER_BITS)
-            | u64::from(self.worker.0) << TIME_BITS
-            | at_ms
+        // The numbers of tiers start at one.
+        let tier_index = self.tier as u64 - 1;
+        OCCUPIED | tier_index << TIER_SHIFT | u64::from(self.worker.0) << TIME_BITS | at_ms
     }
 
     fn from_word(word: u64) -> Self {
+        let worker = (word >> TIME_BITS) & ((1 << WORKER_BITS) - 1);
+        let tier_index = (word >> TIER_SHIFT) & ((1 << TIER_BITS) - 1);
         Self {
-            worker: WorkerNumber((word >> TIME_BITS) as u32 & WorkerNumber::ALL_WORKERS.0),
-            tier: Tier::ALL[(word >> (TIME_BITS + WORKER_BITS) & 3) as usize],
+            worker: WorkerNumber(worker as u32),
+            tier: Tier::ALL[tier_index as usize],
             at_ms: time_ms(word),
         }
     }
 }
 
+/// Returns the time of a packed record.
 fn time_ms(word: u64) -> u64 {
     word & ((1 << TIME_BITS) - 1)
 }
@@ -104,8 +121,8 @@ impl EvictionHistory {
     /// Prefetches the slots of a block.
     #[inline]
     pub(super) fn prefetch(&self, hash: u64) {
-        let slots = self.slots.get().map_or(&[][..], |slots| &slots[set_range(hash)]);
-        for slot in slots.iter().step_by(WAYS / 2) {
+        // Half of a set fills a cache line.
+        for slot in self.set(hash).iter().step_by(WAYS / 2) {
             hearth_proto::prefetch_address(std::ptr::from_ref(slot).addr());
         }
     }
@@ -113,41 +130,67 @@ impl EvictionHistory {
     /// Records the removal of a block.
     pub(super) fn record(&self, hash: u64, record: EvictionRecord) {
         let slots = self.slots.get_or_init(|| (0..SLOTS).map(|_| HistorySlot::default()).collect());
-        let rank = |slot: &&HistorySlot| match (slot.word.load(Ordering::Relaxed), slot.read(hash)) {
-            (_, Some(same)) if same.worker == record.worker => (0, 0),
-            (0, _) => (1, 0),
-            (word, _) => (2, time_ms(word)),
+        let set = &slots[set_range(hash)];
+        let Some(slot) = set.iter().min_by_key(|slot| slot.replacement_order(hash, record.worker)) else {
+            return;
         };
-        if let Some(slot) = slots[set_range(hash)].iter().min_by_key(rank) {
-            let word = record.to_word();
-            let before = slot.word.swap(word, Ordering::Relaxed);
-            if before != 0 && slot.key.load(Ordering::Relaxed) ^ before != hash {
-                self.forgotten_until_ms.fetch_max(time_ms(before), Ordering::Relaxed);
-            }
-            slot.key.store(hash ^ word, Ordering::Relaxed);
+
+        let word = record.to_word();
+        let old_word = slot.word.swap(word, Ordering::Relaxed);
+        let replaces_other_block = old_word != 0 && slot.key.load(Ordering::Relaxed) ^ old_word != hash;
+        if replaces_other_block {
+            self.forgotten_until_ms.fetch_max(time_ms(old_word), Ordering::Relaxed);
         }
+        slot.key.store(hash ^ word, Ordering::Relaxed);
     }
 
     /// Returns the time up to which records may be missing, or `None` if the history is complete.
     pub(super) fn forgotten_until_ms(&self) -> Option<u64> {
-        Some(self.forgotten_until_ms.load(Ordering::Relaxed)).filter(|at_ms| *at_ms > 0)
+        match self.forgotten_until_ms.load(Ordering::Relaxed) {
+            0 => None,
+            at_ms => Some(at_ms),
+        }
     }
 
     /// Returns the latest removal of a block from each worker.
     pub(super) fn find(&self, hash: u64) -> impl Iterator<Item = EvictionRecord> {
-        let set = self.slots.get().map_or(&[][..], |slots| &slots[set_range(hash)]);
-        set.iter().filter_map(move |slot| slot.read(hash))
+        self.set(hash).iter().filter_map(move |slot| slot.read(hash))
+    }
+
+    /// Returns the slots that may have records of a block. There are none before the first record.
+    #[inline]
+    fn set(&self, hash: u64) -> &[HistorySlot] {
+        match self.slots.get() {
+            Some(slots) => &slots[set_range(hash)],
+            None => &[],
+        }
     }
 }
 
 impl HistorySlot {
+    /// Returns the record in the slot, if it belongs to the block with this hash.
     fn read(&self, hash: u64) -> Option<EvictionRecord> {
         let word = self.word.load(Ordering::Relaxed);
-        let is_match = word != 0 && self.key.load(Ordering::Relaxed) ^ word == hash;
-        is_match.then(|| EvictionRecord::from_word(word))
+        if word == 0 || self.key.load(Ordering::Relaxed) ^ word != hash {
+            return None;
+        }
+        Some(EvictionRecord::from_word(word))
+    }
+
+    /// Ranks the slot for a new record of this block and worker.
+    fn replacement_order(&self, hash: u64, worker: WorkerNumber) -> ReplacementOrder {
+        let word = self.word.load(Ordering::Relaxed);
+        if self.read(hash).is_some_and(|record| record.worker == worker) {
+            ReplacementOrder::SameBlockAndWorker
+        } else if word == 0 {
+            ReplacementOrder::Empty
+        } else {
+            ReplacementOrder::OtherRecord { at_ms: time_ms(word) }
+        }
     }
 }
 
+/// Returns the positions of the slots that may have records of a block.
 fn set_range(hash: u64) -> std::ops::Range<usize> {
     let set = hash as usize % SETS;
     set * WAYS..(set + 1) * WAYS

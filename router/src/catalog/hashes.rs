@@ -17,24 +17,37 @@ const SALT_SEED: u64 = 1;
 ///
 /// *Units*: `block_size` is in tokens. For zero the result is empty.
 pub fn local_hashes(tokens: &[u32], block_size: u32, lora: Option<&str>, salt: Option<&str>) -> Vec<u64> {
-    let mut hashes = Vec::with_capacity(tokens.len().checked_div(block_size as usize).unwrap_or(0));
-    let seed = block_seed(lora, salt);
-    for_each_local(tokens, block_size, seed, &mut Vec::new(), |local| hashes.push(local));
-    hashes
+    if block_size == 0 {
+        return Vec::new();
+    }
+    hash_blocks(tokens, block_size, block_seed(lora, salt), &mut Vec::new()).collect()
 }
 
 /// Returns the sequence hash of each block. A sequence hash covers a block and all blocks before it.
 pub fn sequence_hashes(locals: &[u64]) -> Vec<u64> {
-    let roll = |parent: &mut Option<u64>, local: &u64| {
-        *parent = Some(chain_hash(*parent, *local));
-        *parent
-    };
-    locals.iter().scan(None, roll).collect()
+    let mut sequence = Vec::with_capacity(locals.len());
+    push_sequence_hashes(None, locals.iter().copied(), &mut sequence);
+    sequence
+}
+
+/// Appends the sequence hashes of consecutive blocks to `sequence`. `parent` is the sequence hash of the block before
+/// them.
+#[inline]
+pub(super) fn push_sequence_hashes(
+    mut parent: Option<u64>,
+    locals: impl Iterator<Item = u64>,
+    sequence: &mut Vec<u64>,
+) {
+    for local in locals {
+        let hash = chain_hash(parent, local);
+        sequence.push(hash);
+        parent = Some(hash);
+    }
 }
 
 /// Returns the sequence hash of a block with this local hash. `parent` is the sequence hash of the block before it.
 #[inline]
-pub(super) fn chain_hash(parent: Option<u64>, local: u64) -> u64 {
+fn chain_hash(parent: Option<u64>, local: u64) -> u64 {
     let Some(parent) = parent else { return local };
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&parent.to_le_bytes());
@@ -44,29 +57,36 @@ pub(super) fn chain_hash(parent: Option<u64>, local: u64) -> u64 {
 
 /// Returns the seed for local hashes.
 pub(super) fn block_seed(lora: Option<&str>, salt: Option<&str>) -> u64 {
-    let mixed = |name: Option<&str>, seed| {
-        name.filter(|name| !name.is_empty()).map_or(0, |name| xxh3_64_with_seed(name.as_bytes(), seed))
-    };
-    SEED.wrapping_add(mixed(lora, LORA_SEED)).wrapping_add(mixed(salt, SALT_SEED))
+    SEED.wrapping_add(name_hash(lora, LORA_SEED)).wrapping_add(name_hash(salt, SALT_SEED))
 }
 
-/// Calls `visit` with the local hash of each whole block. `bytes` is scratch memory.
-pub(super) fn for_each_local(
+/// Returns the hash of an adapter's name or of a salt, or zero if there is none.
+fn name_hash(name: Option<&str>, seed: u64) -> u64 {
+    match name {
+        None | Some("") => 0,
+        Some(name) => xxh3_64_with_seed(name.as_bytes(), seed),
+    }
+}
+
+/// Returns the local hash of each whole block. `block_size` must not be zero.
+pub(super) fn hash_blocks(
     tokens: &[u32],
     block_size: u32,
     seed: u64,
-    bytes: &mut Vec<u8>,
-    mut visit: impl FnMut(u64),
-) {
-    if block_size == 0 {
-        return;
+    scratch_bytes: &mut Vec<u8>,
+) -> impl Iterator<Item = u64> {
+    tokens.chunks_exact(block_size as usize).map(move |block| local_hash(block, seed, scratch_bytes))
+}
+
+/// Hashes the tokens of one block as little-endian bytes.
+#[inline]
+fn local_hash(block: &[u32], seed: u64, scratch_bytes: &mut Vec<u8>) -> u64 {
+    scratch_bytes.resize(size_of_val(block), 0);
+    let (words, _) = scratch_bytes.as_chunks_mut();
+    for (word, token) in words.iter_mut().zip(block) {
+        *word = token.to_le_bytes();
     }
-    for block in tokens.chunks_exact(block_size as usize) {
-        bytes.resize(size_of_val(block), 0);
-        let (words, _) = bytes.as_chunks_mut();
-        words.iter_mut().zip(block).for_each(|(word, token)| *word = token.to_le_bytes());
-        visit(xxh3_64_with_seed(bytes, seed));
-    }
+    xxh3_64_with_seed(scratch_bytes, seed)
 }
 
 #[cfg(test)]

@@ -115,13 +115,14 @@ impl PartitionKey {
         self.block_size
     }
 
-    /// Returns everything but the block size.
+    /// Returns model, tenant and adapter, which are equal for partitions that differ only in their block size.
     pub(super) fn family(&self) -> (&str, &str, Option<&str>) {
         (&self.model, &self.tenant, self.lora())
     }
 }
 
 impl<'a> PartitionSelector<'a> {
+    /// Returns model, tenant and adapter, for comparison with [`PartitionKey::family`].
     pub(super) fn family(&self) -> (&'a str, &'a str, Option<&'a str>) {
         (self.model, self.tenant, self.lora.filter(|lora| !lora.is_empty()))
     }
@@ -179,9 +180,10 @@ impl fmt::Display for WorkerKey {
     }
 }
 
+/// Returns a copy of a name, unless it is too long. `what` is the kind of object with this name.
 fn check_name(what: &'static str, name: &str) -> Result<Box<str>, KeyError> {
-    match name.len() {
-        ..=PARTITION_NAME_BYTES_MAX => Ok(name.into()),
-        len => Err(KeyError::TooLong { what, len }),
+    if name.len() > PARTITION_NAME_BYTES_MAX {
+        return Err(KeyError::TooLong { what, len: name.len() });
     }
+    Ok(name.into())
 }

@@ -25,6 +25,7 @@ mod reports;
 mod tests;
 mod worker;
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -174,32 +175,31 @@ impl Catalog {
         };
         let partition = Arc::clone(&partitions[at]);
         // The lock keeps the partition from being removed with its last worker in the meantime.
-        match partition.register(worker, now_ms) {
-            true => Ok(partition),
-            false => Err(RegisterError::TooManyWorkers),
-        }
+        partition.register(worker, now_ms)?;
+        Ok(partition)
     }
 
     /// Removes a worker from a partition, and the partition with its last worker. Returns the number of blocks that the
     /// worker held, or `None` if it was not registered.
     pub fn unregister(&self, key: &PartitionKey, worker: &WorkerKey) -> Option<usize> {
-        let (partition, worker) = {
-            let mut partitions = self.write();
-            let at = position(&partitions, key).ok()?;
-            let worker = partitions[at].registry.remove(worker)?;
-            let partition = Arc::clone(&partitions[at]);
-            if partition.registry.current().entries().is_empty() {
-                partitions.remove(at);
-            }
-            (partition, worker)
-        };
+        let mut partitions = self.write();
+        let at = position(&partitions, key).ok()?;
+        let worker = partitions[at].registry.remove(worker)?;
+        let partition = Arc::clone(&partitions[at]);
+        if partition.registry.current().entries().is_empty() {
+            partitions.remove(at);
+        }
+        // Removing the blocks visits all runs, and must not delay the selection of partitions.
+        drop(partitions);
+
         Some(partition.retire_worker(&worker))
     }
 
     /// Returns the partition with this key.
     pub fn partition(&self, key: &PartitionKey) -> Option<Arc<Partition>> {
         let partitions = self.read();
-        position(&partitions, key).ok().map(|at| Arc::clone(&partitions[at]))
+        let at = position(&partitions, key).ok()?;
+        Some(Arc::clone(&partitions[at]))
     }
 
     /// Returns the partition that a query selects.
@@ -208,13 +208,9 @@ impl Catalog {
     /// [`SelectError`] if there is none, or if there are several block sizes and the query states none.
     pub fn select(&self, selector: &PartitionSelector<'_>) -> Result<Arc<Partition>, SelectError> {
         let partitions = self.read();
-        let first = partitions.partition_point(|partition| partition.key().family() < selector.family());
-        let family_partitions =
-            partitions[first..].iter().take_while(|partition| partition.key().family() == selector.family());
-        filter_by_block_size(family_partitions, selector.block_size)?
-            .next()
-            .cloned()
-            .ok_or(SelectError::UnknownPartition)
+        let family = equal_range(&partitions, |key| key.family().cmp(&selector.family()));
+        let selected = filter_by_block_size(family, selector.block_size)?.next();
+        selected.cloned().ok_or(SelectError::UnknownPartition)
     }
 
     /// Returns the partitions for all adapters of the selected model, including the partition without an adapter. The
@@ -223,12 +219,10 @@ impl Catalog {
     /// # Errors
     /// As for [`select`](Self::select).
     pub fn select_all(&self, selector: &PartitionSelector<'_>) -> Result<Vec<Arc<Partition>>, SelectError> {
-        let of = |key: &PartitionKey| (key.model(), key.tenant()).cmp(&(selector.model, selector.tenant));
+        let wanted = (selector.model, selector.tenant);
         let partitions = self.read();
-        let first = partitions.partition_point(|partition| of(partition.key()).is_lt());
-        let model_partitions = partitions[first..].iter().take_while(|partition| of(partition.key()).is_eq());
-        let selected: Vec<_> =
-            filter_by_block_size(model_partitions, selector.block_size)?.cloned().collect();
+        let of_model = equal_range(&partitions, |key| (key.model(), key.tenant()).cmp(&wanted));
+        let selected: Vec<_> = filter_by_block_size(of_model, selector.block_size)?.cloned().collect();
         if selected.is_empty() { Err(SelectError::UnknownPartition) } else { Ok(selected) }
     }
 
@@ -246,23 +240,37 @@ impl Catalog {
     }
 }
 
-/// Returns the partitions with the requested block size. Without a request, all partitions must have the same size.
-fn filter_by_block_size<'a>(
-    partitions: impl Iterator<Item = &'a Arc<Partition>> + Clone,
-    block_size: Option<u32>,
-) -> Result<impl Iterator<Item = &'a Arc<Partition>>, SelectError> {
-    let size = |partition: &Arc<Partition>| partition.key().block_size();
-    let selected =
-        partitions.filter(move |partition| block_size.is_none_or(|wanted| wanted == size(partition)));
-    let mut sizes = selected.clone().map(size);
-    let first = sizes.next();
-    if sizes.all(|size| Some(size) == first) {
-        return Ok(selected);
-    }
-    let sizes: BTreeSet<u32> = selected.map(size).collect();
-    Err(SelectError::Ambiguous { block_sizes: sizes.into_iter().collect() })
+/// Returns the partitions whose keys `compare` finds equal to what it searches. `partitions` is ordered by key.
+fn equal_range(
+    partitions: &[Arc<Partition>],
+    compare: impl Fn(&PartitionKey) -> Ordering,
+) -> &[Arc<Partition>] {
+    let start = partitions.partition_point(|partition| compare(partition.key()).is_lt());
+    let rest = &partitions[start..];
+    let len = rest.iter().take_while(|partition| compare(partition.key()).is_eq()).count();
+    &rest[..len]
 }
 
+/// Returns the partitions with the requested block size. Without a request, all partitions must have the same size.
+fn filter_by_block_size(
+    partitions: &[Arc<Partition>],
+    block_size: Option<u32>,
+) -> Result<impl Iterator<Item = &Arc<Partition>>, SelectError> {
+    if block_size.is_none() {
+        let has_one_size =
+            partitions.windows(2).all(|pair| pair[0].key().block_size() == pair[1].key().block_size());
+        if !has_one_size {
+            let sizes: BTreeSet<u32> =
+                partitions.iter().map(|partition| partition.key().block_size()).collect();
+            return Err(SelectError::Ambiguous { block_sizes: sizes.into_iter().collect() });
+        }
+    }
+    Ok(partitions
+        .iter()
+        .filter(move |partition| block_size.is_none_or(|size| size == partition.key().block_size())))
+}
+
+/// Returns the position of the partition with this key or, as the error, the position at which it would be inserted.
 fn position(partitions: &[Arc<Partition>], key: &PartitionKey) -> Result<usize, usize> {
     partitions.binary_search_by(|partition| partition.key().cmp(key))
 }

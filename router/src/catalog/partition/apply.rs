@@ -7,17 +7,21 @@
 use hearth_proto::Tier;
 
 use super::Partition;
-use crate::catalog::worker::{NameUpdate, PartitionWorker, PartitionWorkerState, Tiers, level_of};
+use crate::catalog::worker::{
+    DroppedBlock, NameUpdate, PartitionWorker, PartitionWorkerState, Tiers, level_of,
+};
 use crate::catalog::{AppliedBlocks, ChangeError, StateLoss, StoredBlocks, WorkerKey, hashes};
 use crate::events::EVENT_BLOCKS_MAX;
-use crate::index::Member;
+use crate::index::{IndexError, Member};
 
 /// Maximum capacity of the scratch memory that a worker keeps between reports.
 const SCRATCH_BLOCKS: usize = 4_096;
 
 /// A block that was known by its hash alone, and whose tokens are now reported.
 struct ResolvedBlock {
+    /// Position of the block in the report.
     at: usize,
+    /// All tiers in which the worker holds the block.
     tiers: Tiers,
 }
 
@@ -62,7 +66,8 @@ impl Partition {
     /// [`ChangeError`], which is also counted; nothing is changed.
     pub fn clear_worker(&self, worker: &WorkerKey, now_ms: u64) -> Result<AppliedBlocks, ChangeError> {
         self.apply(worker, now_ms, |_, state| {
-            Ok(AppliedBlocks { changed: self.clear_blocks(state), unchanged: 0 })
+            let changed = self.clear_blocks(state);
+            Ok(AppliedBlocks { changed, unchanged: 0 })
         })
     }
 
@@ -84,6 +89,7 @@ impl Partition {
         })
     }
 
+    /// Applies a report to a worker, and then evicts blocks if the memory budget is exceeded.
     fn apply(
         &self,
         worker: &WorkerKey,
@@ -92,19 +98,32 @@ impl Partition {
     ) -> Result<AppliedBlocks, ChangeError> {
         self.memory.set_now_ms(now_ms);
         self.index.set_now(self.memory.now_s());
-        let outcome = self.worker(worker).and_then(|worker| {
-            let mut state = worker.lock();
-            if state.is_removed {
-                return Err(ChangeError::UnknownWorker);
-            }
-            worker.mark_seen(now_ms);
-            self.update_state(&mut state, |state| change(&worker, state))
-        });
+        let outcome = self.change_worker(worker, now_ms, change);
+
+        // Eviction locks workers, so it starts after this worker's lock is released.
         let allocated_bytes = self.update_usage();
         self.memory.evict_to_budget(allocated_bytes);
         outcome
     }
 
+    /// Locks a worker, records a sign of life, and changes its state.
+    fn change_worker(
+        &self,
+        worker: &WorkerKey,
+        now_ms: u64,
+        change: impl FnOnce(&PartitionWorker, &mut PartitionWorkerState) -> Result<AppliedBlocks, ChangeError>,
+    ) -> Result<AppliedBlocks, ChangeError> {
+        let worker = self.worker(worker)?;
+        let mut state = worker.lock();
+        // The worker may have been unregistered since it was looked up.
+        if state.is_removed {
+            return Err(ChangeError::UnknownWorker);
+        }
+        worker.mark_seen(now_ms);
+        self.update_state(&mut state, |state| change(&worker, state))
+    }
+
+    /// Checks a report of stored blocks, makes space for them, and adds them.
     fn apply_stored(
         &self,
         worker: &PartitionWorker,
@@ -117,25 +136,42 @@ impl Partition {
         if stored.hashes.is_empty() {
             return Ok(AppliedBlocks::default());
         }
+
         // If the parent is known only by the engine's hash, the sequence hashes cannot be computed, so its successors
         // use the engine's hashes too.
-        let is_named = |parent| state.names.get(parent).is_some_and(|name| !name.is_token_hash);
-        let tokens = if stored.parent.is_some_and(is_named) { &[] } else { stored.tokens };
-        let stored = &StoredBlocks { tokens, ..*stored };
+        let mut stored = *stored;
+        let parent_name = stored.parent.and_then(|parent| state.names.get(parent));
+        if parent_name.is_some_and(|name| !name.is_token_hash) {
+            stored.tokens = &[];
+        }
         self.trim_blocks(state, stored.hashes.len(), now_ms);
         state.names.prefetch_first(stored.hashes);
+
         let mut blocks = std::mem::take(&mut state.scratch_blocks);
-        let seed = self.chain_seed(state, stored);
-        let applied = self.resolve_blocks(state, stored, seed, &mut blocks).and_then(|parent| {
-            self.open_level(worker, state, tier)?;
-            let applied = self.update_index(state, tier, stored, parent, &blocks);
-            if !stored.tokens.is_empty() {
-                state.names.set_seed(stored.hashes, seed);
-            }
-            applied
-        });
+        let applied = self.add_chain(worker, state, tier, &stored, &mut blocks);
         blocks.shrink_to(SCRATCH_BLOCKS);
         state.scratch_blocks = blocks;
+        applied
+    }
+
+    /// Adds the blocks of a checked report to the worker's names and to the index. `blocks` is scratch memory.
+    fn add_chain(
+        &self,
+        worker: &PartitionWorker,
+        state: &mut PartitionWorkerState,
+        tier: Tier,
+        stored: &StoredBlocks<'_>,
+        blocks: &mut Vec<u64>,
+    ) -> Result<AppliedBlocks, ChangeError> {
+        let seed = self.chain_seed(state, stored);
+        let parent = self.resolve_blocks(state, stored, seed, blocks)?;
+        self.open_level(worker, state, tier)?;
+
+        // The blocks get their names even if the index is full, so they get their seed in that case too.
+        let applied = self.update_index(state, tier, stored, parent, blocks);
+        if !stored.tokens.is_empty() {
+            state.names.set_seed(stored.hashes, seed);
+        }
         applied
     }
 
@@ -143,12 +179,11 @@ impl Partition {
         if stored.hashes.len() > EVENT_BLOCKS_MAX {
             return Err(ChangeError::TooManyBlocks);
         }
-        let expected = stored.hashes.len() * self.key().block_size() as usize;
-        match stored.tokens.len() {
-            0 => Ok(()),
-            tokens if tokens == expected => Ok(()),
-            _ => Err(ChangeError::TokensMismatch),
+        let expected_tokens = stored.hashes.len() * self.key().block_size() as usize;
+        if !stored.tokens.is_empty() && stored.tokens.len() != expected_tokens {
+            return Err(ChangeError::TokensMismatch);
         }
+        Ok(())
     }
 
     /// Returns the seed for the local hashes of a chain with a salt: the chain's own salt, or that of the parent.
@@ -159,7 +194,8 @@ impl Partition {
         }
     }
 
-    /// Determines the identity of each reported block, and returns the identity of their parent block.
+    /// Replaces `blocks` by the hashes that identify the reported blocks in the index. Returns the hash of their parent
+    /// in the index.
     fn resolve_blocks(
         &self,
         state: &mut PartitionWorkerState,
@@ -168,26 +204,22 @@ impl Partition {
         blocks: &mut Vec<u64>,
     ) -> Result<Option<u64>, ChangeError> {
         blocks.clear();
-        let PartitionWorkerState { names, scratch_bytes: bytes, .. } = state;
         if stored.tokens.is_empty() {
-            let block = |hash: u64| names.get(hash).map_or(hash, |name| name.block);
-            blocks.extend(stored.hashes.iter().map(|hash| block(*hash)));
-            return Ok(stored.parent.map(block));
+            blocks.extend(stored.hashes.iter().map(|hash| state.names.block_or_hash(*hash)));
+            return Ok(stored.parent.map(|hash| state.names.block_or_hash(hash)));
         }
+
         let parent = match stored.parent {
             None => None,
-            Some(parent) => {
-                let name = names.get(parent).filter(|name| name.is_token_hash);
-                Some(name.ok_or(ChangeError::UnknownParent)?.block)
-            }
+            Some(hash) => match state.names.get(hash) {
+                Some(name) if name.is_token_hash => Some(name.block),
+                _ => return Err(ChangeError::UnknownParent),
+            },
         };
         let seed = seed.unwrap_or(self.block_seed(None));
-        let mut last = parent;
-        hashes::for_each_local(stored.tokens, self.key().block_size(), seed, bytes, |local| {
-            let block = hashes::chain_hash(last, local);
-            last = Some(block);
-            blocks.push(block);
-        });
+        let locals =
+            hashes::hash_blocks(stored.tokens, self.key().block_size(), seed, &mut state.scratch_bytes);
+        hashes::push_sequence_hashes(parent, locals, blocks);
         Ok(parent)
     }
 
@@ -221,8 +253,12 @@ impl Partition {
         parent: Option<u64>,
         blocks: &[u64],
     ) -> Result<AppliedBlocks, ChangeError> {
+        debug_assert_eq!(blocks.len(), stored.hashes.len());
         let is_token_hash = !stored.tokens.is_empty();
-        let (mut applied, mut outdated, mut resolved) = (AppliedBlocks::default(), Vec::new(), Vec::new());
+        let mut applied = AppliedBlocks::default();
+        // Hashes in the index that no longer have a name.
+        let mut outdated = Vec::new();
+        let mut resolved = Vec::new();
         for (at, (hash, block)) in stored.hashes.iter().zip(blocks).enumerate() {
             state.names.prefetch_next(stored.hashes, at);
             let update = state.names.add_tier(*hash, *block, is_token_hash, tier);
@@ -236,23 +272,38 @@ impl Partition {
                     outdated.push(old_block);
                 }
             }
-            applied.changed += usize::from(update != NameUpdate::Unchanged);
-            applied.unchanged += usize::from(update == NameUpdate::Unchanged);
+            if update == NameUpdate::Unchanged {
+                applied.unchanged += 1;
+            } else {
+                applied.changed += 1;
+            }
         }
+
         // Wider levels first, so that no query finds fewer blocks in a wider level than in a narrower one.
-        let mut outcome = Ok(());
+        let mut outcome = Ok(applied);
         for (level, member) in state.levels.members().rev() {
             let added = if level < level_of(tier) {
                 self.add_resolved(member, level, &resolved, parent, blocks)
             } else if is_token_hash {
-                self.index.add(member, parent, blocks).map(drop).map_err(|_| ChangeError::Full)
+                self.add_to_index(member, parent, blocks)
             } else {
                 self.add_named(state, member, parent, blocks)
             };
-            outcome = outcome.and(added);
+            if let Err(error) = added {
+                outcome = Err(error);
+            }
         }
+
+        // This happens after a failure too, because the index must not have blocks without a name.
         self.remove_from_index(state, &outdated);
-        outcome.map(|()| applied)
+        outcome
+    }
+
+    fn add_to_index(&self, member: Member, parent: Option<u64>, blocks: &[u64]) -> Result<(), ChangeError> {
+        match self.index.add(member, parent, blocks) {
+            Ok(_) => Ok(()),
+            Err(IndexError::Full) => Err(ChangeError::Full),
+        }
     }
 
     /// Adds blocks to a level below the reported tier, if the worker held them there before their tokens were known.
@@ -264,10 +315,11 @@ impl Partition {
         parent: Option<u64>,
         blocks: &[u64],
     ) -> Result<(), ChangeError> {
-        for ResolvedBlock { at, .. } in resolved.iter().filter(|block| block.tiers.has_level(level)) {
-            let parent = at.checked_sub(1).map(|parent| blocks[parent]).or(parent);
-            let added = self.index.add(member, parent, &blocks[*at..=*at]);
-            added.map_err(|_| ChangeError::Full)?;
+        for &ResolvedBlock { at, tiers } in resolved {
+            if tiers.has_level(level) {
+                let block_parent = if at == 0 { parent } else { Some(blocks[at - 1]) };
+                self.add_to_index(member, block_parent, &blocks[at..=at])?;
+            }
         }
         Ok(())
     }
@@ -282,22 +334,23 @@ impl Partition {
         parent: Option<u64>,
         blocks: &[u64],
     ) -> Result<(), ChangeError> {
-        let Some((_, widest)) = state.levels.members().next_back() else { return Ok(()) };
+        let Some(widest) = state.levels.widest_member() else { return Ok(()) };
         let mut rest = blocks;
         let mut parent = parent;
         while !rest.is_empty() {
-            let is_known = |block: &&u64| self.index.holds(widest, **block);
-            let known = rest.iter().take_while(is_known).count();
-            let (known, others) = rest.split_at(known);
-            self.index.copy_blocks(widest, member, known);
-            parent = known.last().copied().or(parent);
-            let unknown = others.iter().take_while(|block| !is_known(block)).count();
-            let (unknown, others) = others.split_at(unknown);
-            if !unknown.is_empty() {
-                self.index.add(member, parent, unknown).map_err(|_| ChangeError::Full)?;
-                parent = unknown.last().copied();
+            let held_count = rest.iter().take_while(|block| self.index.holds(widest, **block)).count();
+            self.index.copy_blocks(widest, member, &rest[..held_count]);
+            if held_count > 0 {
+                parent = Some(rest[held_count - 1]);
+                rest = &rest[held_count..];
             }
-            rest = others;
+
+            let new_count = rest.iter().take_while(|block| !self.index.holds(widest, **block)).count();
+            if new_count > 0 {
+                self.add_to_index(member, parent, &rest[..new_count])?;
+                parent = Some(rest[new_count - 1]);
+                rest = &rest[new_count..];
+            }
         }
         Ok(())
     }
@@ -313,12 +366,16 @@ impl Partition {
         if hashes.len() > EVENT_BLOCKS_MAX {
             return Err(ChangeError::TooManyBlocks);
         }
+
         let mut dropped = Vec::with_capacity(hashes.len());
         state.names.prefetch_first(hashes);
-        dropped.extend(hashes.iter().enumerate().filter_map(|(at, hash)| {
+        for (at, hash) in hashes.iter().enumerate() {
             state.names.prefetch_next(hashes, at);
-            state.names.drop_tier(*hash, tier)
-        }));
+            if let Some(block) = state.names.drop_tier(*hash, tier) {
+                dropped.push(block);
+            }
+        }
+
         // Record the evictions first, so that a query that misses a block can explain it.
         self.note_evictions(worker.number(), tier, &dropped, now_ms);
         self.remove_from_levels(state, tier, &dropped);
@@ -329,19 +386,18 @@ impl Partition {
     fn apply_tier_cleared(&self, state: &mut PartitionWorkerState, tier: Tier) -> AppliedBlocks {
         let mut dropped = state.names.clear_tier(tier);
         // Sorting lets neighbours be removed together.
-        self.index.sort_by_location(&mut dropped, |(block, _)| *block);
+        self.index.sort_by_location(&mut dropped, |dropped| dropped.block);
         self.remove_from_levels(state, tier, &dropped);
         AppliedBlocks { changed: dropped.len(), unchanged: 0 }
     }
 
-    /// Removes blocks from the levels of a tier, unless another tier of the level still has them. Each block comes
-    /// with its remaining tiers.
-    fn remove_from_levels(&self, state: &mut PartitionWorkerState, tier: Tier, dropped: &[(u64, Tiers)]) {
+    /// Removes blocks from the levels of a tier, unless another tier of the level still has them.
+    fn remove_from_levels(&self, state: &mut PartitionWorkerState, tier: Tier, dropped: &[DroppedBlock]) {
         let levels = state.levels.members().filter(|(level, _)| *level >= level_of(tier));
         for (level, member) in levels {
-            let left = dropped.iter().filter(|(_, tiers)| !tiers.has_level(level));
+            let leaving = dropped.iter().filter(|dropped| !dropped.remaining_tiers.has_level(level));
             state.scratch_blocks.clear();
-            state.scratch_blocks.extend(left.map(|(block, _)| *block));
+            state.scratch_blocks.extend(leaving.map(|dropped| dropped.block));
             self.index.remove(member, &state.scratch_blocks);
         }
         state.scratch_blocks.shrink_to(SCRATCH_BLOCKS);

@@ -12,6 +12,8 @@ use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 const PARTITIONS_SAMPLED: usize = 2;
 /// One report may evict up to twice the bytes that it allocated, or up to this many bytes if that is more.
 const EVICTED_BYTES_MIN: usize = 1 << 18;
+/// An eviction counts as at least this many bytes, because finding a small run takes as long as finding a large one.
+const EVICTION_COST_BYTES_MIN: usize = EVICTED_BYTES_MIN / 4_096;
 /// Consecutive selections without an eviction candidate after which a report gives up.
 const EMPTY_SAMPLES_MAX: usize = 64;
 /// Names that are checked for each evicted block. With this ratio about an eighth of the names may have no block.
@@ -44,7 +46,10 @@ pub struct EvictionCounts {
 
 /// Selects partitions in a deterministic sequence that visits large partitions more often.
 #[derive(Debug, Default)]
-struct PartitionSampler(u64);
+struct PartitionSampler {
+    /// The latest position in the memory of all partitions, as a fraction of 2^64.
+    position: u64,
+}
 
 /// The memory of one partition.
 #[derive(Debug, Default)]
@@ -77,8 +82,10 @@ impl MemoryBudget {
     }
 
     pub(in crate::catalog) fn evicted(&self) -> EvictionCounts {
-        let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        EvictionCounts { runs: read(&self.evicted_runs), copies: read(&self.evicted_copies) }
+        EvictionCounts {
+            runs: self.evicted_runs.load(Ordering::Relaxed),
+            copies: self.evicted_copies.load(Ordering::Relaxed),
+        }
     }
 
     /// Returns the time of the latest report, in seconds.
@@ -91,6 +98,7 @@ impl MemoryBudget {
         self.now_ms.load(Ordering::Relaxed)
     }
 
+    /// Advances the time of the latest report. It never goes back.
     pub(in crate::catalog) fn set_now_ms(&self, now_ms: u64) {
         if self.now_ms() < now_ms {
             self.now_ms.fetch_max(now_ms, Ordering::Relaxed);
@@ -117,37 +125,62 @@ impl MemoryBudget {
         if self.bytes() <= self.bytes_max {
             return;
         }
-        // Another report is evicting already.
-        let Some(mut sampler) = self.sampler.try_lock() else { return };
+        let Some(mut sampler) = self.sampler.try_lock() else {
+            // Another report is evicting already.
+            return;
+        };
+
         let partitions = self.partitions();
-        let (mut left, mut misses) = ((allocated_bytes * 2).max(EVICTED_BYTES_MIN), 0);
-        while self.bytes() > self.bytes_max && left > 0 && misses < EMPTY_SAMPLES_MAX {
-            let sampled = (0..PARTITIONS_SAMPLED).filter_map(|_| sampler.next(&partitions));
-            let candidates =
-                sampled.filter_map(|partition| Some((partition.index.eviction_candidate()?, partition)));
-            let Some((candidate, partition)) = candidates.min_by_key(|(candidate, _)| *candidate) else {
-                misses += 1;
+        let mut allowance_bytes = (allocated_bytes * 2).max(EVICTED_BYTES_MIN);
+        let mut empty_samples = 0;
+        while self.bytes() > self.bytes_max && allowance_bytes > 0 && empty_samples < EMPTY_SAMPLES_MAX {
+            let Some((partition, candidate)) = sampler.choose_run(&partitions) else {
+                empty_samples += 1;
                 continue;
             };
-            misses = 0;
-            // Finding a small run takes as long as finding a large one.
-            left = left.saturating_sub(partition.evict_run(candidate).max(EVICTED_BYTES_MIN / 4_096));
+            empty_samples = 0;
+            let freed_bytes = partition.evict_run(candidate);
+            allowance_bytes = allowance_bytes.saturating_sub(freed_bytes.max(EVICTION_COST_BYTES_MIN));
         }
     }
 }
 
 impl PartitionSampler {
+    /// Samples a few partitions, and returns the best of their eviction candidates with its partition.
+    fn choose_run<'a>(
+        &mut self,
+        partitions: &'a [Arc<Partition>],
+    ) -> Option<(&'a Partition, EvictionCandidate)> {
+        let mut chosen = None;
+        for _ in 0..PARTITIONS_SAMPLED {
+            let Some(partition) = self.next(partitions) else { continue };
+            let Some(candidate) = partition.index.eviction_candidate() else { continue };
+            if chosen.is_none_or(|(_, best)| candidate < best) {
+                chosen = Some((partition, candidate));
+            }
+        }
+        chosen
+    }
+
     /// Selects the partition that contains the next position, as if the memory of all partitions were contiguous.
-    fn next<'a>(&mut self, partitions: &'a [Arc<Partition>]) -> Option<&'a Arc<Partition>> {
-        self.0 = self.0.wrapping_add(GOLDEN_RATIO);
-        let bytes = |partition: &Arc<Partition>| partition.usage.bytes.load(Ordering::Relaxed);
-        let all: usize = partitions.iter().map(bytes).sum();
-        let mut at = ((u128::from(self.0) * all as u128) >> u64::BITS) as usize;
-        partitions.iter().find(|partition| {
-            let is_enough = at < bytes(partition);
-            at = at.wrapping_sub(bytes(partition));
-            is_enough
-        })
+    fn next<'a>(&mut self, partitions: &'a [Arc<Partition>]) -> Option<&'a Partition> {
+        self.position = self.position.wrapping_add(GOLDEN_RATIO);
+        let total_bytes: usize = partitions.iter().map(|partition| partition.usage.bytes()).sum();
+        let mut offset_bytes = ((u128::from(self.position) * total_bytes as u128) >> u64::BITS) as usize;
+        for partition in partitions {
+            let contains_position = offset_bytes < partition.usage.bytes();
+            offset_bytes = offset_bytes.wrapping_sub(partition.usage.bytes());
+            if contains_position {
+                return Some(partition);
+            }
+        }
+        None
+    }
+}
+
+impl PartitionMemory {
+    fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -173,33 +206,47 @@ impl Partition {
         state: &mut PartitionWorkerState,
         change: impl FnOnce(&mut PartitionWorkerState) -> T,
     ) -> T {
-        let before = state.names.bytes();
+        let old_bytes = state.names.bytes();
         let outcome = change(state);
-        self.usage.name_bytes.fetch_add(state.names.bytes().wrapping_sub(before), Ordering::Relaxed);
+        // The addition wraps too, so it subtracts if the names have shrunk.
+        let growth_bytes = state.names.bytes().wrapping_sub(old_bytes);
+        self.usage.name_bytes.fetch_add(growth_bytes, Ordering::Relaxed);
         outcome
     }
 
     /// Evicts a run of blocks, and removes names that have become useless. Returns the number of freed bytes.
     fn evict_run(&self, candidate: EvictionCandidate) -> usize {
-        let (bytes, at_ms) = (self.bytes(), self.memory.now_ms());
-        let copies = self.index.evict(candidate, |block| self.note_memory_eviction(block, at_ms));
-        self.memory.evicted_runs.fetch_add(u64::from(copies > 0), Ordering::Relaxed);
+        let old_bytes = self.bytes();
+        let now_ms = self.memory.now_ms();
+        let copies = self.index.evict(candidate, |block| self.note_memory_eviction(block, now_ms));
+
+        // Another thread may have deleted the run since it was chosen.
+        let runs = if copies > 0 { 1 } else { 0 };
+        self.memory.evicted_runs.fetch_add(runs, Ordering::Relaxed);
         self.memory.evicted_copies.fetch_add(copies as u64, Ordering::Relaxed);
+
         self.usage.names_to_scan.fetch_add(copies * NAMES_SCANNED_PER_BLOCK, Ordering::Relaxed);
+        self.scan_names();
+        self.update_usage();
+        old_bytes.saturating_sub(self.bytes())
+    }
+
+    /// Removes the useless names of one worker after the other, as long as `names_to_scan` covers all names of the next
+    /// worker.
+    fn scan_names(&self) {
         let workers = Arc::clone(&self.registry.current());
-        for _ in workers.entries() {
-            let at = self.usage.next_worker.load(Ordering::Relaxed) % workers.entries().len();
-            let worker = &workers.entries()[at].worker;
-            let names = worker.lock().names.len();
-            if self.usage.names_to_scan.load(Ordering::Relaxed) < names {
+        let entries = workers.entries();
+        for _ in 0..entries.len() {
+            let at = self.usage.next_worker.load(Ordering::Relaxed) % entries.len();
+            let worker = &entries[at].worker;
+            let name_count = worker.lock().names.len();
+            if self.usage.names_to_scan.load(Ordering::Relaxed) < name_count {
                 break;
             }
-            self.usage.names_to_scan.fetch_sub(names, Ordering::Relaxed);
+            self.usage.names_to_scan.fetch_sub(name_count, Ordering::Relaxed);
             self.usage.next_worker.store(at + 1, Ordering::Relaxed);
             self.forget_names(worker);
         }
-        self.update_usage();
-        bytes.saturating_sub(self.bytes())
     }
 
     /// Removes a worker's names for blocks that are no longer in the index. If another worker has added a block
@@ -213,6 +260,6 @@ impl Partition {
 
 impl Drop for Partition {
     fn drop(&mut self) {
-        self.memory.bytes.fetch_sub(self.usage.bytes.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.memory.bytes.fetch_sub(self.usage.bytes(), Ordering::Relaxed);
     }
 }

@@ -7,6 +7,7 @@ mod worker_registry;
 
 use std::sync::Arc;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::Tier;
 
 pub use self::memory::EvictionCounts;
@@ -16,13 +17,13 @@ use self::removed_workers::RemovedWorkers;
 use self::worker_registry::WorkerRegistry;
 pub(in crate::catalog) use self::worker_registry::{WorkerEntry, WorkerList, by_worker};
 use super::eviction_history::{EvictionHistory, WorkerNumber};
-use super::worker::{BlockNames, LevelMembers, PartitionWorker, PartitionWorkerState, Tiers};
+use super::worker::{BlockNames, LevelMembers, PartitionWorker, PartitionWorkerState};
 use super::{
-    CatalogSettings, ChangeError, PARTITION_WORKERS_MAX, PartitionKey, StateLoss, WorkerKey, hashes,
+    CatalogSettings, ChangeError, PARTITION_WORKERS_MAX, PartitionKey, RegisterError, StateLoss, WorkerKey,
+    hashes,
 };
-use crate::index::{IndexStats, Member, PrefixIndex};
+use crate::index::{IndexStats, PrefixIndex};
 use crate::keyed_hash::keyed_hash;
-use crate::planted_bugs::PlantedBug;
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{Mutex, MutexGuard};
 
@@ -103,7 +104,8 @@ impl Partition {
 
     /// Returns the registered workers, ordered by key.
     pub fn workers(&self) -> Vec<WorkerKey> {
-        by_worker(self.registry.current().entries()).map(|entries| entries[0].worker.key().clone()).collect()
+        let workers = self.registry.current();
+        by_worker(workers.entries()).map(|entries| entries[0].worker.key().clone()).collect()
     }
 
     /// Records a sign of life of a worker. Reports do so implicitly.
@@ -115,8 +117,13 @@ impl Partition {
     pub fn mark_seen(&self, worker: &WorkerKey, now_ms: u64) -> Result<(), ChangeError> {
         let workers = self.registry.current();
         let entries = workers.entries_of(worker);
-        entries.iter().for_each(|entry| entry.worker.mark_seen(now_ms));
-        if entries.is_empty() { Err(ChangeError::UnknownWorker) } else { Ok(()) }
+        if entries.is_empty() {
+            return Err(ChangeError::UnknownWorker);
+        }
+        for entry in entries {
+            entry.worker.mark_seen(now_ms);
+        }
+        Ok(())
     }
 
     /// Returns the number of publishers that report blocks of a worker.
@@ -130,10 +137,11 @@ impl Partition {
     /// The call visits all blocks of the worker and delays its reports.
     pub fn held_blocks(&self, worker: &WorkerKey, tier: Tier) -> Vec<u64> {
         let workers = Arc::clone(&self.registry.current());
-        let in_tier = |(block, tiers): (u64, Tiers)| tiers.has(tier).then_some(block);
         let mut held = Vec::new();
         for entry in workers.entries_of(worker) {
-            held.extend(entry.worker.lock().names.blocks().filter_map(in_tier));
+            let state = entry.worker.lock();
+            let in_tier = state.names.iter().filter(|name| name.tiers.has(tier));
+            held.extend(in_tier.map(|name| name.block));
         }
         held.sort_unstable();
         held.dedup();
@@ -151,18 +159,15 @@ impl Partition {
         }
     }
 
-    /// Adds a worker, or records a sign of life if it is registered. Returns false if the partition has the maximum
-    /// number of workers.
-    pub(in crate::catalog) fn register(&self, key: &WorkerKey, now_ms: u64) -> bool {
+    /// Adds a worker, or records a sign of life if it is registered.
+    pub(in crate::catalog) fn register(&self, key: &WorkerKey, now_ms: u64) -> Result<(), RegisterError> {
         let names = BlockNames::new(self.settings.seed);
         let number = WorkerNumber::new(self.registered.fetch_add(1, Ordering::Relaxed));
-        let worker = self
-            .registry
-            .add(PartitionWorker::new(key.clone(), number, names, now_ms), PARTITION_WORKERS_MAX);
-        worker.is_some_and(|worker| {
-            worker.mark_seen(now_ms);
-            true
-        })
+        let new_worker = PartitionWorker::new(key.clone(), number, names, now_ms);
+        let worker =
+            self.registry.add(new_worker, PARTITION_WORKERS_MAX).ok_or(RegisterError::TooManyWorkers)?;
+        worker.mark_seen(now_ms);
+        Ok(())
     }
 
     /// Removes the blocks of a worker that is no longer in the worker list, and then frees its member numbers.
@@ -173,18 +178,20 @@ impl Partition {
         let last_seen_ms = worker.last_seen_ms();
         self.removed_workers().add(worker.key().clone(), worker.number(), last_seen_ms);
         *self.last_state_loss() = Some((StateLoss::Unregistered, last_seen_ms));
-        let free_members = |state: &PartitionWorkerState| {
-            state.levels.members().for_each(|(_, member)| self.registry.free_member(member));
-        };
-        if PlantedBug::MemberReusedEarly.is_on() {
-            free_members(&state);
-            return self.clear_all_runs(&mut state);
-        }
+
+        // The numbers are freed last, because their next worker would inherit any blocks that are left.
+        planted_bug!(MemberReusedEarly => { self.free_members(&state); return self.clear_all_runs(&mut state) });
         let held = self.update_state(&mut state, |state| self.clear_all_runs(state));
         self.update_usage();
-        free_members(&state);
+        self.free_members(&state);
         state.levels = LevelMembers::default();
         held
+    }
+
+    fn free_members(&self, state: &PartitionWorkerState) {
+        for (_, member) in state.levels.members() {
+            self.registry.free_member(member);
+        }
     }
 
     pub(in crate::catalog) fn worker(&self, key: &WorkerKey) -> Result<Arc<PartitionWorker>, ChangeError> {
@@ -220,7 +227,7 @@ impl Partition {
         if held * RUNS_PER_LOOKUP >= self.index.run_count() {
             return self.clear_all_runs(state);
         }
-        let mut blocks: Vec<u64> = state.names.blocks().map(|(block, _)| block).collect();
+        let mut blocks: Vec<u64> = state.names.iter().map(|name| name.block).collect();
         self.index.sort_by_location(&mut blocks, |block| *block);
         self.remove_from_index(state, &blocks);
         state.names.clear();
@@ -237,12 +244,13 @@ impl Partition {
         held
     }
 
-    /// Removes blocks from the index that have lost their names.
+    /// Removes blocks that have lost their names from all of the worker's members.
     pub(in crate::catalog) fn remove_from_index(&self, state: &PartitionWorkerState, blocks: &[u64]) {
-        if !blocks.is_empty() {
-            state.levels.members().for_each(|(_, member): (_, Member)| {
-                self.index.remove(member, blocks);
-            });
+        if blocks.is_empty() {
+            return;
+        }
+        for (_, member) in state.levels.members() {
+            self.index.remove(member, blocks);
         }
     }
 
@@ -251,18 +259,22 @@ impl Partition {
     pub(in crate::catalog) fn trim_blocks(&self, state: &mut PartitionWorkerState, more: usize, now_ms: u64) {
         let held = state.names.len();
         let excess = (held + more).saturating_sub(self.settings.worker_blocks_max);
-        let count = excess.max(held / TRIM_DIVISOR).min(held);
-        let Some(last) = count.checked_sub(1).filter(|_| excess > 0) else { return };
-        let used = |block| self.index.last_used(block).unwrap_or(0);
-        let mut times: Vec<u32> = state.names.blocks().map(|(block, _)| used(block)).collect();
-        let (_, last, _) = times.select_nth_unstable(last);
-        let (last, mut left) = (*last, count);
-        let forgotten = state.names.forget(|block| {
-            let is_removed = left > 0 && used(block) <= last;
-            left -= usize::from(is_removed);
-            is_removed
-        });
+        if excess == 0 || held == 0 {
+            return;
+        }
+        let forget_count = excess.max(held / TRIM_DIVISOR).min(held);
+
+        let mut last_uses_s: Vec<u32> = state.names.iter().map(|name| self.last_used_s(name.block)).collect();
+        let (_, &mut cutoff_s, _) = last_uses_s.select_nth_unstable(forget_count - 1);
+        // Many blocks have the same time of last use, so the cutoff alone may select too many.
+        let forgotten = state.names.forget_at_most(forget_count, |block| self.last_used_s(block) <= cutoff_s);
+
         self.note_state_loss(state, StateLoss::TooManyBlocks, now_ms);
         self.remove_from_index(state, &forgotten);
+    }
+
+    /// Returns when a block was last used. A block that the index has evicted counts as the oldest.
+    fn last_used_s(&self, block: u64) -> u32 {
+        self.index.last_used(block).unwrap_or(0)
     }
 }

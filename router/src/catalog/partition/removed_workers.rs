@@ -16,6 +16,7 @@ pub(in crate::catalog) struct RemovedWorkers(VecDeque<RemovedWorker>);
 pub(in crate::catalog) struct RemovedWorker {
     pub(in crate::catalog) key: WorkerKey,
     pub(in crate::catalog) number: WorkerNumber,
+    /// Time of the worker's last sign of life.
     pub(in crate::catalog) at_ms: u64,
 }
 

@@ -54,8 +54,8 @@ struct MemberNumbers {
 impl WorkerList {
     fn new(mut entries: Vec<WorkerEntry>) -> Self {
         for at in 0..entries.len() {
-            let name = |entry: &WorkerEntry| entry.worker.key().name() == entries[at].worker.key().name();
-            entries[at].is_first = at == 0 || !name(&entries[at - 1]);
+            entries[at].is_first =
+                at == 0 || entries[at - 1].worker.key().name() != entries[at].worker.key().name();
         }
         Self { version: VERSIONS.fetch_add(1, Ordering::Relaxed), entries }
     }
@@ -66,8 +66,8 @@ impl WorkerList {
 
     /// Returns the end of the range of its member numbers.
     pub(in crate::catalog) fn members_end(&self) -> usize {
-        let all = self.entries.iter().flat_map(|entry| entry.levels.members());
-        all.map(|(_, member)| usize::from(member.0) + 1).max().unwrap_or(0)
+        let members = self.entries.iter().flat_map(|entry| entry.levels.members());
+        members.map(|(_, member)| usize::from(member.0) + 1).max().unwrap_or(0)
     }
 
     pub(in crate::catalog) fn worker(&self, key: &WorkerKey) -> Option<&Arc<PartitionWorker>> {
@@ -78,7 +78,8 @@ impl WorkerList {
     pub(in crate::catalog) fn entries_of(&self, key: &WorkerKey) -> &[WorkerEntry] {
         let start = self.entries.partition_point(|entry| entry.worker.key().name() < key.name());
         let rest = &self.entries[start..];
-        &rest[..rest.partition_point(|entry| entry.worker.key().name() == key.name())]
+        let len = rest.partition_point(|entry| entry.worker.key().name() == key.name());
+        &rest[..len]
     }
 
     fn position(&self, key: &WorkerKey) -> Result<usize, usize> {
@@ -126,11 +127,10 @@ impl WorkerRegistry {
             Err(at) => at,
         };
         let worker = Arc::new(worker);
+        let entry =
+            WorkerEntry { worker: Arc::clone(&worker), levels: LevelMembers::default(), is_first: true };
         let mut entries = current.entries.clone();
-        entries.insert(
-            at,
-            WorkerEntry { worker: Arc::clone(&worker), levels: LevelMembers::default(), is_first: true },
-        );
+        entries.insert(at, entry);
         self.publish(&mut current, entries);
         Some(worker)
     }
@@ -149,6 +149,7 @@ impl WorkerRegistry {
     pub(in crate::catalog) fn set_levels(&self, worker: &PartitionWorker, levels: LevelMembers) {
         let mut current = self.current.write();
         let Ok(at) = current.position(worker.key()) else { return };
+        // The key may belong to a new worker that was registered after this one was removed.
         if std::ptr::eq(&*current.entries[at].worker, worker) {
             let mut entries = current.entries.clone();
             entries[at].levels = levels;
@@ -172,6 +173,7 @@ impl WorkerRegistry {
         self.numbers.lock().free.push(Reverse(member.0));
     }
 
+    /// Replaces the current worker list by one with these entries and a new version.
     fn publish(&self, current: &mut Arc<WorkerList>, entries: Vec<WorkerEntry>) {
         *current = Arc::new(WorkerList::new(entries));
         self.version.store(current.version, Ordering::Release);

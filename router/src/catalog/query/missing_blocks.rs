@@ -7,9 +7,8 @@ use hearth_proto::Tier;
 
 use super::{QUERY_BLOCKS_MAX, Query, QueryResult};
 use crate::catalog::eviction_history::{EvictionRecord, WorkerNumber};
-use crate::catalog::partition::removed_workers::RemovedWorker;
 use crate::catalog::partition::{Partition, WorkerEntry, by_worker};
-use crate::catalog::worker::{PartitionWorkerState, StateLoss, Tiers};
+use crate::catalog::worker::{DroppedBlock, PartitionWorker, PartitionWorkerState, StateLoss};
 use crate::catalog::{ChangeError, WorkerKey};
 
 /// Maximum number of blocks after gaps that are looked up to explain one chain, for all workers together.
@@ -78,7 +77,9 @@ impl Partition {
         loss: StateLoss,
         now_ms: u64,
     ) -> Result<(), ChangeError> {
-        self.worker(worker).map(|worker| self.note_state_loss(&mut worker.lock(), loss, now_ms))
+        let worker = self.worker(worker)?;
+        self.note_state_loss(&mut worker.lock(), loss, now_ms);
+        Ok(())
     }
 
     /// Returns the time up to which removals may be forgotten, or `None` if all are remembered.
@@ -124,9 +125,9 @@ impl Partition {
         block: usize,
     ) -> Option<WorkerEviction> {
         let hash = *chain(query, result).get(block)?;
-        let dropped = self.eviction_history.find(self.history_key(hash));
-        let dropped = dropped.filter(|record| record.worker != WorkerNumber::ALL_WORKERS);
-        let EvictionRecord { worker, tier, at_ms } = dropped.max_by_key(|record| record.at_ms)?;
+        let records = self.eviction_history.find(self.history_key(hash));
+        let by_workers = records.filter(|record| record.worker != WorkerNumber::ALL_WORKERS);
+        let EvictionRecord { worker, tier, at_ms } = by_workers.max_by_key(|record| record.at_ms)?;
         Some(WorkerEviction { worker: self.worker_key(worker), tier, at_ms })
     }
 
@@ -138,31 +139,45 @@ impl Partition {
     pub fn prefix_ends(&self, query: Query<'_>, result: &QueryResult) -> Vec<PrefixEnd> {
         let chain = chain(query, result);
         let mut ends = Vec::new();
-        let mut probes = HOLE_PROBES_MAX;
-        let blocks = |entry: &&WorkerEntry| result.prefix(entry).disk_blocks;
-        for entry in by_worker(result.entries()).filter_map(|entries| entries.iter().max_by_key(blocks)) {
-            let block = blocks(&entry) as usize;
+        let mut probes_left = HOLE_PROBES_MAX;
+        for entries in by_worker(result.entries()) {
+            // The publisher with the longest match stands for the worker.
+            let Some(entry) = entries.iter().max_by_key(|entry| result.prefix(entry).disk_blocks) else {
+                continue;
+            };
+            let block = result.prefix(entry).disk_blocks as usize;
             let Some(hash) = chain.get(block) else { continue };
             let worker = entry.worker.key();
-            ends.push(PrefixEnd { worker: worker.clone(), block, cause: self.miss_cause(entry, *hash) });
-            let behind = &chain[block + 1..];
-            let scanned = &behind[..behind.len().min(probes)];
-            let held = scanned.iter().position(|hash| self.holds(entry, *hash));
-            probes -= held.map_or(scanned.len(), |held| held + 1);
-            ends.extend(held.map(|held| PrefixEnd {
+            ends.push(PrefixEnd {
                 worker: worker.clone(),
-                block: block + 1 + held,
-                cause: MissCause::ParentMissing,
-            }));
+                block,
+                cause: self.miss_cause(&entry.worker, *hash),
+            });
+
+            for (block, hash) in chain.iter().enumerate().skip(block + 1) {
+                if probes_left == 0 {
+                    break;
+                }
+                probes_left -= 1;
+                if self.holds(entry, *hash) {
+                    ends.push(PrefixEnd { worker: worker.clone(), block, cause: MissCause::ParentMissing });
+                    break;
+                }
+            }
         }
-        let is_back =
-            |key: &WorkerKey| result.entries().iter().any(|entry| entry.worker.key().name() == key.name());
-        let removed = self.removed_workers();
-        for (at, RemovedWorker { key, at_ms, .. }) in removed.iter().enumerate() {
-            let is_last = !removed.iter().take(at).any(|later| later.key.name() == key.name());
-            if is_last && !chain.is_empty() && !is_back(key) {
-                let cause = MissCause::StateLost { loss: StateLoss::Unregistered, at_ms: *at_ms };
-                ends.push(PrefixEnd { worker: key.clone(), block: 0, cause });
+
+        let removed_workers = self.removed_workers();
+        for (at, removed) in removed_workers.iter().enumerate() {
+            let name = removed.key.name();
+            // The list starts with the latest removal.
+            let was_removed_again = removed_workers.iter().take(at).any(|later| later.key.name() == name);
+            if was_removed_again || chain.is_empty() {
+                continue;
+            }
+            let is_registered = result.entries().iter().any(|entry| entry.worker.key().name() == name);
+            if !is_registered {
+                let cause = MissCause::StateLost { loss: StateLoss::Unregistered, at_ms: removed.at_ms };
+                ends.push(PrefixEnd { worker: removed.key.clone(), block: 0, cause });
             }
         }
         ends
@@ -173,12 +188,15 @@ impl Partition {
         &self,
         worker: WorkerNumber,
         tier: Tier,
-        dropped: &[(u64, Tiers)],
+        dropped: &[DroppedBlock],
         at_ms: u64,
     ) {
-        for (at, (block, _)) in dropped.iter().enumerate().filter(|(_, (_, left))| left.is_empty()) {
-            if let Some((next, _)) = dropped.get(at + PREFETCHED_RECORDS) {
-                self.eviction_history.prefetch(self.history_key(*next));
+        for (at, DroppedBlock { block, remaining_tiers }) in dropped.iter().enumerate() {
+            if !remaining_tiers.is_empty() {
+                continue;
+            }
+            if let Some(later) = dropped.get(at + PREFETCHED_RECORDS) {
+                self.eviction_history.prefetch(self.history_key(later.block));
             }
             self.eviction_history.record(self.history_key(*block), EvictionRecord { worker, tier, at_ms });
         }
@@ -190,6 +208,7 @@ impl Partition {
         self.eviction_history.record(self.history_key(block), record);
     }
 
+    /// Returns the loss of a block and its time, if the block was evicted to free memory.
     fn memory_eviction(&self, block: u64) -> Option<(StateLoss, u64)> {
         let mut records = self.eviction_history.find(self.history_key(block));
         let evicted = records.find(|record| record.worker == WorkerNumber::ALL_WORKERS)?;
@@ -197,54 +216,57 @@ impl Partition {
     }
 
     /// Returns the reason why a worker does not hold a block. The latest event counts.
-    fn miss_cause(&self, entry: &WorkerEntry, hash: u64) -> MissCause {
-        let worker = &entry.worker;
-        let dropped = self
-            .eviction_history
-            .find(self.history_key(hash))
-            .find(|record| record.worker == worker.number());
-        let loss = worker
-            .lock()
-            .last_loss
-            .into_iter()
-            .chain(self.memory_eviction(hash))
-            .max_by_key(|(_, at_ms)| *at_ms);
-        let removed = || {
-            let removed = self.removed_workers();
-            let same = removed.iter().find(|removed| removed.key.name() == worker.key().name())?;
-            Some((StateLoss::Unregistered, same.at_ms))
-        };
-        match (dropped, loss.or_else(removed)) {
-            (Some(record), loss) if loss.is_none_or(|(_, at_ms)| at_ms <= record.at_ms) => {
-                MissCause::Evicted { tier: record.tier, at_ms: record.at_ms }
+    fn miss_cause(&self, worker: &PartitionWorker, hash: u64) -> MissCause {
+        let mut records = self.eviction_history.find(self.history_key(hash));
+        let eviction = records.find(|record| record.worker == worker.number());
+        let state_loss = self.latest_loss(worker, hash);
+
+        match (eviction, state_loss) {
+            (Some(record), Some((loss, at_ms))) if at_ms > record.at_ms => {
+                MissCause::StateLost { loss, at_ms }
             }
-            (_, Some((loss, at_ms))) => MissCause::StateLost { loss, at_ms },
-            (_, None) => MissCause::NeverStored,
+            (Some(record), _) => MissCause::Evicted { tier: record.tier, at_ms: record.at_ms },
+            (None, Some((loss, at_ms))) => MissCause::StateLost { loss, at_ms },
+            (None, None) => MissCause::NeverStored,
         }
     }
 
-    fn holds(&self, entry: &WorkerEntry, hash: u64) -> bool {
-        let widest = entry.levels.members().next_back();
-        widest.is_some_and(|(_, member)| self.index.holds(member, hash))
+    /// Returns the latest loss of state that may have included a worker's block, and its time.
+    fn latest_loss(&self, worker: &PartitionWorker, hash: u64) -> Option<(StateLoss, u64)> {
+        let worker_loss = worker.lock().last_loss;
+        let losses = [worker_loss, self.memory_eviction(hash)];
+        if let Some(latest) = losses.into_iter().flatten().max_by_key(|(_, at_ms)| *at_ms) {
+            return Some(latest);
+        }
+
+        // The worker may have held the block under an earlier registration.
+        let removed_workers = self.removed_workers();
+        let earlier = removed_workers.iter().find(|removed| removed.key.name() == worker.key().name())?;
+        Some((StateLoss::Unregistered, earlier.at_ms))
     }
 
+    /// Returns whether a worker holds a block in any tier.
+    fn holds(&self, entry: &WorkerEntry, hash: u64) -> bool {
+        entry.levels.widest_member().is_some_and(|member| self.index.holds(member, hash))
+    }
+
+    /// Returns the key of a registered or recently unregistered worker.
     fn worker_key(&self, number: WorkerNumber) -> Option<WorkerKey> {
         let workers = self.registry.current();
-        let registered =
-            workers.entries().iter().map(|entry| &entry.worker).find(|worker| worker.number() == number);
-        registered.map(|worker| worker.key().clone()).or_else(|| {
-            let removed = self.removed_workers();
-            removed.iter().find(|removed| removed.number == number).map(|removed| removed.key.clone())
-        })
+        if let Some(entry) = workers.entries().iter().find(|entry| entry.worker.number() == number) {
+            return Some(entry.worker.key().clone());
+        }
+        let removed_workers = self.removed_workers();
+        let removed = removed_workers.iter().find(|removed| removed.number == number)?;
+        Some(removed.key.clone())
     }
 }
 
 /// Returns the sequence hashes of the chain in a query.
 fn chain<'a>(query: Query<'a>, result: &'a QueryResult) -> &'a [u64] {
-    match query {
-        Query::SequenceHashes(hashes) => &hashes[..hashes.len().min(result.blocks)],
-        Query::Tokens { .. } | Query::LocalHashes(_) => {
-            &result.chain[..result.chain.len().min(result.blocks)]
-        }
-    }
+    let hashes = match query {
+        Query::SequenceHashes(hashes) => hashes,
+        Query::Tokens { .. } | Query::LocalHashes(_) => &result.chain,
+    };
+    &hashes[..hashes.len().min(result.blocks)]
 }

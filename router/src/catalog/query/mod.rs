@@ -5,15 +5,15 @@ mod result;
 
 use std::sync::Arc;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{Classified, ErrorKind};
 
 pub use self::missing_blocks::{MissCause, PrefixEnd, WorkerEviction};
 pub use self::result::{InstanceMatch, QueryResult, RankMatch, TierPrefix, WorkerMatch};
 use super::hashes;
-use super::partition::{Partition, WorkerList};
+use super::partition::Partition;
 use crate::index::PrefixMatches;
-use crate::planted_bugs::PlantedBug;
 
 /// Maximum number of blocks in one query. It allows a prompt of a million tokens in blocks of 16.
 pub(in crate::catalog) const QUERY_BLOCKS_MAX: usize = 65_536;
@@ -70,53 +70,45 @@ impl Partition {
     pub fn query(&self, query: Query<'_>, result: &mut QueryResult) -> Result<(), QueryError> {
         result.reset(self.key().block_size());
         self.index.set_now(self.memory.now_s());
-        let mut chain_hashes = std::mem::take(&mut result.chain);
-        let outcome = self.hash_chain(query, &mut chain_hashes, &mut result.scratch_bytes).map(|()| {
-            let chain = match query {
-                Query::SequenceHashes(hashes) => hashes,
-                Query::Tokens { .. } | Query::LocalHashes(_) => &chain_hashes,
-            };
-            result.blocks = chain.len();
-            self.search(result, |matches| self.index.find(chain, matches));
-        });
-        result.chain = chain_hashes;
-        if outcome.is_err() {
-            result.worker_list = None;
-        }
-        outcome
-    }
 
-    /// Computes the sequence hashes of a chain that is identified by tokens or local hashes.
-    fn hash_chain(
-        &self,
-        query: Query<'_>,
-        chain_hashes: &mut Vec<u64>,
-        bytes: &mut Vec<u8>,
-    ) -> Result<(), QueryError> {
-        let block_size = self.key().block_size();
         let blocks = match query {
-            Query::Tokens { tokens, .. } => tokens.len() / block_size as usize,
+            Query::Tokens { tokens, .. } => tokens.len() / self.key().block_size() as usize,
             Query::SequenceHashes(hashes) | Query::LocalHashes(hashes) => hashes.len(),
         };
         if blocks > QUERY_BLOCKS_MAX {
+            result.worker_list = None;
             return Err(QueryError::TooManyBlocks { blocks });
         }
-        chain_hashes.clear();
-        let mut last = None;
-        let mut push = |local| {
-            let block = hashes::chain_hash(last, local);
-            last = Some(block);
-            chain_hashes.push(block);
-        };
+        result.blocks = blocks;
+
+        // The search borrows the whole result, so the memory for the chain is taken out of it meanwhile.
+        let mut computed_hashes = std::mem::take(&mut result.chain);
+        let chain = self.sequence_hashes(query, &mut computed_hashes, &mut result.scratch_bytes);
+        self.search(result, |matches| self.index.find(chain, matches));
+        result.chain = computed_hashes;
+        Ok(())
+    }
+
+    /// Returns the sequence hashes of a query. If it has tokens or local hashes, they are stored in `computed_hashes`.
+    fn sequence_hashes<'a>(
+        &self,
+        query: Query<'a>,
+        computed_hashes: &'a mut Vec<u64>,
+        scratch_bytes: &mut Vec<u8>,
+    ) -> &'a [u64] {
+        computed_hashes.clear();
         match query {
+            Query::SequenceHashes(hashes) => return hashes,
             Query::Tokens { tokens, salt } => {
                 let seed = self.block_seed(salt);
-                hashes::for_each_local(tokens, block_size, seed, bytes, push);
+                let locals = hashes::hash_blocks(tokens, self.key().block_size(), seed, scratch_bytes);
+                hashes::push_sequence_hashes(None, locals, computed_hashes);
             }
-            Query::LocalHashes(locals) => locals.iter().for_each(|local| push(*local)),
-            Query::SequenceHashes(_) => {}
+            Query::LocalHashes(locals) => {
+                hashes::push_sequence_hashes(None, locals.iter().copied(), computed_hashes);
+            }
         }
-        Ok(())
+        computed_hashes
     }
 
     /// Searches with a worker list that stays current until the search ends.
@@ -126,22 +118,28 @@ impl Partition {
         mut find: impl FnMut(&mut PrefixMatches),
     ) {
         for _ in 0..QUERY_ATTEMPTS_MAX {
-            if !result.worker_list.as_deref().is_some_and(|list| self.registry.is_current(list)) {
+            if !self.has_current_worker_list(result) {
                 result.set_worker_list(Arc::clone(&self.registry.current()));
             }
             find(&mut result.matches);
+            planted_bug!(WorkerListNotRechecked => return result.apply_matches());
             // The matches are valid only if the worker list is still current. Otherwise a member number may have passed
             // to another worker during the search.
-            let is_current_list = |list: &WorkerList| self.registry.is_current(list);
-            if PlantedBug::WorkerListNotRechecked.is_on()
-                || result.worker_list.as_deref().is_some_and(is_current_list)
-            {
-                return result.apply_matches();
+            if self.has_current_worker_list(result) {
+                result.apply_matches();
+                return;
             }
         }
+
+        // The guard keeps the list current during the last search.
         let current = self.registry.current();
         result.set_worker_list(Arc::clone(&current));
         find(&mut result.matches);
         result.apply_matches();
+    }
+
+    #[inline]
+    fn has_current_worker_list(&self, result: &QueryResult) -> bool {
+        result.worker_list.as_deref().is_some_and(|list| self.registry.is_current(list))
     }
 }

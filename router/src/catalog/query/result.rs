@@ -109,11 +109,12 @@ impl QueryResult {
 
     /// Returns all instances of the partition, ordered by name.
     pub fn instances(&self) -> impl Iterator<Item = InstanceMatch<'_>> {
-        let of_one =
-            |a: &WorkerEntry, b: &WorkerEntry| a.worker.key().instance() == b.worker.key().instance();
-        self.entries().chunk_by(of_one).map(|entries| self.instance(entries))
+        let by_instance =
+            self.entries().chunk_by(|a, b| a.worker.key().instance() == b.worker.key().instance());
+        by_instance.map(|entries| self.instance(entries))
     }
 
+    /// Removes the matches of the previous query. The worker list and the allocated memory stay.
     pub(in crate::catalog) fn reset(&mut self, block_size: u32) {
         self.prefix_blocks.fill(0);
         self.matches.clear();
@@ -121,6 +122,7 @@ impl QueryResult {
         self.block_size = block_size;
     }
 
+    /// Replaces the worker list, and sizes the matches for its members.
     pub(in crate::catalog) fn set_worker_list(&mut self, list: Arc<WorkerList>) {
         self.matches = PrefixMatches::new(list.members_end());
         self.prefix_blocks = vec![0; list.members_end() + 1];
@@ -129,15 +131,16 @@ impl QueryResult {
 
     /// Copies the matches to the slots of their members.
     pub(in crate::catalog) fn apply_matches(&mut self) {
-        self.matches
-            .iter()
-            .for_each(|(member, blocks)| self.prefix_blocks[ResultSlot::of_member(member).index()] = blocks);
+        for (member, blocks) in self.matches.iter() {
+            self.prefix_blocks[ResultSlot::of_member(member).index()] = blocks;
+        }
     }
 
     pub(in crate::catalog) fn entries(&self) -> &[WorkerEntry] {
         self.worker_list.as_deref().map(WorkerList::entries).unwrap_or_default()
     }
 
+    /// Returns the match of one entry for each level.
     #[inline]
     pub(in crate::catalog) fn prefix(&self, entry: &WorkerEntry) -> TierPrefix {
         // A report that is being applied may be visible in one level and not yet in the next.
@@ -158,6 +161,7 @@ impl QueryResult {
         u64::from(blocks) * u64::from(self.block_size)
     }
 
+    /// Returns the match of the instance with these entries.
     fn instance<'a>(&'a self, entries: &'a [WorkerEntry]) -> InstanceMatch<'a> {
         let best = self.best_prefix(entries);
         InstanceMatch {

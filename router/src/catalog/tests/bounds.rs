@@ -177,7 +177,9 @@ fn partitions_share_a_budget_and_keep_recently_used_blocks() {
     let held = |partition: &Partition, number: u32| {
         token_prefixes(partition, &chain(number))[&worker(number % 2)][0]
     };
-    (0..200).for_each(|number| report(idle, number, 1_000));
+    for number in 0..200 {
+        report(idle, number, 1_000);
+    }
     let full = idle.stats();
     assert!(full.bytes > full.index.bytes && catalog.bytes() < bytes_max);
     let mut least = usize::MAX;
@@ -211,7 +213,9 @@ fn partitions_share_a_budget_and_keep_recently_used_blocks() {
     report(busy, 0, 5_000_000);
     assert_eq!(held(busy, 0), 64);
     for model in ["idle", "busy"] {
-        (0..2).for_each(|number| _ = catalog.unregister(&key(model), &worker(number)));
+        for number in 0..2 {
+            catalog.unregister(&key(model), &worker(number));
+        }
     }
     drop(partitions);
     assert_eq!(catalog.bytes(), 0);
@@ -228,18 +232,24 @@ fn memory_stays_within_the_budget_for_any_report_size() {
         partition.add_blocks(&worker(0), Tier::Gpu, &stored, now_ms).unwrap();
     };
     // Chains of one block each. All but one are removed.
-    (0..50_000).for_each(|block| store(&cleared, &[block], 1_000));
+    for block in 0..50_000 {
+        store(&cleared, &[block], 1_000);
+    }
     let gone: Vec<u64> = (1..50_000).collect();
     cleared.remove_blocks(&worker(0), Tier::Gpu, &gone, 1_000).unwrap();
     // Reports that exceed the free memory.
     for number in 0..10 {
         let hashes: Vec<u64> = (0..50_000).map(|block| (number << 32) + block).collect();
-        hashes.chunks(2).for_each(|hashes| store(&busy, hashes, 2_000 + number));
+        for hashes in hashes.chunks(2) {
+            store(&busy, hashes, 2_000 + number);
+        }
         assert!(catalog.bytes() < (8 << 20) + 500_000, "{number}: {}", catalog.bytes());
     }
     let mut whole: Vec<u64> = (0..250_000).collect();
     for number in 1..8 {
-        whole.iter_mut().for_each(|hash| *hash += number << 40);
+        for hash in &mut whole {
+            *hash += number << 40;
+        }
         store(&busy, &whole, 3_000 + number);
         assert!(catalog.bytes() < 24 << 20, "{number}: {}", catalog.bytes());
     }

@@ -180,9 +180,13 @@ proptest! {
                 partition.remove_blocks(&worker(0), *tier, hashes, 0).unwrap();
             }
         };
-        reports.iter().filter(|(_, is_first)| *is_first).for_each(|(report, _)| apply(report));
+        for (report, _) in reports.iter().filter(|(_, is_first)| *is_first) {
+            apply(report);
+        }
         store(&partition, 1, None, &hashes[..len], &honest[..len * BLOCK_SIZE as usize]).unwrap();
-        reports.iter().filter(|(_, is_first)| !is_first).for_each(|(report, _)| apply(report));
+        for (report, _) in reports.iter().filter(|(_, is_first)| !is_first) {
+            apply(report);
+        }
         prop_assert_eq!(token_prefixes(&partition, &honest)[&worker(1)], [len as u32; 3]);
         partition.remove_blocks(&worker(1), Tier::Gpu, &[dropped], 0).unwrap();
         prop_assert_eq!(token_prefixes(&partition, &honest)[&worker(1)], [len.min(dropped as usize) as u32; 3]);

@@ -167,9 +167,10 @@ fn apply_step(
             };
             let known = oracle.store(number, tier, &stored, &blocks[range]);
             let applied = partition.add_blocks(&worker(number), tier, &stored, 0);
-            match known || stored.hashes.is_empty() {
-                true => prop_assert!(applied.is_ok()),
-                false => prop_assert_eq!(applied, Err(ChangeError::UnknownParent)),
+            if known || stored.hashes.is_empty() {
+                prop_assert!(applied.is_ok());
+            } else {
+                prop_assert_eq!(applied, Err(ChangeError::UnknownParent));
             }
         }
         Step::Remove { worker: number, tier, chain, from, len, stride, is_reversed } => {

@@ -29,9 +29,9 @@ fn worker(number: u32) -> WorkerKey {
 /// Creates a partition with `workers` workers.
 fn partition(workers: u32) -> (Catalog, Arc<Partition>) {
     let catalog = catalog();
-    (0..workers).for_each(|number| {
+    for number in 0..workers {
         catalog.register(&partition_key(), &worker(number), 0).unwrap();
-    });
+    }
     let partition = catalog.partition(&partition_key()).unwrap();
     (catalog, partition)
 }

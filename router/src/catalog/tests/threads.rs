@@ -68,12 +68,14 @@ fn readers_see_unchanged_workers_during_writes() {
             .collect();
         let outcomes: Vec<_> = writers.into_iter().map(|writer| writer.join()).collect();
         is_over.store(true, Ordering::Relaxed);
-        readers.into_iter().for_each(|reader| reader.join().unwrap());
+        for reader in readers {
+            reader.join().unwrap();
+        }
         assert!(outcomes.iter().all(Result::is_ok));
     });
-    (1..4).for_each(|number| {
+    for number in 1..4 {
         catalog.unregister(&partition_key(), &worker(number));
-    });
+    }
     assert_eq!(token_prefixes(&partition, &all), BTreeMap::from([(worker(0), [0, 200, 200])]));
     partition.clear_worker(&worker(0), 0).unwrap();
     let stats = partition.stats();

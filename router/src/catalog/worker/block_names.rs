@@ -11,6 +11,8 @@ use super::tiers::Tiers;
 
 /// Flag beside the tiers of a name: the block is identified by its tokens.
 const TOKEN_HASH: u8 = 1;
+/// The flags of a seed. They have no meaning, but the table takes zero for an empty slot.
+const SEED_FLAGS: u8 = 1;
 
 /// Names that are prefetched together: about as many memory accesses as a processor handles at once.
 const PREFETCHED: usize = 32;
@@ -24,6 +26,15 @@ pub(in crate::catalog) struct BlockName {
     pub(in crate::catalog) tiers: Tiers,
     /// True if the block is identified by its tokens, false if it is identified by the engine's hash.
     pub(in crate::catalog) is_token_hash: bool,
+}
+
+/// A block from which a tier was removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::catalog) struct DroppedBlock {
+    /// The block's hash in the index.
+    pub(in crate::catalog) block: u64,
+    /// The tiers in which the worker still holds the block.
+    pub(in crate::catalog) remaining_tiers: Tiers,
 }
 
 /// The result of adding a block to a tier.
@@ -64,10 +75,31 @@ impl BlockName {
 
     #[inline]
     fn to_value(self) -> TableValue {
-        TableValue {
-            word: self.block,
-            flags: self.tiers.bits() | (u8::from(self.is_token_hash) * TOKEN_HASH),
+        let token_hash_flag = if self.is_token_hash { TOKEN_HASH } else { 0 };
+        TableValue { word: self.block, flags: self.tiers.bits() | token_hash_flag }
+    }
+
+    /// Returns the name without a tier, or `None` if that was its only tier.
+    #[inline]
+    fn without_tier(self, tier: Tier) -> Option<Self> {
+        let tiers = self.tiers.without(tier);
+        if tiers.is_empty() { None } else { Some(Self { tiers, ..self }) }
+    }
+
+    /// Combines the name with a later report of the same hash in `tier`.
+    #[inline]
+    fn updated(self, reported: Self, tier: Tier) -> (Self, NameUpdate) {
+        let is_token_hash = self.is_token_hash || reported.is_token_hash;
+        let name = Self { block: reported.block, tiers: self.tiers.with(tier), is_token_hash };
+        if self.block == reported.block {
+            let update = if self.tiers.has(tier) { NameUpdate::Unchanged } else { NameUpdate::Added };
+            return (name, update);
         }
+        if !self.is_token_hash {
+            return (name, NameUpdate::Resolved { old_block: self.block, tiers: name.tiers });
+        }
+        // The other tiers hold the previous block.
+        (Self { tiers: reported.tiers, ..name }, NameUpdate::Replaced { old_block: self.block })
     }
 }
 
@@ -81,6 +113,12 @@ impl BlockNames {
         self.by_hash.get(hash).map(BlockName::from_value)
     }
 
+    /// Returns the hash in the index for one of the worker's hashes. A hash without a name identifies its block itself.
+    #[inline]
+    pub(in crate::catalog) fn block_or_hash(&self, hash: u64) -> u64 {
+        self.get(hash).map_or(hash, |name| name.block)
+    }
+
     pub(in crate::catalog) fn len(&self) -> usize {
         self.by_hash.len()
     }
@@ -90,12 +128,9 @@ impl BlockNames {
         self.by_hash.bytes() + self.seeds.bytes()
     }
 
-    /// Returns the blocks that have names, with their tiers.
-    pub(in crate::catalog) fn blocks(&self) -> impl Iterator<Item = (u64, Tiers)> {
-        self.by_hash
-            .iter()
-            .map(|(_, value)| BlockName::from_value(value))
-            .map(|name| (name.block, name.tiers))
+    /// Returns all names, in no particular order.
+    pub(in crate::catalog) fn iter(&self) -> impl Iterator<Item = BlockName> {
+        self.by_hash.iter().map(|(_, value)| BlockName::from_value(value))
     }
 
     /// Returns the seed of a block's chain, or `None` if the chain has no salt.
@@ -106,9 +141,13 @@ impl BlockNames {
 
     /// Sets the seed for the chain of some blocks. The blocks must have names.
     pub(in crate::catalog) fn set_seed(&mut self, hashes: &[u64], seed: Option<u64>) {
-        if seed.is_some() || self.seeds.len() > 0 {
-            let value = seed.map(|word| TableValue { word, flags: 1 });
-            hashes.iter().for_each(|hash| self.seeds.update(*hash, |_| (value, ())));
+        // A worker without salts has no seed to set or to remove.
+        if seed.is_none() && self.seeds.len() == 0 {
+            return;
+        }
+        let value = seed.map(|word| TableValue { word, flags: SEED_FLAGS });
+        for hash in hashes {
+            self.seeds.set(*hash, value);
         }
     }
 
@@ -137,71 +176,70 @@ impl BlockNames {
         is_token_hash: bool,
         tier: Tier,
     ) -> NameUpdate {
+        let reported = BlockName { block, tiers: Tiers::NONE.with(tier), is_token_hash };
         self.by_hash.update(hash, |value| {
-            let new = BlockName { block, tiers: Tiers::NONE.with(tier), is_token_hash };
-            let Some(old) = value.map(BlockName::from_value) else {
-                return (Some(new.to_value()), NameUpdate::Added);
-            };
-            let tiers = old.tiers.with(tier);
-            let name = BlockName { tiers, is_token_hash: old.is_token_hash || is_token_hash, ..new };
-            let (name, update) = match old.block == block {
-                true if old.tiers.has(tier) => (name, NameUpdate::Unchanged),
-                true => (name, NameUpdate::Added),
-                false if !old.is_token_hash => (name, NameUpdate::Resolved { old_block: old.block, tiers }),
-                false => {
-                    (BlockName { tiers: new.tiers, ..name }, NameUpdate::Replaced { old_block: old.block })
-                }
+            let (name, update) = match value {
+                Some(old) => BlockName::from_value(old).updated(reported, tier),
+                None => (reported, NameUpdate::Added),
             };
             (Some(name.to_value()), update)
         })
     }
 
-    /// Removes a tier from a block. Returns the block and its remaining tiers, or `None` if the block was not known
-    /// to be in the tier.
-    pub(in crate::catalog) fn drop_tier(&mut self, hash: u64, tier: Tier) -> Option<(u64, Tiers)> {
-        let remaining = self.by_hash.update(hash, |value| {
-            let Some(name) = value.map(BlockName::from_value).filter(|name| name.tiers.has(tier)) else {
-                return (value, None);
-            };
-            let remaining = BlockName { tiers: name.tiers.without(tier), ..name };
-            (
-                (!remaining.tiers.is_empty()).then(|| remaining.to_value()),
-                Some((remaining.block, remaining.tiers)),
-            )
+    /// Removes a tier from a block, and the name with its last tier. Returns `None` if the block was not known to be
+    /// in the tier.
+    pub(in crate::catalog) fn drop_tier(&mut self, hash: u64, tier: Tier) -> Option<DroppedBlock> {
+        let old_name = self.by_hash.update(hash, |value| match value.map(BlockName::from_value) {
+            Some(name) if name.tiers.has(tier) => {
+                (name.without_tier(tier).map(BlockName::to_value), Some(name))
+            }
+            _ => (value, None),
         })?;
-        if remaining.1.is_empty() && self.seeds.len() > 0 {
-            self.seeds.update(hash, |_| (None, ()));
+
+        let remaining_tiers = old_name.tiers.without(tier);
+        if remaining_tiers.is_empty() && self.seeds.len() > 0 {
+            self.seeds.set(hash, None);
         }
-        Some(remaining)
+        Some(DroppedBlock { block: old_name.block, remaining_tiers })
     }
 
-    /// Removes a tier from all blocks. Returns the affected blocks with their remaining tiers.
-    pub(in crate::catalog) fn clear_tier(&mut self, tier: Tier) -> Vec<(u64, Tiers)> {
+    /// Removes a tier from all blocks. Returns the blocks that were in the tier.
+    pub(in crate::catalog) fn clear_tier(&mut self, tier: Tier) -> Vec<DroppedBlock> {
         let mut dropped = Vec::new();
-        if !self.blocks().any(|(_, tiers)| tiers.has(tier)) {
+        // `update_all` rebuilds the whole table, even if nothing changes.
+        if !self.iter().any(|name| name.tiers.has(tier)) {
             return dropped;
         }
         self.by_hash.update_all(|_, value| {
             let name = BlockName::from_value(value);
-            let remaining = BlockName { tiers: name.tiers.without(tier), ..name };
             if name.tiers.has(tier) {
-                dropped.push((remaining.block, remaining.tiers));
+                dropped.push(DroppedBlock { block: name.block, remaining_tiers: name.tiers.without(tier) });
             }
-            (!remaining.tiers.is_empty()).then(|| remaining.to_value())
+            name.without_tier(tier).map(BlockName::to_value)
         });
         self.forget_seeds();
         dropped
     }
 
     /// Removes the names of the blocks that `is_forgotten` selects, and returns the blocks.
-    pub(in crate::catalog) fn forget(&mut self, mut is_forgotten: impl FnMut(u64) -> bool) -> Vec<u64> {
+    pub(in crate::catalog) fn forget(&mut self, is_forgotten: impl Fn(u64) -> bool) -> Vec<u64> {
+        self.forget_at_most(usize::MAX, is_forgotten)
+    }
+
+    /// Removes the names of the first `count_max` blocks that `is_forgotten` selects, and returns the blocks.
+    pub(in crate::catalog) fn forget_at_most(
+        &mut self,
+        count_max: usize,
+        is_forgotten: impl Fn(u64) -> bool,
+    ) -> Vec<u64> {
         let mut forgotten = Vec::new();
         self.by_hash.update_all(|_, value| {
-            let is_removed = is_forgotten(value.word);
-            if is_removed {
-                forgotten.push(value.word);
+            let block = BlockName::from_value(value).block;
+            if forgotten.len() < count_max && is_forgotten(block) {
+                forgotten.push(block);
+                return None;
             }
-            (!is_removed).then_some(value)
+            Some(value)
         });
         self.forget_seeds();
         forgotten
@@ -216,7 +254,7 @@ impl BlockNames {
     /// Removes the seeds of blocks that have no names any more.
     fn forget_seeds(&mut self) {
         let Self { by_hash, seeds } = self;
-        seeds.update_all(|hash, value| by_hash.get(hash).map(|_| value));
+        seeds.update_all(|hash, seed| if by_hash.get(hash).is_some() { Some(seed) } else { None });
     }
 }
 
@@ -257,7 +295,10 @@ mod tests {
         assert_eq!(names.get(1), Some(BlockName { block: 10, tiers: all, is_token_hash: true }));
         assert_eq!(names.add_tier(1, 20, true, Tier::Gpu), NameUpdate::Replaced { old_block: 10 });
         assert_eq!(names.drop_tier(1, Tier::Host), None, "the tiers of the previous block do not count");
-        assert_eq!(names.drop_tier(1, Tier::Gpu), Some((20, Tiers::NONE)));
+        assert_eq!(
+            names.drop_tier(1, Tier::Gpu),
+            Some(DroppedBlock { block: 20, remaining_tiers: Tiers::NONE })
+        );
         assert_eq!((names.drop_tier(1, Tier::Gpu), names.len()), (None, 0));
     }
 }

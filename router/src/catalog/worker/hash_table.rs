@@ -50,9 +50,15 @@ struct Bucket {
 impl TableSlot {
     const EMPTY: Self = Self { hash: 0, word: 0, flags: 0 };
 
+    #[inline]
+    fn new(hash: u64, value: TableValue) -> Self {
+        debug_assert_ne!(value.flags, 0, "the entry would look like an empty slot");
+        Self { hash, word: value.word, flags: value.flags }
+    }
+
     fn value(self) -> Option<TableValue> {
         let Self { word, flags, .. } = self;
-        (flags != 0).then_some(TableValue { word, flags })
+        if flags == 0 { None } else { Some(TableValue { word, flags }) }
     }
 }
 
@@ -74,11 +80,17 @@ impl LinearHashTable {
     pub(super) fn get(&self, hash: u64) -> Option<TableValue> {
         let keyed = keyed_hash(hash, self.keys);
         let bucket = &self.buckets[self.bucket_index(keyed)];
-        bucket.slots.get(bucket.find(hash, keyed))?.value()
+        let at = bucket.find(hash, keyed);
+        bucket.slots.get(at)?.value()
     }
 
-    /// Changes the entry of a hash. `None` means that there is no entry, both in the argument and in the result of
-    /// `change`.
+    /// Sets the entry of a hash, or removes it if `value` is `None`.
+    pub(super) fn set(&mut self, hash: u64, value: Option<TableValue>) {
+        self.update(hash, |_| (value, ()));
+    }
+
+    /// Changes the entry of a hash with one lookup. `change` gets the old value, and returns the new value and the
+    /// result of this call. `None` stands for no entry.
     #[inline]
     pub(super) fn update<T>(
         &mut self,
@@ -91,13 +103,15 @@ impl LinearHashTable {
         let at = bucket.find(hash, keyed);
         let before = bucket.slots.get(at).and_then(|slot| slot.value());
         let (after, outcome) = change(before);
+
         match (before, after) {
             (None, None) => {}
-            (Some(_), Some(TableValue { word, flags })) => bucket.slots[at] = TableSlot { hash, word, flags },
-            (None, Some(TableValue { word, flags })) => {
-                let slot = TableSlot { hash, word, flags };
+            (Some(_), Some(value)) => bucket.slots[at] = TableSlot::new(hash, value),
+            (None, Some(value)) => {
+                let slot = TableSlot::new(hash, value);
                 if bucket.has_free_slot() {
-                    (bucket.slots[at], bucket.len) = (slot, bucket.len + 1);
+                    bucket.slots[at] = slot;
+                    bucket.len += 1;
                 } else {
                     self.resize_bucket(number, 1);
                     self.buckets[number].insert(slot, self.keys);
@@ -117,19 +131,19 @@ impl LinearHashTable {
         outcome
     }
 
-    /// Changes or removes each entry.
+    /// Replaces each value by the result of `change`, or removes the entry if the result is `None`.
     pub(super) fn update_all(&mut self, mut change: impl FnMut(u64, TableValue) -> Option<TableValue>) {
         for number in 0..self.buckets.len() {
-            let bucket = std::mem::take(&mut self.buckets[number]);
-            let changed = |slot: TableSlot| {
-                let TableValue { word, flags } = change(slot.hash, slot.value()?)?;
-                Some(TableSlot { hash: slot.hash, word, flags })
-            };
-            let kept: Vec<TableSlot> = bucket.entries().filter_map(changed).collect();
-            self.len = self.len + kept.len() - bucket.len;
-            self.slot_count -= bucket.slots.len();
-            self.buckets[number] = Bucket::with_entries(kept.iter().copied(), kept.len(), self.keys);
-            self.slot_count += self.buckets[number].slots.len();
+            let mut kept = Vec::new();
+            for slot in &self.buckets[number].slots {
+                let Some(old_value) = slot.value() else { continue };
+                if let Some(new_value) = change(slot.hash, old_value) {
+                    kept.push(TableSlot::new(slot.hash, new_value));
+                }
+            }
+
+            self.len -= self.buckets[number].len - kept.len();
+            self.replace_bucket(number, Bucket::with_entries(kept.iter().copied(), kept.len(), self.keys));
         }
         self.adjust_bucket_count();
     }
@@ -156,54 +170,59 @@ impl LinearHashTable {
         *self = Self::new(self.keys);
     }
 
+    /// Returns the number of the bucket for a keyed hash.
     #[inline]
     fn bucket_index(&self, keyed: u64) -> usize {
         let mask = self.buckets.len().next_power_of_two() - 1;
-        let at = keyed as usize & mask;
-        if at < self.buckets.len() { at } else { at & (mask >> 1) }
+        let number = keyed as usize & mask;
+        // If that bucket does not exist yet, its entries are still in the bucket that will be split for it.
+        if number < self.buckets.len() { number } else { number & (mask >> 1) }
     }
 
     /// Adds or removes buckets until their number matches the number of entries.
     #[inline]
     fn adjust_bucket_count(&mut self) {
         while self.len > self.buckets.len() * BUCKET_ENTRIES {
-            self.buckets.push(Bucket::default());
-            self.split_bucket(split_source(self.buckets.len() - 1));
+            self.add_bucket();
         }
         while self.buckets.len() > 1 && self.len < (self.buckets.len() - 1) * BUCKET_ENTRIES / 2 {
             self.merge_last_bucket();
         }
     }
 
-    /// Moves the entries that belong to the last bucket there.
+    /// Adds a bucket, and moves the entries that belong to it there.
     #[cold]
-    fn split_bucket(&mut self, number: usize) {
-        let last = self.buckets.len() - 1;
-        let both = std::mem::take(&mut self.buckets[number]);
-        let is_last = |slot: &TableSlot| self.bucket_index(keyed_hash(slot.hash, self.keys)) == last;
-        let moved = both.entries().filter(is_last).count();
-        let buckets = [
-            Bucket::with_entries(both.entries().filter(|slot| !is_last(slot)), both.len - moved, self.keys),
-            Bucket::with_entries(both.entries().filter(is_last), moved, self.keys),
-        ];
-        self.slot_count -= both.slots.len();
-        for (at, bucket) in [number, last].into_iter().zip(buckets) {
-            self.slot_count += bucket.slots.len();
-            self.buckets[at] = bucket;
-        }
+    fn add_bucket(&mut self) {
+        let last = self.buckets.len();
+        self.buckets.push(Bucket::default());
+
+        let source = &self.buckets[split_source(last)];
+        let moving = source.entries().filter(|slot| self.bucket_of(slot) == last);
+        let staying = source.entries().filter(|slot| self.bucket_of(slot) != last);
+        let moving_count = moving.clone().count();
+        let new_source = Bucket::with_entries(staying, source.len - moving_count, self.keys);
+        let new_last = Bucket::with_entries(moving, moving_count, self.keys);
+
+        self.replace_bucket(split_source(last), new_source);
+        self.replace_bucket(last, new_last);
+    }
+
+    fn bucket_of(&self, slot: &TableSlot) -> usize {
+        self.bucket_index(keyed_hash(slot.hash, self.keys))
     }
 
     /// Removes the last bucket, and moves its entries back to the bucket that they came from.
     #[cold]
     fn merge_last_bucket(&mut self) {
         let Some(last) = self.buckets.pop() else { return };
+        self.slot_count -= last.slots.len();
+
         let number = split_source(self.buckets.len());
-        let bucket = std::mem::take(&mut self.buckets[number]);
-        self.slot_count -= last.slots.len() + bucket.slots.len();
-        let both =
-            Bucket::with_entries(bucket.entries().chain(last.entries()), bucket.len + last.len, self.keys);
-        self.slot_count += both.slots.len();
-        self.buckets[number] = both;
+        let source = &self.buckets[number];
+        let merged =
+            Bucket::with_entries(source.entries().chain(last.entries()), source.len + last.len, self.keys);
+        self.replace_bucket(number, merged);
+
         if self.buckets.capacity() > self.buckets.len() * 4 {
             self.buckets.shrink_to(self.buckets.len() * 2);
         }
@@ -212,10 +231,16 @@ impl LinearHashTable {
     /// Resizes a bucket for its entries and `more` others.
     #[cold]
     fn resize_bucket(&mut self, number: usize, more: usize) {
-        let bucket = std::mem::take(&mut self.buckets[number]);
+        let bucket = &self.buckets[number];
         let resized = Bucket::with_entries(bucket.entries(), bucket.len + more, self.keys);
-        self.slot_count = self.slot_count + resized.slots.len() - bucket.slots.len();
-        self.buckets[number] = resized;
+        self.replace_bucket(number, resized);
+    }
+
+    /// Replaces a bucket, and updates the number of slots.
+    fn replace_bucket(&mut self, number: usize, bucket: Bucket) {
+        self.slot_count -= self.buckets[number].slots.len();
+        self.slot_count += bucket.slots.len();
+        self.buckets[number] = bucket;
     }
 }
 
@@ -226,11 +251,13 @@ impl Bucket {
         // a slot.
         let slots = if entry_count == 0 { 0 } else { entry_count * 7 / 4 + 2 };
         let mut bucket = Self { slots: vec![TableSlot::EMPTY; slots].into(), len: 0 };
-        entries.for_each(|slot| bucket.insert(slot, keys));
+        for slot in entries {
+            bucket.insert(slot, keys);
+        }
         bucket
     }
 
-    fn entries(&self) -> impl Iterator<Item = TableSlot> {
+    fn entries(&self) -> impl Iterator<Item = TableSlot> + Clone {
         self.slots.iter().filter(|slot| slot.flags != 0).copied()
     }
 
@@ -255,12 +282,14 @@ impl Bucket {
         (self.len + 1) * 5 <= self.slots.len() * 4
     }
 
+    /// Returns whether the bucket should shrink: it is empty, or uses less than about a quarter of its slots.
     fn is_sparse(&self) -> bool {
         self.len == 0 || self.len * 4 + 8 < self.slots.len()
     }
 
     /// Inserts an entry that is not in the bucket yet. There must be a free slot.
     fn insert(&mut self, slot: TableSlot, keys: [u64; 2]) {
+        debug_assert!(self.len + 1 < self.slots.len(), "a search ends only at a free slot");
         let at = self.find(slot.hash, keyed_hash(slot.hash, keys));
         self.slots[at] = slot;
         self.len += 1;
@@ -268,25 +297,32 @@ impl Bucket {
 
     /// Removes an entry, and moves later entries that it had displaced closer to their home slots.
     fn remove(&mut self, at: usize, keys: [u64; 2]) {
-        let slots = self.slots.len();
-        let (mut free, mut next) = (at, self.next(at));
+        let mut gap = at;
+        let mut next = self.next(at);
         while self.slots[next].flags != 0 {
-            let own = home_slot(keyed_hash(self.slots[next].hash, keys), slots);
-            let behind = |from: usize| if next >= from { next - from } else { next + slots - from };
-            if behind(own) >= behind(free) {
-                self.slots[free] = self.slots[next];
-                free = next;
+            let home = home_slot(keyed_hash(self.slots[next].hash, keys), self.slots.len());
+            // A search would stop at the gap, if that is between the entry's home slot and the entry.
+            if self.distance(home, next) >= self.distance(gap, next) {
+                self.slots[gap] = self.slots[next];
+                gap = next;
             }
             next = self.next(next);
         }
-        self.slots[free] = TableSlot::EMPTY;
+        self.slots[gap] = TableSlot::EMPTY;
         self.len -= 1;
+    }
+
+    /// Returns the number of steps from one slot to another. The first slot follows the last.
+    #[inline]
+    fn distance(&self, from: usize, to: usize) -> usize {
+        if to >= from { to - from } else { to + self.slots.len() - from }
     }
 }
 
-/// Returns the bucket that is split when bucket `number` is added.
+/// Returns the bucket that is split when bucket `number` is added: its number without the highest bit.
 fn split_source(number: usize) -> usize {
-    number ^ number.checked_ilog2().map_or(0, |bit| 1 << bit)
+    debug_assert!(number > 0, "the first bucket always exists");
+    number - (1 << number.ilog2())
 }
 
 /// Returns the slot at which the search for an entry starts. The order of entries does not depend on the number of

@@ -58,15 +58,27 @@ impl LevelMembers {
         })
     }
 
+    /// Returns the member that holds the blocks of all tiers, or `None` if the worker has reported no blocks.
+    pub(in crate::catalog) fn widest_member(&self) -> Option<Member> {
+        let (_, member) = self.members().next_back()?;
+        Some(member)
+    }
+
     /// Returns the member that has to be created before blocks of a tier of this level are added, if one is needed.
     /// The caller passes it to [`with_level`](Self::with_level).
     ///
     /// Wider levels whose blocks differ already keep their members.
     pub(in crate::catalog) fn needed_member(&self, level: usize) -> Option<NewMember> {
-        let copied = self.slots[level].member();
+        if self.is_reported[level] {
+            return None;
+        }
+        let current = self.slots[level].member();
+        // A member that also stands for a narrower level must not get the blocks of this one.
         let is_shared = level > 0 && self.slots[level] == self.slots[level - 1];
-        (!self.is_reported[level] && (copied.is_none() || is_shared))
-            .then_some(NewMember { copied_from: copied })
+        if current.is_some() && !is_shared {
+            return None;
+        }
+        Some(NewMember { copied_from: current })
     }
 
     /// Marks a level as reported, and assigns the new member to it and to the wider levels that shared its old
@@ -97,11 +109,8 @@ mod tests {
         for level in order {
             let needed = levels.needed_member(*level);
             let member = needed.map(|needed| {
-                holds.push(
-                    needed
-                        .copied_from
-                        .map_or_else(BTreeSet::new, |copied| holds[usize::from(copied.0)].clone()),
-                );
+                let copied = needed.copied_from.map(|copied| holds[usize::from(copied.0)].clone());
+                holds.push(copied.unwrap_or_default());
                 Member(holds.len() as u16 - 1)
             });
             levels = levels.with_level(*level, member);

@@ -6,7 +6,7 @@ mod levels;
 mod state_loss;
 mod tiers;
 
-pub(in crate::catalog) use self::block_names::{BlockNames, NameUpdate};
+pub(in crate::catalog) use self::block_names::{BlockNames, DroppedBlock, NameUpdate};
 pub(in crate::catalog) use self::levels::{LevelMembers, ResultSlot};
 pub use self::state_loss::StateLoss;
 pub(in crate::catalog) use self::tiers::{LEVELS, Tiers, level_of};
