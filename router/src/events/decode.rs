@@ -85,20 +85,25 @@ pub fn decode(payload: &[u8]) -> Result<Batch, DecodeError> {
     if payload.len() > EVENT_BATCH_BYTES_MAX {
         return Err(DecodeError::TooLong { len: payload.len() });
     }
+
     let mut reader = MessagePackReader::new(payload);
-    let mut draft = PartialBatch::default();
+    let mut batch = PartialBatch::default();
     match reader.read_header()? {
-        ValueHeader::Array(len) => draft.read_array(&mut reader, len)?,
-        ValueHeader::Map(len) => draft.read_map(&mut reader, len)?,
+        ValueHeader::Array(len) => batch.read_array(&mut reader, len)?,
+        ValueHeader::Map(len) => batch.read_map(&mut reader, len)?,
         _ => return Err(DecodeError::Unexpected { at: 0, expected: "a batch" }),
     }
     if !reader.is_at_end() {
         return Err(DecodeError::Trailing { at: reader.position() });
     }
-    let expected = |expected| DecodeError::Unexpected { at: 0, expected };
-    let (events, dropped) = draft.events.ok_or(expected("a batch with events"))?;
-    let ts_s = draft.ts_s.ok_or(expected("a batch with a time"))?;
-    Ok(Batch { ts_s, dp_rank: draft.dp_rank, events, dropped })
+
+    let Some(DecodedEvents { events, dropped }) = batch.events else {
+        return Err(DecodeError::Unexpected { at: 0, expected: "a batch with events" });
+    };
+    let Some(ts_s) = batch.ts_s else {
+        return Err(DecodeError::Unexpected { at: 0, expected: "a batch with a time" });
+    };
+    Ok(Batch { ts_s, dp_rank: batch.dp_rank, events, dropped })
 }
 
 /// The members of a batch that were read so far.
@@ -106,10 +111,18 @@ pub fn decode(payload: &[u8]) -> Result<Batch, DecodeError> {
 struct PartialBatch {
     ts_s: Option<f64>,
     dp_rank: Option<u32>,
-    events: Option<(Vec<Event>, DropCounts)>,
+    events: Option<DecodedEvents>,
+}
+
+/// The events of a batch, and the numbers of those that were omitted.
+#[derive(Debug)]
+struct DecodedEvents {
+    events: Vec<Event>,
+    dropped: DropCounts,
 }
 
 impl PartialBatch {
+    /// Reads the `len` members of a batch that is an array.
     fn read_array(&mut self, reader: &mut MessagePackReader<'_>, len: usize) -> Result<(), DecodeError> {
         for position in 0..len {
             match position {
@@ -124,6 +137,7 @@ impl PartialBatch {
         Ok(())
     }
 
+    /// Reads the `len` members of a batch that is a map.
     fn read_map(&mut self, reader: &mut MessagePackReader<'_>, len: usize) -> Result<(), DecodeError> {
         for _ in 0..len {
             let at = reader.position();
@@ -159,10 +173,13 @@ fn read_rank(reader: &mut MessagePackReader<'_>) -> Result<Option<u32>, DecodeEr
         return Ok(None);
     }
     let at = value.position();
-    value.read_u32().map(Some).map_err(|_| DecodeError::Unexpected { at, expected: "a data-parallel rank" })
+    match value.read_u32() {
+        Ok(rank) => Ok(Some(rank)),
+        Err(_) => Err(DecodeError::Unexpected { at, expected: "a data-parallel rank" }),
+    }
 }
 
-fn read_events(reader: &mut MessagePackReader<'_>) -> Result<(Vec<Event>, DropCounts), DecodeError> {
+fn read_events(reader: &mut MessagePackReader<'_>) -> Result<DecodedEvents, DecodeError> {
     let at = reader.position();
     let ValueHeader::Array(count) = reader.read_header()? else {
         return Err(DecodeError::Unexpected { at, expected: "an array of events" });
@@ -170,22 +187,25 @@ fn read_events(reader: &mut MessagePackReader<'_>) -> Result<(Vec<Event>, DropCo
     if count > EVENT_BATCH_EVENTS_MAX {
         return Err(DecodeError::TooManyEvents { count });
     }
-    let (mut events, mut dropped) = (Vec::new(), DropCounts::default());
+
+    let mut events = Vec::new();
+    let mut dropped = DropCounts::default();
     for _ in 0..count {
         let fields = EventFields::read(reader)?;
         match build_event(&fields) {
             Ok(event) => events.push(event),
             Err(reason) => {
                 dropped.add(reason);
-                // Otherwise the removed blocks would stay in the index for ever.
-                let hides_blocks = matches!(reason, DropReason::Malformed | DropReason::TooManyBlocks);
-                if hides_blocks && matches!(fields.tag, EventTag::Removed | EventTag::Cleared) {
+                let is_unreadable = matches!(reason, DropReason::Malformed | DropReason::TooManyBlocks);
+                let is_removal = matches!(fields.tag, EventTag::Removed | EventTag::Cleared);
+                if is_unreadable && is_removal {
+                    // Without this event, the removed blocks would stay in the index for ever.
                     events.push(Event::UnknownRemoval);
                 }
             }
         }
     }
-    Ok((events, dropped))
+    Ok(DecodedEvents { events, dropped })
 }
 
 impl From<ParseError> for DecodeError {

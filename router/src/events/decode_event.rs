@@ -20,25 +20,36 @@ pub(super) fn build_event(fields: &EventFields<'_>) -> Result<Event, DropReason>
 
 fn build_stored(fields: &EventFields<'_>) -> Result<StoredEvent, DropReason> {
     let tier = read_tier(fields)?;
-    let tokens = read_tokens(fields.get(EventField::TokenIds).ok_or(DropReason::Malformed)?)?;
+    let tokens = read_tokens(fields)?;
     // Some versions of SGLang store other values in this position.
     let lora_name = read_text(fields, EventField::LoraName).unwrap_or(None);
-    let keys = ExtraKeys::read(fields, lora_name.as_deref())?;
-    let salt = read_text(fields, EventField::Salt)?.or(salt_beside_lora(fields)?);
+    let extra_keys = ExtraKeys::read(fields, lora_name.as_deref())?;
+
+    // Engines state the salt in one of three places.
+    let salt_field = read_text(fields, EventField::Salt)?;
+    let sglang_salt = salt_beside_lora(fields)?;
+    let salt = salt_field.or(sglang_salt).or(extra_keys.salt);
+
+    let hashes = read_hashes(fields)?;
+    let parent = match fields.get(EventField::Parent) {
+        Some(mut value) => Some(read_hash(&mut value)?),
+        None => None,
+    };
+    let spec_kind = match fields.get(EventField::SpecKind) {
+        Some(mut value) => Some(SpecKind::from_wire(value.read_text()?)),
+        None => None,
+    };
     Ok(StoredEvent {
-        salt: salt.or(keys.salt).filter(|salt| !salt.is_empty()),
-        first_with_other_keys: keys.first_with_others,
-        hashes: read_hashes(fields)?,
-        parent: fields.get(EventField::Parent).map(|mut value| read_hash(&mut value)).transpose()?,
+        hashes,
+        parent,
         block_tokens: read_number(fields, EventField::BlockTokens)?.ok_or(DropReason::Malformed)?,
         tokens,
         tier,
         lora_name,
+        salt: salt.filter(|salt| !salt.is_empty()),
+        first_with_other_keys: extra_keys.first_with_others,
         group: read_number(fields, EventField::Group)?,
-        spec_kind: fields
-            .get(EventField::SpecKind)
-            .map(|mut value| value.read_text().map(SpecKind::from_wire))
-            .transpose()?,
+        spec_kind,
     })
 }
 
@@ -70,51 +81,52 @@ impl ExtraKeys {
     ///
     /// *Source*: `generate_block_hash_extra_keys` and `to_event_extra_keys` of vLLM.
     fn read(fields: &EventFields<'_>, lora_name: Option<&str>) -> Result<Self, ParseError> {
-        let mut read = Self::default();
-        let Some(mut value) = fields.get(EventField::ExtraKeys) else { return Ok(read) };
-        let ValueHeader::Array(blocks) = value.read_header()? else {
+        let Some(mut value) = fields.get(EventField::ExtraKeys) else { return Ok(Self::default()) };
+        let ValueHeader::Array(block_count) = value.read_header()? else {
             return Ok(Self { salt: None, first_with_others: Some(0) });
         };
         let starts_chain = fields.get(EventField::Parent).is_none();
-        for block in 0..blocks {
+
+        let mut salt = None;
+        for block in 0..block_count {
             let mut keys = value.next_value()?;
-            let count = match keys.read_header()? {
+            let key_count = match keys.read_header()? {
                 ValueHeader::Nil => 0,
-                ValueHeader::Array(count) => count,
-                _ => return Ok(Self { first_with_others: Some(block), ..read }),
+                ValueHeader::Array(key_count) => key_count,
+                _ => return Ok(Self { salt, first_with_others: Some(block) }),
             };
-            let mut adapter = lora_name;
-            for _ in 0..count {
-                let salt = match ExtraKey::read(keys.next_value()?) {
-                    ExtraKey::Adapter => continue,
-                    ExtraKey::Text(name) if adapter == Some(name) => {
-                        adapter = None;
-                        continue;
-                    }
-                    ExtraKey::Text(salt) if starts_chain => Some(salt),
-                    ExtraKey::Salt(salt) => Some(salt),
-                    ExtraKey::Text(_) | ExtraKey::Other => None,
-                };
-                match salt.filter(|_| block == 0 && read.salt.is_none()) {
-                    Some(salt) => read.salt = Some(salt.into()),
-                    None => return Ok(Self { first_with_others: Some(block), ..read }),
+
+            // The adapter's name is expected once for each block. A second key with this text is something else.
+            let mut expected_adapter = lora_name;
+            for _ in 0..key_count {
+                let may_be_salt = block == 0 && salt.is_none();
+                match ExtraKey::read(keys.next_value()?) {
+                    ExtraKey::Adapter => {}
+                    ExtraKey::Text(text) if expected_adapter == Some(text) => expected_adapter = None,
+                    ExtraKey::Text(text) if may_be_salt && starts_chain => salt = Some(text.into()),
+                    ExtraKey::Salt(text) if may_be_salt => salt = Some(text.into()),
+                    _ => return Ok(Self { salt, first_with_others: Some(block) }),
                 }
             }
         }
-        Ok(read)
+        Ok(Self { salt, first_with_others: None })
     }
 }
 
 impl<'a> ExtraKey<'a> {
     /// Reads a key. Events have bare names and salts; in later versions, a list with the kind of the key before them.
     fn read(mut value: MessagePackReader<'a>) -> Self {
-        let text = |mut value: MessagePackReader<'a>| str::from_utf8(value.read_text().ok()?).ok();
-        if let Some(key) = text(value) {
-            return key.strip_prefix(SALT_PREFIX).map_or(Self::Text(key), Self::Salt);
+        if let Some(text) = value.as_str() {
+            return match text.strip_prefix(SALT_PREFIX) {
+                Some(salt) => Self::Salt(salt),
+                None => Self::Text(text),
+            };
         }
+
         let Ok(ValueHeader::Array(2..)) = value.read_header() else { return Self::Other };
-        let (Ok(kind), Ok(content)) = (value.next_value(), value.next_value()) else { return Self::Other };
-        match (text(kind), text(content)) {
+        let Ok(kind) = value.next_value() else { return Self::Other };
+        let Ok(content) = value.next_value() else { return Self::Other };
+        match (kind.as_str(), content.as_str()) {
             (Some("lora"), Some(_)) => Self::Adapter,
             (Some("cache_salt"), Some(salt)) => Self::Salt(salt),
             _ => Self::Other,
@@ -130,9 +142,11 @@ fn salt_beside_lora(fields: &EventFields<'_>) -> Result<Option<Box<str>>, DropRe
     let ValueHeader::Map(len) = value.read_header()? else { return Ok(None) };
     let mut salt = None;
     for _ in 0..len {
-        let (mut key, mut salt_value) = (value.next_value()?, value.next_value()?);
-        if key.read_text() == Ok(b"cache_salt") && !salt_value.is_nil() {
-            salt = Some(str::from_utf8(salt_value.read_text()?).map_err(|_| DropReason::Malformed)?.into());
+        let key = value.next_value()?;
+        let content = value.next_value()?;
+        if key.as_str() == Some("cache_salt") && !content.is_nil() {
+            let text = content.as_str().ok_or(DropReason::Malformed)?;
+            salt = Some(text.into());
         }
     }
     Ok(salt)
@@ -141,20 +155,31 @@ fn salt_beside_lora(fields: &EventFields<'_>) -> Result<Option<Box<str>>, DropRe
 fn build_removed(fields: &EventFields<'_>) -> Result<RemovedEvent, DropReason> {
     let tier = read_tier(fields)?;
     let mut hashes = read_hashes(fields)?;
-    if let Some(mut copies) = fields.get(EventField::CopiesLeft) {
-        if copies.read_array_len()? != hashes.len() {
-            return Err(DropReason::Malformed);
-        }
-        let mut kept = 0;
-        for at in 0..hashes.len() {
-            if copies.read_u32()? == 0 {
-                hashes[kept] = hashes[at];
-                kept += 1;
-            }
-        }
-        hashes.truncate(kept);
+    if let Some(copy_counts) = fields.get(EventField::CopiesLeft) {
+        retain_without_copies(&mut hashes, copy_counts)?;
     }
-    Ok(RemovedEvent { hashes, tier, group: read_number(fields, EventField::Group)? })
+    let group = read_number(fields, EventField::Group)?;
+    Ok(RemovedEvent { hashes, tier, group })
+}
+
+/// Keeps the hashes of the blocks of which the engine has no copy left. `copy_counts` has a number for each block.
+fn retain_without_copies(
+    hashes: &mut Vec<u64>,
+    mut copy_counts: MessagePackReader<'_>,
+) -> Result<(), DropReason> {
+    if copy_counts.read_array_len()? != hashes.len() {
+        return Err(DropReason::Malformed);
+    }
+    let mut kept = 0;
+    for at in 0..hashes.len() {
+        let copies_left = copy_counts.read_u32()?;
+        if copies_left == 0 {
+            hashes[kept] = hashes[at];
+            kept += 1;
+        }
+    }
+    hashes.truncate(kept);
+    Ok(())
 }
 
 /// Checks that the blocks are on the engine's own node and belong to the engine. Both are assumed if the event does
@@ -187,18 +212,23 @@ fn read_medium(fields: &EventFields<'_>) -> Result<Option<Tier>, DropReason> {
     if medium.is_empty() {
         return Ok(None);
     }
-    let is_one_of = |names: &[&str]| names.iter().any(|name| medium.eq_ignore_ascii_case(name.as_bytes()));
-    if is_one_of(&["GPU", "DEVICE"]) {
+
+    if is_one_of(medium, &["GPU", "DEVICE"]) {
         Ok(Some(Tier::Gpu))
-    } else if is_one_of(&["CPU", "CPU_PINNED", "CPU_TIER1"]) {
+    } else if is_one_of(medium, &["CPU", "CPU_PINNED", "CPU_TIER1"]) {
         Ok(Some(Tier::Host))
-    } else if is_one_of(&["DISK", "NVME", "STORAGE", "FS", "CPU_TIER2"]) {
+    } else if is_one_of(medium, &["DISK", "NVME", "STORAGE", "FS", "CPU_TIER2"]) {
         Ok(Some(Tier::Nvme))
-    } else if is_one_of(&["EXTERNAL", "NETWORK", "REMOTE", "SHARED", "OBJ"]) {
+    } else if is_one_of(medium, &["EXTERNAL", "NETWORK", "REMOTE", "SHARED", "OBJ"]) {
         Err(DropReason::Remote)
     } else {
         Err(DropReason::UnknownMedium)
     }
+}
+
+/// Returns whether a text equals one of the names, in any case.
+fn is_one_of(text: &[u8], names: &[&str]) -> bool {
+    names.iter().any(|name| text.eq_ignore_ascii_case(name.as_bytes()))
 }
 
 fn read_hashes(fields: &EventFields<'_>) -> Result<Vec<u64>, DropReason> {
@@ -222,41 +252,57 @@ fn read_hash(value: &mut MessagePackReader<'_>) -> Result<u64, ParseError> {
         ValueHeader::Uint(hash) => Ok(hash),
         ValueHeader::Negative(hash) => Ok(hash.cast_unsigned()),
         ValueHeader::Binary(len) if (PREFIX_HASH_BYTES_MIN..=PREFIX_HASH_BYTES_MAX).contains(&len) => {
-            let low = value.read_bytes(len)?.last_chunk().ok_or(ParseError::Unexpected { at })?;
-            Ok(u64::from_be_bytes(*low))
+            let last_bytes = value.read_bytes(len)?.last_chunk().ok_or(ParseError::Unexpected { at })?;
+            Ok(u64::from_be_bytes(*last_bytes))
         }
         _ => Err(ParseError::Unexpected { at }),
     }
 }
 
-fn read_tokens(mut value: MessagePackReader<'_>) -> Result<Tokens, DropReason> {
+/// Reads the tokens, which are a list of numbers or a list of pairs.
+fn read_tokens(fields: &EventFields<'_>) -> Result<Tokens, DropReason> {
+    let mut value = fields.get(EventField::TokenIds).ok_or(DropReason::Malformed)?;
     let count = value.read_array_len()?;
+    // The copy of the reader looks ahead.
     let mut first = value;
-    let is_bigram = count > 0 && matches!(first.read_header()?, ValueHeader::Array(_));
-    let mut ids = Vec::with_capacity(count + usize::from(is_bigram));
-    let mut last = None;
+    if count > 0 && matches!(first.read_header()?, ValueHeader::Array(_)) {
+        return Ok(Tokens { ids: read_bigrams(value, count)?, is_bigram: true });
+    }
+
+    let mut ids = Vec::with_capacity(count);
     for _ in 0..count {
-        if is_bigram {
-            if value.read_array_len()? != 2 {
-                return Err(DropReason::Malformed);
-            }
-            ids.push(value.read_u32()?);
-            last = Some(value.read_u32()?);
-        } else {
-            ids.push(value.read_u32()?);
+        ids.push(value.read_u32()?);
+    }
+    Ok(Tokens { ids, is_bigram: false })
+}
+
+/// Reads `count` pairs of neighbouring tokens. Returns the first token of each pair, and the second of the last pair.
+fn read_bigrams(mut pairs: MessagePackReader<'_>, count: usize) -> Result<Vec<u32>, DropReason> {
+    let mut ids = Vec::with_capacity(count + 1);
+    for at in 0..count {
+        if pairs.read_array_len()? != 2 {
+            return Err(DropReason::Malformed);
+        }
+        let first = pairs.read_u32()?;
+        let second = pairs.read_u32()?;
+        ids.push(first);
+        if at + 1 == count {
+            ids.push(second);
         }
     }
-    ids.extend(last);
-    Ok(Tokens { ids, is_bigram })
+    Ok(ids)
 }
 
+/// Reads an optional field with a number.
 fn read_number(fields: &EventFields<'_>, field: EventField) -> Result<Option<u32>, ParseError> {
-    fields.get(field).map(|mut value| value.read_u32()).transpose()
+    let Some(mut value) = fields.get(field) else { return Ok(None) };
+    Ok(Some(value.read_u32()?))
 }
 
+/// Reads an optional field with text.
 fn read_text(fields: &EventFields<'_>, field: EventField) -> Result<Option<Box<str>>, DropReason> {
-    let Some(mut value) = fields.get(field) else { return Ok(None) };
-    let text = str::from_utf8(value.read_text()?).map_err(|_| DropReason::Malformed)?;
+    let Some(value) = fields.get(field) else { return Ok(None) };
+    let text = value.as_str().ok_or(DropReason::Malformed)?;
     Ok(Some(text.into()))
 }
 

@@ -83,6 +83,7 @@ impl<'a> EventFields<'a> {
     /// Skips an event, and records the positions of its fields.
     pub(super) fn read(reader: &mut MessagePackReader<'a>) -> Result<Self, ParseError> {
         let mut fields = Self { tag: EventTag::Missing, values: [None; FIELD_COUNT] };
+        // The copy of the reader looks ahead, so that a value of another type can be skipped from its start.
         let mut event = *reader;
         match event.read_header()? {
             ValueHeader::Array(len) => fields.read_array(&mut event, len)?,
@@ -101,8 +102,9 @@ impl<'a> EventFields<'a> {
         self.values[field as usize].filter(|value| !value.is_nil())
     }
 
+    /// Records the tag and the fields of an event that is an array of `len` values.
     fn read_array(&mut self, event: &mut MessagePackReader<'a>, len: usize) -> Result<(), ParseError> {
-        let Some(rest) = len.checked_sub(1) else { return Ok(()) };
+        let Some(field_count) = len.checked_sub(1) else { return Ok(()) };
         self.tag = EventTag::from_value(event.next_value()?);
         let positions = match self.tag {
             EventTag::Stored => STORED_FIELDS,
@@ -110,7 +112,7 @@ impl<'a> EventFields<'a> {
             EventTag::Cleared => CLEARED_FIELDS,
             EventTag::Unknown | EventTag::Missing => &[],
         };
-        for position in 0..rest {
+        for position in 0..field_count {
             let value = event.next_value()?;
             if let Some(field) = positions.get(position).copied().flatten() {
                 self.values[field as usize] = Some(value);
@@ -119,17 +121,16 @@ impl<'a> EventFields<'a> {
         Ok(())
     }
 
+    /// Records the tag and the fields of an event that is a map of `len` pairs.
     fn read_map(&mut self, event: &mut MessagePackReader<'a>, len: usize) -> Result<(), ParseError> {
         for _ in 0..len {
-            let (mut key, value) = (event.next_value()?, event.next_value()?);
-            match key.read_text() {
-                Ok(b"type") => self.tag = EventTag::from_value(value),
-                Ok(name) => {
-                    if let Some(field) = EventField::from_name(name) {
-                        self.values[field as usize] = Some(value);
-                    }
-                }
-                Err(_) => {}
+            let mut key = event.next_value()?;
+            let value = event.next_value()?;
+            let Ok(name) = key.read_text() else { continue };
+            if name == b"type" {
+                self.tag = EventTag::from_value(value);
+            } else if let Some(field) = EventField::from_name(name) {
+                self.values[field as usize] = Some(value);
             }
         }
         Ok(())

@@ -62,12 +62,15 @@ impl<'a> MessagePackReader<'a> {
     /// takes at least one byte.
     #[inline]
     pub(super) fn read_header(&mut self) -> Result<ValueHeader, ParseError> {
-        let begin = *self;
-        let head = self.read_marker().map_err(|fault| match fault {
-            ParseError::Truncated { .. } => ParseError::Truncated { at: begin.position() },
-            other => other,
-        })?;
-        let bytes_min = match head {
+        let at = self.position();
+        let header = match self.read_marker() {
+            Ok(header) => header,
+            // The error names the start of the value, not the position of the missing bytes.
+            Err(ParseError::Truncated { .. }) => return Err(ParseError::Truncated { at }),
+            Err(error) => return Err(error),
+        };
+
+        let bytes_min = match header {
             ValueHeader::Text(len)
             | ValueHeader::Binary(len)
             | ValueHeader::Extension(len)
@@ -76,30 +79,31 @@ impl<'a> MessagePackReader<'a> {
             _ => 0,
         };
         if bytes_min > self.rest.len() {
-            return Err(ParseError::Truncated { at: begin.position() });
+            return Err(ParseError::Truncated { at });
         }
-        Ok(head)
+        Ok(header)
     }
 
+    /// Reads the first byte of a value, and the number or length that follows it.
     #[inline]
     fn read_marker(&mut self) -> Result<ValueHeader, ParseError> {
         let at = self.position();
-        let [marker] = self.read_array()?;
+        let [marker] = self.read_fixed()?;
         Ok(match Marker::from_u8(marker) {
             Marker::Null => ValueHeader::Nil,
             Marker::True | Marker::False => ValueHeader::Bool,
             Marker::FixPos(value) => ValueHeader::Uint(u64::from(value)),
-            Marker::U8 => ValueHeader::Uint(u64::from(u8::from_be_bytes(self.read_array()?))),
-            Marker::U16 => ValueHeader::Uint(u64::from(u16::from_be_bytes(self.read_array()?))),
-            Marker::U32 => ValueHeader::Uint(u64::from(u32::from_be_bytes(self.read_array()?))),
-            Marker::U64 => ValueHeader::Uint(u64::from_be_bytes(self.read_array()?)),
+            Marker::U8 => ValueHeader::Uint(u64::from(u8::from_be_bytes(self.read_fixed()?))),
+            Marker::U16 => ValueHeader::Uint(u64::from(u16::from_be_bytes(self.read_fixed()?))),
+            Marker::U32 => ValueHeader::Uint(u64::from(u32::from_be_bytes(self.read_fixed()?))),
+            Marker::U64 => ValueHeader::Uint(u64::from_be_bytes(self.read_fixed()?)),
             Marker::FixNeg(value) => ValueHeader::signed(i64::from(value)),
-            Marker::I8 => ValueHeader::signed(i64::from(i8::from_be_bytes(self.read_array()?))),
-            Marker::I16 => ValueHeader::signed(i64::from(i16::from_be_bytes(self.read_array()?))),
-            Marker::I32 => ValueHeader::signed(i64::from(i32::from_be_bytes(self.read_array()?))),
-            Marker::I64 => ValueHeader::signed(i64::from_be_bytes(self.read_array()?)),
-            Marker::F32 => ValueHeader::Float(f64::from(f32::from_be_bytes(self.read_array()?))),
-            Marker::F64 => ValueHeader::Float(f64::from_be_bytes(self.read_array()?)),
+            Marker::I8 => ValueHeader::signed(i64::from(i8::from_be_bytes(self.read_fixed()?))),
+            Marker::I16 => ValueHeader::signed(i64::from(i16::from_be_bytes(self.read_fixed()?))),
+            Marker::I32 => ValueHeader::signed(i64::from(i32::from_be_bytes(self.read_fixed()?))),
+            Marker::I64 => ValueHeader::signed(i64::from_be_bytes(self.read_fixed()?)),
+            Marker::F32 => ValueHeader::Float(f64::from(f32::from_be_bytes(self.read_fixed()?))),
+            Marker::F64 => ValueHeader::Float(f64::from_be_bytes(self.read_fixed()?)),
             Marker::FixStr(len) => ValueHeader::Text(usize::from(len)),
             Marker::Str8 => ValueHeader::Text(self.read_len::<1>()?),
             Marker::Str16 => ValueHeader::Text(self.read_len::<2>()?),
@@ -166,6 +170,13 @@ impl<'a> MessagePackReader<'a> {
         }
     }
 
+    /// Returns the next value without advancing, if it is text in valid UTF-8.
+    pub(super) fn as_str(&self) -> Option<&'a str> {
+        let mut reader = *self;
+        let bytes = reader.read_text().ok()?;
+        str::from_utf8(bytes).ok()
+    }
+
     /// Reads an unsigned number of at most 32 bits.
     #[inline]
     pub(super) fn read_u32(&mut self) -> Result<u32, ParseError> {
@@ -189,25 +200,27 @@ impl<'a> MessagePackReader<'a> {
         self.rest.first().is_some_and(|marker| *marker == Marker::Null.to_u8())
     }
 
+    /// Reads `LEN` bytes.
     #[inline]
-    fn read_array<const LEN: usize>(&mut self) -> Result<[u8; LEN], ParseError> {
+    fn read_fixed<const LEN: usize>(&mut self) -> Result<[u8; LEN], ParseError> {
         let at = self.position();
         let (bytes, rest) = self.rest.split_first_chunk().ok_or(ParseError::Truncated { at })?;
         self.rest = rest;
         Ok(*bytes)
     }
 
-    /// Reads a length that is encoded in `LEN` bytes.
+    /// Reads a length that is encoded in `LEN` bytes, in big-endian order.
     #[inline]
     fn read_len<const LEN: usize>(&mut self) -> Result<usize, ParseError> {
-        let bytes: [u8; LEN] = self.read_array()?;
+        let bytes: [u8; LEN] = self.read_fixed()?;
         Ok(bytes.iter().fold(0, |len, byte| len << 8 | usize::from(*byte)))
     }
 }
 
 impl ValueHeader {
+    /// Converts a number in a signed format, which need not be negative.
     #[inline]
     fn signed(value: i64) -> Self {
-        u64::try_from(value).map_or(Self::Negative(value), Self::Uint)
+        if value < 0 { Self::Negative(value) } else { Self::Uint(value.cast_unsigned()) }
     }
 }

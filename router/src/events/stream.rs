@@ -12,6 +12,7 @@
 use super::reorder_buffer::ReorderBuffer;
 
 /// Time without progress after which a replay has failed. vLLM checks for requests at least ten times per second.
+/// Live duplicates of replayed batches are expected for this long after a replay.
 pub(super) const EVENT_REPLAY_STALL_MS: u64 = 2_000;
 /// Maximum number of times that a replay is requested before its batches are considered lost.
 const EVENT_REPLAY_ATTEMPTS_MAX: u32 = 2;
@@ -37,6 +38,7 @@ pub struct EventStream<T> {
     /// Live batches after a gap.
     buffer: ReorderBuffer<T>,
     replay: Option<PendingReplay>,
+    /// True if the publisher resends batches on request.
     has_replay: bool,
     /// True if no batch was applied since the last clear.
     is_clear: bool,
@@ -48,6 +50,7 @@ pub struct EventStream<T> {
 /// A replay in progress.
 #[derive(Clone, Copy, Debug)]
 struct PendingReplay {
+    /// The first batch that was requested.
     from: u64,
     /// Consecutive requests without result, including the current one.
     attempts: u32,
@@ -87,16 +90,20 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         actions: &mut Vec<StreamAction<T>>,
     ) -> BatchOutcome {
         self.accept_replayed_numbers(now_ms);
+
         let is_repeated = self.newest_live_seq.is_some_and(|newest| seq <= newest);
-        let is_first = seq == 0 || self.repeated_live_seq.is_some_and(|repeated| repeated + 1 == seq);
-        self.repeated_live_seq = is_repeated.then_some(seq);
-        if is_repeated && !is_first {
-            return self.ignore();
-        }
         if is_repeated {
+            let follows_repeated = self.repeated_live_seq.is_some_and(|repeated| repeated + 1 == seq);
+            let has_restarted = seq == 0 || follows_repeated;
+            if !has_restarted {
+                self.repeated_live_seq = Some(seq);
+                return self.ignore();
+            }
             self.reset(actions);
         }
+        self.repeated_live_seq = None;
         self.newest_live_seq = Some(seq);
+
         let outcome = if seq < self.next_seq {
             self.ignore()
         } else if seq == self.next_seq {
@@ -108,10 +115,15 @@ impl<T: AsRef<[u8]>> EventStream<T> {
             self.stats.buffer_full += 1;
             BatchOutcome::BufferFull
         };
+
         if self.replay.is_none() {
             self.recover_gap(now_ms, ClearReason::NoReplay, actions);
         }
-        if seq < self.next_seq && outcome == BatchOutcome::Buffered { BatchOutcome::Applied } else { outcome }
+        // If the gap was skipped, the batch has left the buffer again.
+        if outcome == BatchOutcome::Buffered && seq < self.next_seq {
+            return BatchOutcome::Applied;
+        }
+        outcome
     }
 
     /// Processes a batch of a replay.
@@ -174,20 +186,24 @@ impl<T: AsRef<[u8]>> EventStream<T> {
 
     /// Treats replayed numbers as live ones, after live duplicates of them can no longer arrive.
     fn accept_replayed_numbers(&mut self, now_ms: u64) {
-        let is_over = |ended_ms: &u64| now_ms.saturating_sub(*ended_ms) >= EVENT_REPLAY_STALL_MS;
-        if self.replay.is_none() && self.replay_ended_ms.take_if(|ended_ms| is_over(ended_ms)).is_some() {
-            self.newest_live_seq = self.newest_live_seq.max(self.next_seq.checked_sub(1));
+        let Some(ended_ms) = self.replay_ended_ms else { return };
+        if self.replay.is_some() || now_ms.saturating_sub(ended_ms) < EVENT_REPLAY_STALL_MS {
+            return;
         }
+        self.replay_ended_ms = None;
+        let last_applied_seq = self.next_seq.checked_sub(1);
+        self.newest_live_seq = self.newest_live_seq.max(last_applied_seq);
     }
 
+    /// Applies the batch with the number `next_seq`, and the buffered batches that follow it without a gap.
     fn apply(&mut self, payload: T, actions: &mut Vec<StreamAction<T>>) {
-        let mut payload = Some(payload);
-        while let Some(ready) = payload {
-            actions.push(StreamAction::Apply { seq: self.next_seq, payload: ready });
+        let mut next_payload = Some(payload);
+        while let Some(payload) = next_payload {
+            actions.push(StreamAction::Apply { seq: self.next_seq, payload });
             self.is_clear = false;
             self.stats.applied += 1;
             self.next_seq += 1;
-            payload = self.buffer.pop(self.next_seq);
+            next_payload = self.buffer.pop(self.next_seq);
         }
     }
 
@@ -197,29 +213,31 @@ impl<T: AsRef<[u8]>> EventStream<T> {
     }
 
     /// Requests a replay if there is a gap, or skips the gap if the publisher has no replay.
-    fn recover_gap(&mut self, now_ms: u64, otherwise: ClearReason, actions: &mut Vec<StreamAction<T>>) {
+    fn recover_gap(&mut self, now_ms: u64, skip_reason: ClearReason, actions: &mut Vec<StreamAction<T>>) {
         if self.is_behind() && self.has_replay {
             self.request_replay(now_ms, 1, actions);
         } else {
-            self.skip_gaps(otherwise, actions);
+            self.skip_gaps(skip_reason, actions);
         }
     }
 
     /// Ends a replay. If it had no new batches it is requested again, because the missing ones may have been
     /// published after it.
-    fn finish_replay(&mut self, now_ms: u64, otherwise: ClearReason, actions: &mut Vec<StreamAction<T>>) {
+    fn finish_replay(&mut self, now_ms: u64, skip_reason: ClearReason, actions: &mut Vec<StreamAction<T>>) {
         let Some(replay) = self.replay.take() else { return };
         self.replay_ended_ms = Some(now_ms);
-        if self.next_seq > replay.from {
-            self.recover_gap(now_ms, otherwise, actions);
+        let has_progressed = self.next_seq > replay.from;
+        if has_progressed {
+            self.recover_gap(now_ms, skip_reason, actions);
         } else if self.is_behind() && replay.attempts < EVENT_REPLAY_ATTEMPTS_MAX {
             self.request_replay(now_ms, replay.attempts + 1, actions);
         } else {
-            self.skip_gaps(otherwise, actions);
+            self.skip_gaps(skip_reason, actions);
         }
     }
 
     fn request_replay(&mut self, now_ms: u64, attempts: u32, actions: &mut Vec<StreamAction<T>>) {
+        assert!(self.replay.is_none(), "a stream has one replay at a time");
         self.stats.replays += 1;
         self.replay = Some(PendingReplay { from: self.next_seq, attempts, last_received_ms: now_ms });
         actions.push(StreamAction::RequestReplay { from: self.next_seq });
@@ -227,7 +245,9 @@ impl<T: AsRef<[u8]>> EventStream<T> {
 
     /// Skips all gaps.
     fn skip_gaps(&mut self, reason: ClearReason, actions: &mut Vec<StreamAction<T>>) {
-        while let Some(newest) = self.newest_live_seq.filter(|newest| *newest >= self.next_seq) {
+        while let Some(newest) = self.newest_live_seq
+            && newest >= self.next_seq
+        {
             // Batches that were not buffered are lost too.
             let until = self.buffer.first_seq().unwrap_or(newest + 1);
             self.skip_to(until, reason, actions);
@@ -244,12 +264,15 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         self.next_seq = until;
     }
 
+    /// Forgets all batches of a publisher that has restarted.
     fn reset(&mut self, actions: &mut Vec<StreamAction<T>>) {
         self.stats.losses += 1;
         self.push_clear(ClearReason::Restarted, actions);
         self.next_seq = 0;
-        (self.newest_live_seq, self.repeated_live_seq, self.replay, self.replay_ended_ms) =
-            (None, None, None, None);
+        self.newest_live_seq = None;
+        self.repeated_live_seq = None;
+        self.replay = None;
+        self.replay_ended_ms = None;
         self.buffer.clear();
     }
 

@@ -55,12 +55,12 @@ impl<'a> EventMessage<'a> {
     /// # Errors
     /// [`FrameError`] for other parts, or for a number below 0.
     pub fn from_live<Part: AsRef<[u8]>>(parts: &'a [Part]) -> Result<Self, FrameError> {
-        match parts {
-            [_, seq, payload] => match Self::from_parts(seq.as_ref(), payload.as_ref())? {
-                Self::ReplayEnd => Err(FrameError::Seq { seq: -1 }),
-                batch => Ok(batch),
-            },
-            _ => Err(FrameError::PartCount { count: parts.len() }),
+        let [_topic, seq, payload] = parts else {
+            return Err(FrameError::PartCount { count: parts.len() });
+        };
+        match Self::from_parts(seq.as_ref(), payload.as_ref())? {
+            Self::ReplayEnd => Err(FrameError::Seq { seq: -1 }),
+            batch => Ok(batch),
         }
     }
 

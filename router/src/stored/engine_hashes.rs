@@ -45,6 +45,7 @@ pub(super) fn vllm_hashes(
     hashes
 }
 
+/// Encodes the tuple that vLLM hashes for one block.
 fn encode_block(
     encoder: &mut Encoder<&mut Vec<u8>>,
     parent: &EngineHash,
@@ -62,9 +63,10 @@ fn encode_block(
     if !lookahead.is_empty() {
         encoder.array(1 + lookahead.len() as u64)?;
     }
-    match u64::from(adapter.is_some()) + u64::from(salt.is_some()) {
-        0 => encoder.null()?,
-        extra_keys => encoder.array(extra_keys)?,
+    match (adapter, salt) {
+        (None, None) => encoder.null()?,
+        (Some(_), None) | (None, Some(_)) => encoder.array(1)?,
+        (Some(_), Some(_)) => encoder.array(2)?,
     };
     if let Some(adapter) = adapter {
         encoder.array(3)?.str("lora")?.str(&adapter.name)?.str(&adapter.path)?;

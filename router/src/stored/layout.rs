@@ -22,7 +22,21 @@ pub struct StoredLayout {
     hash_tokens: u32,
     lookahead_tokens: u32,
     /// At least one. The first has the segments.
-    series: Vec<(LayoutId, KeySeries)>,
+    series: Vec<CheckedSeries>,
+}
+
+/// A series of keys whose fields are within their ranges.
+#[derive(Clone, Debug)]
+struct CheckedSeries {
+    layout: LayoutId,
+    series: KeySeries,
+}
+
+/// The checkpoints of one series for a prompt.
+struct Checkpoints<'a> {
+    /// Distance between checkpoints.
+    interval_tokens: u32,
+    is_stored: &'a [bool],
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,8 +70,7 @@ impl StoredLayout {
             HashFunction::SglangSha256 => EngineHashFunction::Sglang,
             HashFunction::Unspecified => return Err(LayoutError::UnknownHashes),
         };
-        let is_length = |tokens: u32| (1..=BLOCK_TOKENS_MAX).contains(&tokens);
-        if !is_length(hashing.tokens) || !is_length(layout.block_tokens) {
+        if !is_block_length(hashing.tokens) || !is_block_length(layout.block_tokens) {
             return Err(LayoutError::Invalid("number of tokens in a block"));
         }
         if hashing.lookahead_tokens > LOOKAHEAD_TOKENS_MAX {
@@ -69,19 +82,7 @@ impl StoredLayout {
 
         let mut checked = Vec::new();
         for series in &layout.series {
-            let id = series.layout_id[..].try_into().map_err(|_| LayoutError::Invalid("layout id"))?;
-            if !is_length(series.tokens) || !series.tokens.is_multiple_of(hashing.tokens) {
-                return Err(LayoutError::Invalid("number of tokens in a segment"));
-            }
-            if series.parts > u32::from(SEGMENT_PARTS_MAX)
-                || !(1..=series.parts).contains(&series.stored_parts)
-            {
-                return Err(LayoutError::Invalid("number of parts"));
-            }
-            if series.key_prefix.len() + series.key_suffix.len() > AFFIX_BYTES_MAX {
-                return Err(LayoutError::Invalid("prefix or suffix of its keys"));
-            }
-            checked.push((LayoutId(id), series.clone()));
+            checked.push(CheckedSeries::new(series, hashing.tokens)?);
         }
         Ok(Self {
             function,
@@ -93,7 +94,7 @@ impl StoredLayout {
 
     /// Returns the number of tokens in a segment.
     pub fn segment_tokens(&self) -> u32 {
-        self.series[0].1.tokens
+        self.series[0].series.tokens
     }
 
     /// Returns the keys of a prompt for each series, starting with its segments.
@@ -102,14 +103,19 @@ impl StoredLayout {
     /// grow with the number of GPUs.
     pub fn keys(&self, prompt: &HashedPrompt<'_>) -> Vec<Vec<BlockKey>> {
         let hashes = self.hashes(prompt);
-        let adapter = prompt.adapter.map_or(&[][..], |adapter| &adapter.id[..]);
+        let adapter_id: &[u8] = match prompt.adapter {
+            Some(adapter) => &adapter.id,
+            None => &[],
+        };
+
         let mut keys_by_series = Vec::new();
-        for (layout, series) in &self.series {
+        for CheckedSeries { layout, series } in &self.series {
+            let hashes_per_key = (series.tokens / self.hash_tokens) as usize;
             let mut keys = Vec::new();
-            for hashes in hashes.chunks_exact((series.tokens / self.hash_tokens) as usize) {
-                let bytes =
-                    [&series.key_prefix[..], adapter, &hashes[hashes.len() - 1], &series.key_suffix[..]]
-                        .concat();
+            for segment_hashes in hashes.chunks_exact(hashes_per_key) {
+                // The last hash covers all tokens up to the end of the segment.
+                let last_hash = &segment_hashes[hashes_per_key - 1];
+                let bytes = [&series.key_prefix[..], adapter_id, last_hash, &series.key_suffix[..]].concat();
                 // No engine can have stored a block under an adapter's id that is too long.
                 let Ok(prefix) = PrefixHash::new(&bytes) else { break };
                 keys.push(BlockKey::derive(*layout, &prefix).part(0, series.parts as u16));
@@ -122,31 +128,37 @@ impl StoredLayout {
     /// Returns how many tokens of a prompt an engine can load. `is_stored` has the result for each of the
     /// [`keys`](Self::keys).
     pub fn loadable_tokens(&self, is_stored: &[Vec<bool>], prompt_tokens: u32) -> u32 {
-        let mut end = prompt_tokens;
-        let mut checkpoints = Vec::new();
-        for ((_, series), is_stored) in self.series.iter().zip(is_stored) {
+        let mut tokens_max = prompt_tokens;
+        let mut checkpoint_series = Vec::new();
+        for (CheckedSeries { series, .. }, is_stored) in self.series.iter().zip(is_stored) {
             if series.is_checkpoint {
-                checkpoints.push((series.tokens, is_stored));
+                checkpoint_series.push(Checkpoints { interval_tokens: series.tokens, is_stored });
                 continue;
             }
-            // A checkpoint has the tokens since the last complete segment.
-            let stored = is_stored.iter().take_while(|is_stored| **is_stored).count() as u32;
-            end = end.min(stored.saturating_add(1).saturating_mul(series.tokens) - 1);
+            // A checkpoint has the tokens since the last complete segment, so a load can end anywhere before the end
+            // of the first missing one.
+            let stored_segments = is_stored.iter().take_while(|is_stored| **is_stored).count() as u32;
+            let missing_segment_end = stored_segments.saturating_add(1).saturating_mul(series.tokens);
+            tokens_max = tokens_max.min(missing_segment_end - 1);
         }
-        let Some(step) = checkpoints.iter().map(|(tokens, _)| *tokens).max() else {
-            return end - end % self.segment_tokens();
+
+        let Some(step_tokens) = checkpoint_series.iter().map(|series| series.interval_tokens).max() else {
+            // Without checkpoints, only whole segments are loaded.
+            return tokens_max - tokens_max % self.segment_tokens();
         };
 
         // The last token is always computed, so a state after it is useless.
-        let end = end.min(prompt_tokens.saturating_sub(1));
-        let has_checkpoints = |position: &u32| {
-            checkpoints
-                .iter()
-                .all(|(tokens, is_stored)| is_stored.get((position / tokens - 1) as usize) == Some(&true))
-        };
-        (1..=end / step).rev().map(|number| number * step).find(has_checkpoints).unwrap_or(0)
+        let tokens_max = tokens_max.min(prompt_tokens.saturating_sub(1));
+        for steps in (1..=tokens_max / step_tokens).rev() {
+            let tokens = steps * step_tokens;
+            if checkpoint_series.iter().all(|series| series.is_stored_after(tokens)) {
+                return tokens;
+            }
+        }
+        0
     }
 
+    /// Returns the engine's hashes of a prompt, at most [`HASHES_MAX`].
     fn hashes(&self, prompt: &HashedPrompt<'_>) -> Vec<EngineHash> {
         let hash_tokens = self.hash_tokens as usize;
         let lookahead_tokens = self.lookahead_tokens as usize;
@@ -157,6 +169,35 @@ impl StoredLayout {
             EngineHashFunction::Sglang => sglang_hashes(&prompt, hash_tokens, lookahead_tokens),
         }
     }
+}
+
+impl CheckedSeries {
+    /// Checks a series of a layout that has one hash for every `hash_tokens` tokens.
+    fn new(series: &KeySeries, hash_tokens: u32) -> Result<Self, LayoutError> {
+        let id = series.layout_id[..].try_into().map_err(|_| LayoutError::Invalid("layout id"))?;
+        if !is_block_length(series.tokens) || !series.tokens.is_multiple_of(hash_tokens) {
+            return Err(LayoutError::Invalid("number of tokens in a segment"));
+        }
+        if series.parts > u32::from(SEGMENT_PARTS_MAX) || !(1..=series.parts).contains(&series.stored_parts) {
+            return Err(LayoutError::Invalid("number of parts"));
+        }
+        if series.key_prefix.len() + series.key_suffix.len() > AFFIX_BYTES_MAX {
+            return Err(LayoutError::Invalid("prefix or suffix of its keys"));
+        }
+        Ok(Self { layout: LayoutId(id), series: series.clone() })
+    }
+}
+
+impl Checkpoints<'_> {
+    /// Returns whether the checkpoint after the first `tokens` tokens is stored. They must be at least one interval.
+    fn is_stored_after(&self, tokens: u32) -> bool {
+        let index = (tokens / self.interval_tokens - 1) as usize;
+        self.is_stored.get(index) == Some(&true)
+    }
+}
+
+fn is_block_length(tokens: u32) -> bool {
+    (1..=BLOCK_TOKENS_MAX).contains(&tokens)
 }
 
 #[cfg(test)]

@@ -68,6 +68,7 @@ impl StoredPrefix {
             only_on_disk_before: vec![0],
             nodes: BTreeMap::new(),
         };
+        let mut only_on_disk_count = 0;
         for (position, replicas) in (0..tokens / segment_tokens).zip(segments) {
             let mut has_disk_replica = false;
             let mut has_memory_replica = false;
@@ -77,15 +78,18 @@ impl StoredPrefix {
                 has_disk_replica |= !is_in_memory;
                 prefix.add_replica(node, HeldSegment { position, is_in_memory });
             }
+
             let is_only_on_disk = has_disk_replica && !has_memory_replica;
+            if is_only_on_disk {
+                only_on_disk_count += 1;
+            }
             prefix.is_only_on_disk.push(is_only_on_disk);
-            prefix
-                .only_on_disk_before
-                .push(prefix.only_on_disk_before[position as usize] + u32::from(is_only_on_disk));
+            prefix.only_on_disk_before.push(only_on_disk_count);
         }
         prefix
     }
 
+    /// Records a replica. Segments are added in ascending order, and replicas of one segment on one node are merged.
     fn add_replica(&mut self, node: NodeId, segment: HeldSegment) {
         let held = self.nodes.entry(node).or_default();
         match held.last_mut() {
@@ -107,8 +111,10 @@ impl StoredPrefix {
     /// Returns what all nodes have together.
     pub fn in_cluster(&self) -> HeldTokens {
         let first_on_disk = self.is_only_on_disk.iter().position(|is_only_on_disk| *is_only_on_disk);
-        let memory_prefix =
-            first_on_disk.map_or(self.tokens, |position| position as u32 * self.segment_tokens);
+        let memory_prefix = match first_on_disk {
+            Some(position) => self.tokens_in(position),
+            None => self.tokens,
+        };
         HeldTokens { memory_prefix, prefix: self.tokens, total: self.tokens }
     }
 
@@ -123,8 +129,15 @@ impl StoredPrefix {
         let gapless =
             held.iter().zip(0..).take_while(|(segment, position)| segment.position == *position).count();
         let in_memory = held[..gapless].iter().take_while(|segment| segment.is_in_memory).count();
-        let tokens = |segments: usize| segments as u32 * self.segment_tokens;
-        HeldTokens { memory_prefix: tokens(in_memory), prefix: tokens(gapless), total: tokens(held.len()) }
+        HeldTokens {
+            memory_prefix: self.tokens_in(in_memory),
+            prefix: self.tokens_in(gapless),
+            total: self.tokens_in(held.len()),
+        }
+    }
+
+    fn tokens_in(&self, segments: usize) -> u32 {
+        segments as u32 * self.segment_tokens
     }
 
     /// Returns the sources of the blocks from `first_block` on, for a worker whose host has `node`.
@@ -141,20 +154,29 @@ impl StoredPrefix {
         let mut other_disk = self.only_on_disk_before[end] - self.only_on_disk_before[first];
         let mut own_memory = 0;
         let mut own_disk = 0;
-        let held = node.map_or(&[][..], |node| self.segments_of(node));
-        for segment in held.iter().filter(|segment| segment.position as usize >= first) {
-            own_memory += u32::from(segment.is_in_memory);
-            own_disk += u32::from(!segment.is_in_memory);
-            other_disk -= u32::from(self.is_only_on_disk[segment.position as usize]);
+        let own_segments = match node {
+            Some(node) => self.segments_of(node),
+            None => &[],
+        };
+        for segment in own_segments.iter().filter(|segment| segment.position as usize >= first) {
+            if segment.is_in_memory {
+                own_memory += 1;
+            } else {
+                own_disk += 1;
+            }
+            if self.is_only_on_disk[segment.position as usize] {
+                other_disk -= 1;
+            }
         }
 
         // The first segment may be needed only in part, and a checkpoint may add blocks after the last one. So each
-        // source gets its share of the blocks.
-        let segments = (end - first).max(1) as u64;
-        let share = |count: u32| (u64::from(blocks) * u64::from(count) / segments) as u32;
-        sources.own_memory_blocks = share(own_memory);
-        sources.own_disk_blocks = share(own_memory + own_disk) - sources.own_memory_blocks;
-        sources.other_disk_blocks = share(own_memory + own_disk + other_disk) - share(own_memory + own_disk);
+        // source gets its share of the blocks. The shares are those of running totals, so that rounding errors do not
+        // add up.
+        let segments = (end - first).max(1);
+        sources.own_memory_blocks = share(blocks, own_memory, segments);
+        sources.own_disk_blocks = share(blocks, own_memory + own_disk, segments) - sources.own_memory_blocks;
+        sources.other_disk_blocks =
+            share(blocks, own_memory + own_disk + other_disk, segments) - sources.own_blocks();
         sources.other_memory_blocks = blocks - sources.blocks();
         sources
     }
@@ -185,6 +207,11 @@ impl StoreSources {
         ];
         all.into_iter().filter(|(.., blocks)| *blocks > 0)
     }
+}
+
+/// Returns the part of `blocks` that corresponds to `segments` of `all_segments`, rounded down.
+fn share(blocks: u32, segments: u32, all_segments: usize) -> u32 {
+    (u64::from(blocks) * u64::from(segments) / all_segments as u64) as u32
 }
 
 #[cfg(test)]

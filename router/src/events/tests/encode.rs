@@ -79,10 +79,14 @@ fn stored(stored: &StoredEvent, layout: Layout) -> Vec<Member> {
     if ids.is_bigram {
         for pair in ids.ids.windows(2) {
             tokens.extend(encoded(|to| write_array_len(to, 2)));
-            pair.iter().for_each(|id| tokens.extend(uint(u64::from(*id))));
+            for id in pair {
+                tokens.extend(uint(u64::from(*id)));
+            }
         }
     } else {
-        ids.ids.iter().for_each(|id| tokens.extend(uint(u64::from(*id))));
+        for id in &ids.ids {
+            tokens.extend(uint(u64::from(*id)));
+        }
     }
     let kind = stored.spec_kind.map(|kind| match kind {
         SpecKind::Full => "mla_attention",
@@ -126,7 +130,9 @@ fn removed(removed: &RemovedEvent, layout: Layout) -> Vec<Member> {
 
 fn hashes(hashes: &[u64], layout: Layout) -> Vec<u8> {
     let mut value = encoded(|to| write_array_len(to, hashes.len() as u32));
-    hashes.iter().for_each(|hash| value.extend(self::hash(*hash, layout)));
+    for hash in hashes {
+        value.extend(self::hash(*hash, layout));
+    }
     value
 }
 

@@ -209,7 +209,9 @@ proptest! {
             simulation.case.stream.start(0, &mut simulation.case.caller.actions);
             simulation.case.caller.execute();
         }
-        events.into_iter().for_each(|event| simulation.apply_event(event));
+        for event in events {
+            simulation.apply_event(event);
+        }
         simulation.deliver_all();
         let last = simulation.case.caller.applied.last().cloned();
         let seq = simulation.published - 1;
@@ -226,7 +228,9 @@ proptest! {
             live: VecDeque::new(),
             replay: VecDeque::new(),
         };
-        events.into_iter().for_each(|event| simulation.apply_event(event));
+        for event in events {
+            simulation.apply_event(event);
+        }
         simulation.deliver_all();
         prop_assert_eq!(simulation.case.caller.seqs(), (0..simulation.published).collect::<Vec<_>>());
         prop_assert!(simulation.case.caller.clears.is_empty());

@@ -129,9 +129,9 @@ fn a_gap_that_cannot_be_replayed_clears_the_state() {
         (case.caller.clears.as_slice(), case.caller.seqs()),
         (&[ClearReason::Forgotten][..], vec![20])
     );
-    (21..=31).for_each(|seq| {
+    for seq in 21..=31 {
         case.replayed(seq);
-    });
+    }
     case.end_replay();
     assert_eq!(case.caller.seqs(), (20..=31).collect::<Vec<_>>());
     // A replay without new batches is requested once more.
@@ -165,9 +165,9 @@ fn the_buffer_has_a_byte_limit() {
         assert_eq!(stream.receive_live(0, seq, large(), &mut actions), BatchOutcome::Buffered);
         assert_eq!(stream.receive_live(0, seq + 1, large(), &mut actions), BatchOutcome::BufferFull);
         assert_eq!(stream.receive_live(0, seq + 2, Vec::new(), &mut actions), BatchOutcome::Buffered);
-        (seq - 2..seq + 2).for_each(|seq| {
+        for seq in seq - 2..seq + 2 {
             stream.receive_replayed(0, seq, Vec::new(), &mut actions);
-        });
+        }
         stream.end_replay(0, &mut actions);
         stream.receive_live(0, seq + 3, Vec::new(), &mut actions);
     }
@@ -211,21 +211,21 @@ fn a_gap_without_replay_clears_the_state() {
 #[test]
 fn a_restarted_publisher_clears_the_state() {
     let mut case = StreamTest::new(true);
-    (0..5).for_each(|seq| {
+    for seq in 0..5 {
         case.live(seq);
-    });
+    }
     assert_eq!(case.live_from(1, 0), BatchOutcome::Applied);
     assert_eq!((case.caller.seqs(), case.caller.clears.as_slice()), (vec![0], &[ClearReason::Restarted][..]));
-    (1..5).for_each(|seq| {
+    for seq in 1..5 {
         case.live_from(1, seq);
-    });
+    }
     // The first batches after the restart were missed. Two repeated numbers in a row reveal the restart, and the rest
     // is requested.
     assert_eq!((case.live_from(2, 2), case.live_from(2, 3)), (BatchOutcome::Ignored, BatchOutcome::Buffered));
     assert_eq!((case.caller.requested_from, case.caller.clears.len()), (Some(0), 2));
-    (0..4).for_each(|seq| {
+    for seq in 0..4 {
         case.replayed(seq);
-    });
+    }
     assert_eq!(case.caller.seqs(), [0, 1, 2, 3]);
 }
 
@@ -236,9 +236,9 @@ fn a_late_subscriber_receives_the_replay() {
     case.caller.execute();
     assert_eq!(case.caller.requested_from, Some(0));
     assert_eq!(case.live(12), BatchOutcome::Buffered);
-    (10..14).for_each(|seq| {
+    for seq in 10..14 {
         case.replayed(seq);
-    });
+    }
     case.end_replay();
     assert_eq!((case.caller.seqs(), case.caller.clears.len()), (vec![10, 11, 12, 13], 0));
     // A live duplicate of a replayed batch is ignored. After the stall timeout, a repeated number means a restart.
@@ -254,9 +254,9 @@ fn a_restart_is_detected_after_a_replay_without_live_batches() {
     let mut case = StreamTest::new(true);
     case.stream.start(0, &mut case.caller.actions);
     case.caller.execute();
-    (0..500).for_each(|seq| {
+    for seq in 0..500 {
         case.replayed(seq);
-    });
+    }
     case.end_replay();
     case.advance_time(EVENT_REPLAY_STALL_MS);
     assert_eq!(case.live_from(1, 0), BatchOutcome::Applied);
@@ -275,9 +275,9 @@ fn batches_over_the_buffer_limit_are_replayed_later() {
     case.replayed(1);
     case.end_replay();
     assert_eq!(case.caller.requested_from, Some(EVENT_BUFFER_BATCHES_MAX as u64 + 2));
-    (EVENT_BUFFER_BATCHES_MAX as u64 + 2..=last).for_each(|seq| {
+    for seq in EVENT_BUFFER_BATCHES_MAX as u64 + 2..=last {
         case.replayed(seq);
-    });
+    }
     case.end_replay();
     assert_eq!(case.caller.seqs(), (0..=last).collect::<Vec<_>>());
     assert!(case.caller.clears.is_empty() && !case.stream.is_behind());
