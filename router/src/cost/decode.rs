@@ -26,11 +26,10 @@ impl DecodeSpeed {
     /// # Errors
     /// [`RangeError`] if a coefficient is not a number from zero to `PLACEMENT_SECONDS_MAX`; the caller corrects it.
     pub fn new(fixed_s: f64, sequence_s: f64, block_s: f64) -> Result<Self, RangeError> {
-        let check = |what, given| check(what, given, 0.0, PLACEMENT_SECONDS_MAX);
         Ok(Self {
-            fixed_s: check("seconds for each token", fixed_s)?,
-            sequence_s: check("seconds for each token and sequence", sequence_s)?,
-            block_s: check("seconds for each token and block", block_s)?,
+            fixed_s: check("seconds for each token", fixed_s, 0.0, PLACEMENT_SECONDS_MAX)?,
+            sequence_s: check("seconds for each token and sequence", sequence_s, 0.0, PLACEMENT_SECONDS_MAX)?,
+            block_s: check("seconds for each token and block", block_s, 0.0, PLACEMENT_SECONDS_MAX)?,
         })
     }
 

@@ -50,6 +50,14 @@ pub(super) struct LeastSquaresFit<const N: usize> {
     measurements: u32,
 }
 
+/// The state of a factor in one of the cases that the search for the optimum tries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FactorState {
+    Free,
+    AtMin,
+    AtMax,
+}
+
 impl<const N: usize> LeastSquaresFit<N> {
     /// Creates a fit with all factors at one. After `window` newer measurements, the weight of an older one has
     /// dropped to about a third.
@@ -75,9 +83,11 @@ impl<const N: usize> LeastSquaresFit<N> {
     pub(super) fn learn(&mut self, shares: [f64; N], ratio: f64) {
         let mut expected = dot(&shares, &self.factors);
         if self.measurements < FIRST_MEASUREMENTS {
+            // An early measurement that is slower than the prior is no outlier: its error is relative to itself.
             expected = ratio.clamp(expected.min(1.0), FACTOR_MAX);
         }
         self.measurements = self.measurements.saturating_add(1);
+
         let clamped = ratio.clamp(expected / MODEL_OUTLIER_FACTOR, expected * MODEL_OUTLIER_FACTOR);
         let is_outlier = clamped != ratio;
         let forgetting_factor = if is_outlier {
@@ -85,6 +95,8 @@ impl<const N: usize> LeastSquaresFit<N> {
         } else {
             self.forgetting_factor
         };
+
+        // With this weight, the fit minimizes relative errors.
         let weight = expected.powi(-2);
         for ((row, moment), share) in self.products.iter_mut().zip(&mut self.moments).zip(shares) {
             for (product, other) in row.iter_mut().zip(shares) {
@@ -103,62 +115,96 @@ impl<const N: usize> LeastSquaresFit<N> {
 
     /// Returns the optimal factors within their bounds.
     fn solve_within_bounds(&self, prior_weights: [f64; N]) -> [f64; N] {
-        let (mut products, mut moments) = (self.products, self.moments);
+        let mut products = self.products;
+        let mut moments = self.moments;
         for (at, weight) in prior_weights.into_iter().enumerate() {
             products[at][at] += weight;
             moments[at] += weight;
         }
-        let mut best = (f64::INFINITY, [1.0; N]);
-        for choice in 0..3_usize.pow(N as u32) {
-            let factors = solve(products, moments, choice);
-            if !factors.iter().all(|factor| (FACTOR_MIN..=FACTOR_MAX).contains(factor)) {
+
+        let mut best_factors = [1.0; N];
+        let mut best_error = f64::INFINITY;
+        for case in 0..FactorState::ALL.len().pow(N as u32) {
+            let states = FactorState::of_case(case);
+            let factors = solve_case(products, moments, states);
+            let is_within_bounds = factors.iter().all(|factor| (FACTOR_MIN..=FACTOR_MAX).contains(factor));
+            if !is_within_bounds {
                 continue;
             }
-            let error: f64 =
-                products.iter().zip(&moments).zip(&factors).fold(0.0, |sum, ((row, moment), factor)| {
-                    sum + factor * (dot(row, &factors) / 2.0 - moment)
-                });
-            if error < best.0 {
-                best = (error, factors);
+            let error = comparable_error(&products, &moments, &factors);
+            if error < best_error {
+                best_error = error;
+                best_factors = factors;
             }
             // An optimum without factors at their bounds is the global optimum.
-            if choice == 0 {
+            if states == [FactorState::Free; N] {
                 break;
             }
         }
-        best.1
+        best_factors
     }
 }
 
-/// Returns the optimal factors if some of them are at their bounds. The base-3 digits of `choice` state for each
-/// factor whether it is free (0), at its lower bound (1) or at its upper bound (2).
-fn solve<const N: usize>(mut rows: [[f64; N]; N], mut rights: [f64; N], mut choice: usize) -> [f64; N] {
+impl FactorState {
+    const ALL: [Self; 3] = [Self::Free, Self::AtMin, Self::AtMax];
+
+    /// Returns the state of each factor in a case: the digits of the case's number in base three. In case zero, all
+    /// factors are free.
+    fn of_case<const N: usize>(case: usize) -> [Self; N] {
+        let base = Self::ALL.len();
+        std::array::from_fn(|at| Self::ALL[case / base.pow(at as u32) % base])
+    }
+}
+
+/// Returns half of the weighted squared error of some factors, without the part that is equal for all factors.
+fn comparable_error<const N: usize>(products: &[[f64; N]; N], moments: &[f64; N], factors: &[f64; N]) -> f64 {
+    let mut error = 0.0;
     for at in 0..N {
-        let bound = [None, Some(FACTOR_MIN), Some(FACTOR_MAX)][choice % 3];
-        choice /= 3;
-        if let Some(bound) = bound {
-            rows[at] = [0.0; N];
-            rows[at][at] = 1.0;
-            rights[at] = bound;
-        }
+        error += factors[at] * (dot(&products[at], factors) / 2.0 - moments[at]);
+    }
+    error
+}
+
+/// Returns the optimal factors if some of them are at their bounds.
+fn solve_case<const N: usize>(
+    mut rows: [[f64; N]; N],
+    mut right_sides: [f64; N],
+    states: [FactorState; N],
+) -> [f64; N] {
+    for (at, state) in states.into_iter().enumerate() {
+        let bound = match state {
+            FactorState::Free => continue,
+            FactorState::AtMin => FACTOR_MIN,
+            FactorState::AtMax => FACTOR_MAX,
+        };
+        // The equation of this factor becomes `factor = bound`.
+        rows[at] = [0.0; N];
+        rows[at][at] = 1.0;
+        right_sides[at] = bound;
     }
     // The rows of free factors are a part of a positive definite matrix, so no pivot is zero.
+    solve_linear(rows, right_sides)
+}
+
+/// Solves a system of linear equations by Gaussian elimination, without exchanging rows.
+fn solve_linear<const N: usize>(mut rows: [[f64; N]; N], mut right_sides: [f64; N]) -> [f64; N] {
     for at in 0..N {
-        let (row, right) = (rows[at], rights[at]);
+        let pivot_row = rows[at];
         for below in at + 1..N {
-            let times = rows[below][at] / row[at];
-            for (value, above) in rows[below].iter_mut().zip(row) {
-                *value -= times * above;
+            let multiplier = rows[below][at] / pivot_row[at];
+            for (value, pivot_value) in rows[below].iter_mut().zip(pivot_row) {
+                *value -= multiplier * pivot_value;
             }
-            rights[below] -= times * right;
+            right_sides[below] -= multiplier * right_sides[at];
         }
     }
-    let mut factors = [0.0; N];
+
+    let mut solution = [0.0; N];
     for at in (0..N).rev() {
-        // Factors with lower indexes are still zero.
-        factors[at] = (rights[at] - dot(&rows[at], &factors)) / rows[at][at];
+        // Values with lower indexes are still zero.
+        solution[at] = (right_sides[at] - dot(&rows[at], &solution)) / rows[at][at];
     }
-    factors
+    solution
 }
 
 fn dot<const N: usize>(left: &[f64; N], right: &[f64; N]) -> f64 {

@@ -26,6 +26,7 @@ const _: () = assert!(LINK_WINDOW_TRANSFERS > 1);
 pub struct LinkSpeed {
     /// Time before the first byte arrives.
     start_s: f64,
+    /// Time for each byte.
     byte_s: f64,
 }
 
@@ -102,9 +103,11 @@ impl LinkModel {
         check_count("bytes of a transfer", bytes, 1, LINK_TRANSFER_BYTES_MAX)?;
         check_count("bytes ahead of a transfer", ahead_bytes, 0, LINK_TRANSFER_BYTES_MAX)?;
         check("seconds of a transfer", seconds, PLACEMENT_SECONDS_MIN, PLACEMENT_SECONDS_MAX)?;
+
         let terms = [self.prior.start_s, self.prior.byte_s * (bytes + ahead_bytes) as f64];
-        let whole: f64 = terms.iter().sum();
-        self.fit.learn(terms.map(|term| term / whole), seconds / whole);
+        let prior_s: f64 = terms.iter().sum();
+        let shares = terms.map(|term| term / prior_s);
+        self.fit.learn(shares, seconds / prior_s);
         Ok(())
     }
 
@@ -125,9 +128,11 @@ impl LinkModel {
 
     /// Returns the speed for the next transfer.
     pub fn speed(&self) -> LinkSpeed {
-        let [latency, byte] = self.fit.factors();
-        let byte_s = self.prior.byte_s * byte;
-        LinkSpeed { start_s: self.prior.start_s * latency + byte_s * self.in_flight_bytes as f64, byte_s }
+        let [latency_factor, byte_factor] = self.fit.factors();
+        let latency_s = self.prior.start_s * latency_factor;
+        let byte_s = self.prior.byte_s * byte_factor;
+        let wait_s = byte_s * self.in_flight_bytes as f64;
+        LinkSpeed { start_s: latency_s + wait_s, byte_s }
     }
 }
 
@@ -182,12 +187,13 @@ impl LinkModels {
     /// # Errors
     /// [`LinkError::Full`]; the caller removes the links of removed workers.
     pub fn add(&mut self, id: LinkId, prior: LinkSpeed) -> Result<(), LinkError> {
-        if !self.models.contains_key(&id) {
-            if self.models.len() >= LINKS_MAX {
-                return Err(LinkError::Full);
-            }
-            self.models.insert(id, LinkModel::new(prior));
+        if self.models.contains_key(&id) {
+            return Ok(());
         }
+        if self.models.len() >= LINKS_MAX {
+            return Err(LinkError::Full);
+        }
+        self.models.insert(id, LinkModel::new(prior));
         Ok(())
     }
 
@@ -202,7 +208,8 @@ impl LinkModels {
     /// [`LinkError::InvalidTransfer`] for an impossible measurement, [`LinkError::Unknown`] for a link that was not
     /// added.
     pub fn report(&mut self, id: LinkId, transfer: TransferReport) -> Result<(), LinkError> {
-        Ok(self.models.get_mut(&id).ok_or(LinkError::Unknown)?.report(transfer)?)
+        let model = self.models.get_mut(&id).ok_or(LinkError::Unknown)?;
+        model.report(transfer).map_err(LinkError::InvalidTransfer)
     }
 
     /// Returns the model of a link, to update its bytes in flight.

@@ -86,6 +86,7 @@ impl PrefillCurve {
         [self.base_s, self.token_s, self.pair_s]
     }
 
+    /// Returns the three parts of the duration in seconds: for the prefills, for their tokens, and for their pairs.
     #[inline]
     fn terms(&self, work: PrefillWork) -> [f64; 3] {
         [
@@ -112,14 +113,17 @@ impl PrefillModel {
         let work = PrefillWork::new(report.new_tokens, report.cached_tokens)?;
         let seconds =
             check("seconds of a prefill", report.seconds, PLACEMENT_SECONDS_MIN, PLACEMENT_SECONDS_MAX)?;
+
         let terms = self.prior.terms(work);
-        let whole: f64 = terms.iter().sum();
-        self.fit.learn(terms.map(|term| term / whole), seconds / whole);
-        let [base, token, pair] = self.fit.factors();
+        let prior_s: f64 = terms.iter().sum();
+        let shares = terms.map(|term| term / prior_s);
+        self.fit.learn(shares, seconds / prior_s);
+
+        let [base_factor, token_factor, pair_factor] = self.fit.factors();
         self.curve = PrefillCurve {
-            base_s: self.prior.base_s * base,
-            token_s: self.prior.token_s * token,
-            pair_s: self.prior.pair_s * pair,
+            base_s: self.prior.base_s * base_factor,
+            token_s: self.prior.token_s * token_factor,
+            pair_s: self.prior.pair_s * pair_factor,
         };
         Ok(())
     }
@@ -160,15 +164,17 @@ impl PrefillWork {
 
     /// Like [`Self::new`], for numbers that were checked before.
     pub(crate) fn from_tokens(new_tokens: u32, cached_tokens: u32) -> Self {
-        let (new, cached) = (u64::from(new_tokens), u64::from(cached_tokens));
+        let new = u64::from(new_tokens);
+        let cached = u64::from(cached_tokens);
         Self { requests: 1, tokens: new, pairs_twice: new * (2 * cached + new) }
     }
 
     /// Estimates the work of prefills from their number and total tokens, as if all had the same length and nothing
     /// cached.
     pub(crate) fn from_totals(requests: u64, tokens: u64) -> Self {
-        let squared = u128::from(tokens) * u128::from(tokens) / u128::from(requests.max(1));
-        Self { requests, tokens, pairs_twice: u64::try_from(squared).unwrap_or(u64::MAX) }
+        // Twice the pairs of each prefill are the square of `tokens / requests`.
+        let pairs_twice = u128::from(tokens) * u128::from(tokens) / u128::from(requests.max(1));
+        Self { requests, tokens, pairs_twice: u64::try_from(pairs_twice).unwrap_or(u64::MAX) }
     }
 
     /// Returns the number of prefills.

@@ -218,14 +218,17 @@ pub fn explain(
     if let Err(error) = check_candidate_count(candidates) {
         return Explanation { placement: Err(error), candidates: Vec::new() };
     }
-    let (mut ranked, mut others, mut excluded) = (Vec::new(), Vec::new(), ExclusionCounts::default());
+
+    let mut ranked = Vec::new();
+    let mut excluded_candidates = Vec::new();
+    let mut excluded = ExclusionCounts::default();
     for (index, candidate) in candidates.iter().enumerate() {
         let scored = ScoredCandidate::score(request, candidate, index, settings);
         match scored.excluded {
             None => ranked.push(scored),
             Some(reason) => {
                 excluded.add(reason);
-                others.push(EvaluatedCandidate {
+                excluded_candidates.push(EvaluatedCandidate {
                     worker: candidate.worker.id,
                     candidate_index: index,
                     outcome: Err(reason),
@@ -234,19 +237,13 @@ pub fn explain(
         }
     }
     ranked.sort_by(ScoredCandidate::order);
+
     let placement = match ranked.first() {
         Some(best) => Ok(best.placement(request, candidates, settings)),
         None => Err(excluded.error()),
     };
-    let considered = ranked.iter().map(|scored| EvaluatedCandidate {
-        worker: scored.worker,
-        candidate_index: scored.index,
-        outcome: Ok(CandidateCost {
-            terms: scored.terms,
-            plan: LoadPlan::at(request.prompt, &candidates[scored.index].prefix, scored.cut),
-        }),
-    });
-    Explanation { placement, candidates: considered.chain(others).collect() }
+    let eligible_candidates = ranked.iter().map(|scored| scored.evaluation(request, candidates));
+    Explanation { placement, candidates: eligible_candidates.chain(excluded_candidates).collect() }
 }
 
 fn check_candidate_count(candidates: &[Candidate<'_>]) -> Result<(), PlaceError> {
@@ -264,14 +261,22 @@ struct ScoredCandidate {
     index: usize,
     terms: CostTerms,
     cut: LoadCut,
-    /// Tokens to prefill, blocks, sequences.
-    load: [u64; 3],
+    load: LoadRank,
     tie_weight: u64,
     excluded: Option<ExclusionReason>,
     is_overloaded: bool,
 }
 
+/// The load of a worker, with the fields in the order in which they decide between equal costs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LoadRank {
+    prefill_tokens: u64,
+    blocks: u64,
+    sequences: u64,
+}
+
 impl ScoredCandidate {
+    /// Evaluates the candidate at position `index` in the list of candidates.
     #[inline]
     fn score(
         request: &PlacementRequest,
@@ -280,43 +285,25 @@ impl ScoredCandidate {
         settings: &PlacementSettings,
     ) -> Self {
         let worker = candidate.worker;
-        let output_tokens = expected_output(request, settings);
-        let blocks = u64::from(request.prompt.blocks_with(output_tokens));
-        let queue_s = worker.prefill.seconds(worker.load.queue.ahead_of(request.urgency));
+        let blocks = u64::from(request.prompt.blocks_with(expected_output(request, settings)));
         let cut = LoadCut::fastest(request.prompt, &candidate.prefix, &worker.prefill);
-        let (sequences, total_blocks) =
-            (worker.load.sequences.saturating_add(1), worker.load.blocks.saturating_add(blocks));
-        let decode_s = f64::from(output_tokens) * worker.decode.token_s(sequences, total_blocks);
-        let restore_s = cut.load_s + cut.compute_s;
-        // The bonus stands for blocks that the worker has not reported yet. They save at most `restore_s`.
-        let affinity_s =
-            if request.preferred == Some(worker.id) { settings.affinity_s.min(restore_s) } else { 0.0 };
-        let eviction_s =
-            f64::from(settings.eviction_percent) / 100.0 * pressure(request, candidate, blocks) * restore_s;
-        let total_s = restore_s + queue_s + decode_s + eviction_s - affinity_s;
-        let terms = CostTerms {
-            load_s: cut.load_s,
-            compute_s: cut.compute_s,
-            queue_s,
-            decode_s,
-            eviction_s,
-            affinity_s,
-            total_s,
-        };
-        debug_assert!(total_s.is_finite());
-        let reason = check_capacity(worker, blocks, queue_s, settings).err();
+        let terms = cost_terms(request, candidate, blocks, cut, settings);
+
+        let reason = check_capacity(worker, blocks, terms.queue_s, settings).err();
         let is_overloaded =
             matches!(reason, Some(ExclusionReason::Memory { .. } | ExclusionReason::Queue { .. }));
-        Self {
-            worker: worker.id,
-            index,
-            terms,
-            cut,
-            load: [worker.load.queue.total().tokens(), worker.load.blocks, worker.load.sequences],
-            tie_weight: rendezvous_weight(request.tie_break, worker.id),
-            excluded: reason.filter(|_| !is_overloaded || settings.when_full == WhenFull::Refuse),
-            is_overloaded,
-        }
+        let excluded = match settings.when_full {
+            WhenFull::TakeBest if is_overloaded => None,
+            WhenFull::TakeBest | WhenFull::Refuse => reason,
+        };
+
+        let load = LoadRank {
+            prefill_tokens: worker.load.queue.total().tokens(),
+            blocks: worker.load.blocks,
+            sequences: worker.load.sequences,
+        };
+        let tie_weight = rendezvous_weight(request.tie_break, worker.id);
+        Self { worker: worker.id, index, terms, cut, load, tie_weight, excluded, is_overloaded }
     }
 
     /// Orders candidates, the best first.
@@ -329,6 +316,14 @@ impl ScoredCandidate {
             .then_with(|| self.worker.cmp(&other.worker))
     }
 
+    /// Returns the evaluation of this candidate, which is eligible.
+    fn evaluation(&self, request: &PlacementRequest, candidates: &[Candidate<'_>]) -> EvaluatedCandidate {
+        let plan = LoadPlan::at(request.prompt, &candidates[self.index].prefix, self.cut);
+        let cost = CandidateCost { terms: self.terms, plan };
+        EvaluatedCandidate { worker: self.worker, candidate_index: self.index, outcome: Ok(cost) }
+    }
+
+    /// Returns the placement of the request on this candidate.
     fn placement(
         &self,
         request: &PlacementRequest,
@@ -346,6 +341,46 @@ impl ScoredCandidate {
     }
 }
 
+/// Estimates the cost of a request that occupies `blocks` blocks of a candidate, and is computed from `cut` on.
+#[inline]
+fn cost_terms(
+    request: &PlacementRequest,
+    candidate: &Candidate<'_>,
+    blocks: u64,
+    cut: LoadCut,
+    settings: &PlacementSettings,
+) -> CostTerms {
+    let worker = candidate.worker;
+    let queue_s = worker.prefill.seconds(worker.load.queue.ahead_of(request.urgency));
+    let restore_s = cut.seconds();
+
+    // The request joins the worker's batch.
+    let batch_sequences = worker.load.sequences.saturating_add(1);
+    let batch_blocks = worker.load.blocks.saturating_add(blocks);
+    let output_tokens = expected_output(request, settings);
+    let decode_s = f64::from(output_tokens) * worker.decode.token_s(batch_sequences, batch_blocks);
+
+    let eviction_factor = f64::from(settings.eviction_percent) / 100.0;
+    let eviction_s = eviction_factor * pressure(request, candidate, blocks) * restore_s;
+
+    // The bonus stands for blocks that the worker has not reported yet. They save at most `restore_s`.
+    let is_preferred = request.preferred == Some(worker.id);
+    let affinity_s = if is_preferred { settings.affinity_s.min(restore_s) } else { 0.0 };
+
+    let total_s = restore_s + queue_s + decode_s + eviction_s - affinity_s;
+    debug_assert!(total_s.is_finite());
+    CostTerms {
+        load_s: cut.load_s,
+        compute_s: cut.compute_s,
+        queue_s,
+        decode_s,
+        eviction_s,
+        affinity_s,
+        total_s,
+    }
+}
+
+/// Returns the number of output tokens that the estimate assumes.
 fn expected_output(request: &PlacementRequest, settings: &PlacementSettings) -> u32 {
     request.output_tokens.unwrap_or(settings.output_tokens).min(PLACEMENT_OUTPUT_TOKENS_MAX)
 }
@@ -353,13 +388,14 @@ fn expected_output(request: &PlacementRequest, settings: &PlacementSettings) -> 
 /// Returns the ratio of a worker's working set to its memory, with the blocks that a request of `blocks` adds.
 fn pressure(request: &PlacementRequest, candidate: &Candidate<'_>, blocks: u64) -> f64 {
     let worker = candidate.worker;
-    let added = blocks.saturating_sub(u64::from(candidate.prefix.resident_blocks()));
+    let added_blocks = blocks.saturating_sub(u64::from(candidate.prefix.resident_blocks()));
     let working_set_blocks = worker.working_set_tokens / u64::from(request.prompt.block_tokens());
     // Requests without a session are only in the load.
-    let used = working_set_blocks.max(worker.load.blocks).saturating_add(added);
-    (used as f64 / worker.blocks_max.max(1) as f64).min(PRESSURE_MAX)
+    let used_blocks = working_set_blocks.max(worker.load.blocks).saturating_add(added_blocks);
+    (used_blocks as f64 / worker.blocks_max.max(1) as f64).min(PRESSURE_MAX)
 }
 
+/// Checks that a worker is available, and has capacity for a request of `blocks` blocks that would wait `queue_s`.
 fn check_capacity(
     worker: &Worker,
     blocks: u64,
@@ -367,10 +403,11 @@ fn check_capacity(
     settings: &PlacementSettings,
 ) -> Result<(), ExclusionReason> {
     let blocks_max = worker.blocks_max;
-    let blocks_most = u128::from(blocks_max) * u128::from(settings.memory_percent) / 100;
-    let blocks_most = u64::try_from(blocks_most).unwrap_or(u64::MAX);
-    let blocks_free = blocks_most.saturating_sub(worker.load.blocks);
+    let blocks_allowed = u128::from(blocks_max) * u128::from(settings.memory_percent) / 100;
+    let blocks_allowed = u64::try_from(blocks_allowed).unwrap_or(u64::MAX);
+    let blocks_free = blocks_allowed.saturating_sub(worker.load.blocks);
     let queue_max_s = settings.queue_max_s;
+
     if worker.is_offline {
         Err(ExclusionReason::Offline)
     } else if worker.is_draining {

@@ -72,24 +72,31 @@ impl LoadPlan {
 
     /// Returns the plan for a cut.
     pub(super) fn at(prompt: Prompt, prefix: &WorkerPrefix, cut: LoadCut) -> Self {
-        let useful = prompt.useful_blocks();
-        let resident_blocks = prefix.resident_blocks().min(useful);
+        let useful_blocks = prompt.useful_blocks();
+        let resident_blocks = prefix.resident_blocks().min(useful_blocks);
+
         let mut loads = SmallVec::new();
-        let mut until = resident_blocks;
+        let mut loaded_until = resident_blocks;
         for source in prefix.sources() {
             let end = source.prefix_blocks.min(cut.block);
-            if end > until {
-                loads.push(LoadStep { tier: source.tier, origin: source.origin, blocks: end - until });
-                until = end;
+            if end > loaded_until {
+                loads.push(LoadStep { tier: source.tier, origin: source.origin, blocks: end - loaded_until });
+                loaded_until = end;
             }
         }
-        let stored = prefix.sources().iter().map(|source| source.prefix_blocks.min(useful)).max();
+        debug_assert_eq!(
+            loaded_until, cut.block,
+            "a cut is at the end of the resident blocks or of a source"
+        );
+
+        let longest_source = prefix.sources().iter().map(|source| source.prefix_blocks).max().unwrap_or(0);
+        let loadable_until = longest_source.min(useful_blocks);
         let cached_tokens = prompt.tokens_of(cut.block);
         Self {
             resident_blocks,
             loads,
             compute_from_block: cut.block,
-            not_worth_loading_blocks: stored.unwrap_or(0).saturating_sub(cut.block),
+            not_worth_loading_blocks: loadable_until.saturating_sub(cut.block),
             new_tokens: prompt.tokens() - cached_tokens,
             cached_tokens,
             load_s: cut.load_s,
@@ -102,27 +109,33 @@ impl LoadCut {
     /// Returns the cut with the shortest total time and, among equals, the fewest loads.
     #[inline]
     pub(super) fn fastest(prompt: Prompt, prefix: &WorkerPrefix, curve: &PrefillCurve) -> Self {
-        let useful = prompt.useful_blocks();
-        let at = |block, load_s| {
-            let cached = prompt.tokens_of(block);
-            let compute_s = curve.seconds(PrefillWork::from_tokens(prompt.tokens() - cached, cached));
-            Self { block, load_s, compute_s }
-        };
-        let mut best = at(prefix.resident_blocks().min(useful), 0.0);
-        let (mut until, mut load_s) = (best.block, 0.0);
+        let useful_blocks = prompt.useful_blocks();
+        let mut loaded_until = prefix.resident_blocks().min(useful_blocks);
+        let mut load_s = 0.0;
+        let mut best = Self::new(prompt, curve, loaded_until, load_s);
         for source in prefix.sources() {
-            let end = source.prefix_blocks.min(useful);
-            if end <= until {
+            let end = source.prefix_blocks.min(useful_blocks);
+            if end <= loaded_until {
                 continue;
             }
-            load_s += source.speed.seconds(u64::from(end - until) * prompt.block_bytes());
-            until = end;
-            let cut = at(end, load_s);
+            let bytes = u64::from(end - loaded_until) * prompt.block_bytes();
+            load_s += source.speed.seconds(bytes);
+            loaded_until = end;
+
+            let cut = Self::new(prompt, curve, loaded_until, load_s);
             if cut.seconds() < best.seconds() {
                 best = cut;
             }
         }
         best
+    }
+
+    /// Returns the cut at `block`, if loading the blocks before it takes `load_s`.
+    #[inline]
+    fn new(prompt: Prompt, curve: &PrefillCurve, block: u32, load_s: f64) -> Self {
+        let cached_tokens = prompt.tokens_of(block);
+        let work = PrefillWork::from_tokens(prompt.tokens() - cached_tokens, cached_tokens);
+        Self { block, load_s, compute_s: curve.seconds(work) }
     }
 
     #[inline]

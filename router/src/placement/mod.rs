@@ -48,7 +48,7 @@ pub use choice::{
 pub use held_prefix::{LoadSource, Origin, TooManySources, WorkerPrefix};
 pub use load_plan::{LoadPlan, LoadStep};
 pub use request::{PlacementRequest, Prompt};
-pub use reservation::{ChangeOutcome, RequestId, Reservation, ReserveError};
+pub use reservation::{ChangeOutcome, RequestId, Reservation, ReserveError, WithdrawnReservation};
 pub use reservation_table::ReservationTable;
 pub use settings::{PlacementSettings, WhenFull};
 pub use worker::{PrefillQueue, Worker, WorkerId, WorkerLoad};
@@ -62,7 +62,8 @@ pub(crate) const PLACEMENT_BLOCK_BYTES_MAX: u64 = 1 << 32;
 pub(crate) const LOAD_SOURCES_MAX: usize = 6;
 /// Maximum number of reservations that a router holds at a time.
 pub(crate) const RESERVATIONS_MAX: usize = 131_072;
-/// Longest lifetime of a reservation.
+/// Longest lifetime of a reservation. It limits how long the load of a request counts if its completion is never
+/// reported, and how long completed requests are remembered.
 pub(crate) const RESERVATION_MS_MAX: u64 = 3_600_000;
 
 const _: () = {
@@ -71,5 +72,5 @@ const _: () = {
     assert!(
         RESERVATIONS_MAX as u64 <= u64::MAX / 3 / PLACEMENT_TOKENS_MAX as u64 / PLACEMENT_TOKENS_MAX as u64
     );
-    assert!(RESERVATION_MS_DEFAULT <= RESERVATION_MS_MAX);
+    assert!(RESERVATION_MS_DEFAULT <= RESERVATION_MS_MAX, "the default lifetime must be accepted");
 };

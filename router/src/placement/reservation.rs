@@ -32,6 +32,15 @@ pub struct Reservation {
     pub expires_ms: u64,
 }
 
+/// A reservation that was removed as if it had never been made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WithdrawnReservation {
+    /// The reservation as it was made.
+    pub reservation: Reservation,
+    /// True if the prompt of the request was computed already.
+    pub is_prefilled: bool,
+}
+
 /// The result of applying a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeOutcome {

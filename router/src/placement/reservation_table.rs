@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::reservation::{ChangeOutcome, RequestId, Reservation, ReserveError};
+use super::reservation::{ChangeOutcome, RequestId, Reservation, ReserveError, WithdrawnReservation};
 use super::worker::{WorkerId, WorkerLoad};
 use super::{RESERVATION_MS_MAX, RESERVATIONS_MAX};
 use crate::cost::PrefillWork;
@@ -55,20 +55,22 @@ impl ReservationTable {
         let Reservation { request, worker, .. } = reservation;
         let mut work = reservation.validate(now_ms)?;
         match self.states.get(&request) {
-            Some(ReservationState::Live { reservation: known, .. }) if *known == reservation => {
-                return Ok(ChangeOutcome::Known);
-            }
-            Some(ReservationState::Live { reservation: known, .. }) => {
-                return Err(ReserveError::Taken { worker: known.worker });
+            Some(ReservationState::Live { reservation: existing, .. }) => {
+                if *existing == reservation {
+                    return Ok(ChangeOutcome::Known);
+                }
+                return Err(ReserveError::Taken { worker: existing.worker });
             }
             Some(ReservationState::Completed) => return Ok(ChangeOutcome::Late),
             _ if self.live.len() >= RESERVATIONS_MAX => return Err(ReserveError::Full),
             Some(ReservationState::Prefilled { forget_ms }) => {
+                // The report of the prefill has overtaken the reservation.
                 self.marks.remove(&(*forget_ms, request));
                 work = PrefillWork::NONE;
             }
             None => {}
         }
+
         let load = self.loads.entry(worker).or_default();
         load.queue.add(reservation.urgency, work);
         load.sequences += 1;
@@ -106,8 +108,7 @@ impl ReservationTable {
         self.expire(now_ms);
         let forget_ms = match self.states.get(&request) {
             Some(ReservationState::Completed) => return ChangeOutcome::Known,
-            Some(ReservationState::Live { reservation, work }) => {
-                let (reservation, work) = (*reservation, *work);
+            Some(&ReservationState::Live { reservation, work }) => {
                 self.release(&reservation, work);
                 // A late reservation has expired after this time.
                 reservation.expires_ms
@@ -165,25 +166,25 @@ impl ReservationTable {
         matches!(self.states.get(&request), Some(ReservationState::Completed))
     }
 
-    /// Removes a live reservation as if it had never been made. Returns it, and whether its prompt was computed.
-    pub fn withdraw(&mut self, request: RequestId) -> Option<(Reservation, bool)> {
-        let Some(ReservationState::Live { reservation, work }) = self.states.get(&request) else {
+    /// Removes a live reservation as if it had never been made.
+    pub fn withdraw(&mut self, request: RequestId) -> Option<WithdrawnReservation> {
+        let Some(&ReservationState::Live { reservation, work }) = self.states.get(&request) else {
             return None;
         };
-        let (reservation, work) = (*reservation, *work);
         self.release(&reservation, work);
         self.states.remove(&request);
-        Some((reservation, work == PrefillWork::NONE))
+        Some(WithdrawnReservation { reservation, is_prefilled: work == PrefillWork::NONE })
     }
 
     /// Removes all live reservations of a worker as if they had never been made. The call visits all reservations.
     pub fn withdraw_all(&mut self, worker: WorkerId) {
-        if self.loads.contains_key(&worker) {
-            let of_worker = self.iter().filter(|reservation| reservation.worker == worker);
-            let requests: Vec<RequestId> = of_worker.map(|reservation| reservation.request).collect();
-            for request in requests {
-                self.withdraw(request);
-            }
+        if !self.loads.contains_key(&worker) {
+            return;
+        }
+        let of_worker = self.iter().filter(|reservation| reservation.worker == worker);
+        let requests: Vec<RequestId> = of_worker.map(|reservation| reservation.request).collect();
+        for request in requests {
+            self.withdraw(request);
         }
     }
 
@@ -204,7 +205,9 @@ impl ReservationTable {
 
     /// Subtracts a live reservation from its worker's load. The caller replaces the state of the request.
     fn release(&mut self, reservation: &Reservation, work: PrefillWork) {
-        self.live.remove(&(reservation.expires_ms, reservation.request));
+        let was_live = self.live.remove(&(reservation.expires_ms, reservation.request));
+        debug_assert!(was_live, "the load of a reservation is subtracted once");
+
         let Some(load) = self.loads.get_mut(&reservation.worker) else { return };
         load.queue.remove(reservation.urgency, work);
         load.sequences -= 1;
@@ -224,6 +227,7 @@ impl ReservationTable {
         self.states.insert(request, state);
     }
 
+    /// Forgets the remembered request that expires first.
     fn forget_first(&mut self) {
         if let Some((_, request)) = self.marks.pop_first() {
             self.states.remove(&request);

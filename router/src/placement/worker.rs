@@ -54,6 +54,13 @@ pub struct PrefillQueue {
     by_urgency: [PrefillWork; Urgency::ALL.len()],
 }
 
+impl Worker {
+    /// Returns whether the worker responds and accepts new requests.
+    pub(crate) const fn is_available(&self) -> bool {
+        !self.is_offline && !self.is_draining
+    }
+}
+
 impl WorkerLoad {
     /// Returns the sum.
     #[must_use]
@@ -91,7 +98,8 @@ impl PrefillQueue {
     /// Normal prefills delay an urgent request too. Engines reorder only their waiting requests, and a long prompt that
     /// has begun can take minutes.
     pub fn ahead_of(&self, urgency: Urgency) -> PrefillWork {
-        let ahead = Urgency::ALL.into_iter().filter(|other| *other >= urgency.min(Urgency::Normal));
+        let urgency_min = urgency.min(Urgency::Normal);
+        let ahead = Urgency::ALL.into_iter().filter(|other| *other >= urgency_min);
         ahead.fold(PrefillWork::NONE, |sum, other| sum.plus(self.get(other)))
     }
 

@@ -28,8 +28,9 @@ impl FamilyId {
 
     /// Returns the ids of a worker of this family.
     pub fn worker(self, key: &WorkerKey) -> WorkerRef {
-        let rank = xxh3_64_with_seed(&key.dp_rank().to_le_bytes(), self.0);
-        WorkerRef { id: WorkerId(xxh3_64_with_seed(key.instance().as_bytes(), rank)), family: self }
+        let rank_hash = xxh3_64_with_seed(&key.dp_rank().to_le_bytes(), self.0);
+        let id = WorkerId(xxh3_64_with_seed(key.instance().as_bytes(), rank_hash));
+        WorkerRef { id, family: self }
     }
 }
 

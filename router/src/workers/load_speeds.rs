@@ -40,7 +40,10 @@ impl SourceTier {
         let path = match self.origin {
             Origin::Worker => worker.0,
             Origin::OwnNode => worker.0 ^ OWN_NODE,
-            Origin::Cluster => node.map_or(worker.0, |node| node.0) ^ CLUSTER,
+            Origin::Cluster => match node {
+                Some(node) => node.0 ^ CLUSTER,
+                None => worker.0 ^ CLUSTER,
+            },
         };
         let tier = if self.is_memory() { Tier::Host } else { Tier::Nvme };
         LinkId { tier, path: PathId(path) }
@@ -48,18 +51,17 @@ impl SourceTier {
 
     /// Returns the speed that is assumed for a link from this source until it has measurements.
     fn prior(self) -> LinkSpeed {
-        let is_local = self.origin != Origin::Cluster;
-        let (latency_s, bytes_per_second) = match (is_local, self.is_memory()) {
+        let speed = match self.origin {
             // Host memory over 16 lanes of PCIe 4.0.
-            (true, true) => (2e-4, 20e9),
+            Origin::Worker | Origin::OwnNode if self.is_memory() => LinkSpeed::new(2e-4, 20e9),
             // A fast NVMe drive.
-            (true, false) => (1e-3, 6e9),
+            Origin::Worker | Origin::OwnNode => LinkSpeed::new(1e-3, 6e9),
             // A network of 100 Gb/s.
-            (false, true) => (1e-3, 10e9),
+            Origin::Cluster if self.is_memory() => LinkSpeed::new(1e-3, 10e9),
             // NVMe drives over this network.
-            (false, false) => (2e-3, 5e9),
+            Origin::Cluster => LinkSpeed::new(2e-3, 5e9),
         };
-        LinkSpeed::new(latency_s, bytes_per_second).expect("the constants are within their ranges")
+        speed.expect("the constants are within their ranges")
     }
 }
 
@@ -75,15 +77,16 @@ impl LoadPaths {
         link: LinkId,
         transfer: TransferReport,
     ) -> Result<(), RangeError> {
-        match self.links.add(link, source_tier.prior()).and_then(|()| self.links.report(link, transfer)) {
+        self.add_link(source_tier, link);
+        match self.links.report(link, transfer) {
             Err(LinkError::InvalidTransfer(error)) => Err(error),
             Ok(()) | Err(LinkError::Unknown | LinkError::Full) => Ok(()),
         }
     }
 
-    /// Adds a link with its prior, so that bytes in flight can be counted.
+    /// Adds a link with its prior, unless it exists.
     pub(super) fn add_link(&mut self, source_tier: SourceTier, link: LinkId) {
-        // Beyond the limit of links, bytes in flight are not counted.
+        // A link beyond the limit keeps its prior: its measurements and bytes in flight are ignored.
         let _ = self.links.add(link, source_tier.prior());
     }
 
@@ -99,6 +102,7 @@ impl LoadPaths {
         }
     }
 
+    /// Removes the links of a worker. Those of its node stay.
     pub(super) fn remove_worker(&mut self, worker: WorkerId) {
         for origin in [Origin::Worker, Origin::OwnNode, Origin::Cluster] {
             for tier in [Tier::Host, Tier::Nvme] {

@@ -7,16 +7,32 @@ use smallvec::SmallVec;
 use super::load_speeds::LoadPaths;
 use crate::placement::{LOAD_SOURCES_MAX, LinkId, RESERVATIONS_MAX, RequestId};
 
-/// Time after which a transfer counts as ended if no report ends it.
+/// Time after which a transfer counts as ended if no report ends it, so that a lost report does not make its link
+/// appear busy for ever.
 const LOAD_IN_FLIGHT_MS_MAX: u64 = 30_000;
 
 /// The bytes that one request loads over each link.
-pub(super) type RequestLoads = SmallVec<[(LinkId, u64); LOAD_SOURCES_MAX]>;
+pub(super) type RequestLoads = SmallVec<[LinkLoad; LOAD_SOURCES_MAX]>;
+
+/// The bytes that one request loads over one link.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LinkLoad {
+    pub(super) link: LinkId,
+    pub(super) bytes: u64,
+}
+
+/// The transfers of one request.
+#[derive(Clone, Debug)]
+struct StartedLoads {
+    /// The time at which the transfers time out.
+    ends_ms: u64,
+    loads: RequestLoads,
+}
 
 /// The transfers in flight, by request.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LoadsInFlight {
-    requests: BTreeMap<RequestId, (u64, RequestLoads)>,
+    requests: BTreeMap<RequestId, StartedLoads>,
     /// Requests by the time at which their transfers time out.
     ends: BTreeSet<(u64, RequestId)>,
 }
@@ -34,19 +50,19 @@ impl LoadsInFlight {
         {
             return;
         }
-        for (link, bytes) in &loads {
+        for LinkLoad { link, bytes } in &loads {
             paths.begin_transfer(*link, *bytes);
         }
         let ends_ms = now_ms.saturating_add(LOAD_IN_FLIGHT_MS_MAX);
         self.ends.insert((ends_ms, request));
-        self.requests.insert(request, (ends_ms, loads));
+        self.requests.insert(request, StartedLoads { ends_ms, loads });
     }
 
     /// Ends the transfers of a request, successfully or not.
     pub(super) fn end(&mut self, request: RequestId, paths: &mut LoadPaths) {
-        if let Some((ends_ms, loads)) = self.requests.remove(&request) {
+        if let Some(StartedLoads { ends_ms, loads }) = self.requests.remove(&request) {
             self.ends.remove(&(ends_ms, request));
-            for (link, bytes) in loads {
+            for LinkLoad { link, bytes } in loads {
                 paths.end_transfer(link, bytes);
             }
         }

@@ -21,21 +21,21 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use hearth_proto::{NodeId, Tier, hex};
-use smallvec::SmallVec;
 
 pub use self::ids::{FamilyId, WorkerRef, session_id};
 use self::load_speeds::LoadPaths;
 pub use self::load_speeds::SourceTier;
-use self::loads_in_flight::{LoadsInFlight, RequestLoads};
+use self::loads_in_flight::{LinkLoad, LoadsInFlight, RequestLoads};
 pub use self::request::{RoutingDecision, RoutingError, RoutingRequest, WorkerCandidate};
 use self::sessions::Sessions;
 use self::worker_state::WorkerState;
 pub use self::worker_state::{ReportOutcome, ReportedLoad, WorkerReport};
 use self::working_sets::WorkingSets;
 use crate::placement::{
-    Candidate, ChangeOutcome, DecodeSpeed, Explanation, LOAD_SOURCES_MAX, LoadPlan, LoadSource, Origin,
+    Candidate, ChangeOutcome, DecodeSpeed, Explanation, LoadPlan, LoadSource, Origin,
     PLACEMENT_BLOCK_BYTES_MAX, Placement, PlacementRequest, PlacementSettings, PrefillCurve, PrefillModel,
-    Prompt, RequestId, Reservation, ReservationTable, Worker, WorkerId, WorkerPrefix, explain, place,
+    Prompt, RequestId, Reservation, ReservationTable, WithdrawnReservation, Worker, WorkerId, WorkerPrefix,
+    explain, place,
 };
 
 /// Workers whose speed and load the router remembers.
@@ -61,6 +61,15 @@ pub struct Fleet {
     loads_in_flight: LoadsInFlight,
 }
 
+/// The inputs of the choice of a worker.
+struct PreparedRequest {
+    request: PlacementRequest,
+    /// The fleet's settings, adjusted for this request.
+    settings: PlacementSettings,
+    /// The state of each candidate, in the order of the candidates.
+    workers: Vec<Worker>,
+}
+
 impl Fleet {
     /// Creates a fleet without workers.
     pub fn new(settings: PlacementSettings) -> Self {
@@ -81,25 +90,30 @@ impl Fleet {
     pub fn apply_report(&mut self, worker: WorkerRef, report: &WorkerReport, now_ms: u64) -> ReportOutcome {
         let mut report_outcome = ReportOutcome::default();
         let family = self.families.entry(worker.family).or_insert(PrefillModel::new(PrefillCurve::PRIOR));
-        let mut spare = WorkerState::new(*family);
-        let own = find_or_add(&mut self.workers, worker, family.curve()).unwrap_or(&mut spare);
+        // The report of a worker beyond the limit is checked and counted like any other, on a state that is not kept.
+        let mut temporary_state = WorkerState::new(*family);
+        let state = find_or_add(&mut self.workers, worker, family.curve()).unwrap_or(&mut temporary_state);
+
         for prefill in &report.prefills {
-            let outcome = family.report(*prefill);
-            report_outcome.count(outcome.and_then(|()| own.prefill.report(*prefill)));
+            let mut outcome = family.report(*prefill);
+            if outcome.is_ok() {
+                outcome = state.prefill.report(*prefill);
+            }
+            report_outcome.count(outcome);
         }
         for (source_tier, transfer) in &report.transfers {
             let link = source_tier.link(worker.id, report.node);
             report_outcome.count(self.load_paths.report(*source_tier, link, *transfer));
         }
-        own.update(report, now_ms, &mut report_outcome);
+        state.update(report, now_ms, &mut report_outcome);
         report_outcome
     }
 
     /// Sets whether a worker is offline. An offline worker gets no requests.
     pub fn set_offline(&mut self, worker: WorkerRef, is_offline: bool) {
-        let family = self.family_curve(worker.family);
-        if let Some(own) = find_or_add(&mut self.workers, worker, family) {
-            own.is_offline = is_offline;
+        let family_curve = self.family_curve(worker.family);
+        if let Some(state) = find_or_add(&mut self.workers, worker, family_curve) {
+            state.is_offline = is_offline;
         }
     }
 
@@ -135,9 +149,9 @@ impl Fleet {
         worker_candidates: &[WorkerCandidate],
         now_ms: u64,
     ) -> Result<RoutingDecision, RoutingError> {
-        self.replace_reservation(routing_request, now_ms, |fleet, preferred| {
-            let (request, settings, workers) =
-                fleet.prepare(routing_request, preferred, worker_candidates, now_ms)?;
+        self.replace_reservation(routing_request, now_ms, |fleet, earlier_worker| {
+            let PreparedRequest { request, settings, workers } =
+                fleet.prepare(routing_request, earlier_worker, worker_candidates, now_ms)?;
             let candidates = fleet.candidates(&workers, worker_candidates);
             let placement = place(&request, &candidates, &settings)?;
             let node = worker_candidates[placement.candidate_index].stored.node;
@@ -155,14 +169,15 @@ impl Fleet {
         worker_candidates: &[WorkerCandidate],
         now_ms: u64,
     ) -> Result<(RoutingDecision, Explanation), RoutingError> {
-        self.replace_reservation(routing_request, now_ms, |fleet, preferred| {
-            let (request, settings, workers) =
-                fleet.prepare(routing_request, preferred, worker_candidates, now_ms)?;
+        self.replace_reservation(routing_request, now_ms, |fleet, earlier_worker| {
+            let PreparedRequest { request, settings, workers } =
+                fleet.prepare(routing_request, earlier_worker, worker_candidates, now_ms)?;
             let candidates = fleet.candidates(&workers, worker_candidates);
             let explanation = explain(&request, &candidates, &settings);
             let placement = explanation.placement.clone()?;
             let node = worker_candidates[placement.candidate_index].stored.node;
-            Ok((fleet.record_placement(routing_request, &request, placement, node, now_ms), explanation))
+            let decision = fleet.record_placement(routing_request, &request, placement, node, now_ms);
+            Ok((decision, explanation))
         })
     }
 
@@ -188,14 +203,14 @@ impl Fleet {
 
     /// Returns the state of a worker for placements.
     pub fn worker(&self, worker: WorkerRef, now_ms: u64) -> Worker {
-        let expected = self.reservations.load(worker.id);
+        let reserved_load = self.reservations.load(worker.id);
         let working_set_tokens = self.working_sets.tokens(worker.id);
         let Some(state) = self.workers.get(&worker.id) else {
             return Worker {
                 id: worker.id,
                 prefill: self.family_curve(worker.family),
                 decode: DecodeSpeed::PRIOR,
-                load: expected,
+                load: reserved_load,
                 working_set_tokens,
                 blocks_max: BLOCKS_MAX_UNKNOWN,
                 is_draining: false,
@@ -206,7 +221,7 @@ impl Fleet {
             id: worker.id,
             prefill: state.prefill.curve(),
             decode: DecodeSpeed::PRIOR,
-            load: state.load(expected, now_ms),
+            load: state.load(reserved_load, now_ms),
             working_set_tokens,
             blocks_max: state.blocks_max.unwrap_or(BLOCKS_MAX_UNKNOWN),
             is_draining: state.is_draining,
@@ -229,13 +244,15 @@ impl Fleet {
         place: impl FnOnce(&mut Self, Option<WorkerId>) -> Result<T, RoutingError>,
     ) -> Result<T, RoutingError> {
         self.expire(now_ms);
-        let before = if routing_request.is_dry_run {
-            None
-        } else {
-            self.reservations.withdraw(routing_request.request)
-        };
-        let placed = place(self, before.map(|(reservation, _)| reservation.worker));
-        if let (Err(_), Some((reservation, is_prefilled))) = (&placed, before) {
+        if routing_request.is_dry_run {
+            return place(self, None);
+        }
+
+        let earlier = self.reservations.withdraw(routing_request.request);
+        let placed = place(self, earlier.map(|earlier| earlier.reservation.worker));
+        if placed.is_err()
+            && let Some(WithdrawnReservation { reservation, is_prefilled }) = earlier
+        {
             // This cannot fail, because the reservation was removed just now.
             let _ = self.reservations.reserve(reservation, now_ms);
             if is_prefilled {
@@ -245,34 +262,31 @@ impl Fleet {
         placed
     }
 
+    /// Collects the inputs of the choice. `earlier_worker` is the worker on which the request was placed before.
     fn prepare(
         &self,
         routing_request: &RoutingRequest,
-        preferred: Option<WorkerId>,
+        earlier_worker: Option<WorkerId>,
         worker_candidates: &[WorkerCandidate],
         now_ms: u64,
-    ) -> Result<(PlacementRequest, PlacementSettings, Vec<Worker>), RoutingError> {
-        let known =
-            |worker_candidate: &WorkerCandidate| self.workers.get(&worker_candidate.worker.id)?.block_bytes;
-        let block_bytes = routing_request.block_bytes.or_else(|| worker_candidates.iter().find_map(known));
-        let prompt = Prompt::new(
-            routing_request.prompt_tokens,
-            routing_request.block_tokens,
-            block_bytes.unwrap_or(BLOCK_BYTES_DEFAULT),
-        )?;
-        let workers: Vec<_> = worker_candidates
-            .iter()
-            .map(|worker_candidate| self.worker(worker_candidate.worker, now_ms))
-            .collect();
+    ) -> Result<PreparedRequest, RoutingError> {
+        let block_bytes = self.block_bytes(routing_request, worker_candidates);
+        let prompt = Prompt::new(routing_request.prompt_tokens, routing_request.block_tokens, block_bytes)?;
+        let workers: Vec<_> =
+            worker_candidates.iter().map(|candidate| self.worker(candidate.worker, now_ms)).collect();
+
         let mut settings = routing_request.settings(self.settings);
         // A worker of unknown size would appear empty, and receive all new sessions.
-        let mut available = workers.iter().filter(|worker| !worker.is_offline && !worker.is_draining);
-        if available.any(|worker| worker.blocks_max == BLOCKS_MAX_UNKNOWN) {
+        if workers.iter().any(|worker| worker.is_available() && worker.blocks_max == BLOCKS_MAX_UNKNOWN) {
             settings.eviction_percent = 0;
         }
 
-        let mut preferred =
-            preferred.or_else(|| routing_request.session.and_then(|session| self.sessions.worker(session)));
+        let mut preferred = earlier_worker;
+        if preferred.is_none()
+            && let Some(session) = routing_request.session
+        {
+            preferred = self.sessions.worker(session);
+        }
         if preferred.is_none()
             && let Some(worker) = worker_on_storing_host(prompt, &workers, worker_candidates)
         {
@@ -280,6 +294,7 @@ impl Fleet {
             // The session adds nothing to the working set that this host had before. Only a queue sends it elsewhere.
             settings.eviction_percent = 0;
         }
+
         let request = PlacementRequest {
             prompt,
             urgency: routing_request.urgency,
@@ -287,51 +302,66 @@ impl Fleet {
             preferred,
             tie_break: routing_request.session.unwrap_or(routing_request.first_block),
         };
-        Ok((request, settings, workers))
+        Ok(PreparedRequest { request, settings, workers })
     }
 
+    /// Returns the size of a block, as the request states it or else the first candidate that has reported one.
+    fn block_bytes(&self, routing_request: &RoutingRequest, worker_candidates: &[WorkerCandidate]) -> u64 {
+        if let Some(block_bytes) = routing_request.block_bytes {
+            return block_bytes;
+        }
+        let mut states =
+            worker_candidates.iter().filter_map(|candidate| self.workers.get(&candidate.worker.id));
+        states.find_map(|state| state.block_bytes).unwrap_or(BLOCK_BYTES_DEFAULT)
+    }
+
+    /// Combines the state of each candidate with the blocks that it has and can load.
     fn candidates<'a>(
         &self,
         workers: &'a [Worker],
         worker_candidates: &[WorkerCandidate],
     ) -> Vec<Candidate<'a>> {
-        let both = workers.iter().zip(worker_candidates);
-        both.map(|(worker, worker_candidate)| Candidate {
-            worker,
-            prefix: self.worker_prefix(worker_candidate),
-        })
-        .collect()
+        let prefixes = worker_candidates.iter().map(|candidate| self.worker_prefix(candidate));
+        workers.iter().zip(prefixes).map(|(worker, prefix)| Candidate { worker, prefix }).collect()
     }
 
     /// Returns the blocks that a worker has and can load. An engine uses its own host memory first, and then either its
     /// own disks or the nodes.
     fn worker_prefix(&self, candidate: &WorkerCandidate) -> WorkerPrefix {
-        let WorkerCandidate { worker, prefix, stored } = candidate;
-        let source = |origin, tier, prefix_blocks| {
-            let source_tier = SourceTier { origin, tier };
-            let speed = self.load_paths.speed(source_tier, source_tier.link(worker.id, stored.node));
-            LoadSource { tier, origin, prefix_blocks, speed }
-        };
-        let mut sources = SmallVec::<[LoadSource; LOAD_SOURCES_MAX]>::new();
+        let WorkerCandidate { prefix, stored, .. } = candidate;
+        let mut worker_prefix = WorkerPrefix::resident(prefix.gpu_blocks);
         if prefix.host_blocks > prefix.gpu_blocks {
-            sources.push(source(Origin::Worker, Tier::Host, prefix.host_blocks));
+            let memory = SourceTier { origin: Origin::Worker, tier: Tier::Host };
+            self.add_source(&mut worker_prefix, candidate, memory, prefix.host_blocks);
         }
+
         if prefix.disk_blocks > prefix.host_blocks + stored.blocks() {
-            sources.push(source(Origin::Worker, Tier::Nvme, prefix.disk_blocks));
+            let disks = SourceTier { origin: Origin::Worker, tier: Tier::Nvme };
+            self.add_source(&mut worker_prefix, candidate, disks, prefix.disk_blocks);
         } else {
             // The segments of a prompt alternate between nodes in any order. With the slowest first, no plan assumes
             // that the worker can load the fast ones without the others.
-            let mut end = prefix.host_blocks;
+            let mut prefix_blocks = prefix.host_blocks;
             for (origin, tier, blocks) in stored.slowest_first() {
-                end += blocks;
-                sources.push(source(origin, tier, end));
+                prefix_blocks += blocks;
+                self.add_source(&mut worker_prefix, candidate, SourceTier { origin, tier }, prefix_blocks);
             }
         }
-        let mut worker_prefix = WorkerPrefix::resident(prefix.gpu_blocks);
-        for source in sources {
-            worker_prefix.add(source).expect("the number of sources is within the limit");
-        }
         worker_prefix
+    }
+
+    /// Adds a source that extends a candidate's prefix to `prefix_blocks`, with the current speed of its link.
+    fn add_source(
+        &self,
+        worker_prefix: &mut WorkerPrefix,
+        candidate: &WorkerCandidate,
+        source_tier: SourceTier,
+        prefix_blocks: u32,
+    ) {
+        let link = source_tier.link(candidate.worker.id, candidate.stored.node);
+        let speed = self.load_paths.speed(source_tier, link);
+        let source = LoadSource { tier: source_tier.tier, origin: source_tier.origin, prefix_blocks, speed };
+        worker_prefix.add(source).expect("the number of sources is within the limit");
     }
 
     /// Reserves the chosen worker, whose host has `node`, unless the request is a dry run.
@@ -346,6 +376,7 @@ impl Fleet {
         if routing_request.is_dry_run {
             return RoutingDecision { placement, reservation: None };
         }
+
         let expires_ms = now_ms.saturating_add(routing_request.expires_in_ms);
         let reservation = Reservation::of(request, &placement, routing_request.request, expires_ms);
         let reserved = self.reservations.reserve(reservation, now_ms);
@@ -354,15 +385,18 @@ impl Fleet {
         if is_reserved {
             let loads =
                 self.request_loads(placement.worker, node, &placement.plan, request.prompt.block_bytes());
+            // The transfers replace those of an earlier placement of the request.
             self.loads_in_flight.end(routing_request.request, &mut self.load_paths);
             self.loads_in_flight.begin(routing_request.request, loads, &mut self.load_paths, now_ms);
         }
+
         if let Some(session) = routing_request.session {
             self.record_session(session, &reservation, now_ms);
         }
         RoutingDecision { placement, reservation: is_reserved.then_some(reservation) }
     }
 
+    /// Records the worker of a session, and adds the request to that worker's working set.
     fn record_session(&mut self, session: u64, reservation: &Reservation, now_ms: u64) {
         self.sessions.record(session, reservation.worker);
         self.working_sets.record(session, reservation, now_ms);
@@ -372,6 +406,7 @@ impl Fleet {
         }
     }
 
+    /// Returns the bytes that a plan loads over each link, and adds the links that are new.
     fn request_loads(
         &mut self,
         worker: WorkerId,
@@ -384,7 +419,7 @@ impl Fleet {
             let source_tier = SourceTier { origin: step.origin, tier: step.tier };
             let link = source_tier.link(worker, node);
             self.load_paths.add_link(source_tier, link);
-            loads.push((link, u64::from(step.blocks) * block_bytes));
+            loads.push(LinkLoad { link, bytes: u64::from(step.blocks) * block_bytes });
         }
         loads
     }
@@ -399,15 +434,17 @@ fn worker_on_storing_host(
     workers: &[Worker],
     candidates: &[WorkerCandidate],
 ) -> Option<WorkerId> {
-    let available =
-        workers.iter().zip(candidates).filter(|(worker, _)| !worker.is_offline && !worker.is_draining);
-    let (worker, candidate) = available.min_by_key(|(worker, WorkerCandidate { prefix, stored, .. })| {
-        let on_host = prefix.host_blocks + stored.own_blocks();
-        let load = (worker.load.queue.total().tokens(), worker.working_set_tokens);
-        (Reverse(on_host), Reverse(prefix.host_blocks), load, worker.id)
+    let available = workers.iter().zip(candidates).filter(|(worker, _)| worker.is_available());
+    let (worker, candidate) = available.min_by_key(|(worker, candidate)| {
+        let engine_blocks = candidate.prefix.host_blocks;
+        let blocks_on_host = engine_blocks + candidate.stored.own_blocks();
+        let queued_tokens = worker.load.queue.total().tokens();
+        (Reverse(blocks_on_host), Reverse(engine_blocks), queued_tokens, worker.working_set_tokens, worker.id)
     })?;
-    let lacking = prompt.useful_blocks().saturating_sub(candidate.prefix.host_blocks);
-    (candidate.stored.own_blocks() > lacking / 2).then_some(worker.id)
+
+    let lacking_blocks = prompt.useful_blocks().saturating_sub(candidate.prefix.host_blocks);
+    let node_has_most = candidate.stored.own_blocks() > lacking_blocks / 2;
+    if node_has_most { Some(worker.id) } else { None }
 }
 
 /// Returns the state of a worker. A new worker starts with the curve of its family. Returns `None` if the limit of
@@ -415,13 +452,13 @@ fn worker_on_storing_host(
 fn find_or_add(
     workers: &mut BTreeMap<WorkerId, WorkerState>,
     worker: WorkerRef,
-    family: PrefillCurve,
+    family_curve: PrefillCurve,
 ) -> Option<&mut WorkerState> {
-    let known = workers.len();
+    let is_full = workers.len() >= ROUTER_WORKERS_MAX;
     match workers.entry(worker.id) {
-        Entry::Occupied(own) => Some(own.into_mut()),
-        Entry::Vacant(_) if known >= ROUTER_WORKERS_MAX => None,
-        Entry::Vacant(own) => Some(own.insert(WorkerState::new(PrefillModel::new(family)))),
+        Entry::Occupied(entry) => Some(entry.into_mut()),
+        Entry::Vacant(_) if is_full => None,
+        Entry::Vacant(entry) => Some(entry.insert(WorkerState::new(PrefillModel::new(family_curve)))),
     }
 }
 

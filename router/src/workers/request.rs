@@ -4,6 +4,7 @@ use hearth_proto::{Classified, ErrorKind, Urgency};
 
 use super::ids::WorkerRef;
 use crate::catalog::TierPrefix;
+use crate::cost::check_count;
 use crate::placement::{
     PLACEMENT_OUTPUT_TOKENS_MAX, PlaceError, Placement, PlacementSettings, RESERVATION_MS_MAX, RangeError,
     RequestId, Reservation, WhenFull,
@@ -103,7 +104,7 @@ impl RoutingRequest {
     /// [`RangeError`] above `RESERVATION_MS_MAX`; the caller corrects it.
     pub fn with_expiry(mut self, expires_in_ms: u64) -> Result<Self, RangeError> {
         let what = "milliseconds after which a request counts as over";
-        crate::cost::check_count(what, expires_in_ms, 1, RESERVATION_MS_MAX)?;
+        check_count(what, expires_in_ms, 1, RESERVATION_MS_MAX)?;
         self.expires_in_ms = expires_in_ms;
         Ok(self)
     }
@@ -113,12 +114,19 @@ impl RoutingRequest {
     /// # Errors
     /// [`RangeError`] above `PLACEMENT_OUTPUT_TOKENS_MAX`; the caller corrects it.
     pub fn with_output_tokens(mut self, output_tokens: Option<u32>) -> Result<Self, RangeError> {
-        let (given, max) = (u64::from(output_tokens.unwrap_or(0)), u64::from(PLACEMENT_OUTPUT_TOKENS_MAX));
-        crate::cost::check_count("expected output tokens", given, 0, max)?;
+        if let Some(tokens) = output_tokens {
+            check_count(
+                "expected output tokens",
+                u64::from(tokens),
+                0,
+                u64::from(PLACEMENT_OUTPUT_TOKENS_MAX),
+            )?;
+        }
         self.output_tokens = output_tokens;
         Ok(self)
     }
 
+    /// Returns the fleet's settings with the changes that this request asks for.
     pub(super) fn settings(&self, settings: PlacementSettings) -> PlacementSettings {
         PlacementSettings {
             when_full: if self.refuse_when_full { WhenFull::Refuse } else { settings.when_full },

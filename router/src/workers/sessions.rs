@@ -10,22 +10,32 @@ pub(super) const ROUTER_SESSIONS_MAX: usize = 131_072;
 /// A bounded map from session ids to workers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sessions {
-    /// The worker, and the value of `clock` when it was recorded.
-    workers: BTreeMap<u64, (WorkerId, u64)>,
-    /// Sessions by the value of `clock`.
+    workers: BTreeMap<u64, SessionWorker>,
+    /// Sessions by the value of `clock` when they were last recorded.
     order: BTreeMap<u64, u64>,
+    /// Number of calls of [`Self::record`] so far.
     clock: u64,
+}
+
+/// The last worker of a session.
+#[derive(Clone, Copy, Debug)]
+struct SessionWorker {
+    worker: WorkerId,
+    /// The key of the session in [`Sessions::order`].
+    recorded_at: u64,
 }
 
 impl Sessions {
     pub(super) fn worker(&self, session: u64) -> Option<WorkerId> {
-        self.workers.get(&session).map(|(worker, _)| *worker)
+        self.workers.get(&session).map(|latest| latest.worker)
     }
 
+    /// Records the worker of a session. Beyond the limit, the session that was recorded longest ago is forgotten.
     pub(super) fn record(&mut self, session: u64, worker: WorkerId) {
         self.clock += 1;
-        if let Some((_, noted)) = self.workers.insert(session, (worker, self.clock)) {
-            self.order.remove(&noted);
+        let replaced = self.workers.insert(session, SessionWorker { worker, recorded_at: self.clock });
+        if let Some(earlier) = replaced {
+            self.order.remove(&earlier.recorded_at);
         } else if self.workers.len() > ROUTER_SESSIONS_MAX
             && let Some((_, oldest)) = self.order.pop_first()
         {

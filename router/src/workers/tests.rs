@@ -368,7 +368,9 @@ fn a_long_session_avoids_the_worker_of_one_that_runs_a_tool() {
     let second_worker = |sized_workers: &[u32], pause_ms| {
         let mut fleet = fleet();
         let report = WorkerReport { blocks_max: Some(180), ..WorkerReport::default() };
-        sized_workers.iter().for_each(|number| drop(fleet.apply_report(worker(*number), &report, NOW_MS)));
+        for number in sized_workers.iter() {
+            fleet.apply_report(worker(*number), &report, NOW_MS);
+        }
         serve(&mut fleet, 1, &idle(1), NOW_MS);
         let short = RoutingRequest { prompt_tokens: 500, ..ask(1) };
         fleet.place(&short, &idle(2)[1..], NOW_MS + pause_ms).unwrap();

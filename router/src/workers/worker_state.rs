@@ -8,7 +8,8 @@ use crate::cost::{
 };
 use crate::placement::{PLACEMENT_BLOCK_BYTES_MAX, WorkerLoad};
 
-/// Time for which a reported load is valid.
+/// Time for which a reported load is valid. After it only the reservations count, so that a worker that stops reporting
+/// does not keep its last load for ever.
 const LOAD_REPORT_VALID_MS: u64 = 10_000;
 
 /// A report of a worker. Fields that are not set keep their previous value.
@@ -55,12 +56,13 @@ pub struct ReportOutcome {
 impl ReportOutcome {
     /// Counts a measurement or value. For each kind of error only the first is kept.
     pub(super) fn count(&mut self, outcome: Result<(), RangeError>) {
-        match outcome {
-            Ok(()) => self.accepted += 1,
-            Err(error) if self.rejected.iter().all(|known| known.what != error.what) => {
-                self.rejected.push(error);
-            }
-            Err(_) => {}
+        let Err(error) = outcome else {
+            self.accepted += 1;
+            return;
+        };
+        let is_new_kind = self.rejected.iter().all(|earlier| earlier.what != error.what);
+        if is_new_kind {
+            self.rejected.push(error);
         }
     }
 }
@@ -70,12 +72,19 @@ impl ReportOutcome {
 pub(super) struct WorkerState {
     /// Learned from the worker's own reports. It starts with the curve that the family had.
     pub(super) prefill: PrefillModel,
-    load: Option<(ReportedLoad, u64)>,
+    load: Option<LatestLoad>,
     pub(super) blocks_max: Option<u64>,
     pub(super) block_bytes: Option<u64>,
     pub(super) is_draining: bool,
     /// True if the worker does not respond.
     pub(super) is_offline: bool,
+}
+
+/// The load that a worker has reported last.
+#[derive(Clone, Copy, Debug)]
+struct LatestLoad {
+    load: ReportedLoad,
+    reported_ms: u64,
 }
 
 impl WorkerState {
@@ -93,12 +102,9 @@ impl WorkerState {
     /// Applies everything but the measurements.
     pub(super) fn update(&mut self, report: &WorkerReport, now_ms: u64, report_outcome: &mut ReportOutcome) {
         if let Some(load) = report.load {
-            let numbers = [load.waiting_requests, load.waiting_tokens, load.running_sequences, load.blocks];
-            let outcome = numbers.into_iter().try_for_each(|number| {
-                check_count("a figure of a worker's load", number, 0, PLACEMENT_COUNT_MAX)
-            });
+            let outcome = load.check();
             if outcome.is_ok() {
-                self.load = Some((load, now_ms));
+                self.load = Some(LatestLoad { load, reported_ms: now_ms });
             }
             report_outcome.count(outcome);
         }
@@ -124,15 +130,20 @@ impl WorkerState {
 
     /// Returns the load: the maximum of the latest report, if it is still valid, and the expected load.
     pub(super) fn load(&self, expected: WorkerLoad, now_ms: u64) -> WorkerLoad {
-        let is_fresh = |reported_ms: u64| now_ms.saturating_sub(reported_ms) <= LOAD_REPORT_VALID_MS;
-        match self.load {
-            Some((load, reported_ms)) if is_fresh(reported_ms) => load.max_with(expected),
-            _ => expected,
-        }
+        let Some(LatestLoad { load, reported_ms }) = self.load else { return expected };
+        let age_ms = now_ms.saturating_sub(reported_ms);
+        if age_ms <= LOAD_REPORT_VALID_MS { load.max_with(expected) } else { expected }
     }
 }
 
 impl ReportedLoad {
+    fn check(self) -> Result<(), RangeError> {
+        for figure in [self.waiting_requests, self.waiting_tokens, self.running_sequences, self.blocks] {
+            check_count("a figure of a worker's load", figure, 0, PLACEMENT_COUNT_MAX)?;
+        }
+        Ok(())
+    }
+
     /// Returns the maximum of the reported and the expected load. Placed requests appear in later reports too, and
     /// requests that bypass the router appear only there.
     fn max_with(self, expected: WorkerLoad) -> WorkerLoad {
@@ -141,6 +152,7 @@ impl ReportedLoad {
         let more_tokens = self.waiting_tokens.saturating_sub(queue.tokens());
         let more_requests = self.waiting_requests.saturating_sub(queue.requests());
         load.queue.add(Urgency::Normal, PrefillWork::from_totals(more_requests, more_tokens));
+
         let sequences = self.running_sequences.saturating_add(self.waiting_requests);
         load.sequences = load.sequences.max(sequences);
         load.blocks = load.blocks.max(self.blocks);

@@ -17,6 +17,7 @@ const WINDOW_PAUSES: f64 = 3.0;
 const PAUSE_MS_MAX: u64 = 300_000;
 /// The mean pause until one is measured.
 const PAUSE_MS_PRIOR: f64 = 10_000.0;
+const _: () = assert!(PAUSE_MS_PRIOR <= PAUSE_MS_MAX as f64, "the prior counts as one measured pause");
 /// Window of the mean pause: after this many newer pauses, the weight of a pause has dropped to about a third.
 const PAUSE_WINDOW_COUNT: u32 = 256;
 /// Maximum number of sessions that one call expires. The work is limited because a placement waits for the call.
@@ -77,26 +78,38 @@ impl WorkingSets {
             tokens = tokens.max(earlier.tokens / 2);
             // Retries and parallel requests have no pause.
             if let Some(pause_ms) = now_ms.checked_sub(earlier.end_ms) {
-                self.pause_count = (self.pause_count + 1).min(PAUSE_WINDOW_COUNT);
-                let difference_ms = pause_ms.min(PAUSE_MS_MAX) as f64 - self.pause_mean_ms;
-                self.pause_mean_ms += difference_ms / f64::from(self.pause_count);
+                self.learn_pause(pause_ms);
             }
-        } else if self.sessions.len() >= ROUTER_SESSIONS_MAX
-            && let Some(&(_, oldest)) = self.inactive.first().or(self.active.first())
-        {
-            self.remove(oldest);
+        } else if self.sessions.len() >= ROUTER_SESSIONS_MAX {
+            self.remove_oldest();
         }
+
         // Another session may have used this id.
         self.complete(request, now_ms);
         self.requests.insert(request, session);
         self.insert(session, SessionUse { request, worker, tokens, end_ms: expires_ms });
     }
 
+    /// Adds a pause to the moving average.
+    fn learn_pause(&mut self, pause_ms: u64) {
+        self.pause_count = (self.pause_count + 1).min(PAUSE_WINDOW_COUNT);
+        let difference_ms = pause_ms.min(PAUSE_MS_MAX) as f64 - self.pause_mean_ms;
+        self.pause_mean_ms += difference_ms / f64::from(self.pause_count);
+    }
+
+    /// Removes the oldest inactive session or, if there is none, the oldest active one.
+    fn remove_oldest(&mut self) {
+        let sessions = if self.inactive.is_empty() { &self.active } else { &self.inactive };
+        if let Some(&(_, oldest)) = sessions.first() {
+            self.remove(oldest);
+        }
+    }
+
     /// Records the end of a request, with which the pause of its session begins.
     pub(super) fn complete(&mut self, request: RequestId, now_ms: u64) {
-        if let Some(&session) = self.requests.get(&request)
-            && let Some(latest) = self.remove(session)
-        {
+        let Some(&session) = self.requests.get(&request) else { return };
+        // The session is inserted again, because its position in `active` depends on the end.
+        if let Some(latest) = self.remove(session) {
             self.insert(session, SessionUse { end_ms: now_ms, ..latest });
         }
     }
@@ -104,9 +117,12 @@ impl WorkingSets {
     /// Stops counting sessions that have been idle for too long. Call it before [`tokens`](Self::tokens).
     pub(super) fn expire(&mut self, now_ms: u64) {
         let window_ms = (WINDOW_PAUSES * self.pause_mean_ms) as u64;
-        let is_idle = |(end_ms, _): &&(u64, u64)| now_ms.saturating_sub(*end_ms) > window_ms;
         for _ in 0..EXPIRED_PER_CALL_MAX {
-            let Some(&(end_ms, session)) = self.active.first().filter(is_idle) else { break };
+            let Some(&(end_ms, session)) = self.active.first() else { break };
+            let idle_ms = now_ms.saturating_sub(end_ms);
+            if idle_ms <= window_ms {
+                break;
+            }
             self.deactivate(session, self.sessions[&session]);
             self.inactive.insert((end_ms, session));
         }
@@ -119,35 +135,45 @@ impl WorkingSets {
 
     /// Removes the sessions of a worker that has lost its blocks. The call visits all sessions.
     pub(super) fn remove_worker(&mut self, worker: WorkerId) {
-        if self.tokens.contains_key(&worker) {
-            let of_worker = self.sessions.iter().filter(|(_, latest)| latest.worker == worker);
-            for session in of_worker.map(|(session, _)| *session).collect::<Vec<_>>() {
-                self.remove(session);
-            }
+        if !self.tokens.contains_key(&worker) {
+            return;
+        }
+        let of_worker = self.sessions.iter().filter(|(_, latest)| latest.worker == worker);
+        let sessions: Vec<u64> = of_worker.map(|(session, _)| *session).collect();
+        for session in sessions {
+            self.remove(session);
         }
     }
 
+    /// Adds an active session.
     fn insert(&mut self, session: u64, latest: SessionUse) {
         self.sessions.insert(session, latest);
         self.active.insert((latest.end_ms, session));
         *self.tokens.entry(latest.worker).or_default() += u64::from(latest.tokens);
     }
 
+    /// Removes a session, whether it is active or not, and returns its latest request.
     fn remove(&mut self, session: u64) -> Option<SessionUse> {
         let latest = self.sessions.remove(&session)?;
         self.requests.remove(&latest.request);
-        if !self.inactive.remove(&(latest.end_ms, session)) {
+        let was_inactive = self.inactive.remove(&(latest.end_ms, session));
+        if !was_inactive {
             self.deactivate(session, latest);
         }
         Some(latest)
     }
 
+    /// Takes an active session out of its worker's working set.
     fn deactivate(&mut self, session: u64, latest: SessionUse) {
-        self.active.remove(&(latest.end_ms, session));
-        match self.tokens(latest.worker) - u64::from(latest.tokens) {
-            0 => self.tokens.remove(&latest.worker),
-            rest => self.tokens.insert(latest.worker, rest),
-        };
+        let was_active = self.active.remove(&(latest.end_ms, session));
+        debug_assert!(was_active, "the tokens of a session are subtracted once");
+
+        let remaining_tokens = self.tokens(latest.worker) - u64::from(latest.tokens);
+        if remaining_tokens == 0 {
+            self.tokens.remove(&latest.worker);
+        } else {
+            self.tokens.insert(latest.worker, remaining_tokens);
+        }
     }
 }
 
