@@ -15,26 +15,31 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let sources =
         SettingSources::parse(Config::command(), std::env::args_os()).unwrap_or_else(|error| error.exit());
-    let mut logs_json = false;
-    let result = Config::read(&sources).map_err(anyhow::Error::from).and_then(|config| {
-        if config.print_config {
-            print_config(&config);
-            return Ok(());
-        }
-        logs_json = config.log_format == LogFormat::Json;
-        process::run(config)
-    });
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) if logs_json && tracing::enabled!(tracing::Level::ERROR) => {
-            tracing::error!("{}", format_with_causes(&error));
-            ExitCode::FAILURE
-        }
+    let config = match Config::read(&sources) {
+        Ok(config) => config,
         Err(error) => {
-            eprintln!("hearthd: {}", format_with_causes(&error));
-            ExitCode::FAILURE
+            print_error(&error.into());
+            return ExitCode::FAILURE;
         }
+    };
+    if config.print_config {
+        print_config(&config);
+        return ExitCode::SUCCESS;
     }
+
+    let log_format = config.log_format;
+    let Err(error) = process::run(config) else { return ExitCode::SUCCESS };
+    // The log shares stderr, where a plain line would not be valid JSON.
+    if log_format == LogFormat::Json && tracing::enabled!(tracing::Level::ERROR) {
+        tracing::error!("{}", format_with_causes(&error));
+    } else {
+        print_error(&error);
+    }
+    ExitCode::FAILURE
+}
+
+fn print_error(error: &anyhow::Error) {
+    eprintln!("hearthd: {}", format_with_causes(error));
 }
 
 /// Formats an error with its causes. Causes that the message already contains are omitted.

@@ -1,7 +1,7 @@
 //! Connections to the block services of other nodes.
 //!
 //! Every node is reached by TCP or TLS. Copies use RDMA instead if both nodes have it, over two devices in turns.
-//! Each peer has another pair, so that a node uses all its devices.
+//! Each peer has another pair, so that a node uses all its devices. A *rail* is the connection over one pair of devices.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -13,11 +13,14 @@ use hearth_fabric::{
 };
 use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
 use hearth_proto::{NodeId, v1};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
-/// Pause between two attempts to connect to the RDMA devices of a node that have no connection.
-const RAIL_PAUSE: Duration = Duration::from_secs(5);
+/// Pause between two attempts to connect to the RDMA devices of a node that have no connection. Without it, every copy
+/// could start an attempt. Copies use the other rails or TCP meanwhile.
+const RAIL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for connecting one route. Each route has its own, because a route without an answer takes all of it.
+const RAIL_CONNECT_TIMEOUT: Duration = Duration::from_millis(RDMA_CONNECT_MS_MAX);
 /// Nodes to which connections stay open. Beyond that number, those without a call in flight are closed.
 const PEERS_MAX: usize = 128;
 
@@ -50,13 +53,19 @@ pub(crate) struct BlockPeer {
 /// The RDMA connections to a node.
 #[derive(Default)]
 struct PeerRails {
-    connections: Vec<(RdmaRoute, Connection)>,
-    /// Number of copies that were sent.
+    open: Vec<Rail>,
+    /// Number of requests for a rail. It selects the rails in turns.
     turn: usize,
     /// When to look for devices without a connection again.
     connect_at: Option<Instant>,
     /// A task is trying the routes.
     is_connecting: bool,
+}
+
+/// An RDMA connection with the route that it takes.
+struct Rail {
+    route: RdmaRoute,
+    connection: Connection,
 }
 
 impl BlockPeers {
@@ -67,27 +76,27 @@ impl BlockPeers {
     /// Drops nodes that are not in the list or have a new address. Their connections close
     /// after the last call.
     pub(crate) fn retain(&self, nodes: &[v1::Node]) {
-        self.lock().retain(|id, peer| {
+        self.peers.lock().retain(|id, peer| {
             nodes.iter().any(|node| node.node_id == id.0 && node.data_address == peer.address)
         });
     }
 
     /// Returns the peer for a node at an address.
     pub(crate) fn get(&self, node: NodeId, address: &str) -> Arc<BlockPeer> {
-        let mut peers = self.lock();
+        let mut peers = self.peers.lock();
         if peers.len() >= PEERS_MAX && !peers.contains_key(&node) {
+            // A peer without another reference has no call in flight.
             peers.retain(|_, peer| Arc::strong_count(peer) > 1);
         }
-        let new = || Arc::new(BlockPeer::new(node, address, self.own_rails.clone()));
-        let peer = peers.entry(node).or_insert_with(new);
-        if peer.address != address {
-            *peer = new();
+        if let Some(peer) = peers.get(&node)
+            && peer.address == address
+        {
+            return Arc::clone(peer);
         }
-        Arc::clone(peer)
-    }
 
-    fn lock(&self) -> MutexGuard<'_, FxHashMap<NodeId, Arc<BlockPeer>>> {
-        self.peers.lock()
+        let peer = Arc::new(BlockPeer::new(node, address, self.own_rails.clone()));
+        peers.insert(node, Arc::clone(&peer));
+        peer
     }
 }
 
@@ -106,26 +115,34 @@ impl BlockPeer {
     /// Returns the connection and opens it if necessary. Returns `None` if that fails or takes longer
     /// than the deadline.
     pub(crate) async fn connect(&self, cluster: &Cluster, deadline: Instant) -> Option<Connection> {
-        let connecting = async {
-            let mut slot = self.connection.lock().await;
-            if let Some(connection) = slot.as_ref().filter(|connection| !connection.is_closed()) {
-                return Some(connection.clone());
-            }
-            let options =
-                ConnectionOptions { cluster: Some(cluster.cluster_id()), ..ConnectionOptions::default() };
-            let connected = Connection::network(&self.address, cluster.tls(), options, deadline).await;
-            let connection = connected
-                .inspect_err(|error| {
-                    tracing::debug!(
-                        node = %self.node, %error,
-                        "cannot connect to the block service of another node"
-                    );
-                })
-                .ok()
-                .filter(|connection| connection.peer().node_id == self.node)?;
-            Some(slot.insert(connection).clone())
-        };
+        let connecting = self.reuse_or_connect(cluster, deadline);
         tokio::time::timeout_at(deadline.into(), connecting).await.unwrap_or(None)
+    }
+
+    /// Returns the open connection, or a new one. The wait for another caller that is connecting has no deadline.
+    async fn reuse_or_connect(&self, cluster: &Cluster, deadline: Instant) -> Option<Connection> {
+        let mut current = self.connection.lock().await;
+        if let Some(connection) = &*current
+            && !connection.is_closed()
+        {
+            return Some(connection.clone());
+        }
+
+        let options =
+            ConnectionOptions { cluster: Some(cluster.cluster_id()), ..ConnectionOptions::default() };
+        let connection = match Connection::network(&self.address, cluster.tls(), options, deadline).await {
+            Ok(connection) => connection,
+            Err(error) => {
+                tracing::debug!(node = %self.node, %error, "cannot connect to the block service of another node");
+                return None;
+            }
+        };
+        // Addresses are reused, so another node may answer.
+        if connection.peer().node_id != self.node {
+            return None;
+        }
+        *current = Some(connection.clone());
+        Some(connection)
     }
 
     /// Returns the RDMA connection whose turn it is. Connections are opened in the background, and no copy waits for them.
@@ -133,14 +150,18 @@ impl BlockPeer {
         let own_rails = self.own_rails.as_ref()?;
         let mut rails = self.rails.lock();
         let now = Instant::now();
-        rails.connections.retain(|(_, connection)| !connection.is_closed());
+        rails.open.retain(|rail| !rail.connection.is_closed());
         if !rails.is_connecting && rails.connect_at.is_none_or(|at| at <= now) {
             rails.is_connecting = true;
             tokio::spawn(Arc::clone(self).connect_rails(own_rails.clone(), cluster.clone()));
         }
+
         rails.turn += 1;
-        let position = rails.turn.checked_rem(rails.connections.len())?;
-        Some(rails.connections[position].1.clone())
+        if rails.open.is_empty() {
+            return None;
+        }
+        let rail = &rails.open[rails.turn % rails.open.len()];
+        Some(rail.connection.clone())
     }
 
     /// Connects the best routes that work, and closes the connections on all others.
@@ -153,30 +174,37 @@ impl BlockPeer {
             ..ConnectionOptions::default()
         };
         drop(cluster);
+
         let routes = own_rails.devices.routes(&node.rdma_address, &[], self.spread);
-        let mut working = Vec::new();
+        let mut working_routes = Vec::new();
         for route in routes.ordered {
-            if working.len() < routes.wanted && self.connect_rail(&route, &options).await {
-                working.push(route);
+            if working_routes.len() >= routes.wanted {
+                break;
+            }
+            let is_connected = self.connect_rail(&route, &options).await;
+            if is_connected {
+                working_routes.push(route);
             }
         }
+
         let mut rails = self.rails.lock();
-        rails.connections.retain(|(route, _)| working.contains(route));
-        rails.connect_at = Some(Instant::now() + RAIL_PAUSE);
+        debug_assert!(rails.is_connecting, "only this task resets the flag that started it");
+        rails.open.retain(|rail| working_routes.contains(&rail.route));
+        rails.connect_at = Some(Instant::now() + RAIL_RETRY_INTERVAL);
         rails.is_connecting = false;
     }
 
     /// Connects a route unless it has a connection, and returns whether it has one afterwards.
     async fn connect_rail(&self, route: &RdmaRoute, options: &ConnectionOptions) -> bool {
-        let is_open = self.rails.lock().connections.iter().any(|(open, _)| open == route);
+        let is_open = self.rails.lock().open.iter().any(|rail| rail.route == *route);
         if is_open {
             return true;
         }
-        // Each route has its own deadline, because one without an answer takes all of it.
-        let deadline = Instant::now() + Duration::from_millis(RDMA_CONNECT_MS_MAX);
+
+        let deadline = Instant::now() + RAIL_CONNECT_TIMEOUT;
         match Connection::rdma(&route.to, route.from, options.clone(), deadline).await {
             Ok(connection) if connection.peer().node_id == self.node => {
-                self.rails.lock().connections.push((route.clone(), connection));
+                self.rails.lock().open.push(Rail { route: route.clone(), connection });
                 true
             }
             other => {

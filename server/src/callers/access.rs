@@ -130,16 +130,23 @@ const NAME_LABELS: [&str; 4] = ["model=\"", "tenant=\"", "namespace=\"", "engine
 
 /// Removes the metrics of single models, tenants and engines.
 pub fn without_names(metrics: &str) -> String {
-    let is_anonymous = |line: &&str| !NAME_LABELS.iter().any(|label| line.contains(label));
-    metrics.split_inclusive('\n').filter(is_anonymous).collect()
+    metrics.split_inclusive('\n').filter(|line| !has_name_label(line)).collect()
 }
 
-/// Returns a path if it is a call about blocks or placements.
+fn has_name_label(metric_line: &str) -> bool {
+    NAME_LABELS.iter().any(|label| metric_line.contains(label))
+}
+
+/// Returns the path as a static string if it is a call about blocks or placements.
 pub(super) fn client_call(path: &str) -> Option<&'static str> {
-    CALLS
-        .iter()
-        .find(|(call, group)| matches!(group, Blocks | Router) && *call == path)
-        .map(|(call, _)| *call)
+    let (call, _) = CALLS.iter().find(|(call, group)| matches!(group, Blocks | Router) && *call == path)?;
+    Some(call)
+}
+
+/// Returns the group of a call; `None` if the call has no rule.
+fn group_of(path: &str) -> Option<CallGroup> {
+    let (_, group) = CALLS.iter().find(|(call, _)| *call == path)?;
+    Some(*group)
 }
 
 /// Returns whether only nodes may use a call.
@@ -202,27 +209,32 @@ impl AccessControl {
     /// # Errors
     /// [`AccessError`]: the caller has no access.
     pub(crate) fn check(&self, request: &Request) -> Result<NamespaceId, AccessError> {
-        let refuse = |detail: String| Err(AccessError::not_allowed(detail));
         let Some(peer) = request.extensions().get::<HttpPeer>() else {
-            return refuse("the caller is unknown".into());
+            return Err(AccessError::not_allowed("the caller is unknown"));
         };
+        // Without TLS no caller has an identity, and every caller has all permissions.
         if !peer.has_tls {
             return Ok(NamespaceId::DEFAULT);
         }
         let path = request.uri().path();
-        let group = CALLS.iter().find(|(call, _)| *call == path).map(|(_, group)| *group);
+        let group = group_of(path);
         if group == Some(Public) {
             return Ok(NamespaceId::DEFAULT);
         }
+
         let Some(role) = self.role(peer)? else {
-            return refuse("this call requires a certificate of this cluster; set --tls-dir".into());
+            return Err(AccessError::not_allowed(
+                "this call requires a certificate of this cluster; set --tls-dir",
+            ));
         };
-        let Some(group) = group else { return refuse(format!("there is no call {path:?}")) };
+        let Some(group) = group else {
+            return Err(AccessError::not_allowed(format!("there is no call {path:?}")));
+        };
         if !has_access(Some(&role), group) {
             let name = role.name();
-            return refuse(format!(
+            return Err(AccessError::not_allowed(format!(
                 "a certificate with the role {name} has no access to {path}; use one with another role"
-            ));
+            )));
         }
         self.namespace(&role)
     }
@@ -241,21 +253,27 @@ impl AccessControl {
         self.namespace(role)
     }
 
+    /// Returns the namespace of a tenant, and the default namespace for every other role. A node without a cluster
+    /// knows only the default namespace.
     fn namespace(&self, role: &CertificateRole) -> Result<NamespaceId, AccessError> {
-        let (Some(name), Some(cluster)) = (role.tenant(), self.cluster.get()) else {
-            return Ok(NamespaceId::DEFAULT);
-        };
-        cluster.find_namespace(name).ok_or_else(|| {
+        let Some(name) = role.tenant() else { return Ok(NamespaceId::DEFAULT) };
+        let Some(cluster) = self.cluster.get() else { return Ok(NamespaceId::DEFAULT) };
+        let Some(namespace) = cluster.find_namespace(name) else {
             let detail = format!(
                 "namespace {name:?} does not exist; an operator can create it with `hearth namespace put {name}`"
             );
-            AccessError { reason: RefusalReason::UnknownNamespace, detail }
-        })
+            return Err(AccessError { reason: RefusalReason::UnknownNamespace, detail });
+        };
+        Ok(namespace)
     }
 
     /// Whether the caller may read the names of models and tenants.
     pub(crate) fn may_read_names(&self, peer: &HttpPeer) -> bool {
-        !peer.has_tls || self.role(peer).is_ok_and(|role| has_access(role.as_ref(), Status))
+        if !peer.has_tls {
+            return true;
+        }
+        let Ok(role) = self.role(peer) else { return false };
+        has_access(role.as_ref(), Status)
     }
 
     /// Returns the role of a peer; `None` without a certificate.

@@ -22,7 +22,9 @@ const SIMPLE_TYPES: [&str; 3] = ["application/x-www-form-urlencoded", "multipart
 
 /// The names under which clients reach this service, in addition to IP addresses and private names.
 #[derive(Debug, Clone, Default)]
-pub struct OwnHosts(Arc<RwLock<Vec<String>>>);
+pub struct OwnHosts {
+    names: Arc<RwLock<Vec<String>>>,
+}
 
 impl OwnHosts {
     /// Accepts these names.
@@ -35,47 +37,69 @@ impl OwnHosts {
     /// Accepts these names instead of the previous ones.
     pub fn set(&self, names: impl IntoIterator<Item = String>) {
         let names = names.into_iter().map(|name| name.to_ascii_lowercase()).collect();
-        *self.0.write() = names;
+        *self.names.write() = names;
     }
 
-    fn contains(&self, host: &str) -> bool {
+    /// Whether a host is one of the accepted names, or cannot be the public name of a web page.
+    fn accepts(&self, host: &str) -> bool {
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
         // A name without a dot is not public either.
-        is_address
-            || !host.contains('.')
-            || PRIVATE_SUFFIXES.iter().any(|suffix| host.ends_with(suffix))
-            || self.0.read().contains(&host)
+        let is_private = !host.contains('.') || PRIVATE_SUFFIXES.iter().any(|suffix| host.ends_with(suffix));
+        is_address || is_private || self.names.read().contains(&host)
     }
 
-    /// Returns why a request may come from a web page.
+    /// Returns the message with which to refuse a request that may come from a web page; `None` for any other request.
     pub fn refusal(&self, request: &Request) -> Option<String> {
-        let headers = request.headers();
-        let authority = text(headers, header::HOST.as_str())
-            .or_else(|| request.uri().authority().map(|authority| authority.as_str()))
-            .unwrap_or_default();
+        let authority = authority_of(request);
+        let host = host_of(authority);
         let has_tls = request.extensions().get::<HttpPeer>().is_some_and(|peer| peer.has_tls);
         // With TLS, browsers refuse the certificate under a foreign name.
-        if !has_tls && !self.contains(host_of(authority)) {
+        if !has_tls && !self.accepts(host) {
             return Some(format!(
-                "the host name {:?} is unknown; if it belongs to this service, add it with --http-hosts",
-                host_of(authority)
+                "the host name {host:?} is unknown; if it belongs to this service, add it with --http-hosts"
             ));
         }
-        let origin = text(headers, header::ORIGIN.as_str());
-        let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, origin)| origin == authority);
-        let site = text(headers, "sec-fetch-site");
-        if origin.is_some_and(|origin| !is_own(origin)) || matches!(site, Some("cross-site" | "same-site")) {
+
+        if is_from_other_site(request.headers(), authority) {
             return Some("web pages of other sites cannot use this service".into());
         }
-        let kind = text(headers, header::CONTENT_TYPE.as_str()).unwrap_or_default();
-        let kind = kind.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-        SIMPLE_TYPES.contains(&kind.as_str()).then(|| {
-            format!(
-                "the content type is {kind:?}; send JSON with the header `content-type: application/json`"
-            )
-        })
+
+        let media_type = media_type_of(request.headers());
+        if SIMPLE_TYPES.contains(&media_type.as_str()) {
+            return Some(format!(
+                "the content type is {media_type:?}; send JSON with the header `content-type: application/json`"
+            ));
+        }
+        None
     }
+}
+
+/// Returns the `host:port` to which a request was sent. HTTP/1 names it in a header, and HTTP/2 in the URI.
+fn authority_of(request: &Request) -> &str {
+    if let Some(authority) = header_text(request.headers(), header::HOST.as_str()) {
+        return authority;
+    }
+    request.uri().authority().map_or("", |authority| authority.as_str())
+}
+
+/// Whether the browser states that the request comes from a page that is not served at `own_authority`.
+fn is_from_other_site(headers: &HeaderMap, own_authority: &str) -> bool {
+    if matches!(header_text(headers, "sec-fetch-site"), Some("cross-site" | "same-site")) {
+        return true;
+    }
+    let Some(origin) = header_text(headers, header::ORIGIN.as_str()) else { return false };
+    match origin.split_once("://") {
+        Some((_scheme, authority)) => authority != own_authority,
+        None => true,
+    }
+}
+
+/// Returns the content type in lower case, without parameters such as the charset.
+fn media_type_of(headers: &HeaderMap) -> String {
+    let content_type = header_text(headers, header::CONTENT_TYPE.as_str()).unwrap_or_default();
+    let media_type = content_type.split(';').next().unwrap_or_default();
+    media_type.trim().to_ascii_lowercase()
 }
 
 /// Returns the host of `host:port`.
@@ -86,7 +110,7 @@ fn host_of(authority: &str) -> &str {
     }
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     // A header that is not text is not what a browser sends.
     headers.get(name).map(|value| value.to_str().unwrap_or("?"))
 }

@@ -10,19 +10,23 @@ use tokio::sync::Semaphore;
 
 /// Limits how many calls are ready to run. A call that waits for something else does not count.
 #[derive(Debug)]
-pub(super) struct CallTurns(Semaphore);
+pub(super) struct CallTurns {
+    turns: Semaphore,
+}
 
 impl CallTurns {
     /// Allows two calls for each thread of the current runtime, which keeps all threads busy.
     pub(super) fn new() -> Self {
-        Self(Semaphore::new(2 * tokio::runtime::Handle::current().metrics().num_workers()))
+        let thread_count = tokio::runtime::Handle::current().metrics().num_workers();
+        Self { turns: Semaphore::new(2 * thread_count) }
     }
 
     /// Runs each step of a call when it is its turn, after the other tasks that are ready.
     pub(super) async fn run<T>(&self, call: impl Future<Output = T>) -> T {
         let mut call = pin!(call);
         loop {
-            let turn = self.0.acquire().await;
+            // The semaphore is never closed, so the result is a permit.
+            let turn = self.turns.acquire().await;
             tokio::task::yield_now().await;
             if let Poll::Ready(output) = futures::poll!(&mut call) {
                 return output;

@@ -22,6 +22,14 @@ const NODE_FIELDS_FACTOR: usize = 4;
 /// Longest request of a node, except those that carry log entries or an HTTP request as bytes.
 const NODE_BYTES_MAX: usize = 8 << 20;
 
+/// The wire types of proto3. They are the three lowest bits of a field's key, and the higher bits are its number.
+const WIRE_TYPE_BITS: u32 = 3;
+const WIRE_TYPE_MASK: u64 = (1 << WIRE_TYPE_BITS) - 1;
+const WIRE_VARINT: u64 = 0;
+const WIRE_FIXED_64: u64 = 1;
+const WIRE_LENGTH_DELIMITED: u64 = 2;
+const WIRE_FIXED_32: u64 = 5;
+
 /// Checks the messages of one call while they arrive.
 pub(super) struct MessageLimits {
     bytes_max: usize,
@@ -34,24 +42,35 @@ pub(super) struct MessageLimits {
 /// Progress within one message.
 #[derive(Default)]
 struct FieldScan {
+    /// Bytes of the message that were read or skipped.
     position: usize,
     /// Position at which the current value ends, if it is skipped.
     value_end: usize,
-    /// The open nested messages: where they end, and their types.
-    nested: Vec<(usize, MessageType)>,
+    /// The nested messages that contain the position, the innermost one last.
+    nested: Vec<NestedMessage>,
     /// The key of the field whose value or length is read. `None` while a key is read.
     key: Option<u64>,
+    /// The part of the current varint that has arrived, and its length.
     varint: u64,
     varint_bits: u32,
+    /// Number of fields so far, without and with those of nested messages.
     outer_fields: usize,
     fields: usize,
+}
+
+/// A message in a field of another one.
+struct NestedMessage {
+    /// Position in the outermost message at which this one ends.
+    end: usize,
+    message_type: MessageType,
 }
 
 impl MessageLimits {
     /// Returns the limits of a call.
     pub(super) fn of_call(path: &str) -> Self {
         let is_of_node = is_node_call(path);
-        let bytes_max = match path.rsplit_once('/').unwrap_or_default() {
+        let (service, method) = path.rsplit_once('/').unwrap_or_default();
+        let bytes_max = match (service, method) {
             ("/hearth.router.v1.Router", "LookupPrefix" | "PlacePrompt" | "ExplainMiss") => {
                 ROUTER_REQUEST_BYTES_MAX
             }
@@ -82,30 +101,39 @@ impl MessageLimits {
 
     /// Reads the next part of the message. Returns the number of fields that begin in it.
     pub(super) fn read(&mut self, data: &[u8]) -> Result<usize, Status> {
-        let (start, fields_before) = (self.scan.position, self.scan.fields);
-        while let Some(byte) = data.get(self.scan.position.max(self.scan.value_end) - start) {
-            let scan = &mut self.scan;
+        let scan = &mut self.scan;
+        let data_start = scan.position;
+        let fields_before = scan.fields;
+        loop {
+            // Only varints are read: keys, numbers and lengths. Other values are skipped, and may end in a later part.
             scan.position = scan.position.max(scan.value_end);
-            if scan.key.is_none() && scan.varint_bits == 0 {
+            let Some(&byte) = data.get(scan.position - data_start) else { break };
+            let begins_field = scan.key.is_none() && scan.varint_bits == 0;
+            if begins_field {
                 scan.begin_field(self.fields_factor)?;
             }
-            scan.position += 1;
-            scan.varint |= u64::from(byte & 0x7f).checked_shl(scan.varint_bits).ok_or_else(invalid)?;
-            scan.varint_bits += 7;
-            if byte & 0x80 == 0 {
-                scan.end_varint(self.request_type)?;
+            let Some(varint) = scan.read_varint_byte(byte)? else { continue };
+            match scan.key.take() {
+                None => scan.process_key(varint)?,
+                Some(key) => scan.process_value(key, varint, self.request_type),
             }
         }
-        self.scan.position = start + data.len();
-        Ok(self.scan.fields - fields_before)
+        scan.position = data_start + data.len();
+        Ok(scan.fields - fields_before)
     }
 }
 
 impl FieldScan {
+    /// Counts the field that begins at the position. Fails if the fields exceed `factor` times the limits.
     fn begin_field(&mut self, factor: usize) -> Result<(), Status> {
-        while self.nested.pop_if(|(end, _)| *end <= self.position).is_some() {}
+        while self.nested.last().is_some_and(|message| message.end <= self.position) {
+            self.nested.pop();
+        }
         self.fields += 1;
-        self.outer_fields += usize::from(self.nested.is_empty());
+        if self.nested.is_empty() {
+            self.outer_fields += 1;
+        }
+
         if self.outer_fields > factor * OUTER_FIELDS_MAX || self.fields > factor * FIELDS_MAX {
             return Err(Status::invalid_argument(format!(
                 "the message has too many fields; send at most {CHAIN_BLOCKS_MAX} elements in a list, and pack lists \
@@ -115,33 +143,52 @@ impl FieldScan {
         Ok(())
     }
 
-    /// Processes a complete key, number or length.
-    fn end_varint(&mut self, request_type: Option<MessageType>) -> Result<(), Status> {
-        let varint = std::mem::take(&mut self.varint);
+    /// Adds a byte to the current varint, and returns the varint if this was its last byte.
+    fn read_varint_byte(&mut self, byte: u8) -> Result<Option<u64>, Status> {
+        self.position += 1;
+        // A byte has seven bits of the number. Its highest bit is set if more bytes follow.
+        let bits = u64::from(byte & 0x7f).checked_shl(self.varint_bits).ok_or_else(invalid_message)?;
+        self.varint |= bits;
+        self.varint_bits += 7;
+        if byte & 0x80 != 0 {
+            return Ok(None);
+        }
         self.varint_bits = 0;
-        // The three lowest bits of a key are the wire type.
-        match self.key.take() {
-            None => match varint & 7 {
-                0 | 2 => self.key = Some(varint),
-                1 => self.value_end = self.position + 8,
-                5 => self.value_end = self.position + 4,
-                _ => return Err(invalid()),
-            },
-            Some(key) if key & 7 == 2 => {
-                let end = self.position.saturating_add(usize::try_from(varint).unwrap_or(usize::MAX));
-                let outer = self.nested.last().map(|(_, outer)| *outer).or(request_type);
-                match outer.and_then(|outer| outer.of_field(key >> 3)) {
-                    Some(inner) => self.nested.push((end, inner)),
-                    None => self.value_end = end,
-                }
-            }
-            Some(_) => {}
+        Ok(Some(std::mem::take(&mut self.varint)))
+    }
+
+    /// Processes the key of a field: expects a varint next, or skips a value of fixed length.
+    fn process_key(&mut self, key: u64) -> Result<(), Status> {
+        match key & WIRE_TYPE_MASK {
+            WIRE_VARINT | WIRE_LENGTH_DELIMITED => self.key = Some(key),
+            WIRE_FIXED_64 => self.value_end = self.position + 8,
+            WIRE_FIXED_32 => self.value_end = self.position + 4,
+            _ => return Err(invalid_message()),
         }
         Ok(())
     }
+
+    /// Processes the varint after a key. If it is a length, the scan enters a nested message, and skips any other value.
+    fn process_value(&mut self, key: u64, varint: u64, request_type: Option<MessageType>) {
+        if key & WIRE_TYPE_MASK != WIRE_LENGTH_DELIMITED {
+            return;
+        }
+        let value_bytes = usize::try_from(varint).unwrap_or(usize::MAX);
+        let end = self.position.saturating_add(value_bytes);
+
+        let enclosing_type = match self.nested.last() {
+            Some(message) => Some(message.message_type),
+            None => request_type,
+        };
+        let field_number = key >> WIRE_TYPE_BITS;
+        match enclosing_type.and_then(|enclosing| enclosing.of_field(field_number)) {
+            Some(message_type) => self.nested.push(NestedMessage { end, message_type }),
+            None => self.value_end = end,
+        }
+    }
 }
 
-fn invalid() -> Status {
+fn invalid_message() -> Status {
     Status::invalid_argument("the message is not valid proto3; encode it with a protobuf library")
 }
 

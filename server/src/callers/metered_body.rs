@@ -23,7 +23,8 @@ const REQUEST_BYTES: usize = 16 << 10;
 const BODY_FACTOR: usize = 4;
 /// Memory of a decoded field of a message, even if it is empty.
 const FIELD_BYTES: usize = 64;
-/// Longest time without progress while a body or a message arrives.
+/// Longest time without progress while a body or a message arrives. A caller that stalls would otherwise keep the memory
+/// of its request for ever (INV-BOUND).
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes before each message of a gRPC call: a flag, and the length.
 const PREFIX_BYTES: usize = 5;
@@ -80,15 +81,17 @@ pub(super) struct MeteredBody<B> {
     /// The buffer of tonic, which grows when a message is announced and does not shrink.
     buffer: HeldBytes,
     buffer_bytes: usize,
+    /// Runs while the peer owes a part of the body.
     stall: Option<Pin<Box<Sleep>>>,
 }
 
 /// Finds the messages in the body of a gRPC call.
 #[derive(Default)]
 struct MessageMeter {
+    /// The part of the next message's prefix that has arrived.
     prefix: Vec<u8>,
-    /// Bytes of the current message that are still missing.
-    missing: usize,
+    /// Bytes of the current message that have not arrived yet.
+    missing_bytes: usize,
     limits: Option<MessageLimits>,
     /// Fields that have arrived and whose memory does not count yet.
     new_fields: usize,
@@ -101,25 +104,46 @@ impl<B> MeteredBody<B> {
         limits: Option<MessageLimits>,
         memory: Arc<RequestMemory>,
     ) -> Self {
-        let (message, buffer) = (MessageMeter { limits, ..MessageMeter::default() }, memory.slot.hold(0));
+        let message = MessageMeter { limits, ..MessageMeter::default() };
+        let buffer = memory.slot.hold(0);
         Self { inner, kind, memory, message, buffer, buffer_bytes: 0, stall: None }
     }
 
+    /// Charges the connection for a part of the body. Fails if a gRPC message exceeds its limits.
     fn count(&mut self, data: &[u8]) -> Result<(), Status> {
         self.memory.slot.record_activity();
         let mut body = self.memory.body();
-        if matches!(self.kind, BodyKind::Message | BodyKind::MessageStream)
-            && let Some(announced) = self.message.begun(data)?
-        {
+        let announced_bytes = match self.kind {
+            BodyKind::Message | BodyKind::MessageStream => self.message.begun(data)?,
+            BodyKind::Plain | BodyKind::HandedOver => None,
+        };
+        if let Some(announced_bytes) = announced_bytes {
             if self.kind == BodyKind::MessageStream {
                 // The application has processed the previous message.
                 body.clear();
             }
-            self.buffer.grow(announced.saturating_sub(self.buffer_bytes));
-            self.buffer_bytes = self.buffer_bytes.max(announced);
+            self.buffer.grow(announced_bytes.saturating_sub(self.buffer_bytes));
+            self.buffer_bytes = self.buffer_bytes.max(announced_bytes);
         }
-        body.grow(data.len() * BODY_FACTOR + std::mem::take(&mut self.message.new_fields) * FIELD_BYTES);
+
+        let new_fields = std::mem::take(&mut self.message.new_fields);
+        body.grow(data.len() * BODY_FACTOR + new_fields * FIELD_BYTES);
         Ok(())
+    }
+
+    /// Handles a body that has no data now. Returns an error once the peer has stalled for too long.
+    fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<BoxError> {
+        let is_between_messages = self.kind == BodyKind::MessageStream && !self.message.is_incomplete();
+        if is_between_messages {
+            // The application waits for the next message, so it has processed the previous one.
+            self.memory.body().clear();
+            return Poll::Pending;
+        }
+
+        let stall = self.stall.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT)));
+        ready!(stall.as_mut().poll(context));
+        let seconds = STALL_TIMEOUT.as_secs();
+        Poll::Ready(format!("the client sent nothing for {seconds} s within a request").into())
     }
 }
 
@@ -135,37 +159,57 @@ impl MessageMeter {
     /// Reads a part of the body. If a message begins in it, returns the length of the last one: tonic reserves memory for
     /// the whole message when it begins. Fails if a message exceeds the limits.
     fn begun(&mut self, mut data: &[u8]) -> Result<Option<usize>, Status> {
-        let mut begun = None;
+        let mut announced_bytes = None;
         while !data.is_empty() {
-            if self.missing > 0 {
-                let taken = self.missing.min(data.len());
-                if let Some(limits) = &mut self.limits {
-                    self.new_fields += limits.read(&data[..taken])?;
-                }
-                (self.missing, data) = (self.missing - taken, &data[taken..]);
+            if self.missing_bytes > 0 {
+                data = self.read_message(data)?;
                 continue;
             }
-            let taken = (PREFIX_BYTES - self.prefix.len()).min(data.len());
-            self.prefix.extend_from_slice(&data[..taken]);
-            data = &data[taken..];
-            if let [_, length @ ..] = self.prefix.as_slice()
-                && let Ok(length) = <[u8; 4]>::try_from(length)
-            {
-                self.missing = u32::from_be_bytes(length) as usize;
-                self.prefix.clear();
-                if let Some(limits) = &mut self.limits {
-                    limits.begin(self.missing)?;
-                }
-                // tonic refuses longer ones.
-                begun = Some(if self.missing > GRPC_MESSAGE_BYTES_MAX { 0 } else { self.missing });
+
+            data = self.read_prefix(data);
+            if self.prefix.len() == PREFIX_BYTES {
+                let message_bytes = self.begin_message()?;
+                // tonic refuses a longer message without reserving memory for it.
+                let reserved_bytes = if message_bytes > GRPC_MESSAGE_BYTES_MAX { 0 } else { message_bytes };
+                announced_bytes = Some(reserved_bytes);
             }
         }
-        Ok(begun)
+        Ok(announced_bytes)
     }
 
-    /// Whether a part of a message has arrived.
+    /// Reads the bytes that belong to the prefix of the next message, and returns the rest.
+    fn read_prefix<'a>(&mut self, data: &'a [u8]) -> &'a [u8] {
+        let missing_bytes = PREFIX_BYTES - self.prefix.len();
+        let (part, rest) = data.split_at(missing_bytes.min(data.len()));
+        self.prefix.extend_from_slice(part);
+        rest
+    }
+
+    /// Begins the message that the complete prefix announces, and returns its length.
+    fn begin_message(&mut self) -> Result<usize, Status> {
+        let length =
+            self.prefix[1..].try_into().expect("a complete prefix has a flag and four bytes of length");
+        self.missing_bytes = u32::from_be_bytes(length) as usize;
+        self.prefix.clear();
+        if let Some(limits) = &mut self.limits {
+            limits.begin(self.missing_bytes)?;
+        }
+        Ok(self.missing_bytes)
+    }
+
+    /// Reads the bytes that belong to the current message, and returns the rest.
+    fn read_message<'a>(&mut self, data: &'a [u8]) -> Result<&'a [u8], Status> {
+        let (part, rest) = data.split_at(self.missing_bytes.min(data.len()));
+        if let Some(limits) = &mut self.limits {
+            self.new_fields += limits.read(part)?;
+        }
+        self.missing_bytes -= part.len();
+        Ok(rest)
+    }
+
+    /// Whether only a part of a message has arrived.
     fn is_incomplete(&self) -> bool {
-        self.missing > 0 || !self.prefix.is_empty()
+        self.missing_bytes > 0 || !self.prefix.is_empty()
     }
 }
 
@@ -178,35 +222,25 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Mete
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = &mut *self;
-        match Pin::new(&mut this.inner).poll_frame(context) {
-            Poll::Ready(frame) => {
-                this.stall = None;
-                if let Some(Ok(frame)) = &frame
-                    && let Some(data) = frame.data_ref()
-                {
-                    this.count(data)?;
-                    // tonic must not reserve memory for messages of a connection that ends.
-                    if this.memory.slot.is_evicted() {
-                        return Poll::Ready(Some(Err(
-                            "the requests of this peer need too much memory".into()
-                        )));
-                    }
-                }
-                Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
-            }
-            Poll::Pending if this.kind == BodyKind::MessageStream && !this.message.is_incomplete() => {
-                this.memory.body().clear();
-                Poll::Pending
-            }
-            Poll::Pending => {
-                let stall = this.stall.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT)));
-                ready!(stall.as_mut().poll(context));
-                let seconds = STALL_TIMEOUT.as_secs();
-                Poll::Ready(Some(Err(
-                    format!("the client sent nothing for {seconds} s within a request").into()
-                )))
+        let Poll::Ready(next) = Pin::new(&mut this.inner).poll_frame(context) else {
+            let error = ready!(this.poll_stall(context));
+            return Poll::Ready(Some(Err(error)));
+        };
+        this.stall = None;
+        let frame = match next {
+            Some(Ok(frame)) => frame,
+            Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
+            None => return Poll::Ready(None),
+        };
+
+        if let Some(data) = frame.data_ref() {
+            this.count(data)?;
+            // tonic must not reserve memory for messages of a connection that ends.
+            if this.memory.slot.is_evicted() {
+                return Poll::Ready(Some(Err("the requests of this peer need too much memory".into())));
             }
         }
+        Poll::Ready(Some(Ok(frame)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -235,14 +269,16 @@ struct HeldChunk {
 
 impl HeldBody {
     pub(super) fn new(inner: Body, memory: Arc<RequestMemory>) -> Self {
-        let bytes = inner.size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
-        if bytes.is_some() {
+        let exact_bytes = inner.size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
+        if exact_bytes.is_some() {
             // The answer is complete, so the application has dropped the request. A streamed one may still use it.
             memory.body().clear();
         }
-        Self { inner, unread: memory.slot.hold(bytes.unwrap_or(0)), memory }
+        let unread = memory.slot.hold(exact_bytes.unwrap_or(0));
+        Self { inner, memory, unread }
     }
 
+    /// Returns a part of the answer as bytes that count for the connection until they are dropped.
     fn hold(&mut self, data: Bytes) -> Bytes {
         self.memory.slot.record_activity();
         self.unread.clear();
@@ -265,8 +301,10 @@ impl HttpBody for HeldBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let frame = ready!(Pin::new(&mut self.inner).poll_frame(context));
-        Poll::Ready(frame.map(|frame| Ok(frame?.map_data(|data| self.hold(data)))))
+        let next = ready!(Pin::new(&mut self.inner).poll_frame(context));
+        let Some(Ok(frame)) = next else { return Poll::Ready(next) };
+        let held_frame = frame.map_data(|data| self.hold(data));
+        Poll::Ready(Some(Ok(held_frame)))
     }
 
     fn is_end_stream(&self) -> bool {

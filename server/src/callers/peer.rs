@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use hearth_tls::PeerCertificate;
+use hearth_tls::{CertificateRole, PeerCertificate};
 
 /// The peer of a connection. It is an extension of each request.
 #[derive(Debug, Clone)]
@@ -19,6 +19,11 @@ pub struct HttpPeer {
 impl HttpPeer {
     /// Whether the peer needs a role, but has none.
     pub(super) fn is_anonymous(&self) -> bool {
-        self.has_tls && self.certificate.as_ref().is_none_or(|certificate| certificate.role().is_err())
+        self.has_tls && self.role().is_none()
+    }
+
+    /// The role in the peer's certificate; `None` without a certificate, or if it names no role.
+    pub(super) fn role(&self) -> Option<&CertificateRole> {
+        self.certificate.as_ref()?.role().ok()
     }
 }

@@ -19,7 +19,7 @@ use hearth_tls::{CertificateRole, PeerCertificate, Tls};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -37,14 +37,26 @@ use super::message_limits::MessageLimits;
 use super::metered_body::{BodyKind, HeldBody, MeteredBody, RequestMemory};
 use crate::telemetry::TracedCall;
 
-/// Longest time for a TLS handshake, for the first request of a connection, and for the headers of each one.
+/// Longest time for a TLS handshake, for the first request of a connection, and for the headers of each one. A peer that
+/// stalls there would otherwise keep its connection's slot (INV-BOUND).
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time without a request after which a connection ends.
+/// Time without a request after which a connection ends. It can be long, because new connections replace idle ones.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time after which the connections of a peer that does not answer end.
+/// Interval of the pings on an HTTP/2 connection, and the time for their answers. A connection that a network partition has
+/// cut would otherwise stay open.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which a connection checks its timeouts.
+/// Interval at which a connection checks its timeouts, and thus their precision.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+const _: () = assert!(
+    CHECK_INTERVAL.as_millis() < HANDSHAKE_TIMEOUT.as_millis(),
+    "incomplete headers are noticed only by a check"
+);
+const _: () = assert!(
+    HANDSHAKE_TIMEOUT.as_millis() < IDLE_TIMEOUT.as_millis(),
+    "a connection with incomplete headers ends sooner than an idle one"
+);
+
 /// Longest headers of a request, and the buffer of an HTTP/1 connection.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// Response bytes of a stream that wait for a peer to read them.
@@ -59,19 +71,34 @@ struct Http2Limits {
     streams: u32,
     /// Largest frame. It is buffered until it is complete.
     frame_bytes: u32,
-    /// Bytes of a request, and of all requests, that the peer may send before they are read.
-    window_bytes: (u32, u32),
+    /// Bytes of one request that the peer may send before they are read.
+    stream_window_bytes: u32,
+    /// Bytes of all requests that the peer may send before they are read.
+    connection_window_bytes: u32,
 }
 
 /// HTTP/2 limits for callers without a role, which can only read health and metrics. The sizes are the defaults of the
 /// protocol.
-const ANONYMOUS_LIMITS: Http2Limits =
-    Http2Limits { streams: 4, frame_bytes: 16 << 10, window_bytes: (65_535, 65_535) };
-const CLIENT_LIMITS: Http2Limits =
-    Http2Limits { streams: 1_024, frame_bytes: 16 << 10, window_bytes: (1 << 20, 2 << 20) };
+const ANONYMOUS_LIMITS: Http2Limits = Http2Limits {
+    streams: 4,
+    frame_bytes: 16 << 10,
+    stream_window_bytes: 65_535,
+    connection_window_bytes: 65_535,
+};
+/// HTTP/2 limits for clients and operators.
+const CLIENT_LIMITS: Http2Limits = Http2Limits {
+    streams: 1_024,
+    frame_bytes: 16 << 10,
+    stream_window_bytes: 1 << 20,
+    connection_window_bytes: 2 << 20,
+};
 /// HTTP/2 limits for other nodes. Frames and windows are large because nodes send snapshots and log entries.
-const NODE_LIMITS: Http2Limits =
-    Http2Limits { streams: 1_024, frame_bytes: 1 << 20, window_bytes: (8 << 20, 16 << 20) };
+const NODE_LIMITS: Http2Limits = Http2Limits {
+    streams: 1_024,
+    frame_bytes: 1 << 20,
+    stream_window_bytes: 8 << 20,
+    connection_window_bytes: 16 << 20,
+};
 
 /// A server for HTTP/1 and HTTP/2.
 #[derive(Debug)]
@@ -103,6 +130,25 @@ enum NextHeaders {
     Multiplexed,
 }
 
+impl NextHeaders {
+    /// Records that bytes have arrived while the connection has no open request.
+    fn record_bytes(&mut self) {
+        if matches!(self, Self::Absent) {
+            *self = Self::Begun(Instant::now());
+        }
+    }
+
+    /// Records that the headers of a request are complete.
+    fn record_request(&mut self, version: Version) {
+        *self = if version == Version::HTTP_2 { Self::Multiplexed } else { Self::Absent };
+    }
+
+    /// Whether the headers have been incomplete for too long.
+    fn is_overdue(self) -> bool {
+        matches!(self, Self::Begun(at) if at.elapsed() >= HANDSHAKE_TIMEOUT)
+    }
+}
+
 impl HttpServer {
     /// Serves until `stop` is cancelled. Then it accepts no further requests, and returns when all are answered.
     ///
@@ -115,15 +161,18 @@ impl HttpServer {
         };
         let server = Arc::new(self);
         let slots = ConnectionSlots::new(server.connections_max, server.request_bytes_max);
-        let (guard, connections) = (AcceptGuard::essential(server.service), TaskTracker::new());
+        let guard = AcceptGuard::essential(server.service);
+        let connections = TaskTracker::new();
+        // Evicted connections need a moment to end, so there can be more tasks than slots.
+        let tasks_max = 2 * server.connections_max;
+
         loop {
             let accepted = tokio::select! {
                 () = stop.cancelled() => break,
                 accepted = listener.accept() => guard.admit(accepted).await,
             };
             let Some((stream, address)) = accepted else { continue };
-            // Evicted connections need a moment to end.
-            if connections.len() < 2 * server.connections_max
+            if connections.len() < tasks_max
                 && let Some(slot) = slots.take(ConnectionOwner::Address(address.ip()))
             {
                 let connection =
@@ -135,16 +184,18 @@ impl HttpServer {
                 tokio::task::yield_now().await;
             }
         }
+
         drop(listener);
         connections.close();
         connections.wait().await;
     }
 
+    /// Serves an accepted connection, after the TLS handshake if the service has one.
     async fn serve_connection(
         self: Arc<Self>,
         stream: TcpStream,
         address: SocketAddr,
-        mut slot: ConnectionSlot,
+        slot: ConnectionSlot,
         app: Router,
         stop: CancellationToken,
     ) {
@@ -152,51 +203,57 @@ impl HttpServer {
         if stream.set_nodelay(true).is_err() {
             return;
         }
-        let Some(tls) = &self.tls else {
-            let peer = HttpPeer { address, has_tls: false, certificate: None };
-            let Some(config) = &self.public_tls else {
-                return self.serve_stream(stream, peer, slot, app, stop).await;
-            };
-            let handshake = slot.in_turns(TlsAcceptor::from(Arc::clone(config)).accept(stream));
-            let accepted = tokio::select! {
-                () = slot.evicted() => return,
-                () = stop.cancelled() => return,
-                accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => accepted,
-            };
-            let Ok(Ok(stream)) = accepted else { return };
+        if let Some(tls) = &self.tls {
+            return self.serve_cluster_tls(tls, stream, address, slot, app, stop).await;
+        }
+
+        // Public TLS identifies no caller, so its peers count as those without TLS.
+        let peer = HttpPeer { address, has_tls: false, certificate: None };
+        let Some(config) = &self.public_tls else {
             return self.serve_stream(stream, peer, slot, app, stop).await;
         };
-        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, slot.in_turns(tls.accept_optional(stream)));
-        let stream = tokio::select! {
-            () = slot.evicted() => return,
-            () = stop.cancelled() => return,
-            handshake = handshake => match handshake {
-                Ok(Ok(stream)) => stream,
-                // `Tls` has logged a warning if a certificate is the cause.
-                Ok(Err(error)) => {
-                    tracing::debug!(service = self.service, %address, %error, "a TLS handshake failed");
-                    return;
-                }
-                Err(_) => return,
-            },
+        let handshake = TlsAcceptor::from(Arc::clone(config)).accept(stream);
+        let Some(Ok(stream)) = await_handshake(handshake, &slot, &stop).await else { return };
+        self.serve_stream(stream, peer, slot, app, stop).await;
+    }
+
+    /// Serves a connection with the certificates of the cluster. It ends when the peer's certificate is no longer valid.
+    async fn serve_cluster_tls(
+        self: &Arc<Self>,
+        tls: &Tls,
+        stream: TcpStream,
+        address: SocketAddr,
+        mut slot: ConnectionSlot,
+        app: Router,
+        stop: CancellationToken,
+    ) {
+        let stream = match await_handshake(tls.accept_optional(stream), &slot, &stop).await {
+            Some(Ok(stream)) => stream,
+            // `Tls` has logged a warning if a certificate is the cause.
+            Some(Err(error)) => {
+                tracing::debug!(service = self.service, %address, %error, "a TLS handshake failed");
+                return;
+            }
+            None => return,
         };
+
         let certificate = PeerCertificate::from_stream(&stream).map(Arc::new);
-        match certificate.as_ref().map(|certificate| certificate.role()) {
-            Some(Ok(CertificateRole::Node)) => slot.make_permanent(),
-            Some(Ok(CertificateRole::Tenant(name))) => slot.set_owner(ConnectionOwner::Tenant(name.clone())),
+        let peer = HttpPeer { address, has_tls: true, certificate: certificate.clone() };
+        match peer.role() {
+            Some(CertificateRole::Node) => slot.make_permanent(),
+            Some(CertificateRole::Tenant(name)) => slot.set_owner(ConnectionOwner::Tenant(name.clone())),
             _ => {}
         }
-        let peer = HttpPeer { address, has_tls: true, certificate: certificate.clone() };
-        let serve = Arc::clone(&self).serve_stream(stream, peer, slot, app, stop);
-        match certificate {
-            None => serve.await,
-            Some(certificate) => tokio::select! {
-                () = serve => {}
-                _ = tls.until_rejected(&certificate) => {}
-            },
+
+        let serve = Arc::clone(self).serve_stream(stream, peer, slot, app, stop);
+        let Some(certificate) = certificate else { return serve.await };
+        tokio::select! {
+            () = serve => {}
+            _ = tls.until_rejected(&certificate) => {}
         }
     }
 
+    /// Answers the requests of a connection until it closes, times out or is evicted, or until the server stops.
     async fn serve_stream(
         self: Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
@@ -209,22 +266,21 @@ impl HttpServer {
         // The timeout of hyper cannot distinguish an idle connection from incomplete headers.
         let headers = Arc::new(Mutex::new(NextHeaders::Begun(Instant::now())));
         let stream = {
-            let (slot, headers) = (Arc::clone(&slot), Arc::clone(&headers));
+            let slot = Arc::clone(&slot);
+            let headers = Arc::clone(&headers);
             InspectReader::new(stream, move |_| {
-                if !slot.has_requests()
-                    && let next @ NextHeaders::Absent = &mut *lock(&headers)
-                {
-                    *next = NextHeaders::Begun(Instant::now());
+                if !slot.has_requests() {
+                    headers.lock().record_bytes();
                 }
             })
         };
         let service = hyper::service::service_fn(|request: Request<Incoming>| {
-            let is_multiplexed = request.version() == Version::HTTP_2;
-            *lock(&headers) = if is_multiplexed { NextHeaders::Multiplexed } else { NextHeaders::Absent };
+            headers.lock().record_request(request.version());
             self.answer(request, peer.clone(), Arc::clone(&slot), app.clone())
         });
         let builder = self.builder(&peer);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
+
         let mut is_stopping = false;
         let mut checks = tokio::time::interval_at(Instant::now() + CHECK_INTERVAL, CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -242,7 +298,7 @@ impl HttpServer {
                     connection.as_mut().graceful_shutdown();
                 }
                 _ = checks.tick() => {
-                    if matches!(*lock(&headers), NextHeaders::Begun(at) if at.elapsed() >= HANDSHAKE_TIMEOUT) {
+                    if headers.lock().is_overdue() {
                         return;
                     }
                     if !is_stopping && slot.inactive_for() >= IDLE_TIMEOUT && !slot.has_requests() {
@@ -254,6 +310,7 @@ impl HttpServer {
         }
     }
 
+    /// Returns hyper's settings for the connection of a peer.
     fn builder(&self, peer: &HttpPeer) -> Builder<TokioExecutor> {
         let mut builder = Builder::new(TokioExecutor::new());
         if self.is_grpc {
@@ -264,12 +321,8 @@ impl HttpServer {
             .timer(TokioTimer::new())
             .header_read_timeout(IDLE_TIMEOUT)
             .max_buf_size(HEADER_BYTES_MAX as usize);
-        let limits = match peer.certificate.as_ref().map(|certificate| certificate.role()) {
-            Some(Ok(CertificateRole::Node)) => NODE_LIMITS,
-            _ if peer.is_anonymous() => ANONYMOUS_LIMITS,
-            _ if !self.is_grpc => Http2Limits { streams: HTTP_STREAMS_MAX, ..CLIENT_LIMITS },
-            _ => CLIENT_LIMITS,
-        };
+
+        let limits = self.http2_limits(peer);
         builder
             .http2()
             .timer(TokioTimer::new())
@@ -281,9 +334,35 @@ impl HttpServer {
             .max_header_list_size(HEADER_BYTES_MAX)
             .max_frame_size(limits.frame_bytes)
             .max_send_buf_size(SEND_BUFFER_BYTES)
-            .initial_stream_window_size(limits.window_bytes.0)
-            .initial_connection_window_size(limits.window_bytes.1);
+            .initial_stream_window_size(limits.stream_window_bytes)
+            .initial_connection_window_size(limits.connection_window_bytes);
         builder
+    }
+
+    fn http2_limits(&self, peer: &HttpPeer) -> Http2Limits {
+        if matches!(peer.role(), Some(CertificateRole::Node)) {
+            NODE_LIMITS
+        } else if peer.is_anonymous() {
+            ANONYMOUS_LIMITS
+        } else if self.is_grpc {
+            CLIENT_LIMITS
+        } else {
+            Http2Limits { streams: HTTP_STREAMS_MAX, ..CLIENT_LIMITS }
+        }
+    }
+
+    /// Wraps the body of a request, so that its bytes count in `memory` and its gRPC messages are checked.
+    fn meter_body(&self, request: Request<Incoming>, memory: Arc<RequestMemory>) -> Request {
+        let path = request.uri().path();
+        let kind = if self.is_grpc {
+            BodyKind::of_call(path)
+        } else if self.limits_read_bodies {
+            BodyKind::HandedOver
+        } else {
+            BodyKind::Plain
+        };
+        let limits = if self.is_grpc { Some(MessageLimits::of_call(path)) } else { None };
+        request.map(|body| Body::new(MeteredBody::new(body, kind, limits, memory)))
     }
 
     /// Passes a request to the application, and counts its memory until the answer is sent.
@@ -300,16 +379,11 @@ impl HttpServer {
             slot.confirm();
         }
         request.extensions_mut().insert(peer);
-        let kind = match (self.is_grpc, self.limits_read_bodies) {
-            (true, _) => BodyKind::of_call(request.uri().path()),
-            (false, true) => BodyKind::HandedOver,
-            (false, false) => BodyKind::Plain,
-        };
         let memory = RequestMemory::new(Arc::clone(&slot));
-        let limits = self.is_grpc.then(|| MessageLimits::of_call(request.uri().path()));
-        let request =
-            request.map(|body| Body::new(MeteredBody::new(body, kind, limits, Arc::clone(&memory))));
+        let request = self.meter_body(request, Arc::clone(&memory));
+
         async move {
+            // An anonymous request first waits for its peer's turn, so that a flood delays mainly the flooding peer.
             if is_anonymous {
                 slot.in_turns(std::future::ready(())).await;
             }
@@ -317,29 +391,40 @@ impl HttpServer {
             if slot.is_evicted() {
                 return Ok(StatusCode::SERVICE_UNAVAILABLE.into_response());
             }
-            // A router is always ready, but its contract requires the question.
+
+            // A router is always ready, but the contract of `Service` requires this poll before a call.
             let _ready = poll_fn(|context| Service::<Request>::poll_ready(&mut app, context)).await;
-            let path = if is_anonymous { None } else { client_call(request.uri().path()) };
-            let call = path.and_then(|path| TracedCall::begin(path, &request));
+            let traced_path = if is_anonymous { None } else { client_call(request.uri().path()) };
+            let traced_call = traced_path.and_then(|path| TracedCall::begin(path, &request));
             let mut response = app.call(request).await?;
-            if let Some(call) = call {
-                call.end(&mut response);
+            if let Some(traced_call) = traced_call {
+                traced_call.end(&mut response);
             }
             Ok(response.map(|body| Body::new(HeldBody::new(body, memory))))
         }
     }
 }
 
-/// Gives the calls of other nodes precedence over those of clients.
-async fn take_turns(State(turns): State<Arc<CallTurns>>, request: Request, next: Next) -> Response {
-    match is_node_call(request.uri().path()) {
-        true => next.run(request).await,
-        false => turns.run(next.run(request)).await,
+/// Runs a TLS handshake in the turns of its peer. Returns `None` if it takes too long, if the connection is evicted, or if
+/// the server stops.
+async fn await_handshake<T>(
+    handshake: impl Future<Output = T>,
+    slot: &ConnectionSlot,
+    stop: &CancellationToken,
+) -> Option<T> {
+    tokio::select! {
+        () = slot.evicted() => None,
+        () = stop.cancelled() => None,
+        result = tokio::time::timeout(HANDSHAKE_TIMEOUT, slot.in_turns(handshake)) => result.ok(),
     }
 }
 
-fn lock(headers: &Mutex<NextHeaders>) -> MutexGuard<'_, NextHeaders> {
-    headers.lock()
+/// Middleware that gives the calls of other nodes precedence over those of clients.
+async fn take_turns(State(turns): State<Arc<CallTurns>>, request: Request, next: Next) -> Response {
+    if is_node_call(request.uri().path()) {
+        return next.run(request).await;
+    }
+    turns.run(next.run(request)).await
 }
 
 #[cfg(test)]

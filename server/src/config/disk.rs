@@ -30,8 +30,10 @@ pub struct DiskConfig {
 impl DiskConfig {
     /// Total size of the configured slabs in bytes, or `None` if no slab is configured.
     pub fn total_slab_bytes(&self) -> Option<u64> {
-        let sum = self.slabs.iter().map(|slab| slab.capacity_bytes).fold(0, u64::saturating_add);
-        (!self.slabs.is_empty()).then_some(sum)
+        if self.slabs.is_empty() {
+            return None;
+        }
+        Some(self.slabs.iter().map(|slab| slab.capacity_bytes).fold(0, u64::saturating_add))
     }
 
     /// Returns the configuration of the NVMe tier in `dir`. Without configured slabs, the tier is one file of
@@ -50,10 +52,12 @@ impl DiskConfig {
 }
 
 fn parse_slab(text: &str) -> Result<SlabConfig, String> {
-    let Some((path, capacity)) = text.rsplit_once(':').filter(|(path, _)| !path.is_empty()) else {
-        return Err("write PATH:SIZE, such as /dev/nvme1n1:3840GB".into());
-    };
-    Ok(SlabConfig { path: path.into(), capacity_bytes: size::parse(capacity)? })
+    match text.rsplit_once(':') {
+        Some((path, capacity)) if !path.is_empty() => {
+            Ok(SlabConfig { path: path.into(), capacity_bytes: size::parse(capacity)? })
+        }
+        _ => Err("write PATH:SIZE, such as /dev/nvme1n1:3840GB".into()),
+    }
 }
 
 fn parse_driver(text: &str) -> Result<DiskDriver, &'static str> {

@@ -75,7 +75,8 @@ impl Config {
     /// # Errors
     /// [`ConfigError`], which names the setting and the fix.
     pub fn read(sources: &SettingSources) -> Result<Self, ConfigError> {
-        let sources = sources.merge(&sources.read_file()?, &[])?;
+        let file = sources.read_file()?;
+        let sources = sources.merge(&file, &[])?;
         let mut config: Self = sources.settings();
         config.sources = sources;
         if let Some(slab_bytes) = config.disk.total_slab_bytes() {
@@ -105,6 +106,7 @@ impl Config {
         self.http_hosts.iter().chain(&self.advertise_host).cloned()
     }
 
+    /// Checks how the settings combine. The parsers have checked each single value.
     fn check(&self) -> Result<(), ConfigError> {
         if self.data_dir.as_os_str().is_empty() {
             let problem = "name a folder for the data; the default needs XDG_DATA_HOME or HOME".into();

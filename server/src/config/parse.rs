@@ -7,6 +7,12 @@ use hearth_proto::{DirectoryGroups, limits, size};
 
 use super::ARENA_BYTES_MIN;
 
+/// Longest time that a setting in seconds has. 136 years never expire, and can be added to any clock without overflow.
+const SECONDS_MAX: u64 = u32::MAX as u64;
+/// Longest time that a voter may be down. A year never expires in practice, and in milliseconds it fits every integer type
+/// that stores it.
+const VOTER_LOST_AFTER_MS_MAX: u64 = 365 * 24 * 3_600_000;
+
 pub(super) fn address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| format!("{text:?} is not an address; write IP:PORT, such as 127.0.0.1:7400"))
 }
@@ -42,9 +48,13 @@ pub(super) fn rdma_addresses(text: &str) -> Result<Vec<SocketAddr>, String> {
 }
 
 pub(super) fn folder_or_off(path: PathBuf) -> Option<PathBuf> {
-    (path.as_os_str() != "off").then_some(path)
+    if path.as_os_str() == "off" {
+        return None;
+    }
+    Some(path)
 }
 
+/// Parses the name of a node or a zone.
 pub(super) fn name(text: &str) -> Result<String, String> {
     let is_valid = (1..=64).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
@@ -54,6 +64,7 @@ pub(super) fn name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+/// Parses a host name or an IP address. DNS allows names of up to 253 characters.
 pub(super) fn host(text: &str) -> Result<String, String> {
     let is_valid = (1..=253).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | ':' | '[' | ']'));
@@ -74,26 +85,27 @@ pub(super) fn hosts(text: &str) -> Result<Vec<String>, String> {
 /// Parses the address of another node.
 pub(super) fn seed(text: &str) -> Result<String, String> {
     let seed = text.trim();
-    let has_port = seed.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && !host.contains("//") && port.parse::<u16>().is_ok_and(|port| port != 0)
-    });
-    if !has_port {
+    let (host, port) = seed.rsplit_once(':').unwrap_or_default();
+    let is_url = host.contains("//");
+    let has_port = port.parse::<u16>().is_ok_and(|port| port != 0);
+    if host.is_empty() || is_url || !has_port {
         return Err("write HOST:PORT, the --listen address of a node".into());
     }
     Ok(seed.to_owned())
 }
 
 pub(super) fn directory_groups(text: &str) -> anyhow::Result<DirectoryGroups> {
-    Ok(DirectoryGroups::new(text.parse()?)?)
+    let count = text.parse()?;
+    Ok(DirectoryGroups::new(count)?)
 }
 
 /// Parses seconds, and returns milliseconds.
 pub(super) fn seconds_as_ms(text: &str) -> Result<u64, String> {
     let seconds: u64 = text.parse().map_err(|_| "write a whole number of seconds")?;
-    // 136 years never expire, and can be added to any clock without overflow.
-    Ok(seconds.min(u32::MAX.into()) * 1_000)
+    Ok(seconds.min(SECONDS_MAX) * 1_000)
 }
 
+/// Parses the seconds of `--voter-lost-after-s`, and returns milliseconds.
 pub(super) fn voter_lost_after_ms(text: &str) -> Result<u64, String> {
     let duration_ms = seconds_as_ms(text)?;
     if duration_ms < limits::NODE_DOWN_AFTER_MS {
@@ -102,12 +114,12 @@ pub(super) fn voter_lost_after_ms(text: &str) -> Result<u64, String> {
             limits::NODE_DOWN_AFTER_MS.div_ceil(1_000)
         ));
     }
-    // A year never expires in practice, and in milliseconds it fits every integer type that stores it.
-    Ok(duration_ms.min(365 * 24 * 3_600_000))
+    Ok(duration_ms.min(VOTER_LOST_AFTER_MS_MAX))
 }
 
 pub(super) fn memory_bytes(text: &str) -> Result<usize, String> {
-    Ok(usize::try_from(size::parse(text)?).unwrap_or(usize::MAX))
+    let bytes = size::parse(text)?;
+    Ok(usize::try_from(bytes).unwrap_or(usize::MAX))
 }
 
 /// Parses the size of a tier.

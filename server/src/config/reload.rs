@@ -31,16 +31,19 @@ impl SettingsFile {
                 return;
             }
         };
+
+        // The log confirms a corrected file even if it has the previous settings.
         let was_invalid = self.problem.take().is_some();
         if !was_invalid && config.sources.to_table() == self.current.to_table() {
             return;
         }
+
         apply(&config);
-        let applied = config.sources.changed_keys(&self.current, RELOADED);
-        tracing::info!(applied = %applied.join(","), "reloaded the settings file");
-        let waiting = config.sources.changed_keys(&self.started_with, FIXED);
-        if !waiting.is_empty() {
-            tracing::warn!("changes of these settings need a restart: {}", waiting.join(", "));
+        let applied_keys = config.sources.changed_keys(&self.current, RELOADED);
+        tracing::info!(applied = %applied_keys.join(","), "reloaded the settings file");
+        let keys_needing_restart = config.sources.changed_keys(&self.started_with, FIXED);
+        if !keys_needing_restart.is_empty() {
+            tracing::warn!("changes of these settings need a restart: {}", keys_needing_restart.join(", "));
         }
         self.current = config.sources;
     }

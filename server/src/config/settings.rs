@@ -21,9 +21,10 @@ use crate::telemetry::{LogFormat, LogLevel};
 /// Default for `--repair-grace-ms`. It covers a restart, after which the blocks on disk are available again.
 const REPAIR_GRACE_MS: u64 = 10_000;
 
-// The grace period must outlast failure detection, or repairs would begin before a silent node counts as
-// down.
-const _: () = assert!(REPAIR_GRACE_MS > NODE_DOWN_AFTER_MS);
+const _: () = assert!(
+    REPAIR_GRACE_MS > NODE_DOWN_AFTER_MS,
+    "repairs must not begin before a silent node counts as down"
+);
 
 /// Default for `--data-dir`. It is empty if the user has no home folder.
 static DEFAULT_DATA_DIR: LazyLock<PathBuf> = LazyLock::new(|| default_data_dir().unwrap_or_default());
@@ -246,9 +247,11 @@ fn default_data_dir() -> Option<PathBuf> {
     if let Some(data_home) = folder_in_variable("XDG_DATA_HOME") {
         return Some(data_home.join("hearth"));
     }
-    Some(folder_in_variable("HOME")?.join(".local/share/hearth"))
+    let home = folder_in_variable("HOME")?;
+    Some(home.join(".local/share/hearth"))
 }
 
+/// Returns the folder that an environment variable names; `None` if the variable is unset or empty.
 fn folder_in_variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }

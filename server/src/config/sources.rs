@@ -24,7 +24,9 @@ pub struct SettingSources {
     command: Command,
     /// The command line, which begins with the name of the program.
     arguments: Vec<OsString>,
+    /// The values of the command line, the environment and the defaults.
     without_file: ArgMatches,
+    /// The values of all sources.
     with_file: ArgMatches,
 }
 
@@ -69,7 +71,10 @@ impl SettingSources {
             .map_err(|source| SettingsFileError::Unreadable { path: path.to_owned(), source })?;
         text.parse().map_err(|error: toml::de::Error| {
             // The parser's own message quotes the whole line, which could contain a secret.
-            let line = error.span().map_or(0, |span| text[..span.start].matches('\n').count() + 1);
+            let line = match error.span() {
+                Some(span) => text[..span.start].matches('\n').count() + 1,
+                None => 0,
+            };
             self.invalid_file(format!("line {line}: {}", error.message()))
         })
     }
@@ -80,6 +85,20 @@ impl SettingSources {
     /// # Errors
     /// The file has an unknown key or an invalid value.
     pub fn merge(&self, file: &Table, own_keys: &[&str]) -> Result<Self, SettingsFileError> {
+        let file_flags = self.file_flags(file, own_keys)?;
+        // The file's flags come first, because the command line may end with `--`.
+        let (program, given_flags) = self.arguments.split_at(1);
+        let arguments = [program, &file_flags, given_flags].concat();
+
+        let mut merged = self.clone();
+        let matches = merged.command.try_get_matches_from_mut(arguments);
+        // The command line and the environment were valid without the file, so the file causes any error.
+        merged.with_file = matches.map_err(|error| self.invalid_file(summarize(&error)))?;
+        Ok(merged)
+    }
+
+    /// Converts the values of `file` to flags, except those that the command line or the environment overrides.
+    fn file_flags(&self, file: &Table, own_keys: &[&str]) -> Result<Vec<OsString>, SettingsFileError> {
         let mut file_flags = Vec::new();
         for (key, value) in file {
             if own_keys.contains(&key.as_str()) {
@@ -97,16 +116,7 @@ impl SettingSources {
                 file_flags.extend(flags);
             }
         }
-        // The file's flags come first, because the command line may end with `--`.
-        let (program, given_flags) = self.arguments.split_at(1);
-        let arguments = [program, &file_flags, given_flags].concat();
-        let mut merged = self.clone();
-        // The command line and the environment were valid without the file, so the file causes any error.
-        merged.with_file = merged
-            .command
-            .try_get_matches_from_mut(arguments)
-            .map_err(|error| self.invalid_file(summarize(&error)))?;
-        Ok(merged)
+        Ok(file_flags)
     }
 
     /// Returns the parsed settings. `S` must be the type that has declared the arguments of the command.
@@ -120,8 +130,8 @@ impl SettingSources {
         for setting in self.declared() {
             let Some(texts) = self.with_file.get_raw(setting.get_id().as_str()) else { continue };
             // In a file, a default would count as given, and conflict with the setting that replaces it.
-            let rivals = self.command.get_arg_conflicts_with(setting);
-            if rivals.iter().any(|rival| is_given(&self.with_file, rival.get_id().as_str())) {
+            let conflicting = self.command.get_arg_conflicts_with(setting);
+            if conflicting.iter().any(|other| is_given(&self.with_file, other.get_id().as_str())) {
                 continue;
             }
             let mut values: Vec<Value> = texts.map(|text| to_value(&text.to_string_lossy())).collect();
@@ -173,6 +183,7 @@ pub(super) fn summarize(error: &clap::Error) -> String {
     first_paragraph.map(str::trim).collect::<Vec<_>>().join(" ")
 }
 
+/// Whether a field has a value from a flag or an environment variable, and not only its default.
 fn is_given(matches: &ArgMatches, field: &str) -> bool {
     matches!(matches.value_source(field), Some(ValueSource::CommandLine | ValueSource::EnvVariable))
 }

@@ -29,7 +29,7 @@ pub(crate) use self::observer::{NodeObserver, describe_metrics};
 pub use self::summary::{StatusAnswer, summarize};
 pub use self::wear::DRIVE_WRITES_PER_DAY_MAX;
 
-/// Remaining validity below which a certificate is reported.
+/// Remaining validity below which a certificate is reported. It is the time that an operator has to replace it.
 pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 /// Number of items that a message names. A large cluster can have hundreds with the same problem.
 const LISTED_MAX: usize = 8;
@@ -37,11 +37,14 @@ const LISTED_MAX: usize = 8;
 /// Joins items for a message, and counts those beyond the first eight. Returns `None` if there are no items.
 pub fn list(items: impl IntoIterator<Item = String>) -> Option<String> {
     let items: Vec<String> = items.into_iter().collect();
-    match items.len() {
-        0 => None,
-        1..=LISTED_MAX => Some(items.join(", ")),
-        count => Some(format!("{} and {} more", items[..LISTED_MAX].join(", "), count - LISTED_MAX)),
+    if items.is_empty() {
+        return None;
     }
+    if items.len() <= LISTED_MAX {
+        return Some(items.join(", "));
+    }
+    let (listed, unlisted) = items.split_at(LISTED_MAX);
+    Some(format!("{} and {} more", listed.join(", "), unlisted.len()))
 }
 
 /// Returns a finding as the console and `hearth status -o json` show it.

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use hearth_cluster::Cluster;
-use hearth_fabric::BlockStatus;
 use hearth_proto::{NodeId, v1};
 use hearth_router_service::Routing;
 use hearth_store::{Store, StoreStats};
@@ -18,12 +17,14 @@ use super::catalog::{FindingScope, KINDS};
 use super::rules::{ClusterFacts, EventCounts, NodeFacts};
 use super::wear::{DriveWear, WriteHistory, WriteSample};
 use crate::replication::{Pool, ReplicationCounters};
-use crate::telemetry::metrics::transfers::{PUT_CONFLICTS, PUT_FAILURES};
+use crate::telemetry::metrics::transfers::{PUT_CONFLICTS, refused_puts};
 
-/// Time between two samples of the counters.
+/// Time for which an event stays a finding. The facts of these findings call it "the last minute".
+const EVENT_WINDOW: Duration = Duration::from_secs(60);
+/// Time between two samples of the counters, and thus the precision of [`EVENT_WINDOW`].
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of samples, which cover a minute.
-const SAMPLES_MAX: usize = 60;
+/// Number of samples that cover [`EVENT_WINDOW`].
+const SAMPLES_MAX: usize = (EVENT_WINDOW.as_secs() / SAMPLE_INTERVAL.as_secs()) as usize;
 /// How long a corrupt block stays a finding. It is a rare event, which a person should still see later.
 const CORRUPTION_LIFETIME: Duration = Duration::from_secs(3_600);
 
@@ -104,10 +105,12 @@ impl NodeObserver {
 
     /// Exports the wear, and one series for each code, so that a finding that has ended becomes 0.
     pub(crate) fn refresh_metrics(&self) {
-        gauge!("hearth_nvme_drive_writes_per_day").set(self.wear(&self.store.stats()).per_day());
+        let wear = self.wear(&self.store.stats());
+        gauge!("hearth_nvme_drive_writes_per_day").set(wear.per_day());
         if let Some(budget_bytes) = self.write_budget_bytes {
             gauge!("hearth_nvme_write_budget_bytes").set(budget_bytes as f64);
         }
+
         let findings = self.findings();
         for kind in KINDS.iter().filter(|kind| kind.scope != FindingScope::Caller) {
             let is_present = findings.iter().any(|finding| finding.code == kind.code);
@@ -135,10 +138,11 @@ impl NodeObserver {
         WriteSample { uptime: self.started_at.elapsed(), written_bytes: stats.nvme_written_bytes }
     }
 
+    /// Returns the numbers of events since the start of the node.
     fn totals(&self, stats: &StoreStats) -> EventCounts {
         EventCounts {
             puts: stats.puts,
-            refused_puts: PUT_FAILURES.count(BlockStatus::Full) + PUT_FAILURES.count(BlockStatus::Overloaded),
+            refused_puts: refused_puts(),
             put_conflicts: PUT_CONFLICTS.load(Ordering::Relaxed),
             dropped_writes: stats.nvme_dropped_writes,
             growth_failures: stats.growth_failures,
@@ -155,6 +159,7 @@ impl NodeObserver {
         let is_corruption_recent = samples.corrupted_at.is_some_and(|at| at.elapsed() < CORRUPTION_LIFETIME);
         let corrupt_blocks = if is_corruption_recent { stats.corrupt_blocks } else { 0 };
         let disconnected_engines = samples.disconnected_engines.clone();
+        // `wear` takes this lock too.
         drop(samples);
 
         let slow_ids = self.pool.usage.status().slow_node_ids;
@@ -209,6 +214,7 @@ pub(crate) fn describe_metrics() {
     );
 }
 
+/// Returns the numbers of events between two samples of the totals.
 fn events_between(earlier: EventCounts, later: EventCounts) -> EventCounts {
     EventCounts {
         puts: later.puts.saturating_sub(earlier.puts),

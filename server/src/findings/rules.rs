@@ -73,6 +73,7 @@ pub(super) struct ClusterFacts {
 }
 
 impl NodeFacts {
+    /// Returns what is wrong with the node. The reason why it is not ready comes first.
     pub(super) fn findings(&self) -> Vec<v1::Finding> {
         let EventCounts { refused_puts, put_conflicts, growth_failures, router_evictions, .. } =
             self.last_minute;
@@ -110,12 +111,12 @@ impl NodeFacts {
             return Some(catalog::METADATA_STOPPED.with(failure));
         }
         let reason = self.not_ready_reason.as_ref()?;
-        let leaderless = self.groups.iter().filter(|group| group.leader == 0).count();
-        if leaderless == 0 {
+        let leaderless_groups = self.groups.iter().filter(|group| group.leader == 0).count();
+        if leaderless_groups == 0 {
             return Some(catalog::NOT_READY.with(reason));
         }
         // A storage node that reaches no directory node knows no leader of any group.
-        if !self.holds_directory && leaderless == self.groups.len() {
+        if !self.holds_directory && leaderless_groups == self.groups.len() {
             return Some(catalog::NO_DIRECTORY_NODE.with(reason));
         }
         Some(catalog::NO_LEADER.with(reason))
@@ -151,6 +152,7 @@ impl NodeFacts {
 
     fn expiring_certificate(&self) -> Option<String> {
         let validity = self.certificate_validity?;
+        // A refused certificate has a finding of its own.
         if validity >= CERTIFICATE_WARNING || self.certificate_problem.is_some() {
             return None;
         }
@@ -159,10 +161,11 @@ impl NodeFacts {
 }
 
 impl ClusterFacts {
+    /// Returns what is wrong with the cluster.
     pub(super) fn findings(&self) -> Vec<v1::Finding> {
-        let down = self.members.iter().filter(|node| node.state() == NodeState::Down);
+        let down_nodes = self.members.iter().filter(|node| node.state() == NodeState::Down);
         collect([
-            (catalog::NODE_DOWN, list(down.map(describe_node))),
+            (catalog::NODE_DOWN, list(down_nodes.map(describe_node))),
             (catalog::DUPLICATE_NAME, self.duplicate_names()),
             (catalog::DESCRIPTORS_EXHAUSTED, self.exhausted_node.clone()),
             (catalog::FEW_VOTERS, self.few_voters()),
@@ -177,7 +180,8 @@ impl ClusterFacts {
         for node in self.members.iter().filter(|node| is_serving(node)) {
             by_name.entry(&node.name).or_default().push(node);
         }
-        list(by_name.into_values().filter(|nodes| nodes.len() > 1).flatten().map(describe_node))
+        let duplicates = by_name.into_values().filter(|nodes| nodes.len() > 1).flatten();
+        list(duplicates.map(describe_node))
     }
 
     fn few_voters(&self) -> Option<String> {
@@ -190,27 +194,30 @@ impl ClusterFacts {
     }
 
     fn few_nodes(&self) -> Option<String> {
-        let up = self.members.iter().filter(|node| node.state() == NodeState::Up).count();
         // The first node of a new cluster has not registered yet.
-        if up >= self.replicas || !self.members.iter().any(is_serving) {
+        if !self.members.iter().any(is_serving) {
+            return None;
+        }
+        let up_nodes = self.members.iter().filter(|node| node.state() == NodeState::Up).count();
+        if up_nodes >= self.replicas {
             return None;
         }
         Some(format!(
-            "the policy requires {} replicas, but {up} nodes are up and not draining",
+            "the policy requires {} replicas, but {up_nodes} nodes are up and not draining",
             self.replicas
         ))
     }
 
     fn unfinished_upgrade(&self) -> Option<String> {
         // Versions are zero until a node has registered and received the metadata.
-        let known: BTreeSet<u32> =
+        let node_versions: BTreeSet<u32> =
             self.members.iter().map(|node| node.command_version).filter(|version| *version != 0).collect();
         let finalized = self.finalized_version;
-        if finalized == 0 || known.iter().all(|version| *version <= finalized) {
+        if finalized == 0 || node_versions.iter().all(|version| *version <= finalized) {
             return None;
         }
         Some(format!(
-            "the cluster is at version {finalized}, and its nodes know the command versions {known:?}"
+            "the cluster is at version {finalized}, and its nodes know the command versions {node_versions:?}"
         ))
     }
 }
@@ -222,17 +229,34 @@ pub(super) fn describe_node(node: &v1::Node) -> String {
 
 /// Returns a finding for each kind that has facts.
 fn collect(kinds: impl IntoIterator<Item = (FindingKind, Option<String>)>) -> Vec<v1::Finding> {
-    kinds.into_iter().filter_map(|(kind, facts)| Some(kind.with(&facts?))).collect()
+    let mut findings = Vec::new();
+    for (kind, facts) in kinds {
+        if let Some(facts) = facts {
+            findings.push(kind.with(&facts));
+        }
+    }
+    findings
 }
 
+/// Returns facts such as "3 corrupt blocks"; `None` if the number is zero.
 fn count(number: u64, what: &str) -> Option<String> {
-    (number > 0).then(|| format!("{number} {what}"))
+    if number == 0 {
+        return None;
+    }
+    Some(format!("{number} {what}"))
 }
 
+/// Returns the facts about a namespace whose pin quota is nearly used up.
 fn nearly_full_quota(usage: &v1::NamespaceUse) -> Option<String> {
-    let spec = usage.spec.as_ref().filter(|spec| spec.pin_quota_bytes > 0)?;
+    let spec = usage.spec.as_ref()?;
+    if spec.pin_quota_bytes == 0 {
+        return None;
+    }
     let share = usage.pinned_bytes as f64 / spec.pin_quota_bytes as f64;
-    (share > PIN_QUOTA_SHARE_MAX).then(|| format!("namespace {} uses {:.0}%", spec.name, 100.0 * share))
+    if share <= PIN_QUOTA_SHARE_MAX {
+        return None;
+    }
+    Some(format!("namespace {} uses {:.0}%", spec.name, 100.0 * share))
 }
 
 #[cfg(test)]

@@ -14,37 +14,44 @@ pub type StatusAnswer<'a> = (&'a v1::Node, Result<&'a v1::ReadStatusResponse, St
 ///
 /// Two findings are added that no node can observe itself: nodes that do not answer, and nodes of different versions.
 pub fn summarize(answers: &[StatusAnswer<'_>]) -> Vec<v1::Finding> {
-    let mut silent = Vec::new();
-    let mut versions: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    let mut by_code: BTreeMap<&str, Vec<(&v1::Node, &v1::Finding)>> = BTreeMap::new();
+    let mut silent_nodes = Vec::new();
+    let mut names_by_version: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    let mut reports_by_code: BTreeMap<&str, Vec<(&v1::Node, &v1::Finding)>> = BTreeMap::new();
     for (node, answer) in answers {
         let status = match answer {
             Ok(status) => status,
             Err(problem) => {
-                silent.push(format!("{} ({problem})", describe_node(node)));
+                silent_nodes.push(format!("{} ({problem})", describe_node(node)));
                 continue;
             }
         };
-        versions.entry(&status.version).or_default().push(node.name.clone());
+        names_by_version.entry(&status.version).or_default().push(node.name.clone());
         for finding in &status.findings {
-            by_code.entry(&finding.code).or_default().push((node, finding));
+            reports_by_code.entry(&finding.code).or_default().push((node, finding));
         }
     }
 
     let mut findings = Vec::new();
-    if let Some(facts) = list(silent) {
-        // The list is bounded already, and each entry has a cause that the reader needs.
+    if let Some(facts) = list(silent_nodes) {
+        // `with` would truncate the facts. The list is bounded already, and each entry has a cause that the reader needs.
         findings.push(v1::Finding { facts, ..catalog::NO_ANSWER.with("") });
     }
-    findings.extend(by_code.values().map(|reports| merge(reports)));
-    if versions.len() > 1 {
-        let running = versions
-            .into_iter()
-            .map(|(version, nodes)| format!("{version} on {}", list(nodes).unwrap_or_default()));
-        findings.push(catalog::MIXED_VERSIONS.with(&running.collect::<Vec<_>>().join("; ")));
+    findings.extend(reports_by_code.values().map(|reports| merge(reports)));
+    if names_by_version.len() > 1 {
+        findings.push(mixed_versions(names_by_version));
     }
     findings.sort_by_key(|finding| !finding.is_error);
     findings
+}
+
+/// Returns the finding that names the nodes of each version.
+fn mixed_versions(names_by_version: BTreeMap<&str, Vec<String>>) -> v1::Finding {
+    let mut facts = Vec::new();
+    for (version, names) in names_by_version {
+        let names = list(names).unwrap_or_default();
+        facts.push(format!("{version} on {names}"));
+    }
+    catalog::MIXED_VERSIONS.with(&facts.join("; "))
 }
 
 /// Merges the reports of one code, of which there is at least one.

@@ -9,6 +9,7 @@ use std::time::Duration;
 /// Highest wear that needs no attention. NVMe drives for data centres endure 1 to 3 drive writes per day for five years.
 pub const DRIVE_WRITES_PER_DAY_MAX: f64 = 3.0;
 
+/// The time over which wear is measured, because the endurance of drives is stated per day.
 const DAY: Duration = Duration::from_secs(86_400);
 /// Time between two samples. The history then covers a day to within 1%, with 145 samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(600);

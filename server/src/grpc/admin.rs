@@ -2,6 +2,7 @@
 
 use hearth_proto::v1;
 use hearth_proto::v1::admin_server::Admin;
+use hearth_store::StoreStats;
 use tonic::{Request, Response, Status};
 
 use super::directory::DirectoryService;
@@ -25,30 +26,36 @@ impl Admin for DirectoryService {
             findings: self.observer.findings(),
             node_id: self.member.node_id.0,
             is_router: self.cluster.is_router(),
-            store: Some(v1::StoreStatus {
-                host_capacity_bytes: stats.host_capacity_bytes,
-                host_used_bytes: stats.host_used_bytes,
-                host_blocks: stats.host_blocks,
-                nvme_capacity_bytes: stats.nvme_capacity_bytes,
-                nvme_used_bytes: stats.nvme_used_bytes,
-                nvme_blocks: stats.nvme_blocks,
-                gets_host: stats.gets_host,
-                gets_nvme: stats.gets_nvme,
-                gets_missed: stats.gets_missed,
-                puts: stats.puts,
-                put_bytes: stats.put_bytes,
-                evicted_host: stats.evicted_host,
-                evicted_nvme: stats.evicted_nvme,
-                corrupt_blocks: stats.corrupt_blocks,
-                io_errors: stats.io_errors,
-                pending_writes: stats.pending_writes,
-                failed_extents: stats.failed_extents,
-                nvme_written_bytes: stats.nvme_written_bytes,
-                drive_writes_per_day: self.observer.wear(&stats).per_day(),
-                write_budget_bytes: self.observer.write_budget_bytes(),
-                deferred_blocks: stats.deferred_blocks,
-                unwritten_blocks: stats.unwritten_blocks,
-            }),
+            store: Some(self.store_status(&stats)),
         }))
+    }
+}
+
+impl DirectoryService {
+    fn store_status(&self, stats: &StoreStats) -> v1::StoreStatus {
+        v1::StoreStatus {
+            host_capacity_bytes: stats.host_capacity_bytes,
+            host_used_bytes: stats.host_used_bytes,
+            host_blocks: stats.host_blocks,
+            nvme_capacity_bytes: stats.nvme_capacity_bytes,
+            nvme_used_bytes: stats.nvme_used_bytes,
+            nvme_blocks: stats.nvme_blocks,
+            gets_host: stats.gets_host,
+            gets_nvme: stats.gets_nvme,
+            gets_missed: stats.gets_missed,
+            puts: stats.puts,
+            put_bytes: stats.put_bytes,
+            evicted_host: stats.evicted_host,
+            evicted_nvme: stats.evicted_nvme,
+            corrupt_blocks: stats.corrupt_blocks,
+            io_errors: stats.io_errors,
+            pending_writes: stats.pending_writes,
+            failed_extents: stats.failed_extents,
+            nvme_written_bytes: stats.nvme_written_bytes,
+            drive_writes_per_day: self.observer.wear(stats).per_day(),
+            write_budget_bytes: self.observer.write_budget_bytes(),
+            deferred_blocks: stats.deferred_blocks,
+            unwritten_blocks: stats.unwritten_blocks,
+        }
     }
 }

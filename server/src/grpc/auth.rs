@@ -17,15 +17,18 @@ pub(crate) async fn authorize(
     next: Next,
 ) -> Response {
     if let Some(cluster) = access.cluster_label() {
+        // The check needs the headers as gRPC metadata. Moving them there and back avoids a copy.
         let metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
         if let Err(refusal) = cluster.check_call(&metadata) {
             return refusal.into_http();
         }
         *request.headers_mut() = metadata.into_headers();
     }
-    match access.check(&request) {
-        Ok(namespace) => drop(request.extensions_mut().insert(CallerNamespace(namespace))),
+
+    let namespace = match access.check(&request) {
+        Ok(namespace) => namespace,
         Err(error) => return refused(error.reason, error.detail).into_http(),
-    }
+    };
+    request.extensions_mut().insert(CallerNamespace(namespace));
     next.run(request).await
 }

@@ -25,28 +25,33 @@ pub(crate) struct ClaimService {
 }
 
 impl ClaimService {
-    /// Returns the first block of a chain that no node holds. `known` contains blocks that are stored but do
-    /// not appear in this node's state yet.
+    /// Returns the index of the first block of a chain that no node holds. The blocks at `present_indexes` are stored,
+    /// although they do not appear in this node's state yet.
     async fn first_missing(
         &self,
         namespace: NamespaceId,
         keys: &[BlockKey],
-        known: &FxHashSet<usize>,
+        present_indexes: &FxHashSet<usize>,
         deadline: Instant,
     ) -> Result<Option<usize>, CommandError> {
         let answer = self.cluster.lookup_fresh(namespace, keys, &Freshness::Any, deadline).await?;
-        let missing = (0..keys.len()).find(|&index| {
-            let id = BlockId { namespace, key: keys[index] };
-            !known.contains(&index) && answer.replicas[index].is_empty() && !self.store.contains(&id).any()
-        });
-        // Claiming one block after the other instead would turn a refused read into several writes.
-        if missing.is_some() && answer.applied.is_empty() {
-            return Err(ReadError::NoDirectory {
-                detail: "the lookup before the claim has no answer".into(),
+        for (index, &key) in keys.iter().enumerate() {
+            let is_stored = present_indexes.contains(&index)
+                || !answer.replicas[index].is_empty()
+                || self.store.contains(&BlockId { namespace, key }).any();
+            if is_stored {
+                continue;
             }
-            .into());
+            // Without an answer of the directory, every block on another node looks missing. Claiming them one after the
+            // other would turn a refused read into several writes.
+            let has_directory_answered = !answer.applied.is_empty();
+            if !has_directory_answered {
+                let detail = "the lookup before the claim has no answer".into();
+                return Err(ReadError::NoDirectory { detail }.into());
+            }
+            return Ok(Some(index));
         }
-        Ok(missing)
+        Ok(None)
     }
 }
 
@@ -56,19 +61,23 @@ impl Claims for ClaimService {
         &self,
         request: Request<v1::ClaimBlockRequest>,
     ) -> Result<Response<v1::ClaimBlockResponse>, Status> {
-        let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
+        let deadline = deadline_of(request.metadata());
+        let namespace = namespace_of(&request);
         let request = request.into_inner();
         let keys = keys_of(&request.keys, 1)?;
         if !(1..=CLAIMANT_BYTES_MAX).contains(&request.claimant.len()) {
             return Err(malformed(format!("a claimant needs a name of 1 to {CLAIMANT_BYTES_MAX} bytes")));
         }
-        let mut known = FxHashSet::default();
+
+        // This node's state may be behind, so a claim can find its block present. The next round then tries a later block.
+        let mut present_indexes = FxHashSet::default();
         for _ in 0..CLAIM_ROUNDS_MAX {
-            let missing = self.first_missing(namespace, &keys, &known, deadline).await;
+            let missing = self.first_missing(namespace, &keys, &present_indexes, deadline).await;
             let Some(index) = missing.map_err(|error| status_of(&error))? else {
                 let present_blocks = keys.len() as u32;
                 return Ok(Response::new(v1::ClaimBlockResponse { present_blocks, ..Default::default() }));
             };
+
             let claimant = request.claimant.clone();
             let answer = self.cluster.claim(namespace, keys[index], claimant, request.ttl_ms, deadline);
             let answer = answer.await.map_err(|error| status_of(&error))?;
@@ -78,7 +87,7 @@ impl Claims for ClaimService {
                     Claimed::Held(v1::ClaimHeld { claimant, expires_at_ms })
                 }
                 ClaimState::Present => {
-                    known.insert(index);
+                    present_indexes.insert(index);
                     continue;
                 }
             };
@@ -96,7 +105,8 @@ impl Claims for ClaimService {
         &self,
         request: Request<v1::RenewClaimRequest>,
     ) -> Result<Response<v1::RenewClaimResponse>, Status> {
-        let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
+        let deadline = deadline_of(request.metadata());
+        let namespace = namespace_of(&request);
         let v1::RenewClaimRequest { key, token, ttl_ms } = request.into_inner();
         let renewed = self.cluster.renew_claim(namespace, key_of(&key)?, token, ttl_ms, deadline);
         let result = match renewed.await.map_err(|error| status_of(&error))? {
@@ -110,7 +120,8 @@ impl Claims for ClaimService {
         &self,
         request: Request<v1::ReleaseClaimRequest>,
     ) -> Result<Response<v1::ReleaseClaimResponse>, Status> {
-        let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
+        let deadline = deadline_of(request.metadata());
+        let namespace = namespace_of(&request);
         let v1::ReleaseClaimRequest { key, token } = request.into_inner();
         let released = self.cluster.release_claim(namespace, key_of(&key)?, token, deadline);
         let released = released.await.map_err(|error| status_of(&error))?;
@@ -121,14 +132,15 @@ impl Claims for ClaimService {
         &self,
         request: Request<v1::WatchClaimRequest>,
     ) -> Result<Response<v1::WatchClaimResponse>, Status> {
-        let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
+        let deadline = deadline_of(request.metadata());
+        let namespace = namespace_of(&request);
         let v1::WatchClaimRequest { key, wait_ms } = request.into_inner();
         let key = key_of(&key)?;
-        let wait = Some(Duration::from_millis(wait_ms)).filter(|wait| !wait.is_zero());
-        let until = wait.and_then(|wait| Instant::now().checked_add(wait)).unwrap_or(deadline).min(deadline);
+
+        let until = end_of_watch(wait_ms, deadline);
         let is_held_here = || self.store.contains(&BlockId { namespace, key }).any();
-        let end = self.cluster.watch_claim(namespace, key, until, is_held_here).await;
-        let result = match end.map_err(|error| status_of(&error))? {
+        let watched = self.cluster.watch_claim(namespace, key, until, is_held_here).await;
+        let result = match watched.map_err(|error| status_of(&error))? {
             WatchResult::Present => Watched::Present(v1::BlockPresent {}),
             WatchResult::Free => Watched::Free(v1::ClaimEnded {}),
             WatchResult::Held { claimant, expires_at_ms } => {
@@ -136,6 +148,17 @@ impl Claims for ClaimService {
             }
         };
         Ok(Response::new(v1::WatchClaimResponse { result: Some(result) }))
+    }
+}
+
+/// Returns when a watch ends: after `wait_ms`, but no later than the deadline of its call. Zero waits until the deadline.
+fn end_of_watch(wait_ms: u64, deadline: Instant) -> Instant {
+    if wait_ms == 0 {
+        return deadline;
+    }
+    match Instant::now().checked_add(Duration::from_millis(wait_ms)) {
+        Some(requested_end) => requested_end.min(deadline),
+        None => deadline,
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_cluster::{Cluster, Freshness, Member, ReadError};
+use hearth_cluster::{Cluster, Freshness, Member, ReadError, ReplicaLocation};
 use hearth_proto::limits::DIRECTORY_GROUPS_MAX;
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
@@ -19,7 +19,7 @@ use crate::replication::purge::Purger;
 use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
 /// Time in which a restarted node finds its leaders. Its clients stay meanwhile, because only it knows its blocks.
-const START_TIME: Duration = Duration::from_secs(10);
+const STARTUP_GRACE: Duration = Duration::from_secs(10);
 /// Request header of a lookup that precedes a put. Its misses are new blocks, and would distort the hit rate.
 const PUT_LOOKUP_HEADER: &str = "hearth-put-lookup";
 
@@ -45,44 +45,38 @@ impl Directory for DirectoryService {
             return Err(Status::unavailable(reason));
         }
         let started_at = Instant::now();
-        let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
+        let deadline = deadline_of(request.metadata());
+        let namespace = namespace_of(&request);
         let precedes_put = request.metadata().contains_key(PUT_LOOKUP_HEADER);
         let request = request.into_inner();
         let keys = keys_of(&request.keys, 1)?;
         let freshness = freshness_of(request.freshness)?;
+
         let answer = self.cluster.lookup_fresh(namespace, &keys, &freshness, deadline).await;
         let answer = answer.map_err(|error| status_of(&error))?;
-        let mut replica_nodes = BTreeSet::new();
-        let blocks: Vec<_> = keys
-            .iter()
-            .zip(answer.replicas.iter())
-            .map(|(&key, directory_replicas)| {
-                let mut replicas = self.local_replicas(BlockId { namespace, key });
-                let elsewhere = directory_replicas.iter().filter(|r| r.node != self.member.node_id);
-                replicas.extend(elsewhere.map(|r| v1::Replica {
-                    node_id: r.node.0,
-                    incarnation: r.incarnation.0,
-                    tier: i32::from(r.tier as u8),
-                }));
-                replica_nodes.extend(replicas.iter().map(|r| r.node_id));
-                v1::BlockReplicas { replicas }
-            })
-            .collect();
+        let mut blocks = Vec::with_capacity(keys.len());
+        for (&key, directory_replicas) in keys.iter().zip(answer.replicas.iter()) {
+            blocks.push(self.replicas_of(BlockId { namespace, key }, directory_replicas));
+        }
+
         self.pool.usage.record_slow_nodes(&request.slow_node_ids);
         let mut put_space_bytes = 0;
         if request.is_use {
             self.pool.record_lookup(namespace, &keys, &blocks);
             put_space_bytes = self.pool.put_space_bytes();
         }
+
         let mut overflow = Vec::new();
         if precedes_put {
             let new_blocks = blocks.iter().filter(|block| block.replicas.is_empty()).count() as u64;
-            overflow = self.pool.overflow(namespace, new_blocks, request.put_bytes / keys.len() as u64);
-            replica_nodes.extend(overflow.iter().map(|part| part.node_id));
+            let mean_block_bytes = request.put_bytes / keys.len() as u64;
+            overflow = self.pool.overflow(namespace, new_blocks, mean_block_bytes);
         } else {
-            self.outcome(namespace, &keys, &blocks, answer.is_miss_offline).record(&self.cluster, started_at);
+            let outcome = self.outcome(namespace, &keys, &blocks, answer.is_miss_offline);
+            outcome.record(&self.cluster, started_at);
         }
-        let nodes = replica_nodes.into_iter().filter_map(|id| self.cluster.node(NodeId(id))).collect();
+
+        let nodes = self.named_nodes(&blocks, &overflow);
         Ok(Response::new(v1::LookupBlocksResponse {
             blocks,
             applied: answer.applied.iter().map(group_index).collect(),
@@ -106,8 +100,7 @@ impl Directory for DirectoryService {
             nodes: self.cluster.nodes(),
             applied_index: self.cluster.control_index(),
             is_suspended: self.cluster.suspension().is_some(),
-            is_detached: self.cluster.failure().is_some()
-                || self.cluster.is_detached() && self.started_at.elapsed() > START_TIME,
+            is_detached: self.is_detached(),
             node_id: self.member.node_id.0,
         }))
     }
@@ -118,43 +111,82 @@ fn group_index((group, index): &(GroupId, LogIndex)) -> v1::GroupIndex {
 }
 
 impl DirectoryService {
-    /// Returns the replicas on this node. The store is more recent than the directory.
+    /// Whether clients should prefer another node, because this one exchanges no metadata with the cluster.
+    fn is_detached(&self) -> bool {
+        if self.cluster.failure().is_some() {
+            return true;
+        }
+        self.cluster.is_detached() && self.started_at.elapsed() > STARTUP_GRACE
+    }
+
+    /// Returns all replicas of a block. Those on this node come from the store, which is more recent than the directory.
+    fn replicas_of(&self, id: BlockId, directory_replicas: &[ReplicaLocation]) -> v1::BlockReplicas {
+        let mut replicas = self.local_replicas(id);
+        for replica in directory_replicas {
+            if replica.node != self.member.node_id {
+                replicas.push(v1::Replica {
+                    node_id: replica.node.0,
+                    incarnation: replica.incarnation.0,
+                    tier: i32::from(replica.tier as u8),
+                });
+            }
+        }
+        v1::BlockReplicas { replicas }
+    }
+
+    /// Returns a replica for each tier of this node's store that has the block.
     fn local_replicas(&self, id: BlockId) -> Vec<v1::Replica> {
         // Incarnation 0 disables the check of the incarnation. A node that has not registered with its
         // cluster, or has lost contact with it, can still serve its blocks.
         let incarnation = self.cluster.incarnation().unwrap_or_default();
         let tiers = self.store.contains(&id);
-        let held = [(tiers.host, v1::Tier::Host), (tiers.nvme, v1::Tier::Nvme)];
-        held.into_iter()
-            .filter(|(holds, _)| *holds)
-            .map(|(_, tier)| v1::Replica {
-                node_id: self.member.node_id.0,
-                incarnation: incarnation.0,
-                tier: tier.into(),
-            })
-            .collect()
+        let mut replicas = Vec::new();
+        for (tier, has_block) in [(v1::Tier::Host, tiers.host), (v1::Tier::Nvme, tiers.nvme)] {
+            if has_block {
+                replicas.push(v1::Replica {
+                    node_id: self.member.node_id.0,
+                    incarnation: incarnation.0,
+                    tier: tier.into(),
+                });
+            }
+        }
+        replicas
     }
 
-    /// Summarises a lookup for the metrics.
+    /// Describes each node that the answer to a lookup names by its id, so that the client can connect to it.
+    fn named_nodes(&self, blocks: &[v1::BlockReplicas], overflow: &[v1::PutOverflow]) -> Vec<v1::Node> {
+        let mut node_ids = BTreeSet::new();
+        for block in blocks {
+            node_ids.extend(block.replicas.iter().map(|replica| replica.node_id));
+        }
+        node_ids.extend(overflow.iter().map(|part| part.node_id));
+        node_ids.into_iter().filter_map(|id| self.cluster.node(NodeId(id))).collect()
+    }
+
+    /// Summarises a lookup for the metrics. With `is_miss_offline`, a node that is down has the first missing block.
     fn outcome(
         &self,
         namespace: NamespaceId,
         keys: &[BlockKey],
         blocks: &[v1::BlockReplicas],
-        is_offline: bool,
+        is_miss_offline: bool,
     ) -> LookupOutcome {
-        let is_missing = |block: &v1::BlockReplicas| block.replicas.is_empty();
-        let miss_count = blocks.iter().filter(|block| is_missing(block)).count();
-        let first = blocks.iter().position(is_missing);
-        let miss_reason = first.map(|first| {
-            if is_offline {
-                return MissReason::NodeDown;
-            }
-            let record =
-                self.store.eviction_records(&[BlockId { namespace, key: keys[first] }]).pop().flatten();
-            record.map_or(MissReason::NeverStored, |record| miss_reason(record.reason))
-        });
+        let miss_count = blocks.iter().filter(|block| block.replicas.is_empty()).count();
+        let first_miss_index = blocks.iter().position(|block| block.replicas.is_empty());
+        let miss_reason = match first_miss_index {
+            None => None,
+            Some(_) if is_miss_offline => Some(MissReason::NodeDown),
+            Some(index) => Some(self.local_miss_reason(BlockId { namespace, key: keys[index] })),
+        };
         LookupOutcome { namespace, hit_count: blocks.len() - miss_count, miss_count, miss_reason }
+    }
+
+    /// Returns why a block is missing, as far as the eviction records of this node's store show it.
+    fn local_miss_reason(&self, id: BlockId) -> MissReason {
+        match self.store.eviction_records(&[id]).pop().flatten() {
+            Some(record) => miss_reason(record.reason),
+            None => MissReason::NeverStored,
+        }
     }
 }
 
@@ -164,17 +196,19 @@ impl DirectoryService {
 /// `InvalidArgument` if the request names more groups than a cluster can have, or uses a kind of freshness
 /// that only newer versions know.
 fn freshness_of(message: Option<v1::Freshness>) -> Result<Freshness, Status> {
-    let freshness = Freshness::from_wire(message).ok_or_else(|| {
-        Status::invalid_argument(
+    let Some(freshness) = Freshness::from_wire(message) else {
+        return Err(Status::invalid_argument(
             "this hearthd does not support the requested freshness; use a node with a newer version",
-        )
-    })?;
-    match &freshness {
-        Freshness::AtLeast(indexes) if indexes.len() > DIRECTORY_GROUPS_MAX as usize + 1 => {
-            Err(Status::invalid_argument("a read names too many groups; name each group once"))
-        }
-        _ => Ok(freshness),
+        ));
+    };
+    // A cluster has the control group in addition to its directory groups.
+    let groups_max = DIRECTORY_GROUPS_MAX as usize + 1;
+    if let Freshness::AtLeast(indexes) = &freshness
+        && indexes.len() > groups_max
+    {
+        return Err(Status::invalid_argument("a read names too many groups; name each group once"));
     }
+    Ok(freshness)
 }
 
 /// Converts the error of a read. `Aborted` means that the answer is not available now,

@@ -25,8 +25,10 @@ impl Operate for OperateService {
         request: Request<v1::DrainNodeRequest>,
     ) -> Result<Response<v1::DrainNodeResponse>, Status> {
         let deadline = deadline_of(request.metadata());
-        let node = request.into_inner().node_id;
-        let changed = drain(&self.cluster, node, false, deadline).await?;
+        let node = NodeId(request.into_inner().node_id);
+        let undo = false;
+        let changed =
+            self.cluster.drain_node(node, undo, deadline).await.map_err(|error| status_of(&error))?;
         Ok(Response::new(v1::DrainNodeResponse { changed }))
     }
 
@@ -35,8 +37,10 @@ impl Operate for OperateService {
         request: Request<v1::UndrainNodeRequest>,
     ) -> Result<Response<v1::UndrainNodeResponse>, Status> {
         let deadline = deadline_of(request.metadata());
-        let node = request.into_inner().node_id;
-        let changed = drain(&self.cluster, node, true, deadline).await?;
+        let node = NodeId(request.into_inner().node_id);
+        let undo = true;
+        let changed =
+            self.cluster.drain_node(node, undo, deadline).await.map_err(|error| status_of(&error))?;
         Ok(Response::new(v1::UndrainNodeResponse { changed }))
     }
 
@@ -53,8 +57,13 @@ impl Operate for OperateService {
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         let deadline = deadline_of(request.metadata());
-        let removed = remove(&self.cluster, &self.progress, request.into_inner(), deadline).await;
-        removed.map(Response::new)
+        let request = request.into_inner();
+        if !request.force {
+            check_drained(&self.progress, request.node_id, deadline).await?;
+        }
+        let removed = self.cluster.remove_node(NodeId(request.node_id), request.force, deadline).await;
+        let changed = removed.map_err(|error| status_of(&error))?;
+        Ok(Response::new(v1::RemoveNodeResponse { changed }))
     }
 
     async fn resize_directory(
@@ -63,9 +72,8 @@ impl Operate for OperateService {
     ) -> Result<Response<v1::ResizeDirectoryResponse>, Status> {
         let deadline = deadline_of(request.metadata());
         let changed = self.cluster.resize_directory(request.into_inner().nodes, deadline).await;
-        Ok(Response::new(v1::ResizeDirectoryResponse {
-            changed: changed.map_err(|error| status_of(&error))?,
-        }))
+        let changed = changed.map_err(|error| status_of(&error))?;
+        Ok(Response::new(v1::ResizeDirectoryResponse { changed }))
     }
 
     async fn read_directory(
@@ -81,12 +89,14 @@ impl Operate for OperateService {
         &self,
         request: Request<v1::CountUnreportedBlocksRequest>,
     ) -> Result<Response<v1::CountUnreportedBlocksResponse>, Status> {
-        let own = self.cluster.node_id();
-        if request.get_ref().node_id != own.0 {
-            return Err(Status::unavailable(format!("its address belongs to node {own}")));
+        // Addresses are reused, and the count of another node must not confirm a drain.
+        let own_id = self.cluster.node_id();
+        if request.get_ref().node_id != own_id.0 {
+            return Err(Status::unavailable(format!("its address belongs to node {own_id}")));
         }
-        let held = self.handoff.count_unreported_here(deadline_of(request.metadata())).await;
-        let BlockTotals { blocks, bytes } = held.map_err(|error| Status::unavailable(error.to_string()))?;
+        let unreported = self.handoff.count_unreported_here(deadline_of(request.metadata())).await;
+        let BlockTotals { blocks, bytes } =
+            unreported.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(v1::CountUnreportedBlocksResponse { blocks, bytes }))
     }
 
@@ -117,9 +127,10 @@ impl Operate for OperateService {
     ) -> Result<Response<v1::StartPurgeResponse>, Status> {
         let deadline = deadline_of(request.metadata());
         let v1::StartPurgeRequest { tag, subject } = request.into_inner();
-        let started =
-            self.cluster.start_purge(v1::Purge { tag, subject, ..Default::default() }, deadline).await;
-        started.map(|()| Response::new(v1::StartPurgeResponse {})).map_err(|error| status::status_of(&error))
+        let purge = v1::Purge { tag, subject, ..Default::default() };
+        let started = self.cluster.start_purge(purge, deadline).await;
+        started.map_err(|error| status::status_of(&error))?;
+        Ok(Response::new(v1::StartPurgeResponse {}))
     }
 
     async fn list_purges(
@@ -127,7 +138,8 @@ impl Operate for OperateService {
         request: Request<v1::ListPurgesRequest>,
     ) -> Result<Response<v1::ListPurgesResponse>, Status> {
         // An old state would show a new purge as finished.
-        if !self.cluster.refresh_control(refresh_deadline_of(request.metadata())).await {
+        let is_current = self.cluster.refresh_control(refresh_deadline_of(request.metadata())).await;
+        if !is_current {
             return Err(Status::unavailable(
                 "no leader has confirmed the state of the purges; see `hearth doctor`",
             ));
@@ -168,54 +180,31 @@ impl Operate for OperateService {
         request: Request<v1::FinalizeVersionRequest>,
     ) -> Result<Response<v1::FinalizeVersionResponse>, Status> {
         let deadline = deadline_of(request.metadata());
-        finalize_version(&self.cluster, request.into_inner(), deadline).await.map(Response::new)
+        let finalized = self.cluster.finalize_version(request.into_inner().version, deadline).await;
+        let (version, changed) = finalized.map_err(|error| status_of(&error))?;
+        Ok(Response::new(v1::FinalizeVersionResponse { version, changed }))
     }
 }
 
-/// Starts to drain a node, or ends the drain if `undo` is set.
-async fn drain(cluster: &Cluster, node_id: u64, undo: bool, deadline: Instant) -> Result<bool, Status> {
-    cluster.drain_node(NodeId(node_id), undo, deadline).await.map_err(|error| status_of(&error))
-}
-
-/// Removes a node permanently. Without `force`, the node must be completely drained.
-async fn remove(
-    cluster: &Cluster,
-    progress: &ProgressTracker,
-    request: v1::RemoveNodeRequest,
-    deadline: Instant,
-) -> Result<v1::RemoveNodeResponse, Status> {
-    let node = request.node_id;
-    // The cluster refuses nodes that are not draining, whatever they hold. This check covers an
-    // unfinished drain.
-    if !request.force {
-        let remaining = progress.remaining_blocks(NodeId(node), deadline).await.map_err(|error| {
-            let detail = format!(
+/// Refuses the removal of a node whose drain is unfinished. The cluster itself refuses nodes that are not draining,
+/// whatever they hold.
+async fn check_drained(progress: &ProgressTracker, node: u64, deadline: Instant) -> Result<(), Status> {
+    let remaining_blocks = match progress.remaining_blocks(NodeId(node), deadline).await {
+        Ok(blocks) => blocks,
+        Err(error) => {
+            return Err(Status::unavailable(format!(
                 "cannot determine which blocks only node {node} holds: {error}; retry, or use --force"
-            );
-            Status::unavailable(detail)
-        })?;
-        if remaining > 0 {
-            let detail = format!(
-                "node {node} still has {remaining} blocks whose replicas are all on draining nodes; wait until `hearth \
-                 node progress` shows none, add a node if no node has space for them, or discard them with --force"
-            );
-            return Err(refused(v1::RefusalReason::NotDrained, detail));
+            )));
         }
+    };
+    if remaining_blocks > 0 {
+        let detail = format!(
+            "node {node} still has {remaining_blocks} blocks whose replicas are all on draining nodes; wait until `hearth \
+             node progress` shows none, add a node if no node has space for them, or discard them with --force"
+        );
+        return Err(refused(v1::RefusalReason::NotDrained, detail));
     }
-    let removed = cluster.remove_node(NodeId(request.node_id), request.force, deadline).await;
-    removed.map(|changed| v1::RemoveNodeResponse { changed }).map_err(|error| status_of(&error))
-}
-
-/// Allows commands of a newer version in the Raft logs.
-async fn finalize_version(
-    cluster: &Cluster,
-    request: v1::FinalizeVersionRequest,
-    deadline: Instant,
-) -> Result<v1::FinalizeVersionResponse, Status> {
-    let finalized = cluster.finalize_version(request.version, deadline).await;
-    finalized
-        .map(|(version, changed)| v1::FinalizeVersionResponse { version, changed })
-        .map_err(|error| status_of(&error))
+    Ok(())
 }
 
 /// Converts the error of an operation. The operations are idempotent, so a caller may repeat one that

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use hearth_cluster::Cluster;
 use hearth_proto::v1::retention_server::Retention as RetentionRpc;
-use hearth_proto::{BlockId, v1};
+use hearth_proto::{BlockId, NodeId, v1};
 use hearth_replication::PrefetchTarget;
 use hearth_service_common::grpc::request::{
     deadline_of, keys_of, namespace_of, pin_id_of, refresh_deadline_of,
@@ -30,13 +30,16 @@ impl RetentionRpc for RetentionService {
         &self,
         request: Request<v1::PinBlocksRequest>,
     ) -> Result<Response<v1::PinBlocksResponse>, Status> {
-        let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
+        let deadline = deadline_of(request.metadata());
+        let namespace = namespace_of(&request);
         let v1::PinBlocksRequest { pin_id, keys, ttl_ms } = request.into_inner();
-        let (pin_id, keys) = (pin_id_of(&pin_id)?, keys_of(&keys, 0)?);
+        let pin_id = pin_id_of(&pin_id)?;
+        let keys = keys_of(&keys, 0)?;
+
         // The store of this node knows its new blocks before the directory does.
-        let own_len = |id: &_| self.store.payload_len(id);
-        let pinned = self.cluster.pin(namespace, pin_id, &keys, ttl_ms, own_len, deadline);
-        let pinned = pinned.await.map_err(|error| status_of(&error))?;
+        let local_payload_len = |id: &_| self.store.payload_len(id);
+        let pinned = self.cluster.pin(namespace, pin_id, &keys, ttl_ms, local_payload_len, deadline).await;
+        let pinned = pinned.map_err(|error| status_of(&error))?;
         Ok(Response::new(v1::PinBlocksResponse {
             expires_at_ms: pinned.expires_at_ms,
             pinned_bytes: pinned.pinned_bytes,
@@ -49,7 +52,8 @@ impl RetentionRpc for RetentionService {
         &self,
         request: Request<v1::UnpinBlocksRequest>,
     ) -> Result<Response<v1::UnpinBlocksResponse>, Status> {
-        let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
+        let deadline = deadline_of(request.metadata());
+        let namespace = namespace_of(&request);
         let pin_id = pin_id_of(&request.get_ref().pin_id)?;
         let unpinned = self.cluster.unpin(namespace, pin_id, deadline).await;
         let changed = unpinned.map_err(|error| status_of(&error))?;
@@ -68,7 +72,8 @@ impl RetentionRpc for RetentionService {
         &self,
         request: Request<v1::PrefetchBlocksRequest>,
     ) -> Result<Response<v1::PrefetchBlocksResponse>, Status> {
-        let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
+        let deadline = deadline_of(request.metadata());
+        let namespace = namespace_of(&request);
         let request = request.into_inner();
         let keys = keys_of(&request.keys, 1)?;
         let tier = match request.tier() {
@@ -78,13 +83,14 @@ impl RetentionRpc for RetentionService {
                 return Err(malformed("blocks can be prefetched to the tiers host and nvme"));
             }
         };
-        let node = self.cluster.node(hearth_proto::NodeId(request.node_id));
-        let node = node.ok_or_else(|| malformed(format!("there is no node {}", request.node_id)))?;
+        let Some(node) = self.cluster.node(NodeId(request.node_id)) else {
+            return Err(malformed(format!("there is no node {}", request.node_id)));
+        };
+
         let blocks = keys.into_iter().map(|key| BlockId { namespace, key }).collect();
-        let outcomes =
-            self.pool.prefetcher.prefetch(blocks, &PrefetchTarget { node, tier }, deadline.into()).await;
-        Ok(Response::new(v1::PrefetchBlocksResponse {
-            outcomes: outcomes.into_iter().map(Into::into).collect(),
-        }))
+        let target = PrefetchTarget { node, tier };
+        let outcomes = self.pool.prefetcher.prefetch(blocks, &target, deadline.into()).await;
+        let outcomes = outcomes.into_iter().map(Into::into).collect();
+        Ok(Response::new(v1::PrefetchBlocksResponse { outcomes }))
     }
 }

@@ -10,15 +10,16 @@ use tonic::{Code, Status};
 pub(crate) async fn explain(request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
     let response = next.run(request).await;
-    match Status::from_header_map(response.headers()) {
-        Some(status) if status.code() == Code::Unimplemented && status.message().is_empty() => {
-            let (method, version) = (uri.path(), env!("CARGO_PKG_VERSION"));
-            let problem = format!(
-                "this node (hearthd {version}) does not serve the call {method}; if the node has joined its cluster, \
-                 the caller is of another build: use the same build for both"
-            );
-            Status::unimplemented(problem).into_http()
-        }
-        _ => response,
+    let Some(status) = Status::from_header_map(response.headers()) else { return response };
+    if status.code() != Code::Unimplemented || !status.message().is_empty() {
+        return response;
     }
+
+    let method = uri.path();
+    let version = env!("CARGO_PKG_VERSION");
+    let problem = format!(
+        "this node (hearthd {version}) does not serve the call {method}; if the node has joined its cluster, the caller \
+         is of another build: use the same build for both"
+    );
+    Status::unimplemented(problem).into_http()
 }

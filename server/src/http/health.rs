@@ -22,12 +22,17 @@ const FAULT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct NodeHealth {
     /// Set once the block store and the metadata plane are open.
-    parts: OnceLock<(Cluster, NodeMetrics)>,
-    /// Set together with `parts`.
-    observer: OnceLock<Arc<NodeObserver>>,
+    parts: OnceLock<OpenParts>,
     is_stopping: AtomicBool,
     /// What a node without a cluster waits for.
     waiting: Mutex<Option<String>>,
+}
+
+/// The sources of health and metrics that exist only after the start of the node.
+struct OpenParts {
+    cluster: Cluster,
+    metrics: NodeMetrics,
+    observer: Arc<NodeObserver>,
 }
 
 impl NodeHealth {
@@ -42,9 +47,9 @@ impl NodeHealth {
     ) {
         let metrics =
             NodeMetrics::new(store.clone(), cluster.clone(), Arc::clone(replication), Arc::clone(pool));
-        let parts = (cluster.clone(), metrics);
-        assert!(self.observer.set(Arc::clone(observer)).is_ok(), "a node opens its parts once");
-        assert!(self.parts.set(parts).is_ok(), "a node opens its parts once");
+        let parts = OpenParts { cluster: cluster.clone(), metrics, observer: Arc::clone(observer) };
+        let is_first_call = self.parts.set(parts).is_ok();
+        assert!(is_first_call, "a node opens its parts once");
     }
 
     /// Records what a node without a cluster waits for.
@@ -62,56 +67,54 @@ impl NodeHealth {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Some("stopping".into());
         }
-        let Some((cluster, _)) = self.parts.get() else {
+        let Some(parts) = self.parts.get() else {
             let waiting = self.waiting.lock().clone();
-            let opening = || "opening the block store and the metadata plane".into();
-            return Some(waiting.unwrap_or_else(opening));
+            return Some(waiting.unwrap_or_else(|| "opening the block store and the metadata plane".into()));
         };
-        if let Some(failure) = cluster.failure() {
-            Some(format!("the metadata plane of this node has failed: {failure}"))
-        } else {
-            cluster.not_ready_reason()
+        if let Some(failure) = parts.cluster.failure() {
+            return Some(format!("the metadata plane of this node has failed: {failure}"));
         }
+        parts.cluster.not_ready_reason()
     }
 
     /// Returns the port of the gRPC services, once the cluster lists this node.
     pub(crate) fn listen_port(&self) -> Option<u16> {
-        let (cluster, _) = self.parts.get()?;
-        let own = cluster.nodes().into_iter().find(|node| node.node_id == cluster.node_id().0)?;
-        let (_, port) = own.control_address.rsplit_once(':')?;
+        let cluster = &self.parts.get()?.cluster;
+        let own_node = cluster.nodes().into_iter().find(|node| node.node_id == cluster.node_id().0)?;
+        let (_, port) = own_node.control_address.rsplit_once(':')?;
         port.parse().ok()
     }
 
     /// Whether only a restart of the process helps.
     pub(crate) fn needs_restart(&self) -> bool {
-        self.parts.get().is_some_and(|(cluster, _)| cluster.needs_restart())
+        self.parts.get().is_some_and(|parts| parts.cluster.needs_restart())
     }
 
     /// Exports the usage of a budget of the open parts.
     pub(crate) fn add_budget(&self, name: &'static str, budget: MemoryBudget) {
-        if let Some((_, metrics)) = self.parts.get() {
-            metrics.add_budget(name, budget);
+        if let Some(parts) = self.parts.get() {
+            parts.metrics.add_budget(name, budget);
         }
     }
 
     /// Records the times of faults until the future is dropped, so that they do not depend on scrapes.
     pub(crate) async fn follow_faults(&self) {
-        while let Some((_, metrics)) = self.parts.get() {
-            metrics.observe_faults();
+        let Some(parts) = self.parts.get() else { return };
+        loop {
+            parts.metrics.observe_faults();
             tokio::time::sleep(FAULT_CHECK_INTERVAL).await;
         }
     }
 
     /// Copies the readiness and the counters of the open parts into the exporter.
     pub(crate) fn refresh_metrics(&self) {
-        gauge!("hearth_ready").set(u8::from(self.not_ready_reason().is_none()));
+        let is_ready = self.not_ready_reason().is_none();
+        gauge!("hearth_ready").set(u8::from(is_ready));
         gauge!("hearth_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1);
         metrics_process::Collector::default().collect();
-        if let Some((_, metrics)) = self.parts.get() {
-            metrics.refresh();
-        }
-        if let Some(observer) = self.observer.get() {
-            observer.refresh_metrics();
+        if let Some(parts) = self.parts.get() {
+            parts.metrics.refresh();
+            parts.observer.refresh_metrics();
         }
     }
 }

@@ -27,7 +27,7 @@ pub(crate) use self::health::NodeHealth;
 use crate::callers::{AccessControl, HttpPeer, OwnHosts, refuse_web_pages, without_names};
 use crate::telemetry::LogLevel;
 
-/// Shortest time between two renderings of the metrics.
+/// Shortest time between two renderings of the metrics. Each takes milliseconds, and `/metrics` needs no certificate.
 const METRICS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// State shared by the request handlers.
@@ -45,52 +45,59 @@ pub(crate) struct HttpState {
 }
 
 impl HttpState {
+    /// Returns the text of the metrics, which is at most [`METRICS_INTERVAL`] old.
     fn render_metrics(&self) -> MetricsText {
-        self.metrics.render(|| {
-            self.health.refresh_metrics();
-            self.routing.refresh_metrics();
-            self.prometheus.render() + &render_histograms()
-        })
+        let mut latest = self.metrics.latest.lock();
+        if let Some(text) = &*latest
+            && text.rendered_at.elapsed() < METRICS_INTERVAL
+        {
+            return text.clone();
+        }
+
+        self.health.refresh_metrics();
+        self.routing.refresh_metrics();
+        let complete = self.prometheus.render() + &render_histograms();
+        let text = MetricsText {
+            without_names: without_names(&complete).into(),
+            complete: complete.into(),
+            rendered_at: Instant::now(),
+        };
+        *latest = Some(text.clone());
+        text
     }
 }
 
 /// The latest text of the metrics. Rendering takes milliseconds, so the requests of a short time share it.
 #[derive(Clone, Default)]
-pub(crate) struct RenderedMetrics(Arc<Mutex<Option<(Instant, MetricsText)>>>);
+pub(crate) struct RenderedMetrics {
+    latest: Arc<Mutex<Option<MetricsText>>>,
+}
 
+/// One rendering of the metrics.
 #[derive(Clone)]
 struct MetricsText {
     complete: Bytes,
+    /// The text for callers that may not read the names of models and tenants.
     without_names: Bytes,
-}
-
-impl RenderedMetrics {
-    fn render(&self, render: impl FnOnce() -> String) -> MetricsText {
-        let mut last = self.0.lock();
-        if let Some((_, text)) = last.as_ref().filter(|(at, _)| at.elapsed() < METRICS_INTERVAL) {
-            return text.clone();
-        }
-        let complete = render();
-        let text = MetricsText { without_names: without_names(&complete).into(), complete: complete.into() };
-        *last = Some((Instant::now(), text.clone()));
-        text
-    }
+    rendered_at: Instant,
 }
 
 /// Returns all routes. Web pages may call only those for health, metrics and version, and link to the console.
 pub(crate) fn routes(state: HttpState) -> Router {
-    // Descriptions are lost before the exporter is installed.
+    // The exporter is installed by now. It would not have received descriptions that were registered earlier.
     crate::telemetry::metrics::describe_metrics();
     crate::findings::describe_metrics();
     hearth_router_service::describe_metrics();
+
     let offload = middleware::from_fn_with_state(state.handler_threads.clone(), offload);
-    let router = state
+    let api_routes = state
         .routing
         .with_forwarding(state.routing.http_routes())
         .merge(hearth_router_service::local_http_routes())
         .route("/log-level", get(log_level).put(set_log_level))
         .layer(offload.clone())
         .layer(middleware::from_fn_with_state(state.hosts.clone(), refuse_web_pages));
+
     let authorize = middleware::from_fn_with_state(state.access.clone(), authorize);
     let explain_port = middleware::from_fn_with_state(Arc::clone(&state.health), wrong_port::explain);
     Router::new()
@@ -99,7 +106,7 @@ pub(crate) fn routes(state: HttpState) -> Router {
         .with_state(state.clone())
         .merge(health_routes(Arc::clone(&state.health)))
         .merge(console::routes(state))
-        .merge(router)
+        .merge(api_routes)
         // This layer follows all routes, so that a route without a rule is refused.
         .layer(authorize)
         .layer(explain_port)
@@ -126,8 +133,12 @@ async fn offload(State(threads): State<Handle>, request: Request, next: Next) ->
     if request.uri().path() == "/health" {
         return next.run(request).await;
     }
-    let answered = AbortOnDropHandle::new(threads.spawn(next.run(request))).await;
-    answered.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+    // The handler ends with its request, as it would on the connection's own thread.
+    let handler = AbortOnDropHandle::new(threads.spawn(next.run(request)));
+    match handler.await {
+        Ok(response) => response,
+        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
 }
 
 /// Middleware that refuses calls to which the role of the caller has no access.
@@ -142,10 +153,10 @@ async fn authorize(State(access): State<AccessControl>, request: Request, next: 
 }
 
 async fn live(State(health): State<Arc<NodeHealth>>) -> (StatusCode, &'static str) {
-    match health.needs_restart() {
-        false => (StatusCode::OK, "alive\n"),
-        true => (StatusCode::SERVICE_UNAVAILABLE, "a part of this node has panicked; restart it\n"),
+    if health.needs_restart() {
+        return (StatusCode::SERVICE_UNAVAILABLE, "a part of this node has panicked; restart it\n");
     }
+    (StatusCode::OK, "alive\n")
 }
 
 async fn ready(State(health): State<Arc<NodeHealth>>) -> (StatusCode, String) {
@@ -162,7 +173,10 @@ async fn metrics(State(state): State<HttpState>, Extension(peer): Extension<Http
 }
 
 async fn log_level() -> String {
-    format!("{}\n", LogLevel::current().map_or("off".into(), |level| level.to_string()))
+    match LogLevel::current() {
+        Some(level) => format!("{level}\n"),
+        None => "off\n".into(),
+    }
 }
 
 #[derive(serde::Deserialize)]

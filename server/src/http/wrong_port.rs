@@ -17,14 +17,14 @@ const LISTEN_PORT_HEADER: &str = "hearth-listen-port";
 /// has no gRPC status.
 pub(super) async fn explain(State(health): State<Arc<NodeHealth>>, request: Request, next: Next) -> Response {
     let content_type = request.headers().get(header::CONTENT_TYPE);
-    if !content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+    let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+    if !is_grpc {
         return next.run(request).await;
     }
+
     let Some(port) = health.listen_port() else {
-        return Status::unavailable(
-            "this is an HTTP port of a node that is starting; use the port of its --listen",
-        )
-        .into_http();
+        let problem = "this is an HTTP port of a node that is starting; use the port of its --listen";
+        return Status::unavailable(problem).into_http();
     };
     let mut status =
         Status::unavailable(format!("this is an HTTP port; use port {port}, the --listen of this node"));

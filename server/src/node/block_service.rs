@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hearth_cluster::{Cluster, Member};
 use hearth_fabric::{
@@ -25,7 +25,7 @@ use tokio::runtime::Handle;
 use crate::callers::AccessControl;
 use crate::replication::Pool;
 use crate::replication::drain::PutAdmission;
-use crate::replication::purge::Purger;
+use crate::replication::purge::{Purger, PutSender};
 use crate::telemetry;
 use crate::telemetry::metrics::transfers::{GET_MISSES, PUT_CONFLICTS, PUT_FAILURES, TransferMetrics};
 
@@ -37,7 +37,8 @@ pub(crate) struct StoreService {
     pub(crate) access: AccessControl,
     pub(crate) admission: PutAdmission,
     pub(crate) cluster: Cluster,
-    pub(crate) announce_timeout: std::time::Duration,
+    /// Longest time that a put waits for other nodes to confirm its announcement.
+    pub(crate) announce_timeout: Duration,
     pub(crate) member: Member,
     pub(crate) pool: Arc<Pool>,
     pub(crate) purger: Arc<Purger>,
@@ -66,7 +67,9 @@ pub(crate) struct GetLease {
 }
 
 /// Counts a put as failed when it is dropped. The fabric drops a reservation that waits too long, and refuses the put.
-struct PutFailure(BlockStatus);
+struct PutFailureGuard {
+    status: BlockStatus,
+}
 
 impl BlockService for StoreService {
     type Lease = GetLease;
@@ -110,23 +113,16 @@ impl BlockService for StoreService {
     ) -> Result<GetHit<GetLease>, BlockStatus> {
         let id = BlockId { namespace, key: request.key };
         let started_at = Instant::now();
-        let found = match self.store.get_with(&id, request.urgency, deadline).await {
-            Ok(GetOutcome::Hit(lease)) => {
-                let (tier, generation, crc32) = (lease.tier(), lease.generation(), lease.crc32());
-                self.metrics.count_get(lease.len());
-                if self.transport != TransportKind::Shm {
-                    self.pool.popular.record_remote_read(&id);
-                }
-                let lease = GetLease { lease, _timer: self.metrics.time_get(tier, started_at) };
-                Ok(GetHit { tier, generation, crc32, lease })
-            }
-            Ok(GetOutcome::Miss(MissReason::Corrupt)) => Err(BlockStatus::Corrupt),
-            Ok(GetOutcome::Miss(MissReason::Unreadable)) => Err(BlockStatus::IoError),
-            Ok(GetOutcome::Miss(_)) => Err(BlockStatus::Miss),
-            Err(GetError::Deadline) => Err(BlockStatus::DeadlineExceeded),
-            Err(_) => Err(BlockStatus::ShuttingDown),
+        let miss_status = match self.store.get_with(&id, request.urgency, deadline).await {
+            Ok(GetOutcome::Hit(lease)) => return Ok(self.record_hit(&id, lease, started_at)),
+            Ok(GetOutcome::Miss(MissReason::Corrupt)) => BlockStatus::Corrupt,
+            Ok(GetOutcome::Miss(MissReason::Unreadable)) => BlockStatus::IoError,
+            Ok(GetOutcome::Miss(_)) => BlockStatus::Miss,
+            Err(GetError::Deadline) => BlockStatus::DeadlineExceeded,
+            Err(_) => BlockStatus::ShuttingDown,
         };
-        found.inspect_err(|status| GET_MISSES.record(*status))
+        GET_MISSES.record(miss_status);
+        Err(miss_status)
     }
 
     fn admit(&self, namespace: NamespaceId, request: &PutRequest, len: usize) -> Result<(), BlockStatus> {
@@ -144,30 +140,42 @@ impl BlockService for StoreService {
         deadline: Instant,
     ) -> Result<PutSlot, BlockStatus> {
         // The connection drops this future if no slot is free in time, and answers with this status.
-        let abandoned = PutFailure(match ack {
+        let status_if_dropped = match ack {
             AckLevel::Host => BlockStatus::Full,
             AckLevel::Durable => BlockStatus::Overloaded,
-        });
+        };
+        let failure_guard = PutFailureGuard { status: status_if_dropped };
         let reserved = PutSlot::reserve(&self.store, &self.durable_budget, len, ack, deadline).await;
-        std::mem::forget(abandoned);
-        reserved.inspect_err(|status| PUT_FAILURES.record(*status))
+        failure_guard.disarm();
+
+        if let Err(status) = &reserved {
+            PUT_FAILURES.record(*status);
+        }
+        reserved
     }
 
     async fn put(
         &self,
         namespace: NamespaceId,
         request: PutRequest,
-        PutSlot { mut slot, durable_permit: _durable_permit, started_at }: PutSlot,
+        reserved: PutSlot,
         deadline: Instant,
     ) -> Result<PutAck, BlockStatus> {
-        // After this answer, the client puts the block on another node.
-        let _admitted = self.admission.admit().ok_or(BlockStatus::Full)?;
+        // Both permits are held until the put ends.
+        let PutSlot { mut slot, durable_permit: _durable_permit, started_at } = reserved;
+        let Some(_admitted) = self.admission.admit() else {
+            // After this answer, the client puts the block on another node.
+            return Err(BlockStatus::Full);
+        };
+
         let len = slot.len();
         if let Some(crc32) = request.computed_crc32 {
             slot.set_crc32(crc32);
         }
         let id = BlockId { namespace, key: request.key };
-        self.purger.check_put(&id, request.copy_of.is_some())?;
+        let sender = if request.copy_of.is_some() { PutSender::Node } else { PutSender::Client };
+        self.purger.check_put(&id, sender)?;
+
         let outcome = match incoming_copy(id, &request, len) {
             Some(copy) => self.put_copy(&copy, &request, slot, deadline).await?,
             None => self.put_for_client(id, &request, slot, deadline).await?,
@@ -190,7 +198,10 @@ impl BlockService for StoreService {
             AckLevel::Host => None,
         };
         // A block that a purge is about to remove counts as missing.
-        self.purger.check_put(&id, false).map_err(|_| BlockStatus::Miss)?;
+        if self.purger.check_put(&id, PutSender::Client).is_err() {
+            return Err(BlockStatus::Miss);
+        }
+
         self.pool.incoming.record_client_put(&id);
         let put = RepeatedPut {
             payload_len: u32::try_from(len).map_err(|_| BlockStatus::TooLarge)?,
@@ -217,10 +228,14 @@ impl BlockService for StoreService {
 
     fn contains(&self, namespace: NamespaceId, key: BlockKey) -> TierBits {
         let tiers = self.store.contains(&BlockId { namespace, key });
-        [(tiers.host, Tier::Host), (tiers.nvme, Tier::Nvme)]
-            .into_iter()
-            .filter(|(held, _)| *held)
-            .fold(TierBits::NONE, |bits, (_, tier)| bits.with(tier))
+        let mut bits = TierBits::NONE;
+        if tiers.host {
+            bits = bits.with(Tier::Host);
+        }
+        if tiers.nvme {
+            bits = bits.with(Tier::Nvme);
+        }
+        bits
     }
 
     fn payload_len(&self, namespace: NamespaceId, key: BlockKey) -> Option<usize> {
@@ -228,7 +243,8 @@ impl BlockService for StoreService {
     }
 
     fn demote(&self, namespace: NamespaceId, key: BlockKey) -> BlockStatus {
-        if self.store.demote(&BlockId { namespace, key }) { BlockStatus::Ok } else { BlockStatus::Miss }
+        let is_stored = self.store.demote(&BlockId { namespace, key });
+        if is_stored { BlockStatus::Ok } else { BlockStatus::Miss }
     }
 
     fn record_request(&self, namespace: NamespaceId, summary: &RequestSummary) {
@@ -236,11 +252,27 @@ impl BlockService for StoreService {
     }
 
     async fn remove(&self, namespace: NamespaceId, key: BlockKey) -> BlockStatus {
-        if self.store.remove(&BlockId { namespace, key }).await { BlockStatus::Ok } else { BlockStatus::Miss }
+        let was_stored = self.store.remove(&BlockId { namespace, key }).await;
+        if was_stored { BlockStatus::Ok } else { BlockStatus::Miss }
     }
 }
 
 impl StoreService {
+    /// Counts a block that a get has found, and returns the answer to the get.
+    fn record_hit(&self, id: &BlockId, lease: Lease, started_at: Instant) -> GetHit<GetLease> {
+        self.metrics.count_get(lease.len());
+        if self.transport != TransportKind::Shm {
+            self.pool.popular.record_remote_read(id);
+        }
+        let timer = self.metrics.time_get(lease.tier(), started_at);
+        GetHit {
+            tier: lease.tier(),
+            generation: lease.generation(),
+            crc32: lease.crc32(),
+            lease: GetLease { lease, _timer: timer },
+        }
+    }
+
     /// Stores the block of a client, and announces it to the directory nodes if it is new.
     async fn put_for_client(
         &self,
@@ -285,20 +317,23 @@ impl StoreService {
         deadline: Instant,
     ) -> Result<PutOutcome, BlockStatus> {
         let payload_len = u32::try_from(slot.len()).expect("payloads are bounded by BLOCK_BYTES_MAX");
-        let mut put = self.store.put_with(id, slot, meta, ack, origin, deadline).await;
-        if matches!(put, Err(PutError::Conflict { .. })) {
-            let repeated =
-                RepeatedPut { payload_len, retention: meta.retention, depth: meta.depth, ack, origin };
-            // If the first version was evicted just now, the client sends the block again, here or to another node.
-            put = self
-                .repeat_put(id, repeated, deadline)
-                .await
-                .and_then(|stored| stored.ok_or(PutError::Overloaded));
+        match self.store.put_with(id, slot, meta, ack, origin, deadline).await {
+            Ok(outcome) => return Ok(outcome),
+            Err(PutError::Conflict { .. }) => {}
+            Err(error) => return Err(record_put_failure(&error, ack)),
         }
-        put.map_err(|error| record_put_failure(&error, ack))
+
+        let repeated = RepeatedPut { payload_len, retention: meta.retention, depth: meta.depth, ack, origin };
+        match self.repeat_put(id, repeated, deadline).await {
+            Ok(Some(outcome)) => Ok(outcome),
+            // The first version was evicted just now. The client sends the block again, here or to another node.
+            Ok(None) => Err(record_put_failure(&PutError::Overloaded, ack)),
+            Err(error) => Err(record_put_failure(&error, ack)),
+        }
     }
 
-    /// Repeats the put of a stored block. Another length is a conflict that the operator should know of.
+    /// Repeats the put of a stored block, without its bytes. Returns `None` if the block is not stored. A stored block
+    /// of another length is a conflict, which is counted for the operator.
     async fn repeat_put(
         &self,
         id: BlockId,
@@ -348,6 +383,7 @@ pub(super) fn durable_budget(store: &Store) -> MemoryBudget {
 }
 
 impl PutSlot {
+    /// Waits for memory in the arena. A durable put first waits for its share of `durable_budget`.
     async fn reserve(
         store: &Store,
         durable_budget: &MemoryBudget,
@@ -356,16 +392,16 @@ impl PutSlot {
         deadline: Instant,
     ) -> Result<Self, BlockStatus> {
         let started_at = Instant::now();
-        // A record has at most one sector more than its payload.
         let durable_permit = match ack {
-            AckLevel::Durable => Some(
-                durable_budget
-                    .acquire(len + SECTOR_BYTES, deadline)
-                    .await
-                    .ok_or(BlockStatus::DeadlineExceeded)?,
-            ),
+            AckLevel::Durable => {
+                // A record has at most one sector more than its payload.
+                let record_bytes = len + SECTOR_BYTES;
+                let permit = durable_budget.acquire(record_bytes, deadline).await;
+                Some(permit.ok_or(BlockStatus::DeadlineExceeded)?)
+            }
             AckLevel::Host => None,
         };
+
         let slot = store.reserve(len, deadline).await.map_err(|error| match error {
             ReserveError::TooLarge { .. } => BlockStatus::TooLarge,
             ReserveError::Empty => BlockStatus::BadRequest,
@@ -377,9 +413,16 @@ impl PutSlot {
     }
 }
 
-impl Drop for PutFailure {
+impl PutFailureGuard {
+    /// Ends the guard without counting a failure.
+    fn disarm(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for PutFailureGuard {
     fn drop(&mut self) {
-        PUT_FAILURES.record(self.0);
+        PUT_FAILURES.record(self.status);
     }
 }
 
@@ -401,6 +444,7 @@ impl AsMut<[u8]> for PutSlot {
     }
 }
 
+/// Converts the error of a put to the status that the client receives.
 fn put_status(error: &PutError, ack: AckLevel) -> BlockStatus {
     match error {
         PutError::ChecksumMismatch { .. } => BlockStatus::Corrupt,
@@ -416,8 +460,6 @@ fn put_status(error: &PutError, ack: AckLevel) -> BlockStatus {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use hearth_store::StoreConfig;
 
     use super::*;

@@ -16,36 +16,39 @@ use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::sync::CancellationToken;
 
-use super::NodeError;
 use super::block_service::StoreService;
 use super::threads::ThreadPool;
+use super::{NodeError, listener_failed};
 
 /// The threads of the block service.
 pub(crate) struct DataPlane {
-    /// Those that run on any processor.
+    /// The threads that run on any processor.
     threads: ThreadPool,
-    /// Those of each NUMA node, by its number.
-    by_node: BTreeMap<u32, ThreadPool>,
+    /// The threads of each NUMA node, by its number.
+    numa_threads: BTreeMap<u32, ThreadPool>,
 }
 
 impl DataPlane {
     pub(crate) fn start() -> Result<Self, NodeError> {
-        let mut by_node = BTreeMap::new();
+        let mut numa_threads = BTreeMap::new();
         for node in NumaNode::detect() {
-            let (numa_node, name) = (node.number, format!("hearth-data-{}", node.number));
+            let numa_node = node.number;
             tracing::info!(
                 numa_node,
                 cpus = node.cpus.len(),
                 "clients on a NUMA node are served by its processors"
             );
-            by_node.insert(numa_node, ThreadPool::start_on(&name, node).map_err(|e| failed(&e))?);
+            let name = format!("hearth-data-{numa_node}");
+            let threads = ThreadPool::start_on(&name, node).map_err(block_service_failed)?;
+            numa_threads.insert(numa_node, threads);
         }
-        Ok(Self { threads: ThreadPool::start("hearth-data", None).map_err(|e| failed(&e))?, by_node })
+        let threads = ThreadPool::start("hearth-data", None).map_err(block_service_failed)?;
+        Ok(Self { threads, numa_threads })
     }
 
     /// The runtime of each NUMA node by its number. A host with one node has none.
     pub(crate) fn numa_runtimes(&self) -> BTreeMap<u32, Handle> {
-        self.by_node.iter().map(|(number, threads)| (*number, threads.handle().clone())).collect()
+        self.numa_threads.iter().map(|(number, threads)| (*number, threads.handle().clone())).collect()
     }
 
     /// Serves blocks over TCP, or TLS, until `stop` is cancelled. The future ends when all
@@ -71,9 +74,9 @@ impl DataPlane {
     /// Registers the listener with this runtime, which must drive the listener because it serves
     /// its connections.
     fn adopt(&self, listener: TcpListener) -> Result<TcpListener, NodeError> {
-        let listener = listener.into_std().map_err(|e| failed(&e))?;
+        let listener = listener.into_std().map_err(block_service_failed)?;
         let _runtime = self.threads.handle().enter();
-        TcpListener::from_std(listener).map_err(|e| failed(&e))
+        TcpListener::from_std(listener).map_err(block_service_failed)
     }
 
     /// Serves blocks to clients on this host until `stop` is cancelled. The socket is named after the
@@ -91,6 +94,7 @@ impl DataPlane {
         let listener = UnixListener::from_std(listener)?;
         Ok(runtime.spawn(async move {
             hearth_fabric::serve_shm(listener, blocks, stop, ConnectionTimeouts::default()).await;
+            // The socket's file has to exist for as long as the service runs.
             drop(file);
         }))
     }
@@ -108,7 +112,10 @@ impl DataPlane {
         let _runtime = self.threads.handle().enter();
         match listener {
             Some(listener) => listener.add(address),
-            None => RdmaListener::bind(address).map(|new| *listener = Some(new)),
+            None => {
+                *listener = Some(RdmaListener::bind(address)?);
+                Ok(())
+            }
         }
     }
 
@@ -131,14 +138,15 @@ impl DataPlane {
         self.threads.handle()
     }
 
+    /// Waits until the threads have ended and everything that they own is dropped.
     pub(crate) async fn stop(&mut self) {
         self.threads.stop().await;
-        for threads in self.by_node.values_mut() {
+        for threads in self.numa_threads.values_mut() {
             threads.stop().await;
         }
     }
 }
 
-fn failed(error: &io::Error) -> NodeError {
-    NodeError::Listener { service: "block", problem: error.to_string() }
+fn block_service_failed(error: io::Error) -> NodeError {
+    listener_failed("block", &error)
 }

@@ -18,10 +18,15 @@ use crate::config::{Config, SettingsFile};
 use crate::findings::CERTIFICATE_WARNING;
 use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
 
-/// Time between two checks of the files with settings and certificates.
+/// Time between two checks of the files with settings and certificates, and thus the longest delay of a change.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How often the log mentions a certificate that is refused or expires soon.
+/// How often the log mentions a certificate that is refused or expires soon. Such a problem can last for days.
 const CERTIFICATE_REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
+
+const _: () = assert!(
+    FILE_CHECK_INTERVAL.as_millis() < process::GAUGE_IDLE_TIMEOUT.as_millis(),
+    "each check sets the gauge of the certificate, which must not expire in between"
+);
 
 /// The state that HTTP shares with the services that start later.
 pub(super) struct Frontend {
@@ -78,6 +83,7 @@ impl Frontend {
             routing: state.routing.clone(),
             forwarded_routes: crate::http::forwarded_routes(&state),
         };
+
         tasks.spawn(follow_settings(config.clone(), state.hosts.clone(), stop.clone()));
         tasks.spawn_on(follow_counters(state.clone(), stop.clone()), threads.handlers.handle());
         tasks.spawn_on(serve_http(listeners.api, state, tls.clone(), stop.clone()), threads.http.handle());
@@ -156,25 +162,29 @@ async fn follow_settings(
     Ok(())
 }
 
-/// Reloads the certificates as soon as their files change, and reports a certificate that other nodes refuse. Runs
+/// Reloads the certificates when their files change, and reports a certificate that is refused or expires soon. Runs
 /// until `stop` is cancelled.
 async fn follow_certificates(tls: Tls, stop: CancellationToken) -> Result<(), NodeError> {
-    let mut reported_at = None;
+    let mut reported_at: Option<Instant> = None;
     loop {
-        metrics::gauge!("hearth_certificate_expires_seconds")
-            .set(tls.expires_at().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64());
-        let is_due = reported_at.is_none_or(|at: Instant| at.elapsed() >= CERTIFICATE_REPORT_INTERVAL);
-        let remaining = tls.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
-        if is_due && let Some(problem) = tls.problem() {
-            tracing::error!("other nodes and clients refuse this node: {problem}");
-            reported_at = Some(Instant::now());
-        } else if is_due && remaining < CERTIFICATE_WARNING {
-            let days = remaining.as_secs() / 86_400;
-            tracing::warn!(
-                "the certificate of this node expires in {days} days; replace tls.crt and tls.key"
-            );
-            reported_at = Some(Instant::now());
+        let expires_at = tls.expires_at().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        metrics::gauge!("hearth_certificate_expires_seconds").set(expires_at.as_secs_f64());
+
+        let is_report_due = reported_at.is_none_or(|at| at.elapsed() >= CERTIFICATE_REPORT_INTERVAL);
+        if is_report_due {
+            let validity = tls.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
+            if let Some(problem) = tls.problem() {
+                tracing::error!("other nodes and clients refuse this node: {problem}");
+                reported_at = Some(Instant::now());
+            } else if validity < CERTIFICATE_WARNING {
+                let days = validity.as_secs() / 86_400;
+                tracing::warn!(
+                    "the certificate of this node expires in {days} days; replace tls.crt and tls.key"
+                );
+                reported_at = Some(Instant::now());
+            }
         }
+
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
             () = tokio::time::sleep(FILE_CHECK_INTERVAL) => tls.refresh(),

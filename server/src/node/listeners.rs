@@ -10,11 +10,11 @@ use hearth_proto::limits::CONNECTIONS_MAX;
 use tokio::net::{TcpListener, TcpSocket};
 
 use super::data_plane::DataPlane;
-use super::{Endpoints, NodeError};
+use super::{Endpoints, NodeError, listener_failed};
 use crate::config::Config;
 use crate::peers::OwnRails;
 
-/// Timeout of resolving a seed.
+/// Timeout of resolving a seed. It is short, because the start waits for it, and the next seed may do as well.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// All network listeners of a node. The Unix socket for clients on the same host is opened separately.
@@ -25,7 +25,7 @@ pub(crate) struct Listeners {
     pub(crate) blocks: BlockListeners,
 }
 
-/// Listeners that serve blocks or report them.
+/// The listeners of the block service.
 pub(crate) struct BlockListeners {
     pub(crate) data: TcpListener,
     /// `None` without an RDMA device. Clients then use TCP (INV-HARMLESS).
@@ -34,7 +34,7 @@ pub(crate) struct BlockListeners {
 
 impl BlockListeners {
     /// Registers the arena with the RDMA devices, for clients and for copies to other nodes. A device that cannot register it
-    /// is removed from the listener and from `addresses`.
+    /// is removed from the listener and from `addresses`. Returns the devices for copies, if there are any.
     pub(crate) async fn register_rdma(
         &mut self,
         config: &Config,
@@ -43,17 +43,22 @@ impl BlockListeners {
         addresses: &mut NodeAddresses,
     ) -> Option<OwnRails> {
         let mut listener = self.rdma.take()?;
+        // Each early return closes the listener, whose addresses must then not be advertised.
         addresses.rdma = None;
+
         let memory = TransferMemory::of_arena(arena.clone());
         let memory_for_copies = memory.clone();
-        let register = move || {
+        let registration = data_plane.handle().spawn_blocking(move || {
             register_for_clients(&mut listener, &arena);
             let devices = register_for_copies(&listener, &memory_for_copies);
             (listener, devices)
-        };
-        let (listener, devices) = data_plane.handle().spawn_blocking(register).await.ok()?;
-        addresses.rdma = Some(advertised_rdma_addresses(&listener)?);
+        });
+        let (listener, devices) = registration.await.ok()?;
+
+        let remaining_addresses = advertised_rdma_addresses(&listener)?;
+        addresses.rdma = Some(remaining_addresses);
         self.rdma = Some(listener);
+
         if devices.is_empty() {
             return None;
         }
@@ -94,36 +99,35 @@ fn register_for_copies(listener: &RdmaListener, memory: &TransferMemory) -> Vec<
 /// Returns the comma-separated addresses of a listener; `None` if it has none.
 fn advertised_rdma_addresses(listener: &RdmaListener) -> Option<String> {
     let addresses: Vec<String> = listener.addresses().map(|address| address.to_string()).collect();
-    (!addresses.is_empty()).then(|| addresses.join(","))
+    if addresses.is_empty() {
+        return None;
+    }
+    Some(addresses.join(","))
 }
 
 impl Listeners {
     pub(crate) fn bind(config: &Config, data_plane: &DataPlane) -> Result<Self, NodeError> {
-        let bind =
-            |setting, address| listen(address).map_err(|source| NodeError::Bind { setting, address, source });
         let probes = match config.probe_listen {
-            Some(address) => Some(bind("--probe-listen", address)?),
+            Some(address) => Some(bind_tcp("--probe-listen", address)?),
             None => None,
         };
         Ok(Self {
-            control: bind("--listen", config.listen)?,
-            http: bind("--http-listen", config.http_listen)?,
+            control: bind_tcp("--listen", config.listen)?,
+            http: bind_tcp("--http-listen", config.http_listen)?,
             probes,
             blocks: BlockListeners {
-                data: bind("--data-listen", config.data_listen)?,
+                data: bind_tcp("--data-listen", config.data_listen)?,
                 rdma: bind_rdma(data_plane, config),
             },
         })
     }
 
+    /// Returns the bound addresses. They differ from the settings where these have port 0.
     pub(crate) fn endpoints(&self) -> Result<Endpoints, NodeError> {
-        let address = |listener: &TcpListener| {
-            listener.local_addr().map_err(|e| NodeError::Listener { service: "new", problem: e.to_string() })
-        };
         Ok(Endpoints {
-            control: address(&self.control)?,
-            data: address(&self.blocks.data)?,
-            http: address(&self.http)?,
+            control: bound_address(&self.control)?,
+            data: bound_address(&self.blocks.data)?,
+            http: bound_address(&self.http)?,
         })
     }
 
@@ -145,10 +149,22 @@ impl Listeners {
     }
 }
 
+fn bound_address(listener: &TcpListener) -> Result<SocketAddr, NodeError> {
+    listener.local_addr().map_err(|error| listener_failed("new", &error))
+}
+
+/// Listens on the address of a setting. The error names the setting.
+fn bind_tcp(setting: &'static str, address: SocketAddr) -> Result<TcpListener, NodeError> {
+    listen(address).map_err(|source| NodeError::Bind { setting, address, source })
+}
+
 /// Listens with a long backlog. All nodes connect to a new leader at once, and the kernel drops the attempts beyond the
 /// default of 128, which TCP repeats only after a second.
 fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(CONNECTIONS_MAX as u32)
@@ -163,6 +179,7 @@ fn bind_rdma(data_plane: &DataPlane, config: &Config) -> Option<RdmaListener> {
         );
         return None;
     }
+
     let mut addresses = config.rdma_listen.clone();
     if let [wildcard] = addresses[..]
         && wildcard.ip().is_unspecified()
@@ -175,6 +192,7 @@ fn bind_rdma(data_plane: &DataPlane, config: &Config) -> Option<RdmaListener> {
             );
         }
     }
+
     let mut listener = None;
     for address in &addresses {
         if let Err(error) = data_plane.listen_rdma(&mut listener, *address) {
@@ -188,6 +206,7 @@ fn bind_rdma(data_plane: &DataPlane, config: &Config) -> Option<RdmaListener> {
     listener
 }
 
+/// Returns the `HOST:PORT` under which others reach a listener that is bound to `bound`.
 async fn advertised_address(config: &Config, bound: SocketAddr) -> Result<String, NodeError> {
     if let Some(host) = &config.advertise_host {
         return Ok(format!("{host}:{}", bound.port()));
@@ -195,24 +214,26 @@ async fn advertised_address(config: &Config, bound: SocketAddr) -> Result<String
     if !bound.ip().is_unspecified() {
         return Ok(bound.to_string());
     }
-    let own = own_address(&config.join, bound).await.ok_or(NodeError::NoAdvertisedHost { address: bound })?;
-    Ok(SocketAddr::new(own, bound.port()).to_string())
+    let Some(own_ip) = own_address(&config.join, bound).await else {
+        return Err(NodeError::NoAdvertisedHost { address: bound });
+    };
+    Ok(SocketAddr::new(own_ip, bound.port()).to_string())
 }
 
 /// Returns the address from which this host reaches the first of the seeds that is on another host, or else the internet.
 /// `bound` is the address on which the node listens, which may exclude IPv6.
 async fn own_address(seeds: &[String], bound: SocketAddr) -> Option<IpAddr> {
-    let is_usable = |own: &IpAddr| !own.is_loopback() && (bound.is_ipv6() || own.is_ipv4());
     for seed in seeds {
-        let Ok(Ok(addresses)) = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(seed)).await
-        else {
-            continue;
-        };
-        if let Some(own) = addresses.filter_map(source_address).find(is_usable) {
-            return Some(own);
+        let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(seed)).await;
+        let Ok(Ok(seed_addresses)) = resolved else { continue };
+        for own_ip in seed_addresses.filter_map(source_address) {
+            let is_listened_on = bound.is_ipv6() || own_ip.is_ipv4();
+            if is_listened_on && !own_ip.is_loopback() {
+                return Some(own_ip);
+            }
         }
     }
-    // Reserved for documentation. Nothing is sent there.
+    // This address stands for the internet. It is reserved for documentation, and nothing is sent there.
     source_address(SocketAddr::from(([192, 0, 2, 1], 9)))
 }
 
@@ -221,6 +242,11 @@ fn source_address(target: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr =
         if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
+    // Connecting a UDP socket sends no packet. It only makes the kernel choose the route.
     socket.connect(target).ok()?;
-    Some(socket.local_addr().ok()?.ip()).filter(|own| !own.is_unspecified())
+    let source = socket.local_addr().ok()?.ip();
+    if source.is_unspecified() {
+        return None;
+    }
+    Some(source)
 }

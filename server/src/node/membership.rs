@@ -1,5 +1,6 @@
 //! Decides to which cluster a node belongs: the recorded one, one that its seeds belong to, or a new one.
 
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -16,7 +17,8 @@ use crate::callers::AccessControl;
 use crate::config::Config;
 use crate::http::NodeHealth;
 
-/// How long other nodes may take to close their connections before this one serves as a member.
+/// How long other nodes may take to close their connections before this one serves as a member. It is short, because
+/// the start waits for it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the membership of the node, and records a new one in its folder. A node without a cluster waits here until a
@@ -33,51 +35,61 @@ pub(super) async fn resolve(
     if let Some(member) = data_dir.identity().member {
         return Ok(member);
     }
-    let identity = data_dir.identity();
-    let seeds = [&config.join[..], &identity.last_members].concat();
-    let found = if seeds.is_empty() {
-        DiscoveryResult::NoCluster
-    } else {
-        let request = JoinRequest {
-            node_uuid: identity.uuid_bytes(),
-            name: identity.name.clone(),
-            zone: config.zone.clone().unwrap_or_default(),
-            addresses: addresses.clone(),
-            expected_cluster: config.cluster_id.or(identity.last_cluster),
-            storage_only: config.storage_only,
-        };
-        // A storage node cannot form a cluster, so it only joins one.
-        let expected_nodes = if config.storage_only { None } else { config.expected_nodes };
-        let joining_node =
-            JoiningNode::new(request, seeds, config.cluster_name.clone(), expected_nodes, tls.cloned());
-        find_cluster(joining_node, tls, control, health, access).await?
+    let discovered = match joining_node(config, data_dir, addresses, tls) {
+        Some(joining_node) => find_cluster(joining_node, tls, control, health, access).await?,
+        None => DiscoveryResult::NoCluster,
     };
-    let cluster_name = match &found {
-        DiscoveryResult::Admitted(grant) => grant.cluster_name.clone(),
-        DiscoveryResult::NoCluster => new_cluster_name(config, addresses),
-    };
-    let member = match found {
-        DiscoveryResult::Admitted(grant) => Member {
-            cluster_id: grant.cluster_id,
-            epoch: grant.epoch,
-            node_id: grant.node_id,
-            founder: false,
-        },
-        DiscoveryResult::NoCluster if config.storage_only => return Err(NodeError::StorageOnly),
-        DiscoveryResult::NoCluster => {
-            let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-            let epoch = ClusterEpoch::new(now_ms, *uuid::Uuid::new_v4().as_bytes());
-            Member {
-                cluster_id: config.cluster_id.unwrap_or(ClusterId(epoch.0)),
-                // An earlier cluster may have the configured id.
-                epoch,
-                node_id: NodeId(1),
-                founder: true,
-            }
+
+    let (member, cluster_name) = match discovered {
+        DiscoveryResult::Admitted(grant) => {
+            let member = Member {
+                cluster_id: grant.cluster_id,
+                epoch: grant.epoch,
+                node_id: grant.node_id,
+                founder: false,
+            };
+            (member, grant.cluster_name)
         }
+        DiscoveryResult::NoCluster if config.storage_only => return Err(NodeError::StorageOnly),
+        DiscoveryResult::NoCluster => (founding_member(config), new_cluster_name(config, addresses)),
     };
     data_dir.set_member(member, cluster_name)?;
     Ok(member)
+}
+
+/// Prepares the search for a cluster. Returns `None` if the node has no seeds to ask.
+fn joining_node(
+    config: &Config,
+    data_dir: &DataDir,
+    addresses: &NodeAddresses,
+    tls: Option<&Tls>,
+) -> Option<JoiningNode> {
+    let identity = data_dir.identity();
+    let seeds = [&config.join[..], &identity.last_members].concat();
+    if seeds.is_empty() {
+        return None;
+    }
+
+    let request = JoinRequest {
+        node_uuid: identity.uuid_bytes(),
+        name: identity.name.clone(),
+        zone: config.zone.clone().unwrap_or_default(),
+        addresses: addresses.clone(),
+        expected_cluster: config.cluster_id.or(identity.last_cluster),
+        storage_only: config.storage_only,
+    };
+    // A storage node cannot form a cluster, so it only joins one.
+    let expected_nodes = if config.storage_only { None } else { config.expected_nodes };
+    Some(JoiningNode::new(request, seeds, config.cluster_name.clone(), expected_nodes, tls.cloned()))
+}
+
+/// Returns the first member of a cluster that this node forms now.
+fn founding_member(config: &Config) -> Member {
+    let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    // An earlier cluster may have the configured id. The epoch distinguishes the two.
+    let epoch = ClusterEpoch::new(now_ms, *uuid::Uuid::new_v4().as_bytes());
+    let cluster_id = config.cluster_id.unwrap_or(ClusterId(epoch.0));
+    Member { cluster_id, epoch, node_id: NodeId(1), founder: true }
 }
 
 /// Returns the name of a cluster that this node forms.
@@ -100,36 +112,40 @@ async fn find_cluster(
     health: &Arc<NodeHealth>,
     access: &AccessControl,
 ) -> Result<DiscoveryResult, NodeError> {
-    let failed = |error: &dyn std::fmt::Display| listener_failed("gRPC", &error.to_string());
     health.set_waiting("asking the seeds of --join".into());
-    let (listener, serving) = share(control).map_err(|error| failed(&error))?;
-    *control = listener;
-    let found = CancellationToken::new();
-    let waiting = Arc::clone(health);
-    let refusal = move || std::future::ready(refuse(&waiting));
-    let routes = joining_node.services().into_axum_router().fallback(refusal).into();
-    let serve = serve_grpc(serving, routes, tls.cloned(), access, found.clone());
+    let (kept_listener, discovery_listener) =
+        share(control).map_err(|error| listener_failed("gRPC", &error))?;
+    *control = kept_listener;
+
+    let health_for_refusals = Arc::clone(health);
+    let routes = joining_node.services().into_axum_router();
+    let routes = routes.fallback(move || std::future::ready(refuse(&health_for_refusals)));
+    let stop_serving = CancellationToken::new();
+    let serve = serve_grpc(discovery_listener, routes.into(), tls.cloned(), access, stop_serving.clone());
+    tokio::pin!(serve);
+
     let find = async {
-        let report = |reason: &WaitReason| {
-            if matches!(reason, WaitReason::NameTaken { .. } | WaitReason::TwoClusters { .. }) {
-                tracing::warn!("waiting for a cluster: {reason}");
-            } else {
-                tracing::info!("waiting for a cluster: {reason}");
-            }
-            health.set_waiting(reason.to_string());
-        };
-        let result = joining_node.find_cluster(report).await;
-        found.cancel();
+        let result = joining_node.find_cluster(|reason: &WaitReason| report_waiting(health, reason)).await;
+        stop_serving.cancel();
         result
     };
-    tokio::pin!(serve);
-    let found = tokio::select! {
-        found = find => found?,
-        () = &mut serve => return Err(failed(&"it ended")),
+    let discovered = tokio::select! {
+        discovered = find => discovered?,
+        () = &mut serve => return Err(listener_failed("gRPC", &"it ended")),
     };
     // Connections that stay open do not delay the start.
     let _ended = tokio::time::timeout(DRAIN_TIMEOUT, serve).await;
-    Ok(found)
+    Ok(discovered)
+}
+
+/// Shows in the log and in `/readyz` why the node has no cluster yet.
+fn report_waiting(health: &NodeHealth, reason: &WaitReason) {
+    if matches!(reason, WaitReason::NameTaken { .. } | WaitReason::TwoClusters { .. }) {
+        tracing::warn!("waiting for a cluster: {reason}");
+    } else {
+        tracing::info!("waiting for a cluster: {reason}");
+    }
+    health.set_waiting(reason.to_string());
 }
 
 /// Answers calls of clients, which may repeat them later or use another node.
@@ -140,10 +156,10 @@ fn refuse(health: &NodeHealth) -> axum::response::Response {
 
 /// Returns two handles of one listening socket, so that it keeps accepting connections when one of them is closed.
 fn share(listener: &TcpListener) -> std::io::Result<(TcpListener, TcpListener)> {
-    use std::os::fd::AsFd;
-    let handle = || {
-        let socket = std::net::TcpListener::from(listener.as_fd().try_clone_to_owned()?);
-        TcpListener::from_std(socket)
-    };
-    Ok((handle()?, handle()?))
+    Ok((duplicate(listener)?, duplicate(listener)?))
+}
+
+fn duplicate(listener: &TcpListener) -> std::io::Result<TcpListener> {
+    let descriptor = listener.as_fd().try_clone_to_owned()?;
+    TcpListener::from_std(std::net::TcpListener::from(descriptor))
 }

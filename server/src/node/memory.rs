@@ -5,6 +5,7 @@
 
 use std::fs::{read_to_string, write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_store::NumaNode;
@@ -20,7 +21,10 @@ const OOM_SCORE_FILE: &str = "/proc/self/oom_score_adj";
 /// memory of the engine too.
 pub(crate) fn prefer_for_oom_kill() {
     let is_default = read_to_string(OOM_SCORE_FILE).is_ok_and(|score| score.trim() == "0");
-    if is_default && let Err(error) = write(OOM_SCORE_FILE, OOM_SCORE_MAX) {
+    if !is_default {
+        return;
+    }
+    if let Err(error) = write(OOM_SCORE_FILE, OOM_SCORE_MAX) {
         tracing::warn!(
             %error,
             "cannot set the OOM score: if memory runs out, the kernel may kill an engine instead of this \
@@ -52,6 +56,12 @@ const PROCESS_BYTES: u64 = 320 << 20;
 /// Memory for the metadata of a block on disk: 117 bytes in the store's index and 96 in the directory, rounded up.
 const BLOCK_METADATA_BYTES: u64 = 256;
 
+/// Longest wait for engines to release the arena of the previous run. The shared memory may belong to other programs
+/// instead, so the node then starts anyway.
+const ARENA_RELEASE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval at which the node reads the free memory while it waits, and thus the longest needless delay of its start.
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The memory that a node needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryPlan {
@@ -82,8 +92,12 @@ impl MemoryPlan {
 
     /// Returns the plan for a node with these settings.
     pub fn of(config: &Config) -> Self {
-        let (block_bytes, router_bytes) = (config.expected_block_bytes, config.router_memory_bytes as u64);
-        Self::new(config.host_capacity_bytes, config.nvme_capacity_bytes, block_bytes, router_bytes)
+        Self::new(
+            config.host_capacity_bytes,
+            config.nvme_capacity_bytes,
+            config.expected_block_bytes,
+            config.router_memory_bytes as u64,
+        )
     }
 
     /// The arena and everything else.
@@ -97,12 +111,12 @@ impl MemoryPlan {
     /// [`MemoryShortage`] if they exceed it.
     pub fn needed_bytes(&self, system: &SystemMemory) -> Result<u64, MemoryShortage> {
         // The arena uses reserved huge pages if there are enough. Limits do not apply to them.
-        let needed =
-            if system.reserved_bytes >= self.arena_bytes { self.other_bytes } else { self.total_bytes() };
-        if system.limit_bytes < needed {
+        let uses_huge_pages = system.reserved_bytes >= self.arena_bytes;
+        let needed_bytes = if uses_huge_pages { self.other_bytes } else { self.total_bytes() };
+        if system.limit_bytes < needed_bytes {
             return Err(MemoryShortage { plan: *self, limit_bytes: system.limit_bytes });
         }
-        Ok(needed)
+        Ok(needed_bytes)
     }
 
     /// Checks that the machine has this memory. Logs a warning if it exists but is not free now.
@@ -110,25 +124,29 @@ impl MemoryPlan {
     /// After a restart, the former arena exists until all engines have unpinned it. The node waits for that, because the
     /// host may lack the memory for both.
     pub(crate) async fn check(&self) -> Result<(), MemoryShortage> {
-        const WAIT_SECONDS_MAX: u32 = 120;
         warn_of_gpu_memory();
         let mut system = SystemMemory::read(std::process::id());
-        let needed = self.needed_bytes(&system)?;
-        for waited_s in 0..WAIT_SECONDS_MAX {
-            if system.free_bytes >= needed || system.shared_bytes < self.arena_bytes / 2 {
+        let needed_bytes = self.needed_bytes(&system)?;
+
+        let mut waited = Duration::ZERO;
+        while waited < ARENA_RELEASE_TIMEOUT {
+            // An arena counts as shared memory.
+            let may_have_former_arena = system.shared_bytes >= self.arena_bytes / 2;
+            if system.free_bytes >= needed_bytes || !may_have_former_arena {
                 break;
             }
-            if waited_s == 0 {
-                tracing::warn!(
-                    "the node waits up to {WAIT_SECONDS_MAX} s for engines to release its former memory"
-                );
+            if waited.is_zero() {
+                let timeout_s = ARENA_RELEASE_TIMEOUT.as_secs();
+                tracing::warn!("the node waits up to {timeout_s} s for engines to release its former memory");
             }
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
+            waited += MEMORY_CHECK_INTERVAL;
             system = SystemMemory::read(std::process::id());
         }
-        if system.free_bytes < needed {
+
+        if system.free_bytes < needed_bytes {
             tracing::warn!(
-                needed_mib = needed >> 20,
+                needed_mib = needed_bytes >> 20,
                 free_mib = system.free_bytes >> 20,
                 "the node needs more than the free memory, so the kernel may kill processes on this host; reduce \
                  --host-capacity"
@@ -141,17 +159,15 @@ impl MemoryPlan {
 impl MemoryShortage {
     /// Names a capacity or a limit with which the node starts.
     pub fn fix(&self) -> String {
-        let fitting = self.limit_bytes.saturating_sub(self.plan.other_bytes) >> 20 << 20;
-        match fitting >= ARENA_BYTES_MIN {
-            true => format!("use --host-capacity {}MiB or less, or raise the limit", fitting >> 20),
-            false => {
-                let least = ARENA_BYTES_MIN + self.plan.other_bytes;
-                format!(
-                    "a node with this --nvme-capacity and --expected-block-size needs at least {}MiB",
-                    (least >> 20) + 1
-                )
-            }
+        let fitting_arena_mib = self.limit_bytes.saturating_sub(self.plan.other_bytes) >> 20;
+        if fitting_arena_mib << 20 >= ARENA_BYTES_MIN {
+            return format!("use --host-capacity {fitting_arena_mib}MiB or less, or raise the limit");
         }
+        let smallest_node_bytes = ARENA_BYTES_MIN + self.plan.other_bytes;
+        let sufficient_mib = (smallest_node_bytes >> 20) + 1;
+        format!(
+            "a node with this --nvme-capacity and --expected-block-size needs at least {sufficient_mib}MiB"
+        )
     }
 }
 
@@ -172,25 +188,29 @@ impl SystemMemory {
     /// Reads the figures for the process with this id. Without `/proc`, there is no limit.
     pub fn read(pid: u32) -> Self {
         let groups = read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        let limit = cgroup_limit_files(&groups).into_iter().filter_map(read_number).min();
+        let cgroup_limit_bytes = cgroup_limit_files(&groups).into_iter().filter_map(read_number).min();
         let huge_pages = read_number(HUGE_PAGES_FILE).unwrap_or(0);
-        Self::parse(&read_to_string("/proc/meminfo").unwrap_or_default(), limit, huge_pages)
+        let meminfo = read_to_string("/proc/meminfo").unwrap_or_default();
+        Self::parse(&meminfo, cgroup_limit_bytes, huge_pages)
     }
 
     /// Combines the figures of the kernel with the limit of a container. An unknown figure imposes no limit.
-    fn parse(meminfo: &str, limit: Option<u64>, huge_pages: u64) -> Self {
-        let number = |name: &str| -> Option<u64> {
-            let line = meminfo.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-            line.trim().trim_end_matches(" kB").parse().ok()
-        };
-        let kib = |name| number(name).map_or(u64::MAX, |kib| kib << 10);
+    fn parse(meminfo: &str, cgroup_limit_bytes: Option<u64>, huge_pages: u64) -> Self {
+        let machine_bytes = meminfo_bytes(meminfo, "MemTotal").unwrap_or(u64::MAX);
         Self {
-            limit_bytes: kib("MemTotal").min(limit.unwrap_or(u64::MAX)),
-            free_bytes: kib("MemAvailable"),
+            limit_bytes: machine_bytes.min(cgroup_limit_bytes.unwrap_or(u64::MAX)),
+            free_bytes: meminfo_bytes(meminfo, "MemAvailable").unwrap_or(u64::MAX),
             reserved_bytes: huge_pages * HUGE_PAGE_BYTES,
-            shared_bytes: number("Shmem").map_or(0, |kib| kib << 10),
+            shared_bytes: meminfo_bytes(meminfo, "Shmem").unwrap_or(0),
         }
     }
+}
+
+/// Returns the bytes in a line of `/proc/meminfo`, such as `MemTotal:  25165824 kB`.
+fn meminfo_bytes(meminfo: &str, name: &str) -> Option<u64> {
+    let value = meminfo.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+    let kib: u64 = value.trim().trim_end_matches(" kB").parse().ok()?;
+    Some(kib << 10)
 }
 
 fn read_number(file: impl AsRef<Path>) -> Option<u64> {
@@ -202,13 +222,17 @@ fn read_number(file: impl AsRef<Path>) -> Option<u64> {
 fn cgroup_limit_files(groups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {
-        let (root, name, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
-            [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+        // A line is `ID:CONTROLLERS:PATH`. Version 2 names no controllers.
+        let fields: Vec<&str> = line.splitn(3, ':').collect();
+        let [_, controllers, group] = fields[..] else { continue };
+        let (root, file_name) = match controllers {
+            "" => ("/sys/fs/cgroup", "memory.max"),
+            "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             _ => continue,
         };
-        let parents = Path::new(group.trim_start_matches('/')).ancestors();
-        files.extend(parents.map(|group| Path::new(root).join(group).join(name)));
+        for folder in Path::new(group.trim_start_matches('/')).ancestors() {
+            files.push(Path::new(root).join(folder).join(file_name));
+        }
     }
     files
 }

@@ -45,10 +45,14 @@ use crate::replication::drain::PutAdmission;
 use crate::replication::purge::{DISK_TIER_FOLDER, Purger};
 use crate::replication::{ClusterHost, Pool};
 
-/// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority.
-const FOUND_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Longest time that a stopping node waits for requests in flight, and at most half of the time for the shutdown.
+/// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority. It is short,
+/// because the node begins its work as a member only after an attempt has succeeded.
+const BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Longest time that a stopping node waits for requests in flight. It waits at most half of `--shutdown-timeout-s`, so
+/// that time remains for writing blocks to disk.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Without `--directory-memory`, the directory may use 1/N of the memory of the host, where N is this value.
+const DIRECTORY_MEMORY_DIVISOR: u64 = 4;
 
 /// Reason why a node did not start, or stopped without a request.
 #[derive(Debug, thiserror::Error)]
@@ -188,8 +192,9 @@ impl Node {
 
         let mut data_dir = open_data_dir(&config, &endpoints)?;
         let store = open_store(&config, &data_dir).await?;
+        let (_, arena_range) = store.arena();
         let own_rails =
-            listeners.blocks.register_rdma(&config, &data_plane, store.arena().1, &mut addresses).await;
+            listeners.blocks.register_rdma(&config, &data_plane, arena_range, &mut addresses).await;
 
         let member =
             find_member(&config, &mut data_dir, &addresses, tls.as_ref(), &mut listeners.control, &frontend)
@@ -252,35 +257,39 @@ impl Node {
     /// # Errors
     /// [`NodeError`] of the part that failed first.
     pub async fn run_until_stopped(mut self) -> Result<(), NodeError> {
-        let save = |count| {
-            let saved = self.data_dir.set_start_count(count);
-            saved.inspect_err(|error| tracing::debug!(%error, "the start counter was not advanced")).is_ok()
-        };
+        let data_dir = &mut self.data_dir;
         let result = tokio::select! {
             () = self.stop.cancelled() => Ok(()),
-            ended = self.tasks.join_next() => self.result_of_ended_task(ended),
-            never = self.cluster.advance_start_count(save) => match never {},
+            ended = self.tasks.join_next() => match ended {
+                Some(Ok(result)) => result,
+                Some(Err(panic)) => Err(listener_failed("server", &panic)),
+                None => Ok(()),
+            },
+            never = self.cluster.advance_start_count(|count| save_start_count(data_dir, count)) => match never {},
         };
         self.close().await;
         tracing::info!("stopped");
-        match result {
-            Err(
-                error @ NodeError::Member(
-                    MemberError::OldFolder { .. }
-                    | MemberError::Damaged { .. }
-                    | MemberError::LeftBehind { .. },
-                ),
-            ) => {
-                let others = self
-                    .cluster
-                    .directory_nodes()
-                    .into_iter()
-                    .filter(|node| !node.is_retired() && node.node_id != self.cluster.node_id().0);
-                let members: Vec<String> = others.map(|node| node.control_address).collect();
-                Err(leave_cluster(&mut self.data_dir, &members, error))
-            }
-            result => result,
+
+        let Err(error) = result else { return Ok(()) };
+        let is_metadata_unusable = matches!(
+            error,
+            NodeError::Member(
+                MemberError::OldFolder { .. } | MemberError::Damaged { .. } | MemberError::LeftBehind { .. }
+            )
+        );
+        if is_metadata_unusable {
+            let seeds = self.other_directory_addresses();
+            return Err(leave_cluster(&mut self.data_dir, &seeds, error));
         }
+        Err(error)
+    }
+
+    /// Returns the gRPC addresses of the directory nodes other than this one.
+    fn other_directory_addresses(&self) -> Vec<String> {
+        let own_id = self.cluster.node_id().0;
+        let nodes = self.cluster.directory_nodes().into_iter();
+        let other_members = nodes.filter(|node| !node.is_retired() && node.node_id != own_id);
+        other_members.map(|node| node.control_address).collect()
     }
 
     /// Drains and closes everything. The databases close when their last handle is dropped. Aborted tasks
@@ -289,6 +298,7 @@ impl Node {
         let deadline = Instant::now() + self.shutdown_timeout;
         self.frontend.health.set_stopping();
         self.stop.cancel();
+
         let tasks = &mut self.tasks;
         let requests = async { while tasks.join_next().await.is_some() {} };
         // These run concurrently: the gRPC listener waits for the streams of peers, which end only when the
@@ -299,11 +309,13 @@ impl Node {
             tracing::warn!("aborting requests that did not end within {drain_timeout:?}");
             self.tasks.abort_all();
         }
+
         self.data_plane.stop().await;
         self.threads.stop().await;
         self.store.close_by(deadline).await;
     }
 
+    /// Starts the services, and the tasks that connect the store with the metadata plane.
     fn spawn_tasks(
         &mut self,
         control: TcpListener,
@@ -311,53 +323,69 @@ impl Node {
         member: Member,
     ) -> Result<(), NodeError> {
         self.spawn_services(control, blocks, member)?;
+
         let cluster = self.cluster.clone();
+        let keeper = Arc::new(StoreKeeper { store: self.store.clone(), pool: Arc::clone(&self.pool) });
+        self.spawn_until_stopped(async move { cluster.sync_pins(keeper).await });
+
         let source = Arc::new(StoreSource {
             store: self.store.clone(),
-            cluster: cluster.clone(),
+            cluster: self.cluster.clone(),
             pool: Arc::clone(&self.pool),
         });
-        let keeper = Arc::new(StoreKeeper { store: self.store.clone(), pool: Arc::clone(&self.pool) });
-        let pinning_cluster = cluster.clone();
-        let stop = self.stop.clone();
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(pinning_cluster.sync_pins(keeper)).await;
-            Ok(())
-        });
-        let founder_uuid = member.founder.then(|| self.data_dir.identity().uuid_bytes());
-        let stop = self.stop.clone();
-        self.tasks.spawn(async move {
-            if let Some(node_uuid) = founder_uuid {
-                match stop.run_until_cancelled(bootstrap_cluster(&cluster, node_uuid)).await {
-                    Some(founded) => founded?,
-                    None => return Ok(()),
-                }
-            }
-            match cluster.run_member(source, stop.clone()).await {
-                Err(MemberError::Stopped { detail }) => {
-                    tracing::error!(
-                        detail,
-                        "the metadata plane has stopped; this node is not ready, but still serves the blocks \
-                         that it has"
-                    );
-                    // The blocks remain valid and useful without the metadata plane (INV-HARMLESS).
-                    stop.cancelled().await;
-                    Ok(())
-                }
-                other => Ok(other?),
-            }
-        });
+        let founder_uuid = if member.founder { Some(self.data_dir.identity().uuid_bytes()) } else { None };
+        self.tasks.spawn(run_member(self.cluster.clone(), source, founder_uuid, self.stop.clone()));
         Ok(())
     }
 
-    fn result_of_ended_task(
-        &self,
-        ended: Option<Result<Result<(), NodeError>, tokio::task::JoinError>>,
-    ) -> Result<(), NodeError> {
-        match ended {
-            Some(Ok(result)) => result,
-            Some(Err(panic)) => Err(NodeError::Listener { service: "server", problem: panic.to_string() }),
-            None => Ok(()),
+    /// Runs background work, and drops it when the node stops.
+    fn spawn_until_stopped(&mut self, work: impl Future<Output = ()> + Send + 'static) {
+        let stop = self.stop.clone();
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(work).await;
+            Ok(())
+        });
+    }
+}
+
+/// Takes part in the cluster until `stop` is cancelled. The node that has formed the cluster passes its `founder_uuid`,
+/// and bootstraps the cluster first.
+async fn run_member(
+    cluster: Cluster,
+    source: Arc<StoreSource>,
+    founder_uuid: Option<[u8; 16]>,
+    stop: CancellationToken,
+) -> Result<(), NodeError> {
+    if let Some(node_uuid) = founder_uuid {
+        match stop.run_until_cancelled(bootstrap_cluster(&cluster, node_uuid)).await {
+            Some(bootstrapped) => bootstrapped?,
+            None => return Ok(()),
+        }
+    }
+
+    match cluster.run_member(source, stop.clone()).await {
+        Ok(()) => Ok(()),
+        Err(MemberError::Stopped { detail }) => {
+            tracing::error!(
+                detail,
+                "the metadata plane has stopped; this node is not ready, but still serves the blocks that it has"
+            );
+            // The blocks remain valid and useful without the metadata plane (INV-HARMLESS), and the end of this task
+            // would stop the node.
+            stop.cancelled().await;
+            Ok(())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Writes the start counter to the data folder, and returns whether that has succeeded.
+fn save_start_count(data_dir: &mut DataDir, count: u64) -> bool {
+    match data_dir.set_start_count(count) {
+        Ok(()) => true,
+        Err(error) => {
+            tracing::debug!(%error, "the start counter was not advanced");
+            false
         }
     }
 }
@@ -394,6 +422,7 @@ fn read_certificates(config: &Config) -> Result<Option<Tls>, NodeError> {
     }
 }
 
+/// Opens the data folder, and checks that it belongs to the node and the cluster that the settings name.
 fn open_data_dir(config: &Config, endpoints: &Endpoints) -> Result<DataDir, NodeError> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let default_name = format!("{host}-{}", endpoints.control.port());
@@ -413,13 +442,13 @@ async fn find_member(
     control: &mut TcpListener,
     frontend: &Frontend,
 ) -> Result<Member, NodeError> {
-    match membership::resolve(config, data_dir, addresses, tls, control, &frontend.health, &frontend.access)
-        .await
-    {
+    let Frontend { health, access, .. } = frontend;
+    match membership::resolve(config, data_dir, addresses, tls, control, health, access).await {
+        Ok(member) => Ok(member),
         Err(error @ NodeError::Join(JoinError::OldFolder { .. })) => {
             Err(leave_cluster(data_dir, &config.join, error))
         }
-        found => found,
+        Err(error) => Err(error),
     }
 }
 
@@ -435,6 +464,11 @@ async fn open_cluster(
         return Err(leave_cluster(data_dir, &config.join, error.into()));
     }
     let start_count = data_dir.count_start()?;
+
+    let directory_memory_bytes = match config.directory_memory_bytes {
+        Some(bytes) => bytes,
+        None => SystemMemory::read(std::process::id()).limit_bytes / DIRECTORY_MEMORY_DIVISOR,
+    };
     let cluster_config = ClusterConfig {
         dir: data_dir.path("meta"),
         node_id: member.node_id,
@@ -448,9 +482,7 @@ async fn open_cluster(
         zone: config.zone.clone().unwrap_or_default(),
         storage_only: config.storage_only,
         election_timeout_ms: config.election_timeout_ms,
-        directory_memory_bytes: config
-            .directory_memory_bytes
-            .unwrap_or_else(|| SystemMemory::read(std::process::id()).limit_bytes / 4),
+        directory_memory_bytes,
         voter_lost_after_ms: config.voter_lost_after_ms,
         remove_down_after_ms: config.remove_down_after_ms,
         boot_id: *uuid::Uuid::new_v4().as_bytes(),
@@ -460,6 +492,7 @@ async fn open_cluster(
         host_capacity_bytes: config.host_capacity_bytes,
         nvme_capacity_bytes: config.nvme_capacity_bytes,
     };
+
     let cluster = match Cluster::start(cluster_config).await {
         Ok(cluster) => cluster,
         Err(error @ StartError::Damaged { .. }) => {
@@ -472,7 +505,8 @@ async fn open_cluster(
 }
 
 /// Ends the membership of a node whose metadata is lost, damaged or old, if it knows other nodes. With its metadata it
-/// could vote twice (INV-MEMBER), so it joins again as a new node, which keeps its blocks.
+/// could vote twice (INV-MEMBER), so it joins again as a new node, which keeps its blocks. Returns the error with which
+/// the node ends.
 fn leave_cluster(data_dir: &mut DataDir, members: &[String], cause: NodeError) -> NodeError {
     if members.is_empty() {
         return cause;
@@ -487,10 +521,15 @@ fn listener_failed(service: &'static str, problem: &impl ToString) -> NodeError 
     NodeError::Listener { service, problem: problem.to_string() }
 }
 
+/// Checks that the host has the memory for the node, and opens the block store.
 async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeError> {
     MemoryPlan::of(config).check().await?;
-    let nvme = (config.nvme_capacity_bytes > 0)
-        .then(|| config.disk.to_nvme_config(data_dir.path(DISK_TIER_FOLDER), config.nvme_capacity_bytes));
+
+    let nvme = if config.nvme_capacity_bytes > 0 {
+        Some(config.disk.to_nvme_config(data_dir.path(DISK_TIER_FOLDER), config.nvme_capacity_bytes))
+    } else {
+        None
+    };
     let store_config = StoreConfig {
         nvme,
         numa_nodes: NumaNode::detect(),
@@ -502,6 +541,7 @@ async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeEr
     if let Some(bytes_per_day) = config.write_budget_bytes {
         store.set_write_budget(bytes_per_day);
     }
+
     tracing::info!(
         blocks = recovery.blocks,
         bytes = recovery.bytes,
@@ -528,7 +568,7 @@ async fn bootstrap_cluster(cluster: &Cluster, node_uuid: [u8; 16]) -> Result<(),
                     error = &error as &dyn std::error::Error,
                     "waiting for a majority of the voters"
                 );
-                tokio::time::sleep(FOUND_RETRY_DELAY).await;
+                tokio::time::sleep(BOOTSTRAP_RETRY_DELAY).await;
             }
             Err(error) => return Err(error.into()),
         }

@@ -23,7 +23,7 @@ pub const OPEN_FILES_MIN: u64 = 10 * CONNECTIONS_MAX as u64;
 /// The signal for a write beyond the limit of the file size, on Linux.
 const SIGXFSZ: i32 = 25;
 /// Time after which the gauges of a removed object, such as a partition without workers, are no longer exported.
-const METRICS_IDLE: Duration = Duration::from_secs(600);
+pub(super) const GAUGE_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The metrics that another part of this process records.
 static METRICS: OnceLock<PrometheusHandle> = OnceLock::new();
 /// Longest wait at exit for blocking calls, such as a name lookup or the writing of a snapshot.
@@ -48,14 +48,15 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     // This drops every task, and with them the last handles to the databases. If a database were still open
     // when this function returns, the destructors of the process would free its memory while its threads run.
     runtime.shutdown_timeout(EXIT_TIMEOUT);
-    match result {
-        Err(error) if matches!(error.downcast_ref(), Some(NodeError::LeftCluster { .. })) => {
-            tracing::error!("{error}");
-            tracing::info!("the process starts again, and joins the cluster as a new node");
-            Err(restart())
-        }
-        result => result,
+
+    if let Err(error) = &result
+        && matches!(error.downcast_ref(), Some(NodeError::LeftCluster { .. }))
+    {
+        tracing::error!("{error}");
+        tracing::info!("the process starts again, and joins the cluster as a new node");
+        return Err(restart());
     }
+    result
 }
 
 /// Replaces this process by a new one with the same arguments. Returns only if that fails.
@@ -87,7 +88,7 @@ pub(super) fn metrics() -> Result<PrometheusHandle, BuildError> {
 
 /// Returns a builder for the metrics of a node. Gauges that are no longer updated expire.
 pub fn metrics_builder() -> PrometheusBuilder {
-    PrometheusBuilder::new().idle_timeout(MetricKindMask::GAUGE, Some(METRICS_IDLE))
+    PrometheusBuilder::new().idle_timeout(MetricKindMask::GAUGE, Some(GAUGE_IDLE_TIMEOUT))
 }
 
 /// Raises the limit of open files to the maximum that the system allows. Each connection is an open file, and
@@ -97,7 +98,9 @@ pub fn raise_open_file_limit() {
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
-    if let Some(open_files_max) = getrlimit(Resource::Nofile).current.filter(|max| *max < OPEN_FILES_MIN) {
+    if let Some(open_files_max) = getrlimit(Resource::Nofile).current
+        && open_files_max < OPEN_FILES_MIN
+    {
         tracing::warn!(
             open_files_max,
             "the limit of open files is low, so few clients can connect; raise it to {OPEN_FILES_MIN} (ulimit -n, \
@@ -106,6 +109,7 @@ pub fn raise_open_file_limit() {
     }
 }
 
+/// Starts a node, and runs it until it stops by itself or a signal stops it.
 async fn serve(config: Config) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
     let mut sigterm = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
@@ -121,6 +125,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         tracing::info!("received a signal to stop");
         signal_stop.cancel();
     });
+
     let node = tokio::select! {
         node = Node::start(config, stop.clone()) => node?,
         // The start can take long, because a new node waits for the member named by --join.

@@ -13,6 +13,7 @@ use hearth_proto::v1::directory_server::DirectoryServer;
 use hearth_proto::v1::operate_server::OperateServer;
 use hearth_proto::v1::pool_server::PoolServer;
 use hearth_proto::v1::retention_server::RetentionServer;
+use hearth_service_common::MemoryBudget;
 use hearth_tls::Tls;
 use tokio::net::TcpListener;
 use tokio::task::JoinError;
@@ -39,8 +40,12 @@ const HTTP_REQUEST_BYTES_MAX: usize = 256 << 20;
 /// Connections of the listener for health probes, and the memory for their requests.
 const PROBE_CONNECTIONS_MAX: usize = 256;
 const PROBE_REQUEST_BYTES_MAX: usize = 8 << 20;
-/// Interval at which the node releases RDMA devices that were removed from its host.
+/// Interval at which the node releases RDMA devices that were removed from its host. It is short, because some drivers
+/// wait for the release before a device can return.
 const DEVICE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the node checks that it has file descriptors. The cluster keeps a report of their lack for only a few
+/// seconds, so the report has to be repeated sooner.
+const DESCRIPTOR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Starts the gRPC and block services and the background tasks.
@@ -50,7 +55,17 @@ impl Node {
         listeners: BlockListeners,
         member: Member,
     ) -> Result<(), NodeError> {
-        let grpc = DirectoryService {
+        self.spawn_grpc(control, member);
+        self.spawn_router();
+        self.spawn_background_tasks();
+        self.spawn_block_services(listeners.data, listeners.rdma, member)?;
+        self.spawn_replication();
+        Ok(())
+    }
+
+    /// Starts to serve all gRPC services, and the console's view of the cluster, which uses some of them.
+    fn spawn_grpc(&mut self, control: TcpListener, member: Member) {
+        let directory = DirectoryService {
             cluster: self.cluster.clone(),
             store: self.store.clone(),
             pool: Arc::clone(&self.pool),
@@ -65,74 +80,62 @@ impl Node {
             admission: self.admission.clone(),
         };
         let progress = ProgressTracker::new(handoff.clone(), Arc::clone(self.pool.counters()));
-        let view = ClusterView::new(self.cluster.clone(), grpc.clone(), progress.clone());
+        let view = ClusterView::new(self.cluster.clone(), directory.clone(), progress.clone());
         self.spawn_cluster_view(Arc::clone(&view));
+
+        let claims = ClaimService { cluster: self.cluster.clone(), store: self.store.clone() };
+        let retention = RetentionService {
+            cluster: self.cluster.clone(),
+            store: self.store.clone(),
+            pool: Arc::clone(&self.pool),
+        };
+        let operate = OperateService { cluster: self.cluster.clone(), progress, handoff };
+        let pool =
+            PoolService { pool: Arc::clone(&self.pool), data_threads: self.data_plane.handle().clone() };
         let routes = self
             .cluster
             .services()
-            .add_service(DirectoryServer::new(grpc.clone()))
-            .add_service(ClaimsServer::new(ClaimService {
-                cluster: self.cluster.clone(),
-                store: self.store.clone(),
-            }))
-            .add_service(RetentionServer::new(RetentionService {
-                cluster: self.cluster.clone(),
-                store: self.store.clone(),
-                pool: Arc::clone(&self.pool),
-            }))
-            .add_service(OperateServer::new(OperateService {
-                cluster: self.cluster.clone(),
-                progress,
-                handoff,
-            }))
-            .add_service(PoolServer::new(PoolService {
-                pool: Arc::clone(&self.pool),
-                data_threads: self.data_plane.handle().clone(),
-            }))
+            .add_service(DirectoryServer::new(directory.clone()))
+            .add_service(ClaimsServer::new(claims))
+            .add_service(RetentionServer::new(retention))
+            .add_service(OperateServer::new(operate))
+            .add_service(PoolServer::new(pool))
             .add_service(view.reported.service())
-            .add_service(AdminServer::new(grpc));
-        let routes = self.frontend.routing.add_grpc_services(
-            routes,
-            member.cluster_id,
-            self.frontend.forwarded_routes.clone(),
-        );
-        let served = serve_grpc(
-            control,
-            routes,
-            self.cluster.tls().cloned(),
-            &self.frontend.access,
-            self.stop.clone(),
-        );
+            .add_service(AdminServer::new(directory));
+        let forwarded_routes = self.frontend.forwarded_routes.clone();
+        let routes = self.frontend.routing.add_grpc_services(routes, member.cluster_id, forwarded_routes);
+
+        let tls = self.cluster.tls().cloned();
+        let served = serve_grpc(control, routes, tls, &self.frontend.access, self.stop.clone());
         self.tasks.spawn(async move {
             served.await;
             Ok(())
         });
-        let routing = self
-            .frontend
-            .routing
-            .clone()
-            .run(self.cluster.clone(), Box::new(StoreEvictions(self.store.clone())));
+    }
+
+    /// Starts the router's work for the cluster.
+    fn spawn_router(&mut self) {
+        let evictions = Box::new(StoreEvictions { store: self.store.clone() });
+        let routing = self.frontend.routing.clone().run(self.cluster.clone(), evictions);
         self.tasks.spawn(async move {
             routing.await;
             Ok(())
         });
+    }
+
+    /// Starts the periodic work: the samples for metrics and findings, purges, and the check of file descriptors.
+    fn spawn_background_tasks(&mut self) {
         let health = Arc::clone(&self.frontend.health);
         let observer = Arc::clone(&self.observer);
-        let stop = self.stop.clone();
-        self.tasks.spawn(async move {
-            stop.run_until_cancelled(futures::future::join(health.follow_faults(), observer.run())).await;
-            Ok(())
+        self.spawn_until_stopped(async move {
+            futures::future::join(health.follow_faults(), observer.run()).await;
         });
-        let duties =
-            futures::future::join(Arc::clone(&self.purger).run(), watch_descriptors(self.cluster.clone()));
-        let duties = self.stop.clone().run_until_cancelled_owned(duties);
-        self.tasks.spawn(async move {
-            duties.await;
-            Ok(())
+
+        let purger = Arc::clone(&self.purger);
+        let cluster = self.cluster.clone();
+        self.spawn_until_stopped(async move {
+            futures::future::join(purger.run(), watch_descriptors(cluster)).await;
         });
-        self.spawn_block_services(listeners.data, listeners.rdma, member)?;
-        self.spawn_replication();
-        Ok(())
     }
 
     /// Starts the task that collects the status of all nodes for the console.
@@ -155,38 +158,23 @@ impl Node {
     ) -> Result<(), NodeError> {
         let durable_budget = durable_budget(&self.store);
         self.frontend.health.add_budget("durable_puts", durable_budget.clone());
-        let blocks = |transport: TransportKind| {
-            Arc::new(StoreService {
-                transport,
-                metrics: TransferMetrics::new(transport.as_str()),
-                store: self.store.clone(),
-                access: self.frontend.access.clone(),
-                admission: self.admission.clone(),
-                cluster: self.cluster.clone(),
-                announce_timeout: self.announce_timeout,
-                member,
-                pool: Arc::clone(&self.pool),
-                purger: Arc::clone(&self.purger),
-                durable_budget: durable_budget.clone(),
-                numa_runtimes: self.data_plane.numa_runtimes(),
-            })
-        };
-        let serve_tcp = self.data_plane.serve(
-            data,
-            self.cluster.tls().cloned(),
-            blocks(TransportKind::Tcp),
-            self.stop.clone(),
-        )?;
-        let ended = |ended: Result<(), JoinError>| ended.map_err(|e| listener_failed("block", &e));
-        self.tasks.spawn(async move { ended(serve_tcp.await) });
+
+        let service = self.store_service(TransportKind::Tcp, member, &durable_budget);
+        let served = self.data_plane.serve(data, self.cluster.tls().cloned(), service, self.stop.clone())?;
+        self.tasks.spawn(join_block_service(served));
+
         if let Some(rdma) = rdma {
-            let serve_rdma = self.data_plane.serve_rdma(rdma, blocks(TransportKind::Rdma), self.stop.clone());
-            self.tasks.spawn(async move { ended(serve_rdma.await) });
+            let service = self.store_service(TransportKind::Rdma, member, &durable_budget);
+            let served = self.data_plane.serve_rdma(rdma, service, self.stop.clone());
+            self.tasks.spawn(join_block_service(served));
         }
+
         if let Some(dir) = &self.socket_dir {
-            let blocks = blocks(TransportKind::Shm);
-            match self.data_plane.serve_shm(dir, &self.data_address, blocks, self.stop.clone()) {
-                Ok(serve_shm) => drop(self.tasks.spawn(async move { ended(serve_shm.await) })),
+            let service = self.store_service(TransportKind::Shm, member, &durable_budget);
+            match self.data_plane.serve_shm(dir, &self.data_address, service, self.stop.clone()) {
+                Ok(served) => {
+                    self.tasks.spawn(join_block_service(served));
+                }
                 // Clients on this host use TCP instead (INV-HARMLESS).
                 Err(error) => tracing::warn!(
                     %error, dir = %dir.display(),
@@ -198,7 +186,30 @@ impl Node {
         Ok(())
     }
 
-    /// Starts the pool on the threads of the data plane.
+    /// Returns the block service for one transport.
+    fn store_service(
+        &self,
+        transport: TransportKind,
+        member: Member,
+        durable_budget: &MemoryBudget,
+    ) -> Arc<StoreService> {
+        Arc::new(StoreService {
+            transport,
+            metrics: TransferMetrics::new(transport.as_str()),
+            store: self.store.clone(),
+            access: self.frontend.access.clone(),
+            admission: self.admission.clone(),
+            cluster: self.cluster.clone(),
+            announce_timeout: self.announce_timeout,
+            member,
+            pool: Arc::clone(&self.pool),
+            purger: Arc::clone(&self.purger),
+            durable_budget: durable_budget.clone(),
+            numa_runtimes: self.data_plane.numa_runtimes(),
+        })
+    }
+
+    /// Starts the pool, and the release of removed RDMA devices, on the threads of the data plane.
     fn spawn_replication(&mut self) {
         if let Some(own_rails) = self.own_rails.clone() {
             self.spawn_optional("a removed RDMA device may not return", async move {
@@ -216,17 +227,26 @@ impl Node {
 
     /// Runs work on the data plane until the node stops. If the work panics, the node logs `failure` and continues.
     fn spawn_optional(&mut self, failure: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        let (work, stop) = (self.stop.clone().run_until_cancelled_owned(work), self.stop.clone());
-        let ended = self.data_plane.spawn(async move { work.await.unwrap_or_default() });
+        let stop = self.stop.clone();
+        let worker = self.data_plane.spawn(async move {
+            stop.run_until_cancelled(work).await;
+        });
+
+        let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            if let Err(error) = ended.await {
+            if let Err(error) = worker.await {
                 tracing::error!(%error, "{failure}, but still serves its blocks");
-                // Engines do not depend on this work (INV-HARMLESS).
+                // Engines do not depend on this work (INV-HARMLESS), and the end of this task would stop the node.
                 stop.cancelled().await;
             }
             Ok(())
         });
     }
+}
+
+/// Waits until the block service of a transport has ended. Fails if its task has panicked or was aborted.
+async fn join_block_service(served: impl Future<Output = Result<(), JoinError>>) -> Result<(), NodeError> {
+    served.await.map_err(|error| listener_failed("block", &error))
 }
 
 /// Serves gRPC calls until `stop` is cancelled and all are answered.
@@ -297,10 +317,10 @@ pub(super) async fn serve_probes(
     Ok(())
 }
 
-/// Reports to the cluster, once per second, that the gRPC port cannot accept connections. Never returns.
+/// Reports to the cluster whenever the gRPC port has no file descriptor for a new connection. Never returns.
 async fn watch_descriptors(cluster: Cluster) {
     loop {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::time::sleep(DESCRIPTOR_CHECK_INTERVAL).await;
         if !AcceptGuard::essential("gRPC").has_descriptor() {
             cluster.report_exhaustion();
         }

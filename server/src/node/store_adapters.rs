@@ -33,14 +33,17 @@ impl BlockSource for StoreSource {
     }
 
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
-        let known_len = out.len();
+        let first_new_index = out.len();
         let status = self.store.take_deltas(max, out);
-        self.pool.observe_deltas(&out[known_len..]);
-        let added: Vec<BlockId> =
-            out[known_len..].iter().filter(|delta| delta.added).map(|delta| delta.id).collect();
-        if !added.is_empty() {
-            self.cluster.blocks_stored(&added);
+        let new_deltas = &out[first_new_index..];
+
+        self.pool.observe_deltas(new_deltas);
+        let added_ids: Vec<BlockId> =
+            new_deltas.iter().filter(|delta| delta.added).map(|delta| delta.id).collect();
+        if !added_ids.is_empty() {
+            self.cluster.blocks_stored(&added_ids);
         }
+
         match status {
             hearth_store::DeltaStatus::Complete => DeltaStatus::Complete,
             hearth_store::DeltaStatus::More => DeltaStatus::More,
@@ -72,10 +75,15 @@ impl PinTarget for StoreKeeper {
     }
 
     fn pin(&self, id: &BlockId, duration: Option<Duration>, quota_bytes: u64) {
-        let Some(duration) = duration.filter(|_| !self.pool.popular.is_copy(id)) else {
+        let Some(duration) = duration else {
             self.store.unpin(id);
             return;
         };
+        // An additional copy of a popular block is not pinned, or a pinned prompt would stay on every host.
+        if self.pool.popular.is_copy(id) {
+            self.store.unpin(id);
+            return;
+        }
         match self.store.pin(id, duration, quota_bytes) {
             Ok(()) | Err(PinError::NotStored) => {}
             // Other nodes may have space for it. On this node the block is evicted like any other.
@@ -103,20 +111,28 @@ pub(crate) struct DirectoryCopies {
 
 impl RemoteReplicas for DirectoryCopies {
     fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool> {
-        Some(
-            self.cluster.is_durable_elsewhere(id)?
-                && self.pool.upgrade().is_none_or(|pool| !pool.incoming.was_moved_here(id)),
-        )
+        let is_listed_elsewhere = self.cluster.is_durable_elsewhere(id)?;
+        if !is_listed_elsewhere {
+            return Some(false);
+        }
+        let was_moved_here = self.pool.upgrade().is_some_and(|pool| pool.incoming.was_moved_here(id));
+        Some(!was_moved_here)
     }
 }
 
 /// The block store as the router's source of eviction records.
-pub(crate) struct StoreEvictions(pub(crate) Store);
+pub(crate) struct StoreEvictions {
+    pub(crate) store: Store,
+}
 
 impl EvictionSource for StoreEvictions {
     fn eviction_records(&self, blocks: &[BlockId]) -> Vec<EvictionRecord> {
-        let evictions = self.0.eviction_records(blocks);
-        evictions.iter().map(|known| known.as_ref().map(eviction_record).unwrap_or_default()).collect()
+        let evictions = self.store.eviction_records(blocks);
+        let records = evictions.iter().map(|eviction| match eviction {
+            Some(eviction) => eviction_record(eviction),
+            None => EvictionRecord::default(),
+        });
+        records.collect()
     }
 }
 

@@ -6,11 +6,15 @@ use std::time::Duration;
 use hearth_store::NumaNode;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Longest time that the threads have to end after their work has drained.
+/// Longest time that the threads have to end after their work has drained. It keeps a blocked thread from delaying the
+/// rest of the shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A separate tokio runtime.
-pub(crate) struct ThreadPool(Option<Runtime>);
+pub(crate) struct ThreadPool {
+    /// `None` after [`Self::stop`].
+    runtime: Option<Runtime>,
+}
 
 impl ThreadPool {
     /// Starts `count` threads, or one for each core.
@@ -19,25 +23,30 @@ impl ThreadPool {
         if let Some(count) = count {
             builder.worker_threads(count);
         }
-        Ok(Self(Some(builder.enable_all().thread_name(name).build()?)))
+        let runtime = builder.enable_all().thread_name(name).build()?;
+        Ok(Self { runtime: Some(runtime) })
     }
 
     /// Starts a thread for each processor of a NUMA node, within the CPU quota of the process. They run only there.
     pub(crate) fn start_on(name: &str, node: NumaNode) -> io::Result<Self> {
-        let count = node.cpus.len().min(std::thread::available_parallelism()?.get());
-        let mut builder = Builder::new_multi_thread();
-        builder.worker_threads(count).on_thread_start(move || node.pin_thread());
-        Ok(Self(Some(builder.enable_all().thread_name(name).build()?)))
+        let allowed_cores = std::thread::available_parallelism()?.get();
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(node.cpus.len().min(allowed_cores))
+            .on_thread_start(move || node.pin_thread())
+            .enable_all()
+            .thread_name(name)
+            .build()?;
+        Ok(Self { runtime: Some(runtime) })
     }
 
     /// The handle with which to spawn work.
     pub(crate) fn handle(&self) -> &Handle {
-        self.0.as_ref().expect("the runtime exists until `stop`").handle()
+        self.runtime.as_ref().expect("the runtime exists until `stop`").handle()
     }
 
     /// Waits until the threads have ended and everything that they own is dropped.
     pub(crate) async fn stop(&mut self) {
-        if let Some(runtime) = self.0.take() {
+        if let Some(runtime) = self.runtime.take() {
             let ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(STOP_TIMEOUT)).await;
             ended.expect("stopping a runtime does not panic");
         }
@@ -49,7 +58,7 @@ impl Drop for ThreadPool {
     /// when this returns. The wait happens on a new thread, because tokio does not allow it on a thread of
     /// another runtime.
     fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
+        if let Some(runtime) = self.runtime.take() {
             let ended = std::thread::spawn(move || runtime.shutdown_timeout(STOP_TIMEOUT)).join();
             ended.expect("stopping a runtime does not panic");
         }

@@ -19,9 +19,11 @@ use tonic::{Request, Response, Status};
 
 use crate::peers::{BlockPeers, OwnRails};
 
-/// Time limit of a call that transfers no blocks, and of a lookup on a storage node.
+/// Time limit of a call that transfers no blocks, and of a lookup on a storage node. The simulation of the pool has the same
+/// limit.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit of one request for copies of popular blocks. The next lookups request the rest.
+/// Time limit of one request for copies of popular blocks. It is longer than [`CALL_TIMEOUT`], because the answer waits
+/// for the transfers. The next lookups request the rest.
 const POPULAR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The [`Host`] of `hearthd`.
@@ -42,6 +44,7 @@ impl ClusterHost {
         &self.cluster
     }
 
+    /// Returns a client for the Pool service of a node; `None` if the node is unknown or its address is invalid.
     fn client_for(&self, node: NodeId) -> Option<PoolClient<Channel>> {
         let address = self.cluster.node(node)?.control_address;
         let mut channels = self.channels.lock();
@@ -115,7 +118,8 @@ impl Host for ClusterHost {
     }
 
     async fn find_replicas(&self, ids: &[BlockId]) -> Option<Vec<Vec<NodeReplica>>> {
-        self.cluster.block_copies(ids, (Instant::now() + CALL_TIMEOUT).into_std()).await.ok()
+        let deadline = Instant::now() + CALL_TIMEOUT;
+        self.cluster.block_copies(ids, deadline.into_std()).await.ok()
     }
 
     async fn report_space(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
@@ -132,6 +136,7 @@ impl Host for ClusterHost {
         let target = self.cluster.node(copy.target).ok_or(BlockStatus::Disconnected)?;
         let peer = self.peers.get(copy.target, &target.data_address);
         let item = put_item(copy);
+
         if let Some(rail) = peer.next_rail(&self.cluster) {
             let started_at = Instant::now();
             let halfway = started_at + deadline.saturating_duration_since(started_at) / 2;
@@ -141,8 +146,11 @@ impl Host for ClusterHost {
                 answered => return answered,
             }
         }
-        let connection = peer.connect(&self.cluster, deadline.into_std()).await;
-        put(&connection.ok_or(BlockStatus::Disconnected)?, item, deadline).await
+
+        let Some(connection) = peer.connect(&self.cluster, deadline.into_std()).await else {
+            return Err(BlockStatus::Disconnected);
+        };
+        put(&connection, item, deadline).await
     }
 
     async fn update_ranks(
@@ -160,7 +168,8 @@ impl Host for ClusterHost {
             source: source.into(),
             updates: updates.collect(),
         };
-        let answer = await_answer(self.client_for(target)?.update_ranks(request), CALL_TIMEOUT).await?;
+        let mut client = self.client_for(target)?;
+        let answer = await_answer(client.update_ranks(request), CALL_TIMEOUT).await?;
         Some(answer.absent)
     }
 
@@ -194,13 +203,19 @@ async fn await_answer<A>(
     timeout: Duration,
 ) -> Option<A> {
     match tokio::time::timeout(timeout, call).await {
-        Ok(Ok(answer)) => return Some(answer.into_inner()),
-        Ok(Err(status)) => tracing::debug!(%status, "a call of the pool failed"),
-        Err(_) => tracing::debug!("a call of the pool was not answered in time"),
+        Ok(Ok(answer)) => Some(answer.into_inner()),
+        Ok(Err(status)) => {
+            tracing::debug!(%status, "a call of the pool failed");
+            None
+        }
+        Err(_) => {
+            tracing::debug!("a call of the pool was not answered in time");
+            None
+        }
     }
-    None
 }
 
+/// Converts a copy to a put of the fabric. The put keeps the lease of the block, so its bytes are not copied.
 fn put_item(copy: OutgoingCopy) -> PutItem {
     let OutgoingCopy { purpose, ack, block, lease, .. } = copy;
     let head = CopyHead {
@@ -220,10 +235,12 @@ fn put_item(copy: OutgoingCopy) -> PutItem {
     }
 }
 
+/// Sends one copy, and waits for its acknowledgement.
 async fn put(connection: &Connection, item: PutItem, deadline: Instant) -> Result<CopyAck, BlockStatus> {
     let mut completions = connection.put(vec![item], deadline.into_std());
     let completion = completions.next().await.ok_or(BlockStatus::Disconnected)?;
-    Ok(CopyAck { existed: completion.result?.existed })
+    let ack = completion.result?;
+    Ok(CopyAck { existed: ack.existed })
 }
 
 fn block_identity(id: &BlockId) -> v1::BlockIdentity {

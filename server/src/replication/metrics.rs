@@ -13,11 +13,14 @@ pub(crate) fn refresh_pool_metrics(pool: &Pool) {
     counter!("hearth_pool_overflow_bytes_total").absolute(pool.usage.overflow_bytes());
     counter!("hearth_pool_avoidable_evictions_total").absolute(status.avoidable_evictions);
     gauge!("hearth_pool_popular_copy_bytes").set(status.popular_copy_bytes as f64);
-    gauge!("hearth_eviction_age_seconds").set(PoolSummary::of([&status]).eviction_age_s.unwrap_or_default());
+    let eviction_age_s = PoolSummary::of([&status]).eviction_age_s.unwrap_or_default();
+    gauge!("hearth_eviction_age_seconds").set(eviction_age_s);
+
+    // Nodes that are no longer slow are included, so that their series return to 0.
     for id in pool.usage.ever_slow_node_ids() {
-        if let Some(node) = pool.host().cluster().node(NodeId(id)) {
-            gauge!("hearth_peer_slow", "peer" => node.name).set(u8::from(status.slow_node_ids.contains(&id)));
-        }
+        let Some(node) = pool.host().cluster().node(NodeId(id)) else { continue };
+        let is_slow = status.slow_node_ids.contains(&id);
+        gauge!("hearth_peer_slow", "peer" => node.name).set(u8::from(is_slow));
     }
 }
 

@@ -3,37 +3,61 @@
 //! A file in the data folder records how far the blocks of that folder are purged. The cluster's record of the node
 //! cannot replace it, because blocks outlive a node's identity and can return from a backup.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_cluster::{Cluster, Member, PurgePlan};
 use hearth_fabric::BlockStatus;
 use hearth_proto::{BlockId, NamespaceId, v1};
-use hearth_store::{EraseError, Store};
+use hearth_store::{EraseError, Scrub, Store};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 /// The folder of the disk tier within the data folder.
 pub(crate) const DISK_TIER_FOLDER: &str = "blocks";
-/// Interval at which the node looks for new purges, and repeats a step that has failed.
+/// Interval at which the node looks for new purges, and repeats a step that waits for transfers, which end soon.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time in which all running nodes learn of a purge, and puts from before it end. The node then removes the blocks again.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Time after a purge in which the node refuses copies of its blocks. A repair, drain or move would otherwise bring them
 /// back from a node that is slower.
 const COPIES_REFUSED_MS: u64 = 30_000;
-/// Timeout of a report to the cluster.
+/// Timeout of a report to the cluster. The node repeats the report until it succeeds.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause after a failure that may last for days, such as a missing drive or a cluster without a leader.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+const _: () = assert!(
+    POLL_INTERVAL.as_millis() < SETTLE_TIME.as_millis(),
+    "the other nodes have to look for new purges before this one removes the blocks again"
+);
+const _: () = assert!(
+    SETTLE_TIME.as_millis() < COPIES_REFUSED_MS as u128,
+    "copies have to be refused until the other nodes have removed the blocks for the second time"
+);
+
+/// An id that no purge has, because the id of a purge is its time. Recording it as removed makes the node erase the space
+/// of another cluster's blocks.
+const FOREIGN_BLOCKS_PURGE_ID: u64 = 1;
+
+/// The sender of a put.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PutSender {
+    Client,
+    /// Another node, which sends a copy of its block.
+    Node,
+}
 
 /// The content of `purged.json`.
 #[derive(Clone, Copy, Default, Deserialize, Serialize)]
 struct PurgeMark {
     /// Identifies the cluster that the blocks belong to.
     formed_at_ms: u64,
-    /// The last purge whose blocks were removed, and the last one whose bytes were erased too.
+    /// The last purge whose blocks were removed.
     removed_id: u64,
+    /// The last purge whose bytes were erased too.
     erased_id: u64,
 }
 
@@ -41,13 +65,21 @@ struct PurgeMark {
 pub(crate) struct Purger {
     cluster: Cluster,
     store: Store,
+    /// The file that records the mark.
     path: PathBuf,
     mark: watch::Sender<PurgeMark>,
     /// All purges of the cluster.
-    known: RwLock<PurgePlan>,
+    all_purges: RwLock<PurgePlan>,
     /// The purges whose removed blocks are not reported yet.
     unreported: Mutex<Vec<v1::Purge>>,
     progress: Mutex<String>,
+}
+
+/// One pass over the free space of the store.
+struct ErasePass {
+    scrub: Scrub,
+    /// The last purge whose blocks were removed before the pass began.
+    purge_id: u64,
 }
 
 impl Purger {
@@ -60,36 +92,52 @@ impl Purger {
         member: Member,
     ) -> Result<Arc<Self>, EraseError> {
         let formed_at_ms = member.epoch.formed_at_ms();
-        let stored =
-            std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<PurgeMark>(&bytes).ok());
-        let own = stored.filter(|mark| mark.formed_at_ms == formed_at_ms);
-        let mark = watch::Sender::new(own.unwrap_or(PurgeMark { formed_at_ms, ..PurgeMark::default() }));
-        let (known, unreported, progress) = Default::default();
-        let purger = Arc::new(Self { cluster, store, path, mark, known, unreported, progress });
-        if stored.is_some() && own.is_none() {
+        let stored_mark = read_mark(&path);
+        let own_mark = stored_mark.filter(|mark| mark.formed_at_ms == formed_at_ms);
+        let empty_mark = PurgeMark { formed_at_ms, ..PurgeMark::default() };
+        let purger = Arc::new(Self {
+            cluster,
+            store,
+            path,
+            mark: watch::Sender::new(own_mark.unwrap_or(empty_mark)),
+            all_purges: RwLock::default(),
+            unreported: Mutex::default(),
+            progress: Mutex::default(),
+        });
+
+        if stored_mark.is_none() {
+            // The file records to which cluster the blocks belong, even before the first purge.
+            purger.save(|mark| mark.removed_id = 0).await;
+        } else if own_mark.is_none() {
             tracing::warn!(
                 "the blocks are from another cluster: only those of the default namespace are kept"
             );
             purger.blocking(|this| this.store.remove_all(|id| id.namespace != NamespaceId::DEFAULT)).await?;
-        }
-        if own.is_none() {
-            // No purge has the id 1. It makes the node erase the space of the other cluster's blocks.
-            purger.save(move |mark| mark.removed_id = stored.is_some().into()).await;
+            purger.save(|mark| mark.removed_id = FOREIGN_BLOCKS_PURGE_ID).await;
         }
         purger.cluster.record_removal(purger.mark.borrow().removed_id);
         Ok(purger)
     }
 
-    /// Refuses a block that must not be stored now. Open connections of a tenant outlive its namespace, and an
-    /// unfinished purge would remove a block after its put was acknowledged (INV-ACK).
-    pub(crate) fn check_put(&self, id: &BlockId, is_copy: bool) -> Result<(), BlockStatus> {
-        let known = self.known.read();
-        if known.is_namespace_deleted(id)
-            || is_copy && known.position_of(id).is_some_and(|at| self.is_recent(&known.purges[at]))
+    /// Refuses a block that must not be stored now.
+    pub(crate) fn check_put(&self, id: &BlockId, sender: PutSender) -> Result<(), BlockStatus> {
+        let all_purges = self.all_purges.read();
+        // Open connections of a tenant outlive its namespace.
+        if all_purges.is_namespace_deleted(id) {
+            return Err(BlockStatus::BadRequest);
+        }
+        // A node that is slower must not bring a purged block back.
+        if sender == PutSender::Node
+            && let Some(position) = all_purges.position_of(id)
+            && self.is_recent(&all_purges.purges[position])
         {
             return Err(BlockStatus::BadRequest);
         }
-        if self.cluster.awaits_removal(id) { Err(BlockStatus::Full) } else { Ok(()) }
+        // An unfinished purge would remove the block after its put was acknowledged (INV-ACK).
+        if self.cluster.awaits_removal(id) {
+            return Err(BlockStatus::Full);
+        }
+        Ok(())
     }
 
     /// What the node does for its unfinished purges, or what it waits for.
@@ -97,78 +145,121 @@ impl Purger {
         self.progress.lock().clone()
     }
 
-    /// Never returns. New purges free their space at once, even while an earlier one waits for a drive.
+    /// Carries out all purges, and never returns. Removing and erasing run concurrently, so that new purges free their
+    /// space at once, even while an earlier one waits for a drive.
     pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(self.remove_blocks(), self.erase_space());
     }
 
+    /// Removes the blocks of each new purge. Never returns.
     async fn remove_blocks(self: &Arc<Self>) {
-        let mut known_id = 0;
+        let mut latest_id = 0;
         loop {
-            let removed_id = self.mark.borrow().removed_id;
-            if let Some(all) = self.cluster.purge_plan(known_id).and_then(|_| self.cluster.purge_plan(0)) {
-                known_id = all.purges.last().map_or(0, |last| last.id);
-                let mut plan = all.clone();
-                *self.known.write() = all;
-                plan.purges.retain(|purge| purge.id > removed_id);
-                plan.purges.iter_mut().for_each(|purge| purge.blocks = 0);
-                if let Some(is_recent) = plan.purges.last().map(|last| self.is_recent(last)) {
-                    plan = self.remove(plan).await;
-                    if is_recent {
-                        tokio::time::sleep(SETTLE_TIME).await;
-                        plan = self.remove(plan).await;
-                    }
-                    self.unreported.lock().extend(plan.purges);
-                    self.save(move |mark| mark.removed_id = known_id).await;
-                }
+            let has_new_purges = self.cluster.purge_plan(latest_id).is_some();
+            if has_new_purges && let Some(all_purges) = self.cluster.purge_plan(0) {
+                latest_id = all_purges.purges.last().map_or(0, |latest| latest.id);
+                let plan = all_purges.clone();
+                *self.all_purges.write() = all_purges;
+                self.remove_unfinished(plan).await;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Removes the blocks of those purges of a plan that follow the mark, and advances the mark.
+    async fn remove_unfinished(self: &Arc<Self>, mut plan: PurgePlan) {
+        let removed_id = self.mark.borrow().removed_id;
+        plan.purges.retain(|purge| purge.id > removed_id);
+        // The report to the cluster counts only the blocks that this node removes now.
+        for purge in &mut plan.purges {
+            purge.blocks = 0;
+        }
+        let Some(latest) = plan.purges.last() else { return };
+        let latest_id = latest.id;
+        let is_recent = self.is_recent(latest);
+
+        plan = self.remove(plan).await;
+        if is_recent {
+            // Puts from before the purge may still be in flight.
+            tokio::time::sleep(SETTLE_TIME).await;
+            plan = self.remove(plan).await;
+        }
+
+        self.unreported.lock().extend(plan.purges);
+        self.save(move |mark| mark.removed_id = latest_id).await;
+    }
+
     /// Removes the blocks of a plan durably, and counts them in its purges.
     async fn remove(self: &Arc<Self>, plan: PurgePlan) -> PurgePlan {
         self.set_progress("removing blocks".into());
-        self.repeat(plan, |this, plan| {
-            this.store
-                .remove_all(|id| plan.position_of(id).inspect(|at| plan.purges[*at].blocks += 1).is_some())
-        })
-        .await
+        self.repeat(plan, Self::try_remove).await
     }
 
+    /// Makes one attempt of [`Self::remove`]. Blocks the thread.
+    fn try_remove(&self, plan: &mut PurgePlan) -> Result<(), EraseError> {
+        // The store returns no counts, so each block is counted when it is selected.
+        self.store.remove_all(|id| {
+            let Some(position) = plan.position_of(id) else { return false };
+            plan.purges[position].blocks += 1;
+            true
+        })
+    }
+
+    /// Erases the free space after each removal, and reports the finished purges to the cluster. Never returns.
     async fn erase_space(self: &Arc<Self>) {
-        let (mut marks, mut reported_id) = (self.mark.subscribe(), 0);
-        while let Ok(mark) = marks.wait_for(|mark| mark.removed_id > reported_id).await.map(|mark| *mark) {
-            let id = mark.removed_id;
-            if mark.erased_id < id {
-                let mut scrub = (self.store.begin_scrub(), id);
-                // A later purge needs a pass of its own, which must not wait for a drive that is out of service.
-                scrub = self
-                    .repeat(scrub, |this, (scrub, id)| {
-                        let removed_id = this.mark.borrow().removed_id;
-                        if std::mem::replace(id, removed_id) != removed_id {
-                            *scrub = this.store.begin_scrub();
-                        }
-                        scrub.run(|bytes| this.set_progress(format!("{} MiB left to erase", bytes >> 20)))?;
-                        this.unopened_tier().map_or(Ok(()), |folder| Err(EraseError::TierOff(folder)))
-                    })
-                    .await;
-                self.save(move |mark| mark.erased_id = scrub.1).await;
-                tracing::info!(purge_id = scrub.1, "the purged blocks are erased");
+        let mut marks = self.mark.subscribe();
+        let mut reported_id = 0;
+        loop {
+            let mark = match marks.wait_for(|mark| mark.removed_id > reported_id).await {
+                Ok(mark) => *mark,
+                Err(_) => return,
+            };
+            // After a restart, the space may be erased already, and only the report is repeated.
+            if mark.erased_id < mark.removed_id {
+                self.erase(mark.removed_id).await;
             }
             reported_id = self.mark.borrow().erased_id;
-            let is_done = |purge: &mut v1::Purge| purge.id <= reported_id;
-            let removed: Vec<_> = self.unreported.lock().extract_if(.., is_done).collect();
-            while let Err(error) = self
-                .cluster
-                .report_purges(reported_id, removed.clone(), Instant::now() + REPORT_TIMEOUT)
-                .await
-            {
-                self.set_progress(format!("erased, but not reported: {error}"));
-                tokio::time::sleep(REPORT_TIMEOUT).await;
-            }
-            self.set_progress(String::new());
+            self.report_erased(reported_id).await;
         }
+    }
+
+    /// Erases the free space, and advances the mark to the purge `removed_id` or a later one.
+    async fn erase(self: &Arc<Self>, removed_id: u64) {
+        let pass = ErasePass { scrub: self.store.begin_scrub(), purge_id: removed_id };
+        let purge_id = self.repeat(pass, Self::try_erase).await.purge_id;
+        self.save(move |mark| mark.erased_id = purge_id).await;
+        tracing::info!(purge_id, "the purged blocks are erased");
+    }
+
+    /// Continues a pass over the free space. Blocks the thread.
+    fn try_erase(&self, pass: &mut ErasePass) -> Result<(), EraseError> {
+        // A later purge needs a pass of its own, which must not wait for a drive that is out of service.
+        let removed_id = self.mark.borrow().removed_id;
+        if pass.purge_id != removed_id {
+            *pass = ErasePass { scrub: self.store.begin_scrub(), purge_id: removed_id };
+        }
+        pass.scrub.run(|left_bytes| self.set_progress(format!("{} MiB left to erase", left_bytes >> 20)))?;
+
+        // A disk tier that is not open may still have the purged bytes.
+        if let Some(folder) = self.unopened_tier() {
+            return Err(EraseError::TierOff(folder));
+        }
+        Ok(())
+    }
+
+    /// Reports to the cluster that all purges up to `erased_id` are finished here. Repeats the report until it succeeds.
+    async fn report_erased(&self, erased_id: u64) {
+        let finished: Vec<v1::Purge> =
+            self.unreported.lock().extract_if(.., |purge| purge.id <= erased_id).collect();
+        loop {
+            let deadline = Instant::now() + REPORT_TIMEOUT;
+            let Err(error) = self.cluster.report_purges(erased_id, finished.clone(), deadline).await else {
+                break;
+            };
+            self.set_progress(format!("erased, but not reported: {error}"));
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        self.set_progress(String::new());
     }
 
     /// Repeats a blocking step until it succeeds, and returns its state.
@@ -178,43 +269,49 @@ impl Purger {
         step: fn(&Self, &mut S) -> Result<(), EraseError>,
     ) -> S {
         loop {
-            let result;
-            (result, state) = self.blocking(move |this| (step(this, &mut state), state)).await;
+            // The state moves to the blocking thread and back.
+            let attempt = self.blocking(move |this| {
+                let result = step(this, &mut state);
+                (result, state)
+            });
+            let (result, returned_state) = attempt.await;
+            state = returned_state;
+
             let Err(error) = result else { return state };
             self.set_progress(format!("waiting: {error}"));
-            // Transfers end soon. A drive may be missing for days.
-            tokio::time::sleep(if matches!(error, EraseError::InUse(_)) {
-                POLL_INTERVAL
-            } else {
-                REPORT_TIMEOUT
-            })
-            .await;
+            let pause = match error {
+                EraseError::InUse(_) => POLL_INTERVAL,
+                _ => RETRY_DELAY,
+            };
+            tokio::time::sleep(pause).await;
         }
     }
 
     /// Changes the mark. If the file cannot be written, or the disk tier is not open, the node repeats the purges after
     /// its next start.
     async fn save(self: &Arc<Self>, change: impl FnOnce(&mut PurgeMark) + Send + 'static) {
-        let write = |this: &Self, mark: &PurgeMark| {
-            let temporary = this.path.with_extension("new");
-            std::fs::write(&temporary, serde_json::to_vec(mark)?)?;
-            std::fs::File::open(&temporary)?.sync_all()?;
-            std::fs::rename(&temporary, &this.path)
-        };
-        self.blocking(move |this| {
+        let saved = self.blocking(move |this| {
+            // The channel's lock keeps the two tasks from writing the file at the same time.
             this.mark.send_modify(|mark| {
                 change(mark);
-                if this.unopened_tier().is_none()
-                    && let Err(error) = write(this, mark)
-                {
-                    tracing::warn!(%error, "cannot record the finished purges");
-                }
-                this.cluster.record_removal(mark.removed_id);
+                this.record_mark(mark);
             });
-        })
-        .await;
+        });
+        saved.await;
     }
 
+    /// Writes a changed mark to its file, and passes it to the cluster. Blocks the thread.
+    fn record_mark(&self, mark: &PurgeMark) {
+        if self.unopened_tier().is_none() {
+            let written = write_mark(&self.path, mark);
+            if let Err(error) = written {
+                tracing::warn!(%error, "cannot record the finished purges");
+            }
+        }
+        self.cluster.record_removal(mark.removed_id);
+    }
+
+    /// Runs work on a thread that may block.
     async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
@@ -225,10 +322,14 @@ impl Purger {
 
     /// The folder of a disk tier that the node had before it was started without one.
     fn unopened_tier(&self) -> Option<PathBuf> {
-        Some(self.path.with_file_name(DISK_TIER_FOLDER))
-            .filter(|folder| !self.store.has_nvme() && folder.exists())
+        if self.store.has_nvme() {
+            return None;
+        }
+        let folder = self.path.with_file_name(DISK_TIER_FOLDER);
+        if folder.exists() { Some(folder) } else { None }
     }
 
+    /// Whether other nodes may still have blocks of a purge. The id of a purge is the replicated time of its start.
     fn is_recent(&self, purge: &v1::Purge) -> bool {
         self.cluster.time_ms() < purge.id + COPIES_REFUSED_MS
     }
@@ -236,4 +337,18 @@ impl Purger {
     fn set_progress(&self, text: String) {
         *self.progress.lock() = text;
     }
+}
+
+/// Reads the mark in a file; `None` if the file is missing or invalid.
+fn read_mark(path: &Path) -> Option<PurgeMark> {
+    let bytes = std::fs::read(path).ok()?;
+    serde_json::from_slice(&bytes).ok()
+}
+
+/// Replaces the file of the mark atomically, so that a crash leaves the old mark or the new one.
+fn write_mark(path: &Path, mark: &PurgeMark) -> std::io::Result<()> {
+    let temporary = path.with_extension("new");
+    std::fs::write(&temporary, serde_json::to_vec(mark)?)?;
+    std::fs::File::open(&temporary)?.sync_all()?;
+    std::fs::rename(&temporary, path)
 }

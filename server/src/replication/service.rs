@@ -23,7 +23,7 @@ pub(crate) struct PoolService {
 
 impl PoolService {
     /// Returns the calling node, if it is a member of this cluster and its call is not too large.
-    fn caller(&self, cluster_id: &[u8], node_id: u64, blocks: usize) -> Result<v1::Node, Status> {
+    fn check_caller(&self, cluster_id: &[u8], node_id: u64, blocks: usize) -> Result<v1::Node, Status> {
         if blocks > CALL_BLOCKS_MAX {
             return Err(Status::invalid_argument(format!(
                 "the call has {blocks} blocks; send at most {CALL_BLOCKS_MAX}"
@@ -31,11 +31,12 @@ impl PoolService {
         }
         let cluster = self.pool.host().cluster();
         let is_own_cluster = *cluster_id == cluster.cluster_id().0;
-        let node = cluster.node(NodeId(node_id));
-        let node = node.filter(|node| is_own_cluster && node.state() != v1::NodeState::Removed);
-        node.ok_or_else(|| {
-            Status::failed_precondition(format!("node {node_id} is no member of this node's cluster"))
-        })
+        match cluster.node(NodeId(node_id)) {
+            Some(node) if is_own_cluster && node.state() != v1::NodeState::Removed => Ok(node),
+            _ => Err(Status::failed_precondition(format!(
+                "node {node_id} is no member of this node's cluster"
+            ))),
+        }
     }
 }
 
@@ -47,11 +48,14 @@ impl v1::pool_server::Pool for PoolService {
     ) -> Result<Response<v1::ReportSpaceResponse>, Status> {
         let mut report = request.into_inner();
         let space = report.space.get_or_insert_default();
-        space.zone = self.caller(&report.cluster_id, space.node_id, 0)?.zone;
+        let caller = self.check_caller(&report.cluster_id, space.node_id, 0)?;
+        space.zone = caller.zone;
         report.namespaces.truncate(REPORT_ENTRIES_MAX);
         report.unreachable_node_ids.truncate(REPORT_ENTRIES_MAX);
+
         let pool = Arc::clone(&self.pool);
-        Ok(Response::new(run_blocking(move || pool.reports.coordinate(report)).await))
+        let answer = run_blocking(move || pool.reports.coordinate(report)).await;
+        Ok(Response::new(answer))
     }
 
     async fn update_ranks(
@@ -59,7 +63,7 @@ impl v1::pool_server::Pool for PoolService {
         request: Request<v1::UpdateRanksRequest>,
     ) -> Result<Response<v1::UpdateRanksResponse>, Status> {
         let request = request.into_inner();
-        self.caller(&request.cluster_id, request.node_id, request.updates.len())?;
+        self.check_caller(&request.cluster_id, request.node_id, request.updates.len())?;
         let Ok(source) = v1::RankSource::try_from(request.source) else {
             return Err(Status::invalid_argument(
                 "this node does not know the source of the ranks; upgrade it",
@@ -67,8 +71,10 @@ impl v1::pool_server::Pool for PoolService {
         };
         let mut updates = Vec::new();
         for update in request.updates {
-            updates.push((block_id(&update.id.unwrap_or_default())?, update.rank.unwrap_or_default()));
+            let id = block_id(&update.id.unwrap_or_default())?;
+            updates.push((id, update.rank.unwrap_or_default()));
         }
+
         let pool = Arc::clone(&self.pool);
         let absent = run_blocking(move || pool.ranks.update_ranks(source, &updates)).await;
         Ok(Response::new(v1::UpdateRanksResponse { absent }))
@@ -79,7 +85,7 @@ impl v1::pool_server::Pool for PoolService {
         request: Request<v1::WithdrawCopiesRequest>,
     ) -> Result<Response<v1::WithdrawCopiesResponse>, Status> {
         let request = request.into_inner();
-        self.caller(&request.cluster_id, request.node_id, request.blocks.len())?;
+        self.check_caller(&request.cluster_id, request.node_id, request.blocks.len())?;
         if request.target_id != self.pool.host().cluster().node_id().0 {
             return Err(Status::failed_precondition(format!("this is not node {}", request.target_id)));
         }
@@ -94,15 +100,15 @@ impl v1::pool_server::Pool for PoolService {
     ) -> Result<Response<v1::CopyPopularBlocksResponse>, Status> {
         let deadline = deadline_of(request.metadata());
         let request = request.into_inner();
-        self.caller(&request.cluster_id, request.node_id, request.blocks.len())?;
+        self.check_caller(&request.cluster_id, request.node_id, request.blocks.len())?;
         let ids = request.blocks.iter().map(block_id).collect::<Result<_, _>>()?;
         let pool = Arc::clone(&self.pool);
         // The threads of gRPC also serve Raft, and must not transfer blocks. The task ends by the deadline.
-        let sent = self.data_threads.spawn(async move {
-            let sent = pool.popular.send_copies(NodeId(request.node_id), ids, request.bytes_max);
-            tokio::time::timeout_at(deadline.into(), sent).await.ok();
+        let task = self.data_threads.spawn(async move {
+            let sending = pool.popular.send_copies(NodeId(request.node_id), ids, request.bytes_max);
+            tokio::time::timeout_at(deadline.into(), sending).await.ok();
         });
-        sent.await.map_err(|_| Status::unavailable("the node is stopping"))?;
+        task.await.map_err(|_| Status::unavailable("the node is stopping"))?;
         Ok(Response::new(v1::CopyPopularBlocksResponse {}))
     }
 }

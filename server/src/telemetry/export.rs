@@ -14,13 +14,13 @@ use opentelemetry::trace::{
 };
 use opentelemetry::{Context, Key, KeyValue, SpanId, TraceFlags, TraceId};
 use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
 use opentelemetry_sdk::trace::{
     IdGenerator, RandomIdGenerator, SdkTracer, SdkTracerProvider, Span, SpanData, SpanExporter,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
-/// Shortest time between two warnings about the collector.
+/// Shortest time between two warnings about the collector. Every batch fails while the collector is unavailable.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
@@ -39,19 +39,23 @@ thread_local! {
 pub(super) fn start(service: &'static str) -> Result<Option<SdkTracerProvider>, String> {
     let is_disabled = variable("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"))
         || variable("OTEL_TRACES_EXPORTER").is_some_and(|exporter| exporter == "none");
-    let Some(endpoint) = exporter_variable("ENDPOINT").filter(|_| !is_disabled) else { return Ok(None) };
-    let endpoint = endpoint.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("http"));
-    let Some(authority) = endpoint.as_ref().and_then(Uri::authority) else {
+    if is_disabled {
+        return Ok(None);
+    }
+    let Some(endpoint) = exporter_variable("ENDPOINT") else { return Ok(None) };
+    let Some(collector) = collector_address(&endpoint) else {
         return Err("OTEL_EXPORTER_OTLP_ENDPOINT must be like http://HOST:4318, without TLS".into());
     };
-    if let Some(protocol) = exporter_variable("PROTOCOL").filter(|protocol| protocol != "http/protobuf") {
+    if let Some(protocol) = exporter_variable("PROTOCOL")
+        && protocol != "http/protobuf"
+    {
         return Err(format!(
             "OTEL_EXPORTER_OTLP_PROTOCOL is {protocol:?}, but only http/protobuf is supported"
         ));
     }
-    let otlp = opentelemetry_otlp::SpanExporter::builder().with_http().build().map_err(|e| e.to_string())?;
-    // Removes the user information from the address, because it may contain a password.
-    let collector = authority.as_str().rsplit('@').next().unwrap_or_default().to_owned();
+
+    let otlp = opentelemetry_otlp::SpanExporter::builder().with_http().build();
+    let otlp = otlp.map_err(|error| error.to_string())?;
     let provider = SdkTracerProvider::builder()
         .with_batch_exporter(ReportingExporter { otlp, collector })
         .with_id_generator(CallerIds)
@@ -61,6 +65,18 @@ pub(super) fn start(service: &'static str) -> Result<Option<SdkTracerProvider>, 
     Ok(Some(provider))
 }
 
+/// Returns the host and the port of an endpoint, for the log. Returns `None` unless the endpoint is an `http` URL.
+fn collector_address(endpoint: &str) -> Option<String> {
+    let uri: Uri = endpoint.parse().ok()?;
+    if uri.scheme_str() != Some("http") {
+        return None;
+    }
+    // Removes the user information from the address, because it may contain a password.
+    let host_and_port = uri.authority()?.as_str().rsplit('@').next().unwrap_or_default();
+    Some(host_and_port.to_owned())
+}
+
+/// Returns the tracer, if this process sends spans.
 pub(super) fn tracer() -> Option<&'static SdkTracer> {
     TRACER.get()
 }
@@ -72,7 +88,7 @@ pub fn is_exporting() -> bool {
 
 /// Whether the last export has failed.
 pub(super) fn is_failing() -> bool {
-    health().is_failing
+    HEALTH.lock().is_failing
 }
 
 /// Returns the context for children of the caller's span. It is empty if the caller has none.
@@ -80,15 +96,12 @@ pub fn parent_context(trace: TraceParent) -> Context {
     if !trace.has_span() {
         return Context::new();
     }
-    let (trace_id, span_id) = (TraceId::from_bytes(trace.trace_id.0), SpanId::from_bytes(trace.span_id));
+    let trace_id = TraceId::from_bytes(trace.trace_id.0);
+    let span_id = SpanId::from_bytes(trace.span_id);
     let flags = TraceFlags::default().with_sampled(trace.is_sampled);
-    Context::new().with_remote_span_context(SpanContext::new(
-        trace_id,
-        span_id,
-        flags,
-        true,
-        TraceState::NONE,
-    ))
+    let is_remote = true;
+    let parent = SpanContext::new(trace_id, span_id, flags, is_remote, TraceState::NONE);
+    Context::new().with_remote_span_context(parent)
 }
 
 /// Returns the span of a request that began at `started`, if spans are exported and the request is sampled. It ends when
@@ -101,7 +114,7 @@ pub(super) fn server_span(name: &'static str, trace: TraceParent, started: Insta
     ROOT_TRACE_ID.set(Some(TraceId::from_bytes(trace.trace_id.0)));
     let span = builder.start_with_context(tracer, &parent_context(trace));
     ROOT_TRACE_ID.set(None);
-    Some(span).filter(Span::is_recording)
+    if span.is_recording() { Some(span) } else { None }
 }
 
 /// Describes this process. Variables take precedence.
@@ -113,17 +126,24 @@ fn resource(service: &'static str) -> Resource {
         ("service.version", env!("CARGO_PKG_VERSION").into()),
         ("host.name", host),
     ];
-    let is_unset = |key: &'static str| {
-        configured.get(&Key::new(key)).is_none_or(|value| value.as_str().starts_with("unknown_service"))
-    };
-    let defaults = defaults.into_iter().filter(|(key, _)| is_unset(key));
-    Resource::builder().with_attributes(defaults.map(|(key, value)| KeyValue::new(key, value))).build()
+    let mut attributes = Vec::new();
+    for (key, default) in defaults {
+        // The SDK names a service `unknown_service` if no variable names it.
+        let configured_value = configured.get(&Key::new(key));
+        let is_unset = configured_value.is_none_or(|value| value.as_str().starts_with("unknown_service"));
+        if is_unset {
+            attributes.push(KeyValue::new(key, default));
+        }
+    }
+    Resource::builder().with_attributes(attributes).build()
 }
 
+/// Returns an environment variable; `None` if it is unset or empty.
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
+/// Returns a setting of the OTLP exporter. The variable for traces takes precedence over the general one.
 fn exporter_variable(name: &str) -> Option<String> {
     variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
         .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))
@@ -150,7 +170,9 @@ struct ReportingExporter {
     collector: String,
 }
 
+/// The results of the exports so far.
 struct CollectorHealth {
+    /// Whether the last export has failed.
     is_failing: bool,
     /// Whether the log has a warning about the present failure.
     is_reported: bool,
@@ -159,32 +181,40 @@ struct CollectorHealth {
     lost_spans: u64,
 }
 
-fn health() -> MutexGuard<'static, CollectorHealth> {
-    HEALTH.lock()
+impl CollectorHealth {
+    /// Records a failed export of `spans` spans, and logs a warning if one is due.
+    fn record_failure(&mut self, collector: &str, error: &OTelSdkError, spans: u64) {
+        self.is_failing = true;
+        self.lost_spans += spans;
+        let is_warning_due = self.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+        if is_warning_due {
+            self.is_reported = true;
+            self.warned_at = Some(Instant::now());
+            tracing::warn!(
+                collector, %error, lost_spans = self.lost_spans,
+                "the trace collector is unavailable: spans are dropped, and requests are served as usual; check that \
+                 OTEL_EXPORTER_OTLP_ENDPOINT is its port for OTLP over HTTP, usually 4318"
+            );
+        }
+    }
+
+    /// Records a successful export, and logs the recovery if the log has a warning about the failure.
+    fn record_success(&mut self, collector: &str) {
+        self.is_failing = false;
+        if self.is_reported {
+            self.is_reported = false;
+            tracing::info!(collector, lost_spans = self.lost_spans, "the trace collector is available again");
+        }
+    }
 }
 
 impl SpanExporter for ReportingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let count = batch.len() as u64;
+        let spans = batch.len() as u64;
         let result = self.otlp.export(batch).await;
-        let (collector, mut health) = (&self.collector, health());
-        health.is_failing = result.is_err();
-        if let Err(error) = &result {
-            health.lost_spans += count;
-            if health.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-                (health.is_reported, health.warned_at) = (true, Some(Instant::now()));
-                tracing::warn!(
-                    collector, %error, lost_spans = health.lost_spans,
-                    "the trace collector is unavailable: spans are dropped, and requests are served as usual; check \
-                     that OTEL_EXPORTER_OTLP_ENDPOINT is its port for OTLP over HTTP, usually 4318"
-                );
-            }
-        } else if std::mem::take(&mut health.is_reported) {
-            tracing::info!(
-                collector,
-                lost_spans = health.lost_spans,
-                "the trace collector is available again"
-            );
+        match &result {
+            Ok(()) => HEALTH.lock().record_success(&self.collector),
+            Err(error) => HEALTH.lock().record_failure(&self.collector, error, spans),
         }
         result
     }

@@ -11,17 +11,19 @@ use tracing::level_filters::LevelFilter;
 
 /// Events that a statement may write at once, such as one for each drive.
 const BURST: u32 = 20;
-/// Interval of its events after that. A lasting fault stays visible, and writes 17,000 lines in a day.
+/// Interval of a statement's events after its burst. A lasting fault stays visible, and writes 17,000 lines in a day.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The gateway's access log has one line for every request.
 const ACCESS_TARGET: &str = "hearth_gateway::access";
 
 static STATEMENTS: LazyLock<Mutex<HashMap<Identifier, StatementLimit>>> = LazyLock::new(Mutex::default);
 
+/// The token bucket of one statement.
 #[derive(Default)]
 struct StatementLimit {
     /// When the bucket is full again.
     full_at: Option<Instant>,
+    /// Events that were suppressed since the last written one.
     suppressed: u64,
 }
 
@@ -31,13 +33,17 @@ pub(super) fn admit(event: &Metadata<'_>) -> Option<u64> {
     if event.target() == ACCESS_TARGET || LevelFilter::current() >= LevelFilter::DEBUG {
         return Some(0);
     }
-    STATEMENTS.lock().entry(event.callsite()).or_default().admit(Instant::now())
+    let mut statements = STATEMENTS.lock();
+    let limit = statements.entry(event.callsite()).or_default();
+    limit.admit(Instant::now())
 }
 
 impl StatementLimit {
     fn admit(&mut self, now: Instant) -> Option<u64> {
-        let full_at = self.full_at.map_or(now, |at| at.max(now)) + INTERVAL;
-        if full_at > now + INTERVAL * BURST {
+        // An event takes one token, which delays the time of a full bucket by one interval.
+        let full_at = self.full_at.unwrap_or(now).max(now) + INTERVAL;
+        let is_bucket_empty = full_at > now + INTERVAL * BURST;
+        if is_bucket_empty {
             self.suppressed += 1;
             return None;
         }

@@ -17,8 +17,14 @@ const EVENT_BYTES_MAX: usize = 16 << 10;
 /// Characters that remain of each field of a JSON event that is too long.
 const TRUNCATED_FIELD_CHARS: usize = 512;
 
-/// The level in use and the handle to change it, once the log has started.
-static LEVEL: Mutex<Option<(LogLevel, reload::Handle<Targets, Registry>)>> = Mutex::new(None);
+/// The filter of this process, once the log has started.
+static FILTER: Mutex<Option<LogFilter>> = Mutex::new(None);
+
+/// The level in use, and the handle to change it.
+struct LogFilter {
+    level: LogLevel,
+    handle: reload::Handle<Targets, Registry>,
+}
 
 /// The format of the log.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -48,17 +54,18 @@ pub struct LogLevelError(String);
 impl LogLevel {
     /// Returns the level of this process, if it logs.
     pub fn current() -> Option<Self> {
-        LEVEL.lock().as_ref().map(|(level, _)| level.clone())
+        FILTER.lock().as_ref().map(|filter| filter.level.clone())
     }
 
     /// Makes this the level of the process, if it logs.
     pub fn apply(&self) {
-        if let Some((current, handle)) = &mut *LEVEL.lock() {
-            // Logged before the change, because the new level may hide this message.
-            tracing::info!(from = %current, to = %self, "changing the log level");
-            if handle.reload(self.targets.clone()).is_ok() {
-                *current = self.clone();
-            }
+        let mut filter = FILTER.lock();
+        let Some(filter) = filter.as_mut() else { return };
+        // Logged before the change, because the new level may hide this message.
+        tracing::info!(from = %filter.level, to = %self, "changing the log level");
+        let reloaded = filter.handle.reload(self.targets.clone());
+        if reloaded.is_ok() {
+            filter.level = self.clone();
         }
     }
 }
@@ -81,21 +88,32 @@ impl FromStr for LogLevel {
     /// The parsers of the library take a misspelled level for the name of a module, and then log nothing.
     fn from_str(text: &str) -> Result<Self, LogLevelError> {
         let text = if text.is_empty() { "info" } else { text };
-        let (mut default, mut modules) = (LevelFilter::INFO, Vec::new());
+        let mut default_level = LevelFilter::INFO;
+        let mut module_levels = Vec::new();
         for part in text.split(',').map(str::trim) {
-            let level = |name: &str| {
-                let level = name.parse().ok().filter(|_| !name.is_empty() && !part.starts_with('='));
-                level.ok_or_else(|| LogLevelError(part.to_owned()))
-            };
             match part.split_once('=') {
-                Some((module, name)) => modules.push((module, level(name)?)),
-                None => default = level(part)?,
+                None => default_level = parse_level(part, part)?,
+                Some(("", _)) => return Err(LogLevelError(part.to_owned())),
+                Some((module, name)) => module_levels.push((module, parse_level(name, part)?)),
             }
         }
+
         // openraft warns about each message to a node that is down, which the node reports once.
-        let targets =
-            Targets::new().with_default(default).with_target("openraft", default.min(LevelFilter::ERROR));
-        Ok(Self { text: text.to_owned(), targets: targets.with_targets(modules) })
+        let openraft_level = default_level.min(LevelFilter::ERROR);
+        let targets = Targets::new()
+            .with_default(default_level)
+            .with_target("openraft", openraft_level)
+            .with_targets(module_levels);
+        Ok(Self { text: text.to_owned(), targets })
+    }
+}
+
+/// Parses the name of one level. The error quotes `part`, the element of the list that contains the name.
+fn parse_level(name: &str, part: &str) -> Result<LevelFilter, LogLevelError> {
+    match name.parse() {
+        // The library accepts an empty name.
+        Ok(level) if !name.is_empty() => Ok(level),
+        _ => Err(LogLevelError(part.to_owned())),
     }
 }
 
@@ -110,9 +128,9 @@ impl TryFrom<String> for LogLevel {
 /// Returns the layer that writes events to stderr.
 pub(super) fn layer(format: LogFormat, level: &LogLevel) -> impl Layer<Registry> + use<> {
     let (filter, handle) = reload::Layer::new(level.targets.clone());
-    *LEVEL.lock() = Some((level.clone(), handle));
+    *FILTER.lock() = Some(LogFilter { level: level.clone(), handle });
     let log = tracing_subscriber::fmt::layer()
-        .with_writer(LogWriter { format, suppressed: Some(0) })
+        .with_writer(LogWriter { format, is_admitted: true, suppressed_events: 0 })
         // Otherwise the layer would report a failed write by writing to stderr, and panic if that write fails too, as
         // on a full disk.
         .log_internal_errors(false);
@@ -128,8 +146,10 @@ pub(super) fn layer(format: LogFormat, level: &LogLevel) -> impl Layer<Registry>
 #[derive(Clone, Copy)]
 struct LogWriter {
     format: LogFormat,
-    /// The result of [`log_limit::admit`] for the event.
-    suppressed: Option<u64>,
+    /// Whether the limit for repeated events allows this event.
+    is_admitted: bool,
+    /// Events of the same statement that were suppressed before this one.
+    suppressed_events: u64,
 }
 
 impl MakeWriter<'_> for LogWriter {
@@ -140,22 +160,25 @@ impl MakeWriter<'_> for LogWriter {
     }
 
     fn make_writer_for(&self, event: &tracing::Metadata<'_>) -> Self {
-        Self { suppressed: log_limit::admit(event), ..*self }
+        match log_limit::admit(event) {
+            Some(suppressed_events) => Self { is_admitted: true, suppressed_events, ..*self },
+            None => Self { is_admitted: false, ..*self },
+        }
     }
 }
 
 impl Write for LogWriter {
     /// Writes a complete event.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let Some(suppressed) = self.suppressed else { return Ok(event.len()) };
+        if !self.is_admitted {
+            return Ok(event.len());
+        }
         let mut line = match self.format {
             LogFormat::Text => escape_event(event, io::stderr().is_terminal()),
             LogFormat::Json => escape_json_event(event),
         };
-        match self.format {
-            _ if suppressed == 0 => {}
-            LogFormat::Text => line.insert_str(line.len() - 1, &format!(" suppressed={suppressed}")),
-            LogFormat::Json => line = line.replacen('{', &format!("{{\"suppressed\":{suppressed},"), 1),
+        if self.suppressed_events > 0 {
+            add_suppressed_field(&mut line, self.format, self.suppressed_events);
         }
         io::stderr().write_all(line.as_bytes())?;
         Ok(event.len())
@@ -166,40 +189,64 @@ impl Write for LogWriter {
     }
 }
 
+/// Adds the field `suppressed` to an escaped line: before the line break of text, or as the first field of JSON.
+fn add_suppressed_field(line: &mut String, format: LogFormat, events: u64) {
+    match format {
+        LogFormat::Text => line.insert_str(line.len() - 1, &format!(" suppressed={events}")),
+        LogFormat::Json => *line = line.replacen('{', &format!("{{\"suppressed\":{events},"), 1),
+    }
+}
+
 /// Truncates an event and escapes all control characters, except the last line break and, with `has_colors`, the sequences
 /// that set colors.
 fn escape_event(event: &[u8], has_colors: bool) -> String {
     let line = event.strip_suffix(b"\n").unwrap_or(event);
-    let text = String::from_utf8_lossy(&line[..line.len().min(EVENT_BYTES_MAX)]);
-    let sets_color = |rest: &str| {
-        let parameters = rest.strip_prefix("\x1b[").unwrap_or_default();
-        parameters.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';').starts_with('m')
-    };
+    let kept_bytes = line.len().min(EVENT_BYTES_MAX);
+    let text = String::from_utf8_lossy(&line[..kept_bytes]);
+
     let mut escaped = String::with_capacity(text.len() + 1);
-    for (at, character) in text.char_indices() {
-        if !character.is_control() || character == '\t' || (has_colors && sets_color(&text[at..])) {
+    for (offset, character) in text.char_indices() {
+        let is_harmless = !character.is_control() || character == '\t';
+        if is_harmless || (has_colors && starts_with_color(&text[offset..])) {
             escaped.push(character);
         } else {
             escaped.extend(character.escape_default());
         }
     }
-    escaped + if line.len() > EVENT_BYTES_MAX { " [truncated]\n" } else { "\n" }
+
+    if kept_bytes < line.len() {
+        escaped.push_str(" [truncated]");
+    }
+    escaped + "\n"
 }
 
-/// As [`escape_event`], with a result that is valid JSON.
+/// Whether a text begins with a sequence that sets the color of a terminal: `ESC [`, numbers and semicolons, then `m`.
+fn starts_with_color(text: &str) -> bool {
+    let Some(parameters) = text.strip_prefix("\x1b[") else { return false };
+    let command = parameters.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';');
+    command.starts_with('m')
+}
+
+/// Shortens a JSON event by cutting each of its texts. Cutting the event as a whole would make it invalid.
+fn truncate_json_event(event: &str) -> String {
+    let mut fields: serde_json::Map<_, _> = serde_json::from_str(event).unwrap_or_default();
+    fields.remove("span");
+    for value in fields.values_mut() {
+        if let serde_json::Value::String(value) = value {
+            *value = value.chars().take(TRUNCATED_FIELD_CHARS).collect();
+        }
+    }
+    fields.insert("truncated".into(), true.into());
+    serde_json::Value::from(fields).to_string()
+}
+
+/// Truncates a JSON event and escapes all control characters, except the last line break. The result is valid JSON.
 fn escape_json_event(event: &[u8]) -> String {
     let mut text = String::from_utf8_lossy(event.trim_ascii_end());
     if text.len() > EVENT_BYTES_MAX {
-        let mut fields: serde_json::Map<_, _> = serde_json::from_str(&text).unwrap_or_default();
-        fields.remove("span");
-        for value in fields.values_mut() {
-            if let serde_json::Value::String(value) = value {
-                *value = value.chars().take(TRUNCATED_FIELD_CHARS).collect();
-            }
-        }
-        fields.insert("truncated".into(), true.into());
-        text = serde_json::Value::from(fields).to_string().into();
+        text = truncate_json_event(&text).into();
     }
+
     let mut escaped = String::with_capacity(text.len() + 1);
     for character in text.chars() {
         if character.is_control() {

@@ -27,12 +27,15 @@ pub use self::logs::{LogFormat, LogLevel, LogLevelError};
 pub use self::requests::trace_of;
 pub(crate) use self::requests::{TracedCall, record_blocks};
 
-/// Longest wait at exit for a collector that has not failed so far.
+/// Longest wait at exit for a collector whose last export has not failed. It is short, because it delays the exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The log and the traces of this process. Dropping it sends the last spans.
 #[must_use]
-pub struct Telemetry(Option<SdkTracerProvider>);
+pub struct Telemetry {
+    /// `None` if no spans are sent.
+    provider: Option<SdkTracerProvider>,
+}
 
 impl Telemetry {
     /// Starts to log to stderr, and to send spans if the `OTEL_` variables name a collector. If they are invalid, the
@@ -42,28 +45,38 @@ impl Telemetry {
     /// If it was called before.
     pub fn start(service: &'static str, format: LogFormat, level: &LogLevel) -> Self {
         let exported = export::start(service);
-        let spans = export::tracer().map(|tracer| {
-            let is_exported = |metadata: &tracing::Metadata<'_>| {
-                metadata.is_span() && metadata.target().starts_with("hearth_gateway")
-            };
+        let span_layer = export::tracer().map(|tracer| {
             // With context activation, a span would start as soon as it is entered, and the instrumented function could
             // no longer set the span's parent.
-            let spans =
-                tracing_opentelemetry::layer().with_context_activation(false).with_tracer(tracer.clone());
-            spans.with_filter(filter::filter_fn(is_exported).with_max_level_hint(Level::INFO))
+            tracing_opentelemetry::layer()
+                .with_context_activation(false)
+                .with_tracer(tracer.clone())
+                .with_filter(filter::filter_fn(is_gateway_span).with_max_level_hint(Level::INFO))
         });
-        tracing_subscriber::registry().with(logs::layer(format, level)).with(spans).init();
-        Self(exported.unwrap_or_else(|problem| {
-            tracing::error!("no traces are sent: {problem}; correct the OTEL_ variables and restart");
-            None
-        }))
+        tracing_subscriber::registry().with(logs::layer(format, level)).with(span_layer).init();
+
+        // A problem of the export can be logged only now that the log has started.
+        match exported {
+            Ok(provider) => Self { provider },
+            Err(problem) => {
+                tracing::error!("no traces are sent: {problem}; correct the OTEL_ variables and restart");
+                Self { provider: None }
+            }
+        }
     }
+}
+
+/// Selects what is exported from `tracing`. A node creates the spans of its requests directly, in `requests`.
+fn is_gateway_span(metadata: &tracing::Metadata<'_>) -> bool {
+    metadata.is_span() && metadata.target().starts_with("hearth_gateway")
 }
 
 impl Drop for Telemetry {
     fn drop(&mut self) {
+        let Some(provider) = self.provider.take() else { return };
         let timeout = if export::is_failing() { Duration::ZERO } else { FLUSH_TIMEOUT };
-        if self.0.take().is_some_and(|provider| provider.shutdown_with_timeout(timeout).is_err()) {
+        let flushed = provider.shutdown_with_timeout(timeout);
+        if flushed.is_err() {
             tracing::info!("the last spans were not sent");
         }
     }

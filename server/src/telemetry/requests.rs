@@ -34,8 +34,11 @@ macro_rules! log_request {
 /// Records a get or a put.
 pub(crate) fn record_blocks(transport: TransportKind, namespace: NamespaceId, summary: &RequestSummary) {
     let RequestSummary { trace, started, answered_blocks, ok_blocks, nvme_blocks, bytes, failure } = *summary;
-    let failure =
-        failure.map(|status| status.as_str()).or((answered_blocks < trace.block_count).then_some(CANCELLED));
+    let failure = match failure {
+        Some(status) => Some(status.as_str()),
+        None if answered_blocks < trace.block_count => Some(CANCELLED),
+        None => None,
+    };
     let call = match trace.operation {
         TracedOperation::Get => "get",
         TracedOperation::Put => "put",
@@ -44,6 +47,7 @@ pub(crate) fn record_blocks(transport: TransportKind, namespace: NamespaceId, su
         failure, trace_id = %trace.parent.trace_id, call, transport = transport.as_str(), namespace = namespace.0,
         blocks = trace.block_count, ok_blocks, nvme_blocks, bytes, elapsed_us = started.elapsed().as_micros() as u64
     );
+
     if let Some(mut span) = server_span(call, trace.parent, started) {
         span.set_attributes([
             KeyValue::new("hearth.transport", transport.as_str()),
@@ -59,7 +63,8 @@ pub(crate) fn record_blocks(transport: TransportKind, namespace: NamespaceId, su
 
 /// Returns the trace that the headers of a request name. An invalid one counts as none, as W3C Trace Context requires.
 pub fn trace_of(headers: &HeaderMap) -> Option<TraceParent> {
-    headers.get(TraceParent::HEADER)?.to_str().ok()?.parse().ok()
+    let text = headers.get(TraceParent::HEADER)?.to_str().ok()?;
+    text.parse().ok()
 }
 
 /// A gRPC or HTTP call of a client. It is recorded when it is dropped.
@@ -74,21 +79,26 @@ pub(crate) struct TracedCall {
 impl TracedCall {
     /// Begins the call of a client to `path`. Returns `None` for a call that is not recorded.
     pub(crate) fn begin(path: &'static str, request: &Request) -> Option<Self> {
-        let is_observed = || is_exporting() || tracing::enabled!(tracing::Level::DEBUG);
-        let trace = trace_of(request.headers()).or_else(|| {
-            (PLACEMENTS.contains(&path) && is_observed())
-                .then(|| TraceParent::without_span(TraceId(random_id())))
-        })?;
+        let trace = match trace_of(request.headers()) {
+            Some(trace) => trace,
+            None if PLACEMENTS.contains(&path) && is_success_recorded() => {
+                TraceParent::without_span(TraceId(random_id()))
+            }
+            None => return None,
+        };
         let call = path.trim_start_matches('/');
+        // A call that is dropped before `end` was abandoned by its client.
         Some(Self { call, trace, started: Instant::now(), failure: Some(CANCELLED), worker: None })
     }
 
     /// Takes the outcome from the head of the response.
     pub(crate) fn end(mut self, response: &mut Response) {
         // A call that fails before its first message has its status among the headers.
-        let code = response.headers().get("grpc-status").map(|code| tonic::Code::from_bytes(code.as_bytes()));
-        self.failure = match code {
-            Some(code) => (code != tonic::Code::Ok).then(|| code.description()),
+        let grpc_status = response.headers().get("grpc-status");
+        let grpc_code = grpc_status.map(|status| tonic::Code::from_bytes(status.as_bytes()));
+        self.failure = match grpc_code {
+            Some(tonic::Code::Ok) => None,
+            Some(code) => Some(code.description()),
             None if response.status().is_success() => None,
             None => Some(response.status().canonical_reason().unwrap_or("error")),
         };
@@ -115,12 +125,19 @@ impl Drop for TracedCall {
     }
 }
 
-/// Samplers compare the last eight bytes of an id with their ratio, and a UUID has constant bits there.
+/// Whether a request that succeeds can appear in a span or in the log.
+fn is_success_recorded() -> bool {
+    is_exporting() || tracing::enabled!(tracing::Level::DEBUG)
+}
+
+/// Returns a random trace id.
 fn random_id() -> [u8; 16] {
+    // Samplers compare the last eight bytes of an id with their ratio, and a UUID has constant bits there.
     let hash = blake3::hash(uuid::Uuid::new_v4().as_bytes());
     *hash.as_bytes().first_chunk().expect("a hash has 32 bytes")
 }
 
+/// Adds the failure to a span, if there is one, and ends the span by dropping it.
 fn end_span(mut span: Span, failure: Option<&'static str>) {
     if let Some(failure) = failure {
         span.set_attribute(KeyValue::new("error.type", failure));

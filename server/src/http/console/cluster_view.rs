@@ -25,7 +25,8 @@ use super::status_relay::ReportedStatuses;
 use crate::findings;
 use crate::replication::drain::ProgressTracker;
 
-/// Longest time for the answer of a node, and for the refresh of the directory before a scan.
+/// Longest time for the answer of a node, and for the refresh of the directory before a scan. The page does not wait
+/// for it, but the next round of calls does.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time that a report waits for new answers from the nodes. After this time, the report uses their previous
 /// answers.
@@ -34,9 +35,16 @@ const REPORT_WAIT: Duration = Duration::from_millis(200);
 const PAUSE_PER_NODE: Duration = Duration::from_millis(2);
 /// The pause after a scan of the directory lasts this many times as long as the scan, but at most `SCAN_PAUSE_MAX`.
 const SCAN_PAUSE_FACTOR: u32 = 20;
+/// Longest pause after a scan, so that the shown progress still changes if scans are slow.
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Time without a viewer after which connections close and answers are dropped.
+/// Time without a viewer after which connections close and answers are dropped. It has to exceed `REFRESH_MS` of
+/// `assets/main.js`, the interval at which an open page requests a report.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+const _: () = assert!(
+    REPORT_WAIT.as_millis() < CALL_TIMEOUT.as_millis(),
+    "a report must not wait for the timeout of a node that does not answer"
+);
 
 /// The status of a node, or why there is none.
 type NodeAnswer = Result<v1::ReadStatusResponse, String>;
@@ -44,14 +52,18 @@ type NodeAnswer = Result<v1::ReadStatusResponse, String>;
 /// The cluster as this node sees it.
 pub(crate) struct ClusterView {
     cluster: Cluster,
+    /// The Admin service of this node, which is called without the network.
     own_status: Box<dyn Admin>,
     pub(crate) reported: Arc<ReportedStatuses>,
     tracker: ProgressTracker,
     /// The latest answer of each node.
     answers: Mutex<BTreeMap<u64, NodeAnswer>>,
+    /// The result of the latest scan, or null.
     progress: Mutex<Value>,
+    /// Each report requests a new round of calls to the nodes, and a new scan.
     wants_answers: Notify,
     wants_progress: Notify,
+    /// Notified at the end of each round of calls.
     has_answers: Notify,
 }
 
@@ -77,19 +89,22 @@ impl ClusterView {
 
     /// Returns the current view, and requests a newer one.
     pub(super) async fn report(&self) -> Value {
+        // Subscribes before the request, so that a round that ends at once is not missed.
         let answered = self.has_answers.notified();
         self.wants_answers.notify_one();
         self.wants_progress.notify_one();
         timeout(REPORT_WAIT, answered).await.ok();
-        let pool =
-            PoolSummary::of(self.answers.lock().values().flatten().filter_map(|status| status.pool.as_ref()));
+
+        let pool = self.pool_summary();
+        let nodes: Value = self.members().iter().map(|node| self.describe_node(node)).collect();
+        let groups: Value = self.cluster.groups().iter().map(|group| self.describe_group(group)).collect();
         json!({
             "id": self.cluster.cluster_id().to_string(),
             "name": self.cluster.label().name,
             "node_id": self.cluster.node_id().0,
             "node_name": self.cluster.name(),
-            "nodes": self.members().iter().map(|node| self.describe(node)).collect::<Value>(),
-            "groups": self.cluster.groups().into_iter().map(|group| self.describe_group(&group)).collect::<Value>(),
+            "nodes": nodes,
+            "groups": groups,
             "pool": pool,
             "replicas": self.cluster.replication_policy().cluster.replicas.max(1),
             "progress": self.progress.lock().clone(),
@@ -109,6 +124,14 @@ impl ClusterView {
         findings::summarize(&answered)
     }
 
+    /// Adds up the pool's figures in the latest answers of the nodes.
+    fn pool_summary(&self) -> PoolSummary {
+        let answers = self.answers.lock();
+        let statuses = answers.values().flatten();
+        PoolSummary::of(statuses.filter_map(|status| status.pool.as_ref()))
+    }
+
+    /// Returns the nodes that are neither removed nor replaced, ordered by id.
     fn members(&self) -> Vec<v1::Node> {
         let mut nodes = self.cluster.nodes();
         nodes.retain(|node| !node.is_retired());
@@ -116,20 +139,26 @@ impl ClusterView {
     }
 
     fn describe_group(&self, group: &v1::GroupStatus) -> Value {
-        // A storage node takes the number of blocks from the answers of the directory nodes.
-        let blocks = if self.cluster.holds_directory() {
-            group.blocks
-        } else {
-            let answers = self.answers.lock();
-            let copies = answers.values().flatten().flat_map(|status| &status.groups);
-            copies.filter(|copy| copy.group_id == group.group_id).map(|copy| copy.blocks).max().unwrap_or(0)
-        };
+        // A storage node has no copy of the directory, so it relies on the directory nodes.
+        let blocks = if self.cluster.holds_directory() { group.blocks } else { self.answered_blocks(group) };
         json!({ "id": group.group_id, "leader": group.leader, "blocks": blocks })
     }
 
-    fn describe(&self, node: &v1::Node) -> Value {
+    /// Returns the largest number of blocks that the latest answer of any node has for a group.
+    fn answered_blocks(&self, group: &v1::GroupStatus) -> u64 {
         let answers = self.answers.lock();
-        let answer = answers.get(&node.node_id);
+        let answered_groups = answers.values().flatten().flat_map(|status| &status.groups);
+        let copies = answered_groups.filter(|answered| answered.group_id == group.group_id);
+        copies.map(|copy| copy.blocks).max().unwrap_or(0)
+    }
+
+    fn describe_node(&self, node: &v1::Node) -> Value {
+        let answers = self.answers.lock();
+        let (status, error) = match answers.get(&node.node_id) {
+            Some(Ok(status)) => (Some(describe_status(status)), None),
+            Some(Err(error)) => (None, Some(error)),
+            None => (None, None),
+        };
         json!({
             "id": node.node_id,
             "name": node.name,
@@ -138,122 +167,168 @@ impl ClusterView {
             "state": node.state().as_str_name().trim_start_matches("NODE_STATE_").to_lowercase(),
             "is_voter": node.voter,
             "is_directory": node.directory,
-            "status": answer.and_then(|answer| answer.as_ref().ok()).map(describe_status),
-            "error": answer.and_then(|answer| answer.as_ref().err()),
+            "status": status,
+            "error": error,
         })
     }
 
+    /// Collects the status of all nodes whenever a report has requested it. Never returns.
     async fn follow_nodes(&self) {
+        // The channel to each address, or `None` if the address is invalid.
         let mut channels = BTreeMap::<String, Option<Channel>>::new();
         loop {
-            if timeout(IDLE_TIMEOUT, self.wants_answers.notified()).await.is_err() {
+            let has_viewer = timeout(IDLE_TIMEOUT, self.wants_answers.notified()).await.is_ok();
+            if !has_viewer {
                 channels.clear();
                 self.answers.lock().clear();
                 continue;
             }
+
+            let own_id = self.cluster.node_id().0;
             let mut nodes = self.members();
-            nodes.retain(|node| node.state() != NodeState::Down || node.node_id == self.cluster.node_id().0);
+            nodes.retain(|node| node.state() != NodeState::Down || node.node_id == own_id);
             self.answers.lock().retain(|id, _| nodes.binary_search_by_key(id, |node| node.node_id).is_ok());
-            let (called, relayed): (Vec<_>, Vec<_>) =
-                nodes.iter().partition(|node| node.directory || node.node_id == self.cluster.node_id().0);
-            // Channels to addresses that are no longer in use close with `previous`.
-            let (mut previous, mut calls) = (std::mem::take(&mut channels), Vec::new());
-            for v1::Node { node_id, control_address: address, .. } in called {
-                let open = || open_channel(&self.cluster, address, CALL_TIMEOUT);
-                let channel = previous.remove(address).unwrap_or_else(open);
+            let (called_nodes, relayed_nodes): (Vec<_>, Vec<_>) =
+                nodes.iter().partition(|node| node.directory || node.node_id == own_id);
+
+            // Channels to addresses that are no longer in use stay in this map, and close with it.
+            let mut previous_channels = std::mem::take(&mut channels);
+            let mut calls = Vec::new();
+            for node in called_nodes {
+                let address = &node.control_address;
+                let channel = match previous_channels.remove(address) {
+                    Some(channel) => channel,
+                    None => open_channel(&self.cluster, address, CALL_TIMEOUT),
+                };
                 channels.insert(address.clone(), channel.clone());
-                calls.push(self.ask(*node_id, channel));
+                calls.push(self.update_answer(node.node_id, channel));
             }
-            tokio::join!(join_all(calls), self.ask_leader(&relayed));
+
+            tokio::join!(join_all(calls), self.update_relayed_answers(&relayed_nodes));
             self.has_answers.notify_waiters();
             sleep(PAUSE_PER_NODE * nodes.len() as u32).await;
         }
     }
 
-    async fn ask_leader(&self, storage_nodes: &[&v1::Node]) {
+    /// Replaces the answers of storage nodes by the statuses that they have reported to the leader.
+    async fn update_relayed_answers(&self, storage_nodes: &[&v1::Node]) {
         if storage_nodes.is_empty() {
             return;
         }
-        let fetched = self.reported.fetch().await;
-        let has_leader = fetched.is_some();
-        let by_id = |status: v1::ReadStatusResponse| Some((status.node.as_ref()?.node_id, status));
-        let mut statuses: BTreeMap<_, _> = fetched.into_iter().flatten().filter_map(by_id).collect();
+        let Some(statuses) = self.reported.fetch().await else {
+            let mut answers = self.answers.lock();
+            for node in storage_nodes {
+                answers.insert(node.node_id, Err("no leader relays its status".into()));
+            }
+            return;
+        };
+
+        let mut statuses_by_id = BTreeMap::new();
+        for status in statuses {
+            if let Some(node) = &status.node {
+                statuses_by_id.insert(node.node_id, status);
+            }
+        }
         let mut answers = self.answers.lock();
-        for v1::Node { node_id, .. } in storage_nodes {
-            match statuses.remove(node_id) {
-                Some(status) => answers.insert(*node_id, Ok(status)),
-                // The node or the leader is new. A node that stays silent is declared down.
-                None if has_leader => answers.remove(node_id),
-                None => answers.insert(*node_id, Err("no leader relays its status".into())),
+        for node in storage_nodes {
+            match statuses_by_id.remove(&node.node_id) {
+                Some(status) => answers.insert(node.node_id, Ok(status)),
+                // This is no error: the node or the leader is new. A node that stays silent is declared down.
+                None => answers.remove(&node.node_id),
             };
         }
     }
 
-    async fn ask(&self, node_id: u64, channel: Option<Channel>) {
-        let call = async {
-            let request = Request::new(v1::ReadStatusRequest {});
-            let answer = match channel {
-                _ if node_id == self.cluster.node_id().0 => self.own_status.read_status(request).await,
-                Some(channel) => AdminClient::new(channel).read_status(request).await,
-                None => return Err("its address is invalid".to_owned()),
-            };
-            let status = answer.map_err(|status| status.message().to_owned())?.into_inner();
-            let is_expected =
-                status.cluster_id[..] == self.cluster.cluster_id().0 && status.node_id == node_id;
-            if is_expected { Ok(status) } else { Err("another node answers at its address".to_owned()) }
+    /// Calls a node, and records its status or why there is none.
+    async fn update_answer(&self, node_id: u64, channel: Option<Channel>) {
+        let answer = match timeout(CALL_TIMEOUT, self.read_status(node_id, channel)).await {
+            Ok(answer) => answer,
+            Err(_) => Err(format!("no answer within {CALL_TIMEOUT:?}")),
         };
-        let late = |_| Err(format!("no answer within {CALL_TIMEOUT:?}"));
-        let answer = timeout(CALL_TIMEOUT, call).await.unwrap_or_else(late);
         self.answers.lock().insert(node_id, answer);
     }
 
+    /// Reads the status of a node, and checks that this node has answered. `channel` is `None` for an invalid address.
+    async fn read_status(&self, node_id: u64, channel: Option<Channel>) -> NodeAnswer {
+        let request = Request::new(v1::ReadStatusRequest {});
+        let response = if node_id == self.cluster.node_id().0 {
+            self.own_status.read_status(request).await
+        } else {
+            let Some(channel) = channel else { return Err("its address is invalid".to_owned()) };
+            AdminClient::new(channel).read_status(request).await
+        };
+
+        let status = response.map_err(|error| error.message().to_owned())?.into_inner();
+        if status.cluster_id[..] != self.cluster.cluster_id().0 || status.node_id != node_id {
+            return Err("another node answers at its address".to_owned());
+        }
+        Ok(status)
+    }
+
+    /// Scans the directory for the progress of drains and repairs whenever a report has requested it. Never returns.
     async fn follow_progress(&self) {
         loop {
-            let is_wanted = timeout(IDLE_TIMEOUT, self.wants_progress.notified()).await.is_ok();
-            // With one replica and without a drain, a scan cannot find anything to copy.
-            let may_copy = || {
-                self.cluster.replication_policy().replicas_max() > 1
-                    || self.members().iter().any(|node| node.state() == NodeState::Draining)
-            };
-            if !is_wanted || !may_copy() {
+            let has_viewer = timeout(IDLE_TIMEOUT, self.wants_progress.notified()).await.is_ok();
+            if !has_viewer || !self.may_need_copies() {
                 *self.progress.lock() = Value::Null;
                 continue;
             }
+
             let started_at = Instant::now();
-            let progress = self.tracker.report(started_at + CALL_TIMEOUT).await;
-            *self.progress.lock() =
-                progress.map_or_else(|error| json!({ "error": error.to_string() }), describe_progress);
-            sleep(SCAN_PAUSE_MAX.min(started_at.elapsed() * SCAN_PAUSE_FACTOR)).await;
+            let progress = match self.tracker.report(started_at + CALL_TIMEOUT).await {
+                Ok(progress) => describe_progress(&progress),
+                Err(error) => json!({ "error": error.to_string() }),
+            };
+            *self.progress.lock() = progress;
+
+            let pause = started_at.elapsed() * SCAN_PAUSE_FACTOR;
+            sleep(pause.min(SCAN_PAUSE_MAX)).await;
         }
+    }
+
+    /// Whether a scan can find anything to copy. With one replica and without a drain, it cannot.
+    fn may_need_copies(&self) -> bool {
+        self.cluster.replication_policy().replicas_max() > 1
+            || self.members().iter().any(|node| node.state() == NodeState::Draining)
     }
 }
 
 fn describe_status(status: &v1::ReadStatusResponse) -> Value {
     let store = status.store.unwrap_or_default();
-    let tier = |capacity: u64, used: u64, blocks: u64, gets: u64| json!({ "capacity_bytes": capacity, "used_bytes": used, "blocks": blocks, "gets": gets });
     json!({
         "version": status.version,
         "uptime_ms": status.uptime_ms,
-        "host": tier(store.host_capacity_bytes, store.host_used_bytes, store.host_blocks, store.gets_host),
-        "nvme": tier(store.nvme_capacity_bytes, store.nvme_used_bytes, store.nvme_blocks, store.gets_nvme),
+        "host": {
+            "capacity_bytes": store.host_capacity_bytes,
+            "used_bytes": store.host_used_bytes,
+            "blocks": store.host_blocks,
+            "gets": store.gets_host,
+        },
+        "nvme": {
+            "capacity_bytes": store.nvme_capacity_bytes,
+            "used_bytes": store.nvme_used_bytes,
+            "blocks": store.nvme_blocks,
+            "gets": store.gets_nvme,
+        },
         "puts": store.puts,
         "drive_writes_per_day": store.drive_writes_per_day,
     })
 }
 
-fn describe_progress(progress: v1::ReadProgressResponse) -> Value {
-    let drain = |drain: &v1::DrainProgress| {
-        json!({
-            "node_id": drain.node.as_ref().map(|node| node.node_id),
-            "remaining_blocks": drain.remaining_blocks,
-            "remaining_bytes": drain.remaining_bytes,
-            "eta_s": drain.eta_seconds,
-            "is_unconfirmed": drain.unconfirmed,
-        })
-    };
+fn describe_progress(progress: &v1::ReadProgressResponse) -> Value {
     json!({
-        "drains": progress.drains.iter().map(drain).collect::<Value>(),
+        "drains": progress.drains.iter().map(describe_drain).collect::<Value>(),
         "missing_replicas": progress.missing_blocks,
         "missing_bytes": progress.missing_bytes,
+    })
+}
+
+fn describe_drain(drain: &v1::DrainProgress) -> Value {
+    json!({
+        "node_id": drain.node.as_ref().map(|node| node.node_id),
+        "remaining_blocks": drain.remaining_blocks,
+        "remaining_bytes": drain.remaining_bytes,
+        "eta_s": drain.eta_seconds,
+        "is_unconfirmed": drain.unconfirmed,
     })
 }

@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// Time between two samples.
+/// Time between two samples, and thus the resolution of the charts. Each sample renders all metrics, also without viewers.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of samples that the console keeps, which cover ten minutes.
-const SAMPLES_MAX: usize = 121;
+/// Time that the charts of the console show.
+const HISTORY_SPAN: Duration = Duration::from_secs(600);
+/// Maximum number of samples that the console keeps. There is one at each end of the span.
+const SAMPLES_MAX: usize = (HISTORY_SPAN.as_secs() / SAMPLE_INTERVAL.as_secs()) as usize + 1;
 
 /// Beginning of the names of the counters that only the router increases.
 const ROUTER_PREFIX: &str = "hearth_router_";
@@ -21,28 +23,41 @@ const COUNTERS: [(&str, Option<&str>); 4] = [
 ];
 
 /// Values by `metric` or `metric:label value`.
-type CounterSample = BTreeMap<String, u64>;
+type CounterValues = BTreeMap<String, u64>;
 
-/// Samples of the counters, oldest first.
+/// The recorded counters at one time.
+struct CounterSample {
+    taken_at: Instant,
+    values: CounterValues,
+}
+
+/// The recent samples of the counters.
 #[derive(Default)]
-pub(super) struct CounterHistory(VecDeque<(Instant, CounterSample)>);
+pub(super) struct CounterHistory {
+    /// Oldest first.
+    samples: VecDeque<CounterSample>,
+}
 
 impl CounterHistory {
     /// Adds a sample, and drops the oldest one if the history is full.
-    pub(super) fn record(&mut self, at: Instant, metrics: &str) {
-        if self.0.len() == SAMPLES_MAX {
-            self.0.pop_front();
+    pub(super) fn record(&mut self, taken_at: Instant, metrics: &str) {
+        if self.samples.len() == SAMPLES_MAX {
+            self.samples.pop_front();
         }
-        self.0.push_back((at, sample(metrics)));
+        self.samples.push_back(CounterSample { taken_at, values: sample(metrics) });
     }
 
     /// Returns the age of each sample and a column for each counter. The last row has the current `metrics`.
     pub(super) fn report(&self, now: Instant, metrics: &str) -> HistoryReport {
-        let current = (now, sample(metrics));
-        let samples = || self.0.iter().chain([&current]);
-        let column = |name| samples().map(|(_, sample)| sample.get(name).copied().unwrap_or(0)).collect();
-        let counters = current.1.keys().map(|name| (name.clone(), column(name))).collect();
-        let ages_ms: Vec<u64> = samples().map(|(at, _)| now.duration_since(*at).as_millis() as u64).collect();
+        let current = CounterSample { taken_at: now, values: sample(metrics) };
+        let rows: Vec<&CounterSample> = self.samples.iter().chain([&current]).collect();
+
+        let ages_ms = rows.iter().map(|row| now.duration_since(row.taken_at).as_millis() as u64).collect();
+        let mut counters = BTreeMap::new();
+        for name in current.values.keys() {
+            let column = rows.iter().map(|row| row.values.get(name).copied().unwrap_or(0)).collect();
+            counters.insert(name.clone(), column);
+        }
         HistoryReport { ages_ms, counters }
     }
 }
@@ -62,6 +77,7 @@ impl HistoryReport {
         self.counters.retain(|name, _| !name.starts_with(ROUTER_PREFIX));
         for (name, mut column) in router.counters {
             if name.starts_with(ROUTER_PREFIX) {
+                // Cuts or pads the column at its beginning. Padding with the oldest value shows no increase.
                 let oldest = column.first().copied().unwrap_or(0);
                 column.reverse();
                 column.resize(self.ages_ms.len(), oldest);
@@ -72,42 +88,65 @@ impl HistoryReport {
     }
 }
 
-fn sample(metrics: &str) -> CounterSample {
-    let mut sample = CounterSample::new();
-    for (name, labels, value) in series(metrics) {
-        let Some((_, kept)) = COUNTERS.iter().find(|(counter, _)| *counter == name) else { continue };
-        let kept = kept.and_then(|kept| label(labels, kept));
-        *sample.entry(kept.map_or_else(|| name.to_owned(), |kept| format!("{name}:{kept}"))).or_default() +=
-            value;
+/// One line of the metrics: `name{labels} value`.
+struct CounterLine<'a> {
+    name: &'a str,
+    /// The text after the opening brace. It is empty if the series has no labels.
+    labels: &'a str,
+    value: u64,
+}
+
+/// Returns the values of [`COUNTERS`] in the text of `/metrics`.
+fn sample(metrics: &str) -> CounterValues {
+    let mut values = CounterValues::new();
+    for line in metrics.lines().filter_map(parse_counter_line) {
+        let Some((_, kept_label)) = COUNTERS.iter().find(|(name, _)| *name == line.name) else { continue };
+        let key = match kept_label.and_then(|label| label_value(line.labels, label)) {
+            Some(label_value) => format!("{}:{label_value}", line.name),
+            None => line.name.to_owned(),
+        };
+        *values.entry(key).or_default() += line.value;
     }
-    sample
+    values
 }
 
-/// Returns the name, the labels and the value of each counter.
-fn series(metrics: &str) -> impl Iterator<Item = (&str, &str, u64)> {
-    metrics.lines().filter_map(|line| {
-        let (series, value) = line.rsplit_once(' ')?;
-        let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-        Some((name, labels, name.ends_with("_total").then(|| value.parse().ok())??))
-    })
+/// Parses a line of the metrics. Returns `None` for a comment, and for a metric that is not a counter.
+fn parse_counter_line(line: &str) -> Option<CounterLine<'_>> {
+    let (series, value) = line.rsplit_once(' ')?;
+    let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+    if !name.ends_with("_total") {
+        return None;
+    }
+    Some(CounterLine { name, labels, value: value.parse().ok()? })
 }
 
-/// Returns the value of one label in `a="1",b="2"}`, without escapes.
-fn label(mut labels: &str, wanted: &str) -> Option<String> {
+/// Returns the value of one label in `a="1",b="2"}`, without escapes. The labels are parsed in order, because a search
+/// could find the name within another value, which a tenant chooses.
+fn label_value(mut labels: &str, wanted_name: &str) -> Option<String> {
     loop {
-        let (name, rest) = labels.split_once("=\"")?;
-        let (mut chars, mut value) = (rest.chars(), String::new());
-        loop {
-            match chars.next()? {
-                '"' => break,
-                '\\' => value.push(chars.next().map(|escaped| if escaped == 'n' { '\n' } else { escaped })?),
-                other => value.push(other),
-            }
-        }
-        if name == wanted {
+        let (name, after_quote) = labels.split_once("=\"")?;
+        let (value, rest) = split_quoted_value(after_quote)?;
+        if name == wanted_name {
             return Some(value);
         }
-        labels = chars.as_str().strip_prefix(',')?;
+        labels = rest.strip_prefix(',')?;
+    }
+}
+
+/// Reads a value up to its closing quote. Returns the value without escapes, and the text after the quote.
+fn split_quoted_value(text: &str) -> Option<(String, &str)> {
+    let mut chars = text.chars();
+    let mut value = String::new();
+    loop {
+        let character = match chars.next()? {
+            '"' => return Some((value, chars.as_str())),
+            '\\' => match chars.next()? {
+                'n' => '\n',
+                escaped => escaped,
+            },
+            plain => plain,
+        };
+        value.push(character);
     }
 }
 

@@ -31,9 +31,10 @@ use super::{HttpState, offload};
 use crate::callers::refuse_web_pages;
 use crate::findings::{self, NOT_READY, ROUTER_SILENT};
 
-/// Time for which all viewers receive the same status.
+/// Time for which all viewers receive the same status, so that the cost does not grow with their number.
 const STATUS_LIFETIME: Duration = Duration::from_secs(1);
-/// Longest time for the other nodes to contribute to an explanation.
+/// Longest time for the other nodes to contribute to an explanation. It has to stay below `REQUEST_TIMEOUT_MS` of
+/// `assets/main.js`, after which the page abandons its request.
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The page loads only files of this node, and cannot turn text into markup.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
@@ -45,7 +46,9 @@ pub(super) const CERTIFICATE_HINT: &str = "\nThe console needs a certificate wit
 
 /// State of the console. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct Console(Arc<ConsoleInner>);
+pub(crate) struct Console {
+    inner: Arc<ConsoleInner>,
+}
 
 #[derive(Default)]
 struct ConsoleInner {
@@ -53,7 +56,13 @@ struct ConsoleInner {
     /// Set once the node belongs to a cluster.
     cluster: OnceLock<Arc<ClusterView>>,
     /// The latest status. The lock is held while the next one is built, so that concurrent requests share it.
-    status: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
+    status: tokio::sync::Mutex<Option<BuiltStatus>>,
+}
+
+/// An answer to `/console/status`.
+struct BuiltStatus {
+    built_at: Instant,
+    json: Bytes,
 }
 
 #[derive(Deserialize)]
@@ -65,14 +74,15 @@ impl Console {
     /// Adds the cluster to the status.
     pub(crate) fn set_cluster(&self, view: Arc<ClusterView>) {
         // A node opens its cluster once.
-        let _ = self.0.cluster.set(view);
+        let _ = self.inner.cluster.set(view);
     }
 
     /// Records the history of the node's counters, until the future is dropped.
     pub(crate) async fn record_history(state: HttpState) {
         loop {
-            let (at, metrics) = (Instant::now(), metrics_text(&state).await);
-            state.console.0.history.lock().record(at, &metrics);
+            let taken_at = Instant::now();
+            let metrics = metrics_text(&state).await;
+            state.console.inner.history.lock().record(taken_at, &metrics);
             state.routing.expire_miss_examples();
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
@@ -81,7 +91,7 @@ impl Console {
 
 /// Returns the routes of the console. Its files contain no data, so links on other sites may lead to them.
 pub(super) fn routes(state: HttpState) -> Router {
-    let script = |text| file("text/javascript; charset=utf-8", text);
+    // A layer applies only to the routes above it.
     Router::new()
         .route("/console/status", get(status))
         .merge(state.routing.with_forwarding(router_routes(state.clone())).with_state(()))
@@ -107,10 +117,17 @@ pub(super) fn router_routes(state: HttpState) -> Router {
         .with_state(state)
 }
 
+/// Returns the handler for a JavaScript file of the page.
+fn script(text: &'static str) -> MethodRouter<HttpState> {
+    file("text/javascript; charset=utf-8", text)
+}
+
+/// Returns the handler for a file of the page.
 fn file(content_type: &'static str, text: &'static str) -> MethodRouter<HttpState> {
     get(move || async move { ([(header::CONTENT_TYPE, content_type)], text) })
 }
 
+/// Adds the headers that limit what a browser does with a response of the console.
 async fn restrict_browser(mut response: Response) -> Response {
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, CONTENT_POLICY),
@@ -124,19 +141,25 @@ async fn restrict_browser(mut response: Response) -> Response {
 }
 
 async fn status(State(state): State<HttpState>) -> impl IntoResponse {
-    let mut latest = state.console.0.status.lock().await;
-    let body = match latest.as_ref().filter(|(at, _)| at.elapsed() < STATUS_LIFETIME) {
-        Some((_, body)) => body.clone(),
-        None => {
-            let body = build_status(&state).await;
-            latest.insert((Instant::now(), body)).1.clone()
-        }
-    };
-    ([(header::CONTENT_TYPE, "application/json")], body)
+    ([(header::CONTENT_TYPE, "application/json")], recent_status(&state).await)
 }
 
+/// Returns the latest status, or a new one if that is older than [`STATUS_LIFETIME`].
+async fn recent_status(state: &HttpState) -> Bytes {
+    let mut latest = state.console.inner.status.lock().await;
+    if let Some(status) = &*latest
+        && status.built_at.elapsed() < STATUS_LIFETIME
+    {
+        return status.json.clone();
+    }
+    let json = build_status(state).await;
+    *latest = Some(BuiltStatus { built_at: Instant::now(), json: json.clone() });
+    json
+}
+
+/// Collects everything that the page shows, as JSON.
 async fn build_status(state: &HttpState) -> Bytes {
-    let cluster = match state.console.0.cluster.get() {
+    let cluster = match state.console.inner.cluster.get() {
         Some(view) => Some(view.report().await),
         None => None,
     };
@@ -145,8 +168,9 @@ async fn build_status(state: &HttpState) -> Bytes {
         Err(error) => (RouterStatus::of(state).await, Some(error)),
     };
     let metrics = metrics_text(state).await;
-    let mut history = state.console.0.history.lock().report(Instant::now(), &metrics);
+    let mut history = state.console.inner.history.lock().report(Instant::now(), &metrics);
     history.take_router_counters(router.history);
+
     let status = json!({
         "version": env!("CARGO_PKG_VERSION"),
         "not_ready": state.health.not_ready_reason(),
@@ -161,20 +185,27 @@ async fn build_status(state: &HttpState) -> Bytes {
 
 /// Returns the findings of all nodes, errors first.
 fn describe_findings(state: &HttpState, router_error: Option<&str>) -> Vec<Value> {
-    let mut findings = state.console.0.cluster.get().map(|view| view.findings()).unwrap_or_default();
-    match (state.health.not_ready_reason(), router_error) {
-        // A node has no status before it has a cluster, and is not among the members before it has their list.
-        (Some(reason), _) if !findings.iter().any(|finding| finding.is_error) => {
+    let mut findings = match state.console.inner.cluster.get() {
+        Some(view) => view.findings(),
+        None => Vec::new(),
+    };
+    if let Some(reason) = state.health.not_ready_reason() {
+        // The findings may lack this node's own problem: a node has no status before it has a cluster, and is not among
+        // the members before it has their list.
+        let has_error = findings.iter().any(|finding| finding.is_error);
+        if !has_error {
             findings.insert(0, NOT_READY.with(&reason));
         }
-        (None, Some(error)) => findings.push(ROUTER_SILENT.with(error)),
-        _ => {}
+    } else if let Some(error) = router_error {
+        findings.push(ROUTER_SILENT.with(error));
     }
     findings.iter().map(findings::to_json).collect()
 }
 
+/// Explains the latest miss with the requested reason.
 async fn explain(State(state): State<HttpState>, Query(query): Query<ExplainQuery>) -> Response {
-    match state.routing.explain_latest_miss(query.reason, Instant::now() + EXPLAIN_TIMEOUT).await {
+    let deadline = Instant::now() + EXPLAIN_TIMEOUT;
+    match state.routing.explain_latest_miss(query.reason, deadline).await {
         Ok(explanation) => Json(explanation).into_response(),
         Err(message) => (StatusCode::NOT_FOUND, message).into_response(),
     }

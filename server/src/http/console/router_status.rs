@@ -28,17 +28,20 @@ impl RouterStatus {
     pub(super) async fn of(state: &HttpState) -> Self {
         let usage = json!(state.routing.usage_report().await);
         let metrics = metrics_text(state).await;
-        let history = state.console.0.history.lock().report(Instant::now(), &metrics);
+        let history = state.console.inner.history.lock().report(Instant::now(), &metrics);
         Self { usage, models: state.routing.served_models(), history }
     }
 
     /// Returns the status of the router, or a message for people if the router does not answer.
     pub(super) async fn fetch(state: &HttpState) -> Result<Self, String> {
+        // These routes answer here if this node is the router, and otherwise forward the request.
         let routes = state.routing.with_forwarding(router_routes(state.clone()));
         let request = Request::get("/console/router").body(Body::empty()).expect("the path is valid");
         let Ok(response) = routes.oneshot(request).await;
-        let body = to_bytes(response.into_body(), GRPC_MESSAGE_BYTES_MAX).await;
-        let answer: Value = body.ok().and_then(|body| serde_json::from_slice(&body).ok()).unwrap_or_default();
+
+        // A body that is unreadable or not JSON becomes null, which the last step reports as invalid.
+        let body = to_bytes(response.into_body(), GRPC_MESSAGE_BYTES_MAX).await.unwrap_or_default();
+        let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
         if let Some(error) = answer["error"].as_str() {
             return Err(error.to_owned());
         }

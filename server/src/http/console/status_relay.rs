@@ -14,18 +14,25 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
-/// Interval at which a storage node reports.
+/// Interval at which a storage node reports. The page refreshes at the same interval (`REFRESH_MS` of `assets/main.js`).
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// Time after which the leader no longer returns a report.
-const REPORT_LIFETIME: Duration = Duration::from_secs(10);
+/// Timeout of a call to the leader. A report that takes longer than the interval is outdated.
+const CALL_TIMEOUT: Duration = REPORT_INTERVAL;
+/// Time after which the leader no longer returns a report. A few failed reports do not remove a node's status.
+const REPORT_LIFETIME: Duration = REPORT_INTERVAL.saturating_mul(5);
 /// Largest report that the leader accepts (INV-BOUND).
 const REPORT_BYTES_MAX: usize = 16 << 10;
 
 /// Both ends of the relay on this node.
 pub(crate) struct ReportedStatuses {
     cluster: Cluster,
-    /// The last report of each node, and when it arrived.
-    reports: Mutex<BTreeMap<u64, (v1::ReadStatusResponse, Instant)>>,
+    /// The last report of each node, by the node's id.
+    reports: Mutex<BTreeMap<u64, StatusReport>>,
+}
+
+struct StatusReport {
+    status: v1::ReadStatusResponse,
+    received_at: Instant,
 }
 
 impl ReportedStatuses {
@@ -42,27 +49,31 @@ impl ReportedStatuses {
     pub(super) async fn run(&self, own_status: &dyn Admin) {
         loop {
             sleep(REPORT_INTERVAL).await;
-            self.reports.lock().retain(|_, (_, at)| at.elapsed() < REPORT_LIFETIME);
-            if !self.cluster.holds_directory()
-                && let Some(leader) = self.cluster.control_leader_channel()
-                && let Ok(status) = own_status.read_status(Request::new(v1::ReadStatusRequest {})).await
-            {
-                // The next report replaces one that has failed.
-                timeout(REPORT_INTERVAL, StatusRelayClient::new(leader).report_status(status.into_inner()))
-                    .await
-                    .ok();
+            self.reports.lock().retain(|_, report| report.received_at.elapsed() < REPORT_LIFETIME);
+            if !self.cluster.holds_directory() {
+                self.report_to_leader(own_status).await;
             }
         }
     }
 
+    /// Sends this node's status to the leader. Failures are ignored, because the next report replaces this one.
+    async fn report_to_leader(&self, own_status: &dyn Admin) {
+        let Some(leader) = self.cluster.control_leader_channel() else { return };
+        let Ok(status) = own_status.read_status(Request::new(v1::ReadStatusRequest {})).await else { return };
+        let mut client = StatusRelayClient::new(leader);
+        let _answer = timeout(CALL_TIMEOUT, client.report_status(status.into_inner())).await;
+    }
+
     /// Reads the reports from the leader. Returns `None` if no leader answers.
     pub(super) async fn fetch(&self) -> Option<Vec<v1::ReadStatusResponse>> {
-        let mut client = StatusRelayClient::new(self.cluster.control_leader_channel()?)
-            .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+        let leader = self.cluster.control_leader_channel()?;
+        let mut client = StatusRelayClient::new(leader).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
         let mut request = Request::new(v1::ListStatusesRequest {});
         self.cluster.label().mark_call(request.metadata_mut());
-        let answer = timeout(REPORT_INTERVAL, client.list_statuses(request)).await;
-        Some(answer.ok()?.ok()?.into_inner().statuses)
+        match timeout(CALL_TIMEOUT, client.list_statuses(request)).await {
+            Ok(Ok(answer)) => Some(answer.into_inner().statuses),
+            Ok(Err(_)) | Err(_) => None,
+        }
     }
 }
 
@@ -74,14 +85,13 @@ impl StatusRelay for ReportedStatuses {
     ) -> Result<Response<v1::ReportStatusResponse>, Status> {
         let status = request.into_inner();
         let node_id = status.node.as_ref().map_or(0, |node| node.node_id);
-        if status.cluster_id[..] != self.cluster.cluster_id().0
-            || self.cluster.node(NodeId(node_id)).is_none()
-        {
+        let is_own_cluster = status.cluster_id[..] == self.cluster.cluster_id().0;
+        if !is_own_cluster || self.cluster.node(NodeId(node_id)).is_none() {
             return Err(Status::failed_precondition(format!(
                 "node {node_id} is no member of this node's cluster"
             )));
         }
-        self.reports.lock().insert(node_id, (status, Instant::now()));
+        self.reports.lock().insert(node_id, StatusReport { status, received_at: Instant::now() });
         Ok(Response::new(v1::ReportStatusResponse {}))
     }
 
@@ -89,7 +99,7 @@ impl StatusRelay for ReportedStatuses {
         &self,
         _: Request<v1::ListStatusesRequest>,
     ) -> Result<Response<v1::ListStatusesResponse>, Status> {
-        let statuses = self.reports.lock().values().map(|(status, _)| status.clone()).collect();
+        let statuses = self.reports.lock().values().map(|report| report.status.clone()).collect();
         Ok(Response::new(v1::ListStatusesResponse { statuses }))
     }
 }

@@ -36,10 +36,14 @@ impl PutAdmission {
         {
             return Some(AdmittedPut { _guard: is_open });
         }
-        // The drain may have been cancelled.
+
+        // The gate is closed or about to close, but the drain may have been cancelled since.
         let mut is_open = Arc::clone(&self.is_open).try_write_owned().ok()?;
         *is_open = !self.should_refuse_puts();
-        is_open.then(|| AdmittedPut { _guard: is_open.downgrade() })
+        if !*is_open {
+            return None;
+        }
+        Some(AdmittedPut { _guard: is_open.downgrade() })
     }
 
     /// Closes the gate if this node is draining, according to its copy of the control state. Then all
@@ -47,14 +51,19 @@ impl PutAdmission {
     ///
     /// *Cancel safety*: the gate is unchanged.
     pub(crate) async fn refresh(&self) {
-        if *self.is_open.read().await && self.should_refuse_puts() {
-            let mut is_open = self.is_open.write().await;
-            *is_open = !self.should_refuse_puts();
+        let was_open = *self.is_open.read().await;
+        if !was_open || !self.should_refuse_puts() {
+            return;
         }
+        let mut is_open = self.is_open.write().await;
+        // The drain may have been cancelled during the wait for the puts in flight.
+        *is_open = !self.should_refuse_puts();
     }
 
+    /// Whether this node is draining, and another node can store new blocks instead.
     fn should_refuse_puts(&self) -> bool {
-        self.cluster.node(self.cluster.node_id()).is_some_and(|own| own.state() == NodeState::Draining)
-            && self.cluster.nodes().iter().any(|node| node.state() == NodeState::Up)
+        let own_node = self.cluster.node(self.cluster.node_id());
+        let is_draining = own_node.is_some_and(|node| node.state() == NodeState::Draining);
+        is_draining && self.cluster.nodes().iter().any(|node| node.state() == NodeState::Up)
     }
 }

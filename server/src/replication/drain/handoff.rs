@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use hearth_cluster::{Cluster, ReadError};
 use hearth_proto::v1::operate_client::OperateClient;
-use hearth_proto::{BlockId, NodeId, v1};
+use hearth_proto::{BlockDelta, BlockId, v1};
 use hearth_service_common::peers::open_channel;
 use hearth_store::Store;
 use tokio::runtime::Handle;
@@ -51,23 +51,23 @@ impl HandoffCheck {
         if node.node_id == self.cluster.node_id().0 {
             return self.count_unreported_here(deadline).await;
         }
+
         let time_left = deadline.saturating_duration_since(Instant::now());
-        let no_answer = |detail: &str| HandoffError::NoAnswer(detail.to_owned());
-        let address = &node.control_address;
-        let channel = open_channel(&self.cluster, address, time_left)
-            .ok_or_else(|| no_answer("its address is invalid"))?;
+        let Some(channel) = open_channel(&self.cluster, &node.control_address, time_left) else {
+            return Err(HandoffError::NoAnswer("its address is invalid".into()));
+        };
+        let mut client = OperateClient::new(channel);
         let mut request = Request::new(v1::CountUnreportedBlocksRequest { node_id: node.node_id });
         self.cluster.label().mark_call(request.metadata_mut());
         request.set_timeout(time_left);
-        match tokio::time::timeout(time_left, OperateClient::new(channel).count_unreported_blocks(request))
-            .await
-        {
+
+        match tokio::time::timeout(time_left, client.count_unreported_blocks(request)).await {
             Ok(Ok(answer)) => {
                 let v1::CountUnreportedBlocksResponse { blocks, bytes } = answer.into_inner();
                 Ok(BlockTotals { blocks, bytes })
             }
-            Ok(Err(status)) => Err(no_answer(status.message())),
-            Err(_) => Err(no_answer("the deadline has passed")),
+            Ok(Err(status)) => Err(HandoffError::NoAnswer(status.message().into())),
+            Err(_) => Err(HandoffError::NoAnswer("the deadline has passed".into())),
         }
     }
 
@@ -79,13 +79,54 @@ impl HandoffCheck {
     pub(crate) async fn count_unreported_here(&self, deadline: Instant) -> Result<BlockTotals, HandoffError> {
         // After the refresh, the node knows whether it is draining, and which of its reports are in the directory.
         self.cluster.refresh(deadline).await?;
-        tokio::time::timeout_at(deadline.into(), self.admission.refresh())
-            .await
-            .map_err(|_| HandoffError::Busy)?;
-        let (cluster, store) = (self.cluster.clone(), self.store.clone());
-        Ok(tokio::task::spawn_blocking(move || count_unreported_in_store(&cluster, &store, deadline))
-            .await??)
+        let puts_ended = tokio::time::timeout_at(deadline.into(), self.admission.refresh()).await;
+        if puts_ended.is_err() {
+            return Err(HandoffError::Busy);
+        }
+
+        let cluster = self.cluster.clone();
+        let store = self.store.clone();
+        let counted =
+            tokio::task::spawn_blocking(move || count_unreported_in_store(&cluster, &store, deadline))
+                .await?;
+        Ok(counted?)
     }
+}
+
+/// Counts the blocks of the store that the directory does not list on this node. Blocks the thread.
+fn count_unreported_in_store(
+    cluster: &Cluster,
+    store: &Store,
+    deadline: Instant,
+) -> Result<BlockTotals, ReadError> {
+    let mut counter = UnreportedCounter {
+        cluster,
+        deadline,
+        batch: Vec::with_capacity(BATCH_BLOCKS),
+        unreported: BlockTotals::default(),
+    };
+    let mut failure = None;
+    let _visited = store.for_each_replica(|replica| match counter.add_replica(&replica) {
+        Ok(()) => ControlFlow::Continue(()),
+        Err(error) => {
+            failure = Some(error);
+            ControlFlow::Break(())
+        }
+    });
+    if let Some(error) = failure {
+        return Err(error);
+    }
+    counter.look_up_batch()?;
+    Ok(counter.unreported)
+}
+
+/// Looks up the blocks of this node in batches, and counts those that the directory does not list here.
+struct UnreportedCounter<'a> {
+    cluster: &'a Cluster,
+    deadline: Instant,
+    /// The blocks that are not looked up yet.
+    batch: Vec<LocalBlock>,
+    unreported: BlockTotals,
 }
 
 /// A block in the store of this node.
@@ -95,47 +136,40 @@ struct LocalBlock {
     is_durable: bool,
 }
 
-fn count_unreported_in_store(
-    cluster: &Cluster,
-    store: &Store,
-    deadline: Instant,
-) -> Result<BlockTotals, ReadError> {
-    let own: NodeId = cluster.node_id();
-    let mut totals = BlockTotals::default();
-    let mut count_missing = |batch: &mut Vec<LocalBlock>| {
-        let ids: Vec<BlockId> = batch.iter().map(|block| block.id).collect();
-        for (at, copies) in
-            Handle::current().block_on(cluster.block_copies(&ids, deadline))?.iter().enumerate()
+impl UnreportedCounter<'_> {
+    /// Adds the next replica of the store to the batch. A full batch is looked up first.
+    fn add_replica(&mut self, replica: &BlockDelta) -> Result<(), ReadError> {
+        let is_durable = replica.tier.is_durable();
+        // A block with replicas in several tiers appears several times in a row.
+        if let Some(previous) = self.batch.last_mut()
+            && previous.id == replica.id
         {
-            let LocalBlock { payload_len, is_durable, .. } = batch[at];
+            previous.is_durable |= is_durable;
+            return Ok(());
+        }
+
+        if self.batch.len() == BATCH_BLOCKS {
+            self.look_up_batch()?;
+        }
+        self.batch.push(LocalBlock { id: replica.id, payload_len: replica.payload_len, is_durable });
+        Ok(())
+    }
+
+    /// Counts the unreported blocks of the batch, and empties it.
+    fn look_up_batch(&mut self) -> Result<(), ReadError> {
+        let own_id = self.cluster.node_id();
+        let ids: Vec<BlockId> = self.batch.iter().map(|block| block.id).collect();
+        let listed = Handle::current().block_on(self.cluster.block_copies(&ids, self.deadline))?;
+        for (block, copies) in self.batch.iter().zip(&listed) {
             // The directory must list a durable block as durable. Otherwise a replica in the memory of
             // another node would count as equivalent.
-            if !copies.iter().any(|copy| copy.node == own && (copy.nvme || !is_durable)) {
-                totals.add(payload_len, 1);
+            let is_reported =
+                copies.iter().any(|copy| copy.node == own_id && (copy.nvme || !block.is_durable));
+            if !is_reported {
+                self.unreported.add(block.payload_len);
             }
         }
-        batch.clear();
+        self.batch.clear();
         Ok(())
-    };
-    let mut counted = Ok(());
-    let mut batch: Vec<LocalBlock> = Vec::with_capacity(BATCH_BLOCKS);
-    let _all = store.for_each_replica(|delta| {
-        let is_durable = delta.tier.is_durable();
-        // A block with replicas in several tiers appears several times in a row.
-        match batch.last_mut().filter(|block| block.id == delta.id) {
-            Some(block) => block.is_durable |= is_durable,
-            None => {
-                if batch.len() == BATCH_BLOCKS {
-                    counted = count_missing(&mut batch);
-                }
-                if counted.is_err() {
-                    return ControlFlow::Break(());
-                }
-                batch.push(LocalBlock { id: delta.id, payload_len: delta.payload_len, is_durable });
-            }
-        }
-        ControlFlow::Continue(())
-    });
-    counted.and_then(|()| count_missing(&mut batch))?;
-    Ok(totals)
+    }
 }

@@ -18,9 +18,9 @@ pub(crate) struct BlockTotals {
 }
 
 impl BlockTotals {
-    pub(crate) fn add(&mut self, payload_len: u32, copies: u64) {
+    fn add(&mut self, payload_len: u32) {
         self.blocks += 1;
-        self.bytes += u64::from(payload_len) * copies;
+        self.bytes += u64::from(payload_len);
     }
 
     fn merge(&mut self, other: Self) {

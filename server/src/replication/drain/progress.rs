@@ -10,22 +10,23 @@ use hearth_proto::{NodeId, v1};
 use rustc_hash::FxHashMap;
 
 use super::BlockTotals;
-use super::handoff::{HandoffCheck, HandoffError};
+use super::handoff::HandoffCheck;
 use crate::replication::ReplicationCounters;
 
-/// Time for which a result is reused.
-const PROGRESS_CACHE_MS: u64 = 500;
-/// Time over which the rate of a drain is measured.
-const PROGRESS_RATE_MS: u64 = 60_000;
-const CACHE_LIFETIME: Duration = Duration::from_millis(PROGRESS_CACHE_MS);
-const RATE_WINDOW: Duration = Duration::from_millis(PROGRESS_RATE_MS);
-/// Largest number of measurements that are kept for a drain.
-const SAMPLES_MAX: usize = (PROGRESS_RATE_MS / PROGRESS_CACHE_MS) as usize + 1;
+/// Time for which a result is reused, because each one requires a scan of the directory.
+const CACHE_LIFETIME: Duration = Duration::from_millis(500);
+/// Time over which the rate of a drain is measured. Older measurements are dropped, so that the estimate of the remaining
+/// time follows a change of the rate.
+const RATE_WINDOW: Duration = Duration::from_secs(60);
+/// Largest number of measurements that are kept for a drain: one for each result within the window.
+const SAMPLES_MAX: usize = (RATE_WINDOW.as_millis() / CACHE_LIFETIME.as_millis()) as usize + 1;
 
 /// Computes the progress of drains and repairs. Each result requires a scan of the directory, so it is
 /// cached for a short time, and only one scan runs at a time.
 #[derive(Clone)]
-pub(crate) struct ProgressTracker(Arc<ProgressInner>);
+pub(crate) struct ProgressTracker {
+    inner: Arc<ProgressInner>,
+}
 
 struct ProgressInner {
     cluster: Cluster,
@@ -36,13 +37,20 @@ struct ProgressInner {
 
 #[derive(Default)]
 struct ProgressCache {
-    /// Time, draining nodes and totals of the latest scan.
-    latest: Option<(Instant, Vec<u64>, DirectoryTotals)>,
+    latest: Option<CachedScan>,
     rates: DrainRates,
 }
 
+/// The result of a scan of the directory.
+struct CachedScan {
+    finished_at: Instant,
+    /// The nodes that were draining when the scan began.
+    draining_ids: Vec<NodeId>,
+    totals: DirectoryTotals,
+}
+
 /// Missing replicas and unfinished drains, according to one scan.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug)]
 struct DirectoryTotals {
     missing: BlockTotals,
     /// For each draining node, its blocks that have no replica on a node that stays.
@@ -67,12 +75,20 @@ pub(crate) enum ProgressError {
 
 /// Remaining bytes of each drain, measured over the last minute.
 #[derive(Debug, Default)]
-struct DrainRates(FxHashMap<NodeId, VecDeque<(Instant, u64)>>);
+struct DrainRates(FxHashMap<NodeId, VecDeque<DrainSample>>);
+
+/// One measurement of a drain.
+#[derive(Debug)]
+struct DrainSample {
+    taken_at: Instant,
+    remaining_bytes: u64,
+}
 
 impl ProgressTracker {
     pub(crate) fn new(handoff: HandoffCheck, counters: Arc<ReplicationCounters>) -> Self {
-        let (cluster, cache) = (handoff.cluster.clone(), tokio::sync::Mutex::default());
-        Self(Arc::new(ProgressInner { cluster, handoff, counters, cache }))
+        let cluster = handoff.cluster.clone();
+        let inner = ProgressInner { cluster, handoff, counters, cache: tokio::sync::Mutex::default() };
+        Self { inner: Arc::new(inner) }
     }
 
     /// Counts the blocks whose replicas are all on draining nodes, among them `node`. The result is not older
@@ -87,19 +103,24 @@ impl ProgressTracker {
         node: NodeId,
         deadline: Instant,
     ) -> Result<u64, ProgressError> {
-        self.0.cluster.refresh(deadline).await?;
-        let mut nodes = self.0.cluster.nodes();
-        nodes.retain(|known| known.node_id == node.0);
-        // The directory hides the replicas of a node that is down, but its disk may have the only ones.
-        if nodes.iter().any(|node| node.state() == v1::NodeState::Down && node.incarnation > 0) {
-            return Err(ProgressError::Unconfirmed("the node is down".into()));
+        self.inner.cluster.refresh(deadline).await?;
+        let mut draining = Vec::new();
+        if let Some(listed) = self.inner.cluster.nodes().into_iter().find(|listed| listed.node_id == node.0) {
+            // The directory hides the replicas of a node that is down, but its disk may have the only ones.
+            let has_registered = listed.incarnation > 0;
+            if listed.state() == v1::NodeState::Down && has_registered {
+                return Err(ProgressError::Unconfirmed("the node is down".into()));
+            }
+            if listed.state() == v1::NodeState::Draining {
+                draining.push(listed);
+            }
         }
-        nodes.retain(|node| node.state() == v1::NodeState::Draining);
-        let mut totals = self.0.compute_totals(&nodes, deadline).await?;
-        match totals.unconfirmed.remove(&node) {
-            Some(why) => Err(ProgressError::Unconfirmed(why)),
-            None => Ok(totals.only_on_draining.get(&node).map_or(0, |left| left.blocks)),
+
+        let mut totals = self.inner.compute_totals(&draining, deadline).await?;
+        if let Some(reason) = totals.unconfirmed.remove(&node) {
+            return Err(ProgressError::Unconfirmed(reason));
         }
+        Ok(totals.remaining_on(node).blocks)
     }
 
     /// Answers [`v1::ReadProgressRequest`]. The directory is refreshed first if that is possible
@@ -112,45 +133,64 @@ impl ProgressTracker {
         refresh_deadline: Instant,
     ) -> Result<v1::ReadProgressResponse, ProgressError> {
         // Without a leader the directory does not change, so its current state is good enough.
-        self.0.cluster.refresh(refresh_deadline).await.ok();
-        let cache = tokio::time::timeout_at(refresh_deadline.into(), self.0.cache.lock());
-        let mut cache = cache.await.map_err(|_| ProgressError::Busy)?;
-        let nodes = self.0.cluster.nodes();
-        let draining = || nodes.iter().filter(|node| node.state() == v1::NodeState::Draining);
-        let draining_ids: Vec<u64> = draining().map(|node| node.node_id).collect();
-        // A result from before the start of a drain does not cover that drain.
-        let is_fresh = |(at, of, _): &(Instant, Vec<u64>, DirectoryTotals)| {
-            at.elapsed() < CACHE_LIFETIME && *of == draining_ids
+        self.inner.cluster.refresh(refresh_deadline).await.ok();
+        let Ok(mut cache) = tokio::time::timeout_at(refresh_deadline.into(), self.inner.cache.lock()).await
+        else {
+            return Err(ProgressError::Busy);
         };
-        if !cache.latest.as_ref().is_some_and(is_fresh) {
-            let draining_nodes: Vec<v1::Node> = draining().cloned().collect();
-            let totals = self.0.compute_totals(&draining_nodes, refresh_deadline).await?;
-            let now = Instant::now();
-            cache.rates.retain(|node| draining().any(|draining| draining.node_id == node.0));
-            for node in draining() {
-                let left = totals.only_on_draining.get(&NodeId(node.node_id)).copied().unwrap_or_default();
-                cache.rates.record(NodeId(node.node_id), left.bytes, now);
-            }
-            cache.latest = Some((now, draining_ids, totals));
+
+        let mut draining = self.inner.cluster.nodes();
+        draining.retain(|node| node.state() == v1::NodeState::Draining);
+        let draining_ids: Vec<NodeId> = draining.iter().map(|node| NodeId(node.node_id)).collect();
+        if !cache.is_fresh(&draining_ids) {
+            let totals = self.inner.compute_totals(&draining, refresh_deadline).await?;
+            cache.record(CachedScan { finished_at: Instant::now(), draining_ids, totals });
         }
-        let totals = cache.latest.as_ref().map(|(_, _, totals)| totals.clone()).unwrap_or_default();
-        let drains = draining().map(|node| {
-            let left = totals.only_on_draining.get(&NodeId(node.node_id)).copied().unwrap_or_default();
-            v1::DrainProgress {
-                remaining_blocks: left.blocks,
-                remaining_bytes: left.bytes,
-                eta_seconds: cache.rates.eta_seconds(NodeId(node.node_id)),
-                unconfirmed: totals.unconfirmed.contains_key(&NodeId(node.node_id)),
-                node: Some(node.clone()),
-            }
-        });
+        let totals = &cache.latest.as_ref().expect("the cache was fresh or has just been filled").totals;
+
+        let mut drains = Vec::new();
+        for node in draining {
+            let node_id = NodeId(node.node_id);
+            let remaining = totals.remaining_on(node_id);
+            drains.push(v1::DrainProgress {
+                remaining_blocks: remaining.blocks,
+                remaining_bytes: remaining.bytes,
+                eta_seconds: cache.rates.eta_seconds(node_id),
+                unconfirmed: totals.unconfirmed.contains_key(&node_id),
+                node: Some(node),
+            });
+        }
         Ok(v1::ReadProgressResponse {
-            drains: drains.collect(),
+            drains,
             missing_blocks: totals.missing.blocks,
             missing_bytes: totals.missing.bytes,
-            copied_blocks: self.0.counters.copied_blocks.value(),
-            copied_bytes: self.0.counters.copied_bytes.value(),
+            copied_blocks: self.inner.counters.copied_blocks.value(),
+            copied_bytes: self.inner.counters.copied_bytes.value(),
         })
+    }
+}
+
+impl ProgressCache {
+    /// Whether the latest scan can be reused. A scan from before the start of a drain does not cover that drain.
+    fn is_fresh(&self, draining_ids: &[NodeId]) -> bool {
+        let Some(scan) = &self.latest else { return false };
+        scan.finished_at.elapsed() < CACHE_LIFETIME && scan.draining_ids == draining_ids
+    }
+
+    /// Keeps a scan as the latest one, and as a measurement of each drain.
+    fn record(&mut self, scan: CachedScan) {
+        self.rates.retain(|node| scan.draining_ids.contains(&node));
+        for &node in &scan.draining_ids {
+            self.rates.record(node, scan.totals.remaining_on(node).bytes, scan.finished_at);
+        }
+        self.latest = Some(scan);
+    }
+}
+
+impl DirectoryTotals {
+    /// Returns the blocks of a draining node that have no replica on a node that stays.
+    fn remaining_on(&self, node: NodeId) -> BlockTotals {
+        self.only_on_draining.get(&node).copied().unwrap_or_default()
     }
 }
 
@@ -163,37 +203,52 @@ impl ProgressInner {
         deadline: Instant,
     ) -> Result<DirectoryTotals, ProgressError> {
         let totals = self.scan_directory(deadline).await?;
-        let is_clear = |node: &&v1::Node| !totals.only_on_draining.contains_key(&NodeId(node.node_id));
-        let ask = async |node: &v1::Node| {
-            (NodeId(node.node_id), self.handoff.count_unreported(node, deadline).await)
-        };
-        let answers = join_all(draining.iter().filter(is_clear).map(ask)).await;
-        if answers.is_empty() {
+        let mut asked_ids = Vec::new();
+        let mut calls = Vec::new();
+        for node in draining {
+            let node_id = NodeId(node.node_id);
+            if !totals.only_on_draining.contains_key(&node_id) {
+                asked_ids.push(node_id);
+                calls.push(self.handoff.count_unreported(node, deadline));
+            }
+        }
+        if calls.is_empty() {
             return Ok(totals);
         }
+        let answers = join_all(calls).await;
+
         // The nodes have reported blocks in the meantime, so scan the refreshed directory.
         let refreshed = self.cluster.refresh(deadline).await;
         let mut totals = self.scan_directory(deadline).await?;
-        for (node, held) in answers {
-            match held.and_then(|held| refreshed.clone().map(|()| held).map_err(HandoffError::Read)) {
-                Ok(held) if held.blocks > 0 => totals.only_on_draining.entry(node).or_default().merge(held),
-                Ok(_) => {}
-                Err(error) => drop(totals.unconfirmed.insert(node, error.to_string())),
+        for (node_id, answer) in asked_ids.into_iter().zip(answers) {
+            let unreported = match answer {
+                Ok(unreported) => unreported,
+                Err(error) => {
+                    totals.unconfirmed.insert(node_id, error.to_string());
+                    continue;
+                }
+            };
+            // Without the refresh, the scan may lack blocks that the node has counted as reported.
+            if let Err(error) = &refreshed {
+                totals.unconfirmed.insert(node_id, error.to_string());
+            } else if unreported.blocks > 0 {
+                totals.only_on_draining.entry(node_id).or_default().merge(unreported);
             }
         }
         Ok(totals)
     }
 
+    /// Returns the totals according to the directory alone.
     async fn scan_directory(&self, deadline: Instant) -> Result<DirectoryTotals, ProgressError> {
-        let found = self.cluster.replica_totals(deadline).await?;
-        let totals = |of: &v1::NodeTotals| BlockTotals { blocks: of.blocks, bytes: of.bytes };
+        let scanned = self.cluster.replica_totals(deadline).await?;
+        let mut only_on_draining = FxHashMap::default();
+        for node in &scanned.only_on_draining {
+            only_on_draining
+                .insert(NodeId(node.node_id), BlockTotals { blocks: node.blocks, bytes: node.bytes });
+        }
         Ok(DirectoryTotals {
-            missing: totals(&found.missing),
-            only_on_draining: found
-                .only_on_draining
-                .iter()
-                .map(|of| (NodeId(of.node_id), totals(of)))
-                .collect(),
+            missing: BlockTotals { blocks: scanned.missing.blocks, bytes: scanned.missing.bytes },
+            only_on_draining,
             unconfirmed: FxHashMap::default(),
         })
     }
@@ -204,25 +259,31 @@ impl DrainRates {
         self.0.retain(|node, _| is_draining(*node));
     }
 
+    /// Adds a measurement of a drain, and drops those that are outside the window or beyond the limit.
     fn record(&mut self, node: NodeId, remaining_bytes: u64, now: Instant) {
         let samples = self.0.entry(node).or_default();
-        let is_past = |at: Instant| now.saturating_duration_since(at) > RATE_WINDOW;
-        while samples.len() >= SAMPLES_MAX || samples.front().is_some_and(|(at, _)| is_past(*at)) {
+        while let Some(oldest) = samples.front() {
+            let is_in_window = now.saturating_duration_since(oldest.taken_at) <= RATE_WINDOW;
+            if is_in_window && samples.len() < SAMPLES_MAX {
+                break;
+            }
             samples.pop_front();
         }
-        samples.push_back((now, remaining_bytes));
+        samples.push_back(DrainSample { taken_at: now, remaining_bytes });
     }
 
     /// Returns the remaining time of a drain at the rate of the last minute, or 0 if there is no rate.
     fn eta_seconds(&self, node: NodeId) -> u64 {
         let Some(samples) = self.0.get(&node) else { return 0 };
-        let (Some((from, before)), Some((to, left))) = (samples.front(), samples.back()) else { return 0 };
-        let (elapsed, moved) = (to.saturating_duration_since(*from), before.saturating_sub(*left));
-        if moved == 0 {
+        let Some(oldest) = samples.front() else { return 0 };
+        let Some(latest) = samples.back() else { return 0 };
+        let moved_bytes = oldest.remaining_bytes.saturating_sub(latest.remaining_bytes);
+        if moved_bytes == 0 {
             return 0;
         }
-        let millis = u128::from(*left) * elapsed.as_millis() / u128::from(moved);
-        u64::try_from(millis.div_ceil(1_000)).unwrap_or(u64::MAX)
+        let elapsed_ms = latest.taken_at.saturating_duration_since(oldest.taken_at).as_millis();
+        let eta_ms = u128::from(latest.remaining_bytes) * elapsed_ms / u128::from(moved_bytes);
+        u64::try_from(eta_ms.div_ceil(1_000)).unwrap_or(u64::MAX)
     }
 }
 

@@ -9,7 +9,7 @@ use hearth_fabric::BlockStatus;
 use hearth_store::StoreStats;
 use metrics::gauge;
 
-use super::transfers::{GET_MISSES, PUT_CONFLICTS, PUT_FAILURES};
+use super::transfers::{GET_MISSES, PUT_CONFLICTS, refused_puts};
 use crate::replication::ReplicationCounters;
 
 /// The faults that a node has observed since its start.
@@ -37,6 +37,15 @@ impl FaultHistory {
         is_node_down: bool,
     ) {
         let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        self.observe_counters(stats, replication, now_s);
+        self.observe_cluster(cluster, is_node_down, now_s);
+        for (&kind, fault) in &self.faults {
+            gauge!("hearth_last_fault_timestamp_seconds", "kind" => kind).set(fault.at_unix_s);
+        }
+    }
+
+    /// Records the faults whose counters have grown since the previous call.
+    fn observe_counters(&mut self, stats: &StoreStats, replication: &ReplicationCounters, now_s: f64) {
         for (kind, count) in [
             ("corrupt_block", stats.corrupt_blocks),
             ("disk_error", stats.io_errors),
@@ -44,10 +53,7 @@ impl FaultHistory {
             ("dropped_write", stats.nvme_dropped_writes),
             ("get_deadline", GET_MISSES.count(BlockStatus::DeadlineExceeded)),
             ("put_conflict", PUT_CONFLICTS.load(Ordering::Relaxed)),
-            (
-                "put_refused",
-                PUT_FAILURES.count(BlockStatus::Full) + PUT_FAILURES.count(BlockStatus::Overloaded),
-            ),
+            ("put_refused", refused_puts()),
             ("replication_failure", replication.copy_failures.value()),
         ] {
             let fault = self.faults.entry(kind).or_default();
@@ -55,8 +61,14 @@ impl FaultHistory {
                 *fault = LatestFault { count, at_unix_s: now_s };
             }
         }
+    }
+
+    /// Records the faults that are a present state of the cluster.
+    fn observe_cluster(&mut self, cluster: &Cluster, is_node_down: bool, now_s: f64) {
         let is_ready = cluster.is_ready();
-        self.was_ready |= is_ready;
+        if is_ready {
+            self.was_ready = true;
+        }
         for (kind, is_present) in [
             ("not_ready", !is_ready),
             ("node_down", is_node_down),
@@ -66,9 +78,6 @@ impl FaultHistory {
             if is_present && self.was_ready {
                 fault.at_unix_s = now_s;
             }
-        }
-        for (&kind, fault) in &self.faults {
-            gauge!("hearth_last_fault_timestamp_seconds", "kind" => kind).set(fault.at_unix_s);
         }
     }
 }

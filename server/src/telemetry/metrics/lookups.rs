@@ -13,13 +13,17 @@ use hearth_store::EvictionReason;
 use metrics::{Counter, counter, describe_counter};
 use parking_lot::Mutex;
 
-static NAMESPACES: LazyLock<BoundedLabel<NamespaceId>> = LazyLock::new(BoundedLabel::default);
-/// The counters of hits and of misses, by namespace label. Searching the exporter for them is a notable part of a lookup.
-static BLOCKS: LazyLock<Mutex<BlockCounters>> = LazyLock::new(Mutex::default);
-static SECONDS: LazyLock<&LatencyHistogram> =
+static NAMESPACE_LABELS: LazyLock<BoundedLabel<NamespaceId>> = LazyLock::new(BoundedLabel::default);
+/// The counters of blocks, by namespace label. Searching the exporter for them would be a notable part of a lookup.
+static BLOCK_COUNTERS: LazyLock<Mutex<HashMap<Arc<str>, BlockCounters>>> = LazyLock::new(Mutex::default);
+static DIRECTORY_LOOKUP_SECONDS: LazyLock<&LatencyHistogram> =
     LazyLock::new(|| LOOKUP_SECONDS.register(&[("index", "directory")]));
 
-type BlockCounters = HashMap<Arc<str>, [Counter; 2]>;
+/// The blocks of one namespace that were looked up.
+struct BlockCounters {
+    hits: Counter,
+    misses: Counter,
+}
 
 /// The result of a lookup in the directory.
 pub(crate) struct LookupOutcome {
@@ -31,16 +35,20 @@ pub(crate) struct LookupOutcome {
 }
 
 impl LookupOutcome {
+    /// Adds the lookup, which began at `started_at`, to the metrics.
     pub(crate) fn record(&self, cluster: &Cluster, started_at: Instant) {
-        SECONDS.record(started_at.elapsed());
-        let namespace = NAMESPACES.value(&self.namespace, || namespace_name(cluster, self.namespace));
-        let register = |result: &'static str| counter!("hearth_lookup_blocks_total", "result" => result, "namespace" => Arc::clone(&namespace));
-        let mut blocks = BLOCKS.lock();
-        let [hits, misses] =
-            blocks.entry(Arc::clone(&namespace)).or_insert_with(|| ["hit", "miss"].map(register));
-        hits.increment(self.hit_count as u64);
-        misses.increment(self.miss_count as u64);
-        drop(blocks);
+        DIRECTORY_LOOKUP_SECONDS.record(started_at.elapsed());
+        let namespace = NAMESPACE_LABELS.value(&self.namespace, || namespace_name(cluster, self.namespace));
+
+        let mut all_counters = BLOCK_COUNTERS.lock();
+        let counters = all_counters.entry(Arc::clone(&namespace)).or_insert_with(|| BlockCounters {
+            hits: block_counter("hit", &namespace),
+            misses: block_counter("miss", &namespace),
+        });
+        counters.hits.increment(self.hit_count as u64);
+        counters.misses.increment(self.miss_count as u64);
+        drop(all_counters);
+
         if let Some(reason) = self.miss_reason {
             counter!("hearth_lookup_misses_total", "reason" => reason_label(reason), "namespace" => namespace)
                 .increment(1);
@@ -48,12 +56,20 @@ impl LookupOutcome {
     }
 }
 
+fn block_counter(result: &'static str, namespace: &Arc<str>) -> Counter {
+    counter!("hearth_lookup_blocks_total", "result" => result, "namespace" => Arc::clone(namespace))
+}
+
+/// Returns the label of a namespace: its name, if this node knows the namespace.
 fn namespace_name(cluster: &Cluster, namespace: NamespaceId) -> String {
     if namespace == NamespaceId::DEFAULT {
         return "default".into();
     }
     let mut specs = cluster.namespaces().into_iter().filter_map(|usage| usage.spec);
-    specs.find(|spec| spec.namespace_id == namespace.0).map_or_else(|| OTHER_LABEL.into(), |spec| spec.name)
+    match specs.find(|spec| spec.namespace_id == namespace.0) {
+        Some(spec) => spec.name,
+        None => OTHER_LABEL.into(),
+    }
 }
 
 /// Registers the descriptions of the metrics.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use hearth_cluster::Cluster;
+use hearth_proto::GroupId;
 use hearth_proto::v1::NodeState;
 use hearth_service_common::MemoryBudget;
 use hearth_service_common::metrics::{latency, set_budget};
@@ -27,13 +28,15 @@ pub(crate) struct NodeMetrics {
     pool: Arc<Pool>,
     budgets: Mutex<Vec<(&'static str, MemoryBudget)>>,
     faults: Mutex<FaultHistory>,
-    /// The latest counts, with the revision of the list of nodes that they reflect.
-    node_counts: Mutex<Option<(u64, NodeCounts)>>,
+    /// The latest counts of the nodes.
+    node_counts: Mutex<Option<NodeCounts>>,
 }
 
 /// Numbers of the nodes of the cluster, by state.
 #[derive(Clone, Copy, Default)]
 struct NodeCounts {
+    /// The revision of the list of nodes that was counted.
+    revision: u64,
     up: usize,
     down: usize,
     draining: usize,
@@ -67,7 +70,9 @@ impl NodeMetrics {
     /// Records the time of the faults that occurred since the previous call.
     pub(crate) fn observe_faults(&self) {
         let mut faults = self.faults.lock();
-        faults.observe(&self.store.stats(), &self.cluster, &self.replication, self.node_counts().down > 0);
+        let stats = self.store.stats();
+        let is_node_down = self.node_counts().down > 0;
+        faults.observe(&stats, &self.cluster, &self.replication, is_node_down);
     }
 
     /// Copies the current counters into the exporter.
@@ -81,7 +86,11 @@ impl NodeMetrics {
         transfers::PUT_FAILURES.refresh();
         transfers::refresh_process_counters();
         self.refresh_groups();
-        let NodeCounts { up, down, draining, replaced, removed } = self.node_counts();
+        self.refresh_nodes();
+    }
+
+    fn refresh_nodes(&self) {
+        let NodeCounts { up, down, draining, replaced, removed, .. } = self.node_counts();
         for (state, count) in
             [("up", up), ("down", down), ("draining", draining), ("replaced", replaced), ("removed", removed)]
         {
@@ -93,12 +102,14 @@ impl NodeMetrics {
     fn node_counts(&self) -> NodeCounts {
         let mut latest = self.node_counts.lock();
         let revision = self.cluster.nodes_revision();
-        if let Some((_, counts)) = latest.filter(|(counted, _)| *counted == revision) {
+        if let Some(counts) = *latest
+            && counts.revision == revision
+        {
             return counts;
         }
-        let nodes = self.cluster.nodes();
-        let mut counts = NodeCounts::default();
-        for node in nodes {
+
+        let mut counts = NodeCounts { revision, ..NodeCounts::default() };
+        for node in self.cluster.nodes() {
             match node.state() {
                 NodeState::Up => counts.up += 1,
                 NodeState::Draining => counts.draining += 1,
@@ -107,16 +118,18 @@ impl NodeMetrics {
                 NodeState::Down | NodeState::Unspecified => counts.down += 1,
             }
         }
-        *latest = Some((revision, counts));
+        *latest = Some(counts);
         counts
     }
 
-    /// Exports the groups.
+    /// Exports the state of the Raft groups and the size of the directory.
     fn refresh_groups(&self) {
-        let (groups, holds_directory) = (self.cluster.groups(), self.cluster.holds_directory());
+        let groups = self.cluster.groups();
+        let holds_directory = self.cluster.holds_directory();
+        let memory_bytes: u64 = groups.iter().map(|group| group.memory_bytes).sum();
         gauge!("hearth_directory_node").set(u8::from(holds_directory));
-        gauge!("hearth_directory_memory_bytes")
-            .set(groups.iter().map(|group| group.memory_bytes).sum::<u64>() as f64);
+        gauge!("hearth_directory_memory_bytes").set(memory_bytes as f64);
+
         for group in groups {
             let label = [("group", group.group_id.to_string())];
             gauge!("hearth_raft_leader_node_id", &label).set(group.leader as f64);
@@ -126,20 +139,24 @@ impl NodeMetrics {
             }
             gauge!("hearth_raft_term", &label).set(group.term as f64);
             gauge!("hearth_raft_applied_index", &label).set(group.applied_index as f64);
-            gauge!("hearth_raft_pending_entries", &label)
-                .set(group.last_log_index.saturating_sub(group.applied_index) as f64);
-            if group.group_id != 0 {
+            let pending_entries = group.last_log_index.saturating_sub(group.applied_index);
+            gauge!("hearth_raft_pending_entries", &label).set(pending_entries as f64);
+            if group.group_id != GroupId::CONTROL.0 {
                 gauge!("hearth_directory_blocks", &label).set(group.blocks as f64);
             }
         }
     }
 
+    /// Exports the usage of the memory budgets and of the pin quotas.
     fn refresh_budgets(&self) {
         for (name, budget) in self.budgets.lock().iter() {
             set_budget(name, budget.used_bytes(), budget.limit_bytes());
         }
         for usage in self.cluster.namespaces() {
-            let Some(spec) = usage.spec.filter(|spec| spec.pin_quota_bytes > 0) else { continue };
+            let Some(spec) = usage.spec else { continue };
+            if spec.pin_quota_bytes == 0 {
+                continue;
+            }
             let label = [("namespace", spec.name)];
             gauge!("hearth_namespace_pinned_bytes", &label).set(usage.pinned_bytes as f64);
             gauge!("hearth_namespace_pin_quota_bytes", &label).set(spec.pin_quota_bytes as f64);
@@ -159,37 +176,39 @@ impl NodeMetrics {
     }
 
     fn refresh_store(&self) {
-        let s = self.store.stats();
-        for (tier, capacity, used, blocks, gets, evicted) in [
-            ("host", s.host_capacity_bytes, s.host_used_bytes, s.host_blocks, s.gets_host, s.evicted_host),
-            ("nvme", s.nvme_capacity_bytes, s.nvme_used_bytes, s.nvme_blocks, s.gets_nvme, s.evicted_nvme),
-        ] {
-            gauge!("hearth_tier_capacity_bytes", "tier" => tier).set(capacity as f64);
-            gauge!("hearth_tier_used_bytes", "tier" => tier).set(used as f64);
-            gauge!("hearth_tier_blocks", "tier" => tier).set(blocks as f64);
-            counter!("hearth_gets_total", "tier" => tier).absolute(gets);
-            counter!("hearth_evicted_blocks_total", "tier" => tier).absolute(evicted);
-        }
-        counter!("hearth_gets_total", "tier" => "none").absolute(s.gets_missed);
-        counter!("hearth_puts_total").absolute(s.puts);
-        counter!("hearth_put_bytes_total").absolute(s.put_bytes);
-        counter!("hearth_corrupt_blocks_total").absolute(s.corrupt_blocks);
-        counter!("hearth_nvme_io_errors_total").absolute(s.io_errors);
-        gauge!("hearth_nvme_pending_writes").set(s.pending_writes as f64);
-        counter!("hearth_nvme_written_bytes_total").absolute(s.nvme_written_bytes);
-        counter!("hearth_nvme_written_payload_bytes_total").absolute(s.nvme_written_payload_bytes);
-        gauge!("hearth_nvme_payload_bytes").set(s.nvme_payload_bytes as f64);
-        counter!("hearth_nvme_rejected_blocks_total").absolute(s.nvme_rejected_blocks);
+        let stats = self.store.stats();
+        gauge!("hearth_tier_capacity_bytes", "tier" => "host").set(stats.host_capacity_bytes as f64);
+        gauge!("hearth_tier_used_bytes", "tier" => "host").set(stats.host_used_bytes as f64);
+        gauge!("hearth_tier_blocks", "tier" => "host").set(stats.host_blocks as f64);
+        counter!("hearth_gets_total", "tier" => "host").absolute(stats.gets_host);
+        counter!("hearth_evicted_blocks_total", "tier" => "host").absolute(stats.evicted_host);
+
+        gauge!("hearth_tier_capacity_bytes", "tier" => "nvme").set(stats.nvme_capacity_bytes as f64);
+        gauge!("hearth_tier_used_bytes", "tier" => "nvme").set(stats.nvme_used_bytes as f64);
+        gauge!("hearth_tier_blocks", "tier" => "nvme").set(stats.nvme_blocks as f64);
+        counter!("hearth_gets_total", "tier" => "nvme").absolute(stats.gets_nvme);
+        counter!("hearth_evicted_blocks_total", "tier" => "nvme").absolute(stats.evicted_nvme);
+
+        counter!("hearth_gets_total", "tier" => "none").absolute(stats.gets_missed);
+        counter!("hearth_puts_total").absolute(stats.puts);
+        counter!("hearth_put_bytes_total").absolute(stats.put_bytes);
+        counter!("hearth_corrupt_blocks_total").absolute(stats.corrupt_blocks);
+        counter!("hearth_nvme_io_errors_total").absolute(stats.io_errors);
+        gauge!("hearth_nvme_pending_writes").set(stats.pending_writes as f64);
+        counter!("hearth_nvme_written_bytes_total").absolute(stats.nvme_written_bytes);
+        counter!("hearth_nvme_written_payload_bytes_total").absolute(stats.nvme_written_payload_bytes);
+        gauge!("hearth_nvme_payload_bytes").set(stats.nvme_payload_bytes as f64);
+        counter!("hearth_nvme_rejected_blocks_total").absolute(stats.nvme_rejected_blocks);
         counter!("hearth_put_conflicts_total").absolute(transfers::PUT_CONFLICTS.load(Ordering::Relaxed));
-        counter!("hearth_nvme_stale_reads_total").absolute(s.stale_blocks);
-        counter!("hearth_nvme_dropped_writes_total").absolute(s.nvme_dropped_writes);
-        gauge!("hearth_nvme_deferred_blocks").set(s.deferred_blocks as f64);
-        counter!("hearth_nvme_unwritten_blocks_total").absolute(s.unwritten_blocks);
+        counter!("hearth_nvme_stale_reads_total").absolute(stats.stale_blocks);
+        counter!("hearth_nvme_dropped_writes_total").absolute(stats.nvme_dropped_writes);
+        gauge!("hearth_nvme_deferred_blocks").set(stats.deferred_blocks as f64);
+        counter!("hearth_nvme_unwritten_blocks_total").absolute(stats.unwritten_blocks);
         gauge!("hearth_nvme_failed_drives").set(self.store.drive_faults().len() as f64);
-        gauge!("hearth_nvme_failed_extents").set(s.failed_extents as f64);
-        counter!("hearth_nvme_growth_failures_total").absolute(s.growth_failures);
-        gauge!("hearth_store_index_bytes").set(s.index_bytes as f64);
-        gauge!("hearth_pinned_bytes").set(s.pinned_bytes as f64);
+        gauge!("hearth_nvme_failed_extents").set(stats.failed_extents as f64);
+        counter!("hearth_nvme_growth_failures_total").absolute(stats.growth_failures);
+        gauge!("hearth_store_index_bytes").set(stats.index_bytes as f64);
+        gauge!("hearth_pinned_bytes").set(stats.pinned_bytes as f64);
     }
 }
 

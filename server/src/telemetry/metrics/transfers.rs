@@ -41,9 +41,14 @@ pub(crate) static PUT_CONFLICTS: AtomicU64 = AtomicU64::new(0);
 pub(crate) struct TransferMetrics {
     got_bytes: Counter,
     put_bytes: Counter,
-    /// Durations of gets, with one histogram for memory and one for NVMe.
-    get_seconds: [&'static LatencyHistogram; 2],
-    put_seconds: [&'static LatencyHistogram; 2],
+    get_seconds: TierHistograms,
+    put_seconds: TierHistograms,
+}
+
+/// The durations of one operation, by the tier that it waits for.
+struct TierHistograms {
+    host: &'static LatencyHistogram,
+    nvme: &'static LatencyHistogram,
 }
 
 /// The failures of one operation, by status.
@@ -56,18 +61,11 @@ pub(crate) struct FailureCounts {
 
 impl TransferMetrics {
     pub(crate) fn new(transport: &'static str) -> Self {
-        let bytes = |operation: &'static str| {
-            let labels = [("transport", transport), ("operation", operation)];
-            counter!("hearth_transferred_bytes_total", &labels)
-        };
-        let seconds = |metric: &LatencyMetric| {
-            ["host", "nvme"].map(|tier| metric.register(&[("tier", tier), ("transport", transport)]))
-        };
         Self {
-            got_bytes: bytes("get"),
-            put_bytes: bytes("put"),
-            get_seconds: seconds(&GET_SECONDS),
-            put_seconds: seconds(&PUT_SECONDS),
+            got_bytes: counter!("hearth_transferred_bytes_total", "transport" => transport, "operation" => "get"),
+            put_bytes: counter!("hearth_transferred_bytes_total", "transport" => transport, "operation" => "put"),
+            get_seconds: TierHistograms::register(&GET_SECONDS, transport),
+            put_seconds: TierHistograms::register(&PUT_SECONDS, transport),
         }
     }
 
@@ -78,10 +76,9 @@ impl TransferMetrics {
 
     /// Returns the timer of a get, which the caller drops when the block is sent.
     pub(crate) fn time_get(&self, tier: Tier, started_at: Instant) -> LatencyTimer {
-        let [memory, nvme] = self.get_seconds;
         let histogram = match tier {
-            Tier::Gpu | Tier::Host => memory,
-            Tier::Nvme | Tier::Remote => nvme,
+            Tier::Gpu | Tier::Host => self.get_seconds.host,
+            Tier::Nvme | Tier::Remote => self.get_seconds.nvme,
         };
         histogram.time_from(started_at)
     }
@@ -89,7 +86,20 @@ impl TransferMetrics {
     /// Records a block that was stored.
     pub(crate) fn record_put(&self, ack: AckLevel, len: usize, started_at: Instant) {
         self.put_bytes.increment(len as u64);
-        self.put_seconds[usize::from(ack == AckLevel::Durable)].record(started_at.elapsed());
+        let histogram = match ack {
+            AckLevel::Host => self.put_seconds.host,
+            AckLevel::Durable => self.put_seconds.nvme,
+        };
+        histogram.record(started_at.elapsed());
+    }
+}
+
+impl TierHistograms {
+    fn register(metric: &LatencyMetric, transport: &'static str) -> Self {
+        Self {
+            host: metric.register(&[("tier", "host"), ("transport", transport)]),
+            nvme: metric.register(&[("tier", "nvme"), ("transport", transport)]),
+        }
     }
 }
 
@@ -112,6 +122,11 @@ impl FailureCounts {
             counter!(self.name, "reason" => reason).absolute(self.count(status));
         }
     }
+}
+
+/// Returns the number of puts that were refused for lack of memory since the start of the process.
+pub(crate) fn refused_puts() -> u64 {
+    PUT_FAILURES.count(BlockStatus::Full) + PUT_FAILURES.count(BlockStatus::Overloaded)
 }
 
 /// Copies the counters of the fabric into the exporter.
