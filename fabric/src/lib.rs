@@ -60,6 +60,9 @@ mod shm;
 mod topology;
 mod transport;
 
+// The macro that plants a bug looks for the list of bugs at `crate::planted_bugs`.
+use gpu::planted_bugs;
+
 pub use buffer::{BlockBuf, EngineBuf};
 pub use connection::transports::rdma::serve_rdma;
 pub use connection::transports::shm::serve_shm;

@@ -20,6 +20,8 @@ pub(crate) use transit::{TransitMemory, TransitSlot};
 
 /// Length of the longest block, in bytes.
 const ANY_LEN: u32 = BLOCK_BYTES_MAX as u32;
+/// One get may take 1/N of the registered memory, where N is this value, so that several gets are in flight at a time.
+const RDMA_REQUEST_DIVISOR: usize = 4;
 
 /// Buffer that a block is received into.
 ///
@@ -82,8 +84,9 @@ impl BlockBuf {
     /// Limits the length of a block in place. Set the limit if it is known: an RDMA device of a remote node can then
     /// write the block into staging memory.
     pub fn with_len_max(mut self, len: usize) -> Self {
-        self.in_place_len_max =
-            self.in_place_len_max.map(|_| u32::try_from(len).unwrap_or(ANY_LEN).min(ANY_LEN));
+        if self.is_in_place() {
+            self.in_place_len_max = Some(len.min(BLOCK_BYTES_MAX) as u32);
+        }
         self
     }
 
@@ -106,9 +109,16 @@ impl BlockBuf {
 
     /// Creates a buffer with the same destination. `None` if the destination is the memory of this buffer itself.
     pub fn replacement(&self) -> Option<Self> {
-        let (target, engine) = (self.target.clone(), self.engine.clone());
-        let replacement = Self { in_place_len_max: self.in_place_len_max, target, engine, ..Self::default() };
-        (self.is_in_place() || self.engine.is_some() || self.target.is_some()).then_some(replacement)
+        let has_own_destination = !self.is_in_place() && self.engine.is_none() && self.target.is_none();
+        if has_own_destination {
+            return None;
+        }
+        Some(Self {
+            in_place_len_max: self.in_place_len_max,
+            target: self.target.clone(),
+            engine: self.engine.clone(),
+            ..Self::default()
+        })
     }
 
     /// Returns the bytes of the last received block. They are empty if there is none, or if it is on a GPU or in an
@@ -132,7 +142,10 @@ impl BlockBuf {
 
     /// Returns the address of the memory that a block is received into.
     fn address(&self) -> *const u8 {
-        self.engine.as_ref().map_or(self.memory.as_ptr(), HostWriter::address)
+        match &self.engine {
+            Some(engine) => engine.address(),
+            None => self.memory.as_ptr(),
+        }
     }
 
     /// Returns the length of the received block in bytes.
@@ -140,17 +153,22 @@ impl BlockBuf {
         self.len
     }
 
-    /// Whether it holds no block.
+    /// Whether the buffer holds no block.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Returns the length of the longest block that it can receive, in bytes.
+    /// Returns the length of the longest block that the buffer can receive, in bytes.
     pub fn capacity(&self) -> usize {
-        match (&self.target, &self.engine) {
-            (Some(target), _) => target.capacity(),
-            (None, Some(engine)) => engine.len(),
-            (None, None) => self.in_place_len_max.map_or(self.memory.len(), |longest| longest as usize),
+        if let Some(target) = &self.target {
+            return target.capacity();
+        }
+        if let Some(engine) = &self.engine {
+            return engine.len();
+        }
+        match self.in_place_len_max {
+            Some(len_max) => len_max as usize,
+            None => self.memory.len(),
         }
     }
 
@@ -167,26 +185,29 @@ impl BlockBuf {
         part: Range<usize>,
         write: impl FnOnce(&mut dyn Iterator<Item = &mut [u8]>) -> R,
     ) -> Option<R> {
-        match &self.engine {
-            Some(engine) => engine.write(part, write),
-            None => Some(write(&mut iter::once(&mut self.memory_mut(part.end)[part.start..]))),
+        if let Some(engine) = &self.engine {
+            return engine.write(part, write);
         }
+        let only_piece = &mut self.memory_mut(part.end)[part.start..];
+        Some(write(&mut iter::once(only_piece)))
     }
 
-    /// Copies a block into the memory and returns the crc32 of the bytes. `None` under the same condition as
-    /// [`BlockBuf::write`].
+    /// Copies a block into the memory and returns the crc32 of the bytes. `None` if the memory is an engine's and this
+    /// buffer may no longer write there.
     pub(crate) fn copy_from(&mut self, mut block: &[u8]) -> Option<u32> {
         self.write(0..block.len(), |pieces| {
-            pieces.fold(0, |crc32, piece| {
+            let mut crc32 = 0;
+            for piece in pieces {
                 let (bytes, rest) = block.split_at(piece.len());
+                crc32 = copy_crc32::copy(crc32, piece, bytes);
                 block = rest;
-                copy_crc32::copy(crc32, piece, bytes)
-            })
+            }
+            crc32
         })
     }
 
-    /// Returns the first `len` bytes of the buffer's own memory, to be overwritten. It does not reach an engine's
-    /// memory.
+    /// Returns the first `len` bytes of the buffer's own memory, to be overwritten. A buffer in place allocates them
+    /// here.
     fn memory_mut(&mut self, len: usize) -> &mut [u8] {
         if self.is_in_place() && self.memory.len() < len {
             self.memory.resize(len, 0);
@@ -208,7 +229,11 @@ impl BlockBuf {
     /// Returns the limit for the [slots](BlockBuf::rdma_slot_bytes) of one get with buffers like this one, so that several
     /// gets are in flight at a time. A single block may exceed it.
     pub fn rdma_request_bytes_max(&self) -> usize {
-        self.gpu().map_or(STAGING_BYTES, |gpu| gpu.remote_ring().pool.len()) / 4
+        let registered_bytes = match self.gpu() {
+            Some(gpu) => gpu.remote_ring().pool.len(),
+            None => STAGING_BYTES,
+        };
+        registered_bytes / RDMA_REQUEST_DIVISOR
     }
 
     /// Returns the destination of a block that goes to a GPU.
@@ -239,7 +264,7 @@ impl BlockBuf {
         self.in_place_len_max.is_some()
     }
 
-    /// Whether it accepts a block of any length. Its memory is then allocated when the length is known.
+    /// Whether the buffer accepts a block of any length. Its memory is then allocated when the length is known.
     fn accepts_any_len(&self) -> bool {
         self.in_place_len_max == Some(ANY_LEN)
     }
@@ -261,14 +286,17 @@ impl LeasedBytes {
     /// Moves the block into `buffer`, as a lease if the buffer is in place and else as a copy, and returns the crc32
     /// of the bytes. `None` if the lease has ended, or if the buffer may no longer be written.
     pub(crate) fn deliver(self, buffer: &mut BlockBuf) -> Option<u32> {
+        let crc32 = if buffer.is_in_place() {
+            copy_crc32::checksum(0, self.bytes())
+        } else {
+            buffer.copy_from(self.bytes())?
+        };
+        // The lease is checked after the bytes were read, because it may have ended during the read (INV-FENCE).
+        let was_current = self.is_current();
         if buffer.is_in_place() {
-            let crc32 = copy_crc32::checksum(0, self.bytes());
-            let is_current = self.is_current();
             buffer.set_leased(self);
-            return is_current.then_some(crc32);
         }
-        let crc32 = buffer.copy_from(self.bytes())?;
-        self.is_current().then_some(crc32)
+        if was_current { Some(crc32) } else { None }
     }
 }
 
@@ -276,7 +304,10 @@ impl Locality {
     /// The location of a buffer's memory, or the expected one if the memory was never touched. For a block that goes to
     /// a GPU it is the location of the GPU.
     pub fn of_buffer(buffer: &BlockBuf) -> Self {
-        buffer.gpu().map_or_else(|| Self::of_address(buffer.address()), |gpu| gpu.locality())
+        match buffer.gpu() {
+            Some(gpu) => gpu.locality(),
+            None => Self::of_address(buffer.address()),
+        }
     }
 }
 

@@ -32,8 +32,11 @@ pub(crate) struct EngineHostMemory {
     /// The process that created this. A forked child must neither write nor lock: the thread that holds the lock does
     /// not exist there.
     process_id: u32,
+    /// Address of the first piece.
     start: *const u8,
+    /// Length of all pieces in bytes.
     len: usize,
+    /// Number of buffers that were created for this memory. Each takes the next number.
     writer_count: AtomicU64,
     state: Mutex<WriteState>,
 }
@@ -57,17 +60,18 @@ impl EngineBuf {
     /// Each piece is valid for reads and writes, and nothing else accesses it, until [`EngineBuf::revoke`] has returned
     /// or this was dropped.
     pub unsafe fn new(pieces: Vec<NonNull<[u8]>>) -> Self {
-        let start = pieces.first().map_or(std::ptr::null(), |piece| piece.as_ptr().cast_const().cast());
-        let len = pieces.iter().map(|piece| piece.len()).sum();
-        let state = Mutex::new(WriteState { pieces, latest_writer: 0 });
-        let process_id = std::process::id();
-        Self(EngineMemory::Host(Arc::new(EngineHostMemory {
-            process_id,
+        let start = match pieces.first() {
+            Some(piece) => piece.cast::<u8>().as_ptr().cast_const(),
+            None => std::ptr::null(),
+        };
+        let host_memory = EngineHostMemory {
+            process_id: std::process::id(),
             start,
-            len,
+            len: pieces.iter().map(|piece| piece.len()).sum(),
             writer_count: AtomicU64::new(0),
-            state,
-        })))
+            state: Mutex::new(WriteState { pieces, latest_writer: 0 }),
+        };
+        Self(EngineMemory::Host(Arc::new(host_memory)))
     }
 
     /// Describes memory of a GPU. Work that the engine submitted for this memory must be
@@ -76,7 +80,8 @@ impl EngineBuf {
     /// # Errors
     /// Those of [`Gpu::check`].
     pub fn on_gpu(gpu: &Gpu, scatter_list: ScatterList) -> Result<Self, GpuError> {
-        GpuTarget::new(gpu, scatter_list).map(|target| Self(EngineMemory::Gpu(target)))
+        let target = GpuTarget::new(gpu, scatter_list)?;
+        Ok(Self(EngineMemory::Gpu(target)))
     }
 
     pub(crate) fn memory(&self) -> &EngineMemory {
@@ -86,10 +91,13 @@ impl EngineBuf {
     /// Ends all writes to the memory. Waits for copies in flight, but not for any peer.
     pub fn revoke(&self) {
         match &self.0 {
-            EngineMemory::Host(host_memory) if host_memory.process_id == std::process::id() => {
-                host_memory.state().pieces = Vec::new();
+            EngineMemory::Host(host_memory) => {
+                // A forked child might wait for ever for a lock that a thread of its parent held.
+                let is_forked_child = host_memory.process_id != std::process::id();
+                if !is_forked_child {
+                    host_memory.state().pieces = Vec::new();
+                }
             }
-            EngineMemory::Host(_) => {}
             EngineMemory::Gpu(target) => target.revoke(),
         }
     }
@@ -122,10 +130,8 @@ impl Clone for HostWriter {
 
 impl HostWriter {
     pub(crate) fn new(host_memory: &Arc<EngineHostMemory>) -> Self {
-        Self {
-            number: host_memory.writer_count.fetch_add(1, Ordering::Relaxed) + 1,
-            host_memory: Arc::clone(host_memory),
-        }
+        let earlier_writers = host_memory.writer_count.fetch_add(1, Ordering::Relaxed);
+        Self { host_memory: Arc::clone(host_memory), number: earlier_writers + 1 }
     }
 
     /// Returns the length of the memory in bytes.
@@ -141,7 +147,8 @@ impl HostWriter {
     /// Excludes all other writers. `None` if a newer buffer has written, or if the engine has revoked the memory.
     fn lock_for_writing(&self) -> Option<MutexGuard<'_, WriteState>> {
         let mut state = self.host_memory.state();
-        if state.pieces.is_empty() || self.number < state.latest_writer {
+        let is_revoked = state.pieces.is_empty();
+        if is_revoked || self.number < state.latest_writer {
             return None;
         }
         state.latest_writer = self.number;
@@ -154,19 +161,41 @@ impl HostWriter {
         part: Range<usize>,
         write: impl FnOnce(&mut dyn Iterator<Item = &mut [u8]>) -> R,
     ) -> Option<R> {
-        let state = self.lock_for_writing()?;
-        let mut before = 0;
-        let mut pieces = state.pieces.iter().filter_map(|piece| {
-            let (from, to) = (part.start.max(before) - before, part.end.min(before + piece.len()));
-            let len = to.checked_sub(before + from).filter(|len| *len > 0);
-            before += piece.len();
-            let start = piece.cast::<u8>().as_ptr().wrapping_add(from);
-            // SAFETY: `from_raw_parts_mut` needs valid memory without another reference. `EngineBuf::new` requires that
-            // of each piece until it is revoked, the range lies in one piece, and the lock excludes other buffers and
-            // the revocation.
-            len.map(|len| unsafe { slice::from_raw_parts_mut(start, len) })
-        });
+        let mut state = self.lock_for_writing()?;
+        let mut pieces = PiecesOfRange { pieces: state.pieces.iter_mut(), next_piece_start: 0, range: part };
         Some(write(&mut pieces))
+    }
+}
+
+/// The parts of an engine's pieces that lie in a range of its memory, in their order.
+struct PiecesOfRange<'a> {
+    /// The remaining pieces, borrowed from the locked [`WriteState`].
+    pieces: slice::IterMut<'a, NonNull<[u8]>>,
+    /// Offset of the next piece in the whole memory.
+    next_piece_start: usize,
+    range: Range<usize>,
+}
+
+impl<'a> Iterator for PiecesOfRange<'a> {
+    type Item = &'a mut [u8];
+
+    fn next(&mut self) -> Option<&'a mut [u8]> {
+        for piece in &mut self.pieces {
+            let piece_start = self.next_piece_start;
+            let piece_end = piece_start + piece.len();
+            self.next_piece_start = piece_end;
+
+            let overlap_start = self.range.start.max(piece_start);
+            let overlap_end = self.range.end.min(piece_end);
+            if overlap_start < overlap_end {
+                let address = piece.cast::<u8>().as_ptr().wrapping_add(overlap_start - piece_start);
+                // SAFETY: `from_raw_parts_mut` needs valid memory without another reference. `EngineBuf::new` requires
+                // that of each piece until it is revoked, and the overlap lies in one piece. The lock, which is held
+                // for `'a`, excludes other buffers and the revocation.
+                return Some(unsafe { slice::from_raw_parts_mut(address, overlap_end - overlap_start) });
+            }
+        }
+        None
     }
 }
 

@@ -6,7 +6,9 @@ use crate::shm::StagingBuf;
 
 /// Memory of this library that an RDMA device can write to.
 pub(crate) enum TransitMemory {
+    /// A buffer of the client's staging memory.
     Staged(StagingBuf),
+    /// A slot of the ring in a GPU's memory.
     InRing(RingSlot),
 }
 
@@ -17,7 +19,9 @@ pub(crate) enum TransitMemory {
 pub(crate) struct TransitSlot {
     /// `None` after it was taken out.
     memory: Option<TransitMemory>,
+    /// Keeps memory until the queue pair of the connection was destroyed.
     withheld: WithheldMemory,
+    /// Whether the node was asked to write to the slot.
     is_exposed: bool,
 }
 
@@ -40,7 +44,8 @@ impl TransitSlot {
 
 impl Drop for TransitSlot {
     fn drop(&mut self) {
-        if let Some(memory) = self.memory.take().filter(|_| self.is_exposed) {
+        let Some(memory) = self.memory.take() else { return };
+        if self.is_exposed {
             self.withheld.push(memory);
         }
     }
@@ -48,6 +53,9 @@ impl Drop for TransitSlot {
 
 impl std::fmt::Debug for TransitMemory {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if matches!(self, Self::Staged(_)) { "Staged" } else { "InRing" })
+        match self {
+            Self::Staged(_) => f.write_str("Staged"),
+            Self::InRing(_) => f.write_str("InRing"),
+        }
     }
 }

@@ -7,8 +7,12 @@ const STEP_BYTES: usize = 128;
 const CACHE_LINE_BYTES: usize = 64;
 /// How far ahead of the copy the source is prefetched.
 const PREFETCH_DISTANCE_BYTES: usize = 2_048;
-/// Factors that shift a remainder forward by one step: for its lower 8 bytes and for its upper 8 bytes.
-const FOLD_FACTORS: (i64, i64) = (power(8 * STEP_BYTES + 32), power(8 * STEP_BYTES - 32));
+/// The generator polynomial of crc32, without its highest term.
+const POLYNOMIAL: u32 = 0x04C1_1DB7;
+/// Factor that shifts the lower 8 bytes of a remainder forward by one step.
+const FOLD_FACTOR_LOW: i64 = power(8 * STEP_BYTES + 32);
+/// Factor that shifts the upper 8 bytes of a remainder forward by one step.
+const FOLD_FACTOR_HIGH: i64 = power(8 * STEP_BYTES - 32);
 
 /// Returns x to the power of `exponent`, modulo the crc32 polynomial, with the reflected bits that the multiplication
 /// needs.
@@ -18,52 +22,60 @@ const fn power(mut exponent: usize) -> i64 {
         let carry = remainder >> 31 != 0;
         remainder <<= 1;
         if carry {
-            remainder ^= 0x04C1_1DB7;
+            remainder ^= POLYNOMIAL;
         }
         exponent -= 1;
     }
     (remainder.reverse_bits() as i64) << 1
 }
 
-/// Defines the copy for processors with these features. It uses `Lane`, `load`, `fold` and `words` of the surrounding
-/// module.
+/// Defines `copy` and `checksum` for processors with these features. They use `Lane`, `load`, `fold` and `words` of the
+/// surrounding module.
+///
+/// One remainder in each lane stands for all bytes so far. Each step folds the remainders forward and adds its bytes.
 macro_rules! copy {
     ($($feature:tt),+) => {
         pub(in crate::copy_crc32) fn is_supported() -> bool {
             $(std::arch::is_x86_feature_detected!($feature))&&+
         }
 
+        /// Copies `from` to `to`, which has the same length, and returns `crc32` extended by these bytes.
         $(#[target_feature(enable = $feature)])+
         pub(in crate::copy_crc32) fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
             let (steps, rest) = from.as_chunks::<STEP_BYTES>();
             let (targets, last_target) = to.as_chunks_mut::<STEP_BYTES>();
             last_target.copy_from_slice(rest);
-            let mut sums = None;
+
+            let mut remainders = None;
             for (target, step) in targets.iter_mut().zip(steps) {
                 prefetch(step);
                 *target = *step;
                 // Checksum the copy, not the source: another process may change the source between two reads.
-                sums = Some(add(sums, crc32, black_box(target)));
+                remainders = Some(add_step(remainders, crc32, black_box(target)));
             }
-            finish(sums, crc32, last_target)
+            finish(remainders, crc32, last_target)
         }
 
+        /// Returns `crc32` extended by `bytes`.
         $(#[target_feature(enable = $feature)])+
         pub(in crate::copy_crc32) fn checksum(crc32: u32, bytes: &[u8]) -> u32 {
             let (steps, rest) = bytes.as_chunks::<STEP_BYTES>();
-            let mut sums = None;
+            let mut remainders = None;
             for step in steps {
                 prefetch(step);
-                sums = Some(add(sums, crc32, step));
+                remainders = Some(add_step(remainders, crc32, step));
             }
-            finish(sums, crc32, rest)
+            finish(remainders, crc32, rest)
         }
 
+        /// Prefetches the step that lies [`PREFETCH_DISTANCE_BYTES`] after this one.
         #[inline]
         $(#[target_feature(enable = $feature)])+
         fn prefetch(step: &[u8; STEP_BYTES]) {
             for line in (0..STEP_BYTES).step_by(CACHE_LINE_BYTES) {
-                _mm_prefetch::<_MM_HINT_T0>(step.as_ptr().wrapping_add(PREFETCH_DISTANCE_BYTES + line).cast());
+                // The address may lie beyond the input, because a prefetch never faults.
+                let address = step.as_ptr().wrapping_add(PREFETCH_DISTANCE_BYTES + line);
+                _mm_prefetch::<_MM_HINT_T0>(address.cast());
             }
         }
 
@@ -71,36 +83,50 @@ macro_rules! copy {
         /// before it.
         #[inline]
         $(#[target_feature(enable = $feature)])+
-        fn add(sums: Option<[Lane; LANES]>, crc32: u32, step: &[u8; STEP_BYTES]) -> [Lane; LANES] {
-            let Some(mut sums) = sums else {
+        fn add_step(
+            remainders: Option<[Lane; LANES]>,
+            crc32: u32,
+            step: &[u8; STEP_BYTES],
+        ) -> [Lane; LANES] {
+            let Some(mut remainders) = remainders else {
                 // The checksum of the preceding bytes is added to the first four bytes. A crc32 begins and ends with
                 // all bits inverted.
                 let mut first = *step;
-                for (byte, before) in first.iter_mut().zip((!crc32).to_le_bytes()) {
-                    *byte ^= before;
+                for (byte, crc32_byte) in first.iter_mut().zip((!crc32).to_le_bytes()) {
+                    *byte ^= crc32_byte;
                 }
                 return lanes(&first);
             };
             let next = lanes(step);
             for lane in 0..LANES {
-                sums[lane] = fold(sums[lane], next[lane]);
+                remainders[lane] = fold(remainders[lane], next[lane]);
             }
-            sums
+            remainders
         }
 
         /// Returns the crc32 of all steps and of the `rest` behind them.
         $(#[target_feature(enable = $feature)])+
-        fn finish(sums: Option<[Lane; LANES]>, crc32: u32, rest: &[u8]) -> u32 {
-            // The remainders have the same checksum as the bytes that they replace, and contain `crc32` already. They
-            // are therefore hashed like data, from a state of zero, which is `!0` before the inversion.
-            let before = if sums.is_some() { !0 } else { crc32 };
-            let mut hasher = crc32fast::Hasher::new_with_initial(before);
-            let words = sums.into_iter().flatten().flat_map(|sum| words(sum));
-            words.for_each(|word| hasher.update(&word.to_le_bytes()));
+        fn finish(remainders: Option<[Lane; LANES]>, crc32: u32, rest: &[u8]) -> u32 {
+            let mut hasher = match remainders {
+                // The remainders have the same checksum as the bytes that they replace, and contain `crc32` already.
+                // They are therefore hashed like data, from a state of zero, which is `!0` before the inversion.
+                Some(remainders) => {
+                    let mut hasher = crc32fast::Hasher::new_with_initial(!0);
+                    for remainder in remainders {
+                        for word in words(remainder) {
+                            hasher.update(&word.to_le_bytes());
+                        }
+                    }
+                    hasher
+                }
+                // The input was shorter than one step.
+                None => crc32fast::Hasher::new_with_initial(crc32),
+            };
             hasher.update(rest);
             hasher.finalize()
         }
 
+        /// Loads the bytes of a step into vectors.
         #[inline]
         $(#[target_feature(enable = $feature)])+
         fn lanes(step: &[u8; STEP_BYTES]) -> [Lane; LANES] {
@@ -114,13 +140,16 @@ macro_rules! copy {
     };
 }
 
+/// The implementation with vectors of 32 bytes.
 pub(super) mod wide {
     use std::arch::x86_64::{
         __m256i, _MM_HINT_T0, _mm_prefetch, _mm256_clmulepi64_epi128, _mm256_extract_epi64,
         _mm256_set_epi64x, _mm256_xor_si256,
     };
 
-    use super::{CACHE_LINE_BYTES, FOLD_FACTORS, PREFETCH_DISTANCE_BYTES, STEP_BYTES, black_box};
+    use super::{
+        CACHE_LINE_BYTES, FOLD_FACTOR_HIGH, FOLD_FACTOR_LOW, PREFETCH_DISTANCE_BYTES, STEP_BYTES, black_box,
+    };
 
     type Lane = __m256i;
     const LANES: usize = 4;
@@ -131,39 +160,46 @@ pub(super) mod wide {
     #[target_feature(enable = "avx2")]
     fn load(lane: &[u8; 32]) -> Lane {
         let (words, _) = lane.as_chunks::<8>();
-        let word = |index: usize| i64::from_le_bytes(words[index]);
-        _mm256_set_epi64x(word(3), word(2), word(1), word(0))
+        _mm256_set_epi64x(
+            i64::from_le_bytes(words[3]),
+            i64::from_le_bytes(words[2]),
+            i64::from_le_bytes(words[1]),
+            i64::from_le_bytes(words[0]),
+        )
     }
 
     /// Folds a remainder forward by one step and adds the bytes at that place.
     #[inline]
     #[target_feature(enable = "avx2,pclmulqdq,vpclmulqdq")]
-    fn fold(sum: Lane, next: Lane) -> Lane {
-        let forward = _mm256_set_epi64x(FOLD_FACTORS.1, FOLD_FACTORS.0, FOLD_FACTORS.1, FOLD_FACTORS.0);
-        let low = _mm256_clmulepi64_epi128::<0x00>(sum, forward);
-        let high = _mm256_clmulepi64_epi128::<0x11>(sum, forward);
+    fn fold(remainder: Lane, next: Lane) -> Lane {
+        let forward = _mm256_set_epi64x(FOLD_FACTOR_HIGH, FOLD_FACTOR_LOW, FOLD_FACTOR_HIGH, FOLD_FACTOR_LOW);
+        let low = _mm256_clmulepi64_epi128::<0x00>(remainder, forward);
+        let high = _mm256_clmulepi64_epi128::<0x11>(remainder, forward);
         _mm256_xor_si256(_mm256_xor_si256(low, high), next)
     }
 
     #[inline]
     #[target_feature(enable = "avx2")]
-    fn words(sum: Lane) -> [i64; 4] {
+    fn words(remainder: Lane) -> [i64; 4] {
         [
-            _mm256_extract_epi64::<0>(sum),
-            _mm256_extract_epi64::<1>(sum),
-            _mm256_extract_epi64::<2>(sum),
-            _mm256_extract_epi64::<3>(sum),
+            _mm256_extract_epi64::<0>(remainder),
+            _mm256_extract_epi64::<1>(remainder),
+            _mm256_extract_epi64::<2>(remainder),
+            _mm256_extract_epi64::<3>(remainder),
         ]
     }
 }
 
+/// The implementation with vectors of 16 bytes.
 pub(super) mod narrow {
     use std::arch::x86_64::{
         __m128i, _MM_HINT_T0, _mm_clmulepi64_si128, _mm_extract_epi64, _mm_prefetch, _mm_set_epi64x,
         _mm_xor_si128,
     };
 
-    use super::{CACHE_LINE_BYTES, FOLD_FACTORS, PREFETCH_DISTANCE_BYTES, STEP_BYTES, black_box};
+    use super::{
+        CACHE_LINE_BYTES, FOLD_FACTOR_HIGH, FOLD_FACTOR_LOW, PREFETCH_DISTANCE_BYTES, STEP_BYTES, black_box,
+    };
 
     type Lane = __m128i;
     const LANES: usize = 8;
@@ -178,19 +214,19 @@ pub(super) mod narrow {
         _mm_set_epi64x(i64::from_le_bytes(words[1]), i64::from_le_bytes(words[0]))
     }
 
-    /// Folds a remainder forward, as in `wide`.
+    /// Folds a remainder forward by one step and adds the bytes at that place.
     #[inline]
     #[target_feature(enable = "avx2,pclmulqdq")]
-    fn fold(sum: Lane, next: Lane) -> Lane {
-        let forward = _mm_set_epi64x(FOLD_FACTORS.1, FOLD_FACTORS.0);
-        let low = _mm_clmulepi64_si128::<0x00>(sum, forward);
-        let high = _mm_clmulepi64_si128::<0x11>(sum, forward);
+    fn fold(remainder: Lane, next: Lane) -> Lane {
+        let forward = _mm_set_epi64x(FOLD_FACTOR_HIGH, FOLD_FACTOR_LOW);
+        let low = _mm_clmulepi64_si128::<0x00>(remainder, forward);
+        let high = _mm_clmulepi64_si128::<0x11>(remainder, forward);
         _mm_xor_si128(_mm_xor_si128(low, high), next)
     }
 
     #[inline]
     #[target_feature(enable = "avx2")]
-    fn words(sum: Lane) -> [i64; 2] {
-        [_mm_extract_epi64::<0>(sum), _mm_extract_epi64::<1>(sum)]
+    fn words(remainder: Lane) -> [i64; 2] {
+        [_mm_extract_epi64::<0>(remainder), _mm_extract_epi64::<1>(remainder)]
     }
 }

@@ -45,6 +45,7 @@ pub(crate) fn checksum(crc32: u32, bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
+/// Implements [`copy`] for any processor: it copies a piece, and computes the checksum of the copy while that is cached.
 fn copy_by_pieces(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(crc32);
     for (to, from) in to.chunks_mut(PIECE_BYTES).zip(from.chunks(PIECE_BYTES)) {

@@ -18,7 +18,7 @@
 mod load;
 mod memory;
 mod paths;
-mod planted_bugs;
+pub(crate) mod planted_bugs;
 mod revocation;
 mod ring;
 mod save;

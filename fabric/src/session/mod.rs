@@ -13,6 +13,7 @@ mod tests;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::frame::{
     BlockStatus, Body, Get, GetBlock, GetEntry, KeysRequest, PutDone, Retain, TierBits,
 };
@@ -20,13 +21,14 @@ use hearth_proto::limits::{CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX, CONNECTION_RE
 use hearth_proto::{BlockKey, Generation, Incarnation, Retention, Tier, Urgency};
 
 use crate::buffer::{BlockBuf, TransitMemory, TransitSlot};
-use crate::gpu::PlantedBug;
 pub use crate::transport::RequestOutcome;
 use crate::transport::{BlockMetadata, GetCompletion, GetItem, PutAck, PutCompletion, PutItem};
-use request::refused_put;
-use request::{AdmissionCriteria, ExpectedReply, OpenRequest, PendingBlock, PendingGet};
+use request::{
+    AdmissionCriteria, ExpectedReply, OpenRequest, PendingBlock, PendingGet, refused_get, refused_put,
+};
 
-/// Period over which a connection counts blocks to measure the rate at which it receives them.
+/// Period over which a server counts the answered blocks of a connection to measure its rate. The client shares the
+/// value, because the server's reason for refusing a get lasts until it has measured another rate.
 pub(crate) const RATE_WINDOW_MS: u64 = 20;
 
 /// Receives the outcomes of one request.
@@ -136,8 +138,8 @@ impl IncomingBlock {
 ///
 /// Its methods are of three kinds:
 ///
-/// - `open_get`, `open_put`, `open_contains`, `open_remove` and `open_demote` start a request. They return the frame to send. For a
-///   put, the caller sends each block for which [`Session::awaits_put`] is true.
+/// - `open_get`, `open_put`, `open_contains`, `open_remove`, `open_demote` and `open_retain` start a request. They return
+///   the frame to send. For a put, the caller sends each block for which [`Session::awaits_put`] is true.
 /// - The `handle_` methods and [`Session::finish_block`] take answers of the peer, and deliver outcomes to the sinks of
 ///   the requests. After an error, the caller closes the connection.
 /// - [`Session::abandon`] completes one request, and [`Session::end`] all of them. The caller must call `end` when the
@@ -145,6 +147,7 @@ impl IncomingBlock {
 pub struct Session<R> {
     next_id: u64,
     requests: HashMap<u64, OpenRequest<R>>,
+    /// The status with which requests are refused, once the session has ended.
     end_status: Option<BlockStatus>,
     /// Slots of abandoned gets that the peer's device may still write into, by request.
     withheld: HashMap<u64, Vec<TransitSlot>>,
@@ -180,6 +183,7 @@ impl<R: OutcomeSink> Session<R> {
         }
     }
 
+    /// Opens a request and returns its id.
     fn insert(&mut self, reply: ExpectedReply, sink: R) -> u64 {
         let request_id = self.next_id;
         self.next_id += 1;
@@ -201,31 +205,42 @@ impl<R: OutcomeSink> Session<R> {
         sink: R,
     ) -> Result<(u64, Get), Vec<RequestOutcome>> {
         if let Some(status) = self.refusal(items.len(), now, deadline) {
-            return Err(request::refused_get(items, status));
+            return Err(refused_get(items, status));
         }
         if items.is_empty() {
             return Err(Vec::new());
         }
-        // The peer knows no longer deadline, and its leases end relative to the deadline that it knows.
+
+        // A frame cannot state a longer deadline, and the peer's leases end relative to the deadline in the frame.
         let deadline = deadline.min(now + Duration::from_millis(CALL_DEADLINE_MS_MAX));
         let criteria = AdmissionCriteria { requested_at: now, deadline, urgency, block_count: items.len() };
-        // The peer refused because of earlier requests. Once none of them is open, it has time again.
-        if !self.requests.is_empty()
-            && self.last_refusal.is_some_and(|refused| refused.implies_refusal_of(&criteria))
-        {
-            return Err(request::refused_get(items, BlockStatus::Overloaded));
+        if self.expects_refusal_of(&criteria) {
+            return Err(refused_get(items, BlockStatus::Overloaded));
         }
+
         let mut entries = Vec::with_capacity(items.len());
         let mut blocks = Vec::with_capacity(items.len());
         for mut item in items {
-            item.buffer.transit().iter_mut().for_each(TransitSlot::expose);
+            if let Some(slot) = item.buffer.transit() {
+                slot.expose();
+            }
             let capacity = u32::try_from(item.buffer.capacity()).unwrap_or(u32::MAX);
             entries.push(GetEntry { key: item.key, capacity });
             blocks.push(PendingBlock::awaiting(item));
         }
+
         let request_id = self.insert(ExpectedReply::Get(PendingGet { blocks, expected, criteria }), sink);
         let deadline_ms = remaining_ms(now, deadline);
         Ok((request_id, Get { deadline_ms, urgency, incarnation: expected, entries }))
+    }
+
+    /// Whether the peer would refuse a get with these properties, because it has just refused a similar one.
+    fn expects_refusal_of(&self, criteria: &AdmissionCriteria) -> bool {
+        // The peer refused because of earlier requests. Once none of them is open, it has time again.
+        if self.requests.is_empty() {
+            return false;
+        }
+        self.last_refusal.is_some_and(|refused| refused.implies_refusal_of(criteria))
     }
 
     /// Starts a put. Blocks that the peer cannot accept complete at once. The caller sends each of the others as long
@@ -244,21 +259,18 @@ impl<R: OutcomeSink> Session<R> {
         if let Some(status) = self.refusal(items.len(), now, deadline) {
             return Err(refused_put(items.len(), status));
         }
+
         let mut awaited = Vec::with_capacity(items.len());
         for (index, item) in (0..).zip(items) {
-            let refused = match item.payload.len() {
-                0 => Some(BlockStatus::BadRequest),
-                // The frame without a payload cannot name a namespace.
-                _ if item.is_stored && item.copy_of.is_some() => Some(BlockStatus::BadRequest),
-                len if len > block_bytes_max => Some(BlockStatus::TooLarge),
-                _ => None,
-            };
-            awaited.push(refused.is_none());
-            if let Some(status) = refused {
+            let refusal = put_item_refusal(item, block_bytes_max);
+            awaited.push(refusal.is_none());
+            if let Some(status) = refusal {
                 sink.deliver(RequestOutcome::Put(PutCompletion { index, result: Err(status) }));
             }
         }
+
         let request_id = self.insert(ExpectedReply::Put(awaited), sink);
+        // The request is complete already if it has no block to send.
         self.forget_if_complete(request_id);
         Ok(request_id)
     }
@@ -274,8 +286,9 @@ impl<R: OutcomeSink> Session<R> {
         deadline: Instant,
         sink: R,
     ) -> Result<(u64, Body), BlockStatus> {
-        self.open_keys(ExpectedReply::Contains(keys.len()), keys, now, deadline, sink)
-            .map(|(request_id, keys)| (request_id, Body::Contains(keys)))
+        let reply = ExpectedReply::Contains { key_count: keys.len() };
+        let (request_id, request) = self.open_keys(reply, keys, now, deadline, sink)?;
+        Ok((request_id, Body::Contains(request)))
     }
 
     /// Starts a `Remove` and returns its id and the frame to send.
@@ -289,8 +302,9 @@ impl<R: OutcomeSink> Session<R> {
         deadline: Instant,
         sink: R,
     ) -> Result<(u64, Body), BlockStatus> {
-        self.open_keys(ExpectedReply::Remove(keys.len()), keys, now, deadline, sink)
-            .map(|(request_id, keys)| (request_id, Body::Remove(keys)))
+        let reply = ExpectedReply::Remove { key_count: keys.len() };
+        let (request_id, request) = self.open_keys(reply, keys, now, deadline, sink)?;
+        Ok((request_id, Body::Remove(request)))
     }
 
     /// Starts a `Demote` and returns its id and the frame to send. The node answers it in the same format as a
@@ -305,8 +319,9 @@ impl<R: OutcomeSink> Session<R> {
         deadline: Instant,
         sink: R,
     ) -> Result<(u64, Body), BlockStatus> {
-        self.open_keys(ExpectedReply::Remove(keys.len()), keys, now, deadline, sink)
-            .map(|(request_id, keys)| (request_id, Body::Demote(keys)))
+        let reply = ExpectedReply::Remove { key_count: keys.len() };
+        let (request_id, request) = self.open_keys(reply, keys, now, deadline, sink)?;
+        Ok((request_id, Body::Demote(request)))
     }
 
     /// Starts a `Retain` and returns its id and the frame to send. The node answers it in the same format as a
@@ -322,11 +337,12 @@ impl<R: OutcomeSink> Session<R> {
         deadline: Instant,
         sink: R,
     ) -> Result<(u64, Body), BlockStatus> {
-        let reply = ExpectedReply::Remove(keys.len());
+        let reply = ExpectedReply::Remove { key_count: keys.len() };
         let (request_id, request) = self.open_keys(reply, keys, now, deadline, sink)?;
         Ok((request_id, Body::Retain(Retain { retention, request })))
     }
 
+    /// Starts a request that names only keys, and returns its id and the common part of its frame.
     fn open_keys(
         &mut self,
         reply: ExpectedReply,
@@ -335,20 +351,18 @@ impl<R: OutcomeSink> Session<R> {
         deadline: Instant,
         sink: R,
     ) -> Result<(u64, KeysRequest), BlockStatus> {
-        match self.refusal(keys.len(), now, deadline) {
-            Some(status) => Err(status),
-            None => {
-                Ok((self.insert(reply, sink), KeysRequest { deadline_ms: remaining_ms(now, deadline), keys }))
-            }
+        if let Some(status) = self.refusal(keys.len(), now, deadline) {
+            return Err(status);
         }
+        let request_id = self.insert(reply, sink);
+        Ok((request_id, KeysRequest { deadline_ms: remaining_ms(now, deadline), keys }))
     }
 
     /// Whether a block of a put still awaits its answer, and therefore has to be sent.
     pub fn awaits_put(&self, request_id: u64, index: u32) -> bool {
-        match self.requests.get(&request_id).map(|request| &request.reply) {
-            Some(ExpectedReply::Put(awaited)) => awaited.get(index as usize).is_some_and(|awaited| *awaited),
-            _ => false,
-        }
+        let Some(request) = self.requests.get(&request_id) else { return false };
+        let ExpectedReply::Put(awaited) = &request.reply else { return false };
+        awaited.get(index as usize) == Some(&true)
     }
 
     /// Whether the connection has ended. Every later request is refused.
@@ -376,73 +390,68 @@ impl<R: OutcomeSink> Session<R> {
         let ExpectedReply::Get(get) = &mut request.reply else {
             return Err(ProtocolViolation::WrongKind(request_id));
         };
-        let (expected, criteria) = (get.expected, get.criteria);
+        let criteria = get.criteria;
         let index = block.index;
-        let pending = get
-            .blocks
-            .get_mut(index as usize)
-            .ok_or(ProtocolViolation::UnexpectedBlock { request_id, index })?;
+        let Some(pending) = get.blocks.get_mut(index as usize) else {
+            return Err(ProtocolViolation::UnexpectedBlock { request_id, index });
+        };
         let PendingBlock::Awaiting(item) = pending else {
             return Err(ProtocolViolation::UnexpectedBlock { request_id, index });
         };
-        let len = payload_len as usize;
-        if len > item.buffer.capacity() {
+        if payload_len as usize > item.buffer.capacity() {
             return Err(ProtocolViolation::Oversize { request_id, index });
         }
+
         // A node writes a block before its answer, or not at all.
         let transit = item.buffer.transit().take().map(TransitSlot::into_memory);
-        let failure = match (block.status, block.tier) {
-            // The node registered again between the request and the answer (INV-FENCE).
-            (BlockStatus::Ok, _) if expected.0 != 0 && block.incarnation != expected => BlockStatus::Stale,
-            (BlockStatus::Ok, Some(tier)) if block.key == item.key && block.generation.0 != 0 && len > 0 => {
-                let buffer = std::mem::take(&mut item.buffer);
+        let mut buffer = std::mem::take(&mut item.buffer);
+        match verify_answer(block, payload_len, item.key, get.expected) {
+            Ok(tier) => {
                 *pending = PendingBlock::Receiving;
-                let (crc32, generation) = (block.crc32, block.generation);
-                let incoming = IncomingBlock {
+                Ok(PayloadAction::Receive(IncomingBlock {
                     request_id,
                     index,
                     buffer,
                     transit,
                     len: payload_len,
-                    crc32,
+                    crc32: block.crc32,
                     tier,
-                    generation,
+                    generation: block.generation,
                     deadline: criteria.deadline,
-                };
-                return Ok(PayloadAction::Receive(incoming));
+                }))
             }
-            // Bytes of another block, or of a slot that was never written (INV-BYTES, INV-FENCE).
-            (BlockStatus::Ok, _) => BlockStatus::Corrupt,
-            (status, _) => status,
-        };
-        let mut buffer = std::mem::take(&mut item.buffer);
-        buffer.clear();
-        *pending = PendingBlock::Done;
-        request.complete(RequestOutcome::Get(GetCompletion {
-            index,
-            buffer,
-            block_len: block.block_len,
-            result: Err(failure),
-        }));
-        if failure == BlockStatus::Overloaded {
-            self.last_refusal = Some(criteria);
+            Err(status) => {
+                buffer.clear();
+                *pending = PendingBlock::Done;
+                let completion =
+                    GetCompletion { index, buffer, block_len: block.block_len, result: Err(status) };
+                request.complete(RequestOutcome::Get(completion));
+
+                if status == BlockStatus::Overloaded {
+                    self.last_refusal = Some(criteria);
+                }
+                self.forget_if_complete(request_id);
+                Ok(PayloadAction::Discard)
+            }
         }
-        self.forget_if_complete(request_id);
-        Ok(PayloadAction::Discard)
     }
 
     /// Completes a block whose payload has arrived with the checksum `crc32`. If the request was abandoned meanwhile,
     /// the buffer is dropped.
     pub fn finish_block(&mut self, incoming: IncomingBlock, crc32: u32) {
         let verified = if incoming.has_checksum(crc32) { Ok(()) } else { Err(BlockStatus::Corrupt) };
-        self.complete(incoming, verified);
+        self.complete_block(incoming, verified);
     }
 
-    fn complete(&mut self, incoming: IncomingBlock, verified: Result<(), BlockStatus>) {
+    /// Delivers the outcome of a block that was being received, unless its request has ended meanwhile.
+    fn complete_block(&mut self, incoming: IncomingBlock, verified: Result<(), BlockStatus>) {
         let IncomingBlock { request_id, index, mut buffer, len, tier, generation, .. } = incoming;
         let Some(request) = self.requests.get_mut(&request_id) else { return };
         let ExpectedReply::Get(get) = &mut request.reply else { return };
-        get.blocks[index as usize] = PendingBlock::Done;
+        let pending = &mut get.blocks[index as usize];
+        debug_assert!(matches!(pending, PendingBlock::Receiving), "each block completes once");
+        *pending = PendingBlock::Done;
+
         let result = match verified {
             Ok(()) => {
                 buffer.set_len(len as usize);
@@ -464,7 +473,7 @@ impl<R: OutcomeSink> Session<R> {
 
     /// Completes a received block that could not be copied to its destination.
     pub(crate) fn fail_block(&mut self, incoming: IncomingBlock, status: BlockStatus) {
-        self.complete(incoming, Err(status));
+        self.complete_block(incoming, Err(status));
     }
 
     /// Takes answers for blocks of a put.
@@ -478,11 +487,13 @@ impl<R: OutcomeSink> Session<R> {
             let ExpectedReply::Put(awaited) = &mut request.reply else {
                 return Err(ProtocolViolation::WrongKind(request_id));
             };
-            match awaited.get_mut(index as usize) {
-                Some(awaited) if *awaited => *awaited = false,
-                _ => return Err(ProtocolViolation::UnexpectedBlock { request_id, index }),
+            if awaited.get(index as usize) != Some(&true) {
+                return Err(ProtocolViolation::UnexpectedBlock { request_id, index });
             }
+            awaited[index as usize] = false;
+
             let result = match entry.status {
+                // No stored block has the generation zero.
                 BlockStatus::Ok if entry.generation.0 == 0 => Err(BlockStatus::Corrupt),
                 BlockStatus::Ok => Ok(PutAck { generation: entry.generation, existed: entry.existed }),
                 status => Err(status),
@@ -503,13 +514,14 @@ impl<R: OutcomeSink> Session<R> {
         tiers: Vec<TierBits>,
     ) -> Result<(), ProtocolViolation> {
         let Some(request) = self.find_request(request_id)? else { return Ok(()) };
-        match request.reply {
-            ExpectedReply::Contains(count) if count == tiers.len() => {
-                request.complete(RequestOutcome::Contains(tiers));
-            }
-            ExpectedReply::Contains(_) => return Err(ProtocolViolation::WrongCount(request_id)),
-            _ => return Err(ProtocolViolation::WrongKind(request_id)),
+        let ExpectedReply::Contains { key_count } = request.reply else {
+            return Err(ProtocolViolation::WrongKind(request_id));
+        };
+        if tiers.len() != key_count {
+            return Err(ProtocolViolation::WrongCount(request_id));
         }
+
+        request.complete(RequestOutcome::Contains(tiers));
         self.requests.remove(&request_id);
         Ok(())
     }
@@ -524,20 +536,22 @@ impl<R: OutcomeSink> Session<R> {
         statuses: Vec<BlockStatus>,
     ) -> Result<(), ProtocolViolation> {
         let Some(request) = self.find_request(request_id)? else { return Ok(()) };
-        match request.reply {
-            ExpectedReply::Remove(count) if count == statuses.len() => {
-                request.complete(RequestOutcome::Remove(statuses));
-            }
-            ExpectedReply::Remove(_) => return Err(ProtocolViolation::WrongCount(request_id)),
-            _ => return Err(ProtocolViolation::WrongKind(request_id)),
+        let ExpectedReply::Remove { key_count } = request.reply else {
+            return Err(ProtocolViolation::WrongKind(request_id));
+        };
+        if statuses.len() != key_count {
+            return Err(ProtocolViolation::WrongCount(request_id));
         }
+
+        request.complete(RequestOutcome::Remove(statuses));
         self.requests.remove(&request_id);
         Ok(())
     }
 
     /// Returns the request of an answer. `None` if it was abandoned: a late answer is no violation.
     fn find_request(&mut self, request_id: u64) -> Result<Option<&mut OpenRequest<R>>, ProtocolViolation> {
-        if (1..self.next_id).contains(&request_id) {
+        let was_opened = (1..self.next_id).contains(&request_id);
+        if was_opened {
             Ok(self.requests.get_mut(&request_id))
         } else {
             Err(ProtocolViolation::UnknownRequest(request_id))
@@ -558,14 +572,25 @@ impl<R: OutcomeSink> Session<R> {
     /// Removes a request and returns its missing outcomes with `status`, or `None` if it was complete. Later answers to
     /// it are discarded. Slots that the peer's device may still write into are withheld until [`Session::handle_cancel`].
     pub fn abandon(&mut self, request_id: u64, status: BlockStatus) -> Option<Vec<RequestOutcome>> {
-        let mut outcomes = self.requests.remove(&request_id)?.unanswered(status);
-        let slots: Vec<_> = outcomes.iter_mut().filter_map(take_transit).collect();
-        if PlantedBug::SlotReusedBeforeConfirmation.is_on() {
-            slots.into_iter().for_each(|slot| drop(slot.into_memory()));
-        } else if !slots.is_empty() {
+        let request = self.requests.remove(&request_id)?;
+        let mut outcomes = request.into_unanswered(status);
+
+        let mut slots = Vec::new();
+        for outcome in &mut outcomes {
+            if let Some(slot) = take_transit(outcome) {
+                slots.push(slot);
+            }
+        }
+        self.withhold(request_id, slots);
+        Some(outcomes)
+    }
+
+    /// Keeps the slots of an abandoned get from being reused while the peer's device may write into them (INV-FENCE).
+    fn withhold(&mut self, request_id: u64, slots: Vec<TransitSlot>) {
+        planted_bug!(SlotReusedBeforeConfirmation => return free_slots(slots));
+        if !slots.is_empty() {
             self.withheld.insert(request_id, slots);
         }
-        Some(outcomes)
     }
 
     /// Takes the peer's confirmation that it has stopped working on a request, and frees the request's slots. Blocks that
@@ -577,17 +602,20 @@ impl<R: OutcomeSink> Session<R> {
         let mut slots = self.withheld.remove(&request_id).unwrap_or_default();
         if let Some(request) = self.find_request(request_id)? {
             for mut outcome in request.take_unanswered(BlockStatus::DeadlineExceeded) {
-                slots.extend(take_transit(&mut outcome));
+                if let Some(slot) = take_transit(&mut outcome) {
+                    slots.push(slot);
+                }
                 request.sink.deliver(outcome);
             }
             self.requests.remove(&request_id);
         }
-        slots.into_iter().for_each(|slot| drop(slot.into_memory()));
+        free_slots(slots);
         Ok(())
     }
 
     /// Ends the session: completes all open requests with `status`, and refuses later ones with it.
     pub fn end(&mut self, status: BlockStatus) {
+        // A second call does not replace the reason of the first one.
         self.end_status.get_or_insert(status);
         self.withheld.clear();
         for (_, mut request) in self.requests.drain() {
@@ -600,6 +628,54 @@ impl<R: OutcomeSink> Session<R> {
     }
 }
 
+/// Returns why a block of a put cannot be sent to a peer that accepts `block_bytes_max`, if it cannot.
+fn put_item_refusal(item: &PutItem, block_bytes_max: usize) -> Option<BlockStatus> {
+    if item.payload.is_empty() {
+        return Some(BlockStatus::BadRequest);
+    }
+    // The frame without a payload cannot name a namespace.
+    if item.is_stored && item.copy_of.is_some() {
+        return Some(BlockStatus::BadRequest);
+    }
+    if item.payload.len() > block_bytes_max {
+        return Some(BlockStatus::TooLarge);
+    }
+    None
+}
+
+/// Verifies that an answer announces the block with `key`, from the `expected` incarnation. Returns the tier of the
+/// block, or the status with which it fails. The checksum is verified later, when the payload has arrived.
+fn verify_answer(
+    block: &GetBlock,
+    payload_len: u32,
+    key: BlockKey,
+    expected: Incarnation,
+) -> Result<Tier, BlockStatus> {
+    if block.status != BlockStatus::Ok {
+        return Err(block.status);
+    }
+
+    // The node registered again between the request and the answer (INV-FENCE).
+    let accepts_any_incarnation = expected.0 == 0;
+    if !accepts_any_incarnation && block.incarnation != expected {
+        return Err(BlockStatus::Stale);
+    }
+
+    // Bytes of another block, or of a slot that was never written (INV-BYTES, INV-FENCE).
+    if block.key != key || block.generation.0 == 0 || payload_len == 0 {
+        return Err(BlockStatus::Corrupt);
+    }
+    block.tier.ok_or(BlockStatus::Corrupt)
+}
+
+/// Frees the memory of slots at once. Merely dropping a slot would withhold its memory until the connection ends.
+fn free_slots(slots: Vec<TransitSlot>) {
+    for slot in slots {
+        drop(slot.into_memory());
+    }
+}
+
+/// Removes the slot for the peer's RDMA device from the buffer of an outcome, if it has one.
 fn take_transit(outcome: &mut RequestOutcome) -> Option<TransitSlot> {
     match outcome {
         RequestOutcome::Get(completion) => completion.buffer.transit().take(),
@@ -609,6 +685,7 @@ fn take_transit(outcome: &mut RequestOutcome) -> Option<TransitSlot> {
 
 /// Returns the time from `now` to `deadline` as frames state it, at least one millisecond.
 pub fn remaining_ms(now: Instant, deadline: Instant) -> u32 {
-    let ms = deadline.saturating_duration_since(now).as_millis();
-    u32::try_from(ms.clamp(1, u128::from(CALL_DEADLINE_MS_MAX))).expect("the longest deadline fits 32 bits")
+    let left_ms = deadline.saturating_duration_since(now).as_millis();
+    let stated_ms = left_ms.clamp(1, u128::from(CALL_DEADLINE_MS_MAX));
+    u32::try_from(stated_ms).expect("the longest deadline fits 32 bits")
 }

@@ -107,9 +107,10 @@ fn serve(network: &mut Network, message: &[u8]) {
                     crc32: crc32fast::hash(&bytes),
                     block_len: bytes.len() as u32,
                 };
-                let (block, bytes) = match found {
-                    true => (block, bytes),
-                    false => (GetBlock::refusal(index, entry.key, BlockStatus::Miss), Vec::new()),
+                let (block, bytes) = if found {
+                    (block, bytes)
+                } else {
+                    (GetBlock::refusal(index, entry.key, BlockStatus::Miss), Vec::new())
                 };
                 network.send(End::Client, header.request_id, &Body::GetBlock(block), &bytes);
             }

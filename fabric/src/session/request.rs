@@ -12,13 +12,16 @@ use crate::transport::{GetCompletion, GetItem, PutCompletion};
 /// One block of a get.
 #[expect(clippy::large_enum_variant, reason = "every block begins as the large variant")]
 pub(super) enum PendingBlock {
+    /// No answer has arrived.
     Awaiting(GetItem),
     /// The transport has its buffer and is receiving the payload.
     Receiving,
+    /// The outcome was delivered.
     Done,
 }
 
 impl PendingBlock {
+    /// Begins to await a block. A reused buffer is cleared, so that it never shows an earlier block.
     pub(super) fn awaiting(mut item: GetItem) -> Self {
         item.buffer.clear();
         Self::Awaiting(item)
@@ -47,12 +50,17 @@ impl AdmissionCriteria {
     /// the peer to have measured another rate. Under load most requests are refused, and sending those takes time from
     /// the others.
     pub(super) fn implies_refusal_of(&self, other: &Self) -> bool {
-        other.requested_at.saturating_duration_since(self.requested_at)
-            < Duration::from_millis(RATE_WINDOW_MS)
+        let time_since_request = other.requested_at.saturating_duration_since(self.requested_at);
+        let is_within_rate_window = time_since_request < Duration::from_millis(RATE_WINDOW_MS);
+        is_within_rate_window
             && other.urgency <= self.urgency
             && other.block_count >= self.block_count
-            && remaining_ms(other.requested_at, other.deadline)
-                <= remaining_ms(self.requested_at, self.deadline)
+            && other.timeout_ms() <= self.timeout_ms()
+    }
+
+    /// Returns the time for the get, as its frame states it.
+    fn timeout_ms(&self) -> u32 {
+        remaining_ms(self.requested_at, self.deadline)
     }
 }
 
@@ -61,79 +69,107 @@ pub(super) enum ExpectedReply {
     Get(PendingGet),
     /// For each block, whether it awaits its answer.
     Put(Vec<bool>),
-    Contains(usize),
-    Remove(usize),
+    Contains {
+        key_count: usize,
+    },
+    /// The reply to a `Remove`, a `Demote` or a `Retain`.
+    Remove {
+        key_count: usize,
+    },
 }
 
+/// A request with outcomes that were not yet delivered.
 pub(super) struct OpenRequest<R> {
     pub(super) reply: ExpectedReply,
     pub(super) sink: R,
-    /// Number of parts that were not delivered.
-    missing: usize,
+    /// Number of outcomes that were not delivered.
+    missing_count: usize,
 }
 
 impl<R: OutcomeSink> OpenRequest<R> {
     pub(super) fn new(reply: ExpectedReply, sink: R) -> Self {
-        let missing = match &reply {
+        let missing_count = match &reply {
             ExpectedReply::Get(get) => get.blocks.len(),
             ExpectedReply::Put(awaited) => awaited.iter().filter(|awaited| **awaited).count(),
-            ExpectedReply::Contains(_) | ExpectedReply::Remove(_) => 1,
+            ExpectedReply::Contains { .. } | ExpectedReply::Remove { .. } => 1,
         };
-        Self { reply, sink, missing }
+        Self { reply, sink, missing_count }
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.missing == 0
+        self.missing_count == 0
     }
 
+    /// Delivers the outcome of one part: a block, or the whole request if it names only keys.
     pub(super) fn complete(&mut self, outcome: RequestOutcome) {
-        self.missing = self.missing.checked_sub(1).expect("each part completes once");
+        self.missing_count = self.missing_count.checked_sub(1).expect("each part completes once");
         self.sink.deliver(outcome);
     }
 
-    pub(super) fn unanswered(mut self, status: BlockStatus) -> Vec<RequestOutcome> {
+    /// Ends the request and returns its missing outcomes, each with `status`.
+    pub(super) fn into_unanswered(mut self, status: BlockStatus) -> Vec<RequestOutcome> {
         self.take_unanswered(status)
     }
 
+    /// Returns the missing outcomes, each with `status`, without delivering them. The request is complete afterwards.
     pub(super) fn take_unanswered(&mut self, status: BlockStatus) -> Vec<RequestOutcome> {
         let outcomes: Vec<RequestOutcome> = match &mut self.reply {
-            ExpectedReply::Get(get) => (0..)
-                .zip(get.blocks.drain(..))
-                .filter_map(|(index, pending)| unanswered_outcome(index, pending, status))
-                .collect(),
-            ExpectedReply::Put(awaited) => (0..)
-                .zip(awaited.drain(..))
-                .filter(|(_, awaited)| *awaited)
-                .map(|(index, _)| RequestOutcome::Put(PutCompletion { index, result: Err(status) }))
-                .collect(),
-            ExpectedReply::Contains(_) | ExpectedReply::Remove(_) => vec![RequestOutcome::Failed(status)],
+            ExpectedReply::Get(get) => {
+                let blocks = (0..).zip(get.blocks.drain(..));
+                blocks.filter_map(|(index, pending)| unanswered_outcome(index, pending, status)).collect()
+            }
+            ExpectedReply::Put(awaited) => {
+                let blocks = (0..).zip(awaited.drain(..));
+                let unanswered = blocks.filter(|(_, is_awaited)| *is_awaited);
+                unanswered.map(|(index, _)| failed_put(index, status)).collect()
+            }
+            ExpectedReply::Contains { .. } | ExpectedReply::Remove { .. } => {
+                vec![RequestOutcome::Failed(status)]
+            }
         };
-        assert_eq!(outcomes.len(), self.missing, "`missing` is the number of undelivered outcomes");
-        self.missing = 0;
+        assert_eq!(
+            outcomes.len(),
+            self.missing_count,
+            "`missing_count` is the number of undelivered outcomes"
+        );
+        self.missing_count = 0;
         outcomes
     }
 }
 
+/// Returns the outcome of a block of a get that ends with `status`; `None` if the block has completed already.
 fn unanswered_outcome(index: u32, pending: PendingBlock, status: BlockStatus) -> Option<RequestOutcome> {
     let buffer = match pending {
         PendingBlock::Awaiting(item) => item.buffer,
+        // The transport still has the caller's buffer, and drops it.
         PendingBlock::Receiving => BlockBuf::default(),
         PendingBlock::Done => return None,
     };
-    Some(RequestOutcome::Get(GetCompletion { index, buffer, block_len: 0, result: Err(status) }))
+    Some(failed_get(index, buffer, status))
 }
 
+/// Returns the outcomes of all blocks of a get that is not sent.
 pub(super) fn refused_get(items: Vec<GetItem>, status: BlockStatus) -> Vec<RequestOutcome> {
-    let blocks = items.into_iter().map(|mut item| {
-        *item.buffer.transit() = None;
-        PendingBlock::awaiting(item)
-    });
-    (0..).zip(blocks).filter_map(|(index, pending)| unanswered_outcome(index, pending, status)).collect()
+    let mut outcomes = Vec::with_capacity(items.len());
+    for (index, item) in (0..).zip(items) {
+        let mut buffer = item.buffer;
+        // The node was never asked to write to a reserved slot, so that memory is free at once.
+        *buffer.transit() = None;
+        buffer.clear();
+        outcomes.push(failed_get(index, buffer, status));
+    }
+    outcomes
 }
 
-pub(super) fn refused_put(count: usize, status: BlockStatus) -> Vec<RequestOutcome> {
-    (0..)
-        .zip(0..count)
-        .map(|(index, _)| RequestOutcome::Put(PutCompletion { index, result: Err(status) }))
-        .collect()
+/// Returns the outcomes of all blocks of a put that is not sent.
+pub(super) fn refused_put(block_count: usize, status: BlockStatus) -> Vec<RequestOutcome> {
+    (0..).take(block_count).map(|index| failed_put(index, status)).collect()
+}
+
+fn failed_get(index: u32, buffer: BlockBuf, status: BlockStatus) -> RequestOutcome {
+    RequestOutcome::Get(GetCompletion { index, buffer, block_len: 0, result: Err(status) })
+}
+
+fn failed_put(index: u32, status: BlockStatus) -> RequestOutcome {
+    RequestOutcome::Put(PutCompletion { index, result: Err(status) })
 }

@@ -29,6 +29,7 @@ pub(crate) struct Call {
     open: Option<OpenCall>,
 }
 
+/// The means to abandon a request: at its deadline, or when the caller drops it.
 struct OpenCall {
     request_id: u64,
     tracker: Arc<dyn RequestTracker>,
@@ -36,6 +37,7 @@ struct OpenCall {
 }
 
 impl Call {
+    /// Creates the handle of a request that was sent, and starts its deadline timer.
     pub(crate) fn open(
         request_id: u64,
         tracker: Arc<dyn RequestTracker>,
@@ -46,7 +48,7 @@ impl Call {
         Self { answers, unanswered: VecDeque::new(), open: Some(OpenCall { request_id, tracker, timer }) }
     }
 
-    /// A request that was refused before it was sent.
+    /// Creates the handle of a request that was refused before it was sent.
     pub(crate) fn completed(outcomes: Vec<RequestOutcome>) -> Self {
         let (_, answers) = mpsc::channel(1);
         Self { answers, unanswered: outcomes.into(), open: None }
@@ -61,6 +63,7 @@ impl Call {
                 biased;
                 answer = self.answers.recv() => match answer {
                     Some(outcome) => return Some(outcome),
+                    // The session drops the sender after the last outcome.
                     None => self.open = None,
                 },
                 () = &mut call.timer => {
@@ -70,8 +73,12 @@ impl Call {
                 }
             }
         }
+
         // The request is closed. Outcomes that were delivered before come first.
-        self.answers.try_recv().ok().or_else(|| self.unanswered.pop_front())
+        match self.answers.try_recv() {
+            Ok(outcome) => Some(outcome),
+            Err(_) => self.unanswered.pop_front(),
+        }
     }
 }
 

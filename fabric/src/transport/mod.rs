@@ -133,7 +133,7 @@ pub enum RequestOutcome {
     Contains(Vec<TierBits>),
     /// The reply to a `Remove`, a `Demote` or a `Retain`.
     Remove(Vec<BlockStatus>),
-    /// A `Contains` or `Remove` that failed as a whole.
+    /// A `Contains`, `Remove`, `Demote` or `Retain` that failed as a whole.
     Failed(BlockStatus),
 }
 

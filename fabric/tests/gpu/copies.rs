@@ -29,7 +29,9 @@ async fn scatter_and_gather(fixture: &GpuFixture, lens: &[usize], gap: usize, le
         Some(*start - len - gap..*start - gap)
     });
     let positions: Vec<usize> = positions.flatten().collect();
-    positions.iter().zip(&block).for_each(|(position, byte)| expected[*position] = *byte);
+    for (position, byte) in positions.iter().zip(&block) {
+        expected[*position] = *byte;
+    }
     assert_eq!(fixture.gpu.place(block.to_vec(), places.clone()).await, Ok(crc32fast::hash(&block)));
     assert!(bytes_of(&memory) == expected, "only the bytes of the block have changed");
     assert!(fixture.gather(&places).await == positions.iter().map(|at| expected[*at]).collect::<Vec<_>>());

@@ -87,9 +87,9 @@ async fn gets_land(fixture: &GpuFixture, transport_kind: TransportKind, path: Gp
     let mut blocks: Vec<_> = [3_000, 65_536, 1 << 20].map(|len| single_piece(&fixture.memory(9, len))).into();
     // The last block has as many pieces as a model has layers.
     blocks.push(layers(&fixture.memory(9, 64 * (8_192 + 4_096)), &[8_192; 64], 4_096));
-    (0..)
-        .zip(&blocks)
-        .for_each(|(number, block)| node.service.store(key(number), payload(number, block.len())));
+    for (number, block) in (0..).zip(&blocks) {
+        node.service.store(key(number), payload(number, block.len()));
+    }
     let before = ProcessCounters::read();
     fixture.take_blocked_time();
     let got = node.get(fixture, &blocks).await;

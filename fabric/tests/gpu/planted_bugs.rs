@@ -36,7 +36,9 @@ fn every_missing_wait_is_found() {
 #[ignore = "is run by another test, in a process of its own"]
 async fn cases_with_a_bug() {
     let name = std::env::var(VARIABLE).unwrap_or_default();
-    PlantedBug::ALL.iter().filter(|bug| format!("{bug:?}") == name).for_each(|bug| bug.switch_on());
+    if let Some(bug) = PlantedBug::ALL.iter().find(|bug| format!("{bug:?}") == name) {
+        bug.switch_on();
+    }
     for seed in 0..8 {
         let fixture = GpuFixture::fake_cuda(|driver| driver.set_seed(seed)).await;
         copies::transfers_are_ordered_with_the_steps_of_an_engine(&fixture).await;

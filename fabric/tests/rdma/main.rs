@@ -29,7 +29,9 @@ async fn put_and_get(connection: &Connection, first: u32, timeout: Duration) -> 
         let begun = Instant::now();
         let puts = put_all(connection, put_items(numbers.clone(), len), begun + timeout).await;
         assert!(begun.elapsed() < timeout + SLACK, "a put took {:?}", begun.elapsed());
-        puts.into_iter().try_for_each(|put| put.result.map(|_| ()))?;
+        for put in puts {
+            put.result?;
+        }
         let begun = Instant::now();
         let gets = get_all(connection, get_items(numbers.clone(), len), begun + timeout).await;
         assert!(begun.elapsed() < timeout + SLACK, "a get took {:?}", begun.elapsed());
