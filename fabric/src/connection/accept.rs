@@ -10,13 +10,15 @@ use rustix::process::{Resource, getrlimit};
 
 /// Number of file descriptors that connections of block clients must leave free, if the process limit allows that many.
 /// Without a free descriptor, RocksDB could not write and the node could not read its slabs again after a fault.
-const RESERVED_MAX: u64 = 512;
+const RESERVED_DESCRIPTORS_MAX: u64 = 512;
 
-/// Guards one listener.
+/// Refuses the connections of one listener while the process is short of file descriptors.
 #[derive(Debug)]
 pub struct AcceptGuard {
     service: &'static str,
+    /// Whether the listener may use half of the reserved descriptors.
     is_essential: bool,
+    /// Whether the last accept failed or was refused.
     is_refusing: AtomicBool,
 }
 
@@ -36,7 +38,8 @@ impl AcceptGuard {
     pub async fn admit<S: AsFd, A>(&self, accepted: io::Result<(S, A)>) -> Option<(S, A)> {
         let error = match accepted {
             Ok((stream, peer)) if self.leaves_reserve(&stream) => {
-                if self.is_refusing.swap(false, Ordering::Relaxed) {
+                let was_refusing = self.is_refusing.swap(false, Ordering::Relaxed);
+                if was_refusing {
                     tracing::info!(service = self.service, "accepts connections again");
                 }
                 return Some((stream, peer));
@@ -44,7 +47,9 @@ impl AcceptGuard {
             Ok(_) => "no file descriptors are left for connections; raise the limit (ulimit -n)".into(),
             Err(error) => error.to_string(),
         };
-        if !self.is_refusing.swap(true, Ordering::Relaxed) {
+
+        let was_refusing = self.is_refusing.swap(true, Ordering::Relaxed);
+        if !was_refusing {
             tracing::warn!(service = self.service, error, "refuses connections");
         }
         tokio::time::sleep(Duration::from_millis(ACCEPT_PAUSE_MS)).await;
@@ -53,15 +58,23 @@ impl AcceptGuard {
 
     /// Whether a descriptor is left for a further connection.
     pub fn has_descriptor(&self) -> bool {
-        io::stderr().as_fd().try_clone_to_owned().is_ok_and(|descriptor| self.leaves_reserve(&descriptor))
+        // A duplicate of any descriptor gets the number that the next connection would get.
+        match io::stderr().as_fd().try_clone_to_owned() {
+            Ok(duplicate) => self.leaves_reserve(&duplicate),
+            Err(_) => false,
+        }
     }
 
     /// Whether enough descriptors remain after this one. The kernel assigns the lowest free number, so a number near the
     /// limit means that nearly all are in use.
     fn leaves_reserve(&self, stream: &impl AsFd) -> bool {
         let Some(limit) = getrlimit(Resource::Nofile).current else { return true };
-        let reserved = RESERVED_MAX.min(limit / 4);
-        let reserved = if self.is_essential { reserved / 2 } else { reserved };
-        u64::try_from(stream.as_fd().as_raw_fd()).unwrap_or(0) < limit - reserved
+        let mut reserved_count = RESERVED_DESCRIPTORS_MAX.min(limit / 4);
+        if self.is_essential {
+            reserved_count /= 2;
+        }
+
+        let descriptor_number = u64::try_from(stream.as_fd().as_raw_fd()).unwrap_or(0);
+        descriptor_number < limit - reserved_count
     }
 }

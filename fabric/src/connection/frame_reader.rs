@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::io::{self, IoSliceMut};
 use std::iter;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use hearth_proto::frame::{Body, Header};
@@ -39,11 +40,19 @@ pub(super) struct FrameReader<I> {
     end: usize,
     /// Payload bytes of the current frame that were not yet read.
     payload_left: usize,
-    /// When the whole payload must have arrived, once the reader has waited for it.
+    /// When the whole payload must have arrived. It is set when the reader first has to wait for the payload.
     payload_deadline: Option<Instant>,
     /// Payload bytes read since the task last yielded.
     bytes_since_yield: usize,
+    /// How long a frame may make no progress.
     stall: Duration,
+}
+
+/// The part of a payload that one system call has read.
+struct CopiedPiece {
+    len: usize,
+    /// Checksum of the payload up to the end of this piece; `None` if the destination was revoked.
+    crc32: Option<u32>,
 }
 
 /// Destination of a payload, of exactly its length.
@@ -80,19 +89,18 @@ impl PayloadBuffer for IncomingBlock {
 /// Copies `bytes` behind the first `filled` bytes of `target`, whose checksum is `crc32`, and returns the checksum of
 /// all of them. `None` if the destination was revoked.
 fn copy_to(
-    crc32: u32,
+    mut crc32: u32,
     target: &mut (impl PayloadBuffer + ?Sized),
     filled: usize,
     mut bytes: &[u8],
 ) -> Option<u32> {
     target.write(filled, |pieces| {
-        let mut crc32 = crc32;
         while !bytes.is_empty()
             && let Some(piece) = pieces.next()
         {
-            let (fitting, rest) = bytes.split_at(piece.len().min(bytes.len()));
-            crc32 = copy_crc32::copy(crc32, &mut piece[..fitting.len()], fitting);
-            bytes = rest;
+            let len = piece.len().min(bytes.len());
+            crc32 = copy_crc32::copy(crc32, &mut piece[..len], &bytes[..len]);
+            bytes = &bytes[len..];
         }
         crc32
     })
@@ -123,78 +131,100 @@ impl<I: ReadHalf> FrameReader<I> {
         assert_eq!(self.payload_left, 0, "the payload of one frame is read before the next frame");
         // A socket that always has data must not delay the other tasks of this thread.
         tokio::task::coop::consume_budget().await;
+
         self.fill_buffer(FRAME_HEADER_BYTES, idle).await?;
         let (head, _) = self.buffer[self.start..].split_first_chunk().expect("a header is in the buffer");
         let header = Header::decode(head)?;
+
         let body_len = header.body_len as usize;
         self.fill_buffer(FRAME_HEADER_BYTES + body_len, idle).await?;
         let body_start = self.start + FRAME_HEADER_BYTES;
         let body = Body::decode(&header, &self.buffer[body_start..body_start + body_len])?;
         self.start = body_start + body_len;
-        if self.start == self.end && self.buffer.len() > READ_AHEAD_BYTES {
+
+        if self.buffered_bytes() == 0 && self.buffer.len() > READ_AHEAD_BYTES {
             // A thousand connections must not each keep the memory of one long body.
             self.buffer.truncate(READ_AHEAD_BYTES);
             self.buffer.shrink_to_fit();
-            (self.start, self.end) = (0, 0);
+            self.clear_buffer();
         }
-        (self.payload_left, self.payload_deadline) = (header.payload_len as usize, None);
+
+        self.payload_left = header.payload_len as usize;
+        self.payload_deadline = None;
         Ok((header, body))
     }
 
     /// Whether the next header and body are in the buffer.
     pub(super) fn has_frame(&self) -> bool {
-        let read = &self.buffer[self.start..self.end];
-        let header = read.split_first_chunk().map(|(head, _)| Header::decode(head));
-        match header {
-            Some(Ok(header)) => read.len() >= FRAME_HEADER_BYTES + header.body_len as usize,
-            // `read_frame` reports the error.
-            Some(Err(_)) => true,
-            None => false,
+        let buffered = &self.buffer[self.start..self.end];
+        let Some((head, _)) = buffered.split_first_chunk() else { return false };
+        match Header::decode(head) {
+            Ok(header) => buffered.len() >= FRAME_HEADER_BYTES + header.body_len as usize,
+            // `read_frame` reports the error without waiting.
+            Err(_) => true,
         }
+    }
+
+    /// Returns the number of bytes that were read and not yet used.
+    fn buffered_bytes(&self) -> usize {
+        self.end - self.start
+    }
+
+    /// Lets the next read begin at the front of the buffer, all of whose bytes were used.
+    fn clear_buffer(&mut self) {
+        debug_assert_eq!(self.buffered_bytes(), 0, "no byte of the stream is lost");
+        self.start = 0;
+        self.end = 0;
     }
 
     /// Waits until `len` bytes are in the buffer.
     async fn fill_buffer(&mut self, len: usize, idle: Option<Duration>) -> Result<(), ConnectionError> {
-        if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+        if self.buffered_bytes() == 0 {
+            self.clear_buffer();
         }
+        // A frame is decoded from one slice, so its beginning moves to the front if its end would not fit.
         if self.start + len > self.buffer.len() {
             self.buffer.copy_within(self.start..self.end, 0);
             self.end -= self.start;
             self.start = 0;
         }
-        let mut until = None;
-        while self.end - self.start < len {
+
+        let mut stall_deadline = None;
+        while self.buffered_bytes() < len {
             // The buffer grows with the bytes that arrive, so that a header alone occupies no memory.
             if self.end == self.buffer.len() {
                 self.buffer.resize(len.min(4 * self.end), 0);
             }
+
+            let is_between_frames = self.buffered_bytes() == 0;
             match self.socket.try_read(&mut self.buffer[self.end..]) {
-                Ok(0) => return Err(self.closed()),
+                Ok(0) if is_between_frames => return Err(ConnectionError::Closed),
+                Ok(0) => return Err(closed_within_frame()),
                 Ok(count) => self.end += count,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.end > self.start => {
-                    // All bytes must arrive within one timeout, not each within its own.
-                    let until = *until.get_or_insert_with(|| Instant::now() + self.stall);
-                    self.readable_by(until).await?;
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    if is_between_frames {
+                        self.wait_for_next_frame(idle).await?;
+                    } else {
+                        // All bytes must arrive within one timeout, not each within its own.
+                        let until = *stall_deadline.get_or_insert_with(|| Instant::now() + self.stall);
+                        self.readable_by(until).await?;
+                    }
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => match idle {
-                    None => self.socket.readable().await?,
-                    Some(idle) => tokio::time::timeout(idle, self.socket.readable())
-                        .await
-                        .map_err(|_| ConnectionError::Idle)??,
-                },
                 Err(error) => return Err(error.into()),
             }
         }
         Ok(())
     }
 
-    /// Returns the error for a connection that was closed between two frames, or in the middle of one.
-    fn closed(&self) -> ConnectionError {
-        if self.end == self.start {
-            ConnectionError::Closed
-        } else {
-            io::Error::from(io::ErrorKind::UnexpectedEof).into()
+    /// Waits until the first byte of a frame may have arrived, for at most `idle`.
+    async fn wait_for_next_frame(&self, idle: Option<Duration>) -> Result<(), ConnectionError> {
+        let Some(idle) = idle else {
+            self.socket.readable().await?;
+            return Ok(());
+        };
+        match tokio::time::timeout(idle, self.socket.readable()).await {
+            Ok(ready) => Ok(ready?),
+            Err(_) => Err(ConnectionError::Idle),
         }
     }
 
@@ -210,79 +240,91 @@ impl<I: ReadHalf> FrameReader<I> {
         deadline: Instant,
         mut on_progress: impl FnMut(usize),
     ) -> Result<Option<u32>, ConnectionError> {
-        let len = self.payload_left;
-        let buffered = len.min(self.end - self.start);
-        let mut checksum = copy_to(0, target, 0, &self.buffer[self.start..self.start + buffered]);
-        self.start += buffered;
-        self.payload_left -= buffered;
-        while let Some(crc32) = checksum
-            && self.payload_left > 0
-        {
-            match self.copy_available(crc32, target, len - self.payload_left) {
-                Ok((0, _)) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-                Ok((count, new_checksum)) => {
-                    checksum = new_checksum;
-                    on_progress(count);
-                    self.yield_if_due(count).await;
+        let payload_len = self.payload_left;
+        let buffered = self.take_buffered_payload();
+        let Some(mut crc32) = copy_to(0, target, 0, &self.buffer[buffered]) else { return Ok(None) };
+
+        while self.payload_left > 0 {
+            let filled = payload_len - self.payload_left;
+            match self.copy_available(crc32, target, filled) {
+                Ok(piece) if piece.len == 0 => return Err(closed_within_frame()),
+                Ok(piece) => {
+                    on_progress(piece.len);
+                    self.yield_if_due(piece.len).await;
+                    let Some(extended_crc32) = piece.crc32 else { return Ok(None) };
+                    crc32 = extended_crc32;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let until = self.next_payload_deadline();
-                    if until < deadline {
-                        self.readable_by(until).await?;
-                    } else {
-                        match self.readable_by(deadline).await {
-                            Err(ConnectionError::Stalled) => return Ok(None),
-                            ready => ready?,
-                        }
+                    let stall_deadline = self.next_payload_deadline();
+                    match self.readable_by(stall_deadline.min(deadline)).await {
+                        Ok(()) => {}
+                        // Only the request has run out of time. The connection remains usable.
+                        Err(ConnectionError::Stalled) if deadline <= stall_deadline => return Ok(None),
+                        Err(error) => return Err(error),
                     }
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(checksum)
+        Ok(Some(crc32))
     }
 
-    /// Copies the available part of a payload whose first `filled` bytes have the checksum `crc32`. Returns its length
-    /// and the checksum including it.
+    /// Marks the buffered bytes of the current payload as used, and returns their range in the buffer.
+    fn take_buffered_payload(&mut self) -> Range<usize> {
+        let len = self.payload_left.min(self.buffered_bytes());
+        let range = self.start..self.start + len;
+        self.start += len;
+        self.payload_left -= len;
+        range
+    }
+
+    /// Reads from the socket once, and copies the payload bytes behind the first `filled` bytes of `target`, whose
+    /// checksum is `crc32`.
     fn copy_available(
         &mut self,
         crc32: u32,
         target: &mut (impl PayloadBuffer + ?Sized),
         filled: usize,
-    ) -> io::Result<(usize, Option<u32>)> {
+    ) -> io::Result<CopiedPiece> {
+        debug_assert_eq!(self.buffered_bytes(), 0, "the read overwrites the buffer");
+        let wanted_bytes = self.payload_left.min(COPY_BUFFER_BYTES);
+        // Only bytes behind the end of the payload belong in the buffer for frames.
+        let is_last_piece = wanted_bytes == self.payload_left;
+        let read_ahead_bytes = if is_last_piece { READ_AHEAD_BYTES } else { 0 };
+
         COPY_BUFFER.with_borrow_mut(|copy_buffer| {
-            let copy_buffer = &mut copy_buffer[..self.payload_left.min(COPY_BUFFER_BYTES)];
-            let ahead = if copy_buffer.len() == self.payload_left { READ_AHEAD_BYTES } else { 0 };
-            let behind = &mut self.buffer[..ahead];
-            let count = self
-                .socket
-                .try_read_vectored(&mut [IoSliceMut::new(copy_buffer), IoSliceMut::new(behind)])?;
-            let taken = count.min(copy_buffer.len());
-            self.payload_left -= taken;
-            (self.start, self.end) = (0, count - taken);
-            Ok((taken, copy_to(crc32, target, filled, &copy_buffer[..taken])))
+            let for_payload = IoSliceMut::new(&mut copy_buffer[..wanted_bytes]);
+            let for_next_frames = IoSliceMut::new(&mut self.buffer[..read_ahead_bytes]);
+            let read_bytes = self.socket.try_read_vectored(&mut [for_payload, for_next_frames])?;
+
+            let len = read_bytes.min(wanted_bytes);
+            self.payload_left -= len;
+            self.start = 0;
+            self.end = read_bytes - len;
+
+            let crc32 = copy_to(crc32, target, filled, &copy_buffer[..len]);
+            Ok(CopiedPiece { len, crc32 })
         })
     }
 
     /// Reads the rest of the current payload and discards it.
     pub(super) async fn skip_payload(&mut self) -> Result<(), ConnectionError> {
         loop {
-            let taken = self.payload_left.min(self.end - self.start);
-            self.start += taken;
-            self.payload_left -= taken;
+            self.take_buffered_payload();
             if self.payload_left == 0 {
                 return Ok(());
             }
-            (self.start, self.end) = (0, 0);
+
+            self.clear_buffer();
             match self.socket.try_read(&mut self.buffer) {
-                Ok(0) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+                Ok(0) => return Err(closed_within_frame()),
                 Ok(count) => {
                     self.end = count;
                     self.yield_if_due(count).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let until = self.next_payload_deadline();
-                    self.readable_by(until).await?;
+                    let stall_deadline = self.next_payload_deadline();
+                    self.readable_by(stall_deadline).await?;
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -291,8 +333,8 @@ impl<I: ReadHalf> FrameReader<I> {
 
     /// Yields after every [`YIELD_BYTES`]. The socket of a fast peer always has data, so that callers whose deadline
     /// has passed would wait for this task.
-    async fn yield_if_due(&mut self, taken: usize) {
-        self.bytes_since_yield += taken;
+    async fn yield_if_due(&mut self, read_bytes: usize) {
+        self.bytes_since_yield += read_bytes;
         if self.bytes_since_yield >= YIELD_BYTES {
             self.bytes_since_yield = 0;
             tokio::task::yield_now().await;
@@ -300,11 +342,12 @@ impl<I: ReadHalf> FrameReader<I> {
     }
 
     /// Returns until when the peer must have sent more of the payload: within the stall timeout, and within the time
-    /// for the whole payload.
+    /// for the whole payload, which begins with the first call.
     fn next_payload_deadline(&mut self) -> Instant {
         let now = Instant::now();
-        let all = transfer_time_max(self.stall, self.payload_left);
-        (*self.payload_deadline.get_or_insert(now + all)).min(now + self.stall)
+        let payload_time_max = transfer_time_max(self.stall, self.payload_left);
+        let payload_deadline = *self.payload_deadline.get_or_insert(now + payload_time_max);
+        payload_deadline.min(now + self.stall)
     }
 
     /// Waits until the socket is readable. After `until` it fails even if there is data, because a peer that sends few
@@ -313,27 +356,36 @@ impl<I: ReadHalf> FrameReader<I> {
         if until <= Instant::now() {
             return Err(ConnectionError::Stalled);
         }
-        let ready = tokio::time::timeout_at(until.into(), self.socket.readable()).await;
-        ready.map_err(|_| ConnectionError::Stalled)?.map_err(Into::into)
+        match tokio::time::timeout_at(until.into(), self.socket.readable()).await {
+            Ok(ready) => Ok(ready?),
+            Err(_) => Err(ConnectionError::Stalled),
+        }
     }
 
     /// Reads and discards data until the peer closes. Closing this end with unread data could discard the last frame
     /// before the peer has read it. Returns false if the peer does not close in time.
     pub(super) async fn linger(&mut self, timeout: Duration) -> bool {
-        let drained = async {
-            loop {
-                match self.socket.try_read(&mut self.buffer) {
-                    Ok(0) => return,
-                    Ok(_) => tokio::task::coop::consume_budget().await,
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                        if self.socket.readable().await.is_err() {
-                            return;
-                        }
-                    }
-                    Err(_) => return,
-                }
-            }
-        };
-        tokio::time::timeout(timeout, drained).await.is_ok()
+        tokio::time::timeout(timeout, self.discard_until_closed()).await.is_ok()
     }
+
+    /// Reads and discards data until the stream ends or fails.
+    async fn discard_until_closed(&mut self) {
+        loop {
+            match self.socket.try_read(&mut self.buffer) {
+                Ok(0) => return,
+                Ok(_) => tokio::task::coop::consume_budget().await,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    if self.socket.readable().await.is_err() {
+                        return;
+                    }
+                }
+                Err(_) => return,
+            }
+        }
+    }
+}
+
+/// Returns the error for a peer that closes the connection in the middle of a frame.
+fn closed_within_frame() -> ConnectionError {
+    io::Error::from(io::ErrorKind::UnexpectedEof).into()
 }

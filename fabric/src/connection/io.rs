@@ -33,6 +33,7 @@ pub(crate) trait WriteHalf: Send + Sync + 'static {
     fn writable(&self) -> impl Future<Output = io::Result<()>> + Send;
 }
 
+/// Implements both traits for the halves of a tokio socket, by calling their own methods of the same names.
 macro_rules! implement_halves {
     ($read:ty, $write:ty) => {
         impl ReadHalf for $read {

@@ -21,32 +21,41 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
 
 /// Number of entries for closed connections that a queue tolerates, in addition to twice the number of open
 /// connections.
-const CLOSED_MAX: usize = 16;
+const CLOSED_ENTRIES_MAX: usize = 16;
 /// Anonymous connections are evicted first only if they use more than 1/N of the connections or of the memory, where N
 /// is this value. Without this allowance, each new connection would evict the previous one during its handshake.
 const ANONYMOUS_DIVISOR: usize = 8;
 /// Peers whose handshakes may use the CPU at the same time.
 const TURNS_MAX: usize = 4;
-/// First and longest pause of a payload that waits for its share of the memory.
+/// First pause of a payload that waits for its share of the memory. Releasing memory notifies no waiter, so each one
+/// polls, and doubles its pause every time.
 const ADMIT_PAUSE_MIN: Duration = Duration::from_millis(1);
-const ADMIT_PAUSE_MAX: Duration = Duration::from_millis(16);
+/// Longest pause of a payload that waits for its share of the memory. It limits how long released memory stays unused.
+const ADMIT_PAUSE_MAX: Duration = ADMIT_PAUSE_MIN.saturating_mul(16);
 /// Shortest time between two searches for slow senders, because a search visits every connection.
 const SEARCH_INTERVAL_US: u64 = 4_000;
+/// The value of `receiving_since_us` while a connection waits for no payload. It lies in the future, so that such a
+/// connection is never slow.
+const NOT_RECEIVING: u64 = u64::MAX;
 
 /// The connections of one listener.
 #[derive(Debug)]
 pub struct ConnectionSlots {
     connections_max: usize,
     bytes_max: usize,
+    /// The moment from which all times in microseconds are counted.
     created_at: Instant,
+    /// Memory that the requests of all connections occupy.
     held_bytes: AtomicUsize,
     /// The queue of waiting payloads. The oldest one has the only permit.
     waiters: Semaphore,
-    /// Size of the oldest waiting payload.
+    /// Size of the oldest waiting payload, or zero if none waits.
     reserved_bytes: AtomicUsize,
     /// Memory of the payloads that were admitted before an older one.
     overtaking_bytes: AtomicUsize,
+    /// Time of the last search for slow senders.
     searched_at_us: AtomicU64,
+    /// One permit for each handshake that may use the CPU now.
     turns: Semaphore,
     peers: Mutex<PeerTable>,
 }
@@ -62,41 +71,53 @@ pub enum ConnectionOwner {
     Tenant(String),
 }
 
+/// The open connections of a listener, by peer.
 #[derive(Debug, Default)]
 struct PeerTable {
-    count: usize,
-    anonymous: usize,
+    open_count: usize,
+    anonymous_count: usize,
     by_owner: HashMap<ConnectionOwner, PeerConnections>,
 }
 
+/// The connections of one peer.
 #[derive(Debug, Default)]
 struct PeerConnections {
-    open: usize,
-    anonymous: usize,
+    open_count: usize,
+    anonymous_count: usize,
     usage: Arc<PeerUsage>,
-    /// Connections with the time at which they were opened, the oldest first.
-    queue: Vec<(u64, Arc<SlotState>)>,
+    /// The connections, the oldest first. Closed ones remain until they exceed [`CLOSED_ENTRIES_MAX`].
+    queue: Vec<Arc<SlotState>>,
 }
 
 /// Resources that the connections of one peer share.
 #[derive(Debug)]
 struct PeerUsage {
     held_bytes: AtomicUsize,
+    /// The only permit belongs to the handshake of this peer that may use the CPU next.
     turn: Semaphore,
 }
 
+/// The state of one connection, which its slot shares with the table of peers.
 #[derive(Debug)]
 struct SlotState {
     owner: ConnectionOwner,
     usage: Arc<PeerUsage>,
+    opened_at_us: u64,
     active_at_us: AtomicU64,
-    /// Time at which the connection began to wait for a payload, or `u64::MAX` if it is not waiting.
+    /// Time at which the connection began to wait for a payload, or [`NOT_RECEIVING`].
     receiving_since_us: AtomicU64,
     held_bytes: AtomicUsize,
     is_anonymous: AtomicBool,
     is_permanent: AtomicBool,
     is_open: AtomicBool,
     evicted: CancellationToken,
+}
+
+/// The memory that the requests of one peer occupy, and those of all peers.
+#[derive(Clone, Copy)]
+struct MemoryUse {
+    peer_bytes: usize,
+    all_bytes: usize,
 }
 
 /// The place of one connection. Dropping it gives the place to others.
@@ -111,10 +132,11 @@ pub struct ConnectionSlot {
 pub struct HeldBytes {
     slot: Arc<ConnectionSlot>,
     bytes: usize,
+    /// The part of `bytes` that was admitted before an older payload.
     overtaking_bytes: usize,
 }
 
-/// The memory that later payloads leave to the oldest waiting one. Dropping it passes the right to the next one.
+/// The memory that later payloads leave to the oldest waiting one. Dropping it lets the next payload reserve.
 struct Reservation<'a> {
     reserved_bytes: &'a AtomicUsize,
     _permit: Option<SemaphorePermit<'a>>,
@@ -144,21 +166,21 @@ impl ConnectionSlots {
             owner => owner,
         };
         let now_us = self.now_us();
+
         let mut peers = self.peers.lock();
-        if peers.count >= self.connections_max {
-            let evicted = match peers.anonymous > self.connections_max / ANONYMOUS_DIVISOR {
-                true => peers.oldest_anonymous(),
-                false => peers.least_active(),
-            };
-            self.evict(&mut peers, &*evicted?);
+        if peers.open_count >= self.connections_max {
+            let is_anonymous_first = peers.anonymous_count > self.connections_max / ANONYMOUS_DIVISOR;
+            let victim = if is_anonymous_first { peers.oldest_anonymous()? } else { peers.least_active()? };
+            self.evict(&mut peers, &victim);
         }
+
         let state = peers.open(owner, now_us);
         Some(ConnectionSlot { slots: Arc::clone(self), state })
     }
 
     /// Number of connections.
     pub fn len(&self) -> usize {
-        self.peers.lock().count
+        self.peers.lock().open_count
     }
 
     /// Whether there is no connection.
@@ -166,32 +188,21 @@ impl ConnectionSlots {
         self.len() == 0
     }
 
-    /// Evicts the candidates whose requests occupy most memory, as long as `is_short` holds.
-    fn evict_greediest(&self, is_short: impl Fn() -> bool, is_candidate: impl Fn(&SlotState) -> bool) {
+    /// Evicts the candidates whose requests occupy most memory, as long as `is_short_of_memory` holds.
+    fn evict_greediest(
+        &self,
+        is_short_of_memory: impl Fn() -> bool,
+        is_candidate: impl Fn(&SlotState) -> bool,
+    ) {
+        let anonymous_bytes_max = self.bytes_max / ANONYMOUS_DIVISOR;
         let mut peers = self.peers.lock();
-        while is_short() {
-            let holders = || {
-                let states =
-                    peers.by_owner.values().flat_map(|peer| peer.queue.iter().map(|(_, state)| state));
-                states.filter(|state| state.is_evictable() && state.held() > 0 && is_candidate(state))
-            };
-            let anonymous_bytes: usize =
-                holders().filter(|state| state.is_anonymous()).map(|state| state.held()).sum();
-            let is_anonymous_first = anonymous_bytes > self.bytes_max / ANONYMOUS_DIVISOR;
-            let greediest = holders().max_by_key(|state| {
-                let active_at_us = state.active_at_us.load(Ordering::Relaxed);
-                (
-                    is_anonymous_first && state.is_anonymous(),
-                    state.peer_held(),
-                    state.held(),
-                    Reverse(active_at_us),
-                )
-            });
-            let Some(greediest) = greediest.cloned() else { return };
+        while is_short_of_memory() {
+            let Some(greediest) = peers.greediest(anonymous_bytes_max, &is_candidate) else { return };
             self.evict(&mut peers, &greediest);
         }
     }
 
+    /// Frees the place and the memory of a connection, and notifies its task.
     fn evict(&self, peers: &mut PeerTable, state: &SlotState) {
         peers.close(state);
         state.evicted.cancel();
@@ -199,34 +210,75 @@ impl ConnectionSlots {
         self.release(state, usize::MAX);
     }
 
-    /// Counts `bytes` for a connection. Returns the memory that its peer, and that all peers occupied before.
-    fn charge(&self, state: &SlotState, bytes: usize) -> (usize, usize) {
+    /// Counts `bytes` for a connection. Returns the memory that was in use before.
+    fn charge(&self, state: &SlotState, bytes: usize) -> MemoryUse {
         // The connection is last, so that a concurrent eviction releases only what the sums contain.
         let all_bytes = self.held_bytes.fetch_add(bytes, Ordering::Relaxed);
         let peer_bytes = state.usage.held_bytes.fetch_add(bytes, Ordering::Relaxed);
         state.held_bytes.fetch_add(bytes, Ordering::Release);
-        (peer_bytes, all_bytes)
+        MemoryUse { peer_bytes, all_bytes }
     }
 
     /// Releases up to `bytes` of a connection. After an eviction, less is counted than its requests release.
     fn release(&self, state: &SlotState, bytes: usize) {
-        let (Ok(before) | Err(before)) =
-            state
-                .held_bytes
-                .fetch_update(Ordering::Acquire, Ordering::Relaxed, |held| Some(held.saturating_sub(bytes)));
-        if before <= bytes {
-            state.receiving_since_us.store(u64::MAX, Ordering::Relaxed);
+        let update = state
+            .held_bytes
+            .fetch_update(Ordering::Acquire, Ordering::Relaxed, |held| Some(held.saturating_sub(bytes)));
+        let held_before = update.expect("the update never returns `None`");
+        let released_bytes = bytes.min(held_before);
+
+        // A connection without memory waits for no payload.
+        if released_bytes == held_before {
+            state.receiving_since_us.store(NOT_RECEIVING, Ordering::Relaxed);
         }
-        state.usage.held_bytes.fetch_sub(before.min(bytes), Ordering::Relaxed);
-        self.held_bytes.fetch_sub(before.min(bytes), Ordering::Relaxed);
+        state.usage.held_bytes.fetch_sub(released_bytes, Ordering::Relaxed);
+        self.held_bytes.fetch_sub(released_bytes, Ordering::Relaxed);
     }
 
     /// Whether a peer may receive `bytes` more. It has to leave half as much free as it occupies, so one peer gets about two
     /// thirds of the memory, and each of many peers gets less.
     ///
     /// *Source*: Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998.
-    fn is_within_share(&self, bytes: usize, (peer_bytes, all_bytes): (usize, usize)) -> bool {
-        all_bytes == 0 || peer_bytes / 2 + bytes <= self.bytes_max.saturating_sub(all_bytes)
+    fn is_within_share(&self, bytes: usize, used: MemoryUse) -> bool {
+        // A single payload always fits. Otherwise one that exceeds the limit could never be received.
+        if used.all_bytes == 0 {
+            return true;
+        }
+        let free_bytes = self.bytes_max.saturating_sub(used.all_bytes);
+        used.peer_bytes / 2 + bytes <= free_bytes
+    }
+
+    /// Counts a payload of `bytes` if it is within its peer's share, if necessary after evicting slow senders. Returns
+    /// whether it was counted.
+    fn try_admit(&self, state: &SlotState, bytes: usize, slow: Duration) -> bool {
+        if self.try_charge(state, bytes, usize::MAX) {
+            return true;
+        }
+        if !self.try_begin_search() {
+            return false;
+        }
+
+        // The peer's own slow senders do not count for its share, because other peers can evict them.
+        let Some(peer_bytes) = self.held_without_slow_senders(&state.owner, slow) else { return false };
+        self.evict_slow_senders(state, bytes, peer_bytes, slow);
+        self.try_charge(state, bytes, peer_bytes)
+    }
+
+    /// Counts `bytes` for a connection if they are within its peer's share, and returns whether they are. At most
+    /// `peer_bytes_max` of the peer's memory count against that share.
+    fn try_charge(&self, state: &SlotState, bytes: usize, peer_bytes_max: usize) -> bool {
+        let used = MemoryUse { peer_bytes: state.peer_held(), all_bytes: self.held() };
+        if !self.is_within_share(bytes, used.with_peer_bytes_max(peer_bytes_max)) {
+            return false;
+        }
+
+        // Another thread may have taken the memory since the check.
+        let used_before = self.charge(state, bytes);
+        if !self.is_within_share(bytes, used_before.with_peer_bytes_max(peer_bytes_max)) {
+            self.release(state, bytes);
+            return false;
+        }
+        true
     }
 
     /// Waits until a payload of `bytes` is the oldest waiting one.
@@ -243,33 +295,59 @@ impl ConnectionSlots {
         self.overtaking_bytes.load(Ordering::Relaxed) + 2 * bytes + reserved_bytes <= self.bytes_max
     }
 
-    /// Evicts slow senders until a payload fits. Returns the memory of its peer without that of slow senders, or `None` if
-    /// the last search was too recent. Their memory does not count for the share, because other peers can evict them.
-    fn evict_slow(&self, state: &SlotState, bytes: usize, slow: Duration) -> Option<usize> {
+    /// Records that a search for slow senders begins now. Returns false if the last one was too recent.
+    fn try_begin_search(&self) -> bool {
         let now_us = self.now_us();
-        let claim = |at_us: u64| (now_us >= at_us + SEARCH_INTERVAL_US).then_some(now_us);
-        self.searched_at_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).ok()?;
-        let is_slow = |other: &SlotState| self.elapsed_since(&other.receiving_since_us) > slow;
-        let peer_bytes = self.peers.lock().by_owner.get(&state.owner).map(|peer| {
-            peer.queue.iter().filter(|(_, other)| !is_slow(other)).map(|(_, other)| other.held()).sum()
-        })?;
-        self.evict_greediest(
-            || !self.is_within_share(bytes, (peer_bytes, self.held())),
-            |other| !std::ptr::eq(other, state) && other.peer_held() >= state.peer_held() && is_slow(other),
-        );
-        Some(peer_bytes)
+        let update = self.searched_at_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last_us| {
+            if now_us >= last_us + SEARCH_INTERVAL_US { Some(now_us) } else { None }
+        });
+        update.is_ok()
     }
 
+    /// Returns the memory of a peer without that of its slow senders. `None` if the peer has no open connection.
+    fn held_without_slow_senders(&self, owner: &ConnectionOwner, slow: Duration) -> Option<usize> {
+        let peers = self.peers.lock();
+        let peer = peers.by_owner.get(owner)?;
+        let timely = peer.queue.iter().filter(|state| !self.is_slow_sender(state, slow));
+        Some(timely.map(|state| state.held()).sum())
+    }
+
+    /// Evicts slow senders until the connection `waiting`, whose peer counts with `peer_bytes`, may receive `bytes`.
+    /// Peers that occupy less memory than its own peer keep their connections.
+    fn evict_slow_senders(&self, waiting: &SlotState, bytes: usize, peer_bytes: usize, slow: Duration) {
+        let is_short_of_memory =
+            || !self.is_within_share(bytes, MemoryUse { peer_bytes, all_bytes: self.held() });
+        let is_candidate = |other: &SlotState| {
+            !std::ptr::eq(other, waiting)
+                && other.peer_held() >= waiting.peer_held()
+                && self.is_slow_sender(other, slow)
+        };
+        self.evict_greediest(is_short_of_memory, is_candidate);
+    }
+
+    /// Whether a connection has waited longer than `slow` for a payload.
+    fn is_slow_sender(&self, state: &SlotState, slow: Duration) -> bool {
+        self.elapsed_since(&state.receiving_since_us) > slow
+    }
+
+    /// Returns the bytes that the requests of all connections occupy.
     fn held(&self) -> usize {
         self.held_bytes.load(Ordering::Relaxed)
     }
 
     fn elapsed_since(&self, moment_us: &AtomicU64) -> Duration {
-        Duration::from_micros(self.now_us().saturating_sub(moment_us.load(Ordering::Relaxed)))
+        let elapsed_us = self.now_us().saturating_sub(moment_us.load(Ordering::Relaxed));
+        Duration::from_micros(elapsed_us)
     }
 
     fn now_us(&self) -> u64 {
         u64::try_from(self.created_at.elapsed().as_micros()).unwrap_or(u64::MAX)
+    }
+}
+
+impl MemoryUse {
+    fn with_peer_bytes_max(self, peer_bytes_max: usize) -> Self {
+        Self { peer_bytes: self.peer_bytes.min(peer_bytes_max), all_bytes: self.all_bytes }
     }
 }
 
@@ -288,82 +366,126 @@ impl Default for PeerUsage {
 }
 
 impl SlotState {
+    fn is_open(&self) -> bool {
+        self.is_open.load(Ordering::Relaxed)
+    }
+
+    fn is_permanent(&self) -> bool {
+        self.is_permanent.load(Ordering::Relaxed)
+    }
+
     fn is_evictable(&self) -> bool {
-        self.is_open.load(Ordering::Relaxed) && !self.is_permanent.load(Ordering::Relaxed)
+        self.is_open() && !self.is_permanent()
     }
 
     fn is_anonymous(&self) -> bool {
         self.is_anonymous.load(Ordering::Relaxed)
     }
 
+    fn active_at_us(&self) -> u64 {
+        self.active_at_us.load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes that the requests of this connection occupy.
     fn held(&self) -> usize {
         self.held_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the bytes that the requests of all connections of this connection's peer occupy.
     fn peer_held(&self) -> usize {
         self.usage.held_bytes.load(Ordering::Relaxed)
     }
 }
 
 impl PeerTable {
+    /// Adds a connection, which begins as an anonymous one.
     fn open(&mut self, owner: ConnectionOwner, now_us: u64) -> Arc<SlotState> {
-        let connections = self.by_owner.entry(owner.clone()).or_default();
+        let peer = self.by_owner.entry(owner.clone()).or_default();
         let state = Arc::new(SlotState {
             owner,
-            usage: Arc::clone(&connections.usage),
+            usage: Arc::clone(&peer.usage),
+            opened_at_us: now_us,
             active_at_us: AtomicU64::new(now_us),
-            receiving_since_us: AtomicU64::new(u64::MAX),
+            receiving_since_us: AtomicU64::new(NOT_RECEIVING),
             held_bytes: AtomicUsize::new(0),
             is_anonymous: AtomicBool::new(true),
             is_permanent: AtomicBool::new(false),
             is_open: AtomicBool::new(true),
             evicted: CancellationToken::new(),
         });
-        connections.open += 1;
-        connections.anonymous += 1;
-        connections.queue.push((now_us, Arc::clone(&state)));
-        self.count += 1;
-        self.anonymous += 1;
+
+        peer.open_count += 1;
+        peer.anonymous_count += 1;
+        peer.queue.push(Arc::clone(&state));
+        self.open_count += 1;
+        self.anonymous_count += 1;
         state
     }
 
     /// Returns the oldest anonymous connection of the peer that has most of them.
     fn oldest_anonymous(&self) -> Option<Arc<SlotState>> {
-        let peer =
-            self.by_owner.values().max_by_key(|peer| (peer.anonymous, Reverse(peer.queued_at_us())))?;
-        peer.queue.iter().map(|(_, state)| state).find(|state| state.is_anonymous()).cloned()
+        let peers = self.by_owner.values();
+        let peer = peers.max_by_key(|peer| (peer.anonymous_count, Reverse(peer.oldest_opened_at_us())))?;
+        peer.queue.iter().find(|state| state.is_anonymous()).cloned()
     }
 
-    /// Returns the least active connection of the peer that has most. `None` if all are permanent.
+    /// Returns the least active connection of the peer that has most connections. `None` if all are permanent.
     fn least_active(&self) -> Option<Arc<SlotState>> {
-        let peers = self.by_owner.values();
-        let peers = peers.filter(|peer| peer.queue.iter().any(|(_, state)| state.is_evictable()));
-        peers.max_by_key(|peer| (peer.open, Reverse(peer.queued_at_us())))?.least_active()
+        let peers = self.by_owner.values().filter(|peer| peer.has_evictable_connection());
+        let peer = peers.max_by_key(|peer| (peer.open_count, Reverse(peer.oldest_opened_at_us())))?;
+        peer.least_active()
+    }
+
+    /// Returns the candidate to evict for its memory: of the peer that occupies most, the connection that occupies most,
+    /// and of equal ones the least active. Anonymous candidates come first if together they occupy more than
+    /// `anonymous_bytes_max`.
+    fn greediest(
+        &self,
+        anonymous_bytes_max: usize,
+        is_candidate: impl Fn(&SlotState) -> bool,
+    ) -> Option<Arc<SlotState>> {
+        let connections = self.by_owner.values().flat_map(|peer| &peer.queue);
+        let candidates =
+            connections.filter(|state| state.is_evictable() && state.held() > 0 && is_candidate(state));
+
+        let anonymous = candidates.clone().filter(|state| state.is_anonymous());
+        let anonymous_bytes: usize = anonymous.map(|state| state.held()).sum();
+        let is_anonymous_first = anonymous_bytes > anonymous_bytes_max;
+
+        let greediest = candidates.max_by_key(|state| {
+            let comes_first = is_anonymous_first && state.is_anonymous();
+            (comes_first, state.peer_held(), state.held(), Reverse(state.active_at_us()))
+        });
+        greediest.cloned()
     }
 
     /// Stops counting a connection as anonymous.
     fn confirm(&mut self, state: &SlotState) {
-        if state.is_anonymous.swap(false, Ordering::Relaxed)
-            && let Some(connections) = self.by_owner.get_mut(&state.owner)
-        {
-            connections.anonymous -= 1;
-            self.anonymous -= 1;
+        let was_anonymous = state.is_anonymous.swap(false, Ordering::Relaxed);
+        if was_anonymous && let Some(peer) = self.by_owner.get_mut(&state.owner) {
+            peer.anonymous_count -= 1;
+            self.anonymous_count -= 1;
         }
     }
 
     /// Frees the place of a connection.
     fn close(&mut self, state: &SlotState) {
-        if !state.is_open.swap(false, Ordering::Relaxed) {
+        // An evicted connection is closed a second time when its slot is dropped.
+        let was_open = state.is_open.swap(false, Ordering::Relaxed);
+        if !was_open {
             return;
         }
+
+        // A closed connection counts neither as anonymous nor as open.
         self.confirm(state);
-        self.count -= 1;
-        let Some(connections) = self.by_owner.get_mut(&state.owner) else { return };
-        connections.open -= 1;
-        if connections.open == 0 {
+        self.open_count -= 1;
+        let Some(peer) = self.by_owner.get_mut(&state.owner) else { return };
+        peer.open_count -= 1;
+
+        if peer.open_count == 0 {
             self.by_owner.remove(&state.owner);
-        } else if connections.queue.len() > 2 * connections.open + CLOSED_MAX {
-            connections.queue.retain(|(_, state)| state.is_open.load(Ordering::Relaxed));
+        } else if peer.queue.len() > 2 * peer.open_count + CLOSED_ENTRIES_MAX {
+            peer.queue.retain(|state| state.is_open());
         }
     }
 }
@@ -371,18 +493,20 @@ impl PeerTable {
 impl PeerConnections {
     /// Returns the time at which the oldest open connection was opened. Among peers with equally many connections, the
     /// peer that arrived last keeps its connections.
-    fn queued_at_us(&self) -> Option<u64> {
-        self.queue
-            .iter()
-            .find(|(_, state)| state.is_open.load(Ordering::Relaxed))
-            .map(|(queued_at_us, _)| *queued_at_us)
+    fn oldest_opened_at_us(&self) -> Option<u64> {
+        let oldest = self.queue.iter().find(|state| state.is_open())?;
+        Some(oldest.opened_at_us)
+    }
+
+    fn has_evictable_connection(&self) -> bool {
+        self.queue.iter().any(|state| state.is_evictable())
     }
 
     /// Returns the connection that was inactive for longest. `None` if all are permanent. An approximation such as CLOCK
     /// would evict the oldest ones during a wave of new clients, and those carry the heartbeats of nodes.
     fn least_active(&self) -> Option<Arc<SlotState>> {
-        let evictable = self.queue.iter().map(|(_, state)| state).filter(|state| state.is_evictable());
-        evictable.min_by_key(|state| state.active_at_us.load(Ordering::Relaxed)).cloned()
+        let evictable = self.queue.iter().filter(|state| state.is_evictable());
+        evictable.min_by_key(|state| state.active_at_us()).cloned()
     }
 }
 
@@ -391,7 +515,7 @@ impl ConnectionSlot {
     pub fn set_owner(&mut self, owner: ConnectionOwner) {
         let now_us = self.slots.now_us();
         let mut peers = self.slots.peers.lock();
-        // An eviction in this moment concerns the old place, and must end the connection.
+        // A connection that was just evicted must end. A new state would lose the notification.
         if !self.state.evicted.is_cancelled() {
             peers.close(&self.state);
             self.state = peers.open(owner, now_us);
@@ -411,12 +535,15 @@ impl ConnectionSlot {
         let mut work = pin!(work);
         loop {
             // The semaphores are never closed.
-            let turn = (self.state.usage.turn.acquire().await, self.slots.turns.acquire().await);
+            let peer_turn = self.state.usage.turn.acquire().await;
+            let listener_turn = self.slots.turns.acquire().await;
             tokio::task::yield_now().await;
             if let Poll::Ready(output) = futures::poll!(&mut work) {
                 return output;
             }
-            drop(turn);
+
+            drop(peer_turn);
+            drop(listener_turn);
             // The work wakes this task when it can continue.
             futures::pending!();
         }
@@ -432,9 +559,10 @@ impl ConnectionSlot {
         self.slots.elapsed_since(&self.state.active_at_us)
     }
 
-    /// Returns whether requests currently occupy memory. Requests of permanent connections do not count.
+    /// Returns whether requests currently occupy memory. It is always true for a permanent connection, whose memory is
+    /// not counted.
     pub fn has_requests(&self) -> bool {
-        self.state.held_bytes.load(Ordering::Relaxed) > 0 || self.state.is_permanent.load(Ordering::Relaxed)
+        self.state.held() > 0 || self.state.is_permanent()
     }
 
     /// Keeps the connection whatever others need. It is for peers that this process trusts.
@@ -467,36 +595,25 @@ impl ConnectionSlot {
     ///
     /// *Cancel safety*: nothing is counted. The caller limits the wait.
     pub async fn admit(self: &Arc<Self>, bytes: usize, slow: Duration) -> HeldBytes {
-        let (slots, state) = (&*self.slots, &*self.state);
-        let try_charge = |peer_bytes_max: usize| {
-            let fits = |(peer_bytes, all_bytes): (usize, usize)| {
-                slots.is_within_share(bytes, (peer_bytes.min(peer_bytes_max), all_bytes))
-            };
-            if !fits((state.peer_held(), slots.held())) {
-                return false;
-            }
-            // Another thread may have taken the memory since the check.
-            let is_charged = fits(slots.charge(state, bytes));
-            if !is_charged {
-                slots.release(state, bytes);
-            }
-            is_charged
-        };
-        let (mut queued, mut reservation) = (pin!(slots.reserve(bytes)), None);
+        let mut becoming_oldest = pin!(self.slots.reserve(bytes));
+        let mut reservation = None;
         let mut pause = ADMIT_PAUSE_MIN;
         loop {
-            let reserved_bytes = slots.reserved_bytes.load(Ordering::Relaxed);
+            let reserved_bytes = self.slots.reserved_bytes.load(Ordering::Relaxed);
             let is_oldest = reservation.is_some() || reserved_bytes == 0;
-            if (is_oldest || slots.may_overtake(bytes, reserved_bytes))
-                && (try_charge(usize::MAX) || slots.evict_slow(state, bytes, slow).is_some_and(try_charge))
-            {
-                let overtaking_bytes = if is_oldest { 0 } else { bytes };
-                slots.overtaking_bytes.fetch_add(overtaking_bytes, Ordering::Relaxed);
-                return HeldBytes { slot: Arc::clone(self), bytes, overtaking_bytes };
+            if is_oldest || self.slots.may_overtake(bytes, reserved_bytes) {
+                let is_admitted = self.slots.try_admit(&self.state, bytes, slow);
+                if is_admitted {
+                    let overtaking_bytes = if is_oldest { 0 } else { bytes };
+                    self.slots.overtaking_bytes.fetch_add(overtaking_bytes, Ordering::Relaxed);
+                    return HeldBytes { slot: Arc::clone(self), bytes, overtaking_bytes };
+                }
             }
+
+            // The payload tries again when it has become the oldest waiting one, or after a pause.
             tokio::select! {
                 biased;
-                reserved = &mut queued, if reservation.is_none() => reservation = Some(reserved),
+                reserved = &mut becoming_oldest, if reservation.is_none() => reservation = Some(reserved),
                 () = tokio::time::sleep(pause) => pause = (pause * 2).min(ADMIT_PAUSE_MAX),
             }
         }
@@ -515,16 +632,18 @@ impl Drop for ConnectionSlot {
 }
 
 impl HeldBytes {
-    /// Counts more memory.
+    /// Counts `bytes` more, and evicts connections as [`ConnectionSlot::hold`] does.
     pub fn grow(&mut self, bytes: usize) {
-        let (slots, state) = (&self.slot.slots, &self.slot.state);
-        // An evicted connection ends soon, and must not cost others theirs.
-        if state.is_permanent.load(Ordering::Relaxed) || state.evicted.is_cancelled() {
+        let slots = &self.slot.slots;
+        let state = &self.slot.state;
+        // An evicted connection ends soon, and must not cause the eviction of others.
+        if state.is_permanent() || state.evicted.is_cancelled() {
             return;
         }
+
         self.bytes += bytes;
-        let (_, all_bytes) = slots.charge(state, bytes);
-        if all_bytes + bytes > slots.bytes_max {
+        let used_before = slots.charge(state, bytes);
+        if used_before.all_bytes + bytes > slots.bytes_max {
             slots.evict_greediest(|| slots.held() > slots.bytes_max, |_| true);
         }
     }
@@ -532,11 +651,12 @@ impl HeldBytes {
     /// Releases all charged memory, so that this value can be reused for the next message.
     pub fn clear(&mut self) {
         if self.overtaking_bytes > 0 {
-            let bytes = std::mem::take(&mut self.overtaking_bytes);
-            self.slot.slots.overtaking_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            self.slot.slots.overtaking_bytes.fetch_sub(self.overtaking_bytes, Ordering::Relaxed);
+            self.overtaking_bytes = 0;
         }
         if self.bytes > 0 {
-            self.slot.slots.release(&self.slot.state, std::mem::take(&mut self.bytes));
+            self.slot.slots.release(&self.slot.state, self.bytes);
+            self.bytes = 0;
         }
     }
 }
@@ -570,7 +690,9 @@ mod tests {
         let single = take(1);
         let greedy = [take(2), take(2), take(2)];
         std::thread::sleep(std::time::Duration::from_millis(1));
-        greedy.iter().chain([&single]).for_each(ConnectionSlot::confirm);
+        for slot in greedy.iter().chain([&single]) {
+            slot.confirm();
+        }
         greedy[0].record_activity();
         let new = take(3);
         assert_eq!([single.is_evicted(), new.is_evicted()], [false; 2]);
@@ -598,13 +720,17 @@ mod tests {
         let slots = ConnectionSlots::new(3, usize::MAX);
         let old: Vec<_> = (0..3).map(|_| slots.take(ConnectionOwner::Host).expect("a slot")).collect();
         std::thread::sleep(std::time::Duration::from_millis(1));
-        old.iter().for_each(ConnectionSlot::confirm);
-        old.iter().for_each(ConnectionSlot::record_activity);
+        for slot in &old {
+            slot.confirm();
+            slot.record_activity();
+        }
         old[0].make_permanent();
         let new = slots.take(ConnectionOwner::Host).expect("a slot");
         assert_eq!(old.iter().filter(|slot| slot.is_evicted()).count(), 1);
         assert!(!old[0].is_evicted());
-        old.iter().for_each(ConnectionSlot::make_permanent);
+        for slot in &old {
+            slot.make_permanent();
+        }
         new.make_permanent();
         let more = slots.take(ConnectionOwner::Host);
         assert!(more.is_none(), "the permanent ones stay");
@@ -649,8 +775,11 @@ mod tests {
         let slots = ConnectionSlots::new(16, 1_600);
         let take = |last| Arc::new(slots.take(address(last)).expect("a slot"));
         let working: Vec<_> = (0..8).map(|_| take(0)).collect();
-        let _requests: Vec<_> =
-            working.iter().inspect(|slot| slot.confirm()).map(|slot| slot.hold(100)).collect();
+        let mut requests = Vec::new();
+        for slot in &working {
+            slot.confirm();
+            requests.push(slot.hold(100));
+        }
         let _flood: Vec<_> = (1..100).map(|last| take(last).hold(150)).collect();
         let _silent: Vec<_> = (100..200).map(take).collect();
         assert!(!working.iter().any(|slot| slot.is_evicted()));
@@ -661,7 +790,12 @@ mod tests {
         let slots = ConnectionSlots::new(16, usize::MAX);
         let take = |last| slots.take(address(last)).expect("a slot");
         let new = take(1);
-        let _greedy: Vec<_> = (0..100).map(|_| take(2)).inspect(ConnectionSlot::confirm).collect();
+        let mut greedy = Vec::new();
+        for _ in 0..100 {
+            let slot = take(2);
+            slot.confirm();
+            greedy.push(slot);
+        }
         assert!(!new.is_evicted());
     }
 

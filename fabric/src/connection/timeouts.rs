@@ -2,22 +2,37 @@
 
 use std::time::Duration;
 
-use hearth_proto::limits::{CALL_DEADLINE_MS_MAX, HANDSHAKE_MS_MAX, TRANSFER_BYTES_PER_SECOND_MIN};
+use hearth_proto::limits::{
+    CALL_DEADLINE_MS_DEFAULT, CALL_DEADLINE_MS_MAX, HANDSHAKE_MS_MAX, TRANSFER_BYTES_PER_SECOND_MIN,
+};
 
-/// How long a frame may make no progress, in either direction.
+/// How long a frame may make no progress, in either direction. Without a limit, a peer that stops in the middle of a
+/// frame would occupy the memory of its payloads for ever.
 const FRAME_STALL_MS_MAX: u64 = 10_000;
-/// How long a client may send no frame.
-const CONNECTION_IDLE_MS_MAX: u64 = 600_000;
-/// How long a put may delay the frames behind it while it waits for a slot.
+/// How long a client may send no frame. A client sends nothing while it waits for an answer, so this is as long as the
+/// longest call.
+const CONNECTION_IDLE_MS_MAX: u64 = CALL_DEADLINE_MS_MAX;
+/// How long a put may wait for a slot. The server reads none of the frames behind the put during this time.
 const SLOT_WAIT_MS_MAX: u64 = 250;
-/// Time in which a payload usually arrives.
+/// Time in which a payload usually arrives. A sender that takes longer may be evicted, because its payload occupies
+/// memory that other connections need.
 const SLOW_RECEIPT_MS: u64 = 1_000;
-/// How long a server that shuts down waits for requests in progress.
+/// How long a server that shuts down waits for requests in progress, so that no client can delay the shutdown further.
 const DRAIN_MS_MAX: u64 = 5_000;
-/// How long a refused peer may take to read the reason.
+/// How long a refused peer may take to read the reason. Closing the socket at once could discard that last frame.
 const LINGER_MS_MAX: u64 = 1_000;
 
-const _: () = assert!(CALL_DEADLINE_MS_MAX <= CONNECTION_IDLE_MS_MAX);
+const _: () = {
+    assert!(SLOT_WAIT_MS_MAX < CALL_DEADLINE_MS_DEFAULT, "a get behind a waiting put has time left");
+    assert!(
+        SLOW_RECEIPT_MS + SLOT_WAIT_MS_MAX < FRAME_STALL_MS_MAX,
+        "a large put waits for memory and then for a slot, and its client must not see a stall meanwhile"
+    );
+    assert!(
+        CALL_DEADLINE_MS_DEFAULT + LINGER_MS_MAX < DRAIN_MS_MAX,
+        "a shutdown leaves time for a call with the default deadline, and for the goodbye after it"
+    );
+};
 
 /// Timeouts for the peer of a connection. They apply in addition to the deadlines of requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,5 +71,6 @@ impl Default for ConnectionTimeouts {
 
 /// Returns how long a peer may take to transfer `bytes`, even if it makes progress all the time.
 pub(super) fn transfer_time_max(stall: Duration, bytes: usize) -> Duration {
-    stall + Duration::from_millis(bytes as u64 * 1_000 / TRANSFER_BYTES_PER_SECOND_MIN)
+    let slowest_transfer_ms = bytes as u64 * 1_000 / TRANSFER_BYTES_PER_SECOND_MIN;
+    stall + Duration::from_millis(slowest_transfer_ms)
 }

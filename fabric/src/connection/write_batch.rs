@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use hearth_proto::frame::Body;
@@ -14,30 +15,40 @@ use super::timeouts::transfer_time_max;
 
 /// Maximum number of buffers in one vectored write.
 const WRITEV_BUFFERS_MAX: usize = 64;
+/// Maximum number of parts in one vectored write. Each takes two buffers: its head and its payload.
+const WRITEV_PARTS_MAX: usize = WRITEV_BUFFERS_MAX / 2;
 /// Payload bytes after which a batch of frames is written out.
 const WRITE_BATCH_BYTES: usize = 4 << 20;
 
 /// Frames that are being written. A payload is dropped as soon as the kernel has all of it.
 pub(super) struct WriteBatch<P> {
+    /// The encoded headers and bodies of all frames.
     heads: Vec<u8>,
+    /// The parts that the kernel has not yet taken completely.
     parts: VecDeque<Part<P>>,
     /// Where the next part's head begins in `heads`.
     head_end: usize,
+    /// Length of all payloads since the batch was last empty.
     payload_bytes: usize,
     /// Bytes of the first part that the kernel has.
-    sent: usize,
-    /// When everything must be written, once the socket was full.
+    sent_bytes: usize,
+    /// When the whole batch must be written. It is set when the socket is first found full.
     deadline: Option<Instant>,
 }
 
+/// Consecutive frames, of which only the last one may have a payload.
 struct Part<P> {
-    head: std::ops::Range<usize>,
+    /// The range of `heads` with the headers and bodies of these frames.
+    head: Range<usize>,
     payload: Option<P>,
 }
 
 impl<P: AsRef<[u8]>> Part<P> {
     fn payload(&self) -> &[u8] {
-        self.payload.as_ref().map_or(&[], AsRef::as_ref)
+        match &self.payload {
+            Some(payload) => payload.as_ref(),
+            None => &[],
+        }
     }
 }
 
@@ -49,7 +60,7 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
             parts: VecDeque::new(),
             head_end: 0,
             payload_bytes: 0,
-            sent: 0,
+            sent_bytes: 0,
             deadline: None,
         }
     }
@@ -64,9 +75,9 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
         self.payload_bytes
     }
 
-    /// Whether it has as much data as one write takes.
+    /// Whether the batch has as much data as one write takes.
     pub(super) fn is_full(&self) -> bool {
-        self.parts.len() * 2 >= WRITEV_BUFFERS_MAX
+        self.parts.len() >= WRITEV_PARTS_MAX
             || self.payload_bytes >= WRITE_BATCH_BYTES
             || self.heads.len() >= FRAME_BODY_BYTES_MAX
     }
@@ -92,10 +103,12 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
         self.append(None, payload_len);
     }
 
+    /// Adds the frames that were just encoded at the end of `heads` to the parts, with the payload of the last one.
     fn append(&mut self, payload: Option<P>, payload_len: usize) {
         let head = self.head_end..self.heads.len();
         self.head_end = head.end;
         self.payload_bytes += payload_len;
+
         match self.parts.back_mut() {
             // Consecutive frames without a payload are written as one piece.
             Some(last) if last.payload.is_none() => {
@@ -124,49 +137,64 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
                 Ok(count) => self.advance(count),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     let now = Instant::now();
-                    let all = transfer_time_max(stall, self.heads.len() + self.payload_bytes);
-                    let deadline = (*self.deadline.get_or_insert(now + all)).min(now + stall);
+                    let deadline = self.progress_deadline(stall, now);
                     if deadline <= now {
                         return Err(ConnectionError::Stalled);
                     }
                     let ready = tokio::time::timeout_at(deadline.into(), socket.writable()).await;
-                    ready.map_err(|_| ConnectionError::Stalled)??;
+                    let Ok(ready) = ready else { return Err(ConnectionError::Stalled) };
+                    ready?;
                 }
                 Err(error) => return Err(error.into()),
             }
         }
+
+        // A socket that always accepts data must not delay the other tasks of this thread.
         tokio::task::coop::consume_budget().await;
         Ok(())
     }
 
-    fn write_once(&self, socket: &impl WriteHalf) -> io::Result<usize> {
-        let mut slices = [IoSlice::new(&[]); WRITEV_BUFFERS_MAX];
-        let mut count = 0;
-        let mut skip = self.sent;
-        for part in self.parts.iter().take(WRITEV_BUFFERS_MAX / 2) {
-            for piece in [&self.heads[part.head.clone()], part.payload()] {
-                let skipped = skip.min(piece.len());
-                skip -= skipped;
-                if skipped < piece.len() {
-                    slices[count] = IoSlice::new(&piece[skipped..]);
-                    count += 1;
-                }
-            }
-        }
-        socket.try_write_vectored(&slices[..count])
+    /// Returns until when the socket must accept more data: within the stall timeout, and within the time for the whole
+    /// batch, which begins with the first call.
+    fn progress_deadline(&mut self, stall: Duration, now: Instant) -> Instant {
+        let batch_time_max = transfer_time_max(stall, self.heads.len() + self.payload_bytes);
+        let batch_deadline = *self.deadline.get_or_insert(now + batch_time_max);
+        batch_deadline.min(now + stall)
     }
 
-    fn advance(&mut self, count: usize) {
-        self.sent += count;
+    /// Offers the unsent bytes to the socket in one system call, and returns how many it took.
+    fn write_once(&self, socket: &impl WriteHalf) -> io::Result<usize> {
+        let mut slices = [IoSlice::new(&[]); WRITEV_BUFFERS_MAX];
+        let mut slice_count = 0;
+        let mut bytes_to_skip = self.sent_bytes;
+        for part in self.parts.iter().take(WRITEV_PARTS_MAX) {
+            for piece in [&self.heads[part.head.clone()], part.payload()] {
+                if bytes_to_skip >= piece.len() {
+                    bytes_to_skip -= piece.len();
+                    continue;
+                }
+                slices[slice_count] = IoSlice::new(&piece[bytes_to_skip..]);
+                slice_count += 1;
+                bytes_to_skip = 0;
+            }
+        }
+        socket.try_write_vectored(&slices[..slice_count])
+    }
+
+    /// Records that the kernel has taken `written_bytes` more, and drops the parts that it has completely.
+    fn advance(&mut self, written_bytes: usize) {
+        self.sent_bytes += written_bytes;
         while let Some(part) = self.parts.front() {
-            let len = part.head.len() + part.payload().len();
-            if self.sent < len {
+            let part_bytes = part.head.len() + part.payload().len();
+            if self.sent_bytes < part_bytes {
                 return;
             }
-            self.sent -= len;
+            self.sent_bytes -= part_bytes;
             self.parts.pop_front();
         }
-        assert_eq!(self.sent, 0, "the kernel takes no more than it is given");
+
+        // Everything was written, so the batch is ready for new frames.
+        assert_eq!(self.sent_bytes, 0, "the kernel takes no more than it is given");
         self.heads.clear();
         self.head_end = 0;
         self.payload_bytes = 0;

@@ -15,20 +15,31 @@ use super::mapping::Mapping;
 /// The arenas that the connections of a client have mapped, by their inode. Each is mapped only once, so that they share its
 /// page tables.
 #[derive(Default)]
-pub(crate) struct ArenaMappings(Mutex<Vec<(u64, Weak<Mapping>)>>);
+pub(crate) struct ArenaMappings {
+    arenas: Mutex<Vec<MappedArena>>,
+}
+
+/// An arena that stays mapped as long as a connection or a lease uses it.
+struct MappedArena {
+    inode: u64,
+    mapping: Weak<Mapping>,
+}
 
 impl ArenaMappings {
     /// Returns the mapping of the arena that a node has sent.
     pub(crate) fn map(&self, arena: &OwnedFd) -> io::Result<Arc<Mapping>> {
         let inode = fstat(arena)?.st_ino;
-        let mut mappings = self.0.lock();
-        mappings.retain(|(_, mapping)| mapping.strong_count() > 0);
-        let known = mappings.iter().find(|(known, _)| *known == inode);
-        if let Some(mapping) = known.and_then(|(_, mapping)| mapping.upgrade()) {
+        let mut arenas = self.arenas.lock();
+        arenas.retain(|mapped| mapped.mapping.strong_count() > 0);
+
+        if let Some(mapped) = arenas.iter().find(|mapped| mapped.inode == inode)
+            && let Some(mapping) = mapped.mapping.upgrade()
+        {
             return Ok(mapping);
         }
+
         let mapping = Arc::new(Mapping::read_only(arena.as_fd())?);
-        mappings.push((inode, Arc::downgrade(&mapping)));
+        arenas.push(MappedArena { inode, mapping: Arc::downgrade(&mapping) });
         Ok(mapping)
     }
 }
@@ -54,15 +65,9 @@ impl ShmClient {
     ) -> Option<LeasedBytes> {
         let expires_at = deadline + Duration::from_millis(u64::from(leased.hold_ms));
         let offset = usize::try_from(leased.offset).ok()?;
+        let len = leased.block.block_len as usize;
         let arena = self.arena.read();
-        LeasedBytes::new(
-            arena.as_ref()?,
-            offset,
-            leased.block.block_len as usize,
-            expires_at,
-            leased.lease_id,
-            returns,
-        )
+        LeasedBytes::new(arena.as_ref()?, offset, len, expires_at, leased.lease_id, returns)
     }
 
     /// Ends the connection's use of the arena.

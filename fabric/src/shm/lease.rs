@@ -32,7 +32,9 @@ impl LeasedBytes {
         lease_id: u64,
         returns: &Arc<LeaseReturns>,
     ) -> Option<Self> {
-        arena.bytes(offset, len)?;
+        if !arena.contains(offset, len) {
+            return None;
+        }
         Some(Self {
             arena: Arc::clone(arena),
             offset,
@@ -51,7 +53,7 @@ impl LeasedBytes {
     /// Whether the lease has not ended, so that the bytes were valid until now (INV-FENCE).
     pub(crate) fn is_current(&self) -> bool {
         // Without the fence, an arm64 processor may read the bytes after it has checked the lease.
-        std::sync::atomic::fence(std::sync::atomic::Ordering::Acquire);
+        std::sync::atomic::fence(Ordering::Acquire);
         self.returns.is_open() && Instant::now() < self.expires_at
     }
 }
@@ -62,8 +64,8 @@ impl Drop for LeasedBytes {
     }
 }
 
-/// Leases that callers have dropped, until they are returned to the node. The writer task is notified once while there
-/// are any, unless they are held back because more will follow.
+/// Leases that callers have dropped, until the writer task returns them to the node. The first one notifies that task,
+/// unless the leases are held back because more will follow.
 pub(crate) struct LeaseReturns {
     queue: Mutex<ReturnQueue>,
     /// Notifies the writer task; false if that is not possible any more.
@@ -74,7 +76,7 @@ pub(crate) struct LeaseReturns {
 #[derive(Default)]
 struct ReturnQueue {
     lease_ids: Vec<u64>,
-    /// The writer task is not notified. Whatever sets this must call `release`.
+    /// While this is set, the writer task is not notified. The caller of `hold` must call `release`.
     is_held: bool,
     /// The writer task was notified and has not taken the leases yet.
     is_notified: bool,
@@ -100,6 +102,7 @@ impl LeaseReturns {
         !self.is_closed.load(Ordering::SeqCst)
     }
 
+    /// Queues a lease to be returned.
     pub(crate) fn push(&self, lease_id: u64) {
         let mut queue = self.queue.lock();
         queue.lease_ids.push(lease_id);
@@ -111,6 +114,7 @@ impl LeaseReturns {
         self.queue.lock().is_held = true;
     }
 
+    /// Stops holding leases back, and notifies the writer task of those that are queued.
     pub(crate) fn release(&self) {
         let mut queue = self.queue.lock();
         queue.is_held = false;
@@ -119,9 +123,10 @@ impl LeaseReturns {
 
     /// Notifies the writer task of leases, at most once before it takes them, because its queue is for requests.
     fn notify(&self, queue: &mut ReturnQueue) {
-        if !queue.lease_ids.is_empty() && !queue.is_held && !queue.is_notified {
-            queue.is_notified = (self.notify_writer)();
+        if queue.lease_ids.is_empty() || queue.is_held || queue.is_notified {
+            return;
         }
+        queue.is_notified = (self.notify_writer)();
     }
 
     /// Removes all leases and returns the frames that return them to the node.
@@ -131,9 +136,11 @@ impl LeaseReturns {
             queue.is_notified = false;
             std::mem::take(&mut queue.lease_ids)
         };
+
         let mut frames = Vec::new();
-        for lease_ids in lease_ids.chunks(CHAIN_BLOCKS_MAX) {
-            Body::ReturnLeases(ReturnLeases { lease_ids: lease_ids.to_vec() }).encode(0, 0, &mut frames);
+        for ids_of_frame in lease_ids.chunks(CHAIN_BLOCKS_MAX) {
+            let body = Body::ReturnLeases(ReturnLeases { lease_ids: ids_of_frame.to_vec() });
+            body.encode(0, 0, &mut frames);
         }
         frames
     }

@@ -1,6 +1,7 @@
 //! Mappings of memory that is shared with another process.
 #![allow(unsafe_code)] // Mapping memory is unsafe.
 
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::{self, NonNull};
 use std::{io, thread};
@@ -31,7 +32,7 @@ unsafe impl Send for Mapping {}
 unsafe impl Sync for Mapping {}
 
 /// Verifies that a process which receives the memory cannot shrink it. The owner adds the seal against writes together with
-/// that one.
+/// the seal against shrinking.
 pub(crate) fn check_sealed(memory: BorrowedFd<'_>) -> io::Result<()> {
     if fcntl_get_seals(memory)?.contains(SealFlags::SHRINK) {
         return Ok(());
@@ -76,23 +77,33 @@ impl Mapping {
         Self::map(memory, len, ProtFlags::READ).map(Some)
     }
 
+    /// Maps `len` bytes at an address that is a multiple of [`HUGE_PAGE_BYTES`].
     fn map(memory: BorrowedFd<'_>, len: usize, protection: ProtFlags) -> io::Result<Self> {
-        let reserved_len = len.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES;
-        let reserve = MapFlags::PRIVATE | MapFlags::NORESERVE;
+        // `mmap` takes no alignment. A range that is one huge page too long contains an aligned one.
+        let aligned_len = len.next_multiple_of(HUGE_PAGE_BYTES);
+        let reserved_len = aligned_len + HUGE_PAGE_BYTES;
+        let reserve_flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
         // SAFETY: `mmap_anonymous` must not replace an existing mapping. The kernel chooses an unused address.
-        let reserved = unsafe { mmap_anonymous(ptr::null_mut(), reserved_len, ProtFlags::empty(), reserve) }?;
-        let before = reserved.addr().next_multiple_of(HUGE_PAGE_BYTES) - reserved.addr();
-        let base = reserved.wrapping_byte_add(before);
+        let reserved =
+            unsafe { mmap_anonymous(ptr::null_mut(), reserved_len, ProtFlags::empty(), reserve_flags) }?;
+
+        let head_len = reserved.addr().next_multiple_of(HUGE_PAGE_BYTES) - reserved.addr();
+        let base = reserved.wrapping_byte_add(head_len);
         // SAFETY: `mmap` with `FIXED` replaces what is mapped there: a part of the range reserved above, to which
         // nothing refers.
         let mapped = unsafe { mmap(base, len, protection, MapFlags::SHARED | MapFlags::FIXED, memory, 0) };
-        // If this failed, another thread may have mapped a part of the range by now, so that the range is not unmapped.
-        let kept = len.next_multiple_of(HUGE_PAGE_BYTES);
-        let rests = [(reserved, before), (base.wrapping_byte_add(kept), reserved_len - before - kept)];
-        for (rest, rest_len) in rests.into_iter().filter(|(_, rest_len)| *rest_len > 0) {
-            // SAFETY: `munmap` needs a range without references. It was reserved above, and nothing is mapped there.
-            unsafe { munmap(rest, rest_len) }?;
+
+        // Only the reserved addresses before and behind the aligned range are released, also if `mmap` has failed:
+        // another thread may then have mapped a part of the aligned range by now.
+        let tail = base.wrapping_byte_add(aligned_len);
+        let tail_len = reserved_len - head_len - aligned_len;
+        for (unused, unused_len) in [(reserved, head_len), (tail, tail_len)] {
+            if unused_len > 0 {
+                // SAFETY: `munmap` needs a range without references. It was reserved above, and nothing is mapped there.
+                unsafe { munmap(unused, unused_len) }?;
+            }
         }
+
         let base = mapped?;
         let base = NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mapped at the null address"))?;
         Ok(Self { base, len })
@@ -110,14 +121,16 @@ impl Mapping {
     /// Returns the offset of `bytes` in the mapping, if they lie in it.
     pub(super) fn offset_of(&self, bytes: &[u8]) -> Option<usize> {
         let offset = bytes.as_ptr().addr().checked_sub(self.base.as_ptr().addr())?;
-        (offset.checked_add(bytes.len())? <= self.len).then_some(offset)
+        if self.contains(offset, bytes.len()) { Some(offset) } else { None }
     }
 
     /// Returns bytes of the mapping; `None` if it has none there.
     ///
     /// The other process can change them. The caller must know until when it does not.
     pub(super) fn bytes(&self, offset: usize, len: usize) -> Option<&[u8]> {
-        self.check(offset, len)?;
+        if !self.contains(offset, len) {
+            return None;
+        }
         // SAFETY: `from_raw_parts` needs valid memory that does not change. The range lies in the mapping, which exists
         // as long as `self` and which the other process cannot shrink. A lease, or the owner of a staging buffer,
         // guarantees that the bytes do not change.
@@ -130,14 +143,17 @@ impl Mapping {
     /// The mapping is writable, and nothing else in this process refers to the range.
     #[allow(clippy::mut_from_ref)] // The caller guarantees exclusive access.
     pub(super) unsafe fn bytes_mut(&self, offset: usize, len: usize) -> Option<&mut [u8]> {
-        self.check(offset, len)?;
+        if !self.contains(offset, len) {
+            return None;
+        }
         // SAFETY: `from_raw_parts_mut` needs valid memory without another reference. The range lies in the mapping,
         // which exists as long as `self`, and the caller guarantees the rest.
         Some(unsafe { std::slice::from_raw_parts_mut(self.base.as_ptr().wrapping_add(offset), len) })
     }
 
-    fn check(&self, offset: usize, len: usize) -> Option<()> {
-        (offset.checked_add(len)? <= self.len).then_some(())
+    /// Whether the mapping has `len` bytes at `offset`.
+    pub(super) fn contains(&self, offset: usize, len: usize) -> bool {
+        offset.checked_add(len).is_some_and(|end| end <= self.len)
     }
 }
 
@@ -145,21 +161,33 @@ impl Drop for Mapping {
     fn drop(&mut self) {
         let start = self.base.as_ptr().expose_provenance();
         let end = start + self.len.next_multiple_of(HUGE_PAGE_BYTES);
-        let unmap = move || {
-            for address in (start..end).step_by(UNMAP_PIECE_BYTES) {
-                let len = UNMAP_PIECE_BYTES.min(end - address);
-                // SAFETY: `munmap` needs a range without references. `map` has mapped or reserved it, and all references
-                // have borrowed `self`.
-                let unmapped = unsafe { munmap(ptr::with_exposed_provenance_mut(address), len) };
-                debug_assert!(unmapped.is_ok(), "a range that was mapped can be unmapped");
-            }
-        };
+        // SAFETY: `unmap_in_pieces` needs a mapped range without references. `map` has mapped or reserved it, all
+        // references have borrowed `self`, and only one of the two calls below runs this closure.
+        let unmap = move || unsafe { unmap_in_pieces(start..end) };
+
         // The last process that unmaps the arena of a stopped node also frees its pages, which takes long. The last
         // reference may belong to the thread that completes loads.
         let is_large = self.len > STAGING_BYTES_MAX;
-        if is_large && thread::Builder::new().name("hearth-unmap".to_owned()).spawn(unmap).is_ok() {
-            return;
+        if is_large {
+            let spawned = thread::Builder::new().name("hearth-unmap".to_owned()).spawn(unmap);
+            if spawned.is_ok() {
+                return;
+            }
         }
         unmap();
+    }
+}
+
+/// Unmaps a range of addresses with one system call for each [`UNMAP_PIECE_BYTES`].
+///
+/// # Safety
+/// The range is mapped or reserved, and nothing refers to it.
+unsafe fn unmap_in_pieces(addresses: Range<usize>) {
+    let end = addresses.end;
+    for address in addresses.step_by(UNMAP_PIECE_BYTES) {
+        let len = UNMAP_PIECE_BYTES.min(end - address);
+        // SAFETY: `munmap` needs a range without references, which the caller guarantees.
+        let unmapped = unsafe { munmap(ptr::with_exposed_provenance_mut(address), len) };
+        debug_assert!(unmapped.is_ok(), "a range that was mapped can be unmapped");
     }
 }

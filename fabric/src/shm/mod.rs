@@ -22,7 +22,7 @@ pub(crate) use client::{ArenaMappings, ShmClient};
 pub(crate) use lease::{LeaseReturns, LeasedBytes};
 pub(crate) use mapping::{Mapping, check_sealed};
 pub use server::Arena;
-pub(crate) use server::{ByteQuota, ClientLeases, ClientStaging, ShmServer};
+pub(crate) use server::{ByteQuota, ClientLeases, ClientStaging, GrantedLease, ShmServer};
 pub use socket::{SOCKET_DIR_VARIABLE, SocketFile, default_socket_dir, socket_path};
 pub use staging::StagingBuf;
 pub(crate) use staging::StagingMemory;

@@ -17,9 +17,11 @@ use hearth_proto::limits::{CONNECTION_LEASES_MAX, STAGING_BYTES};
 use super::mapping::Mapping;
 use crate::copy_crc32;
 
-/// Maximum amount of client staging memory that a node maps, for all clients together, unless 1/N of its arena is
-/// more, where N is the divisor. The node reads any further staging memory with system calls.
+/// Client staging memory that every node maps, for all clients together. The node reads any further staging memory with
+/// system calls.
 const MAPPED_STAGING_BYTES_MAX: usize = 16 * STAGING_BYTES;
+/// A node with a large arena maps more staging memory than [`MAPPED_STAGING_BYTES_MAX`]: 1/N of the size of its arena,
+/// where N is this value.
 const MAPPED_STAGING_DIVISOR: usize = 8;
 /// Clients may lease at most 1/N of the arena, where N is this value. Beyond this limit, the node sends the bytes of a
 /// block over the socket.
@@ -43,15 +45,15 @@ pub(crate) struct ShmServer<L> {
 }
 
 impl<L: AsRef<[u8]>> ShmServer<L> {
-    /// Creates the state for a client with the staging memory `client_memory`. `mapping_quota` counts the staging
-    /// memory that is mapped here for all clients.
+    /// Creates the state for a client with the staging memory `client_memory`. `lease_quota` counts the leased
+    /// bytes of all clients, and `mapping_quota` their staging memory that is mapped here.
     ///
     /// # Errors
     /// `client_memory` is not memory.
     pub(crate) fn new(
         client_memory: OwnedFd,
         arena: &Arena<'_>,
-        quota: Arc<ByteQuota>,
+        lease_quota: Arc<ByteQuota>,
         mapping_quota: &Arc<ByteQuota>,
     ) -> io::Result<Self> {
         let leases = ClientLeases {
@@ -60,11 +62,13 @@ impl<L: AsRef<[u8]>> ShmServer<L> {
             next_id: 1,
             leases: BTreeMap::new(),
             expiries: BTreeSet::new(),
-            quota,
+            quota: lease_quota,
         };
+
         let mapping = Mapping::from_client(client_memory.as_fd())?;
-        let limit = MAPPED_STAGING_BYTES_MAX.max(arena.len / MAPPED_STAGING_DIVISOR);
-        let client_staging = ClientStaging::new(client_memory, mapping, Arc::clone(mapping_quota), limit);
+        let mapped_bytes_max = MAPPED_STAGING_BYTES_MAX.max(arena.len / MAPPED_STAGING_DIVISOR);
+        let client_staging =
+            ClientStaging::new(client_memory, mapping, Arc::clone(mapping_quota), mapped_bytes_max);
         Ok(Self { client_staging, leases })
     }
 }
@@ -79,6 +83,7 @@ pub(crate) struct ClientStaging {
     /// for this process. The first put takes the share, so that connections for gets take none.
     share: OnceLock<Option<QuotaShare>>,
     quota: Arc<ByteQuota>,
+    /// The limit of `quota`.
     quota_bytes: usize,
 }
 
@@ -91,17 +96,25 @@ impl ClientStaging {
     ///
     /// # Errors
     /// Any error of the system, and `UnexpectedEof` if the client has no such bytes.
-    pub(crate) fn read(&self, mut offset: u64, mut target: &mut [u8]) -> io::Result<Option<u32>> {
-        if let Some(mapping) = &self.mapping
-            && self
-                .share
-                .get_or_init(|| QuotaShare::take(&self.quota, mapping.len(), self.quota_bytes))
-                .is_some()
-        {
-            let offset = usize::try_from(offset).map_err(io::Error::other)?;
-            let bytes = mapping.bytes(offset, target.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
-            return Ok(Some(copy_crc32::copy(0, target, bytes)));
-        }
+    pub(crate) fn read(&self, offset: u64, target: &mut [u8]) -> io::Result<Option<u32>> {
+        let Some(mapping) = self.mapping_within_quota() else {
+            self.read_by_system_calls(offset, target)?;
+            return Ok(None);
+        };
+        let offset = usize::try_from(offset).map_err(io::Error::other)?;
+        let bytes = mapping.bytes(offset, target.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        Ok(Some(copy_crc32::copy(0, target, bytes)))
+    }
+
+    /// Returns the mapping if it may be read. The first call decides that for all later ones.
+    fn mapping_within_quota(&self) -> Option<&Mapping> {
+        let mapping = self.mapping.as_ref()?;
+        let share = self.share.get_or_init(|| QuotaShare::take(&self.quota, mapping.len(), self.quota_bytes));
+        if share.is_some() { Some(mapping) } else { None }
+    }
+
+    /// Fills `target` with the bytes at `offset`, without the mapping.
+    fn read_by_system_calls(&self, mut offset: u64, mut target: &mut [u8]) -> io::Result<()> {
         while !target.is_empty() {
             match rustix::io::pread(&self.memory, &mut *target, offset) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -113,13 +126,15 @@ impl ClientStaging {
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(None)
+        Ok(())
     }
 }
 
-/// Bytes that all clients of one listener use together, of one resource.
+/// The use of one resource by all clients of a listener together.
 #[derive(Default)]
-pub(crate) struct ByteQuota(AtomicUsize);
+pub(crate) struct ByteQuota {
+    used_bytes: AtomicUsize,
+}
 
 /// A client's share of a quota, returned when this is dropped.
 struct QuotaShare {
@@ -130,29 +145,44 @@ struct QuotaShare {
 impl QuotaShare {
     /// Takes a share; `None` if all shares together would exceed `limit`.
     fn take(quota: &Arc<ByteQuota>, bytes: usize, limit: usize) -> Option<Self> {
-        let before = quota.0.fetch_add(bytes, Ordering::Relaxed);
+        let used_before = quota.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         let share = Self { quota: Arc::clone(quota), bytes };
-        (before + bytes <= limit).then_some(share)
+        if used_before + bytes > limit {
+            // Dropping the share subtracts its bytes again.
+            return None;
+        }
+        Some(share)
     }
 }
 
 impl Drop for QuotaShare {
     fn drop(&mut self) {
-        self.quota.0.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.quota.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 /// Leases of one client on blocks in the arena. Each lease expires, after which its slot may be reused whatever the
 /// client does. All leases end when the client has closed its end of the connection.
 pub(crate) struct ClientLeases<L> {
+    /// The address at which this process has mapped the arena.
     address: usize,
+    /// Length of the arena in bytes.
     len: usize,
     next_id: u64,
     leases: BTreeMap<u64, ClientLease<L>>,
+    /// The expiry and the id of each lease, the earliest first.
     expiries: BTreeSet<(Instant, u64)>,
     quota: Arc<ByteQuota>,
 }
 
+/// A lease as the client is notified of it.
+pub(crate) struct GrantedLease {
+    pub(crate) lease_id: u64,
+    /// Offset of the block in the arena, in bytes.
+    pub(crate) offset: u64,
+}
+
+/// A lease as the node keeps it. Dropping it allows the block's slot to be reused.
 struct ClientLease<L> {
     expires_at: Instant,
     _lease: L,
@@ -160,22 +190,31 @@ struct ClientLease<L> {
 }
 
 impl<L: AsRef<[u8]>> ClientLeases<L> {
-    /// Leases a block until `expires_at`, and returns the lease's id and the block's offset. Returns `lease` if the
-    /// block is not in the arena, or if a limit is reached; its bytes then have to be sent.
-    pub(crate) fn grant(&mut self, lease: L, expires_at: Instant) -> Result<(u64, u64), L> {
+    /// Leases a block until `expires_at`. Returns `lease` if the block is not in the arena, or if a limit is reached; its
+    /// bytes then have to be sent.
+    pub(crate) fn grant(&mut self, lease: L, expires_at: Instant) -> Result<GrantedLease, L> {
         let bytes = lease.as_ref();
-        let offset = bytes.as_ptr().addr().checked_sub(self.address);
-        let offset = offset.filter(|offset| offset + bytes.len() <= self.len);
-        let (Some(offset), true) = (offset, self.leases.len() < CONNECTION_LEASES_MAX) else {
+        let Some(offset) = self.offset_in_arena(bytes) else { return Err(lease) };
+        if self.leases.len() >= CONNECTION_LEASES_MAX {
+            return Err(lease);
+        }
+        let leased_bytes_max = self.len / LEASED_ARENA_DIVISOR;
+        let Some(share) = QuotaShare::take(&self.quota, bytes.len(), leased_bytes_max) else {
             return Err(lease);
         };
-        let limit = self.len / LEASED_ARENA_DIVISOR;
-        let Some(share) = QuotaShare::take(&self.quota, bytes.len(), limit) else { return Err(lease) };
+
         let lease_id = self.next_id;
         self.next_id += 1;
         self.leases.insert(lease_id, ClientLease { expires_at, _lease: lease, _share: share });
         self.expiries.insert((expires_at, lease_id));
-        Ok((lease_id, offset as u64))
+        debug_assert_eq!(self.leases.len(), self.expiries.len(), "every lease expires (INV-LEAK)");
+        Ok(GrantedLease { lease_id, offset: offset as u64 })
+    }
+
+    /// Returns the offset of `bytes` in the arena, if they lie in it.
+    fn offset_in_arena(&self, bytes: &[u8]) -> Option<usize> {
+        let offset = bytes.as_ptr().addr().checked_sub(self.address)?;
+        if offset + bytes.len() <= self.len { Some(offset) } else { None }
     }
 
     /// Ends leases that the client returns. Those that have expired are ignored.
@@ -194,9 +233,10 @@ impl<L: AsRef<[u8]>> ClientLeases<L> {
 
     /// Ends all leases that have expired.
     pub(crate) fn expire_overdue(&mut self, now: Instant) {
-        while let Some((_, lease_id)) =
-            self.expiries.first().copied().filter(|(expires_at, _)| *expires_at <= now)
-        {
+        while let Some(&(expires_at, lease_id)) = self.expiries.first() {
+            if now < expires_at {
+                return;
+            }
             self.expiries.pop_first();
             self.leases.remove(&lease_id);
         }

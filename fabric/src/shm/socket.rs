@@ -13,12 +13,18 @@ pub const SOCKET_DIR_VARIABLE: &str = "HEARTH_SOCKET_DIR";
 /// user's session, else `/run/hearth` for root. `None` if there is none of these.
 pub fn default_socket_dir() -> Option<PathBuf> {
     if let Some(dir) = std::env::var_os(SOCKET_DIR_VARIABLE).filter(|dir| !dir.is_empty()) {
-        return (dir != "off").then(|| dir.into());
+        if dir == "off" {
+            return None;
+        }
+        return Some(dir.into());
     }
     if let Some(session) = std::env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty()) {
         return Some(PathBuf::from(session).join("hearth"));
     }
-    rustix::process::geteuid().is_root().then(|| "/run/hearth".into())
+    if rustix::process::geteuid().is_root() {
+        return Some("/run/hearth".into());
+    }
+    None
 }
 
 /// Returns the socket path of the node whose block service has the address `data_address` (`host:port`).
@@ -39,11 +45,14 @@ impl SocketFile {
     pub fn bind(dir: &Path, data_address: &str) -> io::Result<(Self, UnixListener)> {
         // A process that can open the socket can read every block in the arena.
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+
         let path = socket_path(dir, data_address);
         match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
         }
+
         let listener = UnixListener::bind(&path)?;
         listener.set_nonblocking(true)?;
         Ok((Self(path), listener))

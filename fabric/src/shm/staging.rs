@@ -36,8 +36,11 @@ impl StagingMemory {
         self.pinned.get_or_init(|| {
             // SAFETY: `PinnedPages::new` needs writable memory that stays mapped and is not pinned yet. The mapping is
             // writable and is dropped after the result, and this closure runs once.
-            unsafe { PinnedPages::new(context, self.mapping.memory()) }
-                .inspect_err(|error| tracing::warn!(%error, "gpu: a CPU copies each block once more"))
+            let pinned = unsafe { PinnedPages::new(context, self.mapping.memory()) };
+            if let Err(error) = &pinned {
+                tracing::warn!(%error, "gpu: a CPU copies each block once more");
+            }
+            pinned
         });
     }
 
@@ -65,13 +68,18 @@ impl StagingMemory {
 
     /// Allocates `len` bytes; `None` if no free range is long enough.
     pub(crate) fn try_allocate(self: &Arc<Self>, len: usize) -> Option<StagingBuf> {
-        self.pool.try_take(len).map(|range| StagingBuf { memory: Arc::clone(self), range, len })
+        let range = self.pool.try_take(len)?;
+        Some(StagingBuf { memory: Arc::clone(self), range, len })
     }
 
     /// Waits for buffers of all these lengths, as [`RangePool::take_all`] does.
     pub(crate) async fn allocate_all(self: &Arc<Self>, lens: &[usize]) -> Option<Vec<StagingBuf>> {
-        let ranges = self.pool.take_all(lens).await?.into_iter().zip(lens);
-        Some(ranges.map(|(range, len)| StagingBuf { memory: Arc::clone(self), range, len: *len }).collect())
+        let ranges = self.pool.take_all(lens).await?;
+        let mut buffers = Vec::with_capacity(ranges.len());
+        for (range, &len) in ranges.into_iter().zip(lens) {
+            buffers.push(StagingBuf { memory: Arc::clone(self), range, len });
+        }
+        Some(buffers)
     }
 
     /// Returns the offset of `bytes` in the staging memory, if they lie in it.

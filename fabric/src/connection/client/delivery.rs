@@ -1,4 +1,5 @@
-//! Completes received blocks: at once, or after a kernel has placed and verified them on a GPU.
+//! Completes received blocks: in batches if they come from shared memory, or after a kernel has placed and verified them
+//! on a GPU.
 
 use std::sync::Arc;
 
@@ -6,10 +7,76 @@ use super::state::SharedState;
 use crate::gpu::{ArrivedBlock, GpuPath, GpuTarget};
 use crate::session::IncomingBlock;
 
-/// Completes blocks whose payloads are in their buffers, each with its computed checksum.
-pub(super) fn deliver_blocks(state: &SharedState, blocks: impl Iterator<Item = (IncomingBlock, u32)>) {
-    let mut session = state.session();
-    blocks.for_each(|(incoming, crc32)| session.finish_block(incoming, crc32));
+/// Bytes of blocks that are received from shared memory before they are delivered together.
+const DELIVERY_BATCH_BYTES: usize = 512 << 10;
+
+/// Bytes of leases that are held back and returned together while more blocks arrive.
+const LEASE_RETURN_BYTES: usize = 4 << 20;
+
+/// Blocks received from shared memory while more of them are announced. They are delivered together, and their leases
+/// are returned together, because waking the caller and the node takes about as long as copying a small block.
+#[derive(Default)]
+pub(super) struct DeliveryBatch {
+    blocks: Vec<ReceivedBlock>,
+    /// Payload bytes of `blocks`.
+    payload_bytes: usize,
+    /// Bytes of the leases that are held back.
+    leased_bytes: usize,
+}
+
+/// A block whose payload is in its buffer, with the checksum that was computed from these bytes.
+struct ReceivedBlock {
+    incoming: IncomingBlock,
+    crc32: u32,
+}
+
+impl DeliveryBatch {
+    /// Whether the blocks should be delivered although more are announced.
+    pub(super) fn is_full(&self) -> bool {
+        self.payload_bytes >= DELIVERY_BATCH_BYTES
+    }
+
+    /// Holds back the return of the next lease, which has `len` bytes. Call this before the lease is dropped.
+    pub(super) fn hold_lease(&mut self, state: &SharedState, len: usize) {
+        if self.leased_bytes == 0 {
+            state.returns.hold();
+        }
+        self.leased_bytes += len;
+    }
+
+    /// Adds a block whose payload is in its buffer and has the checksum `crc32`.
+    pub(super) fn push(&mut self, incoming: IncomingBlock, crc32: u32) {
+        self.payload_bytes += incoming.payload_len();
+        self.blocks.push(ReceivedBlock { incoming, crc32 });
+    }
+
+    /// Delivers the blocks, and returns the leases if they have reached [`LEASE_RETURN_BYTES`].
+    pub(super) fn deliver(&mut self, state: &SharedState) {
+        if !self.blocks.is_empty() {
+            let mut session = state.session();
+            for block in self.blocks.drain(..) {
+                session.finish_block(block.incoming, block.crc32);
+            }
+        }
+        self.payload_bytes = 0;
+
+        if self.leased_bytes >= LEASE_RETURN_BYTES {
+            self.return_leases(state);
+        }
+    }
+
+    /// Delivers the blocks and returns all leases, before the task waits for input.
+    pub(super) fn flush(&mut self, state: &SharedState) {
+        self.deliver(state);
+        if self.leased_bytes > 0 {
+            self.return_leases(state);
+        }
+    }
+
+    fn return_leases(&mut self, state: &SharedState) {
+        self.leased_bytes = 0;
+        state.returns.release();
+    }
 }
 
 /// Passes a block to its GPU, and completes it with the checksum that the kernel computes.
@@ -21,15 +88,18 @@ pub(super) fn deliver_to_gpu(
     path: GpuPath,
 ) {
     incoming.buffer().set_gpu_path(path);
-    let (len, paths, callback_state) =
-        (incoming.payload_len(), Arc::clone(target.gpu().paths()), Arc::clone(state));
+    let len = incoming.payload_len();
+    let expected_crc32 = incoming.crc32();
+    let paths = Arc::clone(target.gpu().paths());
+    let callback_state = Arc::clone(state);
+
+    // The block is queued under the session's lock. It therefore precedes the blocks of any get that follows the end of
+    // its own (INV-FENCE).
     let session = state.session();
     if !session.is_wanted(&incoming) {
         return;
     }
-    // The block is queued under the session's lock. It therefore precedes the blocks of any get that follows the end of
-    // its own (INV-FENCE).
-    let refused = target.place(block, len, Some(incoming.crc32()), move |placed| match placed {
+    let refused_job = target.place(block, len, Some(expected_crc32), move |placed| match placed {
         Ok(Some(crc32)) => {
             paths.record(path, len, incoming.has_checksum(crc32));
             callback_state.session().finish_block(incoming, crc32);
@@ -42,7 +112,9 @@ pub(super) fn deliver_to_gpu(
         }
     });
     drop(session);
-    if let Some(job) = refused {
+
+    // Refusing the job runs the callback, which takes the session's lock.
+    if let Some(job) = refused_job {
         job.refuse();
     }
 }

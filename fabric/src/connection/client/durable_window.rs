@@ -12,19 +12,21 @@ use std::time::{Duration, Instant};
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::CONNECTION_BLOCKS_IN_FLIGHT_MAX;
 
-use super::put_job::{OutgoingBlock, PutJob};
+use super::put_job::{OutgoingBlock, PutBlockId, PutJob};
 
-/// First and longest pause after the node has refused all blocks in flight. No acknowledgement will show that it has
-/// memory again, so the client has to try.
+/// First pause after the node has refused all blocks in flight. No acknowledgement will show that it has
+/// memory again, so the client has to try. The pause doubles with each further refusal.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
+/// Longest pause after refusals. It limits how long a put still waits after the node has memory again.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The durable puts of one connection. Pure: time is passed in.
 pub(super) struct DurableWindow {
     /// Puts with blocks to send. They take turns, and refused blocks are first.
     waiting: VecDeque<PutJob>,
-    /// Blocks without an answer, by request id and index. `None` if the caller has cancelled the put.
-    in_flight: HashMap<(u64, u32), Option<OutgoingBlock>>,
+    /// Blocks without an answer, kept to be sent again. `None` if the caller has cancelled the put.
+    in_flight: HashMap<PutBlockId, Option<OutgoingBlock>>,
+    /// The size of the window, in blocks.
     in_flight_max: usize,
     /// Accepted blocks since `in_flight_max` has changed.
     accepted_count: usize,
@@ -57,19 +59,27 @@ impl DurableWindow {
 
     /// Returns from when a block may be sent; `None` if none waits, or if the window is full.
     pub(super) fn ready_at(&self, now: Instant) -> Option<Instant> {
-        let is_ready = !self.waiting.is_empty() && self.in_flight.len() < self.in_flight_max;
-        is_ready.then(|| self.paused_until.unwrap_or(now))
+        let is_window_full = self.in_flight.len() >= self.in_flight_max;
+        if self.waiting.is_empty() || is_window_full {
+            return None;
+        }
+        Some(self.paused_until.unwrap_or(now))
     }
 
     /// Returns the next block if one may be sent now, and counts it as in flight.
     pub(super) fn next_block(&mut self, now: Instant) -> Option<OutgoingBlock> {
-        while self.ready_at(now)? <= now {
-            let mut job = self.waiting.pop_front()?;
+        let ready_at = self.ready_at(now)?;
+        if now < ready_at {
+            return None;
+        }
+
+        while let Some(mut job) = self.waiting.pop_front() {
+            // A put whose deadline has passed is dropped.
             let Some(block) = job.next_block(now) else { continue };
             if !job.is_empty() {
                 self.waiting.push_back(job);
             }
-            self.in_flight.insert((block.request_id, block.index), Some(block.clone()));
+            self.in_flight.insert(block.id(), Some(block.clone()));
             return Some(block);
         }
         None
@@ -89,13 +99,16 @@ impl DurableWindow {
         status: BlockStatus,
         now: Instant,
     ) -> bool {
-        let Some(block) = self.in_flight.remove(&(request_id, index)) else { return false };
+        // The window knows only the blocks of durable puts.
+        let Some(block) = self.in_flight.remove(&PutBlockId { request_id, index }) else { return false };
         if status != BlockStatus::Overloaded {
             self.grow();
             return false;
         }
+
         self.deferred_at = Some(now);
         self.shrink(now);
+        // The block of a cancelled put is not sent again.
         let Some(block) = block else { return false };
         self.waiting.push_front(PutJob::from(block));
         true
@@ -104,25 +117,34 @@ impl DurableWindow {
     /// Releases the payloads of a put. Its blocks in flight count until the node answers, because they occupy its memory.
     pub(super) fn cancel(&mut self, request_id: u64) {
         self.waiting.retain(|job| job.request_id != request_id);
-        for (_, block) in self.in_flight.iter_mut().filter(|((id, _), _)| *id == request_id) {
-            *block = None;
+        for (id, block) in &mut self.in_flight {
+            if id.request_id == request_id {
+                *block = None;
+            }
         }
     }
 
+    /// Ends the pauses after a final answer, and widens the window by one block for each window of such answers.
     fn grow(&mut self) {
-        (self.pause, self.paused_until) = (PAUSE_MIN, None);
+        self.pause = PAUSE_MIN;
+        self.paused_until = None;
+
         self.accepted_count += 1;
         if self.waiting.is_empty() && self.in_flight.is_empty() {
-            // The window says nothing about a later put, whose blocks may have another size.
-            (self.in_flight_max, self.accepted_count) = (CONNECTION_BLOCKS_IN_FLIGHT_MAX, 0);
+            // The window shows nothing about a later put, whose blocks may have another size.
+            self.in_flight_max = CONNECTION_BLOCKS_IN_FLIGHT_MAX;
+            self.accepted_count = 0;
         } else if self.accepted_count >= self.in_flight_max {
             self.in_flight_max = (self.in_flight_max + 1).min(CONNECTION_BLOCKS_IN_FLIGHT_MAX);
             self.accepted_count = 0;
         }
     }
 
+    /// Narrows the window after a refusal to the blocks that are still in flight, and begins a pause if there are none.
     fn shrink(&mut self, now: Instant) {
-        (self.in_flight_max, self.accepted_count) = (self.in_flight.len().max(1), 0);
+        self.in_flight_max = self.in_flight.len().max(1);
+        self.accepted_count = 0;
+
         if self.in_flight.is_empty() {
             self.paused_until = Some(now + self.pause);
             self.pause = (self.pause * 2).min(PAUSE_MAX);

@@ -24,22 +24,27 @@ use crate::topology::Locality;
 ///
 /// A forked process must not use the memory of its parent.
 #[derive(Clone)]
-pub struct TransferMemory(Arc<SharedMemory>);
+pub struct TransferMemory {
+    shared: Arc<SharedMemory>,
+}
 
+/// The state that all clones of a [`TransferMemory`] share.
 struct SharedMemory {
+    /// The process that created the memory.
     process_id: u32,
     staging_bytes: usize,
+    /// `None` until the staging memory is first used.
     staging: Mutex<Option<Arc<StagingMemory>>>,
     /// The addresses of a node's own arena, from which other nodes read copies.
     own_arena: Option<Range<usize>>,
     arenas: ArenaMappings,
-    /// Locked during a registration, and before `gpus`.
+    /// The RDMA devices with which the memory is registered. It is locked during a registration, and before `gpus`.
     devices: Mutex<Vec<Arc<RegisteredDevice>>>,
     gpus: Mutex<Vec<Gpu>>,
 }
 
 impl TransferMemory {
-    /// Creates memory with `staging_bytes` of staging memory, limited to 128 MiB to 4 GiB.
+    /// Creates memory with `staging_bytes` of staging memory, but at least 128 MiB and at most 4 GiB.
     pub fn new(staging_bytes: usize) -> Self {
         let staging_bytes = staging_bytes.clamp(STAGING_BYTES, STAGING_BYTES_MAX);
         Self::with_sizes(staging_bytes.next_multiple_of(SECTOR_BYTES), None)
@@ -52,7 +57,7 @@ impl TransferMemory {
     }
 
     fn with_sizes(staging_bytes: usize, own_arena: Option<Range<usize>>) -> Self {
-        Self(Arc::new(SharedMemory {
+        let shared = SharedMemory {
             process_id: std::process::id(),
             staging_bytes,
             staging: Mutex::default(),
@@ -60,17 +65,21 @@ impl TransferMemory {
             arenas: ArenaMappings::default(),
             devices: Mutex::default(),
             gpus: Mutex::default(),
-        }))
+        };
+        Self { shared: Arc::new(shared) }
     }
 
     /// Returns the size of the staging memory in bytes.
     pub fn staging_bytes(&self) -> usize {
-        self.0.staging_bytes
+        self.shared.staging_bytes
     }
 
     /// Returns the bytes of the staging memory that are free.
     pub fn free_staging_bytes(&self) -> usize {
-        self.0.staging.lock().as_ref().map_or(self.0.staging_bytes, |staging| staging.pool().free_bytes())
+        match &*self.shared.staging.lock() {
+            Some(staging) => staging.pool().free_bytes(),
+            None => self.shared.staging_bytes,
+        }
     }
 
     /// Allocates staging memory for the payload of a put, which a node then reads without a copy in this process. `None`
@@ -95,15 +104,16 @@ impl TransferMemory {
     /// Memory that the driver refuses to pin is still used, with a copy by the CPU: see [`TransferMemory::check_pinned`].
     pub fn attach(&self, gpu: &Gpu) {
         // This check spares callers the wait for a registration of another device.
-        if self.0.gpus.lock().contains(gpu) {
+        if self.shared.gpus.lock().contains(gpu) {
             return;
         }
-        let devices = self.0.devices.lock();
+        let devices = self.shared.devices.lock();
         // Another thread may have attached the GPU during the wait for the lock.
-        if self.0.gpus.lock().contains(gpu) {
+        if self.shared.gpus.lock().contains(gpu) {
             return;
         }
-        self.0.gpus.lock().push(gpu.clone());
+
+        self.shared.gpus.lock().push(gpu.clone());
         for device in devices.iter() {
             device.add_gpu(gpu);
         }
@@ -117,7 +127,9 @@ impl TransferMemory {
     /// # Errors
     /// The refusal, usually `NoPins`.
     pub fn check_pinned(&self) -> Result<(), GpuError> {
-        match self.0.staging.lock().as_ref().and_then(|staging| staging.pinning_error()) {
+        let staging = self.shared.staging.lock();
+        let Some(staging) = &*staging else { return Ok(()) };
+        match staging.pinning_error() {
             Some(error) => Err(error.clone()),
             None => Ok(()),
         }
@@ -129,63 +141,74 @@ impl TransferMemory {
     /// # Errors
     /// [`VerbsError`]: no device has the address, or it cannot register the memory.
     pub fn register_rdma(&self, address: SocketAddr) -> Result<(), VerbsError> {
-        self.device_at(address).map(drop)
+        self.device_at(address)?;
+        Ok(())
     }
 
     /// Returns the locations of the attached GPUs, by which [`crate::RdmaDevices::routes`] selects devices.
     pub fn gpu_localities(&self) -> Vec<Locality> {
-        self.0.gpus.lock().iter().map(Gpu::locality).collect()
+        self.shared.gpus.lock().iter().map(Gpu::locality).collect()
     }
 
     /// Releases the RDMA devices that were removed from the host. Some drivers wait for that before a device can return.
     pub fn release_removed_devices(&self) {
-        // A registration in progress has done the same.
-        if let Some(mut devices) = self.0.devices.try_lock() {
+        // This call does not wait for a registration in progress, which has released the removed devices itself.
+        if let Some(mut devices) = self.shared.devices.try_lock() {
             release_removed(&mut devices);
         }
     }
 
     /// Returns the device that has a local address, and registers the memory with it if necessary.
     pub(crate) fn device_at(&self, address: SocketAddr) -> Result<Arc<RegisteredDevice>, VerbsError> {
-        let mut devices = self.0.devices.lock();
+        let mut devices = self.shared.devices.lock();
         release_removed(&mut devices);
+
         let mut device = RegisteredDevice::open(address)?;
-        if let Some(known) = devices.iter().find(|known| known.domain().has_device_of(device.domain())) {
-            return Ok(Arc::clone(known));
+        let registered = devices.iter().find(|other| other.domain().has_device_of(device.domain()));
+        if let Some(registered) = registered {
+            return Ok(Arc::clone(registered));
         }
-        match &self.0.own_arena {
+
+        match &self.shared.own_arena {
             Some(arena) => device.add_arena(arena.clone())?,
             None => {
                 let staging = self.staging().map_err(|source| VerbsError::Call { call: "mmap", source })?;
                 device.add_staging(staging)?;
             }
         }
-        let gpus = self.0.gpus.lock().clone();
-        gpus.iter().for_each(|gpu| device.add_gpu(gpu));
-        devices.push(Arc::new(device));
-        Ok(Arc::clone(&devices[devices.len() - 1]))
-    }
-
-    pub(crate) fn staging(&self) -> io::Result<Arc<StagingMemory>> {
-        let mut staging = self.0.staging.lock();
-        match &*staging {
-            Some(staging) => Ok(Arc::clone(staging)),
-            None => Ok(Arc::clone(staging.insert(StagingMemory::new(self.0.staging_bytes)?))),
+        for gpu in &self.gpus() {
+            device.add_gpu(gpu);
         }
+
+        let device = Arc::new(device);
+        devices.push(Arc::clone(&device));
+        Ok(device)
     }
 
+    /// Returns the staging memory, and creates it at the first call.
+    pub(crate) fn staging(&self) -> io::Result<Arc<StagingMemory>> {
+        let mut staging = self.shared.staging.lock();
+        if let Some(existing) = &*staging {
+            return Ok(Arc::clone(existing));
+        }
+        let created = StagingMemory::new(self.shared.staging_bytes)?;
+        *staging = Some(Arc::clone(&created));
+        Ok(created)
+    }
+
+    /// Returns the attached GPUs.
     pub(super) fn gpus(&self) -> Vec<Gpu> {
-        self.0.gpus.lock().clone()
+        self.shared.gpus.lock().clone()
     }
 
     /// Returns the location of the first GPU that was attached.
     pub(crate) fn gpu_locality(&self) -> Option<Locality> {
-        self.0.gpus.lock().first().map(Gpu::locality)
+        self.shared.gpus.lock().first().map(Gpu::locality)
     }
 
     /// Maps the arena of a node on this host.
     pub(crate) fn map_arena(&self, arena: &OwnedFd) -> io::Result<Arc<Mapping>> {
-        self.0.arenas.map(arena)
+        self.shared.arenas.map(arena)
     }
 }
 
@@ -197,7 +220,7 @@ impl Default for TransferMemory {
 
 impl fmt::Debug for TransferMemory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "TransferMemory({} bytes of staging memory)", self.0.staging_bytes)
+        write!(f, "TransferMemory({} bytes of staging memory)", self.shared.staging_bytes)
     }
 }
 
@@ -210,10 +233,11 @@ impl Drop for SharedMemory {
     }
 }
 
+/// Drops the devices that were removed from the host, and closes them.
 fn release_removed(devices: &mut Vec<Arc<RegisteredDevice>>) {
-    let count = devices.len();
+    let count_before = devices.len();
     devices.retain(|device| !device.domain().take_removal());
-    if devices.len() < count {
+    if devices.len() < count_before {
         close_removed_devices();
     }
 }

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_proto::frame::{
-    BlockStatus, Body, GetInto, Hello, RequestTrace, TierBits, TracedOperation, VERSION, VERSION_MIN,
+    BlockStatus, Body, GetInto, Hello, HelloAck, RequestTrace, TierBits, TracedOperation, VERSION,
+    VERSION_MIN,
 };
 use hearth_proto::limits::CONNECTION_REQUESTS_MAX;
 use hearth_proto::{BlockKey, ClusterId, Incarnation, Retention, TraceParent, Urgency};
@@ -52,8 +53,8 @@ pub struct ConnectionOptions {
     pub memory: TransferMemory,
     /// The class of the packets of an RDMA connection.
     pub rdma_class: RdmaClass,
-    /// An RDMA connection serves in place of shared memory. Its blocks count as [`crate::GpuPath::Loopback`], because they
-    /// show nothing about the paths from other hosts.
+    /// True for an RDMA connection that serves in place of shared memory. Its blocks count as
+    /// [`crate::GpuPath::Loopback`], because they show nothing about the paths from other hosts.
     pub is_loopback: bool,
 }
 
@@ -145,31 +146,41 @@ impl Connection {
         options: &ConnectionOptions,
         deadline: Instant,
     ) -> Result<Self, ConnectError> {
-        let ready = async {
+        let establishing = async {
             let raw = connecting.await?;
-            handshake(raw, options).await
+            Self::establish(raw, options).await
         };
-        let ready = tokio::time::timeout_at(deadline.into(), ready).await;
-        let ReadyConnection {
-            transport_kind,
-            output,
-            reader,
-            shm,
-            exposed_memory,
-            locality,
-            tasks,
-            peer,
-            version,
-        } = ready.map_err(|_| ConnectError::DeadlineExceeded)??;
+        match tokio::time::timeout_at(deadline.into(), establishing).await {
+            Ok(result) => result,
+            Err(_) => Err(ConnectError::DeadlineExceeded),
+        }
+    }
+
+    /// Performs the handshake on a new byte stream, and starts the reader task and the writer task.
+    async fn establish<I: ReadHalf, O: WriteHalf>(
+        raw: RawConnection<I, O>,
+        options: &ConnectionOptions,
+    ) -> Result<Self, ConnectError> {
+        let transport_kind = raw.transport_kind();
+        let RawConnection { input, output, shm, exposed_memory, locality, tasks } = raw;
+        let mut reader = FrameReader::new(input, options.timeouts.stall);
+        let ack = handshake(&mut reader, &output, options).await?;
+        let peer = PeerInfo {
+            node_id: ack.node_id,
+            incarnation: ack.incarnation,
+            cluster_id: ack.cluster_id,
+            block_bytes_max: ack.block_bytes_max as usize,
+        };
+
         let (commands, command_receiver) = mpsc::channel(CLIENT_QUEUE_MAX);
         let state = Arc::new(SharedState::new(commands, shm, exposed_memory, options.memory.clone()));
         tasks.spawn(run_reader(Arc::clone(&state), reader));
         tasks.spawn(run_writer(Arc::clone(&state), output, command_receiver, options.timeouts.stall));
+        // Only a closed tracker reports that its tasks have ended.
         tasks.close();
-        Ok(Self {
-            inner: Arc::new(ConnectionInner { transport_kind, locality, state, peer, version, tasks }),
-            trace: None,
-        })
+
+        let inner = ConnectionInner { transport_kind, locality, state, peer, version: ack.version, tasks };
+        Ok(Self { inner: Arc::new(inner), trace: None })
     }
 
     /// Returns a clone whose gets and puts name `trace`, if it is valid.
@@ -179,9 +190,15 @@ impl Connection {
         Self { inner: Arc::clone(&self.inner), trace }
     }
 
+    /// Returns the trace to send before a request. `None` if this clone has no trace, or if the frame cannot state the
+    /// number of blocks.
     fn request_trace(&self, operation: TracedOperation, block_count: usize) -> Option<RequestTrace> {
-        let block_count = u16::try_from(block_count).ok().filter(|count| *count > 0)?;
-        Some(RequestTrace { parent: self.trace?, operation, block_count })
+        let parent = self.trace?;
+        let block_count = u16::try_from(block_count).ok()?;
+        if block_count == 0 {
+            return None;
+        }
+        Some(RequestTrace { parent, operation, block_count })
     }
 
     /// Returns the newest frame version that both ends support. Frames of newer versions must not be sent (INV-WIRE).
@@ -211,7 +228,7 @@ impl Connection {
         self.memory().gpus().iter().any(|gpu| exposed_memory.has_ring_of(gpu))
     }
 
-    /// Returns the memory that its blocks pass through.
+    /// Returns the memory that the connection's blocks pass through.
     pub fn memory(&self) -> &TransferMemory {
         &self.inner.state.memory
     }
@@ -234,45 +251,41 @@ impl Connection {
         self.inner.tasks.wait().await;
     }
 
-    /// Opens a request, sends it, and returns the caller's handle.
-    fn call(
+    /// Passes a request that the session has opened to the writer task, and returns the caller's handle.
+    ///
+    /// The caller must not hold the session's lock, because a full queue ends the session.
+    fn send_request(
         &self,
-        outcomes: usize,
+        request_id: u64,
+        command: ClientCommand,
+        answers: mpsc::Receiver<RequestOutcome>,
         deadline: Instant,
-        open: impl FnOnce(
-            &SharedState,
-            mpsc::Sender<RequestOutcome>,
-        ) -> Result<(u64, ClientCommand), Vec<RequestOutcome>>,
     ) -> Call {
-        let (sink, answers) = mpsc::channel(outcomes.max(1));
-        match open(&self.inner.state, sink) {
-            Ok((request_id, command)) => {
-                self.inner.state.send(command);
-                Call::open(request_id, Arc::clone(&self.inner) as Arc<dyn RequestTracker>, answers, deadline)
-            }
-            Err(outcomes) => Call::completed(outcomes),
-        }
+        self.inner.state.send(command);
+        let tracker = Arc::clone(&self.inner) as Arc<dyn RequestTracker>;
+        Call::open(request_id, tracker, answers, deadline)
+    }
+
+    /// Sends a request that consists of one frame, as [`Self::send_request`] does.
+    fn send_frame(
+        &self,
+        request_id: u64,
+        body: Body,
+        answers: mpsc::Receiver<RequestOutcome>,
+        deadline: Instant,
+    ) -> Call {
+        let mut frame = Vec::new();
+        body.encode(request_id, 0, &mut frame);
+        self.send_request(request_id, ClientCommand::Frame(frame), answers, deadline)
     }
 }
 
-struct ReadyConnection<I, O> {
-    transport_kind: TransportKind,
-    output: O,
-    reader: FrameReader<I>,
-    shm: Option<ShmClient>,
-    exposed_memory: Option<ExposedMemory>,
-    locality: Locality,
-    tasks: TaskTracker,
-    peer: PeerInfo,
-    version: u16,
-}
-
-async fn handshake<I: ReadHalf, O: WriteHalf>(
-    raw: RawConnection<I, O>,
+/// Sends the hello, and returns the node's acknowledgement if its version and its cluster are acceptable.
+async fn handshake(
+    reader: &mut FrameReader<impl ReadHalf>,
+    output: &impl WriteHalf,
     options: &ConnectionOptions,
-) -> Result<ReadyConnection<I, O>, ConnectError> {
-    let transport_kind = raw.transport_kind();
-    let RawConnection { input, output, shm, exposed_memory, locality, tasks } = raw;
+) -> Result<HelloAck, ConnectError> {
     let stall = options.timeouts.stall;
     let hello = Hello {
         version_min: VERSION_MIN,
@@ -281,8 +294,8 @@ async fn handshake<I: ReadHalf, O: WriteHalf>(
     };
     let mut batch = WriteBatch::<&[u8]>::new();
     batch.push(0, &Body::Hello(hello), None);
-    batch.write(&output, stall).await.map_err(ConnectError::Handshake)?;
-    let mut reader = FrameReader::new(input, stall);
+    batch.write(output, stall).await.map_err(ConnectError::Handshake)?;
+
     let (_, body) = reader.read_frame(Some(stall)).await.map_err(ConnectError::Handshake)?;
     let ack = match body {
         Body::HelloAck(ack) => ack,
@@ -292,37 +305,20 @@ async fn handshake<I: ReadHalf, O: WriteHalf>(
         }
         _ => return Err(ConnectError::Handshake(ConnectionError::Unexpected)),
     };
+
     if !(VERSION_MIN..=VERSION).contains(&ack.version) {
         return Err(ConnectError::Handshake(ConnectionError::Unexpected));
     }
     if options.cluster.is_some_and(|wanted| wanted != ack.cluster_id) {
         return Err(ConnectError::WrongCluster);
     }
-    let peer = PeerInfo {
-        node_id: ack.node_id,
-        incarnation: ack.incarnation,
-        cluster_id: ack.cluster_id,
-        block_bytes_max: ack.block_bytes_max as usize,
-    };
-    Ok(ReadyConnection {
-        transport_kind,
-        output,
-        reader,
-        shm,
-        exposed_memory,
-        locality,
-        tasks,
-        peer,
-        version: ack.version,
-    })
+    Ok(ack)
 }
 
-/// Returns the id and the command of a request about keys, or the outcome of one that the session has refused.
-fn command_of(opened: Result<(u64, Body), BlockStatus>) -> Result<(u64, ClientCommand), Vec<RequestOutcome>> {
-    let (request_id, body) = opened.map_err(|status| vec![RequestOutcome::Failed(status)])?;
-    let mut frame = Vec::new();
-    body.encode(request_id, 0, &mut frame);
-    Ok((request_id, ClientCommand::Frame(frame)))
+/// Creates the channel for the outcomes of a request. It has space for all of them, so that the session never waits.
+fn outcome_channel(outcome_count: usize) -> (mpsc::Sender<RequestOutcome>, mpsc::Receiver<RequestOutcome>) {
+    // A channel cannot have a capacity of zero.
+    mpsc::channel(outcome_count.max(1))
 }
 
 impl Transport for Connection {
@@ -333,40 +329,52 @@ impl Transport for Connection {
         urgency: Urgency,
         deadline: Instant,
     ) -> GetStream {
-        GetStream(self.call(items.len(), deadline, |state, sink| {
-            let now = Instant::now();
-            let places =
-                state.exposed_memory.as_ref().map_or_else(Vec::new, |exposed| exposed.places(&mut items));
-            let opened = state.session().open_get(items, expected, urgency, now, deadline, sink);
-            opened.map(|(request_id, get)| {
-                let mut frames = Vec::with_capacity(GET_FRAMES_BYTES);
-                if let Some(trace) = self.request_trace(TracedOperation::Get, get.entries.len()) {
-                    Body::Trace(trace).encode(request_id, 0, &mut frames);
-                }
-                let body =
-                    if places.is_empty() { Body::Get(get) } else { Body::GetInto(GetInto { get, places }) };
-                body.encode(request_id, 0, &mut frames);
-                (request_id, ClientCommand::Frame(frames))
-            })
-        }))
+        let (sink, answers) = outcome_channel(items.len());
+        let now = Instant::now();
+        let places = match &self.inner.state.exposed_memory {
+            Some(exposed_memory) => exposed_memory.places(&mut items),
+            None => Vec::new(),
+        };
+        let opened = self.inner.state.session().open_get(items, expected, urgency, now, deadline, sink);
+        let (request_id, get) = match opened {
+            Ok(opened) => opened,
+            Err(refusals) => return GetStream(Call::completed(refusals)),
+        };
+
+        let mut frames = Vec::with_capacity(GET_FRAMES_BYTES);
+        if let Some(trace) = self.request_trace(TracedOperation::Get, get.entries.len()) {
+            Body::Trace(trace).encode(request_id, 0, &mut frames);
+        }
+        let body = if places.is_empty() { Body::Get(get) } else { Body::GetInto(GetInto { get, places }) };
+        body.encode(request_id, 0, &mut frames);
+        GetStream(self.send_request(request_id, ClientCommand::Frame(frames), answers, deadline))
     }
 
     fn put(&self, items: Vec<PutItem>, deadline: Instant) -> PutStream {
-        PutStream(self.call(items.len(), deadline, |state, sink| {
-            let longest = self.inner.peer.block_bytes_max;
-            let mut session = state.session();
-            let request_id = session.open_put(&items, longest, Instant::now(), deadline, sink)?;
-            let items: VecDeque<_> =
-                (0..).zip(items).filter(|(index, _)| session.awaits_put(request_id, *index)).collect();
-            let trace = self.request_trace(TracedOperation::Put, items.len());
-            Ok((request_id, ClientCommand::Put(PutJob::new(request_id, items, deadline, trace))))
-        }))
+        let (sink, answers) = outcome_channel(items.len());
+        let block_bytes_max = self.inner.peer.block_bytes_max;
+
+        let mut session = self.inner.state.session();
+        let request_id = match session.open_put(&items, block_bytes_max, Instant::now(), deadline, sink) {
+            Ok(request_id) => request_id,
+            Err(refusals) => return PutStream(Call::completed(refusals)),
+        };
+        // The session has already completed the blocks that the node cannot accept.
+        let indexed_items = (0..).zip(items);
+        let items_to_send: VecDeque<_> =
+            indexed_items.filter(|(index, _)| session.awaits_put(request_id, *index)).collect();
+        drop(session);
+
+        let trace = self.request_trace(TracedOperation::Put, items_to_send.len());
+        let job = PutJob::new(request_id, items_to_send, deadline, trace);
+        PutStream(self.send_request(request_id, ClientCommand::Put(job), answers, deadline))
     }
 
     async fn contains(&self, keys: Vec<BlockKey>, deadline: Instant) -> Result<Vec<TierBits>, BlockStatus> {
-        let mut call = self.call(1, deadline, |state, sink| {
-            command_of(state.session().open_contains(keys, Instant::now(), deadline, sink))
-        });
+        let (sink, answers) = outcome_channel(1);
+        let (request_id, body) =
+            self.inner.state.session().open_contains(keys, Instant::now(), deadline, sink)?;
+        let mut call = self.send_frame(request_id, body, answers, deadline);
         match call.next().await {
             Some(RequestOutcome::Contains(tiers)) => Ok(tiers),
             Some(RequestOutcome::Failed(status)) => Err(status),
@@ -375,16 +383,18 @@ impl Transport for Connection {
     }
 
     async fn remove(&self, keys: Vec<BlockKey>, deadline: Instant) -> Result<Vec<BlockStatus>, BlockStatus> {
-        let call = self.call(1, deadline, |state, sink| {
-            command_of(state.session().open_remove(keys, Instant::now(), deadline, sink))
-        });
+        let (sink, answers) = outcome_channel(1);
+        let (request_id, body) =
+            self.inner.state.session().open_remove(keys, Instant::now(), deadline, sink)?;
+        let call = self.send_frame(request_id, body, answers, deadline);
         statuses_of(call).await
     }
 
     async fn demote(&self, keys: Vec<BlockKey>, deadline: Instant) -> Result<Vec<BlockStatus>, BlockStatus> {
-        let call = self.call(1, deadline, |state, sink| {
-            command_of(state.session().open_demote(keys, Instant::now(), deadline, sink))
-        });
+        let (sink, answers) = outcome_channel(1);
+        let (request_id, body) =
+            self.inner.state.session().open_demote(keys, Instant::now(), deadline, sink)?;
+        let call = self.send_frame(request_id, body, answers, deadline);
         statuses_of(call).await
     }
 
@@ -394,9 +404,10 @@ impl Transport for Connection {
         retention: Retention,
         deadline: Instant,
     ) -> Result<Vec<BlockStatus>, BlockStatus> {
-        let call = self.call(1, deadline, |state, sink| {
-            command_of(state.session().open_retain(keys, retention, Instant::now(), deadline, sink))
-        });
+        let (sink, answers) = outcome_channel(1);
+        let (request_id, body) =
+            self.inner.state.session().open_retain(keys, retention, Instant::now(), deadline, sink)?;
+        let call = self.send_frame(request_id, body, answers, deadline);
         statuses_of(call).await
     }
 

@@ -19,6 +19,14 @@ pub(crate) struct PutJob {
     trace: Option<RequestTrace>,
 }
 
+/// Identifies one block of a put on its connection.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct PutBlockId {
+    pub(super) request_id: u64,
+    /// Index of the block in the request.
+    pub(super) index: u32,
+}
+
 /// One block of a put.
 #[derive(Clone)]
 pub(super) struct OutgoingBlock {
@@ -31,6 +39,10 @@ pub(super) struct OutgoingBlock {
 }
 
 impl OutgoingBlock {
+    pub(super) fn id(&self) -> PutBlockId {
+        PutBlockId { request_id: self.request_id, index: self.index }
+    }
+
     /// Returns the fields that all frames of a put have in common.
     pub(super) fn put_head(&self, crc32: u32, now: Instant) -> PutBlock {
         PutBlock {
@@ -66,15 +78,19 @@ impl PutJob {
 
     /// Takes the next block; `None` after the last one, and after the deadline.
     pub(super) fn next_block(&mut self, now: Instant) -> Option<OutgoingBlock> {
-        let (index, item) = self.items.pop_front().filter(|_| now < self.deadline)?;
-        let (request_id, deadline) = (self.request_id, self.deadline);
-        Some(OutgoingBlock { request_id, index, item, deadline, trace: self.trace.take() })
+        if self.deadline <= now {
+            return None;
+        }
+        let (index, item) = self.items.pop_front()?;
+        let trace = self.trace.take();
+        Some(OutgoingBlock { request_id: self.request_id, index, item, deadline: self.deadline, trace })
     }
 }
 
 /// The job that sends a block again. The node has received the trace already.
 impl From<OutgoingBlock> for PutJob {
     fn from(block: OutgoingBlock) -> Self {
-        Self::new(block.request_id, VecDeque::from([(block.index, block.item)]), block.deadline, None)
+        let items = VecDeque::from([(block.index, block.item)]);
+        Self::new(block.request_id, items, block.deadline, None)
     }
 }

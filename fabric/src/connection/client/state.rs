@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::durable_window::DurableWindow;
 use super::memory::TransferMemory;
-use super::put_job::PutJob;
+use super::put_job::{PutBlockId, PutJob};
 use crate::rdma::ExposedMemory;
 use crate::session::{OutcomeSink, Session};
 use crate::shm::{LeaseReturns, ShmClient};
@@ -41,14 +41,15 @@ pub(super) struct SharedState {
     pub(super) durable_answered: Notify,
     /// Cancelled to end both tasks.
     pub(super) ended: CancellationToken,
+    /// Leases on the node's memory that callers have dropped.
     pub(super) returns: Arc<LeaseReturns>,
     /// Memory shared with a node on this host.
     pub(super) shm: Option<ShmClient>,
     /// Memory of this process that the node's RDMA device may access.
     pub(super) exposed_memory: Option<ExposedMemory>,
     pub(super) memory: TransferMemory,
-    /// Payloads that the node may still read in this process's memory, by request and index, until it has answered.
-    offered: Mutex<HashMap<(u64, u32), Bytes>>,
+    /// Payloads that the node may still read in this process's memory, until it has answered.
+    offered: Mutex<HashMap<PutBlockId, Bytes>>,
 }
 
 impl SharedState {
@@ -78,7 +79,6 @@ impl SharedState {
     }
 
     pub(super) fn session(&self) -> MutexGuard<'_, Session<mpsc::Sender<RequestOutcome>>> {
-        // No method of the session leaves it in an invalid state if another thread panics.
         self.session.lock()
     }
 
@@ -86,7 +86,7 @@ impl SharedState {
         self.durable_window.lock()
     }
 
-    pub(super) fn offered(&self) -> MutexGuard<'_, HashMap<(u64, u32), Bytes>> {
+    pub(super) fn offered(&self) -> MutexGuard<'_, HashMap<PutBlockId, Bytes>> {
         self.offered.lock()
     }
 
@@ -94,22 +94,36 @@ impl SharedState {
     /// blocks that it sends again.
     pub(super) fn take_put_answers(&self, request_id: u64, done: &mut PutDone) {
         for entry in &done.entries {
-            self.offered().remove(&(request_id, entry.index));
+            self.offered().remove(&PutBlockId { request_id, index: entry.index });
         }
+
         let mut window = self.durable_window();
-        if window.awaits_answers() {
-            let now = Instant::now();
-            done.entries.retain(|entry| !window.record_answer(request_id, entry.index, entry.status, now));
-            self.durable_answered.notify_one();
+        if !window.awaits_answers() {
+            return;
         }
+        // The final answers move to the front, in their order.
+        let now = Instant::now();
+        let mut final_count = 0;
+        for position in 0..done.entries.len() {
+            let entry = done.entries[position];
+            let is_sent_again = window.record_answer(request_id, entry.index, entry.status, now);
+            if !is_sent_again {
+                done.entries[final_count] = entry;
+                final_count += 1;
+            }
+        }
+        done.entries.truncate(final_count);
+        self.durable_answered.notify_one();
     }
 
     /// Ends the connection. All open requests complete with `status`.
     pub(super) fn end(&self, status: BlockStatus) {
+        // The leases end before the tasks close the socket, because the node then reuses their memory (INV-FENCE).
         self.returns.close();
         *self.durable_window() = DurableWindow::default();
         self.session().end(status);
         self.ended.cancel();
+
         // A node that still reads a payload rejects changed bytes by their checksum.
         self.offered().clear();
         if let Some(shm) = &self.shm {
@@ -120,7 +134,8 @@ impl SharedState {
     /// Queues a command for the writer task. The queue is full only if the peer has read nothing while hundreds of
     /// requests were sent. The connection is then unusable.
     pub(super) fn send(&self, command: ClientCommand) {
-        if self.commands.try_send(command).is_err() {
+        let is_queued = self.commands.try_send(command).is_ok();
+        if !is_queued {
             self.end(BlockStatus::Overloaded);
         }
     }
@@ -137,9 +152,9 @@ impl OutcomeSink for mpsc::Sender<RequestOutcome> {
 impl RequestTracker for SharedState {
     fn abandon(&self, request_id: u64, status: BlockStatus) -> Vec<RequestOutcome> {
         let unanswered = self.session().abandon(request_id, status);
-        if unanswered.is_some() {
-            self.send(ClientCommand::Cancel(request_id));
-        }
-        unanswered.unwrap_or_default()
+        // A request that was complete needs no cancellation.
+        let Some(unanswered) = unanswered else { return Vec::new() };
+        self.send(ClientCommand::Cancel(request_id));
+        unanswered
     }
 }

@@ -2,19 +2,18 @@
 
 use std::collections::VecDeque;
 use std::future::pending;
-use std::iter;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_proto::frame::{
-    BlockStatus, Body, CopyBlock, FetchBlock, FetchCopy, LeasedBlock, OfferBlock, PlacedBlock, PutStored,
-    ReceivedBytes,
+    BlockStatus, Body, CopyBlock, FetchBlock, FetchCopy, LeasedBlock, OfferBlock, PlacedBlock, PutBlock,
+    PutStored, ReceivedBytes,
 };
 use hearth_proto::limits::RECEIVED_BYTES_STEP;
 use tokio::sync::mpsc;
 
-use super::delivery::{deliver_blocks, deliver_to_gpu};
+use super::delivery::{DeliveryBatch, deliver_to_gpu};
 use super::put_job::{OutgoingBlock, PutJob};
 use super::state::{ClientCommand, SharedState};
 use crate::buffer::TransitMemory;
@@ -24,50 +23,50 @@ use crate::copy_crc32;
 use crate::drivers::counters::count_cpu_bytes;
 use crate::gpu::{ArrivedBlock, GpuPath};
 use crate::session::{IncomingBlock, PayloadAction};
-use crate::shm::StagingBuf;
+use crate::shm::{StagingBuf, StagingMemory};
 use crate::transport::PutItem;
-
-/// Bytes of blocks that are received from shared memory before they are delivered together.
-const DELIVERY_BATCH_BYTES: usize = 512 << 10;
-
-/// Bytes of leases that are held back and returned together while more blocks arrive.
-const LEASE_RETURN_BYTES: usize = 4 << 20;
 
 /// Maximum number of put payload bytes that are checksummed ahead of being written to the connection. The limit keeps
 /// these bytes in the CPU cache until the write.
 const CHECKSUM_AHEAD_BYTES: usize = 512 << 10;
 
 /// Ends the connection when its task ends, also by a panic.
-struct CloseOnDrop<'a>(&'a SharedState, BlockStatus);
+struct CloseOnDrop<'a> {
+    state: &'a SharedState,
+    /// The status with which open requests complete.
+    status: BlockStatus,
+}
 
 impl Drop for CloseOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.end(self.1);
+        self.state.end(self.status);
     }
 }
 
 /// Reads answers until the connection ends.
 pub(super) async fn run_reader(state: Arc<SharedState>, mut reader: FrameReader<impl ReadHalf>) {
-    let mut end = CloseOnDrop(&state, BlockStatus::Disconnected);
+    let mut close_on_drop = CloseOnDrop { state: &state, status: BlockStatus::Disconnected };
     let error = tokio::select! {
         biased;
-        () = state.ended.cancelled() => None,
-        error = read_answers(&state, &mut reader) => Some(error),
+        () = state.ended.cancelled() => return,
+        error = read_answers(&state, &mut reader) => error,
     };
-    let Some(error) = error else { return };
-    end.1 = error.status();
+    close_on_drop.status = error.status();
     tracing::debug!(error = &error as &dyn std::error::Error, "fabric connection ended");
 }
 
+/// Handles answers until an error ends the connection, and returns that error.
 async fn read_answers(state: &Arc<SharedState>, reader: &mut FrameReader<impl ReadHalf>) -> ConnectionError {
     let mut delivery = DeliveryBatch::default();
     let mut reports = ReceiptReports { state, unreported_bytes: 0 };
     loop {
         if !reader.has_frame() {
+            // The next read may wait, and the blocks that have arrived must not wait with it.
             delivery.flush(state);
-        } else if delivery.bytes >= DELIVERY_BATCH_BYTES {
+        } else if delivery.is_full() {
             delivery.deliver(state);
         }
+
         if let Err(error) = read_answer(state, reader, &mut delivery, &mut reports).await {
             delivery.flush(state);
             return error;
@@ -85,45 +84,8 @@ impl ReceiptReports<'_> {
     fn record(&mut self, len: usize) {
         self.unreported_bytes += len as u64;
         if self.unreported_bytes >= RECEIVED_BYTES_STEP {
-            self.state.send(ClientCommand::ReportReceived(std::mem::take(&mut self.unreported_bytes)));
-        }
-    }
-}
-
-/// Blocks received from shared memory while more of them are announced. They are delivered together, and their leases
-/// are returned together, because waking the caller and the node takes about as long as copying a small block.
-#[derive(Default)]
-struct DeliveryBatch {
-    blocks: Vec<(IncomingBlock, u32)>,
-    /// Bytes of `blocks`.
-    bytes: usize,
-    /// Bytes of the leases that are held back.
-    leased_bytes: usize,
-}
-
-impl DeliveryBatch {
-    fn push(&mut self, incoming: IncomingBlock, crc32: u32, len: usize) {
-        self.blocks.push((incoming, crc32));
-        self.bytes += len;
-    }
-
-    /// Delivers the blocks, and returns the leases if they have many bytes.
-    fn deliver(&mut self, state: &Arc<SharedState>) {
-        self.bytes = 0;
-        if !self.blocks.is_empty() {
-            deliver_blocks(state, self.blocks.drain(..));
-        }
-        if self.leased_bytes >= LEASE_RETURN_BYTES {
-            self.leased_bytes = 0;
-            state.returns.release();
-        }
-    }
-
-    /// Delivers the blocks and returns all leases, before the task waits for input.
-    fn flush(&mut self, state: &Arc<SharedState>) {
-        self.deliver(state);
-        if std::mem::take(&mut self.leased_bytes) > 0 {
-            state.returns.release();
+            self.state.send(ClientCommand::ReportReceived(self.unreported_bytes));
+            self.unreported_bytes = 0;
         }
     }
 }
@@ -142,19 +104,22 @@ async fn read_answer(
         // The payload of this frame may delay the task, so the blocks before it are delivered first.
         delivery.flush(state);
     }
+
     match body {
         Body::GetBlock(block) => {
             let action = state.session().handle_get_block(request_id, &block, header.payload_len)?;
-            let mut left_bytes = header.payload_len as usize;
+            let mut unrecorded_bytes = header.payload_len as usize;
             if let PayloadAction::Receive(incoming) = action {
                 let on_progress = |len| {
-                    left_bytes -= len;
+                    unrecorded_bytes -= len;
                     reports.record(len);
                 };
                 receive_payload(state, reader, incoming, on_progress).await?;
             }
+            // The node counts the whole payload as unread, also the bytes that are discarded here or that arrived
+            // together with the frame.
             reader.skip_payload().await?;
-            reports.record(left_bytes);
+            reports.record(unrecorded_bytes);
         }
         Body::LeasedBlock(leased) => receive_leased_block(state, request_id, &leased, delivery)?,
         Body::PlacedBlock(PlacedBlock(block)) if state.exposed_memory.is_some() => {
@@ -171,6 +136,7 @@ async fn read_answer(
         Body::RemoveReply(reply) => state.session().handle_remove_reply(request_id, reply.statuses)?,
         Body::Cancel if state.exposed_memory.is_some() => state.session().handle_cancel(request_id)?,
         Body::Goodbye(goodbye) => return Err(ConnectionError::Goodbye(goodbye)),
+        // Frames of a client, frames out of order, and frames for an RDMA device on a connection without one.
         Body::Hello(_)
         | Body::HelloAck(_)
         | Body::Get(_)
@@ -201,21 +167,38 @@ async fn receive_payload(
     mut incoming: IncomingBlock,
     on_progress: impl FnMut(usize),
 ) -> Result<(), ConnectionError> {
+    // The node has not used the memory that was reserved for its RDMA device, if there is any.
     drop(incoming.take_transit());
-    let (len, deadline) = (incoming.payload_len(), incoming.deadline());
-    // If the deadline passes, the caller's timer completes the block.
+    let deadline = incoming.deadline();
+
+    // If the deadline passes during the read, the caller's timer completes the block.
     let Some(target) = incoming.buffer().gpu_target() else {
-        let crc32 = reader.read_payload(&mut incoming, deadline, on_progress).await?;
-        deliver_blocks(state, crc32.map(|crc32| (incoming, crc32)).into_iter());
+        if let Some(crc32) = reader.read_payload(&mut incoming, deadline, on_progress).await? {
+            state.session().finish_block(incoming, crc32);
+        }
         return Ok(());
     };
-    let mut staged = state.memory.staging_buf(len);
-    let mut plain = vec![0; if staged.is_some() { 0 } else { len }];
-    let memory = staged.as_mut().map_or(&mut plain[..], AsMut::as_mut);
-    if reader.read_payload(memory, deadline, on_progress).await?.is_some() {
-        let block = staged.map_or(ArrivedBlock::Plain(plain), ArrivedBlock::Staged);
-        deliver_to_gpu(state, incoming, target, block, GpuPath::Tcp);
-    }
+
+    // A block for a GPU is received into staging memory, or into plain memory if none is free.
+    let len = incoming.payload_len();
+    let arrived = match state.memory.staging_buf(len) {
+        Some(mut staged) => {
+            let crc32 = reader.read_payload(staged.as_mut(), deadline, on_progress).await?;
+            if crc32.is_none() {
+                return Ok(());
+            }
+            ArrivedBlock::Staged(staged)
+        }
+        None => {
+            let mut plain = vec![0; len];
+            let crc32 = reader.read_payload(plain.as_mut_slice(), deadline, on_progress).await?;
+            if crc32.is_none() {
+                return Ok(());
+            }
+            ArrivedBlock::Plain(plain)
+        }
+    };
+    deliver_to_gpu(state, incoming, target, arrived, GpuPath::Tcp);
     Ok(())
 }
 
@@ -225,22 +208,26 @@ fn receive_placed_block(
     mut incoming: IncomingBlock,
 ) -> Result<(), ConnectionError> {
     let is_loopback = state.exposed_memory.as_ref().is_some_and(|exposed| exposed.is_loopback);
-    match (incoming.take_transit(), incoming.buffer().gpu_target()) {
-        (Some(TransitMemory::InRing(slot)), Some(target)) => {
+    // The node may write only blocks for which the get has named a place.
+    let Some(transit) = incoming.take_transit() else { return Err(ConnectionError::Unexpected) };
+    let gpu_target = incoming.buffer().gpu_target();
+
+    match (transit, gpu_target) {
+        (TransitMemory::InRing(slot), Some(target)) => {
             let path = if is_loopback { GpuPath::Loopback } else { GpuPath::GpuDirect };
             deliver_to_gpu(state, incoming, target, ArrivedBlock::InRing(slot), path);
         }
-        (Some(TransitMemory::Staged(staged)), Some(target)) => {
+        (TransitMemory::Staged(staged), Some(target)) => {
             let path = if is_loopback { GpuPath::Loopback } else { GpuPath::RdmaHost };
             deliver_to_gpu(state, incoming, target, ArrivedBlock::Staged(staged), path);
         }
-        (Some(TransitMemory::Staged(staged)), None) => {
-            let len = incoming.payload_len();
-            if let Some(crc32) = incoming.buffer().copy_from(&staged.as_ref()[..len]) {
-                deliver_blocks(state, iter::once((incoming, crc32)));
+        (TransitMemory::Staged(staged), None) => {
+            let payload = &staged.as_ref()[..incoming.payload_len()];
+            if let Some(crc32) = incoming.buffer().copy_from(payload) {
+                state.session().finish_block(incoming, crc32);
             }
         }
-        _ => return Err(ConnectionError::Unexpected),
+        (TransitMemory::InRing(_), None) => return Err(ConnectionError::Unexpected),
     }
     Ok(())
 }
@@ -252,26 +239,25 @@ fn receive_leased_block(
     leased: &LeasedBlock,
     delivery: &mut DeliveryBatch,
 ) -> Result<(), ConnectionError> {
-    let shm = state.shm.as_ref().ok_or(ConnectionError::Unexpected)?;
+    let Some(shm) = &state.shm else { return Err(ConnectionError::Unexpected) };
     let action = state.session().handle_get_block(request_id, &leased.block, leased.block.block_len)?;
     let PayloadAction::Receive(mut incoming) = action else {
         state.returns.push(leased.lease_id);
         return Ok(());
     };
-    let bytes =
-        shm.read_lease(leased, incoming.deadline(), &state.returns).ok_or(ConnectionError::Unexpected)?;
+    let Some(bytes) = shm.read_lease(leased, incoming.deadline(), &state.returns) else {
+        return Err(ConnectionError::Unexpected);
+    };
+
     if let Some(target) = incoming.buffer().gpu_target() {
         deliver_to_gpu(state, incoming, target, ArrivedBlock::Leased(bytes), GpuPath::Shm);
         return Ok(());
     }
-    if delivery.leased_bytes == 0 {
-        state.returns.hold();
-    }
-    let len = leased.block.block_len as usize;
-    delivery.leased_bytes += len;
+
+    delivery.hold_lease(state, incoming.payload_len());
     // A lease lasts longer than the deadline of its get. After the lease, no caller awaits the block.
     if let Some(crc32) = bytes.deliver(incoming.buffer()) {
-        delivery.push(incoming, crc32, len);
+        delivery.push(incoming, crc32);
     }
     Ok(())
 }
@@ -284,87 +270,244 @@ pub(super) async fn run_writer(
     stall: Duration,
 ) {
     // This also releases the payloads that this task offers while another one ends the connection.
-    let _end = CloseOnDrop(&state, BlockStatus::Disconnected);
-    let write = async {
-        let mut batch = WriteBatch::new();
-        let (mut puts, mut is_durable_turn) = (VecDeque::new(), false);
-        // A block that waits for staging memory, and holds back all others.
-        let mut waiting: Option<OutgoingBlock> = None;
-        loop {
-            if puts.is_empty() || waiting.is_some() {
-                tokio::select! {
-                    biased;
-                    command = commands.recv() => match command {
-                        Some(command) => handle_command(&state, command, &mut batch, &mut puts, stall),
-                        None => return Ok(()),
-                    },
-                    Some(staged) = wait_for_staging(&state, waiting.as_ref()) => {
-                        let mut block = waiting.take().expect("the memory is for a waiting block");
-                        stage(&mut block.item, staged);
-                        waiting = push_block(&state, &mut batch, block, Instant::now());
-                    }
-                    () = wait_for_durable_block(&state), if waiting.is_none() => {}
-                }
-            }
-            // Short frames precede the next blocks, so that a long put does not delay a get.
-            while !batch.is_full() {
-                let Ok(command) = commands.try_recv() else { break };
-                handle_command(&state, command, &mut batch, &mut puts, stall);
-            }
-            while waiting.is_none() && !batch.is_full() && batch.payload_bytes() < CHECKSUM_AHEAD_BYTES {
-                // Durable puts and the others take turns.
-                is_durable_turn = !is_durable_turn;
-                let now = Instant::now();
-                let durable = || state.durable_window().next_block(now);
-                let block = match is_durable_turn {
-                    true => durable().or_else(|| next_block(&mut puts, now)),
-                    false => next_block(&mut puts, now).or_else(durable),
-                };
-                let Some(block) = block else { break };
-                waiting = push_block(&state, &mut batch, block, now);
-            }
-            batch.write(&socket, stall).await?;
-        }
+    let _close_on_drop = CloseOnDrop { state: &state, status: BlockStatus::Disconnected };
+    let writer = RequestWriter {
+        state: &state,
+        stall,
+        batch: WriteBatch::new(),
+        puts: VecDeque::new(),
+        is_durable_turn: false,
+        unstaged_block: None,
     };
-    let written: Option<Result<(), ConnectionError>> = tokio::select! {
+    let result = tokio::select! {
         biased;
-        () = state.ended.cancelled() => None,
-        written = write => Some(written),
+        () = state.ended.cancelled() => return,
+        result = writer.run(&socket, &mut commands) => result,
     };
-    if let Some(Err(error)) = written {
+    if let Err(error) = result {
         tracing::debug!(error = &error as &dyn std::error::Error, "fabric connection ended");
     }
 }
 
-fn handle_command(
-    state: &Arc<SharedState>,
-    command: ClientCommand,
-    batch: &mut WriteBatch<Bytes>,
-    puts: &mut VecDeque<PutJob>,
+/// The state of the writer task: the frames and blocks that it has yet to send.
+struct RequestWriter<'a> {
+    state: &'a Arc<SharedState>,
     stall: Duration,
-) {
-    match command {
-        ClientCommand::Frame(frame) => batch.push_encoded(&frame),
-        ClientCommand::Put(job) if job.is_durable() => state.durable_window().push(job),
-        ClientCommand::Put(job) => puts.push_back(job),
-        ClientCommand::Cancel(request_id) => {
-            puts.retain(|job| job.request_id != request_id);
-            state.durable_window().cancel(request_id);
-            batch.push(request_id, &Body::Cancel, None);
-            if state.session().is_withheld(request_id) {
-                tokio::spawn(end_unless_confirmed(Arc::clone(state), request_id, stall));
+    batch: WriteBatch<Bytes>,
+    /// Puts that take turns, block by block. Durable puts are in the shared state's window instead.
+    puts: VecDeque<PutJob>,
+    /// Whether the block that is being chosen should be that of a durable put.
+    is_durable_turn: bool,
+    /// A block that waits for staging memory, and holds back all other blocks.
+    unstaged_block: Option<OutgoingBlock>,
+}
+
+impl RequestWriter<'_> {
+    /// Fills the batch and writes it, until the queue of commands is closed or a write fails.
+    async fn run(
+        mut self,
+        socket: &impl WriteHalf,
+        commands: &mut mpsc::Receiver<ClientCommand>,
+    ) -> Result<(), ConnectionError> {
+        loop {
+            let has_block_to_send = !self.puts.is_empty() && self.unstaged_block.is_none();
+            if !has_block_to_send {
+                tokio::select! {
+                    biased;
+                    command = commands.recv() => match command {
+                        Some(command) => self.handle_command(command),
+                        None => return Ok(()),
+                    },
+                    Some(staged) = wait_for_staging(self.state, self.unstaged_block.as_ref()) => {
+                        let mut block = self.unstaged_block.take().expect("the memory is for that block");
+                        stage(&mut block.item, staged);
+                        self.push_block(block, Instant::now());
+                    }
+                    () = wait_for_durable_block(self.state), if self.unstaged_block.is_none() => {}
+                }
+            }
+
+            // Short frames precede the next blocks, so that a long put does not delay a get.
+            while !self.batch.is_full() {
+                let Ok(command) = commands.try_recv() else { break };
+                self.handle_command(command);
+            }
+
+            while self.may_add_block() {
+                let now = Instant::now();
+                let Some(block) = self.next_block(now) else { break };
+                self.push_block(block, now);
+            }
+
+            self.batch.write(socket, self.stall).await?;
+        }
+    }
+
+    fn handle_command(&mut self, command: ClientCommand) {
+        match command {
+            ClientCommand::Frame(frame) => self.batch.push_encoded(&frame),
+            ClientCommand::Put(job) if job.is_durable() => self.state.durable_window().push(job),
+            ClientCommand::Put(job) => self.puts.push_back(job),
+            ClientCommand::Cancel(request_id) => self.cancel(request_id),
+            ClientCommand::ReturnLeases => {
+                let frames = self.state.returns.take_frames();
+                self.batch.push_encoded(&frames);
+            }
+            ClientCommand::ReportReceived(bytes) => {
+                self.batch.push(0, &Body::Received(ReceivedBytes { bytes }), None);
             }
         }
-        ClientCommand::ReturnLeases => batch.push_encoded(&state.returns.take_frames()),
-        ClientCommand::ReportReceived(bytes) => batch.push(0, &Body::Received(ReceivedBytes { bytes }), None),
+    }
+
+    /// Drops the unsent blocks of a request, and asks the node to stop working on it.
+    fn cancel(&mut self, request_id: u64) {
+        self.puts.retain(|job| job.request_id != request_id);
+        self.state.durable_window().cancel(request_id);
+        self.batch.push(request_id, &Body::Cancel, None);
+
+        let needs_confirmation = self.state.session().is_withheld(request_id);
+        if needs_confirmation {
+            tokio::spawn(end_unless_confirmed(Arc::clone(self.state), request_id, self.stall));
+        }
+    }
+
+    /// Whether another block may join the batch before it is written.
+    fn may_add_block(&self) -> bool {
+        self.unstaged_block.is_none()
+            && !self.batch.is_full()
+            && self.batch.payload_bytes() < CHECKSUM_AHEAD_BYTES
+    }
+
+    /// Takes the next block to send. Durable puts and the others take turns, as long as both have blocks.
+    fn next_block(&mut self, now: Instant) -> Option<OutgoingBlock> {
+        self.is_durable_turn = !self.is_durable_turn;
+        if self.is_durable_turn {
+            self.next_durable_block(now).or_else(|| self.next_other_block(now))
+        } else {
+            self.next_other_block(now).or_else(|| self.next_durable_block(now))
+        }
+    }
+
+    fn next_durable_block(&self, now: Instant) -> Option<OutgoingBlock> {
+        self.state.durable_window().next_block(now)
+    }
+
+    /// Takes the next block of the first of `puts`, which then moves to the back. Puts that are complete or past their
+    /// deadline are dropped.
+    fn next_other_block(&mut self, now: Instant) -> Option<OutgoingBlock> {
+        while let Some(mut job) = self.puts.pop_front() {
+            if let Some(block) = job.next_block(now) {
+                self.puts.push_back(job);
+                return Some(block);
+            }
+        }
+        None
+    }
+
+    /// Appends a block to the batch, after copying its payload to staging memory if the node can read it there. If an
+    /// RDMA connection has no such memory free, the block becomes `unstaged_block` instead.
+    fn push_block(&mut self, mut block: OutgoingBlock, now: Instant) {
+        debug_assert!(self.unstaged_block.is_none(), "no block overtakes one that waits for staging memory");
+        let len = block.item.payload.len();
+        if block.item.is_stored {
+            self.push_trace(&block);
+            // The node ignores the checksum of a block without a payload.
+            let stored = PutStored { block: block.put_head(0, now), len: len as u32 };
+            self.batch.push(block.request_id, &Body::PutStored(stored), None);
+            return;
+        }
+
+        // The frame for shared memory cannot name the namespace of a copy.
+        let may_share = self.state.shm.is_some() && block.item.copy_of.is_none();
+        let shared_staging = if may_share { self.state.memory.staging().ok() } else { None };
+        // If no memory is free, the socket is hardly slower.
+        if let Some(staging) = &shared_staging
+            && staging.offset_of(&block.item.payload).is_none()
+            && let Some(staged) = staging.try_allocate(len)
+        {
+            stage(&mut block.item, staged);
+        }
+
+        if let Some(exposed_memory) = &self.state.exposed_memory
+            && let Some(staging) = exposed_memory.staging_for(&block.item.payload)
+        {
+            let Some(staged) = staging.try_allocate(len) else {
+                self.unstaged_block = Some(block);
+                return;
+            };
+            stage(&mut block.item, staged);
+        }
+
+        self.push_frame_of(block, shared_staging.as_deref(), now);
+    }
+
+    /// Appends the frame of a block, and its payload unless the node reads that from this process's memory.
+    fn push_frame_of(&mut self, block: OutgoingBlock, shared_staging: Option<&StagingMemory>, now: Instant) {
+        let crc32 = match block.item.crc32 {
+            Some(crc32) => crc32,
+            None => copy_crc32::checksum(0, &block.item.payload),
+        };
+        let put = block.put_head(crc32, now);
+        let id = block.id();
+        let len = block.item.payload.len();
+        self.push_trace(&block);
+
+        if let Some(body) = self.out_of_band_frame(put, &block.item, shared_staging) {
+            // The payload must stay where it is until the node has read it.
+            self.state.offered().insert(id, block.item.payload);
+            self.batch.push_out_of_band(id.request_id, &body, len);
+            return;
+        }
+
+        let body = match block.item.copy_of {
+            Some(head) => Body::CopyBlock(CopyBlock { head, block: put }),
+            None => Body::PutBlock(put),
+        };
+        count_cpu_bytes(len);
+        self.batch.push(id.request_id, &body, Some(block.item.payload));
+    }
+
+    /// Returns the frame that states where the node can read a payload: in `shared_staging`, or with its RDMA device.
+    /// `None` if the node cannot reach the payload.
+    fn out_of_band_frame(
+        &self,
+        put: PutBlock,
+        item: &PutItem,
+        shared_staging: Option<&StagingMemory>,
+    ) -> Option<Body> {
+        let len = item.payload.len() as u32;
+        if let Some(staging) = shared_staging
+            && let Some(offset) = staging.offset_of(&item.payload)
+        {
+            return Some(Body::OfferBlock(OfferBlock { block: put, len, offset: offset as u64 }));
+        }
+
+        let exposed_memory = self.state.exposed_memory.as_ref()?;
+        let memory = exposed_memory.remote_payload(&item.payload)?;
+        let fetch = FetchBlock { block: put, len, memory };
+        match item.copy_of {
+            Some(head) => Some(Body::FetchCopy(FetchCopy { head, fetch })),
+            None => Some(Body::FetchBlock(fetch)),
+        }
+    }
+
+    /// Appends the trace of a put, if `block` is its first block. The frame of that block must follow directly.
+    fn push_trace(&mut self, block: &OutgoingBlock) {
+        if let Some(trace) = block.trace {
+            self.batch.push(block.request_id, &Body::Trace(trace), None);
+        }
     }
 }
 
 /// Ends the connection unless the node confirms a cancellation in time. That frees its slots for the gets from other nodes.
 async fn end_unless_confirmed(state: Arc<SharedState>, request_id: u64, timeout: Duration) {
-    if tokio::time::timeout(timeout, state.ended.cancelled()).await.is_err()
-        && state.session().is_withheld(request_id)
-    {
+    let has_ended = tokio::time::timeout(timeout, state.ended.cancelled()).await.is_ok();
+    if has_ended {
+        return;
+    }
+
+    let is_unconfirmed = state.session().is_withheld(request_id);
+    if is_unconfirmed {
         tracing::debug!(?timeout, "fabric connection ended: the node has not confirmed a cancellation");
         state.end(BlockStatus::Disconnected);
     }
@@ -373,7 +516,9 @@ async fn end_unless_confirmed(state: Arc<SharedState>, request_id: u64, timeout:
 /// Waits for the staging memory of a block that is sent by RDMA. Without a block it never returns.
 async fn wait_for_staging(state: &SharedState, block: Option<&OutgoingBlock>) -> Option<StagingBuf> {
     let Some(block) = block else { return pending().await };
-    state.memory.wait_for_staging_bufs(&[block.item.payload.len()]).await?.pop()
+    let len = block.item.payload.len();
+    let mut buffers = state.memory.wait_for_staging_bufs(&[len]).await?;
+    buffers.pop()
 }
 
 /// Waits until a block of a durable put may be sent.
@@ -389,85 +534,12 @@ async fn wait_for_durable_block(state: &SharedState) {
     }
 }
 
-/// Takes the next block of the put whose turn it is.
-fn next_block(puts: &mut VecDeque<PutJob>, now: Instant) -> Option<OutgoingBlock> {
-    loop {
-        let mut job = puts.pop_front()?;
-        if let Some(block) = job.next_block(now) {
-            puts.push_back(job);
-            return Some(block);
-        }
-    }
-}
-
-/// Appends the frame of a block, and its payload unless the node reads that from this process's memory. Returns a block
-/// that has to wait for staging memory.
-fn push_block(
-    state: &SharedState,
-    batch: &mut WriteBatch<Bytes>,
-    mut block: OutgoingBlock,
-    now: Instant,
-) -> Option<OutgoingBlock> {
-    let request_id = block.request_id;
-    let len = block.item.payload.len();
-    if block.item.is_stored {
-        push_trace(batch, &block);
-        let stored = PutStored { block: block.put_head(0, now), len: len as u32 };
-        batch.push(request_id, &Body::PutStored(stored), None);
-        return None;
-    }
-    let item = &mut block.item;
-    // The frame for shared memory cannot name the namespace of a copy.
-    let may_share = state.shm.is_some() && item.copy_of.is_none();
-    let shared = if may_share { state.memory.staging().ok() } else { None };
-    // If no memory is free, the socket is hardly slower.
-    if let Some(staging) = &shared
-        && staging.offset_of(&item.payload).is_none()
-        && let Some(staged) = staging.try_allocate(len)
-    {
-        stage(item, staged);
-    }
-    if let Some(staging) =
-        state.exposed_memory.as_ref().and_then(|exposed| exposed.staging_for(&item.payload))
-    {
-        let Some(staged) = staging.try_allocate(len) else { return Some(block) };
-        stage(item, staged);
-    }
-    let crc32 = item.crc32.unwrap_or_else(|| copy_crc32::checksum(0, &item.payload));
-    push_trace(batch, &block);
-    let put = block.put_head(crc32, now);
-    let item = block.item;
-    let offset = shared.and_then(|staging| staging.offset_of(&item.payload));
-    let remote = state.exposed_memory.as_ref().and_then(|exposed| exposed.remote_payload(&item.payload));
-    let fetch = remote.map(|memory| FetchBlock { block: put, len: len as u32, memory });
-    let body = match (offset, fetch, item.copy_of) {
-        (Some(offset), ..) => {
-            Body::OfferBlock(OfferBlock { block: put, len: len as u32, offset: offset as u64 })
-        }
-        (None, Some(fetch), None) => Body::FetchBlock(fetch),
-        (None, Some(fetch), Some(head)) => Body::FetchCopy(FetchCopy { head, fetch }),
-        (None, None, None) => Body::PutBlock(put),
-        (None, None, Some(head)) => Body::CopyBlock(CopyBlock { head, block: put }),
-    };
-    if offset.is_some() || fetch.is_some() {
-        state.offered().insert((request_id, put.index), item.payload);
-        batch.push_out_of_band(request_id, &body, len);
-    } else {
-        count_cpu_bytes(len);
-        batch.push(request_id, &body, Some(item.payload));
-    }
-    None
-}
-
-/// Appends the trace of a put, if `block` is its first block. The frame of that block must follow directly.
-fn push_trace(batch: &mut WriteBatch<Bytes>, block: &OutgoingBlock) {
-    if let Some(trace) = block.trace {
-        batch.push(block.request_id, &Body::Trace(trace), None);
-    }
-}
-
 /// Replaces the payload of a block by a copy in staging memory.
 fn stage(item: &mut PutItem, mut staged: StagingBuf) {
     let crc32 = copy_crc32::copy(0, staged.as_mut(), &item.payload);
-    (item.payload, item.crc32) = (Bytes::from_owner(staged), item.crc32.or(Some(crc32)));
+    item.payload = Bytes::from_owner(staged);
+    // A checksum that the caller has stated stays, so that the node verifies the bytes against it.
+    if item.crc32.is_none() {
+        item.crc32 = Some(crc32);
+    }
 }

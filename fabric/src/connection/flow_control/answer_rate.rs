@@ -6,8 +6,10 @@ use crate::session::RATE_WINDOW_MS;
 
 /// Number of windows of `RATE_WINDOW_MS` over which a rising rate is averaged.
 const RATE_WINDOWS: u32 = 8;
-/// How long the last measured rate is used when no block is answered.
-const RATE_VALID_MS: u64 = 200;
+/// How long the last measured rate is used when no block is answered. It spans several windows, so that a rate is
+/// valid while the next one is measured. An older rate is ignored, because other clients may have disconnected
+/// since.
+const RATE_VALID_MS: u64 = 10 * RATE_WINDOW_MS;
 /// Share of a request's remaining time, in thousandths, that it may wait for the blocks queued before it. A request
 /// that would wait longer is refused at once, so that the caller still has time to proceed without the blocks.
 const WAIT_SHARE_PERMILLE: u32 = 500;
@@ -15,56 +17,69 @@ const WAIT_SHARE_PERMILLE: u32 = 500;
 /// The time between two answered blocks, measured while further blocks are waiting.
 #[derive(Default)]
 pub(in crate::connection) struct AnswerRate {
-    /// Start of the current window, and the number of blocks that were answered in it.
-    since: Option<Instant>,
-    blocks: u32,
+    /// Start of the current window; `None` while no block is waiting.
+    window_start: Option<Instant>,
+    /// Number of blocks that were answered in the current window.
+    window_blocks: u32,
     measured: Option<MeasuredRate>,
 }
 
 #[derive(Clone, Copy)]
 struct MeasuredRate {
-    per_block: Duration,
-    at: Instant,
+    time_per_block: Duration,
+    measured_at: Instant,
 }
 
 impl AnswerRate {
     /// Records that a block was answered, with its bytes or as missing.
     pub(in crate::connection) fn record_answer(&mut self, now: Instant) {
-        let since = *self.since.get_or_insert(now);
-        self.blocks += 1;
-        let time = now.saturating_duration_since(since);
-        if time >= Duration::from_millis(RATE_WINDOW_MS) {
-            let latest = time / self.blocks;
-            // A lower rate counts at once and a higher one gradually, because an optimistic rate would admit requests
-            // that end too late.
-            let eased =
-                |measured: MeasuredRate| (measured.per_block * (RATE_WINDOWS - 1) + latest) / RATE_WINDOWS;
-            let per_block = self.measured.map_or(latest, eased).max(latest);
-            (self.since, self.blocks, self.measured) =
-                (Some(now), 0, Some(MeasuredRate { per_block, at: now }));
+        let window_start = *self.window_start.get_or_insert(now);
+        self.window_blocks += 1;
+        let elapsed = now.saturating_duration_since(window_start);
+        if elapsed < Duration::from_millis(RATE_WINDOW_MS) {
+            return;
         }
+
+        // A lower rate counts at once and a higher one gradually, because an optimistic rate would admit requests
+        // that end too late.
+        let latest = elapsed / self.window_blocks;
+        let time_per_block = match self.measured {
+            Some(earlier) => {
+                let average = (earlier.time_per_block * (RATE_WINDOWS - 1) + latest) / RATE_WINDOWS;
+                average.max(latest)
+            }
+            None => latest,
+        };
+        self.measured = Some(MeasuredRate { time_per_block, measured_at: now });
+
+        self.window_start = Some(now);
+        self.window_blocks = 0;
     }
 
     /// Ends the window because no block is waiting: the time until the next answer does not depend on the rate.
     pub(in crate::connection) fn pause(&mut self) {
-        (self.since, self.blocks) = (None, 0);
+        self.window_start = None;
+        self.window_blocks = 0;
     }
 
-    /// Whether a request behind `blocks` other blocks would have too little time left. An old rate is ignored, because
-    /// other clients may have disconnected since.
+    /// Whether a request behind `blocks_ahead` other blocks would have too little time left. Without a recent rate it is
+    /// false.
     pub(in crate::connection) fn exceeds_deadline(
         &self,
-        blocks: usize,
+        blocks_ahead: usize,
         time_left: Duration,
         now: Instant,
     ) -> bool {
-        let is_recent = |at| now.saturating_duration_since(at) <= Duration::from_millis(RATE_VALID_MS);
-        let Some(MeasuredRate { per_block, .. }) = self.measured.filter(|measured| is_recent(measured.at))
-        else {
+        let Some(rate) = self.measured else { return false };
+        let age = now.saturating_duration_since(rate.measured_at);
+        if age > Duration::from_millis(RATE_VALID_MS) {
             return false;
-        };
-        let wait = per_block.saturating_mul(u32::try_from(blocks).unwrap_or(u32::MAX));
-        wait > time_left.saturating_mul(WAIT_SHARE_PERMILLE) / 1_000
+        }
+
+        let blocks_ahead = u32::try_from(blocks_ahead).unwrap_or(u32::MAX);
+        let expected_wait = rate.time_per_block.saturating_mul(blocks_ahead);
+        let wait_max = time_left.saturating_mul(WAIT_SHARE_PERMILLE) / 1_000;
+        expected_wait > wait_max
     }
 }
 
@@ -79,7 +94,9 @@ mod tests {
         assert!(!rate.exceeds_deadline(usize::MAX, Duration::ZERO, begun), "no rate was measured yet");
         // One block in ten milliseconds.
         let at = |number: u64| begun + Duration::from_millis(10 * number);
-        (0..100).for_each(|number| rate.record_answer(at(number)));
+        for number in 0..100 {
+            rate.record_answer(at(number));
+        }
         assert!(!rate.exceeds_deadline(40, second, at(100)));
         assert!(rate.exceeds_deadline(100, second, at(100)));
         assert!(rate.exceeds_deadline(1, Duration::ZERO, at(100)));

@@ -15,14 +15,15 @@ const SLOT_PAUSE_FACTOR: u32 = 9;
 /// After one wait without result, requests only check for a free slot, until one finds it or a pause has passed. The
 /// pause must end: in a store where other connections always wait, one that only checks would never get a slot.
 pub(in crate::connection) struct SlotWait {
+    /// The longest wait of one request.
     wait: Duration,
     /// End of the current pause. Until this time, requests check for a free slot but do not wait for one.
-    polls_until: Option<Instant>,
+    pause_end: Option<Instant>,
 }
 
 impl SlotWait {
     pub(in crate::connection) fn new(wait: Duration) -> Self {
-        Self { wait, polls_until: None }
+        Self { wait, pause_end: None }
     }
 
     /// Returns the output of `slot`, or `refusal` if it does not complete in time.
@@ -38,6 +39,7 @@ impl SlotWait {
         if deadline <= now {
             return Err(BlockStatus::DeadlineExceeded);
         }
+
         // `unconstrained` disables tokio's cooperative budget. Otherwise tokio could suspend the task although a slot
         // is free, and the slot would appear to be taken.
         let slot = unconstrained(slot);
@@ -46,11 +48,16 @@ impl SlotWait {
             Some(until) => {
                 let result = tokio::time::timeout_at(until.into(), slot).await;
                 self.record_wait(Instant::now());
-                result.unwrap_or(Err(if until == deadline { BlockStatus::DeadlineExceeded } else { refusal }))
+                match result {
+                    Ok(output) => output,
+                    Err(_) if until == deadline => Err(BlockStatus::DeadlineExceeded),
+                    Err(_) => Err(refusal),
+                }
             }
         };
+
         if result.is_ok() {
-            self.polls_until = None;
+            self.pause_end = None;
         }
         result
     }
@@ -65,23 +72,33 @@ impl SlotWait {
         deadline: Instant,
     ) -> Result<T, BlockStatus> {
         let began = Instant::now();
-        let paused_until = self.polls_until.filter(|until| began < *until);
+        let earlier_pause_end = self.pause_end;
         let result = self.wait_for(slot, BlockStatus::Overloaded, deadline).await;
-        let waited = began.elapsed().min(self.wait);
-        self.polls_until = paused_until.or(Some(Instant::now() + waited * SLOT_PAUSE_FACTOR));
+
+        // This replaces the pause that `wait_for` has set or ended.
+        let pause_end = match earlier_pause_end {
+            // The request came during a pause, which continues.
+            Some(pause_end) if began < pause_end => pause_end,
+            _ => {
+                let waited = began.elapsed().min(self.wait);
+                Instant::now() + waited * SLOT_PAUSE_FACTOR
+            }
+        };
+        self.pause_end = Some(pause_end);
         result
     }
 
     /// Returns until when to wait for a slot; `None` to check only.
     fn wait_deadline(&self, now: Instant, deadline: Instant) -> Option<Instant> {
-        match self.polls_until {
-            Some(until) if now < until => None,
+        match self.pause_end {
+            Some(pause_end) if now < pause_end => None,
             _ => Some(deadline.min(now + self.wait)),
         }
     }
 
+    /// Begins the pause after a wait that has ended at `now`.
     fn record_wait(&mut self, now: Instant) {
-        self.polls_until = Some(now + self.wait * SLOT_PAUSE_FACTOR);
+        self.pause_end = Some(now + self.wait * SLOT_PAUSE_FACTOR);
     }
 }
 

@@ -14,28 +14,35 @@ pub(in crate::connection) struct UnreadWindow {
     unread_blocks: u64,
     /// No block is started once `unread_bytes` has reached this limit; a block that was started is sent whole. `None`
     /// once the server reads no more reports.
-    max: Option<u64>,
-    /// When the window was last found open, or when the last block was written, if that was later.
-    open_at: Instant,
+    unread_bytes_max: Option<u64>,
+    /// Start of the stall timeout: when the window was last found open, a block was written, or the client reported
+    /// bytes.
+    progress_at: Instant,
     /// Whether some of the sent bytes may not be written yet.
     is_writing: bool,
 }
 
 impl UnreadWindow {
     pub(in crate::connection) fn new() -> Self {
-        let max = Some(CONNECTION_UNREAD_BYTES_MAX);
-        Self { unread_bytes: 0, unread_blocks: 0, max, open_at: Instant::now(), is_writing: false }
+        Self {
+            unread_bytes: 0,
+            unread_blocks: 0,
+            unread_bytes_max: Some(CONNECTION_UNREAD_BYTES_MAX),
+            progress_at: Instant::now(),
+            is_writing: false,
+        }
     }
 
-    /// Whether another block may be sent.
+    /// Whether another block may be sent. If so, the stall timeout restarts.
     pub(in crate::connection) fn is_open(&mut self, now: Instant) -> bool {
-        let is_open = self.max.is_none_or(|max| self.unread_bytes < max);
+        let is_open = self.unread_bytes_max.is_none_or(|max| self.unread_bytes < max);
         if is_open {
-            self.open_at = now;
+            self.progress_at = now;
         }
         is_open
     }
 
+    /// Records that an answer with a payload of `bytes` was queued for writing.
     pub(in crate::connection) fn record_sent(&mut self, bytes: usize) {
         if bytes > 0 {
             self.unread_bytes = self.unread_bytes.saturating_add(bytes as u64);
@@ -47,41 +54,48 @@ impl UnreadWindow {
     /// Whether the client is known to have unread bytes. The last bytes do not count, because the client reports in
     /// steps.
     pub(in crate::connection) fn is_behind(&self) -> bool {
-        self.max.is_some() && self.unread_bytes >= RECEIVED_BYTES_STEP
+        self.unread_bytes_max.is_some() && self.unread_bytes >= RECEIVED_BYTES_STEP
     }
 
     /// Returns the approximate number of blocks that are in flight or unread; zero once the limit is removed.
     pub(in crate::connection) fn unread_blocks(&self) -> usize {
-        self.max.map_or(0, |_| usize::try_from(self.unread_blocks).unwrap_or(usize::MAX))
+        if self.unread_bytes_max.is_none() {
+            return 0;
+        }
+        usize::try_from(self.unread_blocks).unwrap_or(usize::MAX)
     }
 
     /// Records that the kernel has accepted all sent bytes. A client may report a block only after it has received all
     /// of it, so its time to do so begins here, however long the write took.
     pub(in crate::connection) fn record_written(&mut self, now: Instant) {
-        if std::mem::take(&mut self.is_writing) {
-            self.open_at = now;
+        if self.is_writing {
+            self.is_writing = false;
+            self.progress_at = now;
         }
     }
 
     /// Records a client's report of received bytes. Reporting too many bytes does not open the window further.
     pub(in crate::connection) fn record_read(&mut self, bytes: u64, now: Instant) {
-        let left = self.unread_bytes.saturating_sub(bytes);
-        let blocks = u128::from(self.unread_blocks) * u128::from(left);
-        self.unread_blocks = blocks.div_ceil(u128::from(self.unread_bytes.max(1))) as u64;
-        self.unread_bytes = left;
+        let bytes_left = self.unread_bytes.saturating_sub(bytes);
+        // A report names no blocks, so their number shrinks in the same proportion as the bytes, rounded up.
+        let scaled_blocks = u128::from(self.unread_blocks) * u128::from(bytes_left);
+        let blocks_left = scaled_blocks.div_ceil(u128::from(self.unread_bytes.max(1)));
+        self.unread_blocks = blocks_left as u64;
+        self.unread_bytes = bytes_left;
+
         if bytes > 0 {
-            self.open_at = now;
+            self.progress_at = now;
         }
     }
 
     /// Removes the limit, because no more reports will be read.
     pub(in crate::connection) fn remove_limit(&mut self) {
-        self.max = None;
+        self.unread_bytes_max = None;
     }
 
     /// Returns when a client that reads nothing exceeds the timeout `stall`.
     pub(in crate::connection) fn stall_deadline(&self, stall: Duration) -> Instant {
-        self.open_at + stall
+        self.progress_at + stall
     }
 }
 

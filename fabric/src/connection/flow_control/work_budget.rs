@@ -11,14 +11,14 @@ const CONNECTION_BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
 /// Number of blocks that may together exceed [`CONNECTION_BYTES_IN_FLIGHT_MAX`]. A block lies on one drive, so a
 /// connection needs several large blocks in flight to read from several drives: three for each of eight.
 const LARGE_BLOCKS_IN_FLIGHT_MAX: usize = 24;
-/// Maximum number of payload bytes of these blocks.
+/// Maximum number of payload bytes of the large blocks in flight.
 const LARGE_BYTES_IN_FLIGHT_MAX: usize = 512 << 20;
-/// These blocks may occupy at most 1/N of the arena, where N is this value, so that a few clients that do not read
-/// cannot occupy a small arena.
+/// The large blocks in flight may occupy at most 1/N of the arena, where N is this value, so that a few clients that do
+/// not read cannot occupy a small arena.
 const LARGE_ARENA_DIVISOR: usize = 32;
 
-/// Blocks that are being looked up or sent, and their bytes. Only the writer task changes the numbers; they are atomic
-/// because the guards share them.
+/// Blocks that are being looked up or sent, and their bytes. Only the writer task adds to the numbers; they are atomic
+/// because each [`BudgetCharge`] shares them.
 pub(in crate::connection) struct WorkBudget {
     blocks: AtomicUsize,
     bytes: AtomicUsize,
@@ -35,12 +35,18 @@ impl WorkBudget {
     /// Whether a block of up to `bytes` fits. A single block always does.
     pub(in crate::connection) fn fits(&self, bytes: usize) -> bool {
         let blocks = self.blocks.load(Ordering::Relaxed);
-        let in_work = self.bytes.load(Ordering::Relaxed);
-        blocks == 0
-            || (blocks < CONNECTION_BLOCKS_IN_FLIGHT_MAX && in_work + bytes <= CONNECTION_BYTES_IN_FLIGHT_MAX)
-            || (blocks < LARGE_BLOCKS_IN_FLIGHT_MAX && in_work + bytes <= self.large_bytes_max)
+        if blocks == 0 {
+            return true;
+        }
+
+        let total_bytes = self.bytes.load(Ordering::Relaxed) + bytes;
+        let fits_usual_limits =
+            blocks < CONNECTION_BLOCKS_IN_FLIGHT_MAX && total_bytes <= CONNECTION_BYTES_IN_FLIGHT_MAX;
+        let fits_large_limits = blocks < LARGE_BLOCKS_IN_FLIGHT_MAX && total_bytes <= self.large_bytes_max;
+        fits_usual_limits || fits_large_limits
     }
 
+    /// Counts a block of up to `bytes` until the result is dropped.
     pub(in crate::connection) fn charge(self: &Arc<Self>, bytes: usize) -> BudgetCharge {
         self.blocks.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -55,11 +61,11 @@ pub(in crate::connection) struct BudgetCharge {
 }
 
 impl BudgetCharge {
-    /// Returns the part of the share that a block of `bytes` does not need.
+    /// Reduces the share to `bytes`, once the length of the block is known.
     pub(in crate::connection) fn shrink(&mut self, bytes: usize) {
-        let spare = self.bytes.saturating_sub(bytes);
-        self.bytes -= spare;
-        self.budget.bytes.fetch_sub(spare, Ordering::Relaxed);
+        let spare_bytes = self.bytes.saturating_sub(bytes);
+        self.bytes -= spare_bytes;
+        self.budget.bytes.fetch_sub(spare_bytes, Ordering::Relaxed);
     }
 }
 
@@ -73,7 +79,8 @@ impl Drop for BudgetCharge {
 /// A lease that is being sent, with its share of the budget.
 pub(in crate::connection) struct ChargedLease<L> {
     pub(in crate::connection) lease: L,
-    pub(in crate::connection) charge: BudgetCharge,
+    /// Returned to the budget when the lease is dropped.
+    pub(in crate::connection) _charge: BudgetCharge,
 }
 
 impl<L: AsRef<[u8]>> AsRef<[u8]> for ChargedLease<L> {

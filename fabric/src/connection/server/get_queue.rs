@@ -5,6 +5,11 @@ use std::time::{Duration, Instant};
 
 use hearth_proto::Urgency;
 use hearth_proto::frame::{BlockStatus, GetEntry, RemoteMemory};
+use hearth_proto::limits::CONNECTION_REQUESTS_MAX;
+
+/// Maximum number of gets that one connection may have open at the server. It is twice the client's limit, because a new
+/// request may arrive before the cancellation of the request that it replaces.
+pub(super) const OPEN_GETS_MAX: usize = 2 * CONNECTION_REQUESTS_MAX;
 
 /// One block of a get.
 #[derive(Clone, Copy)]
@@ -25,10 +30,10 @@ pub(super) struct GetJob {
     /// Where in the client's memory the RDMA device writes each block; empty to send all of them.
     places: Vec<Option<RemoteMemory>>,
     /// Index of the entry to look up next.
-    next: usize,
+    next_index: usize,
     urgency: Urgency,
     deadline: Instant,
-    /// The status of every block, if none is looked up.
+    /// The status of every block if the whole get is refused.
     refusal: Option<BlockStatus>,
 }
 
@@ -41,12 +46,12 @@ impl GetJob {
         deadline: Instant,
         refusal: Option<BlockStatus>,
     ) -> Self {
-        Self { request_id, entries, places, next: 0, urgency, deadline, refusal }
+        Self { request_id, entries, places, next_index: 0, urgency, deadline, refusal }
     }
 
     /// Returns the number of blocks that were not yet taken.
-    pub(super) fn len(&self) -> usize {
-        self.entries.len() - self.next
+    pub(super) fn blocks_left(&self) -> usize {
+        self.entries.len() - self.next_index
     }
 
     pub(super) fn time_left(&self, now: Instant) -> Duration {
@@ -55,12 +60,18 @@ impl GetJob {
 
     /// Returns why the next block is not looked up, if it is refused.
     pub(super) fn refusal(&self, now: Instant) -> Option<BlockStatus> {
-        self.refusal.or((self.deadline <= now).then_some(BlockStatus::DeadlineExceeded))
+        if let Some(status) = self.refusal {
+            return Some(status);
+        }
+        if self.deadline <= now {
+            return Some(BlockStatus::DeadlineExceeded);
+        }
+        None
     }
 
     /// Returns the entry to look up next.
     pub(super) fn peek(&self) -> Option<&GetEntry> {
-        self.entries.get(self.next)
+        self.entries.get(self.next_index)
     }
 }
 
@@ -68,9 +79,9 @@ impl Iterator for GetJob {
     type Item = RequestedBlock;
 
     fn next(&mut self) -> Option<RequestedBlock> {
-        let entry = *self.entries.get(self.next)?;
-        let index = self.next;
-        self.next += 1;
+        let index = self.next_index;
+        let entry = *self.entries.get(index)?;
+        self.next_index += 1;
         Some(RequestedBlock {
             request_id: self.request_id,
             index: index as u32,
@@ -87,33 +98,38 @@ impl Iterator for GetJob {
 pub(super) struct GetQueue {
     queues: [VecDeque<GetJob>; Urgency::ALL.len()],
     /// Number of blocks of all gets.
-    blocks: usize,
+    block_count: usize,
 }
 
 impl GetQueue {
     /// Removes the first of the most urgent gets.
     pub(super) fn pop(&mut self) -> Option<GetJob> {
-        let job = self.queues.iter_mut().find_map(VecDeque::pop_front)?;
-        self.blocks -= job.len();
+        let most_urgent = self.queues.iter_mut().find(|queue| !queue.is_empty())?;
+        let job = most_urgent.pop_front()?;
+        self.block_count -= job.blocks_left();
         Some(job)
     }
 
+    /// Puts back a get that was just removed, so that it keeps its turn.
     pub(super) fn push_front(&mut self, job: GetJob) {
-        self.blocks += job.len();
+        debug_assert!(job.blocks_left() > 0, "every queued get has a block to look up");
+        self.block_count += job.blocks_left();
         self.queues[queue_index(job.urgency)].push_front(job);
     }
 
     /// Appends a get to its queue, unless it has no blocks left.
     pub(super) fn push_back(&mut self, job: GetJob) {
-        if job.len() > 0 {
-            self.blocks += job.len();
+        if job.blocks_left() > 0 {
+            self.block_count += job.blocks_left();
             self.queues[queue_index(job.urgency)].push_back(job);
         }
     }
 
     pub(super) fn remove(&mut self, request_id: u64) {
-        self.queues.iter_mut().for_each(|queue| queue.retain(|job| job.request_id != request_id));
-        self.blocks = self.queues.iter().flatten().map(GetJob::len).sum();
+        for queue in &mut self.queues {
+            queue.retain(|job| job.request_id != request_id);
+        }
+        self.block_count = self.queues.iter().flatten().map(GetJob::blocks_left).sum();
     }
 
     pub(super) fn clear(&mut self) {
@@ -121,69 +137,78 @@ impl GetQueue {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.blocks == 0
+        self.block_count == 0
     }
 
     /// Returns the number of blocks of other gets that are looked up before the last one of a new job. Equally urgent
     /// gets take turns, block by block, so that a long one delays the job by no more blocks than the job has.
     fn blocks_ahead(&self, job: &GetJob) -> usize {
-        let (own, more_urgent) =
-            (queue_index(job.urgency), self.queues[..queue_index(job.urgency)].iter().flatten());
-        let in_turns = self.queues[own].iter().map(|other| other.len().min(job.len()));
-        more_urgent.map(GetJob::len).chain(in_turns).sum()
+        let job_queue_index = queue_index(job.urgency);
+
+        let more_urgent_gets = self.queues[..job_queue_index].iter().flatten();
+        let more_urgent_blocks: usize = more_urgent_gets.map(GetJob::blocks_left).sum();
+
+        let equally_urgent_gets = self.queues[job_queue_index].iter();
+        let equally_urgent_blocks: usize =
+            equally_urgent_gets.map(|other| other.blocks_left().min(job.blocks_left())).sum();
+
+        more_urgent_blocks + equally_urgent_blocks
     }
 }
 
+/// Returns the index of the queue for gets of this urgency. The most urgent queue is the first.
 fn queue_index(urgency: Urgency) -> usize {
-    Urgency::ALL.iter().position(|other| *other == urgency).expect("one of all")
+    Urgency::ALL.iter().position(|other| *other == urgency).expect("`Urgency::ALL` has every urgency")
 }
 
 /// Number of unanswered blocks of each get, except for cancelled ones.
 #[derive(Default)]
 pub(super) struct UnansweredGets {
-    gets: HashMap<u64, usize>,
+    blocks_by_request: HashMap<u64, usize>,
     /// Number of blocks of all gets.
-    blocks: usize,
+    block_count: usize,
 }
 
 impl UnansweredGets {
-    pub(super) fn gets(&self) -> usize {
-        self.gets.len()
+    pub(super) fn request_count(&self) -> usize {
+        self.blocks_by_request.len()
     }
 
-    pub(super) fn blocks(&self) -> usize {
-        self.blocks
+    pub(super) fn block_count(&self) -> usize {
+        self.block_count
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.gets.is_empty()
+        self.blocks_by_request.is_empty()
     }
 
     /// Adds the blocks of a job. False if its request id is in use.
     pub(super) fn insert(&mut self, job: &GetJob) -> bool {
-        self.blocks += job.len();
-        self.gets.insert(job.request_id, job.len()).is_none()
+        self.block_count += job.blocks_left();
+        let replaced = self.blocks_by_request.insert(job.request_id, job.blocks_left());
+        replaced.is_none()
     }
 
     pub(super) fn contains(&self, request_id: u64) -> bool {
-        self.gets.contains_key(&request_id)
+        self.blocks_by_request.contains_key(&request_id)
     }
 
     /// Records that a block of a request is answered. False if the request is unknown or was cancelled.
     pub(super) fn record_answer(&mut self, request_id: u64) -> bool {
-        let Some(left) = self.gets.get_mut(&request_id) else { return false };
-        *left -= 1;
-        self.blocks -= 1;
-        if *left == 0 {
-            self.gets.remove(&request_id);
+        let Some(blocks_left) = self.blocks_by_request.get_mut(&request_id) else { return false };
+        *blocks_left -= 1;
+        self.block_count -= 1;
+        if *blocks_left == 0 {
+            self.blocks_by_request.remove(&request_id);
         }
         true
     }
 
+    /// Forgets a cancelled get. False if the request is unknown or was answered completely.
     pub(super) fn remove(&mut self, request_id: u64) -> bool {
-        let left = self.gets.remove(&request_id);
-        self.blocks -= left.unwrap_or_default();
-        left.is_some()
+        let Some(blocks_left) = self.blocks_by_request.remove(&request_id) else { return false };
+        self.block_count -= blocks_left;
+        true
     }
 
     pub(super) fn clear(&mut self) {
@@ -193,8 +218,8 @@ impl UnansweredGets {
     /// Returns the number of blocks that are answered before the last one of a new job.
     pub(super) fn blocks_ahead(&self, job: &GetJob, queue: &GetQueue) -> usize {
         // If a client uses a request id twice, its blocks are counted twice.
-        let looked_up = self.blocks.saturating_sub(queue.blocks);
-        looked_up + queue.blocks_ahead(job)
+        let looked_up_blocks = self.block_count.saturating_sub(queue.block_count);
+        looked_up_blocks + queue.blocks_ahead(job)
     }
 }
 

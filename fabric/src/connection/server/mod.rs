@@ -10,6 +10,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_proto::NamespaceId;
 use hearth_proto::frame::{Body, Goodbye, GoodbyeReason};
 use hearth_proto::limits::{ACCEPT_PAUSE_MS, CONNECTIONS_MAX};
 use hearth_tls::{CertificateRole, PeerCertificate, Tls};
@@ -28,6 +29,9 @@ use reader::ServerConnection;
 
 /// Maximum number of refused connections to which the server is sending the reason at a time.
 const REFUSALS_MAX: usize = 32;
+/// Maximum number of tasks that serve connections. It exceeds the number of slots, because evicted connections need a
+/// moment to end.
+const CONNECTION_TASKS_MAX: usize = 2 * CONNECTIONS_MAX;
 
 /// Accepts clients and establishes a byte stream with each of them.
 pub(crate) trait Acceptor<S: BlockService>: Send + Sync + 'static {
@@ -42,6 +46,7 @@ pub(crate) trait Acceptor<S: BlockService>: Send + Sync + 'static {
     /// Who connects, as far as that is known before the handshake.
     fn owner(stream: &Self::Stream) -> ConnectionOwner;
 
+    /// Waits for the next client.
     fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
 
     /// Performs the steps before the first frame.
@@ -59,13 +64,19 @@ pub(crate) struct AcceptedStream<I, O, L> {
     /// The client, or the reason why its certificate names no role.
     pub(crate) caller: Result<Caller, String>,
     /// The certificate of the client. The connection ends when it is no longer valid.
-    pub(crate) certificate: Option<(Tls, PeerCertificate)>,
+    pub(crate) certificate: Option<ClientCertificate>,
     /// Memory shared with the client, if there is any.
     pub(crate) shm: Option<ShmServer<L>>,
     /// Transfers between this node's RDMA device and the client's memory, if there is a device.
     pub(crate) rdma: Option<RdmaTransfers>,
     /// The threads near the client or its device, if they are to serve the connection.
     pub(crate) runtime: Option<Handle>,
+}
+
+/// The certificate that a client has shown, with the node's TLS settings, which decide how long it is valid.
+pub(crate) struct ClientCertificate {
+    pub(crate) tls: Tls,
+    pub(crate) certificate: PeerCertificate,
 }
 
 /// Serves the clients of `acceptor` until `shutdown` is cancelled. Then it finishes the requests in progress, sends a
@@ -83,59 +94,67 @@ pub(crate) async fn serve<S: BlockService, A: Acceptor<S>>(
     let mut connections = JoinSet::new();
     let mut refusals = JoinSet::new();
     loop {
-        tokio::select! {
+        let accepted = tokio::select! {
             () = shutdown.cancelled() => break,
-            Some(_) = connections.join_next(), if !connections.is_empty() => {}
-            Some(_) = refusals.join_next(), if !refusals.is_empty() => {}
-            accepted = acceptor.accept() => match accepted {
-                // Evicted connections need a moment to end.
-                Ok(stream) if connections.len() < 2 * CONNECTIONS_MAX
-                    && let Some(slot) = slots.take(A::owner(&stream)) =>
-                {
-                    let (acceptor, service) = (Arc::clone(&acceptor), Arc::clone(&service));
-                    connections.spawn(serve_connection(acceptor, stream, slot, service, shutdown.clone(), timeouts));
-                }
-                Ok(stream) if refusals.len() < REFUSALS_MAX => {
-                    refusals.spawn(refuse(Arc::clone(&acceptor), stream, Arc::clone(&service), timeouts));
-                }
-                Ok(_) => tracing::warn!("fabric: a connection beyond the limit was dropped"),
-                Err(error) => {
-                    tracing::warn!(error = &error as &dyn std::error::Error, "fabric: accept failed");
-                    tokio::time::sleep(Duration::from_millis(ACCEPT_PAUSE_MS)).await;
-                }
-            },
+            // A task that has ended counts against the limits until it is joined.
+            Some(_) = connections.join_next(), if !connections.is_empty() => continue,
+            Some(_) = refusals.join_next(), if !refusals.is_empty() => continue,
+            accepted = acceptor.accept() => accepted,
+        };
+        let stream = match accepted {
+            Ok(stream) => stream,
+            Err(error) => {
+                tracing::warn!(error = &error as &dyn std::error::Error, "fabric: accept failed");
+                tokio::time::sleep(Duration::from_millis(ACCEPT_PAUSE_MS)).await;
+                continue;
+            }
+        };
+
+        let slot =
+            if connections.len() < CONNECTION_TASKS_MAX { slots.take(A::owner(&stream)) } else { None };
+        if let Some(slot) = slot {
+            let acceptor = Arc::clone(&acceptor);
+            let service = Arc::clone(&service);
+            connections.spawn(serve_connection(acceptor, stream, slot, service, shutdown.clone(), timeouts));
+        } else if refusals.len() < REFUSALS_MAX {
+            refusals.spawn(refuse(Arc::clone(&acceptor), stream, Arc::clone(&service), timeouts));
+        } else {
+            tracing::warn!("fabric: a connection beyond the limit was dropped");
         }
     }
-    // Connections and refusals have clones of it, but do not accept.
+
+    // This closes the listener, as soon as the handshakes in progress have dropped their clones too.
     drop(acceptor);
-    let drained =
-        tokio::time::timeout(timeouts.drain, async { while connections.join_next().await.is_some() {} });
-    if drained.await.is_err() {
+    let all_ended = async { while connections.join_next().await.is_some() {} };
+    let drained = tokio::time::timeout(timeouts.drain, all_ended).await;
+    if drained.is_err() {
         tracing::warn!(connections = connections.len(), "fabric: connections were cut off at shutdown");
     }
     connections.shutdown().await;
     refusals.shutdown().await;
 }
 
-/// Why the node serves a connection.
+/// What entitles a connection to be served: its slot, and the client's certificate if it has one.
 struct Admission {
     slot: Arc<ConnectionSlot>,
-    certificate: Option<(Tls, PeerCertificate)>,
+    certificate: Option<ClientCertificate>,
 }
 
 impl Admission {
     /// Waits until the connection has to end, and returns the reason.
     async fn revoked(&self) -> Goodbye {
-        let rejected = async {
+        let certificate_rejected = async {
             match &self.certificate {
-                Some((tls, certificate)) => tls.until_rejected(certificate).await,
+                Some(ClientCertificate { tls, certificate }) => tls.until_rejected(certificate).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = self.slot.evicted() => Goodbye::new(GoodbyeReason::Idle, "another connection needs the place of this one"),
+            () = self.slot.evicted() => {
+                Goodbye::new(GoodbyeReason::Idle, "another connection needs the place of this one")
+            }
             // The client may connect again with a renewed certificate.
-            refusal = rejected => Goodbye::new(GoodbyeReason::Idle, &refusal.to_string()),
+            refusal = certificate_rejected => Goodbye::new(GoodbyeReason::Idle, &refusal.to_string()),
         }
     }
 }
@@ -163,41 +182,60 @@ async fn serve_connection<S: BlockService, A: Acceptor<S>>(
     let Some(AcceptedStream { input, output, caller, certificate, shm, rdma, runtime }) = opened else {
         return;
     };
-    let (namespace, caller) = match caller.and_then(|caller| Ok((service.namespace(&caller)?, caller))) {
-        Ok(admitted) => admitted,
+
+    let mut reader = FrameReader::new(input, timeouts.stall);
+    let (caller, namespace) = match authorize(caller, &*service) {
+        Ok(authorized) => authorized,
         Err(reason) => {
             let goodbye = Goodbye::new(GoodbyeReason::NotAllowed, &reason);
-            return send_goodbye(input, output, goodbye, timeouts).await;
+            send_goodbye(&mut reader, output, goodbye, timeouts.linger).await;
+            return;
         }
     };
-    let reader = FrameReader::new(input, timeouts.stall);
+    // The connections of a tenant share its limits, whatever their addresses (INV-TENANT).
     if let Caller::Certified(CertificateRole::Tenant(name)) = &caller {
         slot.set_owner(ConnectionOwner::Tenant(name.clone()));
     }
+
     let admission = Admission { slot: Arc::new(slot), certificate };
-    let serving =
-        ServerConnection { reader, output, service, caller, namespace, shm, rdma, shutdown, timeouts }
-            .serve(admission);
-    let Some(runtime) = runtime else { return serving.await };
-    // Dropping the join set aborts the task with this one.
-    let mut task = JoinSet::new();
-    task.spawn_on(serving, &runtime);
-    task.join_next().await;
+    let connection =
+        ServerConnection { reader, output, service, caller, namespace, shm, rdma, shutdown, timeouts };
+    let serving = connection.serve(admission);
+    match runtime {
+        Some(runtime) => {
+            // Dropping the join set aborts the task with this one.
+            let mut task = JoinSet::new();
+            task.spawn_on(serving, &runtime);
+            task.join_next().await;
+        }
+        None => serving.await,
+    }
 }
 
+/// Returns a caller with its namespace, or the reason why it is refused.
+fn authorize(
+    caller: Result<Caller, String>,
+    service: &impl BlockService,
+) -> Result<(Caller, NamespaceId), String> {
+    let caller = caller?;
+    let namespace = service.namespace(&caller)?;
+    Ok((caller, namespace))
+}
+
+/// Performs the transport's steps before the first frame. `None` if they fail or exceed `timeout`.
 async fn open<S: BlockService, A: Acceptor<S>>(
     acceptor: &A,
     stream: A::Stream,
     service: &S,
     timeout: Duration,
 ) -> Option<AcceptedStream<A::ReadHalf, A::WriteHalf, S::Lease>> {
-    let opened = tokio::time::timeout(timeout, acceptor.open(stream, service)).await;
-    let opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    opened
-        .inspect_err(|error| {
-            tracing::debug!(error = error as &dyn std::error::Error, "fabric: a new connection failed");
-        })
-        .ok()
+    let error = match tokio::time::timeout(timeout, acceptor.open(stream, service)).await {
+        Ok(Ok(opened)) => return Some(opened),
+        Ok(Err(error)) => error,
+        Err(_) => io::Error::from(io::ErrorKind::TimedOut),
+    };
+    tracing::debug!(error = &error as &dyn std::error::Error, "fabric: a new connection failed");
+    None
 }
 
 /// Refuses a client because the node has too many connections.
@@ -208,24 +246,29 @@ async fn refuse<S: BlockService, A: Acceptor<S>>(
     timeouts: ConnectionTimeouts,
 ) {
     let opened = open(&*acceptor, stream, &*service, timeouts.linger).await;
-    drop((acceptor, service));
+    // The listener must close as soon as the server stops accepting.
+    drop(acceptor);
+    drop(service);
     let Some(AcceptedStream { input, output, .. }) = opened else { return };
+
+    let mut reader = FrameReader::new(input, timeouts.stall);
     let goodbye = Goodbye::new(GoodbyeReason::Overloaded, "too many connections");
-    send_goodbye(input, output, goodbye, timeouts).await;
+    send_goodbye(&mut reader, output, goodbye, timeouts.linger).await;
 }
 
-/// Sends the reason for a refusal, and closes the connection.
+/// Sends the reason for a refusal, and waits up to `linger` for the client to close the connection.
 async fn send_goodbye(
-    input: impl ReadHalf,
+    reader: &mut FrameReader<impl ReadHalf>,
     output: impl WriteHalf,
     goodbye: Goodbye,
-    timeouts: ConnectionTimeouts,
+    linger: Duration,
 ) {
     let mut batch = WriteBatch::<&[u8]>::new();
     batch.push(0, &Body::Goodbye(goodbye), None);
-    if batch.write(&output, timeouts.linger).await.is_ok() {
+    let written = batch.write(&output, linger).await;
+    if written.is_ok() {
         // Dropping this half ends the stream behind the written bytes. The other half stays open.
         drop(output);
-        FrameReader::new(input, timeouts.stall).linger(timeouts.linger).await;
+        reader.linger(linger).await;
     }
 }

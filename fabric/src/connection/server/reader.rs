@@ -16,12 +16,13 @@ use hearth_proto::limits::{
 };
 use hearth_proto::{AckLevel, Generation, NamespaceId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::Admission;
 use super::get_queue::GetJob;
 use super::traces::TracedRequests;
-use super::writer::{OutOfBand, Reply, ReplyFuture, ResponseWriter, ServerCommand};
+use super::writer::{OutOfBand, Reply, ReplyFuture, ResponseWriter, ServerCommand, failure_status};
+use super::{Admission, send_goodbye};
 use crate::connection::flow_control::SlotWait;
 use crate::connection::frame_reader::FrameReader;
 use crate::connection::{
@@ -29,11 +30,14 @@ use crate::connection::{
 };
 use crate::rdma::RdmaTransfers;
 use crate::service::{BlockService, Caller, PutRequest};
-use crate::shm::{ClientStaging, ShmServer};
+use crate::shm::{ClientLeases, ClientStaging, ShmServer};
 use crate::transport::PutAck;
 
 /// How often a node checks whether a disconnected client, which may still read leased blocks, has closed its end.
 const LEASE_POLL_MS: u64 = 100;
+/// How long each check for the end of a disconnected client reads from it. It is short, so that a client that continues to
+/// send occupies at most a hundredth of a thread.
+const LEASE_POLL_READ_MS: u64 = LEASE_POLL_MS / 100;
 /// Commands of one connection that may wait for its writer task. While the queue is full, no requests are read.
 const WRITER_QUEUE_MAX: usize = 64;
 /// Payload size from which a put waits separately for its share of the memory for arriving payloads. Only a few such
@@ -54,6 +58,7 @@ pub(super) struct ServerConnection<S: BlockService, I, O> {
 }
 
 impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
+    /// Performs the handshake, and serves requests until the connection ends.
     pub(super) async fn serve(mut self, admission: Admission) {
         let shutdown = self.shutdown.clone();
         let handshake = tokio::time::timeout(self.timeouts.handshake, self.perform_handshake());
@@ -62,49 +67,51 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
             () = shutdown.cancelled() => return,
             () = admission.slot.evicted() => return,
         };
+
         let refusal = match handshake {
             Ok(Ok(())) => return self.serve_requests(admission).await,
             Ok(Err(error)) => error.goodbye(),
             Err(_) => Some(Goodbye::new(GoodbyeReason::Idle, "no hello arrived in time")),
         };
         if let Some(goodbye) = refusal {
-            let mut batch = WriteBatch::<&[u8]>::new();
-            batch.push(0, &Body::Goodbye(goodbye), None);
-            if batch.write(&self.output, self.timeouts.linger).await.is_ok() {
-                // Dropping this half ends the stream behind the written bytes. The other half stays open.
-                drop(self.output);
-                self.reader.linger(self.timeouts.linger).await;
-            }
+            send_goodbye(&mut self.reader, self.output, goodbye, self.timeouts.linger).await;
         }
     }
 
+    /// Reads the client's hello and acknowledges it.
     async fn perform_handshake(&mut self) -> Result<(), ConnectionError> {
         let (_, body) = self.reader.read_frame(Some(self.timeouts.handshake)).await?;
         let Body::Hello(hello) = body else { return Err(ConnectionError::Unexpected) };
         let ack = answer_hello(&hello, &*self.service).map_err(ConnectionError::Refused)?;
+
         let mut batch = WriteBatch::<&[u8]>::new();
         batch.push(0, &Body::HelloAck(ack), None);
         batch.write(&self.output, self.timeouts.stall).await
     }
 
+    /// Starts the writer task, reads requests until there is a reason to stop, and ends the connection.
     async fn serve_requests(self, admission: Admission) {
         let Self { reader, output, service, caller, namespace, shm, rdma, shutdown, timeouts } = self;
-        let (client_staging, leases) = shm.map(|shm| (shm.client_staging, shm.leases)).unzip();
+        let (client_staging, leases) = match shm {
+            Some(shm) => (Some(shm.client_staging), Some(shm.leases)),
+            None => (None, None),
+        };
         let (commands, command_receiver) = mpsc::channel(WRITER_QUEUE_MAX);
-        let writer_ended = CancellationToken::new();
+
         // The writer is a task of its own, so that receiving a put and sending a get can use two cores. Dropping the
         // join set aborts it with this task.
-        let mut writer_task = tokio::task::JoinSet::new();
-        let guard = writer_ended.clone().drop_guard();
+        let writer_ended = CancellationToken::new();
+        let mut writer_task = JoinSet::new();
+        let report_end_on_drop = writer_ended.clone().drop_guard();
         let out_of_band = OutOfBand { leases, rdma: rdma.clone() };
         let traces = Arc::new(TracedRequests::new(Arc::clone(&service), namespace));
         let writer =
             ResponseWriter::new(Arc::clone(&traces), output, out_of_band, command_receiver, timeouts.stall);
         writer_task.spawn(async move {
-            let _guard = guard;
+            let _report_end_on_drop = report_end_on_drop;
             writer.run().await
         });
-        let work_permits = Arc::new(Semaphore::new(CONNECTION_BLOCKS_IN_FLIGHT_MAX));
+
         let mut request_reader = RequestReader {
             reader,
             service,
@@ -114,7 +121,7 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
             rdma,
             commands,
             traces,
-            work_permits,
+            work_permits: Arc::new(Semaphore::new(CONNECTION_BLOCKS_IN_FLIGHT_MAX)),
             put_wait: SlotWait::new(timeouts.slot_wait),
             large_payload_wait: SlotWait::new(timeouts.slow_receipt),
             durable_permits: Arc::new(Semaphore::new(CONNECTION_BLOCKS_IN_FLIGHT_MAX)),
@@ -131,46 +138,39 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
             stop_reason = request_reader.run(&shutdown) => stop_reason,
         };
         drop(admission);
-        let RequestReader { mut reader, commands, .. } = request_reader;
-        let final_command = match stop_reason {
-            StopReason::Drain => Some(ServerCommand::Finish(Goodbye::new(
-                GoodbyeReason::ShuttingDown,
-                "the node is shutting down",
-            ))),
-            StopReason::Refuse(goodbye) => Some(ServerCommand::Refuse(goodbye)),
-            StopReason::Abandon => None,
-            // There is no client to answer, so the writer task drops its requests.
-            StopReason::Disconnected => return,
-        };
-        let mut is_closed = false;
-        if let Some(final_command) = final_command
-            && commands.send(final_command).await.is_ok()
-        {
-            writer_ended.cancelled().await;
-            is_closed = reader.linger(timeouts.linger).await;
-        }
-        drop(commands);
-        let Some(Ok(Some(mut leases))) = writer_task.join_next().await else { return };
-        // A client that has not closed its end may still be reading leased blocks, because it does not know yet that
-        // the connection has ended.
-        while !is_closed && leases.next_expiry().is_some() {
-            tokio::time::sleep(Duration::from_millis(LEASE_POLL_MS)).await;
-            leases.expire_overdue(Instant::now());
-            // The wait is short, so that a client that continues to send occupies at most a hundredth of a thread.
-            is_closed = reader.linger(Duration::from_millis(1)).await;
+
+        request_reader.close(stop_reason, &mut writer_task, &writer_ended).await;
+    }
+}
+
+/// Keeps the leases of a client until they have expired or the client has closed its end. Until then it may still be
+/// reading leased blocks, because it does not know yet that the connection has ended (INV-FENCE).
+async fn keep_leases_until_closed<L: AsRef<[u8]>>(
+    mut leases: ClientLeases<L>,
+    reader: &mut FrameReader<impl ReadHalf>,
+) {
+    while leases.next_expiry().is_some() {
+        tokio::time::sleep(Duration::from_millis(LEASE_POLL_MS)).await;
+        leases.expire_overdue(Instant::now());
+
+        let has_client_closed = reader.linger(Duration::from_millis(LEASE_POLL_READ_MS)).await;
+        if has_client_closed {
+            return;
         }
     }
 }
 
-/// Verifies a hello.
+/// Returns the acknowledgement of a hello, or the reason why the client is refused.
 fn answer_hello<S: BlockService>(hello: &Hello, service: &S) -> Result<HelloAck, Goodbye> {
     let info = service.peer_info();
     let Some(version) = negotiate(hello.version_min, hello.version_max) else {
         return Err(Goodbye::new(GoodbyeReason::WrongVersion, "no common version of the protocol"));
     };
-    if hello.cluster_id.0 != [0; 16] && hello.cluster_id != info.cluster_id {
+    let accepts_any_cluster = hello.cluster_id.0 == [0; 16];
+    if !accepts_any_cluster && hello.cluster_id != info.cluster_id {
         return Err(Goodbye::new(GoodbyeReason::WrongCluster, "this node belongs to another cluster"));
     }
+
     let block_bytes_max = info.block_bytes_max.min(BLOCK_BYTES_MAX) as u32;
     Ok(HelloAck {
         version,
@@ -196,9 +196,20 @@ enum StopReason {
 /// A block that a client puts, before its payload was read.
 struct IncomingPut {
     block: PutBlock,
-    len: usize,
+    /// Length of the payload in bytes.
+    len: u32,
     source: PayloadSource,
+    /// Set if the block is a copy that another node sends.
     copy_of: Option<CopyHead>,
+}
+
+/// Everything that a put needs before its payload is read.
+struct PutReservation<T> {
+    slot: T,
+    /// Counts the put as in progress.
+    permit: OwnedSemaphorePermit,
+    /// The payload's share of the memory for arriving payloads; `None` for a payload in shared memory.
+    held: Option<HeldBytes>,
 }
 
 /// Location of the payload of a put.
@@ -212,6 +223,7 @@ enum PayloadSource {
     Rdma(RemoteMemory),
 }
 
+/// The reader half of a connection. It passes each request, or the reply to it, to the writer task.
 struct RequestReader<S: BlockService, I> {
     reader: FrameReader<I>,
     service: Arc<S>,
@@ -225,9 +237,11 @@ struct RequestReader<S: BlockService, I> {
     traces: Arc<TracedRequests<S>>,
     /// Limits the puts and removes of this connection that are in progress.
     work_permits: Arc<Semaphore>,
+    /// The wait of a put that is acknowledged from memory, for its permit and its slot.
     put_wait: SlotWait,
+    /// The wait of a large payload for its share of the memory: see [`LARGE_PAYLOAD_BYTES_MIN`].
     large_payload_wait: SlotWait,
-    /// Durable puts have their own, because they wait for the disk and must not delay others.
+    /// Durable puts have their own permits and their own wait, because they wait for the disk and must not delay others.
     durable_permits: Arc<Semaphore>,
     durable_wait: SlotWait,
     remove_wait: SlotWait,
@@ -236,6 +250,7 @@ struct RequestReader<S: BlockService, I> {
 }
 
 impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
+    /// Handles requests until the node shuts down or the connection fails.
     async fn run(&mut self, shutdown: &CancellationToken) -> StopReason {
         loop {
             let frame = tokio::select! {
@@ -245,21 +260,57 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             };
             self.connection.record_activity();
             self.connection.confirm();
-            let handled = match frame {
-                // The caller lost its access, or another namespace has the name now. It learns which when it connects again.
-                Ok(_) if self.service.namespace(&self.caller) != Ok(self.namespace) => {
-                    return StopReason::Abandon;
-                }
-                Ok((header, body)) => self.handle_frame(header.request_id, body, header.payload_len).await,
-                Err(error) => Err(error),
+            let (header, body) = match frame {
+                Ok(frame) => frame,
+                Err(error) => return stop_after(&error),
             };
-            if let Err(error) = handled {
-                tracing::debug!(error = &error as &dyn std::error::Error, "fabric connection ended");
-                return match error {
-                    ConnectionError::Stalled => StopReason::Abandon,
-                    error => error.goodbye().map_or(StopReason::Disconnected, StopReason::Refuse),
-                };
+
+            // The caller may have lost its access, or another namespace may have the name now. It learns which when it
+            // connects again.
+            if self.service.namespace(&self.caller) != Ok(self.namespace) {
+                return StopReason::Abandon;
             }
+
+            if let Err(error) = self.handle_frame(header.request_id, body, header.payload_len).await {
+                return stop_after(&error);
+            }
+        }
+    }
+
+    /// Ends the connection: lets the writer task send a goodbye if there is one, and waits until the client can no
+    /// longer read leased blocks.
+    async fn close(
+        self,
+        stop_reason: StopReason,
+        writer_task: &mut JoinSet<Option<ClientLeases<S::Lease>>>,
+        writer_ended: &CancellationToken,
+    ) {
+        let Self { mut reader, commands, timeouts, .. } = self;
+        let final_command = match stop_reason {
+            StopReason::Drain => {
+                let goodbye = Goodbye::new(GoodbyeReason::ShuttingDown, "the node is shutting down");
+                Some(ServerCommand::Finish(goodbye))
+            }
+            StopReason::Refuse(goodbye) => Some(ServerCommand::Refuse(goodbye)),
+            StopReason::Abandon => None,
+            // There is no client to answer, so the writer task drops its requests.
+            StopReason::Disconnected => return,
+        };
+
+        let mut has_client_closed = false;
+        if let Some(final_command) = final_command {
+            let sent = commands.send(final_command).await;
+            if sent.is_ok() {
+                writer_ended.cancelled().await;
+                has_client_closed = reader.linger(timeouts.linger).await;
+            }
+        }
+
+        // A writer task without a final command ends when its queue is closed.
+        drop(commands);
+        let Some(Ok(Some(leases))) = writer_task.join_next().await else { return };
+        if !has_client_closed {
+            keep_leases_until_closed(leases, &mut reader).await;
         }
     }
 
@@ -271,6 +322,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.reader.read_frame(Some(self.timeouts.idle)).await
     }
 
+    /// Handles one frame of the client, and reads the `payload_len` bytes behind it.
     async fn handle_frame(
         &mut self,
         request_id: u64,
@@ -286,31 +338,39 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
                 let job = self.get_job(request_id, get, places);
                 self.send_command(ServerCommand::Get(job)).await
             }
-            Body::FetchBlock(FetchBlock { block, len, memory }) if self.rdma.is_some() => {
-                self.receive_put(request_id, self.incoming_put(block, len, PayloadSource::Rdma(memory))).await
-            }
             Body::PutBlock(block) => {
-                self.receive_put(request_id, self.incoming_put(block, payload_len, PayloadSource::Stream))
-                    .await
+                let put =
+                    IncomingPut { block, len: payload_len, source: PayloadSource::Stream, copy_of: None };
+                self.receive_put(request_id, put).await
+            }
+            Body::OfferBlock(OfferBlock { block, len, offset }) => {
+                let put =
+                    IncomingPut { block, len, source: PayloadSource::SharedMemory(offset), copy_of: None };
+                self.receive_put(request_id, put).await
+            }
+            Body::FetchBlock(FetchBlock { block, len, memory }) if self.rdma.is_some() => {
+                let put = IncomingPut { block, len, source: PayloadSource::Rdma(memory), copy_of: None };
+                self.receive_put(request_id, put).await
             }
             Body::PutStored(stored) => self.put_stored(request_id, stored).await,
-            Body::OfferBlock(OfferBlock { block, len, offset }) => {
-                self.receive_put(
-                    request_id,
-                    self.incoming_put(block, len, PayloadSource::SharedMemory(offset)),
-                )
-                .await
-            }
+            // A copy names its namespace, which only nodes may do (INV-TENANT).
             Body::CopyBlock(_) | Body::FetchCopy(_) if !self.caller.may_copy() => {
                 Err(ConnectionError::Unexpected)
             }
             Body::CopyBlock(CopyBlock { head, block }) => {
-                let put = self.incoming_put(block, payload_len, PayloadSource::Stream);
-                self.receive_put(request_id, IncomingPut { copy_of: Some(head), ..put }).await
+                let put = IncomingPut {
+                    block,
+                    len: payload_len,
+                    source: PayloadSource::Stream,
+                    copy_of: Some(head),
+                };
+                self.receive_put(request_id, put).await
             }
             Body::FetchCopy(FetchCopy { head, fetch }) if self.rdma.is_some() => {
-                let put = self.incoming_put(fetch.block, fetch.len, PayloadSource::Rdma(fetch.memory));
-                self.receive_put(request_id, IncomingPut { copy_of: Some(head), ..put }).await
+                let FetchBlock { block, len, memory } = fetch;
+                let put =
+                    IncomingPut { block, len, source: PayloadSource::Rdma(memory), copy_of: Some(head) };
+                self.receive_put(request_id, put).await
             }
             Body::ReturnLeases(ReturnLeases { lease_ids }) => {
                 self.send_command(ServerCommand::ReleaseLeases(lease_ids)).await
@@ -320,8 +380,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             }
             Body::Contains(keys) => {
                 let tiers = keys.keys.iter().map(|key| self.service.contains(self.namespace, *key)).collect();
-                self.send_command(ServerCommand::Reply(Reply::Frame(request_id, Body::ContainsReply(tiers))))
-                    .await
+                let reply = Reply::Frame { request_id, body: Body::ContainsReply(tiers) };
+                self.send_command(ServerCommand::Reply(reply)).await
             }
             Body::Remove(keys) => self.remove(request_id, keys).await,
             Body::Demote(keys) => {
@@ -340,6 +400,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             }
             Body::Cancel => self.send_command(ServerCommand::Cancel(request_id)).await,
             Body::Goodbye(goodbye) => Err(ConnectionError::Goodbye(goodbye)),
+            // Frames of a server, frames out of order, and frames for an RDMA device on a connection without one.
             Body::Hello(_)
             | Body::Trace(_)
             | Body::HelloAck(_)
@@ -355,6 +416,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         }
     }
 
+    /// Passes a command to the writer task, and waits while its queue is full.
     async fn send_command(&self, command: ServerCommand<S::Lease>) -> Result<(), ConnectionError> {
         // The writer task ends first only if the client reads nothing.
         self.commands.send(command).await.map_err(|_| ConnectionError::Stalled)
@@ -367,7 +429,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         statuses: Vec<BlockStatus>,
     ) -> Result<(), ConnectionError> {
         let body = Body::RemoveReply(RemoveReply { statuses });
-        self.send_command(ServerCommand::Reply(Reply::Frame(request_id, body))).await
+        self.send_command(ServerCommand::Reply(Reply::Frame { request_id, body })).await
     }
 
     /// Answers one block of a put with the reason why it is not stored.
@@ -377,94 +439,100 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         index: u32,
         status: BlockStatus,
     ) -> Result<(), ConnectionError> {
-        self.send_command(ServerCommand::Reply(Reply::Put(request_id, put_entry(index, Err(status))))).await
+        let reply = put_reply(request_id, index, Err(status));
+        self.send_command(ServerCommand::Reply(reply)).await
     }
 
+    /// Creates the job for a get. All its blocks are `Stale` if the client expects another incarnation (INV-FENCE).
     fn get_job(&self, request_id: u64, get: Get, places: Vec<Option<RemoteMemory>>) -> GetJob {
-        let current = self.service.peer_info().incarnation;
-        let is_stale = get.incarnation.0 != 0 && get.incarnation != current;
-        let deadline = deadline(get.deadline_ms);
-        GetJob::new(
-            request_id,
-            get.entries,
-            places,
-            get.urgency,
-            deadline,
-            is_stale.then_some(BlockStatus::Stale),
-        )
-    }
+        let incarnation = self.service.peer_info().incarnation;
+        let accepts_any_incarnation = get.incarnation.0 == 0;
+        let is_stale = !accepts_any_incarnation && get.incarnation != incarnation;
+        let refusal = if is_stale { Some(BlockStatus::Stale) } else { None };
 
-    fn incoming_put(&self, block: PutBlock, len: u32, source: PayloadSource) -> IncomingPut {
-        IncomingPut { block, len: len as usize, source, copy_of: None }
+        let deadline = deadline_from_now(get.deadline_ms);
+        GetJob::new(request_id, get.entries, places, get.urgency, deadline, refusal)
     }
 
     /// Receives the payload of a put into a slot, or discards it if no slot is free in time.
     async fn receive_put(&mut self, request_id: u64, put: IncomingPut) -> Result<(), ConnectionError> {
         let IncomingPut { block, len, source, copy_of } = put;
-        let namespace = copy_of.map_or(self.namespace, |head| head.namespace);
-        let deadline = deadline(block.deadline_ms);
-        let request = PutRequest { copy_of, ..put_request(&block) };
-        let (mut slot, permit, held) =
-            match self.reserve_slot(namespace, &request, len, source, deadline).await {
-                Ok(slot) => slot,
-                Err(status) => {
-                    self.reader.skip_payload().await?;
-                    return self.refuse_put(request_id, block.index, status).await;
-                }
-            };
+        let len = len as usize;
+        let namespace = match copy_of {
+            Some(head) => head.namespace,
+            None => self.namespace,
+        };
+        let deadline = deadline_from_now(block.deadline_ms);
+        let mut request = PutRequest { copy_of, ..put_request(&block) };
+
+        let reserved = self.reserve_slot(namespace, &request, len, source, deadline).await;
+        let PutReservation { mut slot, permit, mut held } = match reserved {
+            Ok(reservation) => reservation,
+            Err(status) => {
+                self.reader.skip_payload().await?;
+                return self.refuse_put(request_id, block.index, status).await;
+            }
+        };
         self.traces.record_payload(request_id, len);
-        let late = deadline + Duration::from_millis(DEADLINE_GRACE_MS);
-        // The service compares this checksum with that of the request.
-        let computed_crc32 = match source {
+
+        // The service compares this checksum with the one that the client states.
+        request.computed_crc32 = match source {
             PayloadSource::Stream => {
                 self.connection.start_receiving();
-                let computed_crc32 = self.reader.read_payload(slot.as_mut(), late, drop).await?;
-                if computed_crc32.is_none() {
+                let payload_deadline = deadline + Duration::from_millis(DEADLINE_GRACE_MS);
+                let crc32 = self.reader.read_payload(slot.as_mut(), payload_deadline, |_| {}).await?;
+                if crc32.is_none() {
                     // This releases the memory and keeps the connection for the frames behind the payload.
                     drop((slot, permit, held));
                     self.reader.skip_payload().await?;
                     return self.refuse_put(request_id, block.index, BlockStatus::DeadlineExceeded).await;
                 }
-                computed_crc32
+                crc32
             }
-            PayloadSource::SharedMemory(offset) => {
-                let client_staging = self.client_staging.as_ref().ok_or(ConnectionError::Unexpected)?;
-                // The client stated a range that it does not have, which is a violation of the protocol and not an I/O
-                // error.
-                client_staging.read(offset, slot.as_mut()).map_err(|_| ConnectionError::Unexpected)?
-            }
+            PayloadSource::SharedMemory(offset) => self.read_from_staging(offset, slot.as_mut())?,
             PayloadSource::Rdma(_) => None,
         };
-        // The memory stays charged only for an RDMA transfer, because the payloads of all other sources have already
-        // arrived.
-        let held = held.filter(|_| matches!(source, PayloadSource::Rdma(_)));
-        let slot = match (source, &self.rdma) {
+
+        let filled_slot = match (source, &self.rdma) {
             // The device reads the payload while this task reads further frames.
             (PayloadSource::Rdma(memory), Some(rdma)) => Either::Left(rdma.read_block(slot, memory)),
-            _ => Either::Right(ready(Ok(slot))),
+            _ => {
+                // The payload has arrived, so it no longer counts against the memory for arriving payloads.
+                held = None;
+                Either::Right(ready(Ok(slot)))
+            }
         };
+
         let service = Arc::clone(&self.service);
-        let request = PutRequest { computed_crc32, ..request };
         let reply: ReplyFuture<S::Lease> = Box::pin(async move {
             let _permit = permit;
             // No deadline ends this early: the reply confirms to the client that its memory is no longer read.
-            let slot = match slot.await {
+            let slot = match filled_slot.await {
                 Ok(slot) => slot,
-                Err(status) => return Reply::Put(request_id, put_entry(block.index, Err(status))),
+                Err(status) => return put_reply(request_id, block.index, Err(status)),
             };
             drop(held);
+
             let put = service.put(namespace, request, slot, deadline);
             let result = tokio::time::timeout_at(deadline.into(), put).await;
             let result = result.unwrap_or(Err(BlockStatus::DeadlineExceeded));
-            Reply::Put(request_id, put_entry(block.index, result))
+            put_reply(request_id, block.index, result)
         });
         self.send_command(ServerCommand::AwaitReply(reply)).await
+    }
+
+    /// Copies a payload from the client's staging memory, and returns its crc32 if that was computed during the copy.
+    fn read_from_staging(&self, offset: u64, slot: &mut [u8]) -> Result<Option<u32>, ConnectionError> {
+        let Some(client_staging) = &self.client_staging else { return Err(ConnectionError::Unexpected) };
+        // A read fails if the client stated a range that it does not have, which is a violation of the protocol and not
+        // an I/O error.
+        client_staging.read(offset, slot).map_err(|_| ConnectionError::Unexpected)
     }
 
     /// Passes a put without a payload to the service. It needs no slot, but counts as a put in progress.
     async fn put_stored(&mut self, request_id: u64, stored: PutStored) -> Result<(), ConnectionError> {
         let PutStored { block, len } = stored;
-        let deadline = deadline(block.deadline_ms);
+        let deadline = deadline_from_now(block.deadline_ms);
         let permit = match block.ack {
             AckLevel::Durable => {
                 self.durable_wait.wait_or_defer(acquire_permit(&self.durable_permits), deadline).await
@@ -477,6 +545,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             Ok(permit) => permit,
             Err(status) => return self.refuse_put(request_id, block.index, status).await,
         };
+
         let service = Arc::clone(&self.service);
         let namespace = self.namespace;
         let reply: ReplyFuture<S::Lease> = Box::pin(async move {
@@ -484,7 +553,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             let put = service.put_stored(namespace, put_request(&block), len as usize, deadline);
             let result = tokio::time::timeout_at(deadline.into(), put).await;
             let result = result.unwrap_or(Err(BlockStatus::DeadlineExceeded));
-            Reply::Put(request_id, put_entry(block.index, result))
+            put_reply(request_id, block.index, result)
         });
         self.send_command(ServerCommand::AwaitReply(reply)).await
     }
@@ -498,58 +567,60 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         len: usize,
         source: PayloadSource,
         deadline: Instant,
-    ) -> Result<(S::Slot, OwnedSemaphorePermit, Option<HeldBytes>), BlockStatus> {
+    ) -> Result<PutReservation<S::Slot>, BlockStatus> {
         if len > self.service.peer_info().block_bytes_max {
             return Err(BlockStatus::TooLarge);
         }
         self.service.admit(namespace, request, len)?;
+
+        // A reservation evicts blocks, although the payload may never arrive. A payload therefore needs a share of the
+        // memory for arriving payloads first, unless it is in shared memory already.
+        let needs_share = !matches!(source, PayloadSource::SharedMemory(_));
         let ack = request.ack;
-        let is_shared = matches!(source, PayloadSource::SharedMemory(_));
-        // A durable put does not need the longer wait, because its client sends the block again.
-        let admitted = if !is_shared && ack == AckLevel::Host && len >= LARGE_PAYLOAD_BYTES_MIN {
-            let admit = self.connection.admit(len, self.timeouts.slow_receipt).map(Ok);
-            Some(self.large_payload_wait.wait_for(admit, BlockStatus::Full, deadline).await?)
-        } else {
-            None
-        };
-        let (permits, wait) = match ack {
-            AckLevel::Durable => (&self.durable_permits, &mut self.durable_wait),
-            AckLevel::Host => (&self.work_permits, &mut self.put_wait),
-        };
-        let reserved = async {
-            let permit = acquire_permit(permits).await?;
-            // A reservation evicts blocks, although the payload may never arrive. One in shared memory is there already.
-            let held = if is_shared || admitted.is_some() {
-                admitted
-            } else {
-                Some(self.connection.admit(len, self.timeouts.slow_receipt).await)
-            };
-            let slot = self.service.reserve(namespace, len, ack, deadline).await?;
-            Ok((slot, permit, held))
-        };
-        let (mut slot, permit, held) = match ack {
-            AckLevel::Durable => wait.wait_or_defer(reserved, deadline).await?,
-            AckLevel::Host => wait.wait_for(reserved, BlockStatus::Full, deadline).await?,
-        };
-        if slot.as_mut().len() == len {
-            Ok((slot, permit, held))
-        } else {
-            tracing::error!(
-                len,
-                slot_len = slot.as_mut().len(),
-                "fabric: the store reserved a slot of the wrong length"
-            );
-            Err(BlockStatus::IoError)
+
+        // A durable put does not need the longer wait of a large payload, because its client sends the block again.
+        let mut early_share = None;
+        if needs_share && ack == AckLevel::Host && len >= LARGE_PAYLOAD_BYTES_MIN {
+            let admitting = self.connection.admit(len, self.timeouts.slow_receipt).map(Ok);
+            early_share =
+                Some(self.large_payload_wait.wait_for(admitting, BlockStatus::Full, deadline).await?);
         }
+
+        // The remaining steps share one wait.
+        let reserving = async {
+            let permit = match ack {
+                AckLevel::Durable => acquire_permit(&self.durable_permits).await?,
+                AckLevel::Host => acquire_permit(&self.work_permits).await?,
+            };
+            let mut held = early_share;
+            if needs_share && held.is_none() {
+                held = Some(self.connection.admit(len, self.timeouts.slow_receipt).await);
+            }
+            let slot = self.service.reserve(namespace, len, ack, deadline).await?;
+            Ok(PutReservation { slot, permit, held })
+        };
+        let mut reservation = match ack {
+            AckLevel::Durable => self.durable_wait.wait_or_defer(reserving, deadline).await?,
+            AckLevel::Host => self.put_wait.wait_for(reserving, BlockStatus::Full, deadline).await?,
+        };
+
+        let slot_len = reservation.slot.as_mut().len();
+        if slot_len != len {
+            tracing::error!(len, slot_len, "fabric: the store reserved a slot of the wrong length");
+            return Err(BlockStatus::IoError);
+        }
+        Ok(reservation)
     }
 
+    /// Passes a remove to the service, key by key, as soon as a permit is free.
     async fn remove(&mut self, request_id: u64, keys: KeysRequest) -> Result<(), ConnectionError> {
-        let deadline = deadline(keys.deadline_ms);
-        let available = acquire_permit(&self.work_permits);
-        let permit = match self.remove_wait.wait_for(available, BlockStatus::Overloaded, deadline).await {
+        let deadline = deadline_from_now(keys.deadline_ms);
+        let acquiring = acquire_permit(&self.work_permits);
+        let permit = match self.remove_wait.wait_for(acquiring, BlockStatus::Overloaded, deadline).await {
             Ok(permit) => permit,
             Err(status) => return self.send_statuses(request_id, vec![status; keys.keys.len()]).await,
         };
+
         let service = Arc::clone(&self.service);
         let namespace = self.namespace;
         let reply: ReplyFuture<S::Lease> = Box::pin(async move {
@@ -559,9 +630,21 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
                 let removed = tokio::time::timeout_at(deadline.into(), service.remove(namespace, key)).await;
                 statuses.push(removed.unwrap_or(BlockStatus::DeadlineExceeded));
             }
-            Reply::Frame(request_id, Body::RemoveReply(RemoveReply { statuses }))
+            Reply::Frame { request_id, body: Body::RemoveReply(RemoveReply { statuses }) }
         });
         self.send_command(ServerCommand::AwaitReply(reply)).await
+    }
+}
+
+/// Logs the error that ends a connection, and returns how to end it.
+fn stop_after(error: &ConnectionError) -> StopReason {
+    tracing::debug!(error = error as &dyn std::error::Error, "fabric connection ended");
+    if matches!(error, ConnectionError::Stalled) {
+        return StopReason::Abandon;
+    }
+    match error.goodbye() {
+        Some(goodbye) => StopReason::Refuse(goodbye),
+        None => StopReason::Disconnected,
     }
 }
 
@@ -571,8 +654,9 @@ async fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit
 }
 
 /// Returns the deadline of a request that was received now.
-fn deadline(deadline_ms: u32) -> Instant {
-    Instant::now() + Duration::from_millis(u64::from(deadline_ms).min(CALL_DEADLINE_MS_MAX))
+fn deadline_from_now(deadline_ms: u32) -> Instant {
+    let timeout_ms = u64::from(deadline_ms).min(CALL_DEADLINE_MS_MAX);
+    Instant::now() + Duration::from_millis(timeout_ms)
 }
 
 /// Returns the request for a block of a client, before the transport has computed a checksum.
@@ -588,13 +672,15 @@ fn put_request(block: &PutBlock) -> PutRequest {
     }
 }
 
-fn put_entry(index: u32, result: Result<PutAck, BlockStatus>) -> PutEntry {
-    match result {
+/// Returns the reply for the block of a put that has this index.
+fn put_reply<L>(request_id: u64, index: u32, result: Result<PutAck, BlockStatus>) -> Reply<L> {
+    let entry = match result {
         Ok(ack) => {
             PutEntry { index, status: BlockStatus::Ok, existed: ack.existed, generation: ack.generation }
         }
-        // A store that fails with `Ok` is faulty, and a frame cannot express this.
-        Err(BlockStatus::Ok) => put_entry(index, Err(BlockStatus::IoError)),
-        Err(status) => PutEntry { index, status, existed: false, generation: Generation(0) },
-    }
+        Err(status) => {
+            PutEntry { index, status: failure_status(status), existed: false, generation: Generation(0) }
+        }
+    };
+    Reply::Put { request_id, entry }
 }

@@ -6,15 +6,21 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_proto::frame::{BlockStatus, RequestTrace};
-use hearth_proto::limits::CONNECTION_REQUESTS_MAX;
 use hearth_proto::{NamespaceId, Tier};
 use parking_lot::Mutex;
 
+use super::get_queue::OPEN_GETS_MAX;
 use crate::service::{BlockService, RequestSummary};
 
-/// Maximum number of open requests per connection whose trace is recorded; it equals the server's limit of open gets.
-/// Further requests are served without a trace summary.
-const TRACED_REQUESTS_MAX: usize = 2 * CONNECTION_REQUESTS_MAX;
+/// Maximum number of open requests per connection whose trace is recorded. Further requests are served without a trace
+/// summary.
+const TRACED_REQUESTS_MAX: usize = OPEN_GETS_MAX;
+
+/// A block that a get has found.
+pub(super) struct TracedHit {
+    pub(super) tier: Tier,
+    pub(super) len_bytes: u32,
+}
 
 /// The open requests with a trace, which the reader task and the writer task share.
 pub(super) struct TracedRequests<S: BlockService> {
@@ -28,6 +34,7 @@ impl<S: BlockService> TracedRequests<S> {
         Self { service, namespace, open: Mutex::default() }
     }
 
+    /// Starts to count the blocks of a request, unless too many requests are counted already.
     pub(super) fn begin(&self, request_id: u64, trace: RequestTrace) {
         let summary = RequestSummary {
             trace,
@@ -51,23 +58,29 @@ impl<S: BlockService> TracedRequests<S> {
         }
     }
 
-    /// Counts the answer for one block. A hit has `source`: its tier and its length in bytes.
-    pub(super) fn record_answer(&self, request_id: u64, status: BlockStatus, source: Option<(Tier, u32)>) {
+    /// Counts the answer for one block, and ends the request after its last block.
+    pub(super) fn record_answer(&self, request_id: u64, status: BlockStatus, hit: Option<TracedHit>) {
         let mut open = self.open.lock();
         let Some(summary) = open.get_mut(&request_id) else { return };
+
         summary.answered_blocks += 1;
         match status {
             BlockStatus::Ok => summary.ok_blocks += 1,
             BlockStatus::Miss => {}
-            failure => summary.failure = summary.failure.or(Some(failure)),
+            failure => {
+                if summary.failure.is_none() {
+                    summary.failure = Some(failure);
+                }
+            }
         }
-        if let Some((tier, len)) = source {
-            summary.nvme_blocks += match tier {
-                Tier::Nvme => 1,
-                Tier::Gpu | Tier::Host | Tier::Remote => 0,
-            };
-            summary.bytes = summary.bytes.saturating_add(u64::from(len));
+        if let Some(hit) = hit {
+            match hit.tier {
+                Tier::Nvme => summary.nvme_blocks += 1,
+                Tier::Gpu | Tier::Host | Tier::Remote => {}
+            }
+            summary.bytes = summary.bytes.saturating_add(u64::from(hit.len_bytes));
         }
+
         if summary.answered_blocks >= summary.trace.block_count {
             drop(open);
             self.end(request_id);
@@ -84,6 +97,7 @@ impl<S: BlockService> TracedRequests<S> {
 }
 
 impl<S: BlockService> Drop for TracedRequests<S> {
+    /// Passes the summaries of the requests that were open when the connection ended to the service.
     fn drop(&mut self) {
         for summary in self.open.lock().values() {
             self.service.record_request(self.namespace, summary);

@@ -19,18 +19,17 @@ use hearth_proto::frame::{
 };
 use hearth_proto::limits::{
     BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX, CONNECTION_BLOCKS_IN_FLIGHT_MAX, CONNECTION_BLOCKS_REQUESTED_MAX,
-    CONNECTION_REQUESTS_MAX,
 };
 use hearth_proto::{Incarnation, NamespaceId};
 use tokio::sync::mpsc;
 
-use super::get_queue::{GetJob, GetQueue, RequestedBlock, UnansweredGets};
-use super::traces::TracedRequests;
+use super::get_queue::{GetJob, GetQueue, OPEN_GETS_MAX, RequestedBlock, UnansweredGets};
+use super::traces::{TracedHit, TracedRequests};
 use crate::connection::flow_control::{AnswerRate, BudgetCharge, ChargedLease, UnreadWindow, WorkBudget};
 use crate::connection::{ConnectionError, WriteBatch, WriteHalf};
 use crate::rdma::RdmaTransfers;
 use crate::service::{BlockService, GetHit, GetRequest};
-use crate::shm::ClientLeases;
+use crate::shm::{ClientLeases, GrantedLease};
 
 /// Responses of one connection that may wait for its socket; when the queue is full, no more blocks are looked up.
 const RESPONSE_QUEUE_MAX: usize = 2 * CONNECTION_BLOCKS_IN_FLIGHT_MAX;
@@ -45,10 +44,13 @@ pub(super) type ReplyFuture<L> = Pin<Box<dyn Future<Output = Reply<L>> + Send>>;
 
 /// Commands of the reader task.
 pub(super) enum ServerCommand<L> {
+    /// Look up the blocks of this get and send them.
     Get(GetJob),
     /// Stop working on this request.
     Cancel(u64),
+    /// Poll this future, and send the reply that it returns.
     AwaitReply(ReplyFuture<L>),
+    /// Send this reply.
     Reply(Reply<L>),
     /// Answer all open requests, then send a goodbye.
     Finish(Goodbye),
@@ -62,11 +64,15 @@ pub(super) enum ServerCommand<L> {
 
 /// A reply that is ready to be sent.
 pub(super) enum Reply<L> {
+    /// The answer for one block of a get.
     Block(BlockReply<L>),
-    Put(u64, PutEntry),
-    Frame(u64, Body),
+    /// The answer for one block of a put.
+    Put { request_id: u64, entry: PutEntry },
+    /// Any other answer, as a complete frame.
+    Frame { request_id: u64, body: Body },
 }
 
+/// The answer for one block of a get, with the block's bytes if it was found.
 pub(super) struct BlockReply<L> {
     requested: RequestedBlock,
     /// Complete except for the incarnation, which is set when the reply is sent.
@@ -75,22 +81,27 @@ pub(super) struct BlockReply<L> {
 }
 
 impl RequestedBlock {
-    fn refuse<L>(self, status: BlockStatus, block_len: u32) -> Reply<L> {
-        // A store that fails with `Ok` is faulty, and a frame cannot express this.
-        let status = if status == BlockStatus::Ok { BlockStatus::IoError } else { status };
-        let block = GetBlock { block_len, ..GetBlock::refusal(self.index, self.entry.key, status) };
+    /// Returns the reply without a payload that reports `status`.
+    fn refuse<L>(self, status: BlockStatus) -> Reply<L> {
+        let block = GetBlock::refusal(self.index, self.entry.key, failure_status(status));
         Reply::Block(BlockReply { requested: self, block, payload: None })
     }
 
+    /// Returns the reply for a block that the service has found: its bytes, if they fit into the client's buffer.
     fn answer<L: AsRef<[u8]>>(self, hit: GetHit<L>, mut charge: BudgetCharge) -> Reply<L> {
         let len = hit.lease.as_ref().len();
         if len == 0 || len > BLOCK_BYTES_MAX {
-            return self.refuse(BlockStatus::IoError, 0);
+            return self.refuse(BlockStatus::IoError);
         }
         let block_len = len as u32;
         if block_len > self.entry.capacity {
-            return self.refuse(BlockStatus::BufferTooSmall, block_len);
+            // The client needs the length for its next attempt.
+            let refusal = GetBlock::refusal(self.index, self.entry.key, BlockStatus::BufferTooSmall);
+            let block = GetBlock { block_len, ..refusal };
+            return Reply::Block(BlockReply { requested: self, block, payload: None });
         }
+
+        // The budget was charged with the largest possible length.
         charge.shrink(len);
         let block = GetBlock {
             index: self.index,
@@ -102,11 +113,8 @@ impl RequestedBlock {
             crc32: hit.crc32,
             block_len,
         };
-        Reply::Block(BlockReply {
-            requested: self,
-            block,
-            payload: Some(ChargedLease { lease: hit.lease, charge }),
-        })
+        let payload = ChargedLease { lease: hit.lease, _charge: charge };
+        Reply::Block(BlockReply { requested: self, block, payload: Some(payload) })
     }
 }
 
@@ -129,11 +137,12 @@ pub(super) struct ResponseWriter<S: BlockService, O> {
     /// Gets with blocks that were not yet looked up.
     queue: GetQueue,
     unanswered: UnansweredGets,
+    /// Lookups, puts and removes that wait for the service.
     pending_replies: FuturesUnordered<ReplyFuture<S::Lease>>,
     /// Replies without a payload, which are sent before all blocks.
-    ready: VecDeque<Reply<S::Lease>>,
-    /// Blocks that are ready. They are sent as fast as the client reads.
-    blocks: VecDeque<BlockReply<S::Lease>>,
+    short_replies: VecDeque<Reply<S::Lease>>,
+    /// Replies with a payload. They are sent as fast as the client reads.
+    found_blocks: VecDeque<BlockReply<S::Lease>>,
     window: UnreadWindow,
     answer_rate: AnswerRate,
     batch: WriteBatch<ChargedLease<S::Lease>>,
@@ -162,8 +171,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             queue: GetQueue::default(),
             unanswered: UnansweredGets::default(),
             pending_replies: FuturesUnordered::new(),
-            ready: VecDeque::new(),
-            blocks: VecDeque::new(),
+            short_replies: VecDeque::new(),
+            found_blocks: VecDeque::new(),
             window: UnreadWindow::new(),
             answer_rate: AnswerRate::default(),
             batch: WriteBatch::new(),
@@ -182,75 +191,102 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         self.out_of_band.leases.take()
     }
 
+    /// Looks up blocks and writes replies, until the goodbye was written or the reader task has ended.
     async fn answer(&mut self) -> Result<(), ConnectionError> {
         loop {
+            // `poll_fn` only provides the context with which the new lookups are polled. It never waits.
             std::future::poll_fn(|cx| {
-                self.look_up(cx);
+                self.start_lookups(cx);
                 Poll::Ready(())
             })
             .await;
+
             if self.batch.is_empty() {
-                let block_count = self.blocks.len();
+                let found_count = self.found_blocks.len();
                 self.fill_batch();
-                if self.batch.is_empty() && self.blocks.len() < block_count {
+                if self.batch.is_empty() && self.found_blocks.len() < found_count {
                     // The requests of these blocks were cancelled, which frees budget for other lookups.
                     continue;
                 }
             }
-            let is_idle = self.batch.is_empty()
-                && self.blocks.is_empty()
-                && self.pending_replies.is_empty()
-                && self.queue.is_empty();
-            if is_idle && let Some(goodbye) = self.goodbye.take() {
+
+            if self.is_idle()
+                && let Some(goodbye) = self.goodbye.take()
+            {
                 self.batch.push(0, &Body::Goodbye(goodbye), None);
                 return self.batch.write(&self.output, self.stall).await;
             }
-            // While the batch is empty, the first block waits for the client to read.
-            let unread =
-                self.blocks.front().filter(|_| self.batch.is_empty()).map(|block| block.requested.deadline);
-            if unread.is_some() && self.window.stall_deadline(self.stall) <= Instant::now() {
+            if self.block_behind_window().is_some()
+                && self.window.stall_deadline(self.stall) <= Instant::now()
+            {
                 return Err(ConnectionError::Stalled);
             }
-            let next_expiry = self.next_expiry(unread);
+
+            let next_timeout = self.next_timeout();
+            let accepts_commands = self.goodbye.is_none() && self.short_replies.len() < RESPONSE_QUEUE_MAX;
             tokio::select! {
                 written = self.batch.write(&self.output, self.stall), if !self.batch.is_empty() => {
                     written?;
                     self.window.record_written(Instant::now());
                 }
-                Some(reply) = self.pending_replies.next(), if !self.pending_replies.is_empty() => self.take_reply(reply),
-                command = self.commands.recv(), if self.goodbye.is_none() && self.ready.len() < RESPONSE_QUEUE_MAX => match command {
+                Some(reply) = self.pending_replies.next(), if !self.pending_replies.is_empty() => {
+                    self.queue_reply(reply);
+                }
+                command = self.commands.recv(), if accepts_commands => match command {
                     Some(command) => self.handle_command(command),
                     // The reader task has ended without a last command: the peer has disconnected.
                     None => return Ok(()),
                 },
-                () = wait_until(next_expiry), if next_expiry.is_some() => {
-                    self.out_of_band.leases.iter_mut().for_each(|leases| leases.expire_overdue(Instant::now()));
+                // The next iteration handles the timeouts other than those of leases.
+                () = wait_until(next_timeout), if next_timeout.is_some() => {
+                    if let Some(leases) = &mut self.out_of_band.leases {
+                        leases.expire_overdue(Instant::now());
+                    }
                 }
                 // The device has written a block, which frees budget.
                 () = wait_for_rdma_write(&self.out_of_band.rdma), if !self.queue.is_empty() => {}
             }
+
             // Replies that became ready meanwhile share the next write.
             while let Some(Some(reply)) = self.pending_replies.next().now_or_never() {
-                self.take_reply(reply);
+                self.queue_reply(reply);
             }
+        }
+    }
+
+    /// Whether every request was answered, and every answer was written. Call this after [`Self::fill_batch`].
+    fn is_idle(&self) -> bool {
+        self.batch.is_empty()
+            && self.found_blocks.is_empty()
+            && self.pending_replies.is_empty()
+            && self.queue.is_empty()
+    }
+
+    /// Returns the block that waits for the client to report earlier ones as read, if there is one. Call this after
+    /// [`Self::fill_batch`], which leaves a block out of an empty batch only because the window is closed.
+    fn block_behind_window(&self) -> Option<&BlockReply<S::Lease>> {
+        if self.batch.is_empty() { self.found_blocks.front() } else { None }
+    }
+
+    /// Returns when the next lease expires, the block behind the window exceeds its deadline, or the client that keeps
+    /// the window closed counts as stalled, whichever comes first.
+    fn next_timeout(&self) -> Option<Instant> {
+        let lease_expiry = self.out_of_band.leases.as_ref().and_then(ClientLeases::next_expiry);
+        let Some(block) = self.block_behind_window() else { return lease_expiry };
+
+        let window_timeout = block.requested.deadline.min(self.window.stall_deadline(self.stall));
+        match lease_expiry {
+            Some(lease_expiry) => Some(lease_expiry.min(window_timeout)),
+            None => Some(window_timeout),
         }
     }
 
     fn handle_command(&mut self, command: ServerCommand<S::Lease>) {
         match command {
-            ServerCommand::Get(job) => self.take_get(job),
-            ServerCommand::Cancel(request_id) => {
-                self.traces.end(request_id);
-                if self.unanswered.remove(request_id) {
-                    self.queue.remove(request_id);
-                }
-                // The device was given its writes for this request earlier, so they arrive before this frame.
-                if self.out_of_band.rdma.is_some() {
-                    self.ready.push_back(Reply::Frame(request_id, Body::Cancel));
-                }
-            }
+            ServerCommand::Get(job) => self.admit_get(job),
+            ServerCommand::Cancel(request_id) => self.cancel(request_id),
             ServerCommand::AwaitReply(reply) => self.pending_replies.push(reply),
-            ServerCommand::Reply(reply) => self.take_reply(reply),
+            ServerCommand::Reply(reply) => self.queue_reply(reply),
             ServerCommand::Finish(goodbye) => {
                 // No more reports of received bytes will be read.
                 self.window.remove_limit();
@@ -266,67 +302,105 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         }
     }
 
-    fn take_reply(&mut self, reply: Reply<S::Lease>) {
+    /// Queues a reply for one of the next batches.
+    fn queue_reply(&mut self, reply: Reply<S::Lease>) {
         match reply {
-            Reply::Block(block) if block.payload.is_some() => self.blocks.push_back(block),
-            reply => self.ready.push_back(reply),
+            Reply::Block(block) if block.payload.is_some() => self.found_blocks.push_back(block),
+            reply => self.short_replies.push_back(reply),
         }
     }
 
-    fn take_get(&mut self, job: GetJob) {
-        let blocks_ahead =
-            self.unanswered.blocks_ahead(&job, &self.queue).saturating_add(self.window.unread_blocks());
-        let now = Instant::now();
-        let is_too_much = self.unanswered.blocks() + job.len() > CONNECTION_BLOCKS_REQUESTED_MAX;
-        // The server's limit is twice the client's limit, because a new request may arrive before the cancellation of
-        // the request that it replaces.
-        if self.unanswered.gets() >= 2 * CONNECTION_REQUESTS_MAX {
+    /// Queues a get for its lookups, or refuses its blocks if the connection is overloaded. A get that violates the
+    /// protocol ends the connection.
+    fn admit_get(&mut self, job: GetJob) {
+        if self.unanswered.request_count() >= OPEN_GETS_MAX {
             self.refuse(Goodbye::new(GoodbyeReason::Overloaded, "too many requests are open"));
-        } else if job.len() == 0 {
+            return;
+        }
+        if job.blocks_left() == 0 {
             self.refuse(Goodbye::new(GoodbyeReason::ProtocolError, "a get has no blocks"));
-        } else if !self.unanswered.insert(&job) {
+            return;
+        }
+
+        // The decision precedes the insertion, so that the get does not count as one of the earlier ones.
+        let is_overloaded = self.is_too_busy_for(&job);
+        let is_new_id = self.unanswered.insert(&job);
+        if !is_new_id {
             self.refuse(Goodbye::new(GoodbyeReason::ProtocolError, "a request id was used twice"));
-        } else if is_too_much || self.answer_rate.exceeds_deadline(blocks_ahead, job.time_left(now), now) {
+            return;
+        }
+
+        if is_overloaded {
             // An early refusal leaves the client time to proceed without the blocks.
-            self.ready.extend(job.map(|requested| requested.refuse(BlockStatus::Overloaded, 0)));
+            self.short_replies.extend(job.map(|requested| requested.refuse(BlockStatus::Overloaded)));
         } else {
             self.queue.push_back(job);
         }
     }
 
-    /// Drops everything except for frames that are partly written.
+    /// Whether a new get would exceed the limit of requested blocks, or wait too long for the blocks before it.
+    fn is_too_busy_for(&self, job: &GetJob) -> bool {
+        if self.unanswered.block_count() + job.blocks_left() > CONNECTION_BLOCKS_REQUESTED_MAX {
+            return true;
+        }
+        let unanswered_ahead = self.unanswered.blocks_ahead(job, &self.queue);
+        let blocks_ahead = unanswered_ahead.saturating_add(self.window.unread_blocks());
+        let now = Instant::now();
+        self.answer_rate.exceeds_deadline(blocks_ahead, job.time_left(now), now)
+    }
+
+    /// Stops the lookups of a request. [`Self::push_block`] later drops the blocks that were looked up already.
+    fn cancel(&mut self, request_id: u64) {
+        self.traces.end(request_id);
+        let was_open_get = self.unanswered.remove(request_id);
+        if was_open_get {
+            self.queue.remove(request_id);
+        }
+
+        // The client reuses the memory of the request after this confirmation (INV-FENCE). The device was given its
+        // writes for this request earlier, so they arrive before this frame.
+        if self.out_of_band.rdma.is_some() {
+            self.short_replies.push_back(Reply::Frame { request_id, body: Body::Cancel });
+        }
+    }
+
+    /// Drops all requests and replies, except for the frames in the batch, so that `goodbye` is sent next.
     fn refuse(&mut self, goodbye: Goodbye) {
         self.queue.clear();
         self.unanswered.clear();
         self.pending_replies.clear();
-        self.ready.clear();
-        self.blocks.clear();
+        self.short_replies.clear();
+        self.found_blocks.clear();
         self.goodbye = Some(goodbye);
     }
 
     /// Starts as many lookups as the budget allows: the most urgent gets first, and equally urgent ones in turns, block
     /// by block.
-    fn look_up(&mut self, cx: &mut Context<'_>) {
+    fn start_lookups(&mut self, cx: &mut Context<'_>) {
         let now = Instant::now();
-        while self.ready.len() < RESPONSE_QUEUE_MAX
-            && let Some(mut job) = self.queue.pop()
-        {
+        while self.short_replies.len() < RESPONSE_QUEUE_MAX {
+            let Some(mut job) = self.queue.pop() else { return };
             let refusal = job.refusal(now);
-            let bytes = job.peek().map_or(0, |entry| self.payload_len_max(entry));
-            if refusal.is_none() && !self.budget.fits(bytes) {
+            let Some(entry) = job.peek() else { continue };
+            let payload_bytes_max = self.payload_len_max(entry);
+            // A refused block has no payload, and therefore needs no budget.
+            if refusal.is_none() && !self.budget.fits(payload_bytes_max) {
                 self.queue.push_front(job);
                 return;
             }
+
             let Some(requested) = job.next() else { continue };
             self.queue.push_back(job);
             if let Some(status) = refusal {
-                self.ready.push_back(requested.refuse(status, 0));
+                self.short_replies.push_back(requested.refuse(status));
                 continue;
             }
-            let mut reply = self.lookup(requested, self.budget.charge(bytes));
-            match reply.as_mut().poll(cx) {
-                Poll::Ready(reply) => self.take_reply(reply),
-                Poll::Pending => self.pending_replies.push(reply),
+
+            let charge = self.budget.charge(payload_bytes_max);
+            let mut lookup = self.lookup(requested, charge);
+            match lookup.as_mut().poll(cx) {
+                Poll::Ready(reply) => self.queue_reply(reply),
+                Poll::Pending => self.pending_replies.push(lookup),
             }
         }
     }
@@ -340,16 +414,18 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         self.service.payload_len(self.namespace, entry.key).unwrap_or(BLOCK_BYTES_MAX)
     }
 
+    /// Returns the future that gets a block from the service, and ends with its reply by the deadline.
     fn lookup(&self, requested: RequestedBlock, charge: BudgetCharge) -> ReplyFuture<S::Lease> {
-        let (service, namespace) = (Arc::clone(&self.service), self.namespace);
+        let service = Arc::clone(&self.service);
+        let namespace = self.namespace;
         Box::pin(async move {
             let request = GetRequest { key: requested.entry.key, urgency: requested.urgency };
-            let found = service.get(namespace, request, requested.deadline);
+            let get = service.get(namespace, request, requested.deadline);
             // The timer starts only if the lookup does not complete when it is first polled.
-            match tokio::time::timeout_at(requested.deadline.into(), found).await {
+            match tokio::time::timeout_at(requested.deadline.into(), get).await {
                 Ok(Ok(hit)) => requested.answer(hit, charge),
-                Ok(Err(status)) => requested.refuse(status, 0),
-                Err(_) => requested.refuse(BlockStatus::DeadlineExceeded, 0),
+                Ok(Err(status)) => requested.refuse(status),
+                Err(_) => requested.refuse(BlockStatus::DeadlineExceeded),
             }
         })
     }
@@ -359,103 +435,123 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         let now = Instant::now();
         // The incarnation is read after the lookups, so that the client detects a new incarnation that began during the
         // lookups (INV-FENCE).
-        let has_replies = !self.ready.is_empty() || !self.blocks.is_empty();
+        let has_replies = !self.short_replies.is_empty() || !self.found_blocks.is_empty();
         let incarnation = if has_replies { self.service.peer_info().incarnation } else { Incarnation(0) };
-        while !self.batch.is_full()
-            && let Some(reply) = self.ready.pop_front()
-        {
+
+        while !self.batch.is_full() {
+            let Some(reply) = self.short_replies.pop_front() else { break };
             match reply {
                 Reply::Block(reply) => self.push_block(reply, incarnation, now),
-                Reply::Put(request_id, entry) => self.push_puts(request_id, entry),
-                Reply::Frame(request_id, body) => self.batch.push(request_id, &body, None),
+                Reply::Put { request_id, entry } => self.push_put_done(request_id, entry),
+                Reply::Frame { request_id, body } => self.batch.push(request_id, &body, None),
             }
         }
-        while !self.batch.is_full()
-            && let Some(block) = self.blocks.pop_front()
-        {
+
+        while !self.batch.is_full() {
+            let Some(block) = self.found_blocks.pop_front() else { break };
+            // A late or cancelled block does not wait for the window, because its payload is not sent.
             let is_wanted =
                 block.requested.deadline > now && self.unanswered.contains(block.requested.request_id);
             if is_wanted && !self.window.is_open(now) {
-                self.blocks.push_front(block);
+                self.found_blocks.push_front(block);
                 break;
             }
             self.push_block(block, incarnation, now);
         }
+
         if self.unanswered.is_empty() && !self.window.is_behind() {
             self.answer_rate.pause();
         }
     }
 
+    /// Appends the answer for one block of a get to the batch, unless the get was cancelled.
     fn push_block(&mut self, reply: BlockReply<S::Lease>, incarnation: Incarnation, now: Instant) {
         let BlockReply { requested, mut block, mut payload } = reply;
-        if !self.unanswered.record_answer(requested.request_id) {
+        let is_awaited = self.unanswered.record_answer(requested.request_id);
+        if !is_awaited {
             return;
         }
+
+        // After the deadline the client would discard the bytes.
         if payload.is_some() && requested.deadline <= now {
             block = GetBlock::refusal(requested.index, requested.entry.key, BlockStatus::DeadlineExceeded);
             payload = None;
         }
+        block.incarnation = incarnation;
+
+        // Blocks that were refused or given up show nothing about the rate at which the connection delivers.
         if !matches!(block.status, BlockStatus::Overloaded | BlockStatus::DeadlineExceeded) {
             self.answer_rate.record_answer(now);
         }
-        let source = block.tier.map(|tier| (tier, block.block_len));
-        self.traces.record_answer(requested.request_id, block.status, source);
-        block.incarnation = incarnation;
-        if let Some(leases) = &mut self.out_of_band.leases
-            && let Some(ChargedLease { lease, charge }) = payload.take()
-        {
+        let hit = block.tier.map(|tier| TracedHit { tier, len_bytes: block.block_len });
+        self.traces.record_answer(requested.request_id, block.status, hit);
+
+        match payload {
+            Some(payload) => self.push_hit(&requested, block, payload),
+            None => self.batch.push(requested.request_id, &Body::GetBlock(block), None),
+        }
+    }
+
+    /// Appends the answer for a block that was found. The bytes reach the client by the first of these means that works:
+    /// a lease on shared memory, a write of the RDMA device, or the stream.
+    fn push_hit(&mut self, requested: &RequestedBlock, block: GetBlock, mut payload: ChargedLease<S::Lease>) {
+        let request_id = requested.request_id;
+
+        if let Some(leases) = &mut self.out_of_band.leases {
             let hold = Duration::from_millis(u64::from(LEASE_HOLD_MS) + LEASE_GRACE_MS);
-            match leases.grant(lease, requested.deadline + hold) {
-                Ok((lease_id, offset)) => {
+            match leases.grant(payload.lease, requested.deadline + hold) {
+                Ok(GrantedLease { lease_id, offset }) => {
                     let leased = LeasedBlock { block, lease_id, offset, hold_ms: LEASE_HOLD_MS };
-                    return self.batch.push(requested.request_id, &Body::LeasedBlock(leased), None);
+                    self.batch.push(request_id, &Body::LeasedBlock(leased), None);
+                    return;
                 }
-                Err(lease) => payload = Some(ChargedLease { lease, charge }),
+                Err(returned) => payload.lease = returned,
             }
         }
-        if let (Some(rdma), Some(place)) = (&self.out_of_band.rdma, requested.place)
-            && let Some(taken) = payload.take()
+
+        if let Some(rdma) = &self.out_of_band.rdma
+            && let Some(place) = requested.place
         {
-            match rdma.write_block(taken, place) {
+            match rdma.write_block(payload, place) {
                 Ok(()) => {
                     let placed = Body::PlacedBlock(PlacedBlock(block));
-                    return self.batch.push_out_of_band(
-                        requested.request_id,
-                        &placed,
-                        block.block_len as usize,
-                    );
+                    self.batch.push_out_of_band(request_id, &placed, block.block_len as usize);
+                    return;
                 }
-                Err(taken) => payload = Some(taken),
+                Err(returned) => payload = returned,
             }
         }
-        self.window.record_sent(payload.as_ref().map_or(0, |payload| payload.as_ref().len()));
-        self.batch.push(requested.request_id, &Body::GetBlock(block), payload);
+
+        self.window.record_sent(payload.as_ref().len());
+        self.batch.push(request_id, &Body::GetBlock(block), Some(payload));
     }
 
-    /// Returns when the next lease expires, the next waiting block exceeds its deadline, or the client exceeds its
-    /// timeout.
-    fn next_expiry(&self, unread: Option<Instant>) -> Option<Instant> {
-        let lease_expiry = self.out_of_band.leases.as_ref().and_then(ClientLeases::next_expiry);
-        let unread = unread.map(|deadline| deadline.min(self.window.stall_deadline(self.stall)));
-        lease_expiry.into_iter().chain(unread).min()
-    }
-
-    /// Replies for blocks of one put that are ready together share a frame.
-    fn push_puts(&mut self, request_id: u64, first: PutEntry) {
+    /// Appends one frame with the answer `first`, and with the answers for the same put that directly follow it in the
+    /// queue.
+    fn push_put_done(&mut self, request_id: u64, first: PutEntry) {
         let mut entries = vec![first];
         while entries.len() < CHAIN_BLOCKS_MAX
-            && let Some(Reply::Put(id, entry)) = self.ready.front()
-            && *id == request_id
+            && let Some(Reply::Put { request_id: next_request_id, entry }) = self.short_replies.front()
+            && *next_request_id == request_id
         {
             entries.push(*entry);
-            self.ready.pop_front();
+            self.short_replies.pop_front();
         }
-        // `Overloaded` is not the final answer for a block, because the client sends the block again.
-        for entry in entries.iter().filter(|entry| entry.status != BlockStatus::Overloaded) {
-            self.traces.record_answer(request_id, entry.status, None);
+
+        for entry in &entries {
+            // `Overloaded` is not the final answer for a block, because the client sends the block again.
+            if entry.status != BlockStatus::Overloaded {
+                self.traces.record_answer(request_id, entry.status, None);
+            }
         }
         self.batch.push(request_id, &Body::PutDone(PutDone { entries }), None);
     }
+}
+
+/// Returns the status with which an error of the service is sent. A service that fails with `Ok` is faulty, and a frame
+/// cannot express this.
+pub(super) fn failure_status(error: BlockStatus) -> BlockStatus {
+    if error == BlockStatus::Ok { BlockStatus::IoError } else { error }
 }
 
 /// Waits until the RDMA device has written a block. Without a device it never returns.

@@ -1,7 +1,7 @@
 //! Connections over RDMA: frames over a reliable connection between the devices of two hosts.
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 use std::time::Instant;
@@ -44,6 +44,7 @@ pub async fn serve_rdma<S: BlockService>(
 struct RdmaAcceptor {
     listener: RdmaListener,
     guard: AcceptGuard,
+    /// The tasks that run the channels of accepted connections.
     channels: TaskTracker,
 }
 
@@ -68,15 +69,19 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
     type WriteHalf = RdmaWriteHalf;
 
     fn owner(request: &ConnectionRequest) -> ConnectionOwner {
-        request.peer_identity().map_or(ConnectionOwner::Host, ConnectionOwner::Address)
+        match request.peer_identity() {
+            Some(address) => ConnectionOwner::Address(address),
+            None => ConnectionOwner::Host,
+        }
     }
 
     async fn accept(&self) -> io::Result<ConnectionRequest> {
         loop {
             let request = self.listener.next().await?;
             // A request has no descriptor yet, but its channel needs some. A new one shows how many are left.
-            let descriptor = UnixDatagram::unbound().map(|descriptor| (descriptor, request));
-            if let Some((_, request)) = self.guard.admit(descriptor).await {
+            let probe = UnixDatagram::unbound();
+            let accepted = probe.map(|descriptor| (descriptor, request));
+            if let Some((_, request)) = self.guard.admit(accepted).await {
                 return Ok(request);
             }
         }
@@ -88,14 +93,17 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
         service: &S,
     ) -> io::Result<AcceptedStream<RdmaReadHalf, RdmaWriteHalf, S::Lease>> {
         let peer = request.peer_address().ok_or(io::ErrorKind::AddrNotAvailable)?;
-        let accepted = request.accept(service.peer_info().cluster_id, |id| self.domain(id, service));
-        let channel = accepted.await.map_err(io::Error::other)?;
+        let accepting = request.accept(service.peer_info().cluster_id, |id| self.domain(id, service));
+        let channel = accepting.await.map_err(io::Error::other)?;
         let (input, output) = split(&channel);
         let rdma = Some(RdmaTransfers::new(&channel));
+
         // Threads near the device take the slots of its puts from the memory near it.
-        let numa_node = Locality::of_rdma_device(&channel.pair().domain().device_name()).numa_node_number();
+        let numa_node = device_locality(&channel).numa_node_number();
         let runtime = numa_node.and_then(|number| service.runtime_on(number));
-        self.channels.spawn_on(channel.run(), &runtime.clone().unwrap_or_else(Handle::current));
+        let channel_runtime = runtime.clone().unwrap_or_else(Handle::current);
+        self.channels.spawn_on(channel.run(), &channel_runtime);
+
         Ok(AcceptedStream {
             input,
             output,
@@ -123,31 +131,56 @@ impl Connection {
         options: ConnectionOptions,
         deadline: Instant,
     ) -> Result<Self, ConnectError> {
-        let connecting = async {
-            let address = tokio::net::lookup_host(addr).await?.next();
-            let address = address.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
-            let gpus = options.memory.gpu_localities();
-            let best_source =
-                || RdmaDevices::Auto.routes(&address.to_string(), &gpus, 0).ordered.first()?.from;
-            let source = from.or_else(best_source).map(|ip| (ip, 0).into());
-            let id = resolve(address, source, options.rdma_class).await?;
-            let (memory, local) = (options.memory.clone(), id.local_address().unwrap_or(address));
-            let device = tokio::task::spawn_blocking(move || memory.device_at(local)).await;
-            let device = device.map_err(io::Error::other)?.map_err(ConnectError::NoRdma)?;
-            let channel = connect(id, device.domain(), options.cluster.unwrap_or_default()).await?;
-            let (input, output) = split(&channel);
-            let exposed_memory = Some(ExposedMemory::new(&channel, device, options.is_loopback));
-            let locality = Locality::of_rdma_device(&channel.pair().domain().device_name());
-            let tasks = TaskTracker::new();
-            let memory = options.memory.clone();
-            tasks.spawn(async move {
-                channel.run().await;
-                memory.release_removed_devices();
-            });
-            Ok(RawConnection { input, output, shm: None, exposed_memory, locality, tasks })
-        };
-        Self::open(connecting, &options, deadline).await
+        Self::open(open_channel(addr, from, &options), &options, deadline).await
     }
+}
+
+/// Connects a queue pair to the node at `addr`, registers the client's memory with its device, and starts the task that
+/// runs the channel.
+async fn open_channel(
+    addr: &str,
+    from: Option<IpAddr>,
+    options: &ConnectionOptions,
+) -> Result<RawConnection<RdmaReadHalf, RdmaWriteHalf>, ConnectError> {
+    let Some(address) = tokio::net::lookup_host(addr).await?.next() else {
+        return Err(io::Error::from(io::ErrorKind::NotFound).into());
+    };
+    let gpus = options.memory.gpu_localities();
+    let source_ip = from.or_else(|| best_source(address, &gpus));
+    let source = source_ip.map(|ip| SocketAddr::new(ip, 0));
+    let id = resolve(address, source, options.rdma_class).await?;
+
+    // The first registration of the memory with a device blocks the thread.
+    let local_address = id.local_address().unwrap_or(address);
+    let memory = options.memory.clone();
+    let registered = tokio::task::spawn_blocking(move || memory.device_at(local_address)).await;
+    let registered = registered.map_err(io::Error::other)?;
+    let device = registered.map_err(ConnectError::NoRdma)?;
+
+    let channel = connect(id, device.domain(), options.cluster.unwrap_or_default()).await?;
+    let (input, output) = split(&channel);
+    let exposed_memory = Some(ExposedMemory::new(&channel, device, options.is_loopback));
+    let locality = device_locality(&channel);
+
+    let tasks = TaskTracker::new();
+    let memory = options.memory.clone();
+    tasks.spawn(async move {
+        channel.run().await;
+        // The channel may have ended because its device was removed.
+        memory.release_removed_devices();
+    });
+    Ok(RawConnection { input, output, shm: None, exposed_memory, locality, tasks })
+}
+
+/// Returns the local address of the best route to `address` for a client with GPUs at these locations.
+fn best_source(address: SocketAddr, gpus: &[Locality]) -> Option<IpAddr> {
+    let routes = RdmaDevices::Auto.routes(&address.to_string(), gpus, 0);
+    routes.ordered.first()?.from
+}
+
+/// Returns the location of the local device of a channel.
+fn device_locality(channel: &RdmaChannel) -> Locality {
+    Locality::of_rdma_device(&channel.pair().domain().device_name())
 }
 
 impl From<RdmaConnectError> for ConnectError {

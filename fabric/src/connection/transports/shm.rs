@@ -31,24 +31,21 @@ pub async fn serve_shm<S: BlockService>(
     shutdown: CancellationToken,
     timeouts: ConnectionTimeouts,
 ) {
-    serve(
-        ShmAcceptor {
-            listener,
-            guard: AcceptGuard::new("shared memory"),
-            lease_quota: Arc::default(),
-            mapping_quota: Arc::default(),
-        },
-        service,
-        shutdown,
-        timeouts,
-    )
-    .await;
+    let acceptor = ShmAcceptor {
+        listener,
+        guard: AcceptGuard::new("shared memory"),
+        lease_quota: Arc::default(),
+        mapping_quota: Arc::default(),
+    };
+    serve(acceptor, service, shutdown, timeouts).await;
 }
 
 struct ShmAcceptor {
     listener: UnixListener,
     guard: AcceptGuard,
+    /// Bytes of the arena that all clients have leased.
     lease_quota: Arc<ByteQuota>,
+    /// Bytes of the clients' staging memory that the node reads through mappings.
     mapping_quota: Arc<ByteQuota>,
 }
 
@@ -63,7 +60,8 @@ impl<S: BlockService> Acceptor<S> for ShmAcceptor {
 
     async fn accept(&self) -> io::Result<UnixStream> {
         loop {
-            if let Some((stream, _)) = self.guard.admit(self.listener.accept().await).await {
+            let accepted = self.listener.accept().await;
+            if let Some((stream, _)) = self.guard.admit(accepted).await {
                 return Ok(stream);
             }
         }
@@ -77,14 +75,17 @@ impl<S: BlockService> Acceptor<S> for ShmAcceptor {
         let arena = service.arena().ok_or(io::ErrorKind::Unsupported)?;
         check_sealed(arena.memfd)?;
         handshake::send(&stream, arena.memfd, None).await?;
-        let (client_memory, numa_node) = handshake::receive(&stream).await?;
-        let runtime = numa_node.and_then(|number| service.runtime_on(number));
-        // The runtime that serves the connection also waits for its socket.
+        let client = handshake::receive(&stream).await?;
+
+        let runtime = client.numa_node.and_then(|number| service.runtime_on(number));
+        // A socket is registered with the runtime in which it is created. It is created again here, so that the runtime
+        // that serves the connection also waits for its socket.
         let stream = {
             let _runtime = runtime.as_ref().map(Handle::enter);
             UnixStream::from_std(stream.into_std()?)?
         };
-        let shm = ShmServer::new(client_memory, &arena, Arc::clone(&self.lease_quota), &self.mapping_quota)?;
+
+        let shm = ShmServer::new(client.memory, &arena, Arc::clone(&self.lease_quota), &self.mapping_quota)?;
         let (input, output) = stream.into_split();
         Ok(AcceptedStream {
             input,
@@ -112,23 +113,24 @@ impl Connection {
     ) -> Result<Self, ConnectError> {
         let connecting = async {
             let stream = UnixStream::connect(socket).await?;
-            let near_gpu = options.memory.gpu_locality().and_then(Locality::numa_node_number);
-            handshake::send(
-                &stream,
-                options.memory.staging()?.memfd(),
-                near_gpu.or_else(NumaNode::current_number),
-            )
-            .await?;
-            let shm = ShmClient::new(options.memory.map_arena(&handshake::receive(&stream).await?.0)?);
+
+            // The node serves the connection near the client's GPU, or else near this thread.
+            let gpu_numa_node = options.memory.gpu_locality().and_then(Locality::numa_node_number);
+            let staging = options.memory.staging()?;
+            let numa_node = gpu_numa_node.or_else(NumaNode::current_number);
+            handshake::send(&stream, staging.memfd(), numa_node).await?;
+
+            let node = handshake::receive(&stream).await?;
+            let arena = options.memory.map_arena(&node.memory)?;
+
             let (input, output) = stream.into_split();
-            let tasks = TaskTracker::new();
             Ok(RawConnection {
                 input,
                 output,
-                shm: Some(shm),
+                shm: Some(ShmClient::new(arena)),
                 exposed_memory: None,
                 locality: Locality::default(),
-                tasks,
+                tasks: TaskTracker::new(),
             })
         };
         Self::open(connecting, &options, deadline).await

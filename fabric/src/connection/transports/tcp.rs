@@ -36,7 +36,8 @@ pub async fn serve_tcp_with_timeouts<S: BlockService>(
     shutdown: CancellationToken,
     timeouts: ConnectionTimeouts,
 ) {
-    serve(TcpAcceptor { listener, guard: AcceptGuard::new("blocks") }, service, shutdown, timeouts).await;
+    let acceptor = TcpAcceptor { listener, guard: AcceptGuard::new("blocks") };
+    serve(acceptor, service, shutdown, timeouts).await;
 }
 
 struct TcpAcceptor {
@@ -55,7 +56,8 @@ impl<S: BlockService> Acceptor<S> for TcpAcceptor {
 
     async fn accept(&self) -> io::Result<Self::Stream> {
         loop {
-            if let Some((stream, peer)) = self.guard.admit(self.listener.accept().await).await {
+            let accepted = self.listener.accept().await;
+            if let Some((stream, peer)) = self.guard.admit(accepted).await {
                 return Ok((stream, peer));
             }
         }

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::connection::client::RawConnection;
-use crate::connection::server::{AcceptedStream, Acceptor, serve};
+use crate::connection::server::{AcceptedStream, Acceptor, ClientCertificate, serve};
 use crate::connection::{
     AcceptGuard, ConnectError, Connection, ConnectionError, ConnectionOptions, ConnectionOwner,
     ConnectionTimeouts, ReadHalf, WriteHalf,
@@ -38,8 +38,8 @@ pub async fn serve_tls<S: BlockService>(
     shutdown: CancellationToken,
     timeouts: ConnectionTimeouts,
 ) {
-    serve(TlsAcceptor { listener, tls, guard: AcceptGuard::new("blocks") }, service, shutdown, timeouts)
-        .await;
+    let acceptor = TlsAcceptor { listener, tls, guard: AcceptGuard::new("blocks") };
+    serve(acceptor, service, shutdown, timeouts).await;
 }
 
 struct TlsAcceptor {
@@ -61,7 +61,8 @@ impl<S: BlockService> Acceptor<S> for TlsAcceptor {
 
     async fn accept(&self) -> io::Result<Self::Stream> {
         loop {
-            if let Some((stream, peer)) = self.guard.admit(self.listener.accept().await).await {
+            let accepted = self.listener.accept().await;
+            if let Some((stream, peer)) = self.guard.admit(accepted).await {
                 return Ok((stream, peer.ip()));
             }
         }
@@ -74,12 +75,17 @@ impl<S: BlockService> Acceptor<S> for TlsAcceptor {
     ) -> io::Result<AcceptedStream<Self::ReadHalf, Self::WriteHalf, S::Lease>> {
         stream.set_nodelay(true)?;
         let stream = self.tls.accept(stream).await?;
-        let certificate = PeerCertificate::from_stream(&stream)
-            .ok_or_else(|| io::Error::other("the client has shown no certificate"))?;
-        let caller = certificate.role().cloned().map(Caller::Certified).map_err(|error| error.to_string());
+        let Some(certificate) = PeerCertificate::from_stream(&stream) else {
+            return Err(io::Error::other("the client has shown no certificate"));
+        };
+        let caller = match certificate.role() {
+            Ok(role) => Ok(Caller::Certified(role.clone())),
+            Err(error) => Err(error.to_string()),
+        };
+
         let (stream, connection) = stream.into_inner();
         let (input, output) = split_stream(stream, connection.into(), None);
-        let certificate = Some((self.tls.clone(), certificate));
+        let certificate = Some(ClientCertificate { tls: self.tls.clone(), certificate });
         Ok(AcceptedStream { input, output, caller, certificate, shm: None, rdma: None, runtime: None })
     }
 }
@@ -129,18 +135,21 @@ impl Connection {
                 tasks: TaskTracker::new(),
             })
         };
-        Self::open(connecting, &options, deadline).await.map_err(|error| match error {
-            ConnectError::Handshake(ConnectionError::Io(error)) => {
-                ConnectError::Handshake(tls.explain_error(error).into())
+        match Self::open(connecting, &options, deadline).await {
+            // The node's refusal of this client's certificate arrives only with the first read.
+            Err(ConnectError::Handshake(ConnectionError::Io(error))) => {
+                let explained = tls.explain_error(error);
+                Err(ConnectError::Handshake(explained.into()))
             }
-            error => error,
-        })
+            result => result,
+        }
     }
 }
 
 /// The TLS state. Each half locks it for some microseconds at a time.
 type SharedTlsConnection = Arc<Mutex<TlsConnection>>;
 
+/// Splits a stream after its TLS handshake. `node` is the node's certificate if this is the client's end.
 fn split_stream(
     stream: TcpStream,
     connection: TlsConnection,
@@ -150,7 +159,13 @@ fn split_stream(
     let (read, write) = stream.into_split();
     let encrypted = Mutex::new(EncryptedBuffer { buffer: vec![0; TLS_READ_BYTES].into(), start: 0, end: 0 });
     let input = TlsReadHalf { socket: read, connection: Arc::clone(&connection), encrypted };
-    (input, TlsWriteHalf { socket: write, connection, taken: Mutex::new(0), node: node.map(Mutex::new) })
+    let output = TlsWriteHalf {
+        socket: write,
+        connection,
+        unreported_bytes: Mutex::new(0),
+        node: node.map(Mutex::new),
+    };
+    (input, output)
 }
 
 /// The half that decrypts what it reads.
@@ -160,7 +175,7 @@ pub(crate) struct TlsReadHalf {
     encrypted: Mutex<EncryptedBuffer>,
 }
 
-/// Bytes from the socket that were not yet decrypted.
+/// Bytes from the socket, of which `start..end` were not yet decrypted.
 struct EncryptedBuffer {
     buffer: Box<[u8]>,
     start: usize,
@@ -177,16 +192,22 @@ impl TlsReadHalf {
     ) -> io::Result<usize> {
         loop {
             match connection.reader().read(target) {
+                // No decrypted bytes are left, so the steps below decrypt more.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                done => return done,
+                result => return result,
             }
+
             if encrypted.start == encrypted.end {
-                (encrypted.start, encrypted.end) = (0, self.socket.try_read(&mut encrypted.buffer)?);
+                let read_bytes = self.socket.try_read(&mut encrypted.buffer)?;
+                encrypted.start = 0;
+                encrypted.end = read_bytes;
             }
+
             // Zero bytes mean the end of the stream. They are passed on, because the connection has to detect it.
-            let mut bytes = &encrypted.buffer[encrypted.start..encrypted.end];
-            connection.read_tls(&mut bytes)?;
-            encrypted.start = encrypted.end - bytes.len();
+            let mut unused = &encrypted.buffer[encrypted.start..encrypted.end];
+            // `read_tls` advances the slice past the bytes that it takes.
+            connection.read_tls(&mut unused)?;
+            encrypted.start = encrypted.end - unused.len();
             connection
                 .process_new_packets()
                 .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
@@ -198,20 +219,22 @@ impl ReadHalf for TlsReadHalf {
     fn try_read_vectored(&self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
         let mut connection = self.connection.lock();
         let mut encrypted = self.encrypted.lock();
-        let mut taken = 0;
+        let mut total_bytes = 0;
         for buffer in buffers {
             let mut filled = 0;
             while filled < buffer.len() {
                 match self.read(&mut connection, &mut encrypted, &mut buffer[filled..]) {
-                    Ok(count) if count > 0 => filled += count,
-                    // The next read returns the error or the end again.
-                    _ if taken + filled > 0 => return Ok(taken + filled),
-                    end => return end,
+                    Ok(count) if count > 0 => {
+                        filled += count;
+                        total_bytes += count;
+                    }
+                    // The bytes so far come first. The next read returns the error or the end again.
+                    _ if total_bytes > 0 => return Ok(total_bytes),
+                    error_or_end => return error_or_end,
                 }
             }
-            taken += filled;
         }
-        Ok(taken)
+        Ok(total_bytes)
     }
 
     async fn readable(&self) -> io::Result<()> {
@@ -226,8 +249,8 @@ pub(crate) struct TlsWriteHalf {
     connection: SharedTlsConnection,
     /// Bytes that were encrypted but not reported as written, because the socket was full. The caller offers them
     /// again.
-    taken: Mutex<usize>,
-    /// The certificate of the node, at the end of the client. No request is sent once it is invalid.
+    unreported_bytes: Mutex<usize>,
+    /// The certificate of the node, if this is the client's end. No request is sent once it is invalid.
     node: Option<Mutex<NodeCertificate>>,
 }
 
@@ -246,16 +269,18 @@ impl WriteHalf for TlsWriteHalf {
         if let Some(node) = &self.node {
             node.lock().verify()?;
         }
+
         let mut connection = self.connection.lock();
-        let mut taken = self.taken.lock();
+        let mut unreported_bytes = self.unreported_bytes.lock();
         self.flush(&mut connection)?;
-        if *taken == 0 {
-            *taken = connection.writer().write_vectored(bytes)?;
+        // If bytes are unreported, `bytes` begins with them, and they must not be encrypted twice.
+        if *unreported_bytes == 0 {
+            *unreported_bytes = connection.writer().write_vectored(bytes)?;
             // Bytes are reported as written only after the socket has them. Otherwise no later call would write the
             // rest.
             self.flush(&mut connection)?;
         }
-        Ok(std::mem::take(&mut *taken))
+        Ok(std::mem::take(&mut *unreported_bytes))
     }
 
     async fn writable(&self) -> io::Result<()> {
@@ -272,6 +297,7 @@ impl Drop for TlsWriteHalf {
     }
 }
 
+/// A socket as the [`Write`] that rustls needs. It fails with `WouldBlock` instead of waiting.
 struct Socket<'a>(&'a OwnedWriteHalf);
 
 impl Write for Socket<'_> {

@@ -42,7 +42,8 @@ fn leases_of_a_stalled_client_expire() {
     let begun = Instant::now();
     let at = |ms| begun + Duration::from_millis(ms);
     let grant = |leases: &mut ClientLeases<Lease>, page, expires_at| {
-        leases.grant(Lease { arena: Arc::clone(&arena), page }, expires_at).ok()
+        let granted = leases.grant(Lease { arena: Arc::clone(&arena), page }, expires_at).ok()?;
+        Some((granted.lease_id, granted.offset))
     };
     let held_count = || Arc::strong_count(&arena) - 1;
 

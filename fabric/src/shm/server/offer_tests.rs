@@ -9,7 +9,9 @@ fn bytes_from_sealed_memory_are_checksummed_while_copied() {
     let allocator = crate::shm::StagingMemory::new(STAGING_BYTES).expect("there is memory");
     let memory = allocator.memfd().try_clone_to_owned().expect("a descriptor is free");
     let mut block = allocator.try_allocate(100_000).expect("it is empty");
-    block.as_mut().iter_mut().enumerate().for_each(|(n, byte)| *byte = n as u8);
+    for (index, byte) in block.as_mut().iter_mut().enumerate() {
+        *byte = index as u8;
+    }
     let offset = allocator.offset_of(block.as_ref()).expect("the block is in the staging memory") as u64;
     let mapping = Mapping::from_client(memory.as_fd()).expect("it is memory");
     assert!(mapping.is_some());
