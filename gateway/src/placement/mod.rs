@@ -24,18 +24,23 @@ use crate::protocols::hints::{EngineChoice, RequestHints};
 use crate::tenants::Tenant;
 pub use filter::EngineFilter;
 pub use prefills::Prefill;
-use prefills::{PrefillPlan, Prefills};
+use prefills::{PLAN_TIME, PrefillPlan, Prefills};
 pub use queue::Turn;
 use queue::{FairQueue, QueuedRequest};
 
-/// Timeout of the router's answer. After it, the request is placed without the router.
+/// Timeout of the router's answer. It is short, because the request is then placed without the router (INV-HARMLESS).
 const PLACE_TIMEOUT: Duration = Duration::from_millis(20);
-/// Addition to that timeout for each token, which the router has to receive and hash: 64 ms for 128,000 tokens.
+const _: () = assert!(
+    PLACE_TIMEOUT.as_millis() < PLAN_TIME.as_millis(),
+    "a prompt has a plan only after the router's answer or timeout"
+);
+/// Addition to [`PLACE_TIMEOUT`] for each token, which the router has to receive and hash: 64 ms for 128,000 tokens.
 const PLACE_TIMEOUT_PER_TOKEN: Duration = Duration::from_nanos(500);
+/// Timeout of one report of a request's progress to the router. It can be long, because no request waits for the report.
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Attempts to report the end of a request. Without the report, it counts as load of its engine for ten minutes.
 const COMPLETE_ATTEMPTS: u32 = 3;
-/// Pause between these attempts. The client skips a node for a moment after a failure.
+/// Pause between two attempts of a report. The client skips a node for a moment after a failure.
 const COMPLETE_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Largest `max_tokens` that counts as the expected length of an answer. Agents set limits of a hundred times their
 /// usual answers. With such a length, the expected time to decode would outweigh every cached prefix.
@@ -44,8 +49,8 @@ const SHORT_ANSWER_TOKENS: u32 = 256;
 const TOKEN_TIME: Duration = Duration::from_micros(100);
 /// Limit of the sessions whose last engine is remembered.
 const SESSIONS_MAX: u64 = 65_536;
-/// Without the router, a request leaves its rank if that has this many requests more than the least busy one, and half as
-/// many again. A smaller difference is not worth the session's cached blocks.
+/// Without the router, a request leaves its rank if that has 1.5 times the requests of the least busy rank, plus this number.
+/// A smaller difference is not worth the session's cached blocks.
 const IMBALANCE_REQUESTS: usize = 8;
 
 /// Places the requests for one model.
@@ -116,6 +121,13 @@ pub enum PlacedBy {
 /// Counts a request as waiting until this is dropped.
 pub struct WaitForEngine<'a>(&'a AtomicUsize);
 
+/// The router's answer to a placement.
+struct RouterChoice {
+    rank: EngineRank,
+    response: router::PlacePromptResponse,
+    reservation: Reservation,
+}
+
 /// A request that the router counts as load of an engine, until this is dropped.
 struct Reservation {
     hearth: Client,
@@ -126,7 +138,7 @@ impl Placement {
     /// Returns the placement for a model, or one of its LoRA adapters. It has no engines yet.
     pub fn new(model: String, adapter: Option<String>, hearth: Option<Client>) -> Self {
         let adapter = adapter.unwrap_or_default();
-        let (prefills, queue) = (Prefills::default(), FairQueue::new());
+        let queue = FairQueue::new();
         Self {
             model,
             adapter,
@@ -140,7 +152,7 @@ impl Placement {
                 .max_capacity(SESSIONS_MAX)
                 .eviction_policy(EvictionPolicy::lru())
                 .build(),
-            prefills,
+            prefills: Prefills::default(),
             own_queue: queue.clone(),
             queue: RwLock::new(queue),
         }
@@ -168,7 +180,8 @@ impl Placement {
     }
 
     fn router_timeout(&self, chain: &router::Chain) -> Duration {
-        *self.router_timeout.read() + PLACE_TIMEOUT_PER_TOKEN * chain.token_ids.len() as u32
+        let token_count = chain.token_ids.len() as u32;
+        *self.router_timeout.read() + PLACE_TIMEOUT_PER_TOKEN * token_count
     }
 
     /// Returns the engines that serve the model.
@@ -222,18 +235,16 @@ impl Placement {
         let allowed = &tenant.settings.engines;
         if !allowed.is_empty() {
             let engines = self.engines();
-            let own = engines.iter().filter(|engine| engine.is_among(allowed));
-            let rank_count: usize = own.map(|engine| engine.rank_count()).sum();
-            let places = rank_count.max(1).saturating_mul(self.rank_requests.load(Ordering::Relaxed));
-            share.running_max = share.running_max.min(places);
+            let tenant_engines = engines.iter().filter(|engine| engine.is_among(allowed));
+            let rank_count: usize = tenant_engines.map(|engine| engine.rank_count()).sum();
+            let requests_per_rank = self.rank_requests.load(Ordering::Relaxed);
+            let engine_capacity = rank_count.max(1).saturating_mul(requests_per_rank);
+            share.running_max = share.running_max.min(engine_capacity);
         }
+
+        let queued = QueuedRequest { tenant: &tenant.name, share, precedence: request.hints.precedence };
         let queue = self.queue.read().clone();
-        queue
-            .enter(
-                QueuedRequest { tenant: &tenant.name, share, precedence: request.hints.precedence },
-                deadline,
-            )
-            .await
+        queue.enter(queued, deadline).await
     }
 
     /// Whether a prompt fits into the context window of an engine.
@@ -263,60 +274,81 @@ impl Placement {
         prefill: &Prefill,
     ) -> Option<PlacedRequest> {
         let engines = self.engines();
-        let mut usable: Vec<_> =
-            engines.iter().filter(|engine| engine.is_usable() && filter.allows(engine)).collect();
-        if usable.is_empty() {
+        let mut candidates = self.find_candidates(&engines, request, filter);
+        if candidates.is_empty() {
             return None;
         }
-        // An engine that fails its health checks may still serve, so it is the last resort.
-        prefer(&mut usable, |engine| engine.is_available());
-        prefer(&mut usable, |engine| !filter.has_tried(engine));
-        let choice = &request.hints.engines;
-        let mut candidates = select_engines(choice, usable);
-        prefer(&mut candidates, |engine| self.fits(request, engine));
-        let requests_max = self.rank_requests.load(Ordering::Relaxed);
-        prefer(&mut candidates, |engine| {
-            engine.request_count() < requests_max.saturating_mul(engine.rank_count())
-        });
+
         // The router receives the KV events for a prefix that was just computed only some time later, so the gateway
         // remembers the rank itself.
-        let mut computed_on = prefill.computed_on();
-        if let Some(rank) = computed_on
-            && !prefer(&mut candidates, |engine| Arc::ptr_eq(engine, &rank.engine))
-        {
-            computed_on = None;
+        let prefix_rank = prefill.computed_on().filter(|rank| is_on_candidate(rank, &candidates));
+        let mut prefix_tokens = 0;
+        if let Some(rank) = prefix_rank {
+            candidates.retain(|engine| Arc::ptr_eq(engine, &rank.engine));
+            prefix_tokens = prefill.followed_tokens;
         }
-        let known_tokens = computed_on.map_or(0, |_| prefill.followed_tokens);
-        let mut by = PlacedBy::Router;
-        let (rank, placed) = match self.ask_router(request, &candidates).await {
-            Some((rank, placed)) => (computed_on.cloned().unwrap_or(rank), Some(placed)),
-            None => {
-                let own = self.rank_of_session(request, prefill, &candidates);
-                let less_busy = find_less_busy(&own, &candidates);
-                by = if less_busy.is_some() { PlacedBy::Load } else { PlacedBy::Session };
-                (less_busy.unwrap_or(own), None)
+
+        let mut plan = None;
+        let mut reservation = None;
+        let (mut rank, by) = match self.ask_router(request, &candidates).await {
+            Some(choice) => {
+                plan = routed_plan(&choice.response, prefix_tokens);
+                reservation = Some(choice.reservation);
+                (prefix_rank.cloned().unwrap_or(choice.rank), PlacedBy::Router)
             }
+            None => self.place_without_router(request, prefill, &candidates),
         };
-        let rank =
-            choice.dp_rank.and_then(|number| EngineRank::by_number(&rank.engine, number)).unwrap_or(rank);
+        if let Some(number) = request.hints.engines.dp_rank
+            && let Some(requested_rank) = EngineRank::by_number(&rank.engine, number)
+        {
+            rank = requested_rank;
+        }
         prefill.set_rank(&rank);
-        let plan = placed.as_ref().and_then(|(placed, _)| {
-            let (plan, terms) = (placed.plan.as_ref()?, placed.terms.as_ref()?);
-            let compute = Duration::try_from_secs_f64(terms.queue_s + terms.compute_s).ok()?;
-            Some(PrefillPlan {
-                cached: known_tokens.max(plan.cached_tokens as usize),
-                compute,
-                is_routed: true,
-            })
-        });
         prefill.set_plan(plan);
-        Some(PlacedRequest {
-            rank,
-            by,
-            computed_tokens: plan.map(|plan| request.tokens.len().saturating_sub(plan.cached)),
-            first_token_after: plan.map_or(TOKEN_TIME * request.tokens.len() as u32, |plan| plan.compute),
-            reservation: placed.map(|(_, reservation)| reservation),
-        })
+
+        let prompt_tokens = request.tokens.len();
+        let computed_tokens = plan.map(|plan| prompt_tokens.saturating_sub(plan.cached_tokens));
+        let first_token_after = match plan {
+            Some(plan) => plan.compute_time,
+            None => TOKEN_TIME * prompt_tokens as u32,
+        };
+        Some(PlacedRequest { rank, by, computed_tokens, first_token_after, reservation })
+    }
+
+    /// Returns the most suitable of the `engines` for a request; empty only if none is usable. An earlier preference
+    /// outweighs all later ones.
+    fn find_candidates<'a>(
+        &self,
+        engines: &'a [Arc<Engine>],
+        request: &PlacementRequest<'_>,
+        filter: &EngineFilter,
+    ) -> Vec<&'a Arc<Engine>> {
+        let mut candidates: Vec<_> =
+            engines.iter().filter(|engine| engine.is_usable() && filter.allows(engine)).collect();
+        // An engine that fails its health checks may still serve, so it is the last resort.
+        prefer(&mut candidates, |engine| engine.is_available());
+        prefer(&mut candidates, |engine| !filter.has_tried(engine));
+        prefer_client_choice(&mut candidates, &request.hints.engines);
+        prefer(&mut candidates, |engine| self.fits(request, engine));
+        let requests_per_rank = self.rank_requests.load(Ordering::Relaxed);
+        prefer(&mut candidates, |engine| {
+            engine.request_count() < requests_per_rank.saturating_mul(engine.rank_count())
+        });
+        candidates
+    }
+
+    /// Chooses the rank of the request's session, unless another one is much less busy.
+    fn place_without_router(
+        &self,
+        request: &PlacementRequest<'_>,
+        prefill: &Prefill,
+        candidates: &[&Arc<Engine>],
+    ) -> (EngineRank, PlacedBy) {
+        let session_rank = self.rank_of_session(request, prefill, candidates);
+        match find_less_busy(&session_rank, candidates) {
+            Some(less_busy) => (less_busy, PlacedBy::Load),
+            None => (session_rank, PlacedBy::Session),
+        }
     }
 
     /// Returns the rank among the `candidates` that probably has the blocks of a request.
@@ -326,22 +358,31 @@ impl Placement {
         prefill: &Prefill,
         candidates: &[&Arc<Engine>],
     ) -> EngineRank {
-        let last = self.last_ranks.get(request.session);
+        let last_rank = self.last_ranks.get(request.session);
         // A new subagent begins on the engine of its parent, because their prompts may share blocks.
         let session = match request.parent {
-            Some(parent) if last.is_none() => parent,
+            Some(parent) if last_rank.is_none() => parent,
             _ => request.session,
         };
-        let mut preferred =
-            prefill.followed.clone().into_iter().chain(last).chain(self.last_ranks.get(session));
-        let rank = preferred.find(|rank| candidates.iter().any(|engine| Arc::ptr_eq(engine, &rank.engine)));
-        rank.unwrap_or_else(|| rank_by_name(session, candidates))
+
+        let preferred_ranks = [prefill.followed.clone(), last_rank, self.last_ranks.get(session)];
+        for rank in preferred_ranks.into_iter().flatten() {
+            if is_on_candidate(&rank, candidates) {
+                return rank;
+            }
+        }
+        rank_by_name(session, candidates)
     }
 
     /// Reports prompts that no request will continue to the rank that has served their session last.
     pub fn end_prompts(&self, session: &str, prompts: &[uuid::Uuid]) {
-        for prompt in prompts.iter().filter(|_| self.has_router()) {
-            self.last_ranks.get(session).inspect(|rank| rank.record_ended_prompt(*prompt));
+        // Without nodes, the engines have no connector that uses the report.
+        if prompts.is_empty() || !self.has_router() {
+            return;
+        }
+        let Some(rank) = self.last_ranks.get(session) else { return };
+        for prompt in prompts {
+            rank.record_ended_prompt(*prompt);
         }
     }
 
@@ -359,43 +400,53 @@ impl Placement {
         self.last_ranks.insert(session.to_owned(), placed.rank.clone());
     }
 
+    /// Lets the router choose among the `candidates`; `None` if it is not asked, or chooses none of them in time.
     async fn ask_router(
         &self,
         request: &PlacementRequest<'_>,
         candidates: &[&Arc<Engine>],
-    ) -> Option<(EngineRank, (router::PlacePromptResponse, Reservation))> {
+    ) -> Option<RouterChoice> {
+        let hearth = self.hearth.as_ref()?;
         // Without the blocks of a prompt, the router knows only the load of the engines, and would move running sessions.
-        let hearth = self
-            .hearth
-            .clone()
-            .filter(|_| !request.is_estimate || !self.last_ranks.contains_key(request.session))?;
+        if request.is_estimate && self.last_ranks.contains_key(request.session) {
+            return None;
+        }
+
         let chain = self.chain(request);
         let deadline = Instant::now() + self.router_timeout(&chain);
         // The reservation is created before the call, because the router may reserve an engine even if its answer
         // arrives too late.
-        let reservation = Reservation { hearth, request_id: uuid::Uuid::new_v4().simple().to_string() };
-        let mut place = router::PlacePromptRequest {
+        let reservation =
+            Reservation { hearth: hearth.clone(), request_id: uuid::Uuid::new_v4().simple().to_string() };
+        let mut router_request = router::PlacePromptRequest {
             chain: Some(chain),
             request_id: reservation.request_id.clone(),
             instances: candidates.iter().map(|engine| engine.name.clone()).collect(),
             ..request.to_router_request()
         };
-        let routing = reservation.hearth.routing();
-        let timeout = || Some(deadline.saturating_duration_since(Instant::now()));
-        if let Some(parent) = request.parent.filter(|_| !self.last_ranks.contains_key(request.session)) {
+
+        let routing = hearth.routing();
+        if let Some(parent) = request.parent
+            && !self.last_ranks.contains_key(request.session)
+        {
             // A new subagent is placed as its parent would be. The call is a dry run, so that it does not change the
             // parent's affinity.
-            let trial =
-                router::PlacePromptRequest { session: parent.to_owned(), dry_run: true, ..place.clone() };
-            if let Ok(chosen) = routing.place(trial, timeout()).await {
-                place.instances = vec![chosen.instance];
+            let trial = router::PlacePromptRequest {
+                session: parent.to_owned(),
+                dry_run: true,
+                ..router_request.clone()
+            };
+            if let Ok(chosen) = routing.place(trial, Some(time_until(deadline))).await {
+                router_request.instances = vec![chosen.instance];
             }
         }
-        match routing.place(place, timeout()).await {
-            Ok(placed) => {
+
+        match routing.place(router_request, Some(time_until(deadline))).await {
+            Ok(response) => {
                 self.is_routed.store(true, Ordering::Relaxed);
-                let engine = candidates.iter().find(|engine| engine.name == placed.instance)?;
-                Some((EngineRank::by_number(engine, placed.dp_rank)?, (placed, reservation)))
+                let engine = candidates.iter().find(|engine| engine.name == response.instance)?;
+                let rank = EngineRank::by_number(engine, response.dp_rank)?;
+                Some(RouterChoice { rank, response, reservation })
             }
             Err(error) => {
                 log_fallback(&error);
@@ -420,6 +471,20 @@ impl Placement {
         }
         chain
     }
+}
+
+fn time_until(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
+}
+
+/// Returns the plan in the router's answer, if it has one. `prefix_tokens` are known to be cached, even if the router has not
+/// received their events yet.
+fn routed_plan(response: &router::PlacePromptResponse, prefix_tokens: usize) -> Option<PrefillPlan> {
+    let plan = response.plan.as_ref()?;
+    let terms = response.terms.as_ref()?;
+    let compute_time = Duration::try_from_secs_f64(terms.queue_s + terms.compute_s).ok()?;
+    let cached_tokens = prefix_tokens.max(plan.cached_tokens as usize);
+    Some(PrefillPlan { cached_tokens, compute_time, is_routed: true })
 }
 
 /// Logs why the router has not placed a request.
@@ -449,50 +514,59 @@ impl PlacementRequest<'_> {
     }
 }
 
-/// Keeps only the engines with a property, unless none has it. Returns whether one has it.
-fn prefer(engines: &mut Vec<&Arc<Engine>>, is_preferred: impl Fn(&Arc<Engine>) -> bool) -> bool {
+/// Keeps only the engines with a property, unless none has it.
+fn prefer(engines: &mut Vec<&Arc<Engine>>, is_preferred: impl Fn(&Arc<Engine>) -> bool) {
     let preferred: Vec<_> = engines.iter().copied().filter(|engine| is_preferred(engine)).collect();
-    let is_found = !preferred.is_empty();
-    if is_found {
+    if !preferred.is_empty() {
         *engines = preferred;
     }
-    is_found
 }
 
-/// Returns the engines that a request prefers.
-fn select_engines<'a>(choice: &EngineChoice, mut engines: Vec<&'a Arc<Engine>>) -> Vec<&'a Arc<Engine>> {
-    let weight = |engine: &&Arc<Engine>| {
-        if choice.named.as_ref().is_some_and(|name| is_called(&engine.name, name)) {
-            return f64::INFINITY;
-        }
-        let names = choice.preferred.iter().filter(|(name, _)| is_called(&engine.name, name));
-        names.map(|(_, weight)| weight).sum()
-    };
-    let highest = engines.iter().map(weight).fold(f64::NEG_INFINITY, f64::max);
-    engines.retain(|engine| weight(engine) >= highest);
-    engines
+/// Keeps only the engines to which the client gives the highest weight.
+fn prefer_client_choice(engines: &mut Vec<&Arc<Engine>>, choice: &EngineChoice) {
+    let weights = engines.iter().map(|engine| client_weight(engine, choice));
+    let highest_weight = weights.fold(f64::NEG_INFINITY, f64::max);
+    engines.retain(|engine| client_weight(engine, choice) >= highest_weight);
 }
 
-/// Returns the least busy rank of the `candidates`, if a request should leave its `own` rank for it.
-fn find_less_busy(own: &EngineRank, candidates: &[&Arc<Engine>]) -> Option<EngineRank> {
+/// Returns how much a client prefers an engine. The engine that it names outweighs all others.
+fn client_weight(engine: &Engine, choice: &EngineChoice) -> f64 {
+    if choice.named.as_ref().is_some_and(|name| is_called(&engine.name, name)) {
+        return f64::INFINITY;
+    }
+    let matching = choice.preferred.iter().filter(|(name, _)| is_called(&engine.name, name));
+    matching.map(|(_, weight)| weight).sum()
+}
+
+fn is_on_candidate(rank: &EngineRank, candidates: &[&Arc<Engine>]) -> bool {
+    candidates.iter().any(|engine| Arc::ptr_eq(engine, &rank.engine))
+}
+
+/// Returns the least busy rank of the `candidates`, if a request should leave the rank of its session for it.
+fn find_less_busy(session_rank: &EngineRank, candidates: &[&Arc<Engine>]) -> Option<EngineRank> {
     let ranks = candidates.iter().flat_map(|engine| EngineRank::all(engine));
     let least_busy = ranks.min_by_key(EngineRank::request_count)?;
     let least_count = least_busy.request_count();
-    if own.request_count() < least_count + least_count / 2 + IMBALANCE_REQUESTS {
-        return None;
-    }
-    Some(least_busy)
+    let too_busy_count = least_count + least_count / 2 + IMBALANCE_REQUESTS;
+    if session_rank.request_count() >= too_busy_count { Some(least_busy) } else { None }
 }
 
 /// Chooses a rank by rendezvous hashing, so that a session keeps its rank when other engines are added or removed.
 /// `candidates` must not be empty.
 fn rank_by_name(session: &str, candidates: &[&Arc<Engine>]) -> EngineRank {
-    let hash = |engine: &Engine| *blake3::hash(format!("{session}\0{}", engine.name).as_bytes()).as_bytes();
-    let engine = candidates.iter().max_by_key(|engine| hash(engine)).expect("there is a candidate");
+    let engine = candidates
+        .iter()
+        .max_by_key(|engine| rendezvous_hash(session, engine))
+        .expect("there is a candidate");
     // The rank depends on the last bytes of the hash. The first bytes are biased, because the engine with the largest
     // hash was chosen.
-    let [.., low, high] = hash(engine);
+    let [.., low, high] = rendezvous_hash(session, engine);
     EngineRank::by_hash(engine, u16::from_le_bytes([low, high]))
+}
+
+fn rendezvous_hash(session: &str, engine: &Engine) -> [u8; blake3::OUT_LEN] {
+    let key = format!("{session}\0{}", engine.name);
+    blake3::hash(key.as_bytes()).into()
 }
 
 impl PlacedBy {
@@ -513,12 +587,14 @@ impl Drop for WaitForEngine<'_> {
 }
 
 impl Reservation {
+    /// Reports to the router, in the background, that the request has reached a stage. If all attempts fail, the reservation
+    /// expires.
     fn report(&self, stage: Stage) {
-        let (hearth, id) = (self.hearth.clone(), self.request_id.clone());
-        // The end of the request is reported in the background. If all attempts fail, the reservation expires.
+        let hearth = self.hearth.clone();
+        let request_id = self.request_id.clone();
         tokio::spawn(async move {
             for _ in 0..COMPLETE_ATTEMPTS {
-                let outcome = hearth.routing().complete(&id, stage, Some(COMPLETE_TIMEOUT)).await;
+                let outcome = hearth.routing().complete(&request_id, stage, Some(COMPLETE_TIMEOUT)).await;
                 if !matches!(outcome, Err(RouteError::Unanswered(_))) {
                     return;
                 }

@@ -18,8 +18,10 @@ use crate::engines::EngineRank;
 
 /// Prompts with this many new tokens in common are computed one after the other.
 const SHARED_TOKENS_MIN: usize = 1_024;
-/// A router answers within this time, and the plan of a prompt is then known.
-const PLAN_TIME: Duration = Duration::from_millis(25);
+/// Time after its registration for which other prompts wait for the plan of a prompt. The router usually answers within it.
+pub(super) const PLAN_TIME: Duration = Duration::from_millis(25);
+/// Shortest wait for another prompt, which is the resolution of the runtime's timer.
+const WAIT_MIN: Duration = Duration::from_millis(1);
 /// Limit of prompts that are compared with a new one.
 const PREFILLS_MAX: usize = 256;
 /// Assumed prefill speed of an engine if no router reports one. A low value is harmless, because the first token ends
@@ -28,8 +30,9 @@ const ESTIMATED_TOKENS_PER_S: f64 = 2_000.0;
 /// Largest number of waiting requests that follow the first one to its engine. Without a limit, all sessions would stay
 /// on one engine after a cold start.
 const FOLLOWERS_MAX: usize = 8;
-/// Limit of the computed prefixes that are remembered, and the time for which engines probably keep an unused one.
+/// Limit of the computed prefixes that are remembered.
 const PREFIXES_MAX: u64 = 65_536;
+/// Time for which an unused prefix is remembered, because engines probably keep it that long.
 const PREFIX_IDLE: Duration = Duration::from_secs(3_600);
 
 /// The prompts of one model that engines are computing.
@@ -40,6 +43,7 @@ pub(super) struct Prefills {
     computed: Cache<u64, ()>,
 }
 
+/// The state of one prompt, which the requests that wait for it share.
 struct RunningPrefill {
     tokens: Arc<[u32]>,
     cache_salt: Option<String>,
@@ -47,22 +51,40 @@ struct RunningPrefill {
     /// When the prompt was registered, which is after it has waited for other prompts.
     began: OnceLock<Instant>,
     plan: OnceLock<PrefillPlan>,
+    /// Cancelled when the prompt has a plan, or is done.
     planned: CancellationToken,
+    /// Cancelled when the prompt is computed, or its request has ended.
     done: CancellationToken,
     /// Whether the engine has returned the first token, and has therefore computed the whole prompt.
     is_computed: AtomicBool,
     /// The rank that computes the prompt.
     rank: Mutex<Option<EngineRank>>,
+    /// Number of requests that have waited for the prompt to be computed.
     followers: AtomicUsize,
+}
+
+/// The wait of one prompt for another one with the same prefix.
+#[derive(Clone, Copy)]
+struct PrefixWait {
+    until: AwaitedEvent,
+    timeout: Duration,
+}
+
+#[derive(Clone, Copy)]
+enum AwaitedEvent {
+    /// The other prompt has a plan, which shows whether the common prefix is new.
+    Planned,
+    /// The other prompt is computed, or its request has ended.
+    Done,
 }
 
 /// How much of a prompt an engine has cached, and how long it computes the rest.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PrefillPlan {
     /// Tokens at the start that are cached.
-    pub(super) cached: usize,
+    pub(super) cached_tokens: usize,
     /// Time to compute the tokens that are not cached.
-    pub(super) compute: Duration,
+    pub(super) compute_time: Duration,
     /// Whether the plan is from the router. Otherwise the gateway has estimated it.
     pub(super) is_routed: bool,
 }
@@ -106,47 +128,63 @@ impl Prefills {
 
 impl Prefill {
     /// Registers the prompt. Before that, waits while others compute a part of it, as long as that saves time: the blocks of
-    /// that part can then be used or loaded. The wait lasts until `end` at most.
-    pub(super) async fn register(mut self, end: Instant) -> Self {
-        loop {
-            let (other, has_plan, wait) = {
-                let mut running = self.prefills.running.lock();
-                let waits = running.iter().filter_map(|other| {
-                    let plan = other.plan.get();
-                    Some((other, plan.is_some(), other.time_to_share(plan, &self.prefill)?))
-                });
-                match waits.max_by_key(|(.., wait)| *wait).filter(|_| Instant::now() < end) {
-                    Some((other, has_plan, wait)) => (Arc::clone(other), has_plan, wait),
-                    None => {
-                        if running.len() < PREFILLS_MAX {
-                            self.prefill.began.get_or_init(Instant::now);
-                            running.push(Arc::clone(&self.prefill));
-                        }
-                        break;
-                    }
+    /// that part can then be used or loaded. The wait lasts until the `deadline` at most.
+    pub(super) async fn register(mut self, deadline: Instant) -> Self {
+        while let Err((other, wait)) = self.try_register(deadline) {
+            let timeout = wait.timeout.min(deadline.saturating_duration_since(Instant::now()));
+            match wait.until {
+                AwaitedEvent::Planned => {
+                    let _timed_out = tokio::time::timeout(timeout, other.planned.cancelled()).await;
                 }
-            };
-            let event = if has_plan { &other.done } else { &other.planned };
-            let _timed_out = tokio::time::timeout(
-                wait.min(end.saturating_duration_since(Instant::now())),
-                event.cancelled(),
-            )
-            .await;
-            if has_plan && other.followers.fetch_add(1, Ordering::Relaxed) < FOLLOWERS_MAX {
-                self.followed.clone_from(&other.rank.lock());
-                let is_computed = other.is_computed.load(Ordering::Relaxed);
-                self.followed_tokens = if is_computed { other.common_tokens(&self.prefill) } else { 0 };
+                AwaitedEvent::Done => {
+                    let _timed_out = tokio::time::timeout(timeout, other.done.cancelled()).await;
+                    self.follow(&other);
+                }
             }
         }
         self
+    }
+
+    /// Registers the prompt, or returns the prompt for which it should wait longest. Both happen under one lock, so that of
+    /// two prompts that arrive together, one waits for the other.
+    fn try_register(&self, deadline: Instant) -> Result<(), (Arc<RunningPrefill>, PrefixWait)> {
+        let mut running = self.prefills.running.lock();
+        let waits = running.iter().filter_map(|other| Some((other, other.wait_of(&self.prefill)?)));
+        if let Some((other, wait)) = waits.max_by_key(|(_, wait)| wait.timeout)
+            && Instant::now() < deadline
+        {
+            return Err((Arc::clone(other), wait));
+        }
+
+        if running.len() < PREFILLS_MAX {
+            self.prefill.began.get_or_init(Instant::now);
+            running.push(Arc::clone(&self.prefill));
+        }
+        Ok(())
+    }
+
+    /// Remembers the rank of a prompt for which this one has waited, unless that prompt has enough followers.
+    fn follow(&mut self, other: &RunningPrefill) {
+        let earlier_followers = other.followers.fetch_add(1, Ordering::Relaxed);
+        if earlier_followers >= FOLLOWERS_MAX {
+            return;
+        }
+        self.followed.clone_from(&other.rank.lock());
+        let is_computed = other.is_computed.load(Ordering::Relaxed);
+        self.followed_tokens = if is_computed { other.common_tokens(&self.prefill) } else { 0 };
     }
 
     /// Returns the rank that computed the shared prefix for which this request waited. In later turns the prefix must
     /// be at least half of the prompt. Otherwise the engine of the previous turn probably has more of the prompt
     /// cached, and the result is `None`.
     pub(super) fn computed_on(&self) -> Option<&EngineRank> {
-        let tokens_min = if self.prefill.is_first_turn { 1 } else { self.prefill.tokens.len() / 2 };
-        self.followed.as_ref().filter(|_| self.followed_tokens >= tokens_min.max(1))
+        if self.followed_tokens == 0 {
+            return None;
+        }
+        if !self.prefill.is_first_turn && self.followed_tokens < self.prefill.tokens.len() / 2 {
+            return None;
+        }
+        self.followed.as_ref()
     }
 
     /// Reports the rank that computes the prompt.
@@ -154,7 +192,7 @@ impl Prefill {
         *self.prefill.rank.lock() = Some(rank.clone());
     }
 
-    /// Records the router's plan for the prompt, if the router has answered.
+    /// Records the router's plan for the prompt, or an estimate if there is none. Only the first call has an effect.
     pub(super) fn set_plan(&self, plan: Option<PrefillPlan>) {
         self.prefill.plan.get_or_init(|| plan.unwrap_or_else(|| self.estimate_plan()));
         self.prefill.planned.cancel();
@@ -164,19 +202,27 @@ impl Prefill {
     pub(super) fn complete(self) {
         self.prefill.is_computed.store(true, Ordering::Relaxed);
         if self.prefill.is_first_turn {
-            self.prefill.prefix_digests().for_each(|digest| self.prefills.computed.insert(digest, ()));
+            for digest in self.prefill.prefix_digests() {
+                self.prefills.computed.insert(digest, ());
+            }
         }
     }
 
+    /// Returns a plan without the router. A later turn counts as cached, and a first turn as far as an earlier one had the same
+    /// prefix.
     fn estimate_plan(&self) -> PrefillPlan {
-        let tokens = self.prefill.tokens.len();
-        let is_computed = |digest: &u64| self.prefills.computed.contains_key(digest);
-        let cached = match self.prefill.is_first_turn {
-            true => SHARED_TOKENS_MIN * self.prefill.prefix_digests().take_while(is_computed).count(),
-            false => tokens,
+        let prompt_tokens = self.prefill.tokens.len();
+        let cached_tokens = if self.prefill.is_first_turn {
+            let digests = self.prefill.prefix_digests();
+            let computed_count =
+                digests.take_while(|digest| self.prefills.computed.contains_key(digest)).count();
+            computed_count * SHARED_TOKENS_MIN
+        } else {
+            prompt_tokens
         };
-        let compute = Duration::from_secs_f64((tokens - cached) as f64 / ESTIMATED_TOKENS_PER_S);
-        PrefillPlan { cached, compute, is_routed: false }
+        let new_tokens = prompt_tokens - cached_tokens;
+        let compute_time = Duration::from_secs_f64(new_tokens as f64 / ESTIMATED_TOKENS_PER_S);
+        PrefillPlan { cached_tokens, compute_time, is_routed: false }
     }
 }
 
@@ -190,35 +236,51 @@ impl Drop for Prefill {
 }
 
 impl RunningPrefill {
-    /// Returns how long another prompt should wait for the part that both have in common; `None` if it need not.
-    fn time_to_share(&self, plan: Option<&PrefillPlan>, other: &Self) -> Option<Duration> {
-        if self.cache_salt != other.cache_salt || self.done.is_cancelled() {
+    /// Returns how a `newcomer` should wait for the prefix that it has in common with this prompt; `None` if it need not.
+    fn wait_of(&self, newcomer: &Self) -> Option<PrefixWait> {
+        let plan = self.plan.get();
+        if self.cache_salt != newcomer.cache_salt || self.done.is_cancelled() {
             return None;
         }
-        let same = self.common_tokens(other);
-        let wait = match plan {
-            None if same >= SHARED_TOKENS_MIN => PLAN_TIME,
-            Some(plan) if same >= plan.cached + SHARED_TOKENS_MIN => {
-                let part = (same - plan.cached) as f64 / (self.tokens.len() - plan.cached) as f64;
-                // Without the router's plan, only a first turn waits, and only for at least half of the new tokens. The
-                // estimate is too coarse to end the wait for a smaller part in time.
-                if !(plan.is_routed || other.is_first_turn && part >= 0.5) {
-                    return None;
-                }
-                // The shared part is computed first. Its time is doubled, because the engine may be busy with other
-                // requests.
-                (2 * plan.compute).mul_f64(part)
-            }
-            _ => return None,
+        let common_tokens = self.common_tokens(newcomer);
+        if common_tokens < SHARED_TOKENS_MIN {
+            return None;
+        }
+
+        let (until, expected_time) = match plan {
+            None => (AwaitedEvent::Planned, PLAN_TIME),
+            Some(plan) => (AwaitedEvent::Done, self.time_for_prefix(plan, common_tokens, newcomer)?),
         };
-        Some(wait.checked_sub(self.began.get()?.elapsed())?.max(Duration::from_millis(1)))
+        let elapsed = self.began.get()?.elapsed();
+        let remaining_time = expected_time.checked_sub(elapsed)?;
+        Some(PrefixWait { until, timeout: remaining_time.max(WAIT_MIN) })
+    }
+
+    /// Returns the time in which the engine should compute the first `common_tokens` of this prompt; `None` if they are not
+    /// worth a wait of the `newcomer`.
+    fn time_for_prefix(&self, plan: &PrefillPlan, common_tokens: usize, newcomer: &Self) -> Option<Duration> {
+        let common_new_tokens = common_tokens.saturating_sub(plan.cached_tokens);
+        if common_new_tokens < SHARED_TOKENS_MIN {
+            return None;
+        }
+        let new_tokens = self.tokens.len() - plan.cached_tokens;
+        let common_share = common_new_tokens as f64 / new_tokens as f64;
+
+        // Without the router's plan, only a first turn waits, and only for at least half of the new tokens. The estimate is
+        // too coarse to end the wait for a smaller part in time.
+        let is_estimate_enough = newcomer.is_first_turn && common_share >= 0.5;
+        if !plan.is_routed && !is_estimate_enough {
+            return None;
+        }
+        // The shared part is computed first. Its time is doubled, because the engine may be busy with other requests.
+        Some((2 * plan.compute_time).mul_f64(common_share))
     }
 
     fn common_tokens(&self, other: &Self) -> usize {
         self.tokens.iter().zip(other.tokens.iter()).take_while(|(a, b)| a == b).count()
     }
 
-    /// Returns a digest of each prefix whose length is a multiple of [`SHARED_TOKENS_MIN`].
+    /// Returns a digest of each prefix whose length is a multiple of [`SHARED_TOKENS_MIN`], from the shortest to the longest.
     fn prefix_digests(&self) -> impl Iterator<Item = u64> {
         // A weak hash is enough: after a collision, a new prefix is merely computed more than once.
         let salt = FxBuildHasher.hash_one(&self.cache_salt);
@@ -256,7 +318,11 @@ mod tests {
         for (cached, is_new) in [(0, true), (4_500, false)] {
             let prefills = Prefills::default();
             let first = first_turn(&prefills, 1, 100).register(end()).await;
-            first.set_plan(Some(PrefillPlan { cached, compute: WAIT_MAX, is_routed: true }));
+            first.set_plan(Some(PrefillPlan {
+                cached_tokens: cached,
+                compute_time: WAIT_MAX,
+                is_routed: true,
+            }));
             assert!(!waits(prefills.open(&first.prefill.tokens, Some("salt"), true)));
             assert_eq!(waits(prefills.open(&first.prefill.tokens, None, false)), is_new);
             let mut second = Box::pin(first_turn(&prefills, 2, 100).register(end()));
@@ -298,7 +364,7 @@ mod tests {
             let prefills = Prefills::default();
             let first = first_turn(&prefills, 1, 100).register(end()).await;
             first.set_rank(&EngineRank::by_hash(&engine, 0));
-            first.set_plan(Some(PrefillPlan { cached: 0, compute: WAIT_MAX, is_routed: true }));
+            first.set_plan(Some(PrefillPlan { cached_tokens: 0, compute_time: WAIT_MAX, is_routed: true }));
             let tokens = (0..5_000).chain(vec![2; own]).collect();
             let mut second = Box::pin(prefills.open(&tokens, None, is_first_turn).register(end()));
             assert!((&mut second).now_or_never().is_none());
@@ -315,7 +381,7 @@ mod tests {
     async fn the_time_of_a_prompt_begins_after_its_own_wait() {
         let prefills = Prefills::default();
         let first = first_turn(&prefills, 1, 100).register(end()).await;
-        first.set_plan(Some(PrefillPlan { cached: 0, compute: WAIT_MAX, is_routed: true }));
+        first.set_plan(Some(PrefillPlan { cached_tokens: 0, compute_time: WAIT_MAX, is_routed: true }));
         let mut second = Box::pin(first_turn(&prefills, 2, 100).register(end()));
         assert!((&mut second).now_or_never().is_none());
         let disconnected = Instant::now();

@@ -3,7 +3,7 @@
 //! Engines serve their own queues in the order of arrival, so a tenant with many requests would make all others wait. Here the
 //! tenant with the fewest running requests for its weight is next.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use crate::tenants::TenantShare;
 
 /// Largest number of waiting requests of all tenants together.
 const WAITING_MAX: usize = 8_192;
+/// Largest number of waiting requests of one tenant.
 const TENANT_WAITING_MAX: usize = 1_024;
 
 /// The running and the waiting requests for one set of engines.
@@ -87,6 +88,7 @@ impl FairQueue {
     ) -> Result<Turn, ApiError> {
         let (start, started) = oneshot::channel();
         let position = self.state.lock().add(&request, start)?;
+        // The turn exists before the wait, so that a timeout or a cancellation removes the request from the queue.
         let turn = Turn { queue: self.clone(), tenant: request.tenant.to_owned(), position };
         match timeout_at(deadline, started).await {
             Ok(_) => Ok(turn),
@@ -106,6 +108,7 @@ impl FairQueue {
 }
 
 impl QueueState {
+    /// Adds a waiting request, unless too many wait. `start` receives a value when the request may run, which may be at once.
     fn add(
         &mut self,
         request: &QueuedRequest<'_>,
@@ -116,6 +119,7 @@ impl QueueState {
             let message = format!("{tenant_waiting} requests are waiting for engines; retry later");
             return Err(ApiError { message, kind: ErrorKind::Overloaded });
         }
+
         self.arrival_count += 1;
         let position = QueuePosition { precedence: Reverse(request.precedence), arrival: self.arrival_count };
         let queue = self.tenants.entry(request.tenant.to_owned()).or_insert_with(|| TenantQueue {
@@ -123,6 +127,7 @@ impl QueueState {
             running: 0,
             waiting: BTreeMap::new(),
         });
+        // The tenant's settings or engines may have changed since its last request.
         queue.share = request.share;
         queue.waiting.insert(position, start);
         self.waiting += 1;
@@ -133,7 +138,8 @@ impl QueueState {
     /// Removes a request that waits or runs.
     fn remove(&mut self, tenant: &str, position: QueuePosition) {
         let queue = self.tenants.get_mut(tenant).expect("a tenant is listed while it has requests");
-        if queue.waiting.remove(&position).is_some() {
+        let was_waiting = queue.waiting.remove(&position).is_some();
+        if was_waiting {
             self.waiting -= 1;
         } else {
             queue.running -= 1;
@@ -142,19 +148,18 @@ impl QueueState {
         if queue.running == 0 && queue.waiting.is_empty() {
             self.tenants.remove(tenant);
         }
+        // Every request belongs to a listed tenant (INV-LEAK).
+        debug_assert!(!self.tenants.is_empty() || self.running + self.waiting == 0);
         self.start_requests();
     }
 
     /// Starts all requests that may start.
     fn start_requests(&mut self) {
         while self.running < self.running_max {
-            let candidates =
-                self.tenants.values_mut().filter_map(|queue| Some((queue.next_position()?, queue)));
-            let next = candidates.min_by(|(position, queue), (other_position, other)| {
-                queue.usage().total_cmp(&other.usage()).then(position.arrival.cmp(&other_position.arrival))
-            });
-            let Some((position, queue)) = next else { return };
-            let start = queue.waiting.remove(&position).expect("the position is that of a waiting request");
+            let candidates = self.tenants.values_mut().filter(|queue| queue.can_start());
+            let Some(queue) = candidates.min_by(|one, other| one.compare_turn(other)) else { return };
+
+            let (_, start) = queue.waiting.pop_first().expect("the tenant has a waiting request");
             queue.running += 1;
             self.running += 1;
             self.waiting -= 1;
@@ -170,12 +175,19 @@ impl TenantQueue {
         self.running as f64 / self.share.weight
     }
 
-    /// Returns the position of the request that the tenant would start next.
-    fn next_position(&self) -> Option<QueuePosition> {
-        if self.running >= self.share.running_max {
-            return None;
-        }
-        self.waiting.keys().next().copied()
+    /// Whether the tenant has a waiting request, and is below its own limit of running ones.
+    fn can_start(&self) -> bool {
+        !self.waiting.is_empty() && self.running < self.share.running_max
+    }
+
+    /// Orders tenants so that the least one is next: by their usage, and then by the arrival of their next requests.
+    fn compare_turn(&self, other: &Self) -> Ordering {
+        let by_usage = self.usage().total_cmp(&other.usage());
+        by_usage.then_with(|| self.next_arrival().cmp(&other.next_arrival()))
+    }
+
+    fn next_arrival(&self) -> Option<u64> {
+        self.waiting.keys().next().map(|position| position.arrival)
     }
 }
 

@@ -12,6 +12,7 @@ use serde_json::Value;
 use crate::protocols::conversation::{Conversation, ItemContent, ToolCall};
 use crate::protocols::{JSON_VALUES_MAX, parse_bounded};
 
+/// Memory for the calls of all tenants.
 const BYTES_MAX: u64 = 64 << 20;
 /// Memory of an entry without its texts.
 const ENTRY_BYTES: usize = 256;
@@ -24,10 +25,13 @@ pub struct GeneratedCalls {
 impl GeneratedCalls {
     /// Returns a table with one of `shares` equal parts of the memory for calls.
     pub fn new(shares: u64) -> Self {
-        let weigher = |id: &String, arguments: &Arc<str>| (ENTRY_BYTES + id.len() + arguments.len()) as u32;
         // LRU, because the library's default policy may refuse new entries when the cache is full.
-        let cache = Cache::builder().max_capacity(BYTES_MAX / shares).eviction_policy(EvictionPolicy::lru());
-        Self { arguments: cache.weigher(weigher).build() }
+        let arguments = Cache::builder()
+            .max_capacity(BYTES_MAX / shares)
+            .eviction_policy(EvictionPolicy::lru())
+            .weigher(|id: &String, arguments: &Arc<str>| (ENTRY_BYTES + id.len() + arguments.len()) as u32)
+            .build();
+        Self { arguments }
     }
 
     /// Remembers a call.
@@ -35,20 +39,24 @@ impl GeneratedCalls {
         self.arguments.insert(call.id.clone(), call.arguments.as_str().into());
     }
 
-    /// Replaces arguments that have the same value as the generated ones.
+    /// Gives each call in a conversation the text of its generated arguments, if the client has sent the same JSON value.
     pub fn restore(&self, conversation: &mut Conversation) {
         for item in &mut conversation.items {
             let ItemContent::ToolCall(call) = &mut item.content else { continue };
-            if let Some(generated) =
-                self.arguments.get(&call.id).filter(|generated| is_same_value(generated, &call.arguments))
-            {
+            let Some(generated) = self.arguments.get(&call.id) else { continue };
+            if is_same_value(&generated, &call.arguments) {
                 call.arguments = generated.to_string();
             }
         }
     }
 }
 
+/// Whether two texts are equal, or are JSON of the same value.
 fn is_same_value(one: &str, other: &str) -> bool {
-    let parse = |text: &str| parse_bounded::<Value>(text.as_bytes(), JSON_VALUES_MAX).ok();
-    one == other || parse(one).is_some_and(|value| Some(value) == parse(other))
+    if one == other {
+        return true;
+    }
+    let Ok(one_value) = parse_bounded::<Value>(one.as_bytes(), JSON_VALUES_MAX) else { return false };
+    let Ok(other_value) = parse_bounded::<Value>(other.as_bytes(), JSON_VALUES_MAX) else { return false };
+    one_value == other_value
 }

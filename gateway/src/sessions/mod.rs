@@ -28,17 +28,25 @@ const BYTES_MAX: u64 = 128 << 20;
 const SESSION_BYTES: usize = 1_024;
 /// Limit of the responses whose session is known. Each needs about 300 bytes.
 const RESPONSES_MAX: u64 = 1 << 16;
-/// Time without a request after which a session is removed. A later request with its name begins a new session.
+/// Time without a request after which a session is removed to free its memory. A later request with its name begins a new
+/// session.
 const IDLE: Duration = Duration::from_secs(4 * 3_600);
 /// Length of the start of a plain prompt that names its session.
 const NAMING_BYTES: usize = 1_024;
 
 /// The sessions of a tenant.
 pub struct Sessions {
-    /// The sessions by name, each with its size in bytes at its last request.
-    sessions: Cache<String, (SharedSession, u32)>,
+    /// The sessions by name.
+    sessions: Cache<String, SessionEntry>,
     /// The names of sessions that clients have not named, by the ids of their stored responses.
     responses: Cache<String, String>,
+}
+
+#[derive(Clone)]
+struct SessionEntry {
+    session: SharedSession,
+    /// The size of the session at its last request.
+    size_bytes: u32,
 }
 
 #[derive(Clone, Default)]
@@ -100,18 +108,26 @@ impl Sessions {
     /// Returns a table with one of `shares` equal parts of the memory for sessions.
     pub fn new(shares: u64) -> Self {
         // LRU, because the library's default policy may refuse new entries when the cache is full.
-        let cache = Cache::builder().max_capacity(BYTES_MAX / shares).eviction_policy(EvictionPolicy::lru());
-        let cache = cache.weigher(|_, (_, bytes): &(SharedSession, u32)| *bytes).time_to_idle(IDLE);
-        let responses =
-            Cache::builder().max_capacity(RESPONSES_MAX / shares).eviction_policy(EvictionPolicy::lru());
-        Self { sessions: cache.build(), responses: responses.build() }
+        let sessions = Cache::builder()
+            .max_capacity(BYTES_MAX / shares)
+            .eviction_policy(EvictionPolicy::lru())
+            .weigher(|_, entry: &SessionEntry| entry.size_bytes)
+            .time_to_idle(IDLE)
+            .build();
+        let responses = Cache::builder()
+            .max_capacity(RESPONSES_MAX / shares)
+            .eviction_policy(EvictionPolicy::lru())
+            .build();
+        Self { sessions, responses }
     }
 
     /// Returns the session of the previous response, if a request names no session. Its instructions may have changed, and
     /// with them the [`session_name`].
     pub fn continued_by(&self, request: &GenerateRequest) -> Option<String> {
-        let previous =
-            request.reply.previous_response.as_ref().filter(|_| request.hints.session.is_none())?;
+        if request.hints.session.is_some() {
+            return None;
+        }
+        let previous = request.reply.previous_response.as_ref()?;
         self.responses.get(previous)
     }
 
@@ -131,39 +147,79 @@ impl Sessions {
         orders_tools: bool,
     ) -> SessionTurn {
         let GenerateRequest { conversation, hints, model, .. } = request;
-        let (shared, _) =
-            self.sessions.get_with_by_ref(name, || (SharedSession::default(), SESSION_BYTES as u32));
+        let shared = self.find_or_create(name);
         let mut session = shared.lock();
         if session.model != *model {
-            (session.model, session.findings) = (model.clone(), SessionFindings::default());
+            session.model = model.clone();
+            session.findings = SessionFindings::default();
         }
         let id_suffix = if orders_tools { session.tools.restore(conversation) } else { String::new() };
+        let digests = digests(conversation);
+
         let is_auxiliary = hints.class == RequestClass::Auxiliary;
         let asks_about_unknown = is_auxiliary && !hints.is_final && session.history.is_empty();
-        let digests = digests(conversation);
-        let ended =
-            if hints.is_final || hints.follows_compaction { session.history.take_all() } else { Vec::new() };
-        let mut common = if is_auxiliary { session.history.count_common_items(&digests) } else { 0 };
-        let origin = match hints.ends_conversation() || conversation.items.is_empty() {
-            true => PromptOrigin::unrelated(),
-            false => session.history.record(conversation, digests.clone()),
+        let ends_earlier_prompts = hints.is_final || hints.follows_compaction;
+        let ended = if ends_earlier_prompts { session.history.take_all() } else { Vec::new() };
+        // An auxiliary request asks about an earlier conversation of its own session.
+        let mut common_items = if is_auxiliary { session.history.count_common_items(&digests) } else { 0 };
+        let origin = if hints.ends_conversation() || conversation.items.is_empty() {
+            PromptOrigin::unrelated()
+        } else {
+            session.history.record(conversation, digests.clone())
         };
-        let bytes = SESSION_BYTES + session.tools.size_bytes() + session.history.size_bytes();
+
+        let size_bytes = session.size_bytes();
         // Two sessions can name each other as parents, so only one is locked at a time.
         drop(session);
-        self.sessions.insert(name.to_owned(), (shared.clone(), u32::try_from(bytes).unwrap_or(u32::MAX)));
-        let parent = parent.filter(|parent| *parent != name && origin.shared_items.is_none());
-        if let Some((parent, _)) = parent.and_then(|parent| self.sessions.get(parent)) {
-            common = common.max(parent.lock().history.count_common_items(&digests));
-        }
-        // The other conversation continues with the model's answer to its prompt, so the items of that answer are
-        // inherited too.
-        let answer = conversation.items[common..].iter().take_while(|item| item.content.is_generated());
-        let inherited_items = if common == 0 { 0 } else { common + answer.count() };
-        let shared_items =
-            origin.shared_items.unwrap_or(inherited_items.max(conversation.count_instructions()));
+        // The cache weighs an entry only when it is inserted.
+        self.sessions.insert(name.to_owned(), SessionEntry { session: shared.clone(), size_bytes });
+
+        let shared_items = match origin.shared_items {
+            Some(count) => count,
+            None => {
+                if let Some(parent) = parent
+                    && parent != name
+                {
+                    common_items = common_items.max(self.count_common_items(parent, &digests));
+                }
+                count_shared_items(conversation, common_items)
+            }
+        };
         shared.lock().history.set_shared_items(origin.id, shared_items);
         SessionTurn { session: shared, id_suffix, digests, origin, shared_items, asks_about_unknown, ended }
+    }
+
+    fn find_or_create(&self, name: &str) -> SharedSession {
+        let entry = self.sessions.get_with_by_ref(name, || SessionEntry {
+            session: SharedSession::default(),
+            size_bytes: SESSION_BYTES as u32,
+        });
+        entry.session
+    }
+
+    /// Returns how many first items a prompt with these `digests` has in common with a prompt of the session `name`.
+    fn count_common_items(&self, name: &str, digests: &[u64]) -> usize {
+        let Some(entry) = self.sessions.get(name) else { return 0 };
+        entry.session.lock().history.count_common_items(digests)
+    }
+}
+
+/// Returns [`SessionTurn::shared_items`] for a conversation whose first `common_items` are the prompt of another one.
+fn count_shared_items(conversation: &Conversation, common_items: usize) -> usize {
+    let instruction_count = conversation.count_instructions();
+    if common_items == 0 {
+        return instruction_count;
+    }
+    // The other conversation continues with the model's answer to its prompt, so the items of that answer are shared too.
+    let later_items = &conversation.items[common_items..];
+    let answer_items = later_items.iter().take_while(|item| item.content.is_generated()).count();
+    instruction_count.max(common_items + answer_items)
+}
+
+impl Session {
+    fn size_bytes(&self) -> u32 {
+        let size_bytes = SESSION_BYTES + self.tools.size_bytes() + self.history.size_bytes();
+        u32::try_from(size_bytes).unwrap_or(u32::MAX)
     }
 }
 
@@ -187,45 +243,70 @@ impl SessionTurn {
 
 /// Returns the name of the session of a request. Clients that send none are recognised by the start of the prompt.
 pub fn session_name(request: &GenerateRequest) -> String {
-    request.hints.session.clone().unwrap_or_else(|| {
-        let mut hasher = blake3::Hasher::new();
-        for item in &request.conversation.items {
-            hasher.update(format!("{:?}", item.content).as_bytes());
-            if let ItemContent::User(_) = item.content {
-                break;
-            }
+    if let Some(name) = &request.hints.session {
+        return name.clone();
+    }
+
+    let mut hasher = blake3::Hasher::new();
+    // All turns of a conversation are equal up to the first message of the user.
+    for item in &request.conversation.items {
+        hasher.update(format!("{:?}", item.content).as_bytes());
+        if let ItemContent::User(_) = item.content {
+            break;
         }
-        for prompt in ["prompt", "input", "messages"].iter().filter_map(|name| request.fields.get(*name)) {
-            let prompt = prompt.to_string();
-            hasher.update(&prompt.as_bytes()[..prompt.len().min(NAMING_BYTES)]);
-        }
-        hasher.finalize().to_hex()[..32].to_owned()
-    })
+    }
+    // Completions and embeddings have their prompt in one of these fields.
+    for field in ["prompt", "input", "messages"] {
+        let Some(prompt) = request.fields.get(field) else { continue };
+        let json = prompt.to_string();
+        let start_bytes = json.len().min(NAMING_BYTES);
+        hasher.update(&json.as_bytes()[..start_bytes]);
+    }
+    hasher.finalize().to_hex()[..32].to_owned()
 }
 
-/// Removes a line of Claude Code that differs between sessions.
+/// Removes the line of Claude Code that differs between sessions from the system messages. A message that has only this line
+/// is removed entirely.
 pub fn remove_attribution(conversation: &mut Conversation) {
-    conversation.items.retain_mut(|item| {
-        let ItemContent::System(parts) = &mut item.content else { return true };
-        let count = parts.len();
-        parts.retain_mut(|part| {
-            let Part::Text(text) = part else { return true };
-            let Some(rest) = after_attribution(text) else { return true };
-            *text = rest.to_owned();
-            !text.is_empty()
-        });
-        !parts.is_empty() || count == 0
-    });
+    let mut kept_items = Vec::with_capacity(conversation.items.len());
+    for mut item in conversation.items.drain(..) {
+        if let ItemContent::System(parts) = &mut item.content
+            && !parts.is_empty()
+        {
+            *parts = std::mem::take(parts).into_iter().filter_map(without_attribution).collect();
+            if parts.is_empty() {
+                continue;
+            }
+        }
+        kept_items.push(item);
+    }
+    conversation.items = kept_items;
+}
+
+/// Returns a part without the attribution at its start; `None` if it has nothing else.
+fn without_attribution(part: Part) -> Option<Part> {
+    let Part::Text(text) = &part else { return Some(part) };
+    match after_attribution(text) {
+        None => Some(part),
+        Some("") => None,
+        Some(rest) => Some(Part::Text(rest.to_owned())),
+    }
 }
 
 /// Returns the text after the attribution; `None` if it does not begin with one.
 fn after_attribution(text: &str) -> Option<&str> {
-    let fields = text.trim_start().strip_prefix(ATTRIBUTION)?;
-    let line = fields.split('\n').next().unwrap_or_default();
+    let rest = text.trim_start().strip_prefix(ATTRIBUTION)?;
+    let line = rest.split('\n').next().unwrap_or_default();
     // Some proxies join the instructions to the fields `name=value;` without a line break.
-    let is_field = |field: &&str| field.contains('=') && !field.trim().contains(' ');
-    let length: usize = line.split_inclusive(';').take_while(is_field).map(str::len).sum();
-    Some(fields[if length == 0 { line.len() } else { length }..].trim_start())
+    let fields = line.split_inclusive(';').take_while(|field| is_attribution_field(field));
+    let fields_bytes: usize = fields.map(str::len).sum();
+    let attribution_bytes = if fields_bytes > 0 { fields_bytes } else { line.len() };
+    Some(rest[attribution_bytes..].trim_start())
+}
+
+/// Whether a text has the form `name=value`, without spaces inside.
+fn is_attribution_field(text: &str) -> bool {
+    text.contains('=') && !text.trim().contains(' ')
 }
 
 #[cfg(test)]

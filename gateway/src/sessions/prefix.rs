@@ -17,6 +17,7 @@ const CONVERSATIONS_MAX: usize = 4;
 /// The latest prompts of a session, as the digests of their items.
 #[derive(Default)]
 pub(super) struct PromptHistory {
+    /// From the latest prompt to the oldest.
     prompts: VecDeque<RecordedPrompt>,
 }
 
@@ -24,6 +25,15 @@ struct RecordedPrompt {
     id: Uuid,
     digests: Vec<u64>,
     shared_items: Option<usize>,
+}
+
+/// How well a new prompt matches an earlier one. The greater value is the better match; fields are compared in their order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Similarity {
+    /// Number of the earlier prompt's digests that the new prompt has at any position.
+    common_count: usize,
+    /// Whether the new prompt begins with the earlier one.
+    is_continuation: bool,
 }
 
 /// How the prompt of a request relates to earlier ones of its session.
@@ -89,47 +99,53 @@ impl PromptHistory {
     /// Records a prompt with the [`digests`] of a conversation.
     pub(super) fn record(&mut self, conversation: &Conversation, digests: Vec<u64>) -> PromptOrigin {
         let mut origin = PromptOrigin::unrelated();
-        if let Some(earlier) = self.find_related(&digests).and_then(|index| self.prompts.remove(index)) {
-            let differing = digests.iter().zip(&earlier.digests).position(|(a, b)| a != b);
-            origin.changed =
-                differing.map(|position| changed_part(conversation, position, earlier.digests.len()));
-            // Only an unchanged continuation replaces the earlier prompt. A changed prompt may belong to another
-            // conversation with the same name and instructions, which is still running.
+        if let Some(index) = self.find_related(&digests) {
+            let earlier = self.prompts.remove(index).expect("the index is that of a recorded prompt");
+            let first_difference = digests.iter().zip(&earlier.digests).position(|(a, b)| a != b);
+            if let Some(position) = first_difference {
+                origin.changed = Some(changed_part(conversation, position, earlier.digests.len()));
+            }
+            // Only an unchanged continuation has the earlier prompt as its previous one. A changed prompt may belong to
+            // another conversation with the same name and instructions, which is still running.
             if digests.starts_with(&earlier.digests) {
-                (origin.previous, origin.shared_items) = (Some(earlier.id), earlier.shared_items);
+                origin.previous = Some(earlier.id);
+                origin.shared_items = earlier.shared_items;
             }
         }
+
         self.prompts.truncate(CONVERSATIONS_MAX - 1);
         self.prompts.push_front(RecordedPrompt { id: origin.id, digests, shared_items: origin.shared_items });
         origin
     }
 
-    /// Returns the index of the earlier prompt that has most parts in common with this prompt, at any position.
-    ///
-    /// The new prompt must contain at least half of the earlier prompt's parts. If it is shorter, it must also contain
-    /// the last of them. Otherwise the client has started over on purpose, for example with a summary.
+    /// Returns the index of the earlier prompt that is most [similar](similarity) to a prompt with these `digests`.
     fn find_related(&self, digests: &[u64]) -> Option<usize> {
-        if digests.starts_with(&self.prompts.front()?.digests) {
+        let latest = self.prompts.front()?;
+        if digests.starts_with(&latest.digests) {
             return Some(0);
         }
-        let present: FxHashSet<&u64> = digests.iter().collect();
+
+        let digest_set: FxHashSet<&u64> = digests.iter().collect();
         let related = self.prompts.iter().enumerate().filter_map(|(index, earlier)| {
-            let earlier = &earlier.digests;
-            let common = earlier.iter().filter(|digest| present.contains(digest)).count();
-            let goes_on = digests.len() >= earlier.len() || present.contains(earlier.last()?);
-            (2 * common >= earlier.len() && goes_on).then(|| (common, digests.starts_with(earlier), index))
+            let similarity = similarity(&earlier.digests, digests, &digest_set)?;
+            Some((index, similarity))
         });
-        related.max().map(|(.., index)| index)
+        let (index, _) = related.max_by_key(|(_, similarity)| *similarity)?;
+        Some(index)
     }
 
     /// Returns the largest number of first items that a prompt has in common with a recorded one. The tools must be equal.
     pub(super) fn count_common_items(&self, digests: &[u64]) -> usize {
-        let common =
-            |other: &RecordedPrompt| digests.iter().zip(&other.digests).take_while(|(a, b)| a == b).count();
-        self.prompts.iter().map(common).max().unwrap_or_default().saturating_sub(1)
+        let mut most_digests = 0;
+        for earlier in &self.prompts {
+            let common_digests = digests.iter().zip(&earlier.digests).take_while(|(a, b)| a == b).count();
+            most_digests = most_digests.max(common_digests);
+        }
+        // The first digest is that of the tools.
+        most_digests.saturating_sub(1)
     }
 
-    /// Sets [`PromptOrigin::shared_items`] for the prompts that continue one.
+    /// Sets the [`PromptOrigin::shared_items`] that a continuation of the prompt `id` receives.
     pub(super) fn set_shared_items(&mut self, id: Uuid, items: usize) {
         if let Some(prompt) = self.prompts.iter_mut().find(|prompt| prompt.id == id) {
             prompt.shared_items = Some(items);
@@ -150,33 +166,52 @@ impl PromptHistory {
     }
 }
 
+/// Compares a new prompt with an `earlier` one; `None` if they are unrelated. `digest_set` contains the new `digests`.
+///
+/// The new prompt must contain at least half of the earlier prompt's parts. If it is shorter, it must also contain the last of
+/// them. Otherwise the client has started over on purpose, for example with a summary.
+fn similarity(earlier: &[u64], digests: &[u64], digest_set: &FxHashSet<&u64>) -> Option<Similarity> {
+    let common_count = earlier.iter().filter(|digest| digest_set.contains(digest)).count();
+    if 2 * common_count < earlier.len() {
+        return None;
+    }
+    if digests.len() < earlier.len() && !digest_set.contains(earlier.last()?) {
+        return None;
+    }
+    Some(Similarity { common_count, is_continuation: digests.starts_with(earlier) })
+}
+
 /// Returns the part with the digest at `position`. The previous prompt had `previous_count` digests.
 fn changed_part(conversation: &Conversation, position: usize, previous_count: usize) -> ChangedPart {
-    match position.checked_sub(1).map(|index| &conversation.items[index]) {
-        None => ChangedPart::Tools,
-        Some(item) => match item.message {
-            None => ChangedPart::Instructions,
-            Some(index) if position + 1 == previous_count => {
-                ChangedPart::LastMessage(index, item.content.role())
-            }
-            Some(index) => ChangedPart::Message(index, item.content.role()),
-        },
+    // The first digest is that of the tools.
+    if position == 0 {
+        return ChangedPart::Tools;
+    }
+    let item = &conversation.items[position - 1];
+    let Some(message_index) = item.message else { return ChangedPart::Instructions };
+    if position + 1 == previous_count {
+        ChangedPart::LastMessage(message_index, item.content.role())
+    } else {
+        ChangedPart::Message(message_index, item.content.role())
     }
 }
 
 /// Returns a digest of the tools, and one of each item.
 pub(super) fn digests(conversation: &Conversation) -> Vec<u64> {
-    // A client that constructs a collision only hides a change in its own session.
-    let items = conversation.items.iter().map(|item| FxBuildHasher.hash_one(&item.content));
-    let mut tools = FxHasher::default();
+    // A weak hash is enough: a client that constructs a collision only hides a change in its own session.
+    let mut tools_hasher = FxHasher::default();
     for tool in &conversation.tools {
-        (&tool.namespace, &tool.name).hash(&mut tools);
-        tool.function.values().for_each(|field| hash_in_order(field, &mut tools));
+        tool.namespace.hash(&mut tools_hasher);
+        tool.name.hash(&mut tools_hasher);
+        for field in tool.function.values() {
+            hash_in_order(field, &mut tools_hasher);
+        }
     }
-    std::iter::once(tools.finish()).chain(items).collect()
+    let item_digests = conversation.items.iter().map(|item| FxBuildHasher.hash_one(&item.content));
+    std::iter::once(tools_hasher.finish()).chain(item_digests).collect()
 }
 
-/// Templates show keys in their order, which the hash of a [`Value`] ignores.
+/// Hashes a value with the order of its keys. Templates show that order, but the hash of a [`Value`] ignores it.
 fn hash_in_order(value: &Value, hasher: &mut FxHasher) {
     match value {
         Value::Object(fields) => {

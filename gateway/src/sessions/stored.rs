@@ -10,11 +10,11 @@ use serde_json::Value;
 use crate::protocols::conversation::{Item, ItemContent, Part};
 use crate::protocols::{Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, StopReason};
 
-/// Memory for conversations, and the same for the items of answers.
+/// Memory of each of the two tables: the responses, and their output items.
 const BYTES_MAX: u64 = 256 << 20;
 /// Limit of the memory of the items to which one request refers.
 const REFERRED_BYTES_MAX: usize = 64 << 20;
-/// Time without a use after which an entry is removed.
+/// Time without a use after which an entry is removed. `docs/reference/gateway.md` promises clients a day.
 const IDLE: Duration = Duration::from_secs(24 * 3_600);
 
 /// The latest answers of a tenant.
@@ -34,23 +34,8 @@ struct StoredResponse {
 impl StoredResponses {
     /// Returns a table with one of `shares` equal parts of the memory for answers.
     pub fn new(shares: u64) -> Self {
-        fn cache<T: Send + Sync + 'static>(
-            bytes_max: u64,
-            size_bytes: fn(&T) -> usize,
-        ) -> Cache<String, Arc<T>> {
-            let weigher =
-                move |_: &String, value: &Arc<T>| u32::try_from(size_bytes(value)).unwrap_or(u32::MAX);
-            let cache = Cache::builder().max_capacity(bytes_max).time_to_idle(IDLE).weigher(weigher);
-            // LRU, because the library's default policy may refuse new entries when the cache is full.
-            cache.eviction_policy(EvictionPolicy::lru()).build()
-        }
-        let response_bytes = |stored: &StoredResponse| {
-            value_bytes(&stored.body) + stored.conversation.iter().map(item_bytes).sum::<usize>()
-        };
-        Self {
-            responses: cache(BYTES_MAX / shares, response_bytes),
-            items: cache(BYTES_MAX / shares, value_bytes),
-        }
+        let bytes_max = BYTES_MAX / shares;
+        Self { responses: new_cache(bytes_max, response_bytes), items: new_cache(bytes_max, value_bytes) }
     }
 
     fn find(&self, id: &str) -> Result<Arc<StoredResponse>, ApiError> {
@@ -62,10 +47,12 @@ impl StoredResponses {
     /// # Errors
     /// [`ErrorKind::NotFound`]: the client sends the whole conversation.
     pub fn resume(&self, id: &str, request: &mut GenerateRequest) -> Result<(), ApiError> {
-        let (earlier, items) = (&self.find(id)?.conversation, &mut request.conversation.items);
-        let instructions = items.iter().take_while(|item| item.message.is_none()).count();
-        items.splice(instructions..instructions, earlier.iter().cloned());
-        request.hints.shift_markers(earlier.len());
+        let earlier = self.find(id)?;
+        let items = &mut request.conversation.items;
+        // The instructions of the new request stay in front.
+        let input_start = items.iter().take_while(|item| item.message.is_none()).count();
+        items.splice(input_start..input_start, earlier.conversation.iter().cloned());
+        request.hints.shift_markers(earlier.conversation.len());
         Ok(())
     }
 
@@ -74,18 +61,13 @@ impl StoredResponses {
     /// # Errors
     /// [`ErrorKind::NotFound`]: the client sends the item itself. [`ErrorKind::TooLarge`]: it sends fewer references.
     pub fn resolve_references(&self, body: &mut Value) -> Result<(), ApiError> {
-        let mut bytes = 0;
-        // The type of a reference is optional.
-        let is_reference = |item: &&mut Value| {
-            item["type"] == "item_reference" || item["type"].is_null() && item["role"].is_null()
-        };
-        for reference in
-            body.get_mut("input").and_then(Value::as_array_mut).into_iter().flatten().filter(is_reference)
-        {
+        let Some(Value::Array(input)) = body.get_mut("input") else { return Ok(()) };
+        let mut referred_bytes = 0;
+        for reference in input.iter_mut().filter(|item| is_reference(item)) {
             let Some(id) = reference["id"].as_str() else { continue };
             let item = self.items.get(id).ok_or_else(|| not_stored("item", id))?;
-            bytes += value_bytes(&item);
-            if bytes > REFERRED_BYTES_MAX {
+            referred_bytes += value_bytes(&item);
+            if referred_bytes > REFERRED_BYTES_MAX {
                 let message =
                     format!("the referred items have more than {REFERRED_BYTES_MAX} bytes; send fewer");
                 return Err(ApiError { message, kind: ErrorKind::TooLarge });
@@ -101,13 +83,16 @@ impl StoredResponses {
         for (id, item) in output_items(&body) {
             self.items.insert(id.to_owned(), Arc::new(item.clone()));
         }
-        let earlier = request.conversation.items.iter().filter(|item| item.message.is_some()).cloned();
+
         // A call that the limit has cut off gets no result, and would make every continuation invalid.
-        let is_cut =
-            answer.stop == StopReason::Length && matches!(answer.items.last(), Some(AnswerItem::ToolCall(_)));
-        let generated = &answer.items[..answer.items.len() - usize::from(is_cut)];
-        let conversation =
-            earlier.chain(generated.iter().map(|item| Item::new(Some(0), item.into()))).collect();
+        let generated = match answer.items.as_slice() {
+            [complete @ .., AnswerItem::ToolCall(_)] if answer.stop == StopReason::Length => complete,
+            all => all,
+        };
+        // Items without the index of a message are instructions, which are not stored. Generated items therefore need an index.
+        let input_items = request.conversation.items.iter().filter(|item| item.message.is_some()).cloned();
+        let generated_items = generated.iter().map(|item| Item::new(Some(0), item.into()));
+        let conversation = input_items.chain(generated_items).collect();
         self.responses.insert(answer.id.clone(), Arc::new(StoredResponse { body, conversation }));
     }
 
@@ -125,13 +110,34 @@ impl StoredResponses {
     /// [`ErrorKind::NotFound`]
     pub fn remove(&self, id: &str) -> Result<(), ApiError> {
         let stored = self.responses.remove(id).ok_or_else(|| not_stored("response", id))?;
-        output_items(&stored.body).for_each(|(id, _)| self.items.invalidate(id));
+        for (item_id, _) in output_items(&stored.body) {
+            self.items.invalidate(item_id);
+        }
         Ok(())
     }
 }
 
+/// Returns a cache of at most `bytes_max`, in which each value weighs its `size_bytes`.
+fn new_cache<T: Send + Sync + 'static>(bytes_max: u64, size_bytes: fn(&T) -> usize) -> Cache<String, Arc<T>> {
+    Cache::builder()
+        .max_capacity(bytes_max)
+        .time_to_idle(IDLE)
+        .weigher(move |_: &String, value: &Arc<T>| u32::try_from(size_bytes(value)).unwrap_or(u32::MAX))
+        // LRU, because the library's default policy may refuse new entries when the cache is full.
+        .eviction_policy(EvictionPolicy::lru())
+        .build()
+}
+
+/// Whether an item of the input stands for a stored item.
+fn is_reference(item: &Value) -> bool {
+    // The type of a reference is optional. So is that of a message, but a message has a role.
+    if item["type"].is_null() { item["role"].is_null() } else { item["type"] == "item_reference" }
+}
+
+/// Returns the output items in the body of a response, each with its id.
 fn output_items(body: &Value) -> impl Iterator<Item = (&str, &Value)> {
-    body["output"].as_array().into_iter().flatten().filter_map(|item| Some((item["id"].as_str()?, item)))
+    let items = body["output"].as_array().into_iter().flatten();
+    items.filter_map(|item| Some((item["id"].as_str()?, item)))
 }
 
 fn not_stored(kind: &str, id: &str) -> ApiError {
@@ -140,11 +146,12 @@ fn not_stored(kind: &str, id: &str) -> ApiError {
     ApiError { message, kind: ErrorKind::NotFound }
 }
 
+fn response_bytes(response: &StoredResponse) -> usize {
+    let conversation_bytes: usize = response.conversation.iter().map(item_bytes).sum();
+    value_bytes(&response.body) + conversation_bytes
+}
+
 fn item_bytes(item: &Item) -> usize {
-    let part_bytes = |part: &Part| match part {
-        Part::Text(text) | Part::ToolReference(text) => size_of::<Part>() + text.len(),
-        Part::Media(media) => value_bytes(media),
-    };
     let content = match &item.content {
         ItemContent::System(parts) | ItemContent::User(parts) => parts.iter().map(part_bytes).sum(),
         ItemContent::Reasoning(text) | ItemContent::Text(text) => text.len(),
@@ -156,7 +163,14 @@ fn item_bytes(item: &Item) -> usize {
     size_of::<Item>() + content
 }
 
-/// The parser of requests limits the depth of the recursion.
+fn part_bytes(part: &Part) -> usize {
+    match part {
+        Part::Text(text) | Part::ToolReference(text) => size_of::<Part>() + text.len(),
+        Part::Media(media) => value_bytes(media),
+    }
+}
+
+/// Estimates the memory of a JSON value. The parser of requests limits the depth of the recursion.
 fn value_bytes(value: &Value) -> usize {
     let content = match value {
         Value::String(text) => text.len(),

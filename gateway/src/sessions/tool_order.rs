@@ -13,6 +13,7 @@ use crate::protocols::conversation::{Conversation, ItemContent, TOOLS_MAX, ToolD
 
 /// Limit of the tools whose order fits into an id. Clients use ids as file names, which have at most 255 bytes.
 const ENCODED_TOOLS_MAX: usize = 128;
+/// Length of the checksum of the names, which shows for which set of tools an order was encoded.
 const CHECKSUM_BYTES: usize = 3;
 /// Separates the engine's id of a call from the encoded order.
 const SEPARATOR: &str = "_hearth_";
@@ -29,26 +30,57 @@ impl ToolOrder {
     ///
     /// Returns the suffix for the id of the next call. It is empty if other gateways do not need it.
     pub(super) fn restore(&mut self, conversation: &mut Conversation) -> String {
-        let carried = remove_suffixes(conversation);
+        let carried_order = remove_suffixes(conversation);
         let tools = &mut conversation.tools;
-        let digest = |tool: &ToolDefinition| self.hasher.hash_one((&tool.namespace, &tool.name));
-        let mut is_reordered = false;
-        let mut last = 0;
-        for tool in tools.iter() {
-            let next = self.positions.len();
-            let position = *self.positions.entry(digest(tool)).or_insert(next);
-            is_reordered |= position < last;
-            last = position;
+        let is_in_first_order = self.add_new_tools(tools);
+        if !is_in_first_order {
+            tools.sort_by_cached_key(|tool| self.positions[&self.digest(tool)]);
         }
-        if is_reordered {
-            tools.sort_by_cached_key(|tool| self.positions[&digest(tool)]);
+
+        // An order in the conversation takes precedence, because another gateway may have served the first request.
+        if let Some(carried) = CarriedOrder::decode(&carried_order, tools) {
+            tools.sort_by_cached_key(|tool| carried.position(tool));
+            self.replace_positions(tools);
+            return String::new();
         }
-        let is_carried = !carried.is_empty() && apply(&carried, tools).is_some();
-        if is_carried || self.positions.len() > TOOLS_MAX {
-            self.positions = tools.iter().map(digest).zip(0..).collect();
+        // A session whose tools keep changing must not grow for ever (INV-BOUND).
+        if self.positions.len() > TOOLS_MAX {
+            self.replace_positions(tools);
         }
-        let encoded = (is_reordered && !is_carried).then(|| encode(tools)).flatten();
-        encoded.map(|order| format!("{SEPARATOR}{order}")).unwrap_or_default()
+
+        if is_in_first_order {
+            return String::new();
+        }
+        match encode(tools) {
+            Some(order) => format!("{SEPARATOR}{order}"),
+            None => String::new(),
+        }
+    }
+
+    /// Gives the next positions to the tools that have none. Returns whether the `tools` are in the order of their positions.
+    fn add_new_tools(&mut self, tools: &[ToolDefinition]) -> bool {
+        let mut is_in_order = true;
+        let mut previous_position = 0;
+        for tool in tools {
+            let digest = self.digest(tool);
+            let next_position = self.positions.len();
+            let position = *self.positions.entry(digest).or_insert(next_position);
+            if position < previous_position {
+                is_in_order = false;
+            }
+            previous_position = position;
+        }
+        is_in_order
+    }
+
+    /// Makes the order of these `tools` the first one, and forgets all other tools.
+    fn replace_positions(&mut self, tools: &[ToolDefinition]) {
+        self.positions =
+            tools.iter().enumerate().map(|(position, tool)| (self.digest(tool), position)).collect();
+    }
+
+    fn digest(&self, tool: &ToolDefinition) -> u64 {
+        self.hasher.hash_one((&tool.namespace, &tool.name))
     }
 
     pub(super) fn size_bytes(&self) -> usize {
@@ -66,39 +98,65 @@ fn remove_suffixes(conversation: &mut Conversation) -> String {
             _ => continue,
         };
         if let Some(start) = id.find(SEPARATOR) {
-            order = id.split_off(start).split_off(SEPARATOR.len());
+            order = id[start + SEPARATOR.len()..].to_owned();
+            id.truncate(start);
         }
     }
     order
 }
 
-/// Returns the names of tools in alphabetical order, and their checksum; `None` if there are too many.
-fn sorted_names(tools: &[ToolDefinition]) -> Option<(Vec<String>, Vec<u8>)> {
+/// Returns the names of tools in alphabetical order; `None` if there are too many for an id.
+fn sorted_names(tools: &[ToolDefinition]) -> Option<Vec<String>> {
     if tools.len() > ENCODED_TOOLS_MAX {
         return None;
     }
     let mut names: Vec<String> = tools.iter().map(ToolDefinition::model_name).collect();
     names.sort_unstable();
-    let checksum = blake3::hash(names.join("\n").as_bytes()).as_bytes()[..CHECKSUM_BYTES].to_vec();
-    Some((names, checksum))
+    Some(names)
 }
 
-/// Returns the checksum of the names, followed by the alphabetical rank of each tool.
+fn checksum(sorted_names: &[String]) -> Vec<u8> {
+    let digest = blake3::hash(sorted_names.join("\n").as_bytes());
+    digest.as_bytes()[..CHECKSUM_BYTES].to_vec()
+}
+
+/// Encodes the order of tools as the checksum of their names, followed by the alphabetical rank of each tool. Returns `None` if
+/// there are too many.
 fn encode(tools: &[ToolDefinition]) -> Option<String> {
-    let (names, mut bytes) = sorted_names(tools)?;
+    let names = sorted_names(tools)?;
+    let mut bytes = checksum(&names);
     for tool in tools {
-        bytes.push(names.binary_search(&tool.model_name()).ok()? as u8);
+        let rank = names.binary_search(&tool.model_name()).ok()?;
+        bytes.push(rank as u8);
     }
     Some(BASE64.encode(bytes))
 }
 
-/// Sorts tools in an encoded order. Returns `None` if the order was encoded for a different set of tools.
-fn apply(encoded: &str, tools: &mut [ToolDefinition]) -> Option<()> {
-    let ((names, checksum), bytes) = (sorted_names(tools)?, BASE64.decode(encoded).ok()?);
-    let ranks = bytes.strip_prefix(checksum.as_slice()).filter(|ranks| ranks.len() == names.len())?;
-    tools.sort_by_cached_key(|tool| {
-        let rank = names.binary_search(&tool.model_name()).ok();
-        ranks.iter().position(|other| Some(usize::from(*other)) == rank)
-    });
-    Some(())
+/// The order of tools that the id of a call has carried.
+struct CarriedOrder {
+    sorted_names: Vec<String>,
+    /// For each position, the index of its tool in `sorted_names`.
+    ranks: Vec<u8>,
+}
+
+impl CarriedOrder {
+    /// Reads a result of [`encode`]; `None` if it is empty or invalid, or was encoded for a different set of tools.
+    fn decode(encoded: &str, tools: &[ToolDefinition]) -> Option<Self> {
+        if encoded.is_empty() {
+            return None;
+        }
+        let sorted_names = sorted_names(tools)?;
+        let bytes = BASE64.decode(encoded).ok()?;
+        let ranks = bytes.strip_prefix(checksum(&sorted_names).as_slice())?;
+        if ranks.len() != sorted_names.len() {
+            return None;
+        }
+        Some(Self { sorted_names, ranks: ranks.to_vec() })
+    }
+
+    /// Returns the position of a tool; `None` if a forged order lacks it.
+    fn position(&self, tool: &ToolDefinition) -> Option<usize> {
+        let rank = self.sorted_names.binary_search(&tool.model_name()).ok()?;
+        self.ranks.iter().position(|other| usize::from(*other) == rank)
+    }
 }
