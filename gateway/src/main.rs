@@ -11,5 +11,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 async fn main() -> anyhow::Result<()> {
     let sources =
         SettingSources::parse(Settings::command(), std::env::args_os()).unwrap_or_else(|error| error.exit());
-    startup::run(Settings::read(&sources)?).await
+    let settings = Settings::read(&sources)?;
+    startup::run(settings).await
 }

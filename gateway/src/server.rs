@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{MethodRouter, get, post};
 use axum::{Json, Router};
 use hearth_proto::json::count_values;
 use hearth_server::callers::{OwnHosts, without_names};
@@ -36,7 +36,7 @@ const BODY_BYTES_MAX: usize = 64 << 20;
 const VALUE_BYTES: usize = 256;
 /// Limit of the memory for the values of all bodies, in kilobytes.
 const VALUES_KB_MAX: usize = 512 << 10;
-/// Time in which a body must arrive.
+/// Time in which a body must arrive. A client that stops sending would otherwise occupy its tenant's memory for ever.
 const BODY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Events that are buffered for a client that reads slowly. When the buffer is full, the engine's stream waits too, for
 /// a limited time.
@@ -55,66 +55,80 @@ pub struct ServerState {
     pub is_stopping: Arc<AtomicBool>,
     /// The names under which web browsers may reach the gateway.
     hosts: OwnHosts,
-    /// The memory for the values of bodies, in kilobytes.
-    values: Arc<Semaphore>,
+    /// The memory for the parsed JSON values of all bodies, with one permit for each kilobyte.
+    value_memory: Arc<Semaphore>,
 }
 
 impl ServerState {
     /// Returns the state of a server that is not stopping.
     pub fn new(gateway: Arc<Gateway>, prometheus: PrometheusHandle, hosts: OwnHosts) -> Self {
-        let values = Arc::new(Semaphore::new(VALUES_KB_MAX));
-        Self { gateway, prometheus, is_stopping: Arc::default(), hosts, values }
+        let value_memory = Arc::new(Semaphore::new(VALUES_KB_MAX));
+        Self { gateway, prometheus, is_stopping: Arc::default(), hosts, value_memory }
     }
 
-    /// Counts a request for its tenant, and reads its body with the memory that it needs.
+    /// Counts a request for its tenant, reads its body, and reserves the memory for parsing it.
     async fn read(&self, tenant: &Tenant, body: Body) -> Result<ReadBody, ApiError> {
         tenant.admit()?;
-        let (mut bytes, mut memory) = (Vec::new(), reserve(tenant, 1)?);
-        let read = async {
-            let mut parts = body.into_data_stream();
-            while let Some(part) = parts.next().await {
-                let part =
-                    part.map_err(|error| ApiError::invalid(format!("the body cannot be read: {error}")))?;
-                if bytes.len() + part.len() > BODY_BYTES_MAX {
-                    let message = format!("the body is too large; send at most {BODY_BYTES_MAX} bytes");
-                    return Err(ApiError { message, kind: ErrorKind::TooLarge });
-                }
-                bytes.extend_from_slice(&part);
-                let missing = (bytes.len() >> 10).saturating_sub(memory.num_permits());
-                memory.merge(reserve(tenant, missing)?);
-                // A few compressed kilobytes can become thousands of chunks without any wait for the socket, so the
-                // task yields to others here.
-                tokio::task::yield_now().await;
-            }
-            Ok(())
+        let Ok(received) = tokio::time::timeout(BODY_TIMEOUT, receive_body(tenant, body)).await else {
+            let message = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
+            return Err(ApiError::invalid(message));
         };
-        let late =
-            |_| ApiError::invalid(format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs()));
-        tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(late)??;
-        let (values, bytes) = match bytes.len() > LONG_PROMPT_BYTES {
-            true => tokio::task::spawn_blocking(|| (count_values(&bytes, None), bytes))
-                .await
-                .map_err(unprocessed)?,
-            false => (count_values(&bytes, None), bytes),
+        let (bytes, byte_memory) = received?;
+
+        let is_long = bytes.len() > LONG_PROMPT_BYTES;
+        let (value_count, bytes) = if is_long {
+            let counting = tokio::task::spawn_blocking(|| (count_values(&bytes, None), bytes));
+            counting.await.map_err(panic_error)?
+        } else {
+            (count_values(&bytes, None), bytes)
         };
-        if values > JSON_VALUES_MAX {
-            let message = format!("the body has {values} values; send at most {JSON_VALUES_MAX}");
+        if value_count > JSON_VALUES_MAX {
+            let message = format!("the body has {value_count} values; send at most {JSON_VALUES_MAX}");
             return Err(ApiError { message, kind: ErrorKind::TooLarge });
         }
+
         // A long body waits for its tenant's turn first, so that it does not occupy the memory of all tenants while it
         // waits.
-        let turn = match bytes.len() > LONG_PROMPT_BYTES {
-            true => Arc::clone(&tenant.memory().long_body).acquire_owned().await.ok(),
-            false => None,
-        };
+        let mut long_body_turn = None;
+        if is_long {
+            long_body_turn = Arc::clone(&tenant.memory().long_body).acquire_owned().await.ok();
+        }
         // This wait has no timeout, because parsed values occupy their memory only until their prompt is predicted.
-        let values_kb = ((values * VALUE_BYTES) >> 10) as u32;
-        let values = Arc::clone(&self.values).acquire_many_owned(values_kb).await.ok();
-        Ok(ReadBody { bytes, _memory: (memory, values), _turn: turn })
+        let values_kb = (value_count * VALUE_BYTES / 1_024) as u32;
+        let value_memory = Arc::clone(&self.value_memory).acquire_many_owned(values_kb).await.ok();
+        Ok(ReadBody {
+            bytes,
+            _byte_memory: byte_memory,
+            _value_memory: value_memory,
+            _long_body_turn: long_body_turn,
+        })
     }
 }
 
-fn reserve(tenant: &Tenant, kilobytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
+/// Returns the bytes of a body, and the part of the tenant's memory that is reserved for them.
+async fn receive_body(tenant: &Tenant, body: Body) -> Result<(Vec<u8>, OwnedSemaphorePermit), ApiError> {
+    let mut bytes = Vec::new();
+    let mut memory = reserve_body_memory(tenant, 1)?;
+    let mut parts = body.into_data_stream();
+    while let Some(part) = parts.next().await {
+        let part = part.map_err(|error| ApiError::invalid(format!("the body cannot be read: {error}")))?;
+        if bytes.len() + part.len() > BODY_BYTES_MAX {
+            let message = format!("the body is too large; send at most {BODY_BYTES_MAX} bytes");
+            return Err(ApiError { message, kind: ErrorKind::TooLarge });
+        }
+        bytes.extend_from_slice(&part);
+
+        let unreserved_kb = (bytes.len() / 1_024).saturating_sub(memory.num_permits());
+        memory.merge(reserve_body_memory(tenant, unreserved_kb)?);
+        // A few compressed kilobytes can become thousands of chunks without any wait for the socket, so the task yields
+        // to others here.
+        tokio::task::yield_now().await;
+    }
+    Ok((bytes, memory))
+}
+
+/// Reserves a part of a tenant's memory for bodies, or fails at once.
+fn reserve_body_memory(tenant: &Tenant, kilobytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
     let permits = u32::try_from(kilobytes).unwrap_or(u32::MAX);
     Arc::clone(&tenant.memory().bodies).try_acquire_many_owned(permits).map_err(|_| {
         let message = "too many large requests arrive at the same time; retry later".into();
@@ -122,17 +136,16 @@ fn reserve(tenant: &Tenant, kilobytes: usize) -> Result<OwnedSemaphorePermit, Ap
     })
 }
 
-/// The body of a request.
+/// The body of a request, with the permits that it holds until it is dropped.
 struct ReadBody {
     bytes: Vec<u8>,
-    _memory: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
-    _turn: Option<OwnedSemaphorePermit>,
+    _byte_memory: OwnedSemaphorePermit,
+    _value_memory: Option<OwnedSemaphorePermit>,
+    _long_body_turn: Option<OwnedSemaphorePermit>,
 }
 
 /// Returns all routes.
 pub fn routes(state: ServerState) -> Router {
-    let serving = |protocol| post(move |client: Client, body: Body| serve(client, protocol, body));
-    let counting = |protocol| post(move |client: Client, body: Body| count_tokens(client, protocol, body));
     let authenticated = Router::new()
         .route("/v1/chat/completions", serving(Protocol::Chat))
         .route("/v1/completions", serving(Protocol::Completions))
@@ -158,6 +171,16 @@ pub fn routes(state: ServerState) -> Router {
         .with_state(state)
 }
 
+/// Returns the route that answers the requests of a protocol.
+fn serving(protocol: Protocol) -> MethodRouter<ServerState> {
+    post(move |client: Client, body: Body| serve(client, protocol, body))
+}
+
+/// Returns the route that counts the tokens in the requests of a protocol.
+fn counting(protocol: Protocol) -> MethodRouter<ServerState> {
+    post(move |client: Client, body: Body| count_tokens(client, protocol, body))
+}
+
 /// Writes the access log, and adds the id of the request to its response. Probes and scrapes are left out.
 async fn log_access(mut request: Request, next: Next) -> Response {
     if matches!(request.uri().path(), "/health" | "/ready" | "/metrics") {
@@ -176,12 +199,18 @@ async fn log_access(mut request: Request, next: Next) -> Response {
 
 /// Adds an error in the client's protocol to the empty responses with which the libraries refuse a request.
 async fn add_error_body(request: Request, next: Next) -> Response {
-    let (method, uri) = (request.method().clone(), request.uri().clone());
-    let protocol = error_protocol(uri.path(), request.headers());
-    let response = next.run(request).await;
+    let method = request.method().clone();
+    let uri = request.uri().clone();
     let path = uri.path();
+    let protocol = error_protocol(path, request.headers());
+
+    let response = next.run(request).await;
+    let has_body = response.headers().contains_key(header::CONTENT_TYPE);
+    if has_body {
+        return response;
+    }
+
     let error = match response.status() {
-        _ if response.headers().contains_key(header::CONTENT_TYPE) => return response,
         StatusCode::NOT_FOUND => {
             let message = format!("the path {path} does not exist; check the base URL");
             ApiError { message, kind: ErrorKind::NotFound }
@@ -201,56 +230,71 @@ async fn add_error_body(request: Request, next: Next) -> Response {
 
 /// Returns the protocol for the errors of a request that has not reached its handler.
 fn error_protocol(path: &str, headers: &HeaderMap) -> Protocol {
-    let is_messages = path.starts_with("/v1/messages") || headers.contains_key("anthropic-version");
+    let is_messages = path.starts_with("/v1/messages") || is_anthropic_client(headers);
     if is_messages { Protocol::Messages } else { Protocol::Chat }
 }
 
-/// For load balancers: whether some engine can serve requests.
+fn is_anthropic_client(headers: &HeaderMap) -> bool {
+    headers.contains_key("anthropic-version")
+}
+
+/// Reports to load balancers whether some engine can serve requests.
 async fn is_ready(State(state): State<ServerState>) -> (StatusCode, &'static str) {
     if state.is_stopping.load(Ordering::Relaxed) {
         return (StatusCode::SERVICE_UNAVAILABLE, "stopping\n");
     }
     let fleet = &state.gateway.fleet;
-    let has_engine = |name: &String| {
-        let engines = fleet.model(name).map(|served| served.placement.engines()).unwrap_or_default();
-        engines.iter().any(|engine| engine.is_available())
-    };
-    match fleet.names().iter().any(has_engine) {
-        true => (StatusCode::OK, "ready\n"),
-        false => (StatusCode::SERVICE_UNAVAILABLE, "no engine is available\n"),
+    for name in fleet.names() {
+        let Some(served) = fleet.model(&name) else { continue };
+        if served.placement.engines().iter().any(|engine| engine.is_available()) {
+            return (StatusCode::OK, "ready\n");
+        }
     }
+    (StatusCode::SERVICE_UNAVAILABLE, "no engine is available\n")
 }
 
+/// Returns the metrics. They contain the names of models and engines only if the client's key allows that.
 async fn show_metrics(State(state): State<ServerState>, headers: HeaderMap) -> String {
     state.gateway.fleet.refresh_metrics();
     let metrics = state.prometheus.render();
-    if state.gateway.policy().may_read_names(key_of(&headers)) { metrics } else { without_names(&metrics) }
+    let may_read_names = state.gateway.policy().may_read_names(key_of(&headers));
+    if may_read_names { metrics } else { without_names(&metrics) }
 }
 
-/// Finds the tenant by the key, which clients send as `Authorization: Bearer` or `x-api-key`.
+/// Adds the tenant to a request, or refuses the request if its key belongs to none.
 async fn check_key(State(state): State<ServerState>, mut request: Request, next: Next) -> Response {
     let tenants = &state.gateway.policy().tenants;
+    let protocol = error_protocol(request.uri().path(), request.headers());
     // The origin is checked only on a gateway without keys. With keys, a foreign web page is refused because it has
     // none.
-    let refusal = if tenants.have_keys() { None } else { state.hosts.refusal(&request) };
-    let tenant = match refusal {
-        Some(message) => Err(ApiError { message, kind: ErrorKind::Forbidden }),
-        None => tenants.find(key_of(request.headers())),
-    };
-    match tenant {
+    if !tenants.have_keys()
+        && let Some(message) = state.hosts.refusal(&request)
+    {
+        return error_response(&ApiError { message, kind: ErrorKind::Forbidden }, protocol);
+    }
+
+    match tenants.find(key_of(request.headers())) {
         Ok(tenant) => {
             request.extensions_mut().insert(tenant);
             next.run(request).await
         }
-        Err(error) => error_response(&error, error_protocol(request.uri().path(), request.headers())),
+        Err(error) => error_response(&error, protocol),
     }
 }
 
+/// Returns the API key, which clients send as `Authorization: Bearer` or `x-api-key`; empty if there is none.
 fn key_of(headers: &HeaderMap) -> &str {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let authorization = text("authorization").and_then(|value| value.split_once(' '));
-    let bearer = authorization.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-    bearer.map(|(_, key)| key.trim_start()).or_else(|| text("x-api-key")).unwrap_or_default()
+    if let Some(authorization) = header_text(headers, "authorization")
+        && let Some((scheme, key)) = authorization.split_once(' ')
+        && scheme.eq_ignore_ascii_case("bearer")
+    {
+        return key.trim_start();
+    }
+    header_text(headers, "x-api-key").unwrap_or_default()
+}
+
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
 }
 
 /// The sender of a request: its tenant and its headers.
@@ -273,14 +317,17 @@ impl FromRequestParts<ServerState> for Client {
     }
 }
 
+/// Answers a request for a model, with events or with one body.
 async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
-    let (gateway, record) = (Arc::clone(&client.state.gateway), Arc::clone(&client.record));
+    let gateway = Arc::clone(&client.state.gateway);
+    let record = Arc::clone(&client.record);
     let trace = trace_of(&client.headers);
     let prepared = match prepare(client, protocol, body).await {
         Ok(prepared) => prepared,
         Err(error) => return error_response(&error, protocol),
     };
-    let changed = prepared.turn.origin.changed.and_then(|changed| changed.to_string().parse().ok());
+    let changed_part = prepared.turn.origin.changed;
+
     let mut response = if prepared.request.is_streamed {
         let (sender, receiver) = mpsc::channel(EVENTS_MAX);
         let writer = EventWriter::new(prepared.request.encoder(), sender.clone());
@@ -298,28 +345,34 @@ async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
             Err(error) => error_response(&error, protocol),
         }
     };
-    if let Some(changed) = changed {
-        response.headers_mut().insert(CHANGED_HEADER, changed);
+
+    if let Some(part) = changed_part
+        && let Ok(value) = part.to_string().parse()
+    {
+        response.headers_mut().insert(CHANGED_HEADER, value);
     }
     response
 }
 
+/// Reads and parses the body of a request, and prepares the request for an engine.
 async fn prepare(client: Client, protocol: Protocol, body: Body) -> Result<EngineRequest, ApiError> {
     let body = client.state.read(&client.tenant, body).await?;
     // Templates and tokenizers compute for milliseconds.
-    let prepared = tokio::task::spawn_blocking(move || {
-        let (gateway, body) = (&client.state.gateway, body);
+    let preparing = tokio::task::spawn_blocking(move || {
+        let gateway = &client.state.gateway;
         let mut request = gateway.parse(protocol, &body.bytes, &client.tenant)?;
         request.hints.read_headers(&client.headers);
         let mut prepared = gateway.prepare(request, client.tenant)?;
         prepared.body_bytes = body.bytes.len();
+        // The closure owns the whole body, so its permits stay taken even if the client disconnects meanwhile.
+        drop(body);
         Ok(prepared)
     });
-    prepared.await.map_err(unprocessed)?
+    preparing.await.map_err(panic_error)?
 }
 
 /// Returns the error for a computation that has panicked.
-fn unprocessed(error: tokio::task::JoinError) -> ApiError {
+fn panic_error(error: tokio::task::JoinError) -> ApiError {
     ApiError {
         message: format!("the request could not be processed: {error}"),
         kind: ErrorKind::EngineFailed,
@@ -329,28 +382,38 @@ fn unprocessed(error: tokio::task::JoinError) -> ApiError {
 /// Answers with events, or with the status of an error that precedes all events.
 async fn stream(mut events: mpsc::Receiver<Result<Event, ApiError>>, protocol: Protocol) -> Response {
     let first = events.recv().await;
-    // Codex recognises a full context window only in the events of a response, where OpenAI reports it.
-    let is_event = |error: &ApiError| protocol == Protocol::Responses && error.kind == ErrorKind::ContextFull;
-    if let Some(error) =
-        first.as_ref().and_then(|first| first.as_ref().err()).filter(|error| !is_event(error))
-    {
-        return error_response(error, protocol);
+    if let Some(Err(error)) = &first {
+        // Codex recognises a full context window only in the events of a response, where OpenAI reports it.
+        let must_be_event = protocol == Protocol::Responses && error.kind == ErrorKind::ContextFull;
+        if !must_be_event {
+            return error_response(error, protocol);
+        }
     }
+
     // After the HTTP status, an error reaches the client only as the events that follow it.
-    let events = tokio_stream::iter(first).chain(ReceiverStream::new(events));
-    Sse::new(events.filter_map(Result::ok).map(Ok::<Event, Infallible>)).into_response()
+    let events = tokio_stream::iter(first).chain(ReceiverStream::new(events)).filter_map(Result::ok);
+    Sse::new(events.map(Ok::<Event, Infallible>)).into_response()
 }
 
 async fn count_tokens(client: Client, protocol: Protocol, body: Body) -> Response {
-    let counted = async {
-        let body = client.state.read(&client.tenant, body).await?;
-        let counted = tokio::task::spawn_blocking(move || {
-            let (gateway, body) = (&client.state.gateway, body);
-            gateway.count_tokens(gateway.parse(protocol, &body.bytes, &client.tenant)?, &client.tenant)
-        });
-        Ok(protocol.token_count_body(counted.await.map_err(unprocessed)??))
-    };
-    json_response(counted.await, protocol)
+    match count_prompt_tokens(client, protocol, body).await {
+        Ok(tokens) => Json(protocol.token_count_body(tokens)).into_response(),
+        Err(error) => error_response(&error, protocol),
+    }
+}
+
+/// Reads and parses the body of a request, and returns the number of tokens in its prompt.
+async fn count_prompt_tokens(client: Client, protocol: Protocol, body: Body) -> Result<usize, ApiError> {
+    let body = client.state.read(&client.tenant, body).await?;
+    let counting = tokio::task::spawn_blocking(move || {
+        let gateway = &client.state.gateway;
+        let request = gateway.parse(protocol, &body.bytes, &client.tenant)?;
+        let tokens = gateway.count_tokens(request, &client.tenant)?;
+        // The closure owns the whole body, so its permits stay taken even if the client disconnects meanwhile.
+        drop(body);
+        Ok(tokens)
+    });
+    counting.await.map_err(panic_error)?
 }
 
 async fn read_response(client: Client, Path(id): Path<String>) -> Response {
@@ -358,11 +421,10 @@ async fn read_response(client: Client, Path(id): Path<String>) -> Response {
 }
 
 async fn delete_response(client: Client, Path(id): Path<String>) -> Response {
-    let removed = client.tenant.memory().stored.remove(&id);
-    json_response(
-        removed.map(|()| json!({ "id": id, "object": "response", "deleted": true })),
-        Protocol::Responses,
-    )
+    match client.tenant.memory().stored.remove(&id) {
+        Ok(()) => Json(json!({ "id": id, "object": "response", "deleted": true })).into_response(),
+        Err(error) => error_response(&error, Protocol::Responses),
+    }
 }
 
 /// After the status 426, Codex repeats its request without WebSockets.
@@ -380,12 +442,14 @@ async fn refuse_compaction() -> Response {
 async fn list_models(Client { state, tenant, headers, .. }: Client) -> Response {
     let models: Vec<Value> =
         state.gateway.models(&tenant).iter().map(|served| model_to_json(served, &headers)).collect();
-    let [first, last] = [models.first(), models.last()].map(|model| model.map(|model| &model["id"]));
-    Json(match headers.contains_key("anthropic-version") {
-        true => json!({ "data": models, "has_more": false, "first_id": first, "last_id": last }),
-        false => json!({ "object": "list", "data": models }),
-    })
-    .into_response()
+    let list = if is_anthropic_client(&headers) {
+        let first_id = models.first().map(|model| &model["id"]);
+        let last_id = models.last().map(|model| &model["id"]);
+        json!({ "data": models, "has_more": false, "first_id": first_id, "last_id": last_id })
+    } else {
+        json!({ "object": "list", "data": models })
+    };
+    Json(list).into_response()
 }
 
 async fn show_model(Client { state, tenant, headers, .. }: Client, Path(name): Path<String>) -> Response {
@@ -393,10 +457,11 @@ async fn show_model(Client { state, tenant, headers, .. }: Client, Path(name): P
     json_response(model, error_protocol("", &headers))
 }
 
-/// Both protocols list models under the same path, and are distinguished by a header.
+/// Describes a model in Anthropic's or OpenAI's form. Both use the same path, so the client's headers decide.
 fn model_to_json(served: &ServedModel, headers: &HeaderMap) -> Value {
-    let (name, window) = (&served.name, served.context_tokens);
-    if headers.contains_key("anthropic-version") {
+    let name = &served.name;
+    let window = served.context_tokens;
+    if is_anthropic_client(headers) {
         return json!({
             "type": "model", "id": name, "display_name": name, "created_at": "1970-01-01T00:00:00Z", "lifecycle": "active",
             "max_input_tokens": window, "max_tokens": window,
@@ -410,9 +475,13 @@ fn model_to_json(served: &ServedModel, headers: &HeaderMap) -> Value {
 }
 
 fn json_response(result: Result<Value, ApiError>, protocol: Protocol) -> Response {
-    result.map_or_else(|error| error_response(&error, protocol), |body| Json(body).into_response())
+    match result {
+        Ok(body) => Json(body).into_response(),
+        Err(error) => error_response(&error, protocol),
+    }
 }
 
+/// Returns the response for an error, with `Retry-After` if the client should wait and retry.
 fn error_response(error: &ApiError, protocol: Protocol) -> Response {
     let mut response = (error.status(), Json(error.to_body(protocol))).into_response();
     let wait_s = match error.kind {

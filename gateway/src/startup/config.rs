@@ -179,19 +179,24 @@ impl Settings {
     /// # Errors
     /// The file with their key or their authorities is invalid.
     pub fn fleet(&self) -> anyhow::Result<FleetSettings> {
-        let authorization = self.engine_key.as_deref().map(read_authorization).transpose();
+        let authorization = match &self.engine_key {
+            Some(file) => Some(read_authorization(file).context("`engine_key` must be a file with one key")?),
+            None => None,
+        };
+        let authorities = match &self.engine_ca {
+            Some(file) => read_certificates(file)?,
+            None => Vec::new(),
+        };
+        // A request must have time for another engine after the stall was found.
+        let stall_limit = Duration::from_secs(self.engine_stall_s.get()).min(self.wait_limit() / 3);
         Ok(FleetSettings {
-            authorization: authorization.context("`engine_key` must be a file with one key")?,
-            authorities: self.engine_ca.as_deref().map(read_certificates).transpose()?.unwrap_or_default(),
+            authorization,
+            authorities,
             engines: self.engine.clone(),
             register_at: self.register_at.clone(),
             model_folder: self.model_folder.clone(),
             engine_requests: self.engine_requests.max(1),
-            silence_limits: SilenceLimits {
-                // A request must have time for another engine after the stall was found.
-                stall: Duration::from_secs(self.engine_stall_s.get()).min(self.wait_limit() / 3),
-                requests: self.wait_limit(),
-            },
+            silence_limits: SilenceLimits { stall: stall_limit, requests: self.wait_limit() },
         })
     }
 
@@ -206,6 +211,33 @@ impl Settings {
     /// # Errors
     /// A file with keys is invalid, or other machines could use the gateway without a key.
     pub fn policy(&self, listen: SocketAddr, previous: &Policy) -> anyhow::Result<Policy> {
+        self.check_policy(listen, previous)?;
+
+        let certificate = match &self.listen_tls_dir {
+            Some(folder) => Some(read_certified_key(folder)?),
+            // The listener uses TLS until a restart, even if the setting is removed.
+            None => previous.certificate.clone(),
+        };
+        let tenants = Tenants::read(&self.tenants, self.api_keys.as_deref(), &previous.tenants)?;
+        let metrics_keys = match &self.metrics_keys {
+            Some(file) => read_keys(file).context("`metrics_keys` must be a file with one key per line")?,
+            None => Vec::new(),
+        };
+        Ok(Policy {
+            priority_order: self.engine_priority,
+            aliases: self.alias.clone(),
+            passed_fields: self.pass_fields.clone(),
+            rewrites: !self.no_rewrites,
+            retained_percent: self.retained_percent,
+            wait_limit: self.wait_limit(),
+            certificate,
+            tenants,
+            metrics_keys,
+        })
+    }
+
+    /// Checks the settings for [`policy`](Self::policy), without reading any file.
+    fn check_policy(&self, listen: SocketAddr, previous: &Policy) -> anyhow::Result<()> {
         let has_keys = self.api_keys.is_some() || !self.tenants.is_empty();
         ensure!(
             has_keys || !previous.tenants.have_keys(),
@@ -225,75 +257,65 @@ impl Settings {
             (0.0..=100.0).contains(&retained_percent),
             "`retained_percent` is {retained_percent}; use 0 to 100"
         );
-        let certificate = self.listen_tls_dir.as_deref().map(read_certified_key).transpose()?;
-        Ok(Policy {
-            priority_order: self.engine_priority,
-            aliases: self.alias.clone(),
-            passed_fields: self.pass_fields.clone(),
-            rewrites: !self.no_rewrites,
-            retained_percent,
-            wait_limit: self.wait_limit(),
-            // The listener uses TLS until a restart, even if the setting is removed.
-            certificate: certificate.or_else(|| previous.certificate.clone()),
-            tenants: Tenants::read(&self.tenants, self.api_keys.as_deref(), &previous.tenants)?,
-            metrics_keys: match &self.metrics_keys {
-                Some(file) => {
-                    read_keys(file).context("`metrics_keys` must be a file with one key per line")?
-                }
-                None => Vec::new(),
-            },
-        })
+        Ok(())
     }
 
+    /// Checks that the names of engines are unique, and that tenants use only existing ones.
     fn check_engine_names(&self) -> anyhow::Result<()> {
         let mut names: Vec<&str> = self.engine.iter().map(|engine| engine.name.as_str()).collect();
         names.sort_unstable();
         if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
             bail!("two engines have the name {}; give each its own", pair[0]);
         }
+
         for (tenant, settings) in &self.tenants {
-            let exists = |name: &&String| {
-                let is_same = |engine: &NamedEngine| {
-                    engine.name == **name || engine.is_resolved && is_called(name, &engine.name)
-                };
-                self.engine.iter().any(is_same)
-            };
-            let unknown = settings.engines.iter().find(|name| !exists(name));
-            ensure!(
-                unknown.is_none(),
-                "the tenant {tenant} uses the engine {}, which does not exist",
-                unknown.map_or("", |name| name)
-            );
+            for name in &settings.engines {
+                ensure!(
+                    self.has_engine(name),
+                    "the tenant {tenant} uses the engine {name}, which does not exist"
+                );
+            }
         }
         Ok(())
     }
 
+    /// Whether `name` is that of an engine, or could be that of an address behind a `dns+` host.
+    fn has_engine(&self, name: &str) -> bool {
+        self.engine.iter().any(|engine| {
+            if engine.is_resolved { is_called(name, &engine.name) } else { name == engine.name }
+        })
+    }
+
     /// The files with keys and with the certificate for clients.
     pub fn key_files(&self) -> impl Iterator<Item = PathBuf> {
-        self.api_keys
-            .iter()
-            .chain(&self.metrics_keys)
-            .chain(&self.engine_key)
-            .chain(self.tenants.values().map(|tenant| &tenant.keys))
-            .cloned()
-            .chain(self.listen_tls_dir.iter().flat_map(|folder| TLS_FILES.map(|file| folder.join(file))))
+        let single_files =
+            [&self.api_keys, &self.metrics_keys, &self.engine_key].into_iter().flatten().cloned();
+        let tenant_files = self.tenants.values().map(|tenant| tenant.keys.clone());
+        let tls_files = self.listen_tls_dir.iter().flat_map(|folder| TLS_FILES.map(|file| folder.join(file)));
+        single_files.chain(tenant_files).chain(tls_files)
     }
 }
 
 fn read_certificates(file: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let certificates = read.with_context(|| format!("cannot read the certificates in {}", file.display()))?;
+    let certificates: Vec<_> = CertificateDer::pem_file_iter(file)
+        .and_then(|certificates| certificates.collect())
+        .with_context(|| format!("cannot read the certificates in {}", file.display()))?;
     ensure!(!certificates.is_empty(), "{} has no certificate; write one to it in PEM format", file.display());
     Ok(certificates)
 }
 
+/// Reads the certificate for clients and its key from the [`TLS_FILES`] in a folder.
 fn read_certified_key(folder: &Path) -> anyhow::Result<Arc<CertifiedKey>> {
-    let [certificate, key] = TLS_FILES.map(|file| folder.join(file));
-    let invalid =
-        || format!("{} must have the key of tls.crt, in PEM format and without a passphrase", key.display());
-    let (chain, key) =
-        (read_certificates(&certificate)?, PrivateKeyDer::from_pem_file(&key).with_context(invalid)?);
-    Ok(Arc::new(CertifiedKey::from_der(chain, key, &crypto_provider()).with_context(invalid)?))
+    let [certificate_file, key_file] = TLS_FILES.map(|file| folder.join(file));
+    let chain = read_certificates(&certificate_file)?;
+
+    let key_advice = format!(
+        "{} must have the key of tls.crt, in PEM format and without a passphrase",
+        key_file.display()
+    );
+    let key = PrivateKeyDer::from_pem_file(&key_file).with_context(|| key_advice.clone())?;
+    let certified_key = CertifiedKey::from_der(chain, key, &crypto_provider()).context(key_advice)?;
+    Ok(Arc::new(certified_key))
 }
 
 /// Returns the header `Authorization` with the key in a file. Errors do not contain the path, which may be a key by mistake.

@@ -43,9 +43,10 @@ const BUCKETS_S: [f64; 14] =
 const STAGE_BUCKETS_S: [f64; 8] = [0.000_25, 0.001, 0.002_5, 0.005, 0.02, 0.1, 0.5, 2.5];
 /// Time in which load balancers notice that the gateway stops, before it refuses connections.
 const DRAIN_DELAY: Duration = Duration::from_secs(5);
-/// Longest time for which a stopping gateway waits for running requests, after [`DRAIN_DELAY`].
+/// Longest time for which a stopping gateway waits for running requests, after [`DRAIN_DELAY`]. The grace period in the Helm
+/// chart must exceed the sum of both.
 const DRAIN_MAX: Duration = Duration::from_secs(900);
-/// Longest time for which the exporter stores the single samples of histograms.
+/// Longest time for which the exporter stores the single samples of histograms, which bounds their memory.
 const AGGREGATION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves clients until the process receives a signal.
@@ -64,8 +65,10 @@ pub async fn run(mut settings: Settings) -> anyhow::Result<()> {
         !settings.engine.is_empty() || settings.config.is_some(),
         "there is no engine: set --engine NAME=http://HOST:PORT, or --config FILE"
     );
+
     let prometheus = metrics_builder()?.install_recorder()?;
     tokio::spawn(aggregate_samples(prometheus.clone()));
+
     let mut node = None;
     if settings.with_node {
         let started = LocalNode::start(prometheus.clone())
@@ -74,37 +77,50 @@ pub async fn run(mut settings: Settings) -> anyhow::Result<()> {
         settings.use_local_node(started.endpoints);
         node = Some(started);
     }
+
     let listen = settings.listen;
     let own_hosts = OwnHosts::new(settings.http_hosts.clone());
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
     let (gateway, _tasks) = start(settings)?;
-    let public_tls = gateway.policy().certificate.is_some().then(|| tls_for_clients(&gateway)).transpose()?;
+    let uses_tls = gateway.policy().certificate.is_some();
+    let public_tls = if uses_tls { Some(tls_for_clients(&gateway)?) } else { None };
     let state = ServerState::new(gateway, prometheus, own_hosts);
-    let (refuses, ends) = (CancellationToken::new(), CancellationToken::new());
-    tokio::spawn(drain(signals, Arc::clone(&state.is_stopping), refuses.clone(), ends.clone()));
+
+    let refuse_connections = CancellationToken::new();
+    let end_requests = CancellationToken::new();
+    tokio::spawn(drain(
+        signals,
+        Arc::clone(&state.is_stopping),
+        refuse_connections.clone(),
+        end_requests.clone(),
+    ));
     tracing::info!(address = %listener.local_addr()?, "ready for clients");
-    let served = async {
-        let server = HttpServer {
-            service: "gateway",
-            tls: None,
-            public_tls,
-            is_grpc: false,
-            connections_max: CONNECTIONS_MAX,
-            request_bytes_max: REQUEST_BYTES_MAX,
-            limits_read_bodies: true,
-        };
+
+    let serving = async {
         tokio::select! {
-            () = server.serve(listener, routes(state), refuses) => Ok(()),
-            () = ends.cancelled() => anyhow::bail!("the process ends before all requests were complete"),
+            () = http_server(public_tls).serve(listener, routes(state), refuse_connections) => Ok(()),
+            () = end_requests.cancelled() => anyhow::bail!("the process ends before all requests were complete"),
         }
     };
-    let Some(mut node) = node else { return served.await };
+    let Some(mut node) = node else { return serving.await };
     tokio::select! {
-        result = served => {
+        result = serving => {
             result?;
             node.stop().await
         }
         result = node.ended() => result.context("the node has ended"),
+    }
+}
+
+fn http_server(public_tls: Option<Arc<ServerConfig>>) -> HttpServer {
+    HttpServer {
+        service: "gateway",
+        tls: None,
+        public_tls,
+        is_grpc: false,
+        connections_max: CONNECTIONS_MAX,
+        request_bytes_max: REQUEST_BYTES_MAX,
+        limits_read_bodies: true,
     }
 }
 
@@ -153,23 +169,25 @@ fn metrics_builder() -> anyhow::Result<PrometheusBuilder> {
 async fn drain(
     mut signals: Signals,
     is_stopping: Arc<AtomicBool>,
-    refuses: CancellationToken,
-    ends: CancellationToken,
+    refuse_connections: CancellationToken,
+    end_requests: CancellationToken,
 ) {
-    if signals.wait().await {
+    let signal = signals.wait().await;
+    if signal == StopSignal::Terminate {
         is_stopping.store(true, Ordering::Relaxed);
         tokio::select! {
             () = tokio::time::sleep(DRAIN_DELAY) => {}
             _ = signals.wait() => {}
         }
     }
-    refuses.cancel();
+
+    refuse_connections.cancel();
     tracing::info!("waiting for the running requests; another signal ends them");
     tokio::select! {
         () = tokio::time::sleep(DRAIN_MAX) => {}
         _ = signals.wait() => {}
     }
-    ends.cancel();
+    end_requests.cancel();
 }
 
 /// Starts to follow the engines and the files with settings, until the tasks are dropped.
@@ -187,6 +205,7 @@ pub fn start(settings: Settings) -> anyhow::Result<(Arc<Gateway>, Tasks)> {
     let policy = settings.policy(settings.listen, &Policy::default())?;
     let fleet = Arc::new(Fleet::new(hearth));
     let gateway = Arc::new(Gateway::new(Arc::clone(&fleet), policy));
+
     let (sender, receiver) = watch::channel(Arc::new(settings.fleet()?));
     let tasks = [
         tokio::spawn(Arc::clone(&fleet).follow_capacity()).abort_handle(),
@@ -201,7 +220,9 @@ pub struct Tasks([AbortHandle; 3]);
 
 impl Drop for Tasks {
     fn drop(&mut self) {
-        self.0.iter().for_each(AbortHandle::abort);
+        for task in &self.0 {
+            task.abort();
+        }
     }
 }
 
@@ -211,17 +232,24 @@ struct Signals {
     interrupt: Signal,
 }
 
+#[derive(PartialEq, Eq)]
+enum StopSignal {
+    /// SIGTERM, after which load balancers get time to notice the stop.
+    Terminate,
+    /// Ctrl-C, after which connections are refused at once.
+    Interrupt,
+}
+
 impl Signals {
     fn new() -> std::io::Result<Self> {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    /// Waits for a signal. Returns whether load balancers need time to notice the stop: true for SIGTERM, false for
-    /// Ctrl-C.
-    async fn wait(&mut self) -> bool {
+    /// Waits for the next signal.
+    async fn wait(&mut self) -> StopSignal {
         tokio::select! {
-            _ = self.terminate.recv() => true,
-            _ = self.interrupt.recv() => false,
+            _ = self.terminate.recv() => StopSignal::Terminate,
+            _ = self.interrupt.recv() => StopSignal::Interrupt,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Applies changes of the settings while the gateway runs.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use super::config::Settings;
 use crate::fleet::FleetSettings;
 use crate::gateway::{Gateway, Policy};
 
-/// Interval at which the files are checked for changes.
+/// Interval at which the files are checked for changes. A change, such as a revoked key, applies after two checks.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads the settings again whenever a file has changed. Invalid ones are reported, and the previous ones stay,
@@ -21,53 +22,73 @@ pub(super) async fn follow_files(
     gateway: Arc<Gateway>,
     fleet: watch::Sender<Arc<FleetSettings>>,
 ) {
-    let mut seen = digest_of([&started_with; 2]);
-    let mut applied = Some(seen);
-    let mut problem = String::new();
+    let mut previous_digest = digest_of_files(&started_with, None);
+    // `None` while the files are invalid, so that they are tried again at each check.
+    let mut applied_digest = Some(previous_digest);
+    let mut logged_problem = String::new();
     let mut current = started_with.clone();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let read = current.read_again();
-        let digest = digest_of([&current, read.as_ref().unwrap_or(&current)]);
+        let reread = current.read_again();
+        let digest = digest_of_files(&current, reread.as_ref().ok());
         // A change is applied only after two checks have seen the same content, so that a file that is still being
         // written is not read.
-        let is_complete = std::mem::replace(&mut seen, digest) == digest;
-        if Some(digest) == applied || !is_complete {
+        let is_stable = digest == previous_digest;
+        previous_digest = digest;
+        if !is_stable || applied_digest == Some(digest) {
             continue;
         }
-        let result = read.map_err(anyhow::Error::from).and_then(|new| {
-            let engines = new.fleet()?;
-            gateway.set_policy(new.policy(started_with.listen, &gateway.policy())?);
-            fleet.send_replace(Arc::new(engines));
-            Ok(new)
-        });
-        match result {
+
+        let applied = match reread {
+            Ok(new) => apply(new, started_with.listen, &gateway, &fleet),
+            Err(error) => Err(error.into()),
+        };
+        match applied {
             Ok(new) => {
                 report_changes_that_need_a_restart(&started_with, &new);
                 if new.log_level != current.log_level {
                     new.log_level.apply();
                 }
                 current = new;
-                applied = Some(digest);
-                problem.clear();
+                applied_digest = Some(digest);
+                logged_problem.clear();
                 tracing::info!("the new settings are in use");
             }
             Err(error) => {
-                applied = None;
+                applied_digest = None;
                 // A mistake in other settings must not keep a revoked key valid.
-                let old = gateway.policy();
-                gateway
-                    .set_policy(Policy { tenants: old.tenants.with_current_keys(), ..Policy::clone(&old) });
-                let new_problem = format!("{error:#}");
-                if problem != new_problem {
+                reload_tenant_keys(&gateway);
+                let problem = format!("{error:#}");
+                if problem != logged_problem {
                     tracing::error!(
-                        "the settings have changed, but are invalid, and the old ones stay: {new_problem}"
+                        "the settings have changed, but are invalid, and the old ones stay: {problem}"
                     );
-                    problem = new_problem;
+                    logged_problem = problem;
                 }
             }
         }
     }
+}
+
+/// Passes `new` settings to the gateway and its fleet, and returns them. If they are invalid, neither receives them.
+fn apply(
+    new: Settings,
+    listen: SocketAddr,
+    gateway: &Gateway,
+    fleet: &watch::Sender<Arc<FleetSettings>>,
+) -> anyhow::Result<Settings> {
+    let fleet_settings = new.fleet()?;
+    let policy = new.policy(listen, &gateway.policy())?;
+    gateway.set_policy(policy);
+    fleet.send_replace(Arc::new(fleet_settings));
+    Ok(new)
+}
+
+/// Reads the keys of the current tenants again, and keeps all other settings.
+fn reload_tenant_keys(gateway: &Gateway) {
+    let old = gateway.policy();
+    let tenants = old.tenants.with_current_keys();
+    gateway.set_policy(Policy { tenants, ..Policy::clone(&old) });
 }
 
 fn report_changes_that_need_a_restart(started_with: &Settings, new: &Settings) {
@@ -80,11 +101,16 @@ fn report_changes_that_need_a_restart(started_with: &Settings, new: &Settings) {
     }
 }
 
-/// Returns a digest of the files with settings and keys. Missing files count as empty.
-fn digest_of(settings: [&Settings; 2]) -> blake3::Hash {
+/// Returns a digest of the file with the settings, and of the files with keys that the `current` or the `new` settings name.
+/// Missing files count as empty.
+fn digest_of_files(current: &Settings, new: Option<&Settings>) -> blake3::Hash {
+    let mut key_files: BTreeSet<_> = current.key_files().collect();
+    if let Some(new) = new {
+        key_files.extend(new.key_files());
+    }
+
     let mut hasher = blake3::Hasher::new();
-    let key_files: BTreeSet<_> = settings.into_iter().flat_map(Settings::key_files).collect();
-    for path in settings[0].config.clone().into_iter().chain(key_files) {
+    for path in current.config.iter().chain(&key_files) {
         let content = std::fs::read(path).unwrap_or_default();
         hasher.update(blake3::hash(&content).as_bytes());
     }

@@ -179,8 +179,9 @@ async fn errors_of_engines_have_the_right_status_and_only_theirs_are_retried() {
         ),
         (|| (StatusCode::BAD_REQUEST, endless("endless ".repeat(1_000))).into_response(), 400, 1, "endless"),
     ];
-    let answer = async |request: Received| {
-        request.body["seed"].as_u64().map_or_else(yes, |case| CASES[case as usize].0())
+    let answer = async |request: Received| match request.body["seed"].as_u64() {
+        Some(case) => CASES[case as usize].0(),
+        None => yes(),
     };
     let engines = RawEngines::start(2, "", plain, answer).await;
     for (case, (_, status, attempts, words)) in CASES.into_iter().enumerate() {
@@ -292,9 +293,8 @@ async fn only_a_failed_probe_keeps_requests_from_an_engine() {
 
 #[tokio::test]
 async fn a_request_that_never_ends_does_not_make_its_engine_count_as_stalled() {
-    let answer = async |request: Received| match request.body["seed"] == 13 {
-        true => std::future::pending().await,
-        false => yes(),
+    let answer = async |request: Received| {
+        if request.body["seed"] == 13 { std::future::pending().await } else { yes() }
     };
     let engines = RawEngines::start(1, "engine_stall_s = 1", vllm, answer).await;
     let probes = || engines.received().iter().filter(|request| request.is_probe()).count();
@@ -345,13 +345,9 @@ async fn an_error_after_the_status_is_an_event_of_the_protocol() {
 async fn engines_receive_their_key_and_a_salt_that_vllm_accepts() {
     let keys = tempfile::tempdir().expect("a temporary folder");
     let settings = format!("engine_key = {:?}", Fixture::write_keys(keys.path(), "key", "secret\n"));
-    let check = async |request: axum::extract::Request, next: axum::middleware::Next| match request
-        .headers()
-        .get("authorization")
-        .is_some_and(|key| key == "Bearer secret")
-    {
-        true => next.run(request).await,
-        false => StatusCode::UNAUTHORIZED.into_response(),
+    let check = async |request: axum::extract::Request, next: axum::middleware::Next| {
+        let has_key = request.headers().get("authorization").is_some_and(|key| key == "Bearer secret");
+        if has_key { next.run(request).await } else { StatusCode::UNAUTHORIZED.into_response() }
     };
     let folder = tempfile::tempdir().expect("a temporary folder");
     ScriptedEngine::start(folder.path(), 0, call_twice).await;
