@@ -1,6 +1,7 @@
 //! The answer of an engine, which arrives as a stream of events or as one body.
 
 use std::collections::VecDeque;
+use std::fmt::Display;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use crate::protocols::{ApiError, ErrorKind, JSON_VALUES_MAX, Protocol, parse_bou
 const EVENT_BYTES_MAX: usize = 4 << 20;
 /// Largest size of an answer that is not streamed.
 const BODY_BYTES_MAX: usize = 64 << 20;
-/// Limit of its values. It allows 20,000 tokens with 20 alternatives each in `logprobs`.
+/// Limit of the JSON values in an answer that is not streamed. It allows 20,000 tokens with 20 alternatives each in `logprobs`.
 const BODY_VALUES_MAX: usize = 4 * JSON_VALUES_MAX;
 /// Largest size of embeddings, which the gateway does not parse: 2,048 vectors of 4,096 numbers have 180 MB.
 const EMBEDDINGS_BYTES_MAX: usize = 256 << 20;
@@ -38,7 +39,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 /// Time for which an answer that has begun without output may still fail unseen by its client. An engine that shuts down
 /// sends the role of the answer, and at once aborts the request.
 const EMPTY_START_MAX: Duration = Duration::from_millis(100);
-/// Limit of the chunks that are held back meanwhile. Each choice has one.
+/// Limit of the chunks without output that are held back at the start of an answer. Each choice has one.
 const HELD_CHUNKS_MAX: usize = 128;
 
 /// The chunks of an answer. An answer that is not streamed has one chunk, which is its body.
@@ -53,7 +54,9 @@ pub struct AnswerStream {
     last_part_at: Option<Instant>,
     /// Chunks that were read, and not returned yet.
     held: VecDeque<Value>,
+    /// Lines since the last chunk with output.
     empty_line_count: u32,
+    /// Whether a choice has had a `finish_reason`, or the only chunk of an answer was read.
     has_finished: bool,
     /// The body of embeddings. Their chunk has only the usage.
     pub embeddings: Vec<u8>,
@@ -61,16 +64,14 @@ pub struct AnswerStream {
 
 impl AnswerStream {
     pub(super) fn new(request: PendingRequest, response: Response<Incoming>, body: &EngineBody<'_>) -> Self {
-        let reader = StreamReader::new(response.into_data_stream().map_err(std::io::Error::other));
-        let lines = FramedRead::new(
-            Box::pin(reader) as Pin<Box<dyn AsyncRead + Send>>,
-            LinesCodec::new_with_max_length(EVENT_BYTES_MAX),
-        );
+        let data = response.into_data_stream().map_err(std::io::Error::other);
+        let reader: Pin<Box<dyn AsyncRead + Send>> = Box::pin(StreamReader::new(data));
+        let lines = FramedRead::new(reader, LinesCodec::new_with_max_length(EVENT_BYTES_MAX));
         Self {
             request,
             lines,
             protocol: body.protocol,
-            is_streamed: body.fields.get("stream") == Some(&true.into()),
+            is_streamed: body.fields.get("stream") == Some(&Value::Bool(true)),
             last_part_at: None,
             held: VecDeque::new(),
             empty_line_count: 0,
@@ -79,7 +80,8 @@ impl AnswerStream {
         }
     }
 
-    /// Returns the first chunk, once the answer has really begun; `None` if it is empty.
+    /// Returns the first chunk; `None` if the answer is empty. If that chunk has no output, the call first waits briefly for
+    /// one that has, so that an abort right after the start is an error of this call.
     ///
     /// # Errors
     /// As [`next`](Self::next). Another engine can still serve the request.
@@ -88,7 +90,7 @@ impl AnswerStream {
         let deadline = Instant::now() + EMPTY_START_MAX;
         let mut has_begun = chunk_has_output(&first);
         while !has_begun && !self.has_finished && self.held.len() < HELD_CHUNKS_MAX {
-            // A line that has partly arrived stays in the buffer.
+            // The timeout loses no data, because a line that has partly arrived stays in the buffer.
             let Ok(read) = tokio::time::timeout_at(deadline, self.read_chunk()).await else { break };
             let chunk = read?.expect("an answer ends only after it has finished");
             has_begun = chunk_has_output(&chunk);
@@ -108,74 +110,104 @@ impl AnswerStream {
         }
     }
 
+    /// Reads the next chunk from the engine; `None` at the end of the answer.
     async fn read_chunk(&mut self) -> Result<Option<Value>, ApiError> {
-        loop {
-            let data = match self.is_streamed {
-                true => self.read_event().await?,
-                false if self.has_finished => None,
-                false => Some(self.read_body().await?),
-            };
-            let engine = &self.request.engine;
-            let failed = |problem: &str| engine.failed(format_args!("{problem}"));
-            let Some(chunk) = data else { return Ok(None) };
-            if !chunk["error"].is_null() {
-                return Err(
-                    engine.refused(chunk["error"]["code"].as_u64().unwrap_or(500), &chunk.to_string())
-                );
-            }
-            let choices = chunk["choices"].as_array().map_or(&[][..], Vec::as_slice);
-            for reason in choices.iter().filter_map(|choice| choice["finish_reason"].as_str()) {
-                if matches!(reason, "abort" | "error") {
-                    // An engine aborts its requests when it pauses or shuts down, whatever they are.
-                    let kind = if reason == "abort" {
-                        ErrorKind::EngineDisconnected
-                    } else {
-                        ErrorKind::EngineFailed
-                    };
-                    return Err(ApiError { kind, ..failed(&format!("stopped within an answer ({reason})")) });
-                }
-                self.has_finished = true;
-            }
-            let has_choice = choices.first().is_some_and(Value::is_object);
-            if !self.is_streamed {
-                let part = if self.protocol == Protocol::Completions { "text" } else { "message" };
-                if self.protocol != Protocol::Embeddings && (!self.has_finished || choices[0][part].is_null())
-                {
-                    return Err(failed(&format!("sent an answer without a `{part}` and a `finish_reason`")));
-                }
-                self.has_finished = true;
-            } else if !has_choice && (self.last_part_at.is_none() || !chunk["choices"].is_array()) {
-                continue;
-            }
-            if choices.iter().any(has_output) {
-                self.empty_line_count = 0;
-            }
-            self.last_part_at = Some(Instant::now());
-            engine.record_progress();
-            return Ok(Some(chunk));
+        let chunk =
+            if self.is_streamed { self.read_streamed_chunk().await? } else { self.read_only_chunk().await? };
+        let Some(chunk) = chunk else { return Ok(None) };
+
+        if chunk_has_output(&chunk) {
+            self.empty_line_count = 0;
         }
+        self.last_part_at = Some(Instant::now());
+        self.request.engine.record_progress();
+        Ok(Some(chunk))
+    }
+
+    /// Reads events until one is a chunk of the answer; `None` at the end of the answer.
+    async fn read_streamed_chunk(&mut self) -> Result<Option<Value>, ApiError> {
+        while let Some(event) = self.read_event().await? {
+            self.check_outcome(&event)?;
+            let has_choice = choices_of(&event).first().is_some_and(Value::is_object);
+            // The chunk with the usage has an empty list of choices, but no answer begins with it.
+            let continues_answer = self.last_part_at.is_some() && event["choices"].is_array();
+            if has_choice || continues_answer {
+                return Ok(Some(event));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the body of an answer that is not streamed; `None` if it was read already.
+    async fn read_only_chunk(&mut self) -> Result<Option<Value>, ApiError> {
+        if self.has_finished {
+            return Ok(None);
+        }
+        let body = self.read_body().await?;
+        self.check_outcome(&body)?;
+
+        if self.protocol != Protocol::Embeddings {
+            let output_field = if self.protocol == Protocol::Completions { "text" } else { "message" };
+            let has_output_field = !body["choices"][0][output_field].is_null();
+            if !has_output_field || !self.has_finished {
+                let problem = format!("sent an answer without a `{output_field}` and a `finish_reason`");
+                return Err(self.request.engine.failed(problem));
+            }
+        }
+        self.has_finished = true;
+        Ok(Some(body))
+    }
+
+    /// Returns the error that a chunk reports, if any, and records whether one of its choices has finished.
+    fn check_outcome(&mut self, chunk: &Value) -> Result<(), ApiError> {
+        let engine = &self.request.engine;
+        if !chunk["error"].is_null() {
+            let status = chunk["error"]["code"].as_u64().unwrap_or(500);
+            return Err(engine.refused(status, &chunk.to_string()));
+        }
+        for choice in choices_of(chunk) {
+            match choice["finish_reason"].as_str() {
+                // An engine aborts all requests when it pauses or shuts down, so the request is not the cause.
+                Some("abort") => {
+                    return Err(
+                        engine.error(ErrorKind::EngineDisconnected, "stopped within an answer (abort)")
+                    );
+                }
+                Some("error") => return Err(engine.failed("stopped within an answer (error)")),
+                Some(_) => self.has_finished = true,
+                None => {}
+            }
+        }
+        Ok(())
     }
 
     /// Reads the next event; `None` at the end of the answer.
     async fn read_event(&mut self) -> Result<Option<Value>, ApiError> {
         loop {
             let line = self.read_line().await?;
-            let failed = |problem: &str| self.request.engine.failed(format_args!("{problem}"));
+            let engine = &self.request.engine;
+            // Every line counts as empty until `read_chunk` has found output in it.
             self.empty_line_count += 1;
             if self.empty_line_count > EMPTY_LINES_MAX {
-                return Err(failed(&format!("sent more than {EMPTY_LINES_MAX} lines without any text")));
+                return Err(
+                    engine.failed(format_args!("sent more than {EMPTY_LINES_MAX} lines without any text"))
+                );
             }
-            return match line.strip_prefix("data:").map(str::trim) {
-                None => continue,
-                Some("[DONE]") if self.has_finished => Ok(None),
-                Some("[DONE]") => Err(failed("ended an answer without a `finish_reason`")),
-                Some(data) => parse_bounded(data.as_bytes(), JSON_VALUES_MAX)
-                    .map_err(|error| failed(&format!("sent an invalid event: {error}")))
-                    .map(Some),
+
+            let Some(data) = line.strip_prefix("data:") else { continue };
+            return match data.trim() {
+                "[DONE]" if self.has_finished => Ok(None),
+                "[DONE]" => Err(engine.failed("ended an answer without a `finish_reason`")),
+                json => match parse_bounded(json.as_bytes(), JSON_VALUES_MAX) {
+                    Ok(event) => Ok(Some(event)),
+                    Err(error) => Err(engine.failed(format_args!("sent an invalid event: {error}"))),
+                },
             };
         }
     }
 
+    /// Reads and parses an answer that is not streamed. Of embeddings it returns only the usage, and stores the body in
+    /// [`embeddings`](Self::embeddings).
     async fn read_body(&mut self) -> Result<Value, ApiError> {
         #[derive(Deserialize)]
         struct Embeddings {
@@ -183,33 +215,45 @@ impl AnswerStream {
             _data: IgnoredAny,
             usage: Option<Box<serde_json::value::RawValue>>,
         }
+        if self.protocol != Protocol::Embeddings {
+            let body = self.read_to_end(BODY_BYTES_MAX).await?;
+            return parse_bounded(&body, BODY_VALUES_MAX).map_err(|error| self.invalid_answer(error));
+        }
+
+        let body = self.read_to_end(EMBEDDINGS_BYTES_MAX).await?;
+        let parsed: Embeddings = serde_json::from_slice(&body).map_err(|error| self.invalid_answer(error))?;
+        let mut usage = Value::Null;
+        if let Some(json) = parsed.usage {
+            usage = parse_bounded(json.get().as_bytes(), JSON_VALUES_MAX)
+                .map_err(|error| self.invalid_answer(error))?;
+        }
+        self.embeddings = body;
+        Ok(json!({ "usage": usage }))
+    }
+
+    /// Reads the whole body, which must be shorter than `bytes_max`.
+    async fn read_to_end(&mut self, bytes_max: usize) -> Result<Vec<u8>, ApiError> {
         let engine = &self.request.engine;
-        let is_embeddings = self.protocol == Protocol::Embeddings;
-        let failed = |problem: &dyn std::fmt::Display| {
-            engine.failed(format_args!("sent an invalid answer: {problem}"))
-        };
-        let (bytes_max, mut body) =
-            (if is_embeddings { EMBEDDINGS_BYTES_MAX } else { BODY_BYTES_MAX }, Vec::new());
+        let mut body = Vec::new();
         let mut reader = self.lines.get_mut().take(bytes_max as u64);
         let read = tokio::select! {
             read = reader.read_to_end(&mut body) => read,
             () = engine.abandoned.notified() => return Err(engine.stall_error()),
         };
-        let read_bytes =
-            read.map_err(|error| ApiError { kind: ErrorKind::EngineDisconnected, ..failed(&error) })?;
-        if read_bytes == bytes_max {
-            return Err(failed(&format_args!("it has more than {bytes_max} bytes")));
+        if let Err(error) = read {
+            return Err(ApiError { kind: ErrorKind::EngineDisconnected, ..self.invalid_answer(error) });
         }
-        if !is_embeddings {
-            return parse_bounded(&body, BODY_VALUES_MAX).map_err(|error| failed(&error));
+        if body.len() == bytes_max {
+            return Err(self.invalid_answer(format_args!("it has more than {bytes_max} bytes")));
         }
-        let Embeddings { usage, .. } = serde_json::from_slice(&body).map_err(|error| failed(&error))?;
-        let usage = usage.map(|usage| parse_bounded::<Value>(usage.get().as_bytes(), JSON_VALUES_MAX));
-        let usage = usage.transpose().map_err(|error| failed(&error))?;
-        self.embeddings = body;
-        Ok(json!({ "usage": usage }))
+        Ok(body)
     }
 
+    fn invalid_answer(&self, problem: impl Display) -> ApiError {
+        self.request.engine.failed(format_args!("sent an invalid answer: {problem}"))
+    }
+
+    /// Reads the next line of a stream. The end of the connection is an error, because a complete stream ends with `[DONE]`.
     async fn read_line(&mut self) -> Result<String, ApiError> {
         let engine = &self.request.engine;
         let silence_end = self.last_part_at.unwrap_or_else(Instant::now) + SILENCE_MAX;
@@ -223,23 +267,29 @@ impl AnswerStream {
         match line {
             Some(Ok(line)) => Ok(line),
             Some(Err(error)) => {
-                let is_disconnected = matches!(error, LinesCodecError::Io(_));
-                let kind =
-                    if is_disconnected { ErrorKind::EngineDisconnected } else { ErrorKind::EngineFailed };
-                Err(ApiError { kind, ..engine.failed(format_args!("failed within an answer: {error}")) })
+                let kind = match error {
+                    LinesCodecError::Io(_) => ErrorKind::EngineDisconnected,
+                    LinesCodecError::MaxLineLengthExceeded => ErrorKind::EngineFailed,
+                };
+                Err(engine.error(kind, format_args!("failed within an answer: {error}")))
             }
-            None => Err(engine.failed(format_args!("ended the connection within an answer"))),
+            None => Err(engine.failed("ended the connection within an answer")),
         }
     }
 }
 
+fn choices_of(chunk: &Value) -> &[Value] {
+    chunk["choices"].as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
 fn chunk_has_output(chunk: &Value) -> bool {
-    chunk["choices"].as_array().is_some_and(|choices| choices.iter().any(has_output))
+    choices_of(chunk).iter().any(has_output)
 }
 
 /// Whether the choice of a chunk adds something to the answer.
 fn has_output(choice: &Value) -> bool {
-    let (delta, call) = (&choice["delta"], &choice["delta"]["tool_calls"][0]["function"]);
+    let delta = &choice["delta"];
+    let call = &delta["tool_calls"][0]["function"];
     let texts = [
         &choice["text"],
         &delta["content"],
@@ -248,5 +298,6 @@ fn has_output(choice: &Value) -> bool {
         &call["arguments"],
     ];
     let has_tokens = choice["logprobs"].is_object() || choice["token_ids"].is_array();
-    has_tokens || texts.into_iter().any(|text| text.as_str().is_some_and(|text| !text.is_empty()))
+    let has_text = texts.into_iter().filter_map(Value::as_str).any(|text| !text.is_empty());
+    has_tokens || has_text
 }

@@ -14,8 +14,9 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time between two probes of TCP on a silent connection.
+/// Timeout of opening a connection. It is short, because another engine can then take the request.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time between two probes of TCP on a silent connection. The probes detect a host that has gone.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest time for which an idle connection is reused. Engines close connections that are idle for five seconds.
 const IDLE_MAX: Duration = Duration::from_secs(3);
@@ -27,21 +28,11 @@ impl EngineClient {
     /// Returns a client that trusts these `authorities`, or the public ones if there are none. The engine's certificate must
     /// have `server_name`, or else the host of its address.
     pub fn new(authorities: &[CertificateDer<'static>], server_name: Option<ServerName<'static>>) -> Self {
-        let config = ClientConfig::builder_with_provider(crypto_provider());
-        let config =
-            config.with_safe_default_protocol_versions().expect("the provider has the default versions");
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(authorities.iter().cloned());
-        let config = if authorities.is_empty() {
-            config.with_webpki_roots()
-        } else {
-            config.with_root_certificates(roots)
-        };
-        let mut tls =
-            HttpsConnectorBuilder::new().with_tls_config(config.with_no_client_auth()).https_or_http();
+        let mut tls = HttpsConnectorBuilder::new().with_tls_config(tls_config(authorities)).https_or_http();
         if let Some(name) = server_name {
             tls = tls.with_server_name_resolver(FixedServerNameResolver::new(name));
         }
+
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
@@ -50,9 +41,13 @@ impl EngineClient {
         // it if its host has gone, or if another host has the address.
         tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
         tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
-        let mut client = Client::builder(TokioExecutor::new());
-        client.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_MAX);
-        Self(client.build(tls.enable_http1().wrap_connector(tcp)))
+
+        let connector = tls.enable_http1().wrap_connector(tcp);
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_MAX)
+            .build(connector);
+        Self(client)
     }
 
     /// Sends a request, and waits for the headers of its response.
@@ -61,8 +56,22 @@ impl EngineClient {
         request: request::Builder,
         body: Vec<u8>,
     ) -> anyhow::Result<Response<Incoming>> {
-        Ok(self.0.request(request.body(body.into())?).await?)
+        let request = request.body(body.into())?;
+        Ok(self.0.request(request).await?)
     }
+}
+
+/// Returns TLS settings that trust these `authorities`, or the public ones if there are none.
+fn tls_config(authorities: &[CertificateDer<'static>]) -> ClientConfig {
+    let builder = ClientConfig::builder_with_provider(crypto_provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider has the default versions");
+    if authorities.is_empty() {
+        return builder.with_webpki_roots().with_no_client_auth();
+    }
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(authorities.iter().cloned());
+    builder.with_root_certificates(roots).with_no_client_auth()
 }
 
 /// Whether an error of [`EngineClient::send`] has occurred before any byte of the request was sent.
@@ -81,10 +90,11 @@ pub(crate) fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
 /// Reads a body up to its end, or until more than `bytes_max` have arrived.
 pub(super) async fn read_start(mut response: Response<Incoming>, bytes_max: usize) -> hyper::Result<Vec<u8>> {
     let mut body = Vec::new();
-    while body.len() <= bytes_max
-        && let Some(frame) = response.frame().await
-    {
-        body.extend_from_slice(&frame?.into_data().unwrap_or_default());
+    while body.len() <= bytes_max {
+        let Some(frame) = response.frame().await else { break };
+        if let Some(data) = frame?.data_ref() {
+            body.extend_from_slice(data);
+        }
     }
     Ok(body)
 }

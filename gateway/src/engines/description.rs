@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
-use super::{Engine, EngineModel};
+use super::Engine;
 
 /// Limit of the ranks of an engine.
 const RANKS_MAX: usize = 1_024;
@@ -81,6 +81,20 @@ struct SglangEvents {
     block_size: u32,
 }
 
+impl SglangEvents {
+    /// Returns the sockets of a rank, which adds its number to the base ports.
+    fn publisher(&self, rank: u32) -> EventPublisher {
+        EventPublisher {
+            endpoint: self.address(self.endpoint_port_base, rank),
+            replay_endpoint: self.replay_endpoint_port_base.map(|base_port| self.address(base_port, rank)),
+        }
+    }
+
+    fn address(&self, base_port: u16, rank: u32) -> String {
+        format!("tcp://{}:{}", self.endpoint_host, u32::from(base_port) + rank)
+    }
+}
+
 /// The load of one rank of SGLang.
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -102,26 +116,19 @@ impl Engine {
     /// # Errors
     /// The engine does not answer, or its answer is invalid.
     pub async fn describe(&self) -> anyhow::Result<EngineDescription> {
-        let is_sglang = self.state().models.iter().any(EngineModel::is_of_sglang);
-        let mut description = if is_sglang {
-            let info = self.get_if_served("/server_info").await?;
-            EngineDescription::of_sglang(serde_json::from_str(info.as_deref().unwrap_or("{}"))?)
-        } else {
-            let sources = self.get_if_served("/kv_event_sources").await?;
-            let metrics = self.get_if_served("/metrics").await?.unwrap_or_default();
-            EngineDescription::of_vllm(serde_json::from_str(sources.as_deref().unwrap_or("{}"))?, &metrics)
-        };
-        for EventPublisher { endpoint, replay_endpoint } in description.publishers.values_mut() {
-            for address in std::iter::once(endpoint).chain(replay_endpoint) {
-                let parts = address.strip_prefix("tcp://").and_then(|rest| rest.rsplit_once(':'));
-                if let Some((_, port)) = parts.filter(|(host, _)| WILDCARDS.contains(host)) {
-                    *address = format!("tcp://{}:{port}", self.host());
-                }
+        let is_sglang = self.lists_sglang_models();
+        let mut description =
+            if is_sglang { self.describe_sglang().await? } else { self.describe_vllm().await? };
+        for publisher in description.publishers.values_mut() {
+            self.replace_wildcard_host(&mut publisher.endpoint);
+            if let Some(replay_endpoint) = &mut publisher.replay_endpoint {
+                self.replace_wildcard_host(replay_endpoint);
             }
         }
         if description.lacks_tool_parser {
             self.advise(TOOL_PARSER_ADVICE);
         }
+
         let mut state = self.state();
         state.ranks.clone_from(&description.ranks);
         state.health.is_asleep = description.is_asleep;
@@ -130,27 +137,58 @@ impl Engine {
         Ok(description)
     }
 
+    async fn describe_sglang(&self) -> anyhow::Result<EngineDescription> {
+        let info = self.get_if_served("/server_info").await?;
+        let info = serde_json::from_str(info.as_deref().unwrap_or("{}"))?;
+        Ok(EngineDescription::of_sglang(info))
+    }
+
+    async fn describe_vllm(&self) -> anyhow::Result<EngineDescription> {
+        let sources = self.get_if_served("/kv_event_sources").await?;
+        let metrics = self.get_if_served("/metrics").await?.unwrap_or_default();
+        let publishers = serde_json::from_str(sources.as_deref().unwrap_or("{}"))?;
+        Ok(EngineDescription::of_vllm(publishers, &metrics))
+    }
+
+    /// Puts the engine's host into the address of a socket that listens on all interfaces, so that the router can connect.
+    fn replace_wildcard_host(&self, address: &mut String) {
+        if let Some(authority) = address.strip_prefix("tcp://")
+            && let Some((host, port)) = authority.rsplit_once(':')
+            && WILDCARDS.contains(&host)
+        {
+            *address = format!("tcp://{}:{port}", self.host());
+        }
+    }
+
     /// Returns the load of each rank. Unlike its metrics, SGLang reports these without a flag.
     pub(super) async fn read_sglang_loads(&self) -> Option<Vec<SglangLoad>> {
         #[derive(Deserialize)]
         struct Loads {
             loads: Vec<SglangLoad>,
         }
-        let text = self.get_if_served("/v1/loads").await.ok()??;
-        Some(serde_json::from_str::<Loads>(&text).ok()?.loads)
+        let Ok(Some(text)) = self.get_if_served("/v1/loads").await else { return None };
+        let answer: Loads = serde_json::from_str(&text).ok()?;
+        Some(answer.loads)
     }
 
     /// Returns the host part of the engine's address.
     fn host(&self) -> &str {
-        let address = self.url.split('/').nth(2).unwrap_or_default();
-        address.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(address, |(host, _)| host)
+        // The address has the form `SCHEME://AUTHORITY/PATH`.
+        let authority = self.url.split('/').nth(2).unwrap_or_default();
+        match authority.rsplit_once(':') {
+            // The last colon of an IPv6 address without a port is inside its brackets.
+            Some((host, port)) if !port.ends_with(']') => host,
+            _ => authority,
+        }
     }
 }
 
 impl EngineDescription {
     /// The bytes of a block, once Hearth's connector has reported those of a token.
     pub fn block_bytes(&self) -> Option<u64> {
-        self.traits.token_bytes?.checked_mul(self.block_tokens?.into())
+        let token_bytes = self.traits.token_bytes?;
+        let block_tokens = self.block_tokens?;
+        token_bytes.checked_mul(block_tokens.into())
     }
 
     /// Returns the capacity of the KV cache of each rank in blocks, if the engine reports it.
@@ -158,76 +196,101 @@ impl EngineDescription {
         self.cache_tokens?.checked_div(self.block_tokens?)
     }
 
+    /// Builds the description from vLLM's `/kv_event_sources` and the text of its `/metrics`.
     fn of_vllm(publishers: BTreeMap<u32, EventPublisher>, metrics: &str) -> Self {
-        // The metric has one line for each rank, even if the engine publishes no KV events.
-        let caches = || metrics.lines().filter_map(|line| Some(line.split_once("cache_config_info{")?.1));
-        let number = |labels: &str, name: &str| {
-            let mut labels = labels.split(',').filter_map(|label| label.split_once("=\""));
-            labels.find(|label| label.0 == name)?.1.split('"').next()?.parse::<u32>().ok()
-        };
-        let ranks: BTreeSet<u32> = caches()
-            .filter_map(|labels| number(labels, "engine"))
-            .chain(publishers.keys().copied())
+        // This metric has one line for each rank, even if the engine publishes no KV events.
+        let cache_labels: Vec<&str> = metrics
+            .lines()
+            .filter_map(|line| line.split_once("cache_config_info{"))
+            .map(|(_, labels)| labels)
             .collect();
+        let mut ranks: BTreeSet<u32> = publishers.keys().copied().collect();
+        ranks.extend(cache_labels.iter().filter_map(|labels| number_label(labels, "engine")));
+
         // With context parallelism, a block of the events spans those of several GPUs.
-        let block_tokens = caches().find_map(|labels| {
-            number(labels, "effective_attention_block_size").or_else(|| number(labels, "block_size"))
+        let block_tokens = cache_labels.iter().find_map(|labels| {
+            number_label(labels, "effective_attention_block_size")
+                .or_else(|| number_label(labels, "block_size"))
         });
         // `num_gpu_blocks` is the sum of all ranks, and in hybrid models also of all groups of layers.
-        let cache_tokens = caches().find_map(|labels| number(labels, "kv_cache_size_tokens"));
-        let ranks = ranks.into_iter().take(RANKS_MAX).collect();
-        let sizes = metrics.lines().filter(|line| line.starts_with("vllm:hearth_token_bytes"));
-        let sizes = sizes.filter_map(|line| Some(line.rsplit(' ').next()?.parse::<f64>().ok()? as u64));
-        let traits =
-            EngineTraits { token_bytes: sizes.max().filter(|bytes| *bytes > 0), ..EngineTraits::default() };
-        let id_of = |line: &str| {
-            let (_, rest) = line.strip_prefix("vllm:hearth_engine_info")?.split_once("engine_id=\"")?;
-            Some(rest.split('"').next()?.to_owned())
-        };
-        let engine_id = metrics.lines().find_map(id_of).unwrap_or_default();
-        let is_asleep =
-            values_of(metrics, "vllm:engine_sleep_state{", "sleep_state=\"awake\"").contains(&0.0);
+        let cache_tokens =
+            cache_labels.iter().find_map(|labels| number_label(labels, "kv_cache_size_tokens"));
+
+        let token_bytes = series_of(metrics, "vllm:hearth_token_bytes")
+            .filter_map(value_of)
+            .map(|bytes| bytes as u64)
+            .filter(|bytes| *bytes > 0)
+            .max();
+        let engine_id = series_of(metrics, "vllm:hearth_engine_info").find_map(engine_id_label);
+        let is_asleep = series_of(metrics, "vllm:engine_sleep_state{")
+            .any(|series| series.contains("sleep_state=\"awake\"") && value_of(series) == Some(0.0));
+
         Self {
             publishers,
             block_tokens,
             cache_tokens,
-            engine_id,
-            ranks,
-            traits,
+            engine_id: engine_id.unwrap_or_default().to_owned(),
+            ranks: ranks.into_iter().take(RANKS_MAX).collect(),
+            traits: EngineTraits { token_bytes, ..EngineTraits::default() },
             is_asleep,
             ..Self::default()
         }
     }
 
+    /// Builds the description from SGLang's `/server_info`.
     fn of_sglang(info: SglangInfo) -> Self {
-        let [replicas, groups] = [info.dp_size, info.attn_dp_size].map(|size| u32::from(size.unwrap_or(1)));
-        let ranks: Vec<u32> = (0..replicas * groups).take(RANKS_MAX).collect();
-        let publisher = |rank: &u32| {
-            let events = info.kv_events.as_ref()?;
-            let address = |port: u16| format!("tcp://{}:{}", events.endpoint_host, u32::from(port) + rank);
-            let replay_endpoint = events.replay_endpoint_port_base.map(address);
-            Some((*rank, EventPublisher { endpoint: address(events.endpoint_port_base), replay_endpoint }))
+        let replica_count = u32::from(info.dp_size.unwrap_or(1));
+        let attention_group_count = u32::from(info.attn_dp_size.unwrap_or(1));
+        let ranks: Vec<u32> = (0..replica_count * attention_group_count).take(RANKS_MAX).collect();
+        let publishers = match &info.kv_events {
+            Some(events) => ranks.iter().map(|&rank| (rank, events.publisher(rank))).collect(),
+            None => BTreeMap::new(),
         };
-        let sign = if info.schedule_low_priority_values_first == Some(true) { -1 } else { 1 };
-        let priority_sign = info.enable_priority_scheduling.map(|is_on| if is_on { sign } else { 0 });
+
+        let priority_sign = match info.enable_priority_scheduling {
+            None => None,
+            Some(false) => Some(0),
+            Some(true) if info.schedule_low_priority_values_first == Some(true) => Some(-1),
+            Some(true) => Some(1),
+        };
+        let is_cache_sharded = info.enable_kv_cache_sharding == Some(true);
+        let cache_tokens = if is_cache_sharded { None } else { info.max_total_num_tokens };
+        // An engine without `/server_info` has neither field, and nothing is known about its parser.
+        let lacks_tool_parser = info.tokenizer_path.is_some() && info.tool_call_parser.is_none();
+
         Self {
-            traits: EngineTraits { priority_sign, ..EngineTraits::default() },
-            engine_id: String::new(),
-            is_asleep: false,
-            lacks_tool_parser: info.tokenizer_path.is_some() && info.tool_call_parser.is_none(),
-            publishers: ranks.iter().filter_map(publisher).collect(),
+            publishers,
             block_tokens: info.kv_events.map(|events| events.block_size),
-            cache_tokens: info.max_total_num_tokens.filter(|_| info.enable_kv_cache_sharding != Some(true)),
+            cache_tokens,
             tokenizer: info.tokenizer_path,
             ranks,
+            traits: EngineTraits { priority_sign, ..EngineTraits::default() },
+            lacks_tool_parser,
+            ..Self::default()
         }
     }
 }
 
-/// Returns the values of the series that begin with `start` and have a `label`.
-fn values_of(metrics: &str, start: &str, label: &str) -> Vec<f64> {
-    let series = metrics.lines().filter(|line| line.starts_with(start) && line.contains(label));
-    series.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).collect()
+/// Returns the lines of a Prometheus text that begin with `start`. Each has the form `NAME{LABELS} VALUE`.
+fn series_of<'a>(metrics: &'a str, start: &str) -> impl Iterator<Item = &'a str> {
+    metrics.lines().filter(move |line| line.starts_with(start))
+}
+
+fn value_of(series: &str) -> Option<f64> {
+    series.rsplit(' ').next()?.parse().ok()
+}
+
+fn engine_id_label(series: &str) -> Option<&str> {
+    let (_, rest) = series.split_once("engine_id=\"")?;
+    rest.split('"').next()
+}
+
+/// Returns the number in the label `name` of a list such as `block_size="16",engine="0"`.
+fn number_label(labels: &str, name: &str) -> Option<u32> {
+    let mut pairs = labels.split(',').filter_map(|label| label.split_once("=\""));
+    let (_, rest) = pairs.find(|(label_name, _)| *label_name == name)?;
+    let value = rest.split('"').next()?;
+    value.parse().ok()
 }
 
 #[cfg(test)]

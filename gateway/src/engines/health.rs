@@ -18,15 +18,17 @@ use serde_json::Map;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::description::SglangLoad;
-use super::{Engine, EngineBody, EngineModel};
+use super::{Engine, EngineBody};
 use crate::protocols::{ApiError, ErrorKind, Protocol};
 
-/// Interval at which an engine's state is examined, and at which a failing or stalled one is probed.
+/// Interval at which an engine's state is examined, and at which a failing or stalled one is probed. It is shorter than the
+/// smallest `--engine-stall-s`.
 const TICK: Duration = Duration::from_millis(500);
 /// Time for which the gateway waits for a probe after a failed request. An engine that fails does so at once, and one that
 /// works may only have a queue.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Longest pause after which a request counts as the retry of an earlier one.
+/// Longest pause after which a request counts as the retry of an earlier one. Without it, clients that give up and retry
+/// would keep an engine from ever counting as stalled.
 const RETRY_GAP_MAX: Duration = Duration::from_secs(5);
 /// The prompt of a probe. Every vocabulary has the token 1, and SGLang treats a prompt of the token 0 as empty.
 const PROBE_PROMPT: [u32; 1] = [1];
@@ -53,7 +55,7 @@ pub enum ProbeOutcome {
     Unanswered,
 }
 
-/// The states of the module's table.
+/// Whether an engine is down, failing or stalled, and for how long it has shown no progress.
 pub(super) struct EngineHealth {
     is_up: bool,
     is_failing: bool,
@@ -78,7 +80,7 @@ impl Default for EngineHealth {
 }
 
 impl Engine {
-    /// Whether the engine passes its health checks, and nothing else is known against it.
+    /// Whether the engine passes its health checks, and is neither failing nor stalled.
     pub fn is_available(&self) -> bool {
         self.is_usable() && self.state().health.is_up
     }
@@ -102,12 +104,11 @@ impl Engine {
     /// Whether the engine wants new requests. SGLang lists its models also while it warms up, and it shuts down only when it
     /// has no request.
     pub async fn reports_ready(&self) -> bool {
-        let is_sglang = self.state().models.iter().any(EngineModel::is_of_sglang);
-        !is_sglang
-            || !matches!(
-                self.ask(Method::GET, "/ready", Vec::new()).await,
-                Ok((StatusCode::SERVICE_UNAVAILABLE, _))
-            )
+        if !self.lists_sglang_models() {
+            return true;
+        }
+        let answer = self.ask(Method::GET, "/ready", Vec::new()).await;
+        !matches!(answer, Ok((StatusCode::SERVICE_UNAVAILABLE, _)))
     }
 
     /// Records the result of the engine's health checks.
@@ -119,7 +120,8 @@ impl Engine {
     pub(super) fn record_progress(&self) {
         let health = &mut self.state().health;
         health.silent_since = Instant::now();
-        if std::mem::take(&mut health.is_stalled) {
+        if health.is_stalled {
+            health.is_stalled = false;
             tracing::info!(engine = self.name, "the engine computes again");
         }
     }
@@ -127,21 +129,25 @@ impl Engine {
     /// Probes the engine. If it fails, it gets no requests until a probe has another outcome.
     pub async fn check_by_probe(self: &Arc<Self>) -> ProbeOutcome {
         let result = timeout(PROBE_TIMEOUT, self.probe()).await;
-        let outcome = match &result {
-            Ok(Err(error)) if error.kind.is_engine_failure() => ProbeOutcome::Fails,
-            Ok(_) => ProbeOutcome::Works,
-            Err(_) => ProbeOutcome::Unanswered,
-        };
-        let is_failing = outcome == ProbeOutcome::Fails;
-        let was_failing = std::mem::replace(&mut self.state().health.is_failing, is_failing);
-        match result {
-            Ok(Err(error)) if is_failing && !was_failing => {
+        if let Ok(Err(error)) = &result
+            && error.kind.is_engine_failure()
+        {
+            let was_failing = std::mem::replace(&mut self.state().health.is_failing, true);
+            if !was_failing {
                 tracing::warn!(engine = self.name, %error, "the engine is avoided");
             }
-            _ if was_failing && !is_failing => tracing::info!(engine = self.name, "the engine is used again"),
-            _ => {}
+            return ProbeOutcome::Fails;
         }
-        outcome
+
+        let was_failing = std::mem::replace(&mut self.state().health.is_failing, false);
+        if was_failing {
+            tracing::info!(engine = self.name, "the engine is used again");
+        }
+        match result {
+            // An engine that refuses the probe as invalid has answered too.
+            Ok(_answer) => ProbeOutcome::Works,
+            Err(_timeout) => ProbeOutcome::Unanswered,
+        }
     }
 
     /// Records that the engine gets a request while it has none.
@@ -149,7 +155,8 @@ impl Engine {
         // An engine that has had nothing to do was not silent. A client that gives up and retries continues the silence.
         let is_stalled = self.is_stalled();
         let health = &mut self.state().health;
-        if !is_stalled && health.last_request_ended_at.is_none_or(|at| at.elapsed() >= RETRY_GAP_MAX) {
+        let is_retry = health.last_request_ended_at.is_some_and(|at| at.elapsed() < RETRY_GAP_MAX);
+        if !is_stalled && !is_retry {
             health.silent_since = Instant::now();
         }
     }
@@ -159,16 +166,20 @@ impl Engine {
         loop {
             sleep(TICK).await;
             let limits = current_limits();
-            // A request can crash an engine whose weights are offloaded.
+
+            // An engine that sleeps is not probed, because a request can crash it while its weights are offloaded.
             let is_asleep = self.state().health.is_asleep;
             let is_failing = self.state().health.is_failing;
             if is_failing && !is_asleep {
                 self.check_by_probe().await;
             }
+
+            // The examination begins after half of the limit, and compares the metrics over the other half.
             let is_silent = self.request_count() > 0 && self.silence() >= limits.stall / 2;
             if !is_asleep && (is_silent || self.is_stalled()) {
                 self.examine_silence(limits.stall).await;
             }
+
             if self.is_stalled() && self.silence() >= limits.requests {
                 self.abandoned.notify_waiters();
             }
@@ -178,18 +189,22 @@ impl Engine {
     /// Looks for progress during the rest of `stall_limit`, and records the result.
     async fn examine_silence(self: &Arc<Self>, stall_limit: Duration) {
         let silent_since = self.state().health.silent_since;
-        let question_timeout = PROBE_TIMEOUT.max(stall_limit / 4);
-        let before = self.work_metrics(question_timeout).await;
-        tokio::time::sleep_until((silent_since + stall_limit).max(Instant::now() + TICK)).await;
-        if !self.is_stalled()
-            && (self.request_count() == 0 || self.state().health.silent_since != silent_since)
-        {
+        let query_timeout = PROBE_TIMEOUT.max(stall_limit / 4);
+        let metrics_before = self.work_metrics(query_timeout).await;
+
+        // The two samples of the metrics are at least one tick apart, also if the limit has passed already.
+        let stalls_at = silent_since + stall_limit;
+        tokio::time::sleep_until(stalls_at.max(Instant::now() + TICK)).await;
+        let is_still_silent = self.request_count() > 0 && self.state().health.silent_since == silent_since;
+        if !is_still_silent && !self.is_stalled() {
             return;
         }
-        if self.shows_progress(before, question_timeout).await {
+
+        if self.shows_progress(metrics_before, query_timeout).await {
             self.record_progress();
             return;
         }
+        // A request may have received output during the probe.
         let health = &mut self.state().health;
         if !health.is_stalled && health.silent_since == silent_since {
             health.is_stalled = true;
@@ -197,24 +212,29 @@ impl Engine {
         }
     }
 
-    /// Whether the engine works, although it has sent nothing. `before` are its earlier [metrics](Self::work_metrics).
-    async fn shows_progress(self: &Arc<Self>, before: Option<String>, question_timeout: Duration) -> bool {
+    /// Whether an engine that has sent nothing answers a probe, or its [metrics](Self::work_metrics) have changed.
+    async fn shows_progress(
+        self: &Arc<Self>,
+        metrics_before: Option<String>,
+        query_timeout: Duration,
+    ) -> bool {
         // The metrics stand still if the only request has a slow client, or a grammar that compiles for minutes.
-        if timeout(question_timeout, self.probe()).await.is_ok_and(|result| result.is_ok()) {
+        if let Ok(Ok(())) = timeout(query_timeout, self.probe()).await {
             return true;
         }
         // The probe, like any request, may wait for minutes in the queue of an engine that works.
-        let after = self.work_metrics(question_timeout).await;
-        before.is_some() && after.is_some() && before != after
+        let metrics_after = self.work_metrics(query_timeout).await;
+        metrics_before.is_some() && metrics_after.is_some() && metrics_before != metrics_after
     }
 
     /// Returns the metrics that change with each step of the engine; `None` if it reports none in time.
     async fn work_metrics(&self, limit: Duration) -> Option<String> {
         if self.traits().is_sglang {
-            let loads = timeout(limit, self.read_sglang_loads()).await.ok()??;
+            let Ok(Some(loads)) = timeout(limit, self.read_sglang_loads()).await else { return None };
             return Some(loads.iter().map(SglangLoad::describe_work).collect());
         }
-        let metrics = timeout(limit, self.get_if_served("/metrics")).await.ok()?.ok()??;
+
+        let Ok(Ok(Some(metrics))) = timeout(limit, self.get_if_served("/metrics")).await else { return None };
         let mut work = String::new();
         for line in metrics.lines() {
             let name = line.split(['{', ' ']).next().unwrap_or_default();
@@ -235,14 +255,16 @@ impl Engine {
         }
     }
 
+    /// Sends [`PROBE_PROMPT`] in the field `prompt_field`, and reads the answer to its end.
     async fn send_probe(self: &Arc<Self>, protocol: Protocol, prompt_field: &str) -> Result<(), ApiError> {
-        let model =
+        let base_model =
             self.state().models.iter().find(|model| model.parent.is_none()).map(|model| model.id.clone());
         let mut fields = Map::new();
-        fields.insert("model".into(), model.into());
+        fields.insert("model".into(), base_model.into());
         fields.insert("max_tokens".into(), 1.into());
         fields.insert("stream".into(), (protocol == Protocol::Completions).into());
         fields.insert(prompt_field.into(), PROBE_PROMPT[..].into());
+
         let mut stream = self.generate(None, EngineBody { protocol, fields, conversation: &[] }).await?;
         while stream.next().await?.is_some() {}
         Ok(())

@@ -11,13 +11,15 @@ mod rank;
 mod tokenize;
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use axum::http::{HeaderValue, Method, Request, StatusCode, header, request};
+use axum::http::{HeaderValue, Method, Request, Response, StatusCode, header, request};
 use hearth_client::{TraceParent, current_trace};
+use hyper::body::Incoming;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -28,14 +30,17 @@ use crate::protocols::{ApiError, ErrorKind, Protocol};
 pub use answer::AnswerStream;
 pub use client::EngineClient;
 pub(crate) use client::crypto_provider;
-use client::{is_connect_error, read_start};
+use client::{CONNECT_TIMEOUT, is_connect_error, read_start};
 pub use description::{EngineDescription, EngineTraits, EventPublisher};
 use health::EngineHealth;
 pub use health::{ProbeOutcome, SilenceLimits};
 pub use rank::EngineRank;
 
-/// Timeout of a request for an engine's models, description or metrics.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of a request that computes no tokens, such as for an engine's models, description or metrics. Such a request does
+/// not wait in the engine's queue.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+const _: () =
+    assert!(CONNECT_TIMEOUT.as_millis() < QUERY_TIMEOUT.as_millis(), "a query may have to connect first");
 /// Largest size of an engine's list of models, description or metrics. The metrics of an engine with many ranks have
 /// some megabytes.
 const DESCRIPTION_BYTES_MAX: usize = 32 << 20;
@@ -66,13 +71,16 @@ pub struct EngineBody<'a> {
 }
 
 impl EngineBody<'_> {
+    /// Returns one JSON object with the fields and the conversation.
     fn to_json(&self) -> Vec<u8> {
         let mut json = serde_json::to_vec(&self.fields).expect("a JSON value can be written to memory");
-        if !self.conversation.is_empty() {
-            json.pop();
-            json = [&json, &b","[..], self.conversation, b"}"].concat();
+        if self.conversation.is_empty() {
+            return json;
         }
-        json
+        // The conversation is JSON already, so it is inserted before the closing brace.
+        let last_byte = json.pop();
+        debug_assert_eq!(last_byte, Some(b'}'));
+        [&json, &b","[..], self.conversation, b"}"].concat()
     }
 }
 
@@ -107,7 +115,7 @@ struct EngineState {
     ended_prompts: HashMap<usize, Vec<Uuid>>,
 }
 
-/// A request without a complete answer.
+/// Counts a request as in flight on a rank until this is dropped.
 struct PendingRequest {
     engine: Arc<Engine>,
     rank_index: usize,
@@ -126,7 +134,8 @@ impl PendingRequest {
 impl Drop for PendingRequest {
     fn drop(&mut self) {
         let mut state = self.engine.state();
-        *state.pending.get_mut(&self.rank_index).expect("the request was counted") -= 1;
+        let pending_count = state.pending.get_mut(&self.rank_index).expect("the request was counted");
+        *pending_count -= 1;
         state.health.last_request_ended_at = Some(tokio::time::Instant::now());
     }
 }
@@ -134,9 +143,11 @@ impl Drop for PendingRequest {
 /// Whether `name` selects the engine `engine`: the names are equal, or `engine` is one of the engines behind the host
 /// `name`, which are called `NAME-ADDRESS`.
 pub fn is_called(engine: &str, name: &str) -> bool {
-    engine.strip_prefix(name).is_some_and(|rest| {
-        rest.is_empty() || rest.strip_prefix('-').is_some_and(|address| address.parse::<IpAddr>().is_ok())
-    })
+    let Some(suffix) = engine.strip_prefix(name) else { return false };
+    match suffix.strip_prefix('-') {
+        Some(address) => address.parse::<IpAddr>().is_ok(),
+        None => suffix.is_empty(),
+    }
 }
 
 /// A model that an engine serves.
@@ -188,16 +199,21 @@ impl Engine {
 
     /// Logs what the operator should change about the engine, unless the log has this advice already.
     pub fn advise(&self, advice: &str) {
-        let given = &mut self.state().advice;
-        if given.len() < ADVICE_MAX && !given.iter().any(|earlier| earlier == advice) {
+        let logged = &mut self.state().advice;
+        if logged.len() < ADVICE_MAX && !logged.iter().any(|earlier| earlier == advice) {
             tracing::warn!(engine = self.name, "{advice}");
-            given.push(advice.to_owned());
+            logged.push(advice.to_owned());
         }
     }
 
-    /// Sets whether a prediction of the engine's prompts was wrong, and returns the previous value.
-    pub fn replace_misprediction(&self, has_misprediction: bool) -> bool {
-        std::mem::replace(&mut self.state().has_misprediction, has_misprediction)
+    /// Records that a prediction of the engine's prompts was wrong.
+    pub fn record_misprediction(&self) {
+        self.state().has_misprediction = true;
+    }
+
+    /// Returns whether a prediction of the engine's prompts was wrong since the last call.
+    pub fn take_misprediction(&self) -> bool {
+        std::mem::take(&mut self.state().has_misprediction)
     }
 
     /// Whether one of the `names` selects the engine, or the list is empty.
@@ -214,7 +230,12 @@ impl Engine {
         self.state.lock()
     }
 
-    /// Returns the models that the engine serves.
+    /// Whether the engine's latest list of models is that of SGLang.
+    fn lists_sglang_models(&self) -> bool {
+        self.state().models.iter().any(EngineModel::is_of_sglang)
+    }
+
+    /// Requests the models that the engine serves, and remembers them.
     ///
     /// # Errors
     /// The engine does not answer.
@@ -254,18 +275,20 @@ impl Engine {
     async fn ask(&self, method: Method, path: &str, body: Vec<u8>) -> anyhow::Result<(StatusCode, Vec<u8>)> {
         let answer = async {
             let response = self.client.send(self.request(method, path), body).await?;
-            let (status, body) = (response.status(), read_start(response, DESCRIPTION_BYTES_MAX).await?);
+            let status = response.status();
+            let body = read_start(response, DESCRIPTION_BYTES_MAX).await?;
             ensure!(
                 body.len() <= DESCRIPTION_BYTES_MAX,
                 "{path} has more than {DESCRIPTION_BYTES_MAX} bytes"
             );
             Ok((status, body))
         };
-        tokio::time::timeout(QUESTION_TIMEOUT, answer)
+        tokio::time::timeout(QUERY_TIMEOUT, answer)
             .await
             .with_context(|| format!("{path} does not answer"))?
     }
 
+    /// Begins a request for a path of the engine, with the headers that all requests have.
     fn request(&self, method: Method, path: &str) -> request::Builder {
         let request = Request::builder().method(method).uri(format!("{}{path}", self.url));
         let request = request.header(header::CONTENT_TYPE, "application/json");
@@ -290,46 +313,61 @@ impl Engine {
         if let Some(index) = rank_index {
             request = request.header("x-data-parallel-rank", index);
         }
-        // SGLang needs the name of the base model too. Given only the name of an adapter, it uses the base model
-        // without an error.
-        if let Some(model) = self.state().models.iter().find(|model| body.fields["model"] == model.id)
-            && let Some(base) = model.parent.as_ref().filter(|_| model.is_of_sglang())
-        {
-            body.fields["model"] = format!("{base}:{}", model.id).into();
-        }
         if let Some(trace) = current_trace() {
-            // vLLM passes `traceparent` to its connector only if it exports traces itself, but always the request id.
-            request = request.header("x-request-id", format!("{trace}-{:08x}", Uuid::new_v4().as_fields().0));
-            if trace.has_span() {
-                request = request.header(TraceParent::HEADER, trace.to_string());
-            }
+            request = add_trace_headers(request, trace);
         }
+        if let Some(name) = self.sglang_adapter_name(&body) {
+            body.fields["model"] = name.into();
+        }
+
         // This wait has no timeout, because the headers arrive only with the end of an answer that is not streamed.
         let sent = tokio::select! {
             sent = self.client.send(request, body.to_json()) => sent,
             () = self.abandoned.notified() => return Err(self.stall_error()),
         };
-        let response = sent.map_err(|error| {
-            let kind = if is_connect_error(&error) {
-                ErrorKind::EngineUnreachable
-            } else {
-                ErrorKind::EngineDisconnected
-            };
-            ApiError { kind, ..self.failed(format_args!("cannot be reached: {error:#}")) }
-        })?;
-        let status = response.status();
-        if status.is_success() {
-            return Ok(AnswerStream::new(pending, response, &body));
+        let response = sent.map_err(|error| self.connection_error(&error))?;
+        if !response.status().is_success() {
+            return Err(self.read_refusal(response, path).await);
         }
-        let text = tokio::time::timeout(QUESTION_TIMEOUT, read_start(response, ERROR_BYTES_MAX)).await;
-        let text = text.ok().and_then(Result::ok).unwrap_or_default();
+        Ok(AnswerStream::new(pending, response, &body))
+    }
+
+    /// Returns `BASE:ADAPTER` if the request is for a LoRA adapter on SGLang. Given only the name of the adapter, SGLang uses
+    /// the base model without an error.
+    fn sglang_adapter_name(&self, body: &EngineBody<'_>) -> Option<String> {
+        let state = self.state();
+        let model = state.models.iter().find(|model| body.fields["model"] == model.id)?;
+        if !model.is_of_sglang() {
+            return None;
+        }
+        let base = model.parent.as_ref()?;
+        Some(format!("{base}:{}", model.id))
+    }
+
+    /// Converts an error of [`EngineClient::send`]. Its kind shows whether the engine may have received the request.
+    fn connection_error(&self, error: &anyhow::Error) -> ApiError {
+        let kind = if is_connect_error(error) {
+            ErrorKind::EngineUnreachable
+        } else {
+            ErrorKind::EngineDisconnected
+        };
+        self.error(kind, format_args!("cannot be reached: {error:#}"))
+    }
+
+    /// Reads and converts a response with an error status to a request for `path`.
+    async fn read_refusal(&self, response: Response<Incoming>, path: &str) -> ApiError {
+        let status = response.status();
+        let text = match tokio::time::timeout(QUERY_TIMEOUT, read_start(response, ERROR_BYTES_MAX)).await {
+            Ok(Ok(text)) => text,
+            Ok(Err(_)) | Err(_) => Vec::new(),
+        };
         // vLLM serves only the paths of its model's task. This is the answer of its web framework for the others.
         if status == StatusCode::NOT_FOUND && text.starts_with(b"{\"detail\"") {
-            return Err(ApiError::invalid(format!(
+            return ApiError::invalid(format!(
                 "the engines of this model do not serve {path}; use another model"
-            )));
+            ));
         }
-        Err(self.refused(status.as_u16().into(), &String::from_utf8_lossy(&text)))
+        self.refused(status.as_u16().into(), &String::from_utf8_lossy(&text))
     }
 
     /// Converts an error of the engine: a body or an event, and its status code.
@@ -352,22 +390,32 @@ impl Engine {
 
     /// Returns the error for a request on which the engine does not work.
     pub fn stall_error(&self) -> ApiError {
-        ApiError {
-            message: format!("the engine {} computes nothing", self.name),
-            kind: ErrorKind::Overloaded,
-        }
+        self.error(ErrorKind::Overloaded, "computes nothing")
     }
 
-    /// Returns the error for a request that has failed.
-    fn failed(&self, problem: std::fmt::Arguments<'_>) -> ApiError {
-        let message = format!("the engine {} {problem}", self.name);
-        ApiError { message, kind: ErrorKind::EngineFailed }
+    /// Returns an [`error`](Self::error) of the kind [`ErrorKind::EngineFailed`].
+    fn failed(&self, problem: impl Display) -> ApiError {
+        self.error(ErrorKind::EngineFailed, problem)
     }
+
+    /// Returns an error with the message "the engine NAME PROBLEM".
+    fn error(&self, kind: ErrorKind, problem: impl Display) -> ApiError {
+        ApiError { message: format!("the engine {} {problem}", self.name), kind }
+    }
+}
+
+/// Adds the headers with which an engine and its connector continue a trace.
+fn add_trace_headers(request: request::Builder, trace: TraceParent) -> request::Builder {
+    // vLLM passes `traceparent` to its connector only if it exports traces itself, but always the request id.
+    let (random_suffix, ..) = Uuid::new_v4().as_fields();
+    let request = request.header("x-request-id", format!("{trace}-{random_suffix:08x}"));
+    if trace.has_span() { request.header(TraceParent::HEADER, trace.to_string()) } else { request }
 }
 
 /// Returns the message in an engine's error. It is passed on unchanged, because clients recognise errors by their text.
 fn error_message(text: &str) -> String {
     let parsed: Value = serde_json::from_str(text).unwrap_or_default();
-    let messages = [&parsed["error"]["message"], &parsed["message"], &parsed["error"]];
-    messages.into_iter().find_map(Value::as_str).unwrap_or(text).chars().take(ERROR_CHARACTERS_MAX).collect()
+    let candidates = [&parsed["error"]["message"], &parsed["message"], &parsed["error"]];
+    let message = candidates.into_iter().find_map(Value::as_str).unwrap_or(text);
+    message.chars().take(ERROR_CHARACTERS_MAX).collect()
 }

@@ -47,9 +47,10 @@ impl EngineRank {
     /// # Errors
     /// As [`Engine::generate`].
     pub async fn generate(&self, body: EngineBody<'_>) -> Result<AnswerStream, ApiError> {
-        // The engine may have restarted with fewer ranks.
-        let count = self.engine.state().ranks.len();
-        self.engine.generate((count > 1).then(|| self.index % count), body).await
+        let rank_count = self.engine.rank_count();
+        // The index wraps around, because the engine may have restarted with fewer ranks.
+        let rank_index = if rank_count > 1 { Some(self.index % rank_count) } else { None };
+        self.engine.generate(rank_index, body).await
     }
 
     /// Records a prompt that no request will continue.

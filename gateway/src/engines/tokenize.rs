@@ -1,5 +1,6 @@
 //! The paths `/tokenize` and `/detokenize`, with which an engine shows its prompts.
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use axum::http::{Method, StatusCode};
@@ -38,16 +39,20 @@ impl Engine {
         struct Tokenized {
             tokens: Vec<u32>,
         }
-        let mut sent: Map<String, Value> = PROMPT_FIELDS
-            .iter()
-            .filter_map(|name| Some(((*name).to_owned(), fields.get(*name)?.clone())))
-            .collect();
-        sent.insert("model".into(), model.into());
-        if !conversation.is_empty() {
-            sent.insert("chat_template_kwargs".into(), template_arguments(fields).into());
+        let mut prompt_fields = Map::new();
+        for name in PROMPT_FIELDS {
+            if let Some(value) = fields.get(name) {
+                prompt_fields.insert(name.to_owned(), value.clone());
+            }
         }
-        let body = EngineBody { protocol: Protocol::Chat, fields: sent, conversation };
-        Ok(self.post::<Tokenized>("/tokenize", body.to_json()).await?.tokens.into())
+        prompt_fields.insert("model".into(), model.into());
+        if !conversation.is_empty() {
+            prompt_fields.insert("chat_template_kwargs".into(), template_arguments(fields).into());
+        }
+
+        let body = EngineBody { protocol: Protocol::Chat, fields: prompt_fields, conversation };
+        let answer: Tokenized = self.post("/tokenize", body.to_json()).await?;
+        Ok(answer.tokens.into())
     }
 
     /// Returns the text of tokens.
@@ -62,24 +67,31 @@ impl Engine {
             prompt: String,
         }
         let body = serde_json::json!({ "model": model, "tokens": tokens }).to_string();
-        Ok(self.post::<Detokenized>("/detokenize", body.into()).await?.prompt)
+        let answer: Detokenized = self.post("/detokenize", body.into()).await?;
+        Ok(answer.prompt)
     }
 
+    /// Posts a body and parses the answer. The errors are those of [`tokenize`](Self::tokenize).
     async fn post<T: DeserializeOwned>(&self, path: &str, body: Vec<u8>) -> Result<T, ApiError> {
-        let failure = |kind, problem: &dyn std::fmt::Display| ApiError {
-            message: format!("{path}: {problem:#}"),
-            kind,
+        let (status, answer) = match self.ask(Method::POST, path, body).await {
+            Ok(response) => response,
+            Err(error) => return Err(path_error(ErrorKind::Overloaded, path, error)),
         };
-        let (status, body) = self
-            .ask(Method::POST, path, body)
-            .await
-            .map_err(|error| failure(ErrorKind::Overloaded, &error))?;
         match status {
-            StatusCode::BAD_REQUEST => Err(ApiError::invalid(error_message(&String::from_utf8_lossy(&body)))),
-            StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => {
-                Err(failure(ErrorKind::Overloaded, &status))
+            StatusCode::BAD_REQUEST => {
+                let message = error_message(&String::from_utf8_lossy(&answer));
+                Err(ApiError::invalid(message))
             }
-            _ => serde_json::from_slice(&body).map_err(|_| failure(ErrorKind::EngineFailed, &status)),
+            StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => {
+                Err(path_error(ErrorKind::Overloaded, path, status))
+            }
+            _ => {
+                serde_json::from_slice(&answer).map_err(|_| path_error(ErrorKind::EngineFailed, path, status))
+            }
         }
     }
+}
+
+fn path_error(kind: ErrorKind, path: &str, problem: impl Display) -> ApiError {
+    ApiError { message: format!("{path}: {problem:#}"), kind }
 }

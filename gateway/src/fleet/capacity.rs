@@ -19,16 +19,25 @@ pub struct StoreCapacity {
 impl StoreCapacity {
     /// Returns how many tokens of an engine fit into the nodes; `None` until the capacity and the size of a token are known.
     pub fn tokens(&self, engine: EngineTraits) -> Option<u64> {
-        // Without the connector's own figure, a stored block is assumed to be one block of the engine.
-        let estimate = || self.block_bytes.load(Ordering::Relaxed).checked_div(engine.block_tokens?.into());
-        let bytes = Some(self.bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)?;
-        bytes.checked_div(engine.token_bytes.or_else(estimate)?)
+        let capacity_bytes = self.bytes.load(Ordering::Relaxed);
+        if capacity_bytes == 0 {
+            return None;
+        }
+        let token_bytes = match engine.token_bytes {
+            Some(token_bytes) => token_bytes,
+            // Without the connector's own figure, a stored block is assumed to be one block of the engine.
+            None => {
+                let block_tokens = u64::from(engine.block_tokens?);
+                self.block_bytes.load(Ordering::Relaxed).checked_div(block_tokens)?
+            }
+        };
+        capacity_bytes.checked_div(token_bytes)
     }
 
     /// Asks the nodes again. The previous figures stay if they do not answer.
     pub(super) async fn refresh(&self, hearth: &Client) {
-        let mut listed = match hearth.nodes().await {
-            Ok(listed) => listed,
+        let mut nodes = match hearth.nodes().await {
+            Ok(listed) => listed.nodes,
             // The client has logged the failure of each node.
             Err(DiscoveryError::Unreachable(_) | DiscoveryError::Certificate { .. }) => return,
             Err(error) => {
@@ -36,21 +45,33 @@ impl StoreCapacity {
                 return;
             }
         };
-        listed.nodes.retain(|node| node.state() == NodeState::Up);
+        nodes.retain(|node| node.state() == NodeState::Up);
+
         // A node with a disk writes all blocks of its memory to it, so the two capacities do not add up.
-        let sizes = listed.nodes.iter().map(|node| node.host_capacity_bytes.max(node.nvme_capacity_bytes));
-        let replicas =
-            hearth.policy().await.ok().and_then(|read| read.policy).map_or(1, |policy| policy.replicas);
-        self.bytes.store(sizes.fold(0, u64::saturating_add) / u64::from(replicas.max(1)), Ordering::Relaxed);
-        let Some(node) =
-            listed.nodes.get(uuid::Uuid::new_v4().as_fields().0 as usize % listed.nodes.len().max(1))
-        else {
+        let node_capacities = nodes.iter().map(|node| node.host_capacity_bytes.max(node.nvme_capacity_bytes));
+        let total_bytes = node_capacities.fold(0, u64::saturating_add);
+        let replica_count = read_replica_count(hearth).await;
+        self.bytes.store(total_bytes / replica_count, Ordering::Relaxed);
+
+        // One random node is the sample for the size of a block.
+        if nodes.is_empty() {
             return;
-        };
-        let store = hearth.node_status(node).await.ok().and_then(|status| status.store).unwrap_or_default();
-        let on_disk = store.nvme_used_bytes.checked_div(store.nvme_blocks);
-        if let Some(bytes) = on_disk.or(store.host_used_bytes.checked_div(store.host_blocks)) {
-            self.block_bytes.store(bytes, Ordering::Relaxed);
+        }
+        let (random_number, ..) = uuid::Uuid::new_v4().as_fields();
+        let node = &nodes[random_number as usize % nodes.len()];
+        let Ok(status) = hearth.node_status(node).await else { return };
+        let Some(store) = status.store else { return };
+        let disk_block_bytes = store.nvme_used_bytes.checked_div(store.nvme_blocks);
+        let memory_block_bytes = store.host_used_bytes.checked_div(store.host_blocks);
+        if let Some(block_bytes) = disk_block_bytes.or(memory_block_bytes) {
+            self.block_bytes.store(block_bytes, Ordering::Relaxed);
         }
     }
+}
+
+/// Returns how many copies of each block the cluster keeps; 1 if its policy cannot be read.
+async fn read_replica_count(hearth: &Client) -> u64 {
+    let Ok(answer) = hearth.policy().await else { return 1 };
+    let Some(policy) = answer.policy else { return 1 };
+    u64::from(policy.replicas.max(1))
 }

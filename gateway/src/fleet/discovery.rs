@@ -28,10 +28,14 @@ impl FromStr for NamedEngine {
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, url) = match text.split_once('=') {
             Some((name, url)) if !name.contains("://") => (name, url),
+            // An engine without a name is called by its URL, which may contain `=` too.
             _ => (text, text),
         };
-        let (url, is_resolved) = url.strip_prefix(DNS).map_or((url, false), |url| (url, true));
-        if !matches!(url.split_once("://"), Some(("http" | "https", host)) if !host.is_empty()) {
+        let is_resolved = url.starts_with(DNS);
+        let url = url.strip_prefix(DNS).unwrap_or(url);
+
+        let (scheme, host) = url.split_once("://").unwrap_or_default();
+        if !matches!(scheme, "http" | "https") || host.is_empty() {
             return Err(format!(
                 "{url:?} is not an address; write NAME=http://HOST:PORT or NAME=https://HOST:PORT"
             ));
@@ -54,36 +58,41 @@ impl fmt::Display for NamedEngine {
 /// Resolves host names, and remembers the last answers.
 #[derive(Default)]
 pub(super) struct Resolver {
-    known: HashMap<String, Vec<NamedEngine>>,
+    /// The engines behind each URL whose host name was resolved.
+    last_answers: HashMap<String, Vec<NamedEngine>>,
 }
 
 impl Resolver {
     /// Returns all engines. If a name cannot be resolved, its engines remain those of the last answer.
     pub(super) async fn resolve(&mut self, engines: &[NamedEngine]) -> Vec<NamedEngine> {
-        self.known.retain(|url, _| engines.iter().any(|engine| engine.url == *url));
-        let mut found = Vec::new();
+        self.last_answers.retain(|url, _| engines.iter().any(|engine| engine.url == *url));
+        let mut all_engines = Vec::new();
         for engine in engines {
             if !engine.is_resolved {
-                found.push(engine.clone());
+                all_engines.push(engine.clone());
                 continue;
             }
             match resolve_host(engine).await {
                 Ok(resolved) => {
-                    self.known.insert(engine.url.clone(), resolved);
+                    self.last_answers.insert(engine.url.clone(), resolved);
                 }
                 Err(error) => tracing::warn!(%engine, %error, "cannot resolve the name of engines"),
             }
-            found.extend(self.known.get(&engine.url).into_iter().flatten().cloned());
+            if let Some(resolved) = self.last_answers.get(&engine.url) {
+                all_engines.extend_from_slice(resolved);
+            }
         }
-        found
+        all_engines
     }
 }
 
+/// Returns one engine for each address of the host in the URL of `engine`, ordered by name.
 async fn resolve_host(engine: &NamedEngine) -> std::io::Result<Vec<NamedEngine>> {
     let (scheme, authority) = engine.url.split_once("://").unwrap_or_default();
-    let (host, port) =
-        authority.rsplit_once(':').unwrap_or((authority, if scheme == "https" { "443" } else { "80" }));
+    let default_port = if scheme == "https" { "443" } else { "80" };
+    let (host, port) = authority.rsplit_once(':').unwrap_or((authority, default_port));
     let addresses = tokio::net::lookup_host(format!("{host}:{port}")).await?;
+
     let mut engines: Vec<_> = addresses
         .map(|address| NamedEngine {
             name: format!("{}-{}", engine.name, address.ip()),

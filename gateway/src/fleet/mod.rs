@@ -9,7 +9,6 @@ mod served_model;
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,15 +32,26 @@ use model_files::ModelFiles;
 pub use served_model::ServedModel;
 use served_model::{DepartedEngine, EngineServing};
 
-/// Interval between two health checks of an engine, and between two resolutions of host names.
+/// Interval between two health checks of an engine, two resolutions of host names, and two reads of the nodes' capacity. A
+/// health check also registers the engine, so a new router knows all engines after this time.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between two health checks of an engine that does not answer.
-const RETRY: Duration = Duration::from_secs(1);
+/// Interval between two health checks of an engine that is not available, so that it is used soon after its recovery.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const _: () = assert!(
+    RETRY_INTERVAL.as_millis() < INTERVAL.as_millis(),
+    "an engine that is not available is checked more often"
+);
+/// Interval at which an engine that has left the settings is checked for remaining requests. It is also the time that a placed
+/// request has to reach that engine.
+const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Failed health checks in a row after which an engine counts as down. One is too few, because a busy engine may answer
 /// late.
 const FAILURES_MAX: u32 = 2;
-/// Time between two checks of an engine's template: after a wrong prediction, and otherwise.
-const RECHECK_INTERVAL: Range<Duration> = Duration::from_secs(60)..Duration::from_secs(600);
+/// Shortest time between two checks of an engine's template, which applies after a wrong prediction. A check costs about 40
+/// requests to the engine.
+const RECHECK_INTERVAL_MIN: Duration = Duration::from_secs(60);
+/// Longest time between two checks of an engine's template. An engine can restart with another one between two health checks.
+const RECHECK_INTERVAL_MAX: Duration = RECHECK_INTERVAL_MIN.saturating_mul(10);
 
 /// Which engines the gateway uses, and how it reaches them and the router.
 #[derive(Debug, Clone, PartialEq)]
@@ -82,17 +92,25 @@ struct FollowedEngine {
     settings: watch::Receiver<Arc<FleetSettings>>,
     /// Cancelled when the engine leaves the settings.
     removed: CancellationToken,
-    /// The last problem, which is logged only once.
-    problem: String,
+    /// The problem at the last health check, which is logged only once.
+    problem: Option<String>,
     /// The description that the engine reported last.
     description: EngineDescription,
     /// The check of each model that is no adapter, by its name.
     checks: HashMap<String, CheckedModel>,
 }
 
+/// What [`Fleet::follow`] keeps of a [`FollowedEngine`] whose task runs.
+struct EngineHandle {
+    engine: Arc<Engine>,
+    /// Cancelled when the engine leaves the settings.
+    removed: CancellationToken,
+}
+
 /// The check of a model's template, with what it depends on.
 struct CheckedModel {
     check: Arc<TemplateCheck>,
+    /// The files with which the engine's prompts were compared.
     candidates: Vec<Arc<Model>>,
     /// When the check ran; `None` if the engine may have restarted since.
     checked_at: Option<Instant>,
@@ -127,13 +145,13 @@ impl Fleet {
     pub fn has_starting_engine(&self, allowed: &[String]) -> bool {
         let engines = self.engines.lock().clone();
         let models = self.models.read();
-        let is_serving = |engine: &Arc<Engine>| {
-            models
-                .values()
-                .flat_map(|model| &model.engines)
-                .any(|serving| Arc::ptr_eq(&serving.engine, engine))
-        };
-        engines.iter().any(|engine| engine.is_among(allowed) && !is_serving(engine))
+        for engine in engines.iter().filter(|engine| engine.is_among(allowed)) {
+            let serves_a_model = models.values().any(|model| model.has_engine(engine));
+            if !serves_a_model {
+                return true;
+            }
+        }
+        false
     }
 
     /// Copies the numbers of engines and of requests into the exporter.
@@ -142,12 +160,13 @@ impl Fleet {
         let up = engines.iter().filter(|engine| engine.is_available()).count();
         metrics::gauge!("hearth_gateway_engines", "state" => "up").set(up as f64);
         metrics::gauge!("hearth_gateway_engines", "state" => "down").set((engines.len() - up) as f64);
+
         let mut running = 0;
         let mut waiting = 0;
         for placement in self.placements.lock().values() {
-            let counts = placement.request_counts();
-            running += counts.0;
-            waiting += counts.1 + placement.without_engine_count();
+            let (running_in_queue, waiting_in_queue) = placement.request_counts();
+            running += running_in_queue;
+            waiting += waiting_in_queue + placement.without_engine_count();
         }
         metrics::gauge!("hearth_gateway_open_requests", "state" => "running").set(running as f64);
         metrics::gauge!("hearth_gateway_open_requests", "state" => "waiting").set(waiting as f64);
@@ -156,25 +175,31 @@ impl Fleet {
     /// Follows the engines of the settings until the future is dropped.
     pub async fn follow(self: Arc<Self>, mut settings: watch::Receiver<Arc<FleetSettings>>) {
         let mut resolver = Resolver::default();
-        let mut followed: HashMap<NamedEngine, (Arc<Engine>, CancellationToken)> = HashMap::new();
+        let mut followed: HashMap<NamedEngine, EngineHandle> = HashMap::new();
         // Dropping the set ends the checks. The engines stay registered, because other gateways may use them.
         let mut tasks = JoinSet::new();
         loop {
             let current = Arc::clone(&settings.borrow_and_update());
             let engines = resolver.resolve(&current.engines).await;
-            for (_, (_, removed)) in followed.extract_if(|named, _| !engines.contains(named)) {
-                removed.cancel();
+            for (_, handle) in followed.extract_if(|named, _| !engines.contains(named)) {
+                handle.removed.cancel();
             }
             for named in engines {
                 if let Entry::Vacant(entry) = followed.entry(named) {
                     let following = self.prepare_following(entry.key(), &settings);
-                    entry.insert((Arc::clone(&following.engine), following.removed.clone()));
+                    entry.insert(EngineHandle {
+                        engine: Arc::clone(&following.engine),
+                        removed: following.removed.clone(),
+                    });
                     tasks.spawn(following.run());
                 }
             }
+
+            // The set keeps the tasks that have ended until they are joined.
             while tasks.try_join_next().is_some() {}
             self.forget_departed_engines();
-            *self.engines.lock() = followed.values().map(|(engine, _)| Arc::clone(engine)).collect();
+            *self.engines.lock() = followed.values().map(|handle| Arc::clone(&handle.engine)).collect();
+
             tokio::select! {
                 changed = settings.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(INTERVAL) => {}
@@ -195,7 +220,7 @@ impl Fleet {
             engine: Arc::new(Engine::new(named.name.clone(), &named.url, client)),
             settings: settings.clone(),
             removed: CancellationToken::new(),
-            problem: String::new(),
+            problem: None,
             description: EngineDescription::default(),
             checks: HashMap::new(),
         }
@@ -203,7 +228,8 @@ impl Fleet {
 
     /// Follows the capacity of Hearth's nodes until the future is dropped.
     pub async fn follow_capacity(self: Arc<Self>) {
-        while let Some(hearth) = &self.hearth {
+        let Some(hearth) = &self.hearth else { return };
+        loop {
             self.capacity.refresh(hearth).await;
             tokio::time::sleep(INTERVAL).await;
         }
@@ -218,29 +244,32 @@ impl Fleet {
     fn assign(&self, engine: &Arc<Engine>, served: &[EngineServing], requests_max: usize) {
         // The lock makes changes of several engines wait for each other.
         let mut models = self.models.write();
-        let names: BTreeSet<String> =
-            models.keys().chain(served.iter().map(|new| &new.name)).cloned().collect();
+        let mut names: BTreeSet<String> = models.keys().cloned().collect();
+        names.extend(served.iter().map(|serving| serving.name.clone()));
+
         for name in names {
             let old = models.get(&name).cloned();
-            let mut engines = old.as_ref().map(|old| old.engines.clone()).unwrap_or_default();
-            let position = engines.iter().position(|serving| Arc::ptr_eq(&serving.engine, engine));
-            match (position, served.iter().find(|new| new.name == name)) {
-                (Some(index), Some(new)) => engines[index] = new.clone(),
-                (Some(index), None) => drop(engines.remove(index)),
-                (None, new) => engines.extend(new.cloned()),
-            }
-            if old.is_none() {
-                tracing::info!(model = name, "a model can be used");
-            }
-            match self.with_engines(&name, old.as_deref(), engines, requests_max) {
-                Some(model) => models.insert(name, Arc::new(model)),
-                None => models.remove(&name),
+            let mut engines = match &old {
+                Some(old) => old.engines.clone(),
+                None => {
+                    tracing::info!(model = name, "a model can be used");
+                    Vec::new()
+                }
             };
+            let serving = served.iter().find(|serving| serving.name == name);
+            replace_serving(&mut engines, engine, serving);
+
+            if let Some(model) = self.with_engines(&name, old.as_deref(), engines, requests_max) {
+                models.insert(name, Arc::new(model));
+            } else {
+                models.remove(&name);
+            }
         }
         share_queues(models.values().filter(|model| model.has_engines()).collect());
     }
 
-    /// Returns a model with other engines; `None` if it has none, and expects none.
+    /// Returns the `old` model with other engines, and passes them to its placement. Returns `None` if the model has no
+    /// engines, and expects no successors.
     fn with_engines(
         &self,
         name: &str,
@@ -248,14 +277,14 @@ impl Fleet {
         engines: Vec<EngineServing>,
         requests_max: usize,
     ) -> Option<ServedModel> {
-        let base = engines.first().map(|first| &first.base).or(old.map(|old| &old.base))?;
-        let placement =
-            Arc::clone(self.placements.lock().entry((name.to_owned(), base.clone())).or_insert_with(|| {
-                let adapter = if name == base { None } else { Some(name.to_owned()) };
-                Arc::new(Placement::new(base.clone(), adapter, self.hearth.clone()))
-            }));
-        placement
-            .set_engines(engines.iter().map(|serving| Arc::clone(&serving.engine)).collect(), requests_max);
+        let base = match engines.first() {
+            Some(first) => &first.base,
+            None => &old?.base,
+        };
+        let placement = self.find_or_create_placement(name, base);
+        let placed_engines = engines.iter().map(|serving| Arc::clone(&serving.engine)).collect();
+        placement.set_engines(placed_engines, requests_max);
+
         let departed = old.map(|old| old.departed.clone()).unwrap_or_default();
         if !engines.is_empty() {
             return Some(ServedModel::new(engines, departed, placement));
@@ -267,10 +296,19 @@ impl Fleet {
         Some(ServedModel { engines, ..old?.clone() })
     }
 
+    fn find_or_create_placement(&self, name: &str, base: &str) -> Arc<Placement> {
+        let mut placements = self.placements.lock();
+        let placement = placements.entry((name.to_owned(), base.to_owned())).or_insert_with(|| {
+            let adapter = if name == base { None } else { Some(name.to_owned()) };
+            Arc::new(Placement::new(base.to_owned(), adapter, self.hearth.clone()))
+        });
+        Arc::clone(placement)
+    }
+
     /// Takes an engine from its models, which stay for its successor.
     fn remove_engine(&self, engine: &Arc<Engine>, requests_max: usize) {
         for model in self.models.write().values_mut() {
-            if model.engines.iter().any(|serving| Arc::ptr_eq(&serving.engine, engine)) {
+            if model.has_engine(engine) {
                 let departed = &mut Arc::make_mut(model).departed;
                 departed.retain(|earlier| earlier.name != engine.name);
                 departed.push(DepartedEngine { name: engine.name.clone(), at: Instant::now() });
@@ -295,10 +333,33 @@ impl Fleet {
     async fn unregister(&self, node: &str, engine: &Arc<Engine>) {
         let is_replaced =
             self.engines.lock().iter().any(|other| other.name == engine.name && !Arc::ptr_eq(other, engine));
-        if !is_replaced && let Err(error) = registration::unregister(self.tls(), node, &engine.name).await {
+        if is_replaced {
+            return;
+        }
+        if let Err(error) = registration::unregister(self.tls(), node, &engine.name).await {
             tracing::info!(engine = engine.name, %error, "the engine stays registered until its publisher has ended");
         }
     }
+}
+
+/// Replaces the entry of an `engine` in the list of a model's `engines`. Without a `serving`, the entry is removed.
+fn replace_serving(engines: &mut Vec<EngineServing>, engine: &Arc<Engine>, serving: Option<&EngineServing>) {
+    let position = engines.iter().position(|other| Arc::ptr_eq(&other.engine, engine));
+    match (position, serving) {
+        (Some(index), Some(serving)) => engines[index] = serving.clone(),
+        (Some(index), None) => {
+            engines.remove(index);
+        }
+        (None, Some(serving)) => engines.push(serving.clone()),
+        (None, None) => {}
+    }
+}
+
+/// A model that uses its own queue.
+struct QueueOwner<'a> {
+    placement: &'a Placement,
+    /// The addresses of the model's engines in memory, which identify them.
+    engines: BTreeSet<*const Engine>,
 }
 
 /// Lets a model use the queue of another one if it runs on at least half of that model's engines, and on no other.
@@ -306,17 +367,21 @@ impl Fleet {
 /// Adapters and further names of a model use the same memory. Half of the engines suffice, so that an adapter keeps its queue
 /// while a new engine loads it. With fewer, its requests could fill the queue while most engines are idle.
 fn share_queues(mut models: Vec<&Arc<ServedModel>>) {
-    // A base model owns the queue, so that it stays while adapters are loaded and unloaded.
-    models.sort_by_key(|&model| (Reverse(model.engines.len()), model.name != model.base, &model.name));
-    let mut owners: Vec<(BTreeSet<_>, &Arc<ServedModel>)> = Vec::new();
+    // Of models with equally many engines, a base model owns the queue, so that it stays while adapters are loaded and
+    // unloaded.
+    models.sort_by_key(|&model| (Reverse(model.engines.len()), model.is_adapter(), &model.name));
+
+    let mut owners: Vec<QueueOwner<'_>> = Vec::new();
     for model in models {
         let engines: BTreeSet<_> = model.engines.iter().map(|serving| Arc::as_ptr(&serving.engine)).collect();
-        match owners.iter().find(|(theirs, _)| 2 * engines.len() >= theirs.len() && engines.is_subset(theirs))
-        {
-            Some((_, owner)) => model.placement.use_queue_of(&owner.placement),
+        let owner = owners
+            .iter()
+            .find(|owner| 2 * engines.len() >= owner.engines.len() && engines.is_subset(&owner.engines));
+        match owner {
+            Some(owner) => model.placement.use_queue_of(owner.placement),
             None => {
                 model.placement.use_queue_of(&model.placement);
-                owners.push((engines, model));
+                owners.push(QueueOwner { placement: &model.placement, engines });
             }
         }
     }
@@ -336,12 +401,12 @@ impl FollowedEngine {
             let current = Arc::clone(&settings.borrow());
             fleet.remove_engine(&engine, current.engine_requests);
             // A request that was just placed on the engine may not have been sent yet.
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(DRAIN_INTERVAL).await;
             if let Some(node) = &current.register_at {
                 fleet.unregister(node, &engine).await;
             }
             while engine.request_count() > 0 {
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(DRAIN_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -351,7 +416,8 @@ impl FollowedEngine {
         }
     }
 
-    /// Repeats the health check. Never returns.
+    /// Repeats the health check until the engine is removed. Never returns, so that the engine's last requests are still
+    /// watched.
     async fn check_until_removed(&mut self) {
         let mut failures = 0;
         while !self.removed.is_cancelled() {
@@ -359,21 +425,24 @@ impl FollowedEngine {
             match self.engine.models().await {
                 Ok(models) => {
                     failures = 0;
-                    self.engine.set_up(self.engine.reports_ready().await);
+                    let is_ready = self.engine.reports_ready().await;
+                    self.engine.set_up(is_ready);
                     self.serve(models).await;
                     // An engine that sleeps or hangs is asked more often, so that it is soon used again.
-                    tokio::time::sleep(if self.engine.is_available() { INTERVAL } else { RETRY }).await;
+                    let pause = if self.engine.is_available() { INTERVAL } else { RETRY_INTERVAL };
+                    tokio::time::sleep(pause).await;
                 }
                 Err(error) => {
                     failures += 1;
+                    // The engine may be restarting with another template.
                     for checked in self.checks.values_mut() {
                         checked.checked_at = None;
                     }
                     if failures == FAILURES_MAX {
                         self.engine.set_up(false);
-                        self.report(format!("it does not answer: {error:#}"));
+                        self.report(Some(format!("it does not answer: {error:#}")));
                     }
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
         }
@@ -383,74 +452,119 @@ impl FollowedEngine {
     /// Updates the models that the engine serves, and registers it with the router.
     async fn serve(&mut self, models: Vec<EngineModel>) {
         let settings = Arc::clone(&self.settings.borrow());
-        let (mut served, mut problem) = (Vec::new(), String::new());
+        let mut problem = None;
         match self.engine.describe().await {
             Ok(description) => self.description = description,
-            Err(error) => problem = format!("it does not report its ranks and KV events: {error:#}"),
+            Err(error) => problem = Some(format!("it does not report its ranks and KV events: {error:#}")),
         }
-        let is_described = problem.is_empty();
-        self.checks.retain(|name, _| models.iter().any(|model| model.id == *name));
-        for model in &models {
-            let base = models.iter().find(|base| Some(&base.id) == model.parent.as_ref()).unwrap_or(model);
-            served.push(EngineServing {
-                engine: Arc::clone(&self.engine),
-                name: model.id.clone(),
-                base: base.id.clone(),
-                check: self.check(base, settings.model_folder.as_deref()).await,
-                context_tokens: model.max_model_len.or(base.max_model_len),
-            });
-        }
+
+        let served = self.check_models(&models, settings.model_folder.as_deref()).await;
+        // An engine that has left the settings meanwhile must not return to its models.
         if self.removed.is_cancelled() {
             return;
         }
         self.fleet.assign(&self.engine, &served, settings.engine_requests);
-        // LoRA adapters are not registered, because the router tracks their blocks with those of the base model.
-        for model in models.iter().filter(|model| is_described && model.parent.is_none()) {
-            let registered = self.register(settings.register_at.as_deref(), &model.id);
-            if let Some(Err(error)) = self.removed.run_until_cancelled(registered).await {
-                problem = format!("the router does not follow its blocks: {error:#}");
+
+        // A registration needs the current description.
+        if problem.is_none() {
+            // LoRA adapters are not registered, because the router tracks their blocks with those of the base model.
+            for model in models.iter().filter(|model| model.parent.is_none()) {
+                let registering = self.register(settings.register_at.as_deref(), &model.id);
+                if let Some(Err(error)) = self.removed.run_until_cancelled(registering).await {
+                    problem = Some(format!("the router does not follow its blocks: {error:#}"));
+                }
             }
         }
         self.report(problem);
     }
 
-    /// Returns the check of a model's template. Repeats it if the files have changed or the engine may have.
+    /// Returns each of the engine's `models` with the check of its template. An adapter has the check of its base model.
+    async fn check_models(&mut self, models: &[EngineModel], folder: Option<&Path>) -> Vec<EngineServing> {
+        self.checks.retain(|name, _| models.iter().any(|model| model.id == *name));
+        let mut served = Vec::new();
+        for model in models {
+            let base = models.iter().find(|base| Some(&base.id) == model.parent.as_ref()).unwrap_or(model);
+            let check = self.check(base, folder).await;
+            served.push(EngineServing {
+                engine: Arc::clone(&self.engine),
+                name: model.id.clone(),
+                base: base.id.clone(),
+                check,
+                context_tokens: model.max_model_len.or(base.max_model_len),
+            });
+        }
+        served
+    }
+
+    /// Returns the check of a model's template. Repeats it if the files have changed, or if the engine's template may have.
     async fn check(&mut self, model: &EngineModel, folder: Option<&Path>) -> Arc<TemplateCheck> {
         let root = self.description.tokenizer.as_ref().or(model.root.as_ref()).unwrap_or(&model.id);
-        let found = self.fleet.files.find(&model.id, root, folder).await;
-        let candidates = found.as_ref().cloned().unwrap_or_default();
+        let (candidates, files_error) = match self.fleet.files.find(&model.id, root, folder).await {
+            Ok(candidates) => (candidates, None),
+            Err(error) => (Vec::new(), Some(error)),
+        };
         let previous = self.checks.get(&model.id);
-        if let Some(CheckedModel { check, candidates: before, checked_at: Some(at) }) = previous
-            && before.iter().map(Arc::as_ptr).eq(candidates.iter().map(Arc::as_ptr))
-            && at.elapsed() < RECHECK_INTERVAL.end
-            && (at.elapsed() < RECHECK_INTERVAL.start || !self.engine.replace_misprediction(false))
+        if let Some(previous) = previous
+            && self.is_current(previous, &candidates)
         {
-            return Arc::clone(check);
+            return Arc::clone(&previous.check);
         }
-        let (engine, name, files) = (Arc::clone(&self.engine), model.id.clone(), candidates.clone());
-        let check = tokio::task::spawn_blocking(move || TemplateCheck::run(&engine, &name, &files)).await;
-        let check = Arc::new(check.unwrap_or_default());
-        let checked_at = check.is_complete.then(Instant::now);
-        if check.is_complete && check.files.is_none() {
-            let problem = found
-                .map_or_else(|error| format!("{error:#}"), |_| "the engine renders other prompts".into());
-            let fallback = if check.can_tokenize() {
-                "asks the engine's /tokenize"
-            } else {
-                "places requests by session"
-            };
-            self.engine.advise(&format!(
-                "the gateway {fallback}, because it cannot use the files of the model {}: {problem}. Answers are not \
-                 affected. For faster placement, put the engine's tokenizer and chat template into --model-folder",
-                model.id
-            ));
+
+        let new_check = self.run_check(&model.id, &candidates).await;
+        let checked_at = if new_check.is_complete { Some(Instant::now()) } else { None };
+        if new_check.is_complete && new_check.files.is_none() {
+            self.advise_model_folder(&model.id, &new_check, files_error);
         }
-        tracing::debug!(engine = self.engine.name, model = model.id, rewrites = ?check.rewrites, "checked the template");
-        let check =
-            previous.filter(|_| !check.is_complete).map_or(check, |previous| Arc::clone(&previous.check));
-        self.checks
-            .insert(model.id.clone(), CheckedModel { check: Arc::clone(&check), candidates, checked_at });
+        tracing::debug!(engine = self.engine.name, model = model.id, rewrites = ?new_check.rewrites, "checked the template");
+
+        // An incomplete check replaces no earlier one, and is repeated at the next health check.
+        let check = match previous {
+            Some(previous) if !new_check.is_complete => Arc::clone(&previous.check),
+            _ => Arc::new(new_check),
+        };
+        let checked = CheckedModel { check: Arc::clone(&check), candidates, checked_at };
+        self.checks.insert(model.id.clone(), checked);
         check
+    }
+
+    /// Whether an earlier check still applies to a model whose files are now the `candidates`. If a wrong prediction is what
+    /// makes the check outdated, the engine's record of it is cleared.
+    fn is_current(&self, checked: &CheckedModel, candidates: &[Arc<Model>]) -> bool {
+        let Some(checked_at) = checked.checked_at else { return false };
+        let has_same_files =
+            checked.candidates.iter().map(Arc::as_ptr).eq(candidates.iter().map(Arc::as_ptr));
+        let age = checked_at.elapsed();
+        if !has_same_files || age >= RECHECK_INTERVAL_MAX {
+            return false;
+        }
+        if age < RECHECK_INTERVAL_MIN {
+            return true;
+        }
+        let had_misprediction = self.engine.take_misprediction();
+        !had_misprediction
+    }
+
+    /// Examines the engine's template on a thread that may block. A check that panics counts as incomplete.
+    async fn run_check(&self, model: &str, candidates: &[Arc<Model>]) -> TemplateCheck {
+        let engine = Arc::clone(&self.engine);
+        let model = model.to_owned();
+        let candidates = candidates.to_vec();
+        let checking = tokio::task::spawn_blocking(move || TemplateCheck::run(&engine, &model, &candidates));
+        checking.await.unwrap_or_default()
+    }
+
+    /// Logs why no files predict the prompts of a `model`. `files_error` is set if there are no valid files at all.
+    fn advise_model_folder(&self, model: &str, check: &TemplateCheck, files_error: Option<anyhow::Error>) {
+        let problem = match files_error {
+            Some(error) => format!("{error:#}"),
+            None => "the engine renders other prompts".into(),
+        };
+        let fallback =
+            if check.can_tokenize() { "asks the engine's /tokenize" } else { "places requests by session" };
+        self.engine.advise(&format!(
+            "the gateway {fallback}, because it cannot use the files of the model {model}: {problem}. Answers are not \
+             affected. For faster placement, put the engine's tokenizer and chat template into --model-folder"
+        ));
     }
 
     /// Registers the engine's KV events at `node`, if there is one, and reports the engine to the router.
@@ -470,14 +584,15 @@ impl FollowedEngine {
         registered
     }
 
-    /// Logs a problem, unless it is the same as before.
-    fn report(&mut self, problem: String) {
-        if self.problem != problem {
-            match problem.as_str() {
-                "" => tracing::info!(engine = self.engine.name, "the engine works"),
-                _ => tracing::warn!(engine = self.engine.name, "{problem}"),
-            }
-            self.problem = problem;
+    /// Logs the engine's problem, or that it has none any more, unless nothing has changed.
+    fn report(&mut self, problem: Option<String>) {
+        if self.problem == problem {
+            return;
         }
+        match &problem {
+            Some(problem) => tracing::warn!(engine = self.engine.name, "{problem}"),
+            None => tracing::info!(engine = self.engine.name, "the engine works"),
+        }
+        self.problem = problem;
     }
 }

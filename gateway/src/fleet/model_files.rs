@@ -14,12 +14,17 @@ use crate::model::{Model, find_folder};
 const FILES: [&str; 3] = ["tokenizer.json", "tokenizer_config.json", "chat_template.jinja"];
 
 /// A folder, and when its files were changed.
-type Version = (PathBuf, [Option<SystemTime>; FILES.len()]);
+#[derive(PartialEq, Eq, Hash)]
+struct FolderVersion {
+    folder: PathBuf,
+    /// The time for each of the [`FILES`]; `None` if it is missing.
+    modified_at: [Option<SystemTime>; FILES.len()],
+}
 
 /// The models in memory.
 #[derive(Default)]
 pub(super) struct ModelFiles {
-    read: Mutex<HashMap<Version, Arc<Model>>>,
+    loaded: Mutex<HashMap<FolderVersion, Arc<Model>>>,
 }
 
 impl ModelFiles {
@@ -34,31 +39,48 @@ impl ModelFiles {
         root: &str,
         folder: Option<&Path>,
     ) -> anyhow::Result<Vec<Arc<Model>>> {
-        // The name comes from an engine, and must not lead out of the folder.
-        let named =
-            folder.filter(|_| !name.starts_with('/') && !name.contains("..")).map(|folder| folder.join(name));
-        let folders = [folder.map(Path::to_owned), find_folder(root), named.filter(|folder| folder.is_dir())];
-        let (mut found, mut problem) = (Vec::new(), anyhow!("they are not on this machine"));
+        let subfolder = folder.and_then(|folder| find_subfolder(folder, name));
+        let folders = [folder.map(Path::to_owned), find_folder(root), subfolder];
+
+        let mut models = Vec::new();
+        let mut last_error = anyhow!("they are not on this machine");
         for folder in folders.into_iter().flatten() {
             match self.read(folder).await {
-                Ok(model) => found.push(model),
-                Err(error) => problem = error,
+                Ok(model) => models.push(model),
+                Err(error) => last_error = error,
             }
         }
-        if found.is_empty() { Err(problem) } else { Ok(found) }
+        if models.is_empty() { Err(last_error) } else { Ok(models) }
     }
 
+    /// Returns the model in a folder. It is loaded unless this version of its files is in memory.
     async fn read(&self, folder: PathBuf) -> anyhow::Result<Arc<Model>> {
-        let modified =
-            |file: &str| folder.join(file).metadata().and_then(|metadata| metadata.modified()).ok();
-        let version = (folder.clone(), FILES.map(modified));
-        if let Some(model) = self.read.lock().get(&version) {
+        let modified_at = FILES.map(|file| modification_time(&folder.join(file)));
+        let version = FolderVersion { folder: folder.clone(), modified_at };
+        if let Some(model) = self.loaded.lock().get(&version) {
             return Ok(Arc::clone(model));
         }
-        let model = Arc::new(tokio::task::spawn_blocking(move || Model::load(&folder)).await??);
-        let mut models = self.read.lock();
-        models.retain(|_, model| Arc::strong_count(model) > 1);
+
+        let model = tokio::task::spawn_blocking(move || Model::load(&folder)).await??;
+        let mut loaded = self.loaded.lock();
+        // A model to which only this table refers is no longer in use.
+        loaded.retain(|_, model| Arc::strong_count(model) > 1);
         // The model may have been loaded for another engine meanwhile. The first copy stays.
-        Ok(Arc::clone(models.entry(version).or_insert(model)))
+        Ok(Arc::clone(loaded.entry(version).or_insert(Arc::new(model))))
     }
+}
+
+/// Returns the subfolder with the `name` of a model, if it exists.
+fn find_subfolder(folder: &Path, name: &str) -> Option<PathBuf> {
+    // The name comes from an engine, and must not lead out of the folder.
+    if name.starts_with('/') || name.contains("..") {
+        return None;
+    }
+    let subfolder = folder.join(name);
+    if subfolder.is_dir() { Some(subfolder) } else { None }
+}
+
+fn modification_time(file: &Path) -> Option<SystemTime> {
+    let metadata = file.metadata().ok()?;
+    metadata.modified().ok()
 }

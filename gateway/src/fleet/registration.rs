@@ -15,9 +15,10 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use crate::engines::EngineDescription;
+use crate::engines::{EngineDescription, EventPublisher};
 
-/// Limit for the answer of the node.
+/// Timeout of one HTTP request to the node, which includes connecting. A node that hangs delays the next health check of the
+/// engine by this time.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Largest size of the node's answer. The longest answer is the list of engines.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
@@ -43,30 +44,28 @@ pub(super) async fn register(
     let block_tokens = description
         .block_tokens
         .context("its metrics do not contain the block size; start it without --disable-log-stats")?;
-    let known: Vec<Value> = serde_json::from_slice(&call(tls, node, "workers", None).await?)?;
-    let mut missing: BTreeMap<_, _> = publishers.iter().collect();
-    for worker in
-        known.iter().filter(|worker| worker["instance_id"] == engine && worker["model_name"] == model)
-    {
-        for (rank, listener) in worker["listeners"].as_object().into_iter().flatten() {
+
+    let mut unregistered: BTreeMap<_, _> = publishers.iter().collect();
+    for worker in list_workers(tls, node, engine).await? {
+        if worker["model_name"] != model {
+            continue;
+        }
+        let Some(listeners) = worker["listeners"].as_object() else { continue };
+        for (rank, listener) in listeners {
             let rank: u32 = rank.parse()?;
-            let Some(publisher) = publishers.get(&rank).filter(|_| worker["block_size"] == block_tokens)
-            else {
+            if worker["block_size"] != block_tokens || !publishers.contains_key(&rank) {
                 // The engine has restarted with other settings.
                 let stale = json!({
                     "instance_id": engine, "model_name": model, "dp_rank": rank, "block_size": worker["block_size"],
                 });
                 call(tls, node, "unregister", Some(stale)).await?;
-                continue;
-            };
-            if listener["endpoint"] == publisher.endpoint
-                && listener["replay_endpoint"].as_str() == publisher.replay_endpoint.as_deref()
-            {
-                missing.remove(&rank);
+            } else if listens_to(listener, &publishers[&rank]) {
+                unregistered.remove(&rank);
             }
         }
     }
-    for (rank, publisher) in missing {
+
+    for (rank, publisher) in unregistered {
         let worker = json!({
             "instance_id": engine, "model_name": model, "dp_rank": rank, "block_size": block_tokens,
             "endpoint": publisher.endpoint, "replay_endpoint": publisher.replay_endpoint, "expires": true,
@@ -74,6 +73,12 @@ pub(super) async fn register(
         call(tls, node, "register", Some(worker)).await?;
     }
     Ok(())
+}
+
+/// Whether a listener in the router's list of workers has both addresses of a publisher.
+fn listens_to(listener: &Value, publisher: &EventPublisher) -> bool {
+    listener["endpoint"] == publisher.endpoint
+        && listener["replay_endpoint"].as_str() == publisher.replay_endpoint.as_deref()
 }
 
 /// Reports the name of each rank, and the sizes of its cache and blocks. With the name, the router knows the layout and
@@ -108,10 +113,10 @@ pub(super) async fn report_engine(
 /// # Errors
 /// The router does not answer.
 pub(super) async fn unregister(tls: Option<&Tls>, node: &str, engine: &str) -> anyhow::Result<()> {
-    let known: Vec<Value> = serde_json::from_slice(&call(tls, node, "workers", None).await?)?;
-    for worker in
-        known.iter().filter(|worker| worker["instance_id"] == engine && worker["tenant_id"] == "default")
-    {
+    for worker in list_workers(tls, node, engine).await? {
+        if worker["tenant_id"] != "default" {
+            continue;
+        }
         let selector = json!({
             "instance_id": engine, "model_name": worker["model_name"], "block_size": worker["block_size"],
         });
@@ -120,20 +125,35 @@ pub(super) async fn unregister(tls: Option<&Tls>, node: &str, engine: &str) -> a
     Ok(())
 }
 
+/// Returns the router's registrations of an engine.
+async fn list_workers(tls: Option<&Tls>, node: &str, engine: &str) -> anyhow::Result<Vec<Value>> {
+    let answer = call(tls, node, "workers", None).await?;
+    let mut workers: Vec<Value> = serde_json::from_slice(&answer)?;
+    workers.retain(|worker| worker["instance_id"] == engine);
+    Ok(workers)
+}
+
 /// Gets a path of the node, or posts `body` to it. With certificates the connection uses TLS, whatever the scheme of `node` is.
 async fn call(tls: Option<&Tls>, node: &str, path: &str, body: Option<Value>) -> anyhow::Result<Bytes> {
-    let invalid = || format!("--register-at: {node:?} is no address; write http://HOST:PORT");
-    let url: Uri = format!("{}/{path}", node.trim_end_matches('/')).parse().with_context(invalid)?;
-    let authority = url.authority().with_context(invalid)?;
+    let url = format!("{}/{path}", node.trim_end_matches('/'));
+    let url: Uri = url.parse().with_context(|| invalid_address_message(node))?;
+    let authority = url.authority().with_context(|| invalid_address_message(node))?;
     let is_https = url.scheme_str() == Some("https");
     ensure!(tls.is_some() || !is_https, "--register-at: {node} needs --tls-dir and --addr");
+
+    let (method, body) = match body {
+        Some(body) => (Method::POST, Full::from(body.to_string())),
+        None => (Method::GET, Full::default()),
+    };
     let request = Request::builder()
-        .method(if body.is_some() { Method::POST } else { Method::GET })
+        .method(method)
         .uri(url.path())
         .header(header::HOST, authority.as_str())
         .header(header::CONTENT_TYPE, "application/json")
-        .body(body.map_or_else(Full::default, |body| body.to_string().into()))?;
-    let port = authority.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+        .body(body)?;
+
+    let default_port = if is_https { 443 } else { 80 };
+    let port = authority.port_u16().unwrap_or(default_port);
     let answer = async {
         let stream = TcpStream::connect(format!("{}:{port}", authority.host())).await?;
         match tls {
@@ -142,6 +162,10 @@ async fn call(tls: Option<&Tls>, node: &str, path: &str, body: Option<Value>) ->
         }
     };
     tokio::time::timeout(TIMEOUT, answer).await.with_context(|| format!("{node} does not answer"))?
+}
+
+fn invalid_address_message(node: &str) -> String {
+    format!("--register-at: {node:?} is no address; write http://HOST:PORT")
 }
 
 /// Sends one request over a connection, and returns the body of the answer.
@@ -160,6 +184,7 @@ async fn send(
         Ok(body)
     };
     match tokio::join!(answer, connection) {
+        // If the connection has failed, its error is the cause of the other one.
         (Err(_), Err(cause)) => Err(cause.into()),
         (answer, _) => answer,
     }

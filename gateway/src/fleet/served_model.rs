@@ -37,6 +37,7 @@ pub(super) struct DepartedEngine {
 }
 
 impl DepartedEngine {
+    /// Whether a successor of the engine is still expected.
     pub(super) fn is_recent(&self) -> bool {
         self.at.elapsed() < REPLACEMENT_TIME
     }
@@ -52,6 +53,25 @@ pub(super) struct EngineServing {
     pub(super) context_tokens: Option<usize>,
 }
 
+impl EngineServing {
+    /// Logs advice if this engine's prompts or context window differ from those of another engine of the model.
+    fn advise_on_differences(&self, other: &Self) {
+        let are_comparable = self.check.can_tokenize() && other.check.can_tokenize();
+        if are_comparable && self.check.engine_tokens != other.check.engine_tokens {
+            self.engine.advise(
+                "the engine renders other prompts than another engine of its model, so they answer differently and \
+                 share no blocks; give all of them the same --chat-template",
+            );
+        }
+        if self.context_tokens != other.context_tokens {
+            self.engine.advise(
+                "the engine has another context window than another engine of its model; clients see the smallest one, \
+                 and longer prompts go to the engines in which they fit",
+            );
+        }
+    }
+}
+
 impl ServedModel {
     /// Combines what the `engines` of a model have reported, of which there must be at least one.
     pub(super) fn new(
@@ -59,24 +79,11 @@ impl ServedModel {
         departed: Vec<DepartedEngine>,
         placement: Arc<Placement>,
     ) -> Self {
-        let (first, mut rewrites) = (&engines[0], Rewrites::default());
-        for other in &engines {
-            rewrites.extend(&other.check.rewrites);
-            let checks = [&first.check, &other.check];
-            if checks.iter().all(|check| check.can_tokenize())
-                && checks[0].engine_tokens != checks[1].engine_tokens
-            {
-                other.engine.advise(
-                    "the engine renders other prompts than another engine of its model, so they answer differently and \
-                     share no blocks; give all of them the same --chat-template",
-                );
-            }
-            if other.context_tokens != first.context_tokens {
-                other.engine.advise(
-                    "the engine has another context window than another engine of its model; clients see the smallest one, \
-                     and longer prompts go to the engines in which they fit",
-                );
-            }
+        let first = &engines[0];
+        let mut rewrites = Rewrites::default();
+        for serving in &engines {
+            rewrites.extend(&serving.check.rewrites);
+            serving.advise_on_differences(first);
         }
         Self {
             name: first.name.clone(),
@@ -90,6 +97,15 @@ impl ServedModel {
         }
     }
 
+    /// Whether this is a LoRA adapter of another model.
+    pub fn is_adapter(&self) -> bool {
+        self.name != self.base
+    }
+
+    pub(super) fn has_engine(&self, engine: &Arc<Engine>) -> bool {
+        self.engines.iter().any(|serving| Arc::ptr_eq(&serving.engine, engine))
+    }
+
     /// Whether an engine serves the model. Otherwise its engines have left, and requests wait for their successors.
     pub fn has_engines(&self) -> bool {
         !self.engines.is_empty()
@@ -97,19 +113,20 @@ impl ServedModel {
 
     /// Whether one of the `allowed` engines serves the model, or has done so recently. An empty list allows all.
     pub fn is_served_by(&self, allowed: &[String]) -> bool {
-        let mut names = self
-            .engines
-            .iter()
-            .map(|serving| &serving.engine.name)
-            .chain(self.departed.iter().map(|engine| &engine.name));
-        allowed.is_empty() || names.any(|engine| allowed.iter().any(|name| is_called(engine, name)))
+        if allowed.is_empty() {
+            return true;
+        }
+        let current_names = self.engines.iter().map(|serving| &serving.engine.name);
+        let departed_names = self.departed.iter().map(|engine| &engine.name);
+        current_names.chain(departed_names).any(|engine| allowed.iter().any(|name| is_called(engine, name)))
     }
 
     /// Returns the least busy one of the `allowed` engines that serve `/tokenize`. An empty list allows all.
     pub fn tokenizing_engine(&self, allowed: &[String]) -> Option<&Arc<Engine>> {
-        let engines =
-            self.engines.iter().filter(|serving| serving.check.can_tokenize()).map(|serving| &serving.engine);
-        engines
+        self.engines
+            .iter()
+            .filter(|serving| serving.check.can_tokenize())
+            .map(|serving| &serving.engine)
             .filter(|engine| engine.is_available() && engine.is_among(allowed))
             .min_by_key(|engine| engine.request_count())
     }
@@ -119,21 +136,26 @@ impl ServedModel {
         self.engines.iter().all(|serving| serving.check.always_reasons)
     }
 
-    /// Whether an engine of the model passes hints to Hearth. The log reports each engine that does not.
+    /// Whether an engine of the model passes hints to Hearth, or the model has no engines at the moment. The log reports each
+    /// engine that passes none.
     pub fn accepts_hints(&self) -> bool {
-        let without_hints = self.engines.iter().filter(|serving| serving.engine.traits().is_sglang);
-        let advice = "SGLang's OpenAI-compatible paths accept no hints, so cache markers have no effect";
-        let mut sglang_count = 0;
-        for serving in without_hints {
-            serving.engine.advise(advice);
-            sglang_count += 1;
+        let mut has_accepting_engine = false;
+        for serving in &self.engines {
+            if serving.engine.traits().is_sglang {
+                let advice =
+                    "SGLang's OpenAI-compatible paths accept no hints, so cache markers have no effect";
+                serving.engine.advise(advice);
+            } else {
+                has_accepting_engine = true;
+            }
         }
-        sglang_count == 0 || sglang_count < self.engines.len()
+        has_accepting_engine || self.engines.is_empty()
     }
 
     /// Returns how many tokens of the model fit into Hearth; `None` while that is unknown.
     pub fn capacity_tokens(&self, capacity: &super::StoreCapacity) -> Option<u64> {
-        let traits = self.engines.iter().map(|serving| serving.engine.traits());
-        capacity.tokens(traits.max_by_key(|traits| traits.token_bytes)?)
+        let all_traits = self.engines.iter().map(|serving| serving.engine.traits());
+        let with_largest_tokens = all_traits.max_by_key(|traits| traits.token_bytes)?;
+        capacity.tokens(with_largest_tokens)
     }
 }

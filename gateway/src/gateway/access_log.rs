@@ -41,14 +41,12 @@ pub struct AccessDetails {
 impl AccessRecord {
     /// Begins the record of a request.
     pub fn new<B>(request: &Request<B>) -> Self {
-        let is_valid = |id: &&HeaderValue| {
-            (1..=ID_BYTES_MAX).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic)
+        let id = match request.headers().get("x-request-id") {
+            Some(id) if is_valid_id(id) => id.clone(),
+            _ => new_id("req_").try_into().expect("an id has only letters, digits and `_`"),
         };
-        let id = request.headers().get("x-request-id").filter(is_valid).cloned();
         Self {
-            id: id.unwrap_or_else(|| {
-                new_id("req_").try_into().expect("an id has only letters, digits and `_`")
-            }),
+            id,
             request: format!("{:.10} {:.200}", request.method().as_str(), request.uri().path()),
             began: Instant::now(),
             details: Mutex::default(),
@@ -82,4 +80,9 @@ impl Drop for AccessRecord {
             self.request
         );
     }
+}
+
+/// Whether a client's request id is short, and has only visible characters.
+fn is_valid_id(id: &HeaderValue) -> bool {
+    (1..=ID_BYTES_MAX).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic)
 }

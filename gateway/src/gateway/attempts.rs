@@ -20,10 +20,16 @@ use crate::protocols::{Answer, ApiError, ErrorKind};
 /// Attempts that may fail after an engine has received the request. The request itself may crash engines, and must not
 /// reach all of them.
 const FAILURES_MAX: usize = 3;
-/// Time before a request is sent again to an engine that could not take it.
+/// Time before a request is sent again to an engine that could not take it. Without a pause, the request would repeat its
+/// attempts as fast as the engine refuses them.
 const ENGINE_PAUSE: Duration = Duration::from_millis(500);
-/// Interval at which a waiting request looks for an engine.
+/// Interval at which a request checks whether an engine has become usable, or its own one has stalled. No event reports these
+/// changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const _: () = assert!(
+    POLL_INTERVAL.as_millis() < ENGINE_PAUSE.as_millis(),
+    "a request notices the end of a pause only at its next check"
+);
 
 /// An answer whose first chunk has arrived.
 pub(super) struct StartedAnswer {
@@ -40,7 +46,7 @@ pub(super) struct Attempts {
     served: Arc<ServedModel>,
     /// The engines that may still get the request.
     filter: EngineFilter,
-    /// The request's place on the engines. It has none while no engine can take it, so that it delays no other request.
+    /// The queue's permission to run. A request has none while no engine can take it, so that it delays no other request.
     turn: Option<Turn>,
     /// The registration of the prompt, until its first token.
     prefill: Option<Prefill>,
@@ -90,13 +96,8 @@ impl Attempts {
                 Ok(started) => return Ok(started),
                 Err(error) => error,
             };
-            // The time for which the engine has worked on the request was no wait.
-            let is_unaccepted = matches!(error.kind, ErrorKind::Overloaded | ErrorKind::EngineUnreachable);
-            let mut wasted = sent_at.elapsed();
-            if !is_unaccepted || engine.is_stalled() {
-                wasted = wasted.min(engine.silence());
-            }
-            clock.resume(wasted);
+
+            clock.resume(wasted_time(&engine, &error, sent_at));
             self.record_failure(&engine, error).await?;
             if clock.remaining().is_zero() {
                 return Err(self.timeout_error());
@@ -104,6 +105,8 @@ impl Attempts {
         }
     }
 
+    /// Waits for a usable engine, for the request's turn in the queue and for a shared prefix, and then places the request.
+    /// A later attempt keeps the turn and the registration of the prompt.
     async fn wait_for_engine(
         &mut self,
         prepared: &EngineRequest,
@@ -112,8 +115,8 @@ impl Attempts {
         let placement = Arc::clone(&self.served.placement);
         let request = prepared.to_placement();
         let tenant = &prepared.tenant;
-        let _memory =
-            tenant.memory().reserve_waiting(prepared.body_bytes.max(prepared.conversation.len()))?;
+        let size_bytes = prepared.body_bytes.max(prepared.conversation.len());
+        let _memory = tenant.memory().reserve_waiting(size_bytes)?;
         loop {
             while !placement.has_usable_engine(&self.filter) {
                 self.turn = None;
@@ -123,6 +126,7 @@ impl Attempts {
                 let _waiting = placement.count_wait_for_engine();
                 tokio::time::sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await;
             }
+
             if self.turn.is_none() {
                 self.turn = Some(placement.enter(tenant, &request, deadline).await?);
                 // The limit is checked again, because requests ahead in the queue may have used up the tenant's tokens.
@@ -131,6 +135,8 @@ impl Attempts {
             if self.prefill.is_none() {
                 self.prefill = Some(placement.begin_prefill(&request, deadline).await);
             }
+
+            // The last usable engine may have failed during these waits. The loop then starts again.
             let prefill = self.prefill.as_ref().expect("it was just set");
             let placing_since = Instant::now();
             if let Some(placed) = placement.place(&request, &self.filter, prefill).await {
@@ -154,7 +160,9 @@ impl Attempts {
         let mut usage = UnfinishedUsage { tenant: Arc::clone(&prepared.tenant), tokens };
         let session = prepared.session.clone();
         let is_streamed = prepared.request.is_streamed;
-        // An answer that is not streamed does not show its first token, for which other requests may wait.
+
+        // An answer that is not streamed does not show its first token, for which other requests may wait. The token is
+        // therefore reported at its expected time. This future never ends, so it does not end the attempt.
         let report_in_time = async {
             sleep(placed.first_token_after).await;
             if let Some(prefill) = prefill.take() {
@@ -175,8 +183,10 @@ impl Attempts {
                 return Err(error);
             }
         };
+
         match prefill.take() {
             Some(prefill) => served.placement.report_first_token(&session, &placed, prefill),
+            // `report_in_time` has reported the first token already.
             None => served.placement.record_session_rank(&session, &placed),
         }
         let turn = self.turn.take().expect("a placed request has a turn");
@@ -209,6 +219,7 @@ impl Attempts {
                 }
             }
             ErrorKind::ContextFull => {
+                // Only an engine with a larger context window may accept the prompt.
                 let window = engine.context_tokens(&self.served.base);
                 self.filter.exclude(engine);
                 for other in &engines {
@@ -222,7 +233,8 @@ impl Attempts {
             }
             _ => return Err(error),
         }
-        // A request that waits for an engine repeats its attempts many times.
+
+        // Only the first failure is logged, because a request that waits for an engine repeats its attempts many times.
         if self.last_error.is_none() && error.kind != ErrorKind::ContextFull {
             let trace_id = current_trace().map(|trace| tracing::field::display(trace.trace_id));
             tracing::warn!(trace_id, engine = engine.name, %error, "the request is sent again");
@@ -231,12 +243,25 @@ impl Attempts {
         Ok(())
     }
 
+    /// Returns the error for a request that has waited for its limit.
     fn timeout_error(&self) -> ApiError {
         let cause = self.last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
         let message =
             format!("no engine for the model {} is available{cause}; retry later", self.served.name);
         ApiError { message, kind: ErrorKind::Overloaded }
     }
+}
+
+/// Returns how much of an attempt that has failed with `error` counts as waiting.
+fn wasted_time(engine: &Engine, error: &ApiError, sent_at: Instant) -> Duration {
+    let attempt_time = sent_at.elapsed();
+    let is_unaccepted = matches!(error.kind, ErrorKind::Overloaded | ErrorKind::EngineUnreachable);
+    // A stall has the kind `Overloaded` too, although the engine has accepted the request.
+    if is_unaccepted && !engine.is_stalled() {
+        return attempt_time;
+    }
+    // The time for which the engine has worked on the request was no wait.
+    attempt_time.min(engine.silence())
 }
 
 /// Returns when a request should leave an engine that does not work on it: at once if another engine is available, and
@@ -253,9 +278,8 @@ async fn leave_stalled_engine(
         if !engine.is_stalled() {
             continue;
         }
-        if served.placement.has_available_engine(filter)
-            || engine.silence().min(sent_at.elapsed()) >= wait_max
-        {
+        let waited = engine.silence().min(sent_at.elapsed());
+        if served.placement.has_available_engine(filter) || waited >= wait_max {
             return engine.stall_error();
         }
     }

@@ -17,13 +17,20 @@ use crate::tenants::{RetainedPrefix, Retention};
 
 /// Eviction priority of retained blocks. The default of a block is 35.
 const RETAINED_PRIORITY: u32 = 90;
-/// Time after an answer for which the tools and the instructions of its prompt are retained.
+/// Time after an answer for which the tools and the instructions of its prompt are retained. They outlive the conversation,
+/// because other conversations begin with them too.
 const INSTRUCTIONS_DURATION: Duration = Duration::from_secs(600);
 /// Time after an answer for which a conversation with tools is retained. Most tools return within 30 seconds.
 const TOOL_CALL_DURATION: Duration = Duration::from_secs(45);
+const _: () = assert!(
+    TOOL_CALL_DURATION.as_millis() < INSTRUCTIONS_DURATION.as_millis(),
+    "`retained_ranges` recognises a conversation with tools by its duration"
+);
 /// Largest number of cache markers in the conversation that have an effect, as in Anthropic's API. Each marker may cost one
 /// rendering of its prefix.
 const MARKERS_MAX: usize = 4;
+/// A number of items or parts that includes all of them.
+const ALL: usize = usize::MAX;
 
 /// Ranges of a prompt's tokens, with what happens to their blocks.
 #[derive(Debug, Default)]
@@ -49,64 +56,75 @@ pub(super) struct ContinuedPrompt {
     own_from: usize,
 }
 
-/// Returns the prefixes of a prompt with `tokens` tokens that should be retained. `prefix_tokens` returns the number of tokens
-/// up to a [`MarkerPosition::Items`].
+/// Returns the prefixes of a prompt that should be retained. `prefix_tokens` returns the number of tokens up to a
+/// [`MarkerPosition::Items`].
 pub(super) fn prefixes_to_retain(
     request: &GenerateRequest,
-    tokens: usize,
+    prompt_tokens: usize,
     prefix_tokens: impl Fn(usize, usize) -> usize,
 ) -> Vec<RetainedPrefix> {
-    let (conversation, mut prefixes) = (&request.conversation, Vec::new());
     // Templates show the tools beside the instructions, in either order, so both form one prefix.
-    let instructions = conversation.count_instructions();
-    let mut item_markers = 0..MARKERS_MAX;
+    let instruction_count = request.conversation.count_instructions();
+    let mut prefixes = Vec::new();
+
+    let mut item_marker_count = 0;
     for marker in request.hints.markers.iter().rev() {
+        if let MarkerPosition::Items(..) = marker.end {
+            item_marker_count += 1;
+            if item_marker_count > MARKERS_MAX {
+                continue;
+            }
+        }
         let tokens = match marker.end {
-            MarkerPosition::Items(..) if item_markers.next().is_none() => continue,
-            MarkerPosition::Items(0, _) => prefix_tokens(instructions, usize::MAX),
+            MarkerPosition::Items(0, _) => prefix_tokens(instruction_count, ALL),
             MarkerPosition::Items(items, parts) => prefix_tokens(items, parts),
-            MarkerPosition::Tokens(end) => end.min(tokens),
-            MarkerPosition::Prompt => prefix_tokens(usize::MAX, usize::MAX).max(tokens),
+            MarkerPosition::Tokens(end) => end.min(prompt_tokens),
+            // The call remembers the length of this prompt, whose end the next request may mark.
+            MarkerPosition::Prompt => prefix_tokens(ALL, ALL).max(prompt_tokens),
         };
         prefixes.push(RetainedPrefix { tokens, duration: marker.duration, is_marked: true });
     }
-    let unmarked = |tokens, duration| RetainedPrefix { tokens, duration, is_marked: false };
-    let has_tools = !conversation.tools.is_empty();
-    if has_tools || instructions > 0 {
-        prefixes.push(unmarked(prefix_tokens(instructions, usize::MAX), INSTRUCTIONS_DURATION));
+
+    let has_tools = !request.conversation.tools.is_empty();
+    if has_tools || instruction_count > 0 {
+        let tokens = prefix_tokens(instruction_count, ALL);
+        prefixes.push(RetainedPrefix { tokens, duration: INSTRUCTIONS_DURATION, is_marked: false });
     }
     // Engines accept hints only with a request, before it is known whether the answer calls a tool.
-    prefixes.extend(
-        (has_tools && !request.hints.ends_conversation()).then(|| unmarked(tokens, TOOL_CALL_DURATION)),
-    );
+    if has_tools && !request.hints.ends_conversation() {
+        prefixes.push(RetainedPrefix {
+            tokens: prompt_tokens,
+            duration: TOOL_CALL_DURATION,
+            is_marked: false,
+        });
+    }
     prefixes
 }
 
 impl BlockHints {
-    /// Returns the hints other than retention. `shared_tokens` returns the length of the prefix that other sessions use.
+    /// Returns the hints other than retention. `prefix_tokens` returns the number of tokens up to a [`MarkerPosition::Items`].
     pub(super) fn new(
         request: &GenerateRequest,
         turn: &SessionTurn,
-        shared_tokens: impl Fn() -> usize,
+        prefix_tokens: impl Fn(usize, usize) -> usize,
     ) -> Self {
         let urgency = match request.hints.urgency() {
             Urgency::Urgent => Some("urgent"),
             Urgency::Background => Some("background"),
             Urgency::Normal => None,
         };
-        let (mut hints, origin) = (Self { urgency, ..Self::default() }, turn.origin);
+        let mut hints = Self { urgency, ..Self::default() };
         if !request.protocol.has_conversation() {
             return hints;
         }
-        match request.hints.ends_conversation() {
-            true => hints.demoted_from = (!turn.asks_about_unknown).then(shared_tokens),
-            false => {
-                hints.continued = Some(ContinuedPrompt {
-                    id: origin.id,
-                    previous: origin.previous,
-                    own_from: shared_tokens(),
-                });
-            }
+
+        // The shared items are never demoted, because other sessions use them.
+        if !request.hints.ends_conversation() {
+            let own_from = prefix_tokens(turn.shared_items, ALL);
+            hints.continued =
+                Some(ContinuedPrompt { id: turn.origin.id, previous: turn.origin.previous, own_from });
+        } else if !turn.asks_about_unknown {
+            hints.demoted_from = Some(prefix_tokens(turn.shared_items, ALL));
         }
         hints
     }
@@ -114,47 +132,75 @@ impl BlockHints {
     /// Returns the envelope `kv_hints` that Hearth's connectors in engines obey; `None` without hints. It also demotes the
     /// `ended` prompts.
     pub(super) fn to_envelope(&self, prompt: &Prompt, ended: &[Uuid]) -> Option<Value> {
-        let (mut actions, mut start) = (Vec::new(), Some(0));
-        let mut add = |kind: &str, payload: Value| {
-            let id = actions.len().to_string();
-            actions.push(
-                json!({ "action_id": id, "action_type": kind, "action_version": "1.0", "payload": payload }),
-            );
-        };
-        // Each range ends with a prefix, and has the longest duration of the prefixes that contain it.
-        let prefixes = &self.retention.prefixes;
-        let ranges = prefixes.iter().enumerate().map(|(index, prefix)| {
-            let duration = prefixes[index..].iter().map(|longer| longer.duration).max().unwrap_or_default();
-            (Some(prompt.engine_position(prefix.tokens)), duration)
-        });
-        let is_waiting = |prefix: &RetainedPrefix| !prefix.is_marked && prefix.duration == TOOL_CALL_DURATION;
-        for (end, duration) in
-            ranges.chain(prefixes.iter().any(is_waiting).then_some((None, TOOL_CALL_DURATION)))
-        {
-            // A duration of 0 would never end.
-            let (token_start, duration_ms) =
-                (std::mem::replace(&mut start, end), (duration.as_millis() as u64).max(1));
-            let range = json!({
-                "token_start": token_start, "token_end": end, "priority": RETAINED_PRIORITY, "duration_ms": duration_ms,
-            });
-            if token_start != end {
-                add("kv.retain", range);
-            }
+        let mut actions = Vec::new();
+        for range in self.retained_ranges(prompt) {
+            push_action(&mut actions, "kv.retain", range);
         }
         if let Some(start) = self.demoted_from {
-            add("kv.demote", json!({ "token_start": prompt.engine_position(start) }));
+            push_action(&mut actions, "kv.demote", json!({ "token_start": prompt.engine_position(start) }));
         }
-        if let Some(ContinuedPrompt { id, previous, own_from }) = self.continued {
-            let (id, previous) = (id.to_string(), previous.map(|previous| previous.to_string()));
-            add(
-                "kv.demote",
-                json!({ "request": id, "previous": previous, "token_start": prompt.engine_position(own_from) }),
-            );
+        if let Some(continued) = self.continued {
+            let payload = json!({
+                "request": continued.id.to_string(),
+                "previous": continued.previous.map(|previous| previous.to_string()),
+                "token_start": prompt.engine_position(continued.own_from),
+            });
+            push_action(&mut actions, "kv.demote", payload);
         }
-        ended.iter().for_each(|id| add("kv.demote", json!({ "previous": id.to_string() })));
-        self.urgency.inspect(|urgency| add("hearth.load", json!({ "urgency": urgency })));
-        let id = Uuid::new_v4().simple().to_string();
-        (!actions.is_empty())
-            .then(|| json!({ "protocol_version": "1.0", "message_id": id, "actions": actions }))
+        for id in ended {
+            push_action(&mut actions, "kv.demote", json!({ "previous": id.to_string() }));
+        }
+        if let Some(urgency) = self.urgency {
+            push_action(&mut actions, "hearth.load", json!({ "urgency": urgency }));
+        }
+
+        if actions.is_empty() {
+            return None;
+        }
+        let message_id = Uuid::new_v4().simple().to_string();
+        Some(json!({ "protocol_version": "1.0", "message_id": message_id, "actions": actions }))
     }
+
+    /// Converts the retained prefixes to consecutive ranges of tokens, as payloads of `kv.retain`.
+    fn retained_ranges(&self, prompt: &Prompt) -> Vec<Value> {
+        let prefixes = &self.retention.prefixes;
+        debug_assert!(prefixes.is_sorted_by_key(|prefix| prefix.tokens));
+
+        let mut ranges = Vec::new();
+        let mut token_start = 0;
+        // Each range ends with a prefix, and has the longest duration of the prefixes that contain it.
+        for (index, prefix) in prefixes.iter().enumerate() {
+            let token_end = prompt.engine_position(prefix.tokens);
+            let duration = prefixes[index..].iter().map(|longer| longer.duration).max().unwrap_or_default();
+            if token_end != token_start {
+                ranges.push(retained_range(token_start, Some(token_end), duration));
+            }
+            token_start = token_end;
+        }
+
+        // After a tool call, the next prompt contains the answer too, so the last range has no end.
+        let may_call_tool =
+            prefixes.iter().any(|prefix| !prefix.is_marked && prefix.duration == TOOL_CALL_DURATION);
+        if may_call_tool {
+            ranges.push(retained_range(token_start, None, TOOL_CALL_DURATION));
+        }
+        ranges
+    }
+}
+
+/// Returns the payload of an action `kv.retain`.
+fn retained_range(token_start: usize, token_end: Option<usize>, duration: Duration) -> Value {
+    // A duration of 0 would never end.
+    let duration_ms = (duration.as_millis() as u64).max(1);
+    json!({
+        "token_start": token_start, "token_end": token_end, "priority": RETAINED_PRIORITY, "duration_ms": duration_ms,
+    })
+}
+
+/// Appends an action to those of an envelope. Its id is its index.
+fn push_action(actions: &mut Vec<Value>, action_type: &str, payload: Value) {
+    let id = actions.len().to_string();
+    actions.push(
+        json!({ "action_id": id, "action_type": action_type, "action_version": "1.0", "payload": payload }),
+    );
 }

@@ -41,6 +41,17 @@ pub struct EngineRequest {
     pub(super) retained_tokens: usize,
 }
 
+/// What happens to the client's limit of the length of an answer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AnswerLimit {
+    /// The request has no limit, or no conversation. The gateway changes nothing.
+    LeftToEngine,
+    /// The engine receives the limit, which is removed if the engine reports a full context window.
+    Sent,
+    /// The engine receives no limit, because it does not fit into the context window.
+    Removed,
+}
+
 /// Returns the text that replaces an image or a file that the engine refuses.
 pub(super) fn omitted_media(_: &Value) -> String {
     "[An image or a file was omitted here, because the model cannot read it.]".into()
@@ -56,46 +67,65 @@ impl EngineRequest {
         &mut self,
         rank: &EngineRank,
     ) -> Result<(AnswerStream, Option<Value>), ApiError> {
-        let (limit, ended) = (
-            self.request.max_tokens().filter(|_| self.request.protocol.has_conversation()),
-            rank.take_ended_prompts(),
-        );
+        let ended_prompts = rank.take_ended_prompts();
         let window = rank.engine.context_tokens(&self.served.base);
-        let mut has_limit = limit.is_some_and(|limit| window.is_none_or(|window| limit < window as u64));
+        let mut limit = self.answer_limit(window);
         loop {
-            let mut body = self.body(&rank.engine, &ended);
-            if limit.is_some() && !has_limit {
+            let mut body = self.body(&rank.engine, &ended_prompts);
+            if limit == AnswerLimit::Removed {
                 GenerateRequest::remove_max_tokens(&mut body.fields);
             }
-            let began = async {
-                let mut stream = rank.generate(body).await?;
-                let first = stream.first().await?;
-                Ok::<_, ApiError>((stream, first))
+            let error = match begin_answer(rank, body).await {
+                Ok(began) => return Ok(began),
+                Err(error) => error,
             };
-            match began.await {
-                Err(error) if error.kind == ErrorKind::ContextFull && has_limit => has_limit = false,
-                Err(error) if error.kind == ErrorKind::ContextFull => {
-                    return Err(self.context_error(error, window));
+
+            match error.kind {
+                ErrorKind::ContextFull if limit == AnswerLimit::Sent => limit = AnswerLimit::Removed,
+                ErrorKind::ContextFull => return Err(self.context_error(error, window)),
+                ErrorKind::InvalidRequest if self.is_effort_refused(&error) => self.use_low_effort(),
+                ErrorKind::InvalidRequest => {
+                    let has_omitted_media = self.omit_media(&error);
+                    if !has_omitted_media {
+                        return Err(error);
+                    }
                 }
-                Err(error) if self.is_effort_refused(&error) => self.use_low_effort(),
-                Err(error) if error.kind == ErrorKind::InvalidRequest && self.omit_media(&error) => {}
-                result => return result,
+                _ => return Err(error),
             }
+        }
+    }
+
+    /// Decides whether an engine with this context `window` receives the client's limit of the answer.
+    fn answer_limit(&self, window: Option<usize>) -> AnswerLimit {
+        if !self.request.protocol.has_conversation() {
+            return AnswerLimit::LeftToEngine;
+        }
+        let Some(max_tokens) = self.request.max_tokens() else { return AnswerLimit::LeftToEngine };
+        match window {
+            Some(window) if max_tokens >= window as u64 => AnswerLimit::Removed,
+            _ => AnswerLimit::Sent,
         }
     }
 
     /// Returns the body for an engine. It also demotes the `ended` prompts of other sessions.
     pub(super) fn body(&self, engine: &Engine, ended: &[Uuid]) -> EngineBody<'_> {
-        let (request, mut fields) = (&self.request, self.request.fields.clone());
+        let request = &self.request;
+        let mut fields = request.fields.clone();
         fields.insert("model".into(), request.model.as_str().into());
         if request.is_streamed {
             fields.insert("stream".into(), true.into());
-            fields.entry("stream_options").or_insert(json!({}))["include_usage"] = true.into();
+            // The gateway needs the usage even if the client does not, to charge the tenant.
+            let stream_options = fields.entry("stream_options").or_insert(json!({}));
+            stream_options["include_usage"] = true.into();
         }
-        fields.extend(request.hints.cache_salt.as_deref().map(|salt| ("cache_salt".into(), salt.into())));
-        fields.extend(self.priority(engine).map(|priority| ("priority".into(), priority.into())));
-        if let Some(hints) =
-            self.hints.to_envelope(&self.prompt, ended).filter(|_| request.protocol != Protocol::Embeddings)
+        if let Some(salt) = request.hints.cache_salt.as_deref() {
+            fields.insert("cache_salt".into(), salt.into());
+        }
+        if let Some(priority) = self.priority(engine) {
+            fields.insert("priority".into(), priority.into());
+        }
+        if request.protocol != Protocol::Embeddings
+            && let Some(hints) = self.hints.to_envelope(&self.prompt, ended)
         {
             fields.insert("kv_transfer_params".into(), json!({ "kv_hints": hints }));
         }
@@ -104,35 +134,20 @@ impl EngineRequest {
 
     /// Returns the priority in the engine's order; `None` if the engine needs none.
     fn priority(&self, engine: &Engine) -> Option<i64> {
-        let (priority, traits) = (self.request.hints.precedence.priority, engine.traits());
-        let sign = match (self.policy.priority_order, traits.priority_sign) {
-            (PriorityOrder::Off, _) => return None,
-            (PriorityOrder::LowerFirst, _) => -1,
-            (PriorityOrder::HigherFirst, _) => 1,
-            // SGLang serves a request without a priority last, so it receives 0 too.
-            (PriorityOrder::Auto, Some(sign @ (-1 | 1))) => sign,
-            (PriorityOrder::Auto, _) if priority == 0 => return None,
-            (PriorityOrder::Auto, _) if traits.is_sglang => {
-                engine.advise("requests have a priority, which the engine ignores; start it with --enable-priority-scheduling");
-                return None;
-            }
-            (PriorityOrder::Auto, _) => {
-                engine.advise(
-                    "requests have a priority, which vLLM obeys only with --scheduling-policy priority; if the engine has this \
-                     flag, --engine-priority lower-first omits this warning",
-                );
-                -1
-            }
+        let priority = self.request.hints.precedence.priority;
+        let sign = match self.policy.priority_order {
+            PriorityOrder::Off => return None,
+            PriorityOrder::LowerFirst => -1,
+            PriorityOrder::HigherFirst => 1,
+            PriorityOrder::Auto => detect_priority_sign(engine, priority)?,
         };
         Some(priority.saturating_mul(sign))
     }
 
     /// Whether an engine has refused the effort that stands for `thinking: disabled`. The check of the template cannot find
     /// all such models: vLLM renders the requests of gpt-oss without the template, but `/tokenize` with it.
-    fn is_effort_refused(&self, error: &ApiError) -> bool {
-        self.request.disables_thinking
-            && error.kind == ErrorKind::InvalidRequest
-            && error.message.contains("effort")
+    fn is_effort_refused(&self, refusal: &ApiError) -> bool {
+        self.request.disables_thinking && refusal.message.contains("effort")
     }
 
     /// Replaces `thinking: disabled` in this request and in the later ones of its session, whose predictions are then right.
@@ -145,19 +160,24 @@ impl EngineRequest {
     /// Replaces media by a text, and returns whether there were any. An engine does not report which one it has refused, so
     /// the older half is omitted first. A model that reads only text loses all.
     fn omit_media(&mut self, refusal: &ApiError) -> bool {
+        if !self.policy.rewrites {
+            return false;
+        }
         let conversation = &mut self.request.conversation;
+        let media_indices: Vec<usize> = (0..conversation.count_omissible_items())
+            .filter(|&index| conversation.items[index].content.has_media())
+            .collect();
+        if media_indices.is_empty() {
+            return false;
+        }
+
         let is_text_only = TEXT_ONLY_ERRORS.iter().any(|words| refusal.message.contains(words));
-        let omissible = conversation.items[..conversation.count_omissible_items()].iter().enumerate();
-        let with_media: Vec<usize> =
-            omissible.filter(|(_, item)| item.content.has_media()).map(|(index, _)| index).collect();
-        let last = if is_text_only {
-            with_media.last()
-        } else {
-            with_media.get(with_media.len().saturating_sub(1) / 2)
-        };
-        let Some(last) = last.filter(|_| self.policy.rewrites) else { return false };
-        conversation.replace_media(last + 1, omitted_media);
-        self.turn.update_findings(|findings| findings.is_text_only |= is_text_only);
+        let omitted_count = if is_text_only { media_indices.len() } else { media_indices.len().div_ceil(2) };
+        let last_omitted_index = media_indices[omitted_count - 1];
+        conversation.replace_media(last_omitted_index + 1, omitted_media);
+        if is_text_only {
+            self.turn.update_findings(|findings| findings.is_text_only = true);
+        }
         metrics::counter!("hearth_gateway_omitted_media_total").increment(1);
         self.encode_conversation();
         true
@@ -167,17 +187,21 @@ impl EngineRequest {
     pub(super) fn encode_conversation(&mut self) {
         let Self { served, tenant, request, policy, .. } = &*self;
         let predictor = Predictor { served, tenant, request, rewrites: policy.rewrites };
-        (self.conversation, self.prompt.is_exact) = (predictor.input(&request.conversation).to_json(), false);
+        self.conversation = predictor.input(&request.conversation).to_json();
+        self.prompt.is_exact = false;
     }
 
     /// Returns an engine's error for a full context window with the wording by which clients of the protocol recognise it.
     fn context_error(&self, error: ApiError, window: Option<usize>) -> ApiError {
+        if self.request.protocol != Protocol::Messages {
+            return error;
+        }
         let message = match window {
-            _ if self.request.protocol != Protocol::Messages => return error,
-            Some(window) => format!(
-                "prompt is too long: {} tokens > {window} maximum",
-                self.prompt.tokens.len().max(window + 1)
-            ),
+            Some(window) => {
+                // The prediction may be too low, but the message must show more tokens than the maximum.
+                let prompt_tokens = self.prompt.tokens.len().max(window + 1);
+                format!("prompt is too long: {prompt_tokens} tokens > {window} maximum")
+            }
             None => format!("prompt is too long: {error}"),
         };
         ApiError { message, ..error }
@@ -185,14 +209,15 @@ impl EngineRequest {
 
     /// Returns what a placement needs to know.
     pub(super) fn to_placement(&self) -> PlacementRequest<'_> {
-        let mut items = self.request.conversation.items.iter();
+        let items = &self.request.conversation.items;
+        let is_first_turn =
+            items.iter().all(|item| matches!(item.content, ItemContent::System(_) | ItemContent::User(_)));
         PlacementRequest {
             tokens: &self.prompt.tokens,
             is_estimate: self.prompt.source == PromptSource::Estimate,
             session: &self.session,
             parent: self.parent.as_deref(),
-            is_first_turn: items
-                .all(|item| matches!(item.content, ItemContent::System(_) | ItemContent::User(_))),
+            is_first_turn,
             hints: &self.request.hints,
             output_tokens: self.request.max_tokens().and_then(|limit| u32::try_from(limit).ok()),
         }
@@ -201,24 +226,13 @@ impl EngineRequest {
     /// Compares the prediction with the count of an answer, and reports the flags that its engine seems to lack. `usage` is
     /// the engine's JSON.
     pub(super) fn examine(&self, engine: &Engine, answer: &Answer, usage: &Value) {
-        let (source, is_right) = (self.prompt.source, answer.usage.prompt_tokens == self.prompt.tokens.len());
         if self.prompt.is_exact && usage["prompt_tokens"].is_u64() {
-            let result = if is_right { "right" } else { "wrong" };
-            metrics::counter!("hearth_gateway_predictions_total", "result" => result).increment(1);
-            if !is_right {
-                let next =
-                    if source == PromptSource::Files { PromptSource::Engine } else { PromptSource::Estimate };
-                self.turn.update_findings(|findings| findings.source = findings.source.max(next));
-                engine.replace_misprediction(true);
-                engine.advise(
-                    "a prompt had another number of tokens than the gateway predicted. Answers are not affected. Such sessions \
-                     use the engine's /tokenize, or stay on their engines",
-                );
-            }
+            self.check_prediction(engine, answer.usage.prompt_tokens);
         }
-        let has_markers =
-            |item: &AnswerItem| matches!(item, AnswerItem::Text(text) if text.contains("</think>"));
-        if answer.items.first().is_some_and(has_markers) {
+
+        if let Some(AnswerItem::Text(text)) = answer.items.first()
+            && text.contains("</think>")
+        {
             engine.advise("an answer has `</think>` in its text; if the model reasons, start the engine with --reasoning-parser NAME");
         }
         let is_vllm_chat = !engine.traits().is_sglang && self.request.protocol.has_conversation();
@@ -229,6 +243,27 @@ impl EngineRequest {
         }
     }
 
+    /// Counts whether the prediction had the `reported_tokens` of the engine. If not, the session uses the next source.
+    fn check_prediction(&self, engine: &Engine, reported_tokens: usize) {
+        let is_right = reported_tokens == self.prompt.tokens.len();
+        let result = if is_right { "right" } else { "wrong" };
+        metrics::counter!("hearth_gateway_predictions_total", "result" => result).increment(1);
+        if is_right {
+            return;
+        }
+
+        let next_source = match self.prompt.source {
+            PromptSource::Files => PromptSource::Engine,
+            PromptSource::Engine | PromptSource::Estimate => PromptSource::Estimate,
+        };
+        self.turn.update_findings(|findings| findings.source = findings.source.max(next_source));
+        engine.record_misprediction();
+        engine.advise(
+            "a prompt had another number of tokens than the gateway predicted. Answers are not affected. Such sessions \
+             use the engine's /tokenize, or stay on their engines",
+        );
+    }
+
     /// Records the times and the tokens of an answer under the names of OpenTelemetry.
     pub(super) fn measure(&self, answer: &Answer, first_token_s: f64, total_s: f64) {
         let Usage { prompt_tokens, cached_tokens, output_tokens, .. } = answer.usage;
@@ -237,27 +272,63 @@ impl EngineRequest {
             Protocol::Embeddings => "embeddings",
             Protocol::Chat | Protocol::Responses | Protocol::Messages => "chat",
         };
-        let labels = || {
-            [("gen_ai_operation_name", operation.to_owned()), ("gen_ai_request_model", answer.model.clone())]
-        };
-        metrics::histogram!("gen_ai_server_request_duration", &labels()).record(total_s);
+
+        let labels =
+            [("gen_ai_operation_name", operation.to_owned()), ("gen_ai_request_model", answer.model.clone())];
+        metrics::histogram!("gen_ai_server_request_duration", &labels).record(total_s);
         // An answer that is not streamed arrives as a whole.
         if self.request.is_streamed {
-            metrics::histogram!("gen_ai_server_time_to_first_token", &labels()).record(first_token_s);
+            metrics::histogram!("gen_ai_server_time_to_first_token", &labels).record(first_token_s);
         }
         if self.request.is_streamed && output_tokens > 1 {
             let token_s = (total_s - first_token_s) / (output_tokens - 1) as f64;
-            metrics::histogram!("gen_ai_server_time_per_output_token", &labels()).record(token_s);
+            metrics::histogram!("gen_ai_server_time_per_output_token", &labels).record(token_s);
         }
+
         let span = tracing::Span::current();
         span.record("gen_ai.operation.name", operation);
         span.record("gen_ai.usage.input_tokens", prompt_tokens);
         span.record("gen_ai.usage.cache_read.input_tokens", cached_tokens);
         span.record("gen_ai.usage.output_tokens", output_tokens);
+
         for (kind, tokens) in
             [("prompt", prompt_tokens), ("cached", cached_tokens), ("output", output_tokens)]
         {
             metrics::counter!("hearth_gateway_tokens_total", "kind" => kind).increment(tokens as u64);
         }
     }
+}
+
+/// Sends a body to a rank, and returns the answer with its first chunk.
+async fn begin_answer(
+    rank: &EngineRank,
+    body: EngineBody<'_>,
+) -> Result<(AnswerStream, Option<Value>), ApiError> {
+    let mut stream = rank.generate(body).await?;
+    let first = stream.first().await?;
+    Ok((stream, first))
+}
+
+/// Returns the sign that converts a `priority` to the engine's order, by what the engine reports; `None` if the engine should
+/// receive no priority.
+fn detect_priority_sign(engine: &Engine, priority: i64) -> Option<i64> {
+    let traits = engine.traits();
+    // SGLang serves a request without a priority last, so it receives 0 too.
+    if let Some(sign @ (-1 | 1)) = traits.priority_sign {
+        return Some(sign);
+    }
+    if priority == 0 {
+        return None;
+    }
+    if traits.is_sglang {
+        engine.advise(
+            "requests have a priority, which the engine ignores; start it with --enable-priority-scheduling",
+        );
+        return None;
+    }
+    engine.advise(
+        "requests have a priority, which vLLM obeys only with --scheduling-policy priority; if the engine has this \
+         flag, --engine-priority lower-first omits this warning",
+    );
+    Some(-1)
 }

@@ -19,15 +19,21 @@ const ENDING_WAIT_MAX: Duration = Duration::from_secs(60);
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without an event after which a ping is sent. Claude Code and Codex end a stream that is silent for five minutes.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
+const _: () = assert!(
+    ACCEPT_TIMEOUT.as_millis() <= PING_INTERVAL.as_millis(),
+    "the first ping is due after the timeout, so a longer one would exceed the interval"
+);
 
 /// Receives the events of an answer. A closed channel means that the client has disconnected.
 pub struct EventWriter {
     encoder: Box<dyn EventEncoder>,
     events: mpsc::Sender<Result<Event, ApiError>>,
+    /// Whether the events that begin the answer were written.
     has_started: bool,
     /// Whether the client has received its status, with an event or a ping.
     has_responded: bool,
     next_ping: Instant,
+    /// For how much longer, in total, events may wait for space in the client's buffer.
     remaining_wait: Duration,
 }
 
@@ -57,19 +63,28 @@ impl EventWriter {
         }
     }
 
+    /// Puts events into the client's buffer. Fails if the client has gone, or keeps the buffer full for too long.
     async fn send(&mut self, events: Vec<Event>) -> Result<(), ApiError> {
         for event in events {
             self.has_responded = true;
             self.next_ping = Instant::now() + PING_INTERVAL;
-            let Err(refused) = self.events.try_send(Ok(event)) else { continue };
-            let began = Instant::now();
-            let sent =
-                tokio::time::timeout(self.remaining_wait, self.events.send(refused.into_inner())).await;
-            self.remaining_wait = self.remaining_wait.saturating_sub(began.elapsed());
-            sent.map_err(|_| client_error("the client reads the answer too slowly"))?
-                .map_err(|_| client_error("the client has gone"))?;
+            if let Err(refusal) = self.events.try_send(Ok(event)) {
+                self.send_when_free(refusal.into_inner()).await?;
+            }
         }
         Ok(())
+    }
+
+    /// Waits for space in the client's buffer, and subtracts the time from `remaining_wait`.
+    async fn send_when_free(&mut self, event: Result<Event, ApiError>) -> Result<(), ApiError> {
+        let began = Instant::now();
+        let sent = tokio::time::timeout(self.remaining_wait, self.events.send(event)).await;
+        self.remaining_wait = self.remaining_wait.saturating_sub(began.elapsed());
+        match sent {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_closed)) => Err(client_error("the client has gone")),
+            Err(_timeout) => Err(client_error("the client reads the answer too slowly")),
+        }
     }
 
     /// Waits for `work`, and sends pings meanwhile if there is a `writer`.
@@ -92,22 +107,26 @@ impl EventWriter {
         }
     }
 
+    /// Writes the events that begin the answer.
     pub(super) async fn start(&mut self, answer: &Answer) -> Result<(), ApiError> {
         self.has_started = true;
         let events = self.encoder.start(answer);
         self.send(events).await
     }
 
+    /// Writes the events for one output event of the model.
     pub(super) async fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Result<(), ApiError> {
         let events = self.encoder.push(event, answer);
         self.send(events).await
     }
 
+    /// Writes a chunk of the engine, if clients of the protocol receive chunks.
     pub(super) async fn pass_on(&mut self, chunk: Value, answer: &Answer) -> Result<(), ApiError> {
         let event = self.encoder.pass_on(chunk, answer);
         self.send(event.into_iter().collect()).await
     }
 
+    /// Writes the events that end a complete answer.
     pub(super) async fn finish(&mut self, answer: &Answer) -> Result<(), ApiError> {
         self.remaining_wait = ENDING_WAIT_MAX;
         let events = self.encoder.finish(answer);

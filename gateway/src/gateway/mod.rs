@@ -23,7 +23,7 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-use crate::engines::EngineRank;
+use crate::engines::{AnswerStream, EngineRank};
 use crate::fleet::{Fleet, ServedModel};
 use crate::protocols::{Answer, ApiError, ErrorKind, OutputReader, Protocol, StopReason};
 use crate::tenants::{RetentionBudgets, Tenant};
@@ -45,6 +45,7 @@ pub struct Gateway {
     pub fleet: Arc<Fleet>,
     policy: RwLock<Arc<Policy>>,
     budgets: RetentionBudgets,
+    /// One permit for each next prompt that engines may compute in advance.
     next_prompts: Semaphore,
     /// The unknown fields that the log has named.
     ignored_fields: Mutex<HashSet<String>>,
@@ -53,12 +54,11 @@ pub struct Gateway {
 impl Gateway {
     /// Returns a gateway for the models of a fleet.
     pub fn new(fleet: Arc<Fleet>, policy: Policy) -> Self {
-        let (policy, next_prompts) = (RwLock::new(Arc::new(policy)), Semaphore::new(NEXT_PROMPTS_MAX));
         Self {
             fleet,
-            policy,
+            policy: RwLock::new(Arc::new(policy)),
             budgets: RetentionBudgets::default(),
-            next_prompts,
+            next_prompts: Semaphore::new(NEXT_PROMPTS_MAX),
             ignored_fields: Mutex::default(),
         }
     }
@@ -84,6 +84,7 @@ impl Gateway {
         models
     }
 
+    /// Returns the model with exactly this name, if the tenant may use it.
     fn find_model(&self, name: &str, tenant: &Tenant) -> Option<Arc<ServedModel>> {
         self.fleet.model(name).filter(|served| served.is_served_by(&tenant.settings.engines))
     }
@@ -96,35 +97,47 @@ impl Gateway {
     /// answered yet may serve the model.
     pub fn model(&self, name: &str, tenant: &Tenant) -> Result<Arc<ServedModel>, ApiError> {
         let policy = self.policy();
-        let aliased = policy.aliases.iter().filter_map(|alias| alias.resolve(name));
-        let matching =
-            [name].into_iter().chain(aliased.clone()).filter_map(|name| self.find_model(name, tenant));
-        // An alias replaces a model whose engines have left.
-        if let Some(served) = matching.min_by_key(|served| !served.has_engines()) {
+        let alias_targets = policy.aliases.iter().filter_map(|alias| alias.resolve(name));
+        let mut first_without_engines = None;
+        for candidate in std::iter::once(name).chain(alias_targets) {
+            let Some(served) = self.find_model(candidate, tenant) else { continue };
+            if served.has_engines() {
+                return Ok(served);
+            }
+            // The search continues, because an alias replaces a model whose engines have left.
+            first_without_engines.get_or_insert(served);
+        }
+        if let Some(served) = first_without_engines {
             return Ok(served);
         }
+
         let models = self.models(tenant);
-        match models.iter().filter(|served| served.name == served.base).collect::<Vec<_>>()[..] {
-            [] => Err(ApiError {
-                message: "no engine has started yet; retry later".into(),
-                kind: ErrorKind::Overloaded,
-            }),
-            [only] if name.starts_with(CLAUDE_PREFIX) && aliased.count() == 0 => Ok(Arc::clone(only)),
-            _ => {
-                let names = models.iter().map(|served| &served.name[..]).collect::<Vec<_>>().join(", ");
-                if self.fleet.has_starting_engine(&tenant.settings.engines) {
-                    let message = format!(
-                        "no engine serves the model \"{name:.200}\", but some have not started yet; retry later, or use \
-                         one of {names}"
-                    );
-                    return Err(ApiError { message, kind: ErrorKind::Overloaded });
-                }
-                let message = format!(
-                    "the model \"{name:.200}\" does not exist; use one of {names}, or set an --alias"
-                );
-                Err(ApiError { message, kind: ErrorKind::NotFound })
-            }
+        let base_models: Vec<_> = models.iter().filter(|served| !served.is_adapter()).collect();
+        if base_models.is_empty() {
+            let message = "no engine has started yet; retry later".into();
+            return Err(ApiError { message, kind: ErrorKind::Overloaded });
         }
+        let has_alias = policy.aliases.iter().any(|alias| alias.resolve(name).is_some());
+        if base_models.len() == 1 && name.starts_with(CLAUDE_PREFIX) && !has_alias {
+            return Ok(Arc::clone(base_models[0]));
+        }
+        Err(self.unknown_model_error(name, tenant, &models))
+    }
+
+    /// Returns the error for a name that is none of the tenant's `models`.
+    fn unknown_model_error(&self, name: &str, tenant: &Tenant, models: &[Arc<ServedModel>]) -> ApiError {
+        let names: Vec<&str> = models.iter().map(|served| served.name.as_str()).collect();
+        let names = names.join(", ");
+        if self.fleet.has_starting_engine(&tenant.settings.engines) {
+            let message = format!(
+                "no engine serves the model \"{name:.200}\", but some have not started yet; retry later, or use \
+                 one of {names}"
+            );
+            return ApiError { message, kind: ErrorKind::Overloaded };
+        }
+        let message =
+            format!("the model \"{name:.200}\" does not exist; use one of {names}, or set an --alias");
+        ApiError { message, kind: ErrorKind::NotFound }
     }
 
     /// Serves a request, within the `trace` of its client. With a `writer`, events are written as they arrive, and so is an
@@ -151,11 +164,13 @@ impl Gateway {
         record: &AccessRecord,
         mut writer: Option<EventWriter>,
     ) -> Result<Vec<u8>, ApiError> {
-        let (trace, protocol) = (continue_trace(trace), prepared.request.protocol);
+        let trace = continue_trace(trace);
+        let protocol = prepared.request.protocol;
         let mut answer = Answer::new(protocol.id_prefix(), &prepared.request.model);
         answer.usage.prompt_tokens = prepared.prompt.tokens.len();
         record.details().model = Some(answer.model.clone());
         record.details().trace_id = Some(trace.trace_id.to_string());
+
         let mut clock = WaitClock::start(record, prepared.policy.wait_limit);
         let served = with_trace(
             Some(trace),
@@ -163,11 +178,14 @@ impl Gateway {
         )
         .await;
         clock.finish();
-        let status = served
-            .as_ref()
-            .map_or_else(|error| error.status().canonical_reason().unwrap_or("error"), |_| "ok");
+
+        let status = match &served {
+            Ok(_) => "ok",
+            Err(error) => error.status().canonical_reason().unwrap_or("error"),
+        };
         let labels = [("protocol", protocol.name()), ("status", status)];
         metrics::counter!("hearth_gateway_requests_total", &labels).increment(1);
+
         match served {
             Ok((body, rank)) => {
                 if prepared.request.hints.computes_next_prompt && protocol.has_conversation() {
@@ -181,8 +199,8 @@ impl Gateway {
                     tracing::warn!(trace_id = %trace.trace_id, %error, "a request has failed");
                 }
                 tracing::Span::current().record("error.type", status);
-                record.details().error =
-                    Some(if error.kind == ErrorKind::ClientGone { "Client Gone" } else { status });
+                let logged_error = if error.kind == ErrorKind::ClientGone { "Client Gone" } else { status };
+                record.details().error = Some(logged_error);
                 if let Some(writer) = writer {
                     writer.fail(&error, &answer).await;
                 }
@@ -191,7 +209,8 @@ impl Gateway {
         }
     }
 
-    /// Returns the body of the answer, which is empty for a stream, and the rank that has computed it.
+    /// Finds an engine for a request and passes its answer on. Returns the body of the answer, which is empty for a stream,
+    /// and the rank that has computed it.
     async fn run(
         &self,
         prepared: &mut EngineRequest,
@@ -201,60 +220,53 @@ impl Gateway {
         mut writer: Option<&mut EventWriter>,
     ) -> Result<(Vec<u8>, EngineRank), ApiError> {
         let began = Instant::now();
-        let started = Attempts::new(prepared).start(prepared, clock, answer, writer.as_deref_mut());
-        let StartedAnswer { turn, placed, mut usage, mut stream, first: mut next } =
-            Box::pin(started).await?;
+        let starting = Attempts::new(prepared).start(prepared, clock, answer, writer.as_deref_mut());
+        let StartedAnswer { turn, placed, mut usage, mut stream, first } = Box::pin(starting).await?;
         let first_token_s = began.elapsed().as_secs_f64();
         let rank = placed.rank.clone();
-        let request = &prepared.request;
         record.details().engine = Some(rank.engine.name.clone());
-        if let Some(writer) = &mut writer {
-            writer.start(answer).await?;
-        }
-        let mut reader = OutputReader::new(request, &prepared.turn.id_suffix, prepared.retained_tokens);
-        let (mut body, mut engine_usage) = (Value::Null, Value::Null);
-        while let Some(mut chunk) = next {
-            usage.tokens += 1;
-            for event in reader.read(&mut chunk, answer)? {
-                answer.push(&event);
-                if let Some(writer) = &mut writer {
-                    writer.push(&event, answer).await?;
-                }
-            }
-            if chunk["usage"].is_object() {
-                reader.read_usage(&chunk, answer);
-                engine_usage = chunk["usage"].clone();
-            }
-            match &mut writer {
-                Some(writer) => writer.pass_on(chunk, answer).await?,
-                None => body = chunk,
-            }
-            next = EventWriter::with_pings(writer.as_deref_mut(), answer, stream.next()).await?;
-        }
+
+        let output =
+            relay_chunks(prepared, first, &mut stream, answer, &mut usage, writer.as_deref_mut()).await?;
         // The count that the engine has reported replaces the estimate.
         usage.tokens = answer.usage.computed_tokens();
         let embeddings = std::mem::take(&mut stream.embeddings);
-        drop((usage, placed, turn, stream));
+        // The request gives up its place before the last events, which may wait long for a slow client. The tenant is charged
+        // first, because its next request in the queue checks the limit of tokens.
+        drop(usage);
+        drop(placed);
+        drop(turn);
+        drop(stream);
+
         self.remember(prepared, answer, &rank);
-        prepared.examine(&rank.engine, answer, &engine_usage);
+        prepared.examine(&rank.engine, answer, &output.usage);
         prepared.measure(answer, first_token_s, began.elapsed().as_secs_f64());
         record.details().usage = Some(answer.usage);
-        match writer {
-            Some(writer) => writer.finish(answer).await.map(|()| (Vec::new(), rank)),
-            None if request.protocol == Protocol::Embeddings => Ok((embeddings, rank)),
-            None => Ok((request.to_body(answer, body).to_string().into(), rank)),
-        }
+
+        let body = match writer {
+            Some(writer) => {
+                writer.finish(answer).await?;
+                Vec::new()
+            }
+            None if prepared.request.protocol == Protocol::Embeddings => embeddings,
+            None => prepared.request.to_body(answer, output.body).to_string().into_bytes(),
+        };
+        Ok((body, rank))
     }
 
-    /// Remembers what later requests need.
+    /// Stores what later requests need of a complete answer, and restarts the retention of its prompt.
     fn remember(&self, prepared: &EngineRequest, answer: &Answer, rank: &EngineRank) {
-        let (request, memory) = (&prepared.request, prepared.tenant.memory());
-        answer.calls().for_each(|call| memory.calls.record(call));
+        let request = &prepared.request;
+        let memory = prepared.tenant.memory();
+        for call in answer.calls() {
+            memory.calls.record(call);
+        }
         if request.reply.is_stored {
             memory.stored.store(answer, request);
         }
         memory.sessions.record_response(request, &answer.id, &prepared.session);
         self.budgets.renew(&prepared.hints.retention);
+
         // A subagent has finished when it calls no further tool.
         if let Some(prompt) = prepared.hints.continued
             && request.hints.parent.is_some()
@@ -265,22 +277,73 @@ impl Gateway {
     }
 }
 
+/// The parts of an engine's JSON that are needed after the last chunk. Each is null if there was none.
+#[derive(Default)]
+struct EngineOutput {
+    /// The body of an answer that is not streamed.
+    body: Value,
+    /// The last `usage` object.
+    usage: Value,
+}
+
+/// Adds the `first` chunk and the rest of the `stream` to the `answer`, and writes their events if there is a `writer`.
+async fn relay_chunks(
+    prepared: &EngineRequest,
+    first: Option<Value>,
+    stream: &mut AnswerStream,
+    answer: &mut Answer,
+    usage: &mut UnfinishedUsage,
+    mut writer: Option<&mut EventWriter>,
+) -> Result<EngineOutput, ApiError> {
+    if let Some(writer) = &mut writer {
+        writer.start(answer).await?;
+    }
+
+    let mut reader = OutputReader::new(&prepared.request, &prepared.turn.id_suffix, prepared.retained_tokens);
+    let mut output = EngineOutput::default();
+    let mut next_chunk = first;
+    while let Some(mut chunk) = next_chunk {
+        // Each chunk counts as one token, in case the answer ends before the engine reports its usage.
+        usage.tokens += 1;
+        for event in reader.read(&mut chunk, answer)? {
+            answer.push(&event);
+            if let Some(writer) = &mut writer {
+                writer.push(&event, answer).await?;
+            }
+        }
+        if chunk["usage"].is_object() {
+            reader.read_usage(&chunk, answer);
+            output.usage = chunk["usage"].clone();
+        }
+        match &mut writer {
+            Some(writer) => writer.pass_on(chunk, answer).await?,
+            None => output.body = chunk,
+        }
+        next_chunk = EventWriter::with_pings(writer.as_deref_mut(), answer, stream.next()).await?;
+    }
+    Ok(output)
+}
+
 /// Records the time that a request has spent in one stage before it is sent to an engine.
 fn record_stage(stage: &'static str, time: Duration) {
     metrics::histogram!("hearth_gateway_stage_seconds", "stage" => stage).record(time);
 }
 
 /// Makes the current span a child of the client's, and returns the trace for calls to the router and engines.
-fn continue_trace(of_client: Option<TraceParent>) -> TraceParent {
+fn continue_trace(client_trace: Option<TraceParent>) -> TraceParent {
     let span = tracing::Span::current();
     // Setting the parent fails if the export of traces is off, which is harmless.
-    let _unused = span.set_parent(of_client.map(parent_context).unwrap_or_default());
-    let own = span.context().span().span_context().clone();
-    if !own.is_valid() {
-        return of_client.unwrap_or_else(new_trace);
+    let _unused = span.set_parent(client_trace.map(parent_context).unwrap_or_default());
+
+    let span_context = span.context().span().span_context().clone();
+    if !span_context.is_valid() {
+        return client_trace.unwrap_or_else(new_trace);
     }
-    let (trace_id, span_id) = (TraceId(own.trace_id().to_bytes()), own.span_id().to_bytes());
-    TraceParent { trace_id, span_id, is_sampled: own.is_sampled() }
+    TraceParent {
+        trace_id: TraceId(span_context.trace_id().to_bytes()),
+        span_id: span_context.span_id().to_bytes(),
+        is_sampled: span_context.is_sampled(),
+    }
 }
 
 /// The tokens that a request has used so far. Its tenant is charged for them even if the client disconnects.

@@ -3,12 +3,17 @@
 //! Some templates leave out the reasoning of earlier turns. The prompt after an answer then differs from what the engine has
 //! generated, and would have to be computed from there on.
 
+use serde_json::Value;
+
 use super::Gateway;
 use super::block_hints::BlockHints;
 use super::engine_request::EngineRequest;
 use crate::engines::EngineRank;
-use crate::protocols::conversation::{Item, ItemContent, Part};
+use crate::protocols::conversation::{Conversation, Item, ItemContent, Part};
 use crate::protocols::{Answer, ApiError, OutputReader};
+
+/// The fields of a request that the next prompt keeps, because the template reads them.
+const TEMPLATE_FIELDS: [&str; 3] = ["chat_template_kwargs", "reasoning_effort", "documents"];
 
 impl Gateway {
     /// Computes the part of the next prompt that is known after an answer. Does nothing if the limit of such
@@ -20,31 +25,48 @@ impl Gateway {
         rank: &EngineRank,
     ) {
         let Ok(_permit) = self.next_prompts.try_acquire() else { return };
-        // What a template omits depends on the kind of the next message, so a placeholder stands in for that message.
-        let unknown = || vec![Part::Text("-".into())];
-        let mut next: Vec<_> = answer
-            .calls()
-            .map(|call| ItemContent::ToolResult { call_id: call.id.clone(), parts: unknown() })
-            .collect();
-        next.extend(next.is_empty().then(|| ItemContent::User(unknown())));
-        let contents = answer.items.iter().map(ItemContent::from).chain(next);
-        prepared.request.conversation.items.extend(contents.map(|content| Item::new(None, content)));
-        prepared.request.fields.retain(|name, _| {
-            matches!(name.as_str(), "chat_template_kwargs" | "reasoning_effort" | "documents")
-        });
-        (prepared.hints, prepared.request.is_streamed) = (BlockHints::default(), false);
+
+        append_next_turn(&mut prepared.request.conversation, &answer);
+        prepared.request.fields.retain(|name, _| TEMPLATE_FIELDS.contains(&name.as_str()));
+        prepared.request.is_streamed = false;
+        prepared.hints = BlockHints::default();
         prepared.encode_conversation();
-        let mut body = prepared.body(&rank.engine, &[]);
-        body.fields.insert("max_tokens".into(), 1.into());
-        let result = async {
-            let body = rank.generate(body).await?.next().await?.unwrap_or_default();
-            OutputReader::default().read_usage(&body, &mut answer);
-            prepared.tenant.charge(answer.usage.computed_tokens());
-            Ok::<_, ApiError>(())
-        };
-        if let Err(error) = result.await {
-            tracing::debug!(%error, "the next prompt was not computed in advance");
+
+        match request_one_token(&prepared, rank).await {
+            Ok(body) => {
+                OutputReader::default().read_usage(&body, &mut answer);
+                prepared.tenant.charge(answer.usage.computed_tokens());
+            }
+            Err(error) => tracing::debug!(%error, "the next prompt was not computed in advance"),
         }
         metrics::counter!("hearth_gateway_next_prompts_total").increment(1);
     }
+}
+
+/// Appends an answer to its conversation, and placeholders for the client's next messages: a result for each call, or else a
+/// message of the user. What a template omits depends on the kind of these messages.
+fn append_next_turn(conversation: &mut Conversation, answer: &Answer) {
+    let items = &mut conversation.items;
+    for generated in &answer.items {
+        items.push(Item::new(None, ItemContent::from(generated)));
+    }
+    for call in answer.calls() {
+        let result = ItemContent::ToolResult { call_id: call.id.clone(), parts: placeholder() };
+        items.push(Item::new(None, result));
+    }
+    if answer.calls().next().is_none() {
+        items.push(Item::new(None, ItemContent::User(placeholder())));
+    }
+}
+
+fn placeholder() -> Vec<Part> {
+    vec![Part::Text("-".into())]
+}
+
+/// Lets a rank compute the prompt of a request, and returns the body of its answer of one token.
+async fn request_one_token(prepared: &EngineRequest, rank: &EngineRank) -> Result<Value, ApiError> {
+    let mut body = prepared.body(&rank.engine, &[]);
+    body.fields.insert("max_tokens".into(), 1.into());
+    let mut stream = rank.generate(body).await?;
+    Ok(stream.next().await?.unwrap_or_default())
 }

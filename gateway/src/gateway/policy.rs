@@ -62,11 +62,23 @@ pub struct ModelAlias {
 impl ModelAlias {
     /// Returns the name of the model if `name` matches the pattern.
     pub fn resolve(&self, name: &str) -> Option<&str> {
-        let mut parts = self.pattern.split('*');
-        let rest = name.strip_prefix(parts.next()?)?;
-        let Some(last) = parts.next_back() else { return rest.is_empty().then_some(&self.model) };
-        let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))?;
-        rest.ends_with(last).then_some(&self.model)
+        if self.matches(name) { Some(&self.model) } else { None }
+    }
+
+    fn matches(&self, name: &str) -> bool {
+        let Some((prefix, after_first_star)) = self.pattern.split_once('*') else {
+            return name == self.pattern;
+        };
+        let Some(mut rest) = name.strip_prefix(prefix) else { return false };
+
+        let mut texts = after_first_star.split('*');
+        let suffix = texts.next_back().unwrap_or_default();
+        // The texts between the stars must occur in their order.
+        for text in texts {
+            let Some((_, after_text)) = rest.split_once(text) else { return false };
+            rest = after_text;
+        }
+        rest.ends_with(suffix)
     }
 }
 
@@ -74,9 +86,11 @@ impl FromStr for ModelAlias {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parts = text.split_once('=').filter(|(pattern, model)| !pattern.is_empty() && !model.is_empty());
-        let (pattern, model) = parts
-            .ok_or_else(|| format!("{text:?} is no alias; write PATTERN=MODEL, such as *haiku*=small"))?;
-        Ok(Self { pattern: pattern.into(), model: model.into() })
+        match text.split_once('=') {
+            Some((pattern, model)) if !pattern.is_empty() && !model.is_empty() => {
+                Ok(Self { pattern: pattern.into(), model: model.into() })
+            }
+            _ => Err(format!("{text:?} is no alias; write PATTERN=MODEL, such as *haiku*=small")),
+        }
     }
 }

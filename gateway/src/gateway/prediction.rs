@@ -8,7 +8,7 @@ use rustc_hash::FxBuildHasher;
 use serde_json::{Map, Value};
 
 use crate::fleet::ServedModel;
-use crate::model::{ChatInput, LONG_PROMPT_BYTES, PROMPT_BYTES_MAX};
+use crate::model::{ChatInput, LONG_PROMPT_BYTES, Model, PROMPT_BYTES_MAX};
 use crate::protocols::chat::template_arguments;
 use crate::protocols::conversation::{Conversation, Item, ItemContent, Part, ToolDefinition};
 use crate::protocols::{ErrorKind, GenerateRequest};
@@ -39,8 +39,21 @@ pub(super) struct Prompt {
     pub(super) tokenization: Duration,
 }
 
+/// The result of asking an engine for the tokens of a prompt.
+enum EngineTokens {
+    Received(Arc<[u32]>),
+    /// The engine has not answered in time.
+    Late,
+    /// No engine could be asked, or it has refused the prompt.
+    Unavailable,
+}
+
 impl Prompt {
-    /// Returns a position in the engine's prompt that is not before a position in `tokens`.
+    fn new(tokens: Arc<[u32]>, source: PromptSource, tokenization: Duration) -> Self {
+        Self { tokens, source, is_exact: source != PromptSource::Estimate, is_late: false, tokenization }
+    }
+
+    /// Converts a position in `tokens` to one in the engine's prompt. For an estimate, it errs towards a later position.
     pub(super) fn engine_position(&self, position: usize) -> usize {
         if self.source == PromptSource::Estimate { position * ESTIMATE_MARGIN } else { position }
     }
@@ -63,148 +76,213 @@ impl Predictor<'_> {
         if self.rewrites { self.served.rewrites.apply(input) } else { input }
     }
 
-    /// Returns the conversation as JSON for the engine, and its tokens from `first` or a later source.
-    pub(super) fn predict(&self, first: PromptSource) -> (Vec<u8>, Prompt) {
+    /// Returns the conversation as JSON for the engine, and its tokens from `first_source` or a later source.
+    pub(super) fn predict(&self, first_source: PromptSource) -> (Vec<u8>, Prompt) {
         let GenerateRequest { conversation, fields, .. } = self.request;
         if !self.request.protocol.has_conversation() {
-            return (Vec::new(), self.predict_plain(first));
+            return (Vec::new(), self.predict_plain(first_source));
         }
+
         let input = self.input(conversation);
         let json = input.to_json();
-        let mut prompt = match conversation.items.iter().any(|item| item.content.has_media()) {
-            true => Prompt { is_exact: false, ..self.predict_copy(conversation.clone(), fields, first) },
-            false => self.tokenize(Some(input), &json, fields, first),
+        let has_media = conversation.items.iter().any(|item| item.content.has_media());
+        let mut prompt = if has_media {
+            self.predict_without_media(conversation.clone(), fields, first_source)
+        } else {
+            self.tokenize(Some(input), &json, fields, first_source)
         };
-        prompt.is_exact &= UNPREDICTED_FIELDS.iter().all(|name| !fields.contains_key(*name));
+        if has_media || UNPREDICTED_FIELDS.iter().any(|name| fields.contains_key(*name)) {
+            prompt.is_exact = false;
+        }
         (json, prompt)
     }
 
-    /// Returns how many tokens of the `prompt` come from the tools and the first `items` items, of which the last one counts
-    /// with its first `parts` parts. `digests` are those of the request's turn. Returns the length of the prompt if the
-    /// number is unknown, so that no shared block counts as the session's own.
+    /// Returns how many tokens of the `prompt` come from the tools and the first `item_count` items, of which the last one
+    /// counts with its first `part_count` parts. `digests` are those of the request's turn. Returns the length of the prompt
+    /// if the number is unknown, so that no shared block counts as the session's own.
     pub(super) fn prefix_tokens(
         &self,
         prompt: &Prompt,
         digests: &[u64],
-        items: usize,
-        parts: usize,
+        item_count: usize,
+        part_count: usize,
     ) -> usize {
-        let (Conversation { tools, items: all }, fields) = (&self.request.conversation, &self.request.fields);
-        let items = items.min(all.len());
-        let shortened = all[..items].last().and_then(|last| last.content.shortened(parts));
-        let whole = items - usize::from(shortened.is_some());
-        let content = (template_arguments(fields), &digests[..=whole], &shortened);
+        let all_items = &self.request.conversation.items;
+        let items = &all_items[..item_count.min(all_items.len())];
+        let shortened_last = items.last().and_then(|last| last.content.shortened(part_count));
+        let whole_item_count = if shortened_last.is_some() { items.len() - 1 } else { items.len() };
+
+        // The first digest is that of the tools.
+        let prefix_digests = &digests[..=whole_item_count];
+        let content = (template_arguments(&self.request.fields), prefix_digests, &shortened_last);
         let key = FxBuildHasher.hash_one((&self.served.name, prompt.source, content));
-        // Agents mark the end of their previous prompt, so its length is remembered too.
-        let count = self.tenant.memory().prefix_tokens.optionally_get_with(key, || {
-            if whole == all.len() {
+        let token_count = self.tenant.memory().prefix_tokens.optionally_get_with(key, || {
+            // Agents mark the end of their previous prompt, so the length of a whole prompt is remembered too.
+            if whole_item_count == all_items.len() {
                 return Some(prompt.tokens.len());
             }
-            let (mut prefix, mut fields) =
-                (Conversation { tools: tools.clone(), items: all[..items].to_vec() }, fields.clone());
-            if let Some(shortened) = shortened {
-                prefix.items[whole].content = shortened;
-            }
-            if !prefix.items.iter().any(|item| matches!(item.content, ItemContent::User(_))) {
-                // Some templates refuse a conversation without a user, or show the tools in the first user message.
-                prefix.items.push(Item::new(None, ItemContent::User(vec![Part::Text(UNKNOWN_TEXT.into())])));
-            }
-            fields.shift_remove("continue_final_message");
-            fields.insert("add_generation_prompt".into(), false.into());
-            let predicted = self.predict_copy(prefix, &fields, prompt.source);
-            let common = predicted.tokens.iter().zip(&*prompt.tokens).take_while(|(a, b)| a == b).count();
-            (predicted.source == prompt.source).then_some(common)
+            self.count_prefix_tokens(prompt, items, shortened_last)
         });
-        count.unwrap_or(usize::MAX).min(prompt.tokens.len())
+        match token_count {
+            Some(count) => count.min(prompt.tokens.len()),
+            None => prompt.tokens.len(),
+        }
     }
 
-    /// Predicts a copy of a conversation, in which texts stand for the media.
-    fn predict_copy(
+    /// Predicts the tools and the `items` alone, and returns how many first tokens they have in common with the `prompt`.
+    /// `shortened_last` replaces the content of the last item. Returns `None` if the source of the `prompt` has failed, because
+    /// the tokens of two sources cannot be compared.
+    fn count_prefix_tokens(
+        &self,
+        prompt: &Prompt,
+        items: &[Item],
+        shortened_last: Option<ItemContent>,
+    ) -> Option<usize> {
+        let mut prefix =
+            Conversation { tools: self.request.conversation.tools.clone(), items: items.to_vec() };
+        if let Some(content) = shortened_last {
+            prefix.items[items.len() - 1].content = content;
+        }
+        // Some templates refuse a conversation without a user, or show the tools in the first user message.
+        let has_user = prefix.items.iter().any(|item| matches!(item.content, ItemContent::User(_)));
+        if !has_user {
+            let unknown_message = ItemContent::User(vec![Part::Text(UNKNOWN_TEXT.into())]);
+            prefix.items.push(Item::new(None, unknown_message));
+        }
+
+        let mut fields = self.request.fields.clone();
+        fields.shift_remove("continue_final_message");
+        fields.insert("add_generation_prompt".into(), false.into());
+        let predicted = self.predict_without_media(prefix, &fields, prompt.source);
+        if predicted.source != prompt.source {
+            return None;
+        }
+        Some(predicted.tokens.iter().zip(prompt.tokens.iter()).take_while(|(a, b)| a == b).count())
+    }
+
+    /// Predicts a conversation after replacing its media by texts.
+    fn predict_without_media(
         &self,
         mut conversation: Conversation,
         fields: &Map<String, Value>,
-        first: PromptSource,
+        first_source: PromptSource,
     ) -> Prompt {
-        let mut count = 0;
+        let mut media_count = 0;
         conversation.replace_media(usize::MAX, |media| {
-            count += 1;
-            let digest = blake3::hash(media.to_string().as_bytes()).to_hex();
-            digest.repeat(if count <= LONG_MEDIA_MAX { MEDIA_REPETITIONS } else { 1 })
+            media_count += 1;
+            let repetitions = if media_count <= LONG_MEDIA_MAX { MEDIA_REPETITIONS } else { 1 };
+            let digest = blake3::hash(media.to_string().as_bytes());
+            digest.to_hex().repeat(repetitions)
         });
+
         let input = self.input(&conversation);
         let json = input.to_json();
-        self.tokenize(Some(input), &json, fields, first)
+        self.tokenize(Some(input), &json, fields, first_source)
     }
 
     /// Predicts the prompt of a completion or of embeddings.
-    fn predict_plain(&self, first: PromptSource) -> Prompt {
+    fn predict_plain(&self, first_source: PromptSource) -> Prompt {
         let fields = &self.request.fields;
         let prompt =
             ["prompt", "input", "messages"].iter().find_map(|name| fields.get(*name)).unwrap_or(&Value::Null);
-        let ids =
-            prompt.as_array().and_then(|ids| ids.iter().map(|id| id.as_u64()?.try_into().ok()).collect());
-        if let Some(tokens) = ids {
-            return Prompt {
-                tokens,
-                source: PromptSource::Engine,
-                is_exact: false,
-                is_late: false,
-                tokenization: Duration::ZERO,
-            };
+        if let Some(tokens) = token_ids(prompt) {
+            return Prompt { is_exact: false, ..Prompt::new(tokens, PromptSource::Engine, Duration::ZERO) };
         }
-        // Only the engine knows which special tokens it adds to a text. Embeddings and batches are not worth a question.
-        let first =
-            if fields.get("prompt").is_some_and(Value::is_string) { first } else { PromptSource::Estimate };
-        Prompt { is_exact: false, ..self.tokenize(None, prompt.to_string().as_bytes(), fields, first) }
+
+        // Only the engine knows which special tokens it adds to a text. Embeddings and batches are not worth a request to it.
+        let is_single_text = fields.get("prompt").is_some_and(Value::is_string);
+        let first_source = if is_single_text { first_source } else { PromptSource::Estimate };
+        let predicted = self.tokenize(None, prompt.to_string().as_bytes(), fields, first_source);
+        Prompt { is_exact: false, ..predicted }
     }
 
-    /// Returns the tokens from the first source that has them. `json` is the conversation in `input`, or else the plain prompt.
+    /// Returns the tokens from the first source that has them, beginning with `first_source`. `json` is the conversation in
+    /// `input`, or else the plain prompt.
     fn tokenize(
         &self,
         input: Option<ChatInput>,
         json: &[u8],
         fields: &Map<String, Value>,
-        first: PromptSource,
+        first_source: PromptSource,
     ) -> Prompt {
-        let (memory, conversation) = (self.tenant.memory(), if input.is_some() { json } else { &[] });
-        let first = if json.len() > 2 * PROMPT_BYTES_MAX { PromptSource::Estimate } else { first };
-        let files = self.served.files.as_ref().filter(|_| first == PromptSource::Files);
-        let turn = (files.is_some() && json.len() > LONG_PROMPT_BYTES).then(|| memory.long_prompt.lock());
-        let text = files.zip(input).and_then(|(files, input)| {
-            files
-                .render(input, fields)
-                .inspect_err(|error| tracing::debug!("cannot render a prompt: {error:#}"))
-                .ok()
-        });
-        let (began, salt) = (Instant::now(), self.request.hints.cache_salt.as_deref().unwrap_or_default());
-        let mut is_late = false;
-        let mut from_engine = || {
-            // The limit keeps a tenant from occupying all threads while an engine is slow.
-            let _permit = memory.tokenizing.try_acquire().ok().filter(|_| first <= PromptSource::Engine)?;
-            let engine = self.served.tokenizing_engine(&self.tenant.settings.engines)?;
-            let tokens = tokio::runtime::Handle::current().block_on(engine.tokenize(
-                &self.served.base,
-                conversation,
-                fields,
-            ));
-            is_late = tokens.as_ref().is_err_and(|error| error.kind == ErrorKind::Overloaded);
-            if is_late {
-                engine.advise("/tokenize did not answer in time, so such sessions stay on their engines; set --model-folder");
+        let conversation = if input.is_some() { json } else { &[] };
+        let is_too_long = json.len() > 2 * PROMPT_BYTES_MAX;
+        let first_source = if is_too_long { PromptSource::Estimate } else { first_source };
+        let mut began = Instant::now();
+
+        if first_source == PromptSource::Files
+            && let Some(files) = &self.served.files
+        {
+            let is_long = json.len() > LONG_PROMPT_BYTES;
+            let _long_prompt_turn =
+                if is_long { Some(self.tenant.memory().long_prompt.lock()) } else { None };
+            let text = input.and_then(|input| render(files, input, fields));
+            // The wait for the lock and the rendering do not count as tokenization.
+            began = Instant::now();
+            let salt = self.request.hints.cache_salt.as_deref().unwrap_or_default();
+            if let Some(text) = text
+                && let Ok(tokens) = files.tokenize(&text, salt)
+            {
+                return Prompt::new(tokens, PromptSource::Files, began.elapsed());
             }
-            tokens.ok()
+        }
+
+        let mut is_late = false;
+        if first_source <= PromptSource::Engine {
+            match self.tokenize_on_engine(conversation, fields) {
+                EngineTokens::Received(tokens) => {
+                    return Prompt::new(tokens, PromptSource::Engine, began.elapsed());
+                }
+                EngineTokens::Late => is_late = true,
+                EngineTokens::Unavailable => {}
+            }
+        }
+
+        let tokens = estimate_tokens(json);
+        Prompt { is_late, ..Prompt::new(tokens, PromptSource::Estimate, began.elapsed()) }
+    }
+
+    /// Asks the least busy of the tenant's engines for the tokens of a prompt.
+    fn tokenize_on_engine(&self, conversation: &[u8], fields: &Map<String, Value>) -> EngineTokens {
+        // The limit keeps a tenant from occupying all threads while an engine is slow.
+        let Ok(_permit) = self.tenant.memory().tokenizing.try_acquire() else {
+            return EngineTokens::Unavailable;
         };
-        let estimate = || json.as_chunks().0.iter().map(|bytes| u32::from_le_bytes(*bytes)).collect();
-        let from_files = files.zip(text).and_then(|(files, text)| files.tokenize(&text, salt).ok());
-        drop(turn);
-        let (tokens, source) = (from_files.map(|tokens| (tokens, PromptSource::Files)))
-            .or_else(|| Some((from_engine()?, PromptSource::Engine)))
-            .unwrap_or_else(|| (estimate(), PromptSource::Estimate));
-        Prompt {
-            tokens,
-            source,
-            is_exact: source != PromptSource::Estimate,
-            is_late,
-            tokenization: began.elapsed(),
+        let Some(engine) = self.served.tokenizing_engine(&self.tenant.settings.engines) else {
+            return EngineTokens::Unavailable;
+        };
+
+        let tokenizing = engine.tokenize(&self.served.base, conversation, fields);
+        match tokio::runtime::Handle::current().block_on(tokenizing) {
+            Ok(tokens) => EngineTokens::Received(tokens),
+            Err(error) if error.kind == ErrorKind::Overloaded => {
+                engine.advise("/tokenize did not answer in time, so such sessions stay on their engines; set --model-folder");
+                EngineTokens::Late
+            }
+            Err(_) => EngineTokens::Unavailable,
         }
     }
+}
+
+/// Returns the text of a prompt; `None`, with a line in the debug log, if the template refuses the conversation.
+fn render(files: &Model, input: ChatInput, fields: &Map<String, Value>) -> Option<String> {
+    match files.render(input, fields) {
+        Ok(text) => Some(text),
+        Err(error) => {
+            tracing::debug!("cannot render a prompt: {error:#}");
+            None
+        }
+    }
+}
+
+/// Returns the tokens of a prompt that the client has sent as a list of token ids.
+fn token_ids(prompt: &Value) -> Option<Arc<[u32]>> {
+    let ids = prompt.as_array()?;
+    ids.iter().map(|id| u32::try_from(id.as_u64()?).ok()).collect()
+}
+
+/// Makes a token of every four bytes, so that prompts with a common prefix also have common first tokens.
+fn estimate_tokens(json: &[u8]) -> Arc<[u32]> {
+    let (groups, _remainder) = json.as_chunks();
+    groups.iter().map(|bytes| u32::from_le_bytes(*bytes)).collect()
 }

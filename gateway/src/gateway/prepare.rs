@@ -14,7 +14,7 @@ use crate::fleet::ServedModel;
 use crate::model::PROMPT_BYTES_MAX;
 use crate::protocols::conversation::{Conversation, ItemContent, TOOLS_MAX};
 use crate::protocols::{ApiError, ErrorKind, GenerateRequest, Protocol, parse_json};
-use crate::sessions::{PromptSource, remove_attribution, session_name};
+use crate::sessions::{PromptSource, SessionFindings, remove_attribution, session_name};
 use crate::tenants::Tenant;
 
 /// The budget of a tenant in tokens until the capacity of the store is known, if its engines report no context window.
@@ -42,19 +42,28 @@ impl Gateway {
             tenant.memory().stored.resolve_references(&mut body)?;
         }
         let request = GenerateRequest::parse(protocol, body, &self.policy().passed_fields)?;
-        metrics::counter!("hearth_gateway_ignored_fields_total").increment(request.ignored.len() as u64);
-        for field in request.ignored.iter().take(IGNORED_FIELDS_MAX) {
+        self.report_ignored_fields(&request.ignored);
+        record_stage("parse", began.elapsed());
+        Ok(request)
+    }
+
+    /// Counts the unknown fields of a request, and logs those that the log has not named yet.
+    fn report_ignored_fields(&self, fields: &[String]) {
+        metrics::counter!("hearth_gateway_ignored_fields_total").increment(fields.len() as u64);
+        for field in fields.iter().take(IGNORED_FIELDS_MAX) {
             let mut logged = self.ignored_fields.lock();
+            if logged.len() >= IGNORED_FIELDS_MAX {
+                return;
+            }
             let field = format!("{field:.100}");
-            if logged.len() < IGNORED_FIELDS_MAX && logged.insert(field.clone()) {
+            let is_new = logged.insert(field.clone());
+            if is_new {
                 tracing::warn!(
                     field,
                     "requests have an unknown field, which is ignored; if engines need it, add it to --pass-fields"
                 );
             }
         }
-        record_stage("parse", began.elapsed());
-        Ok(request)
     }
 
     /// Prepares a request. Blocks the thread for some milliseconds, or until an engine has tokenized the prompt.
@@ -66,51 +75,49 @@ impl Gateway {
         mut request: GenerateRequest,
         tenant: Arc<Tenant>,
     ) -> Result<EngineRequest, ApiError> {
-        let (began, policy) = (Instant::now(), self.policy());
+        let began = Instant::now();
+        let policy = self.policy();
         let served = self.restore(&mut request, &tenant, &policy)?;
         if policy.rewrites {
             request.conversation.pair_results()?;
         }
-        // Clients choose the names of sessions, so a name is valid only within one tenant.
+
         let sessions = &tenant.memory().sessions;
-        let session = sessions
-            .continued_by(&request)
-            .unwrap_or_else(|| format!("{}/{}", tenant.name, session_name(&request)));
-        let parent = request.hints.parent.as_ref().map(|parent| format!("{}/{parent}", tenant.name));
-        let turn = sessions.begin_turn(&session, parent.as_deref(), &mut request, policy.rewrites);
+        let session = match sessions.continued_by(&request) {
+            Some(session) => session,
+            None => qualify_session(&tenant, &session_name(&request)),
+        };
+        let parent = request.hints.parent.as_ref().map(|parent| qualify_session(&tenant, parent));
+        let orders_tools = policy.rewrites;
+        let turn = sessions.begin_turn(&session, parent.as_deref(), &mut request, orders_tools);
         if let Some(changed) = &turn.origin.changed {
             tracing::info!(session, %changed, "the prompt of a session does not begin like the previous one");
             metrics::counter!("hearth_gateway_prefix_changes_total", "part" => changed.kind()).increment(1);
         }
-        if turn.findings().refuses_effort_none {
-            request.replace_disabled_thinking();
-        }
-        if turn.findings().is_text_only {
-            let items = request.conversation.count_omissible_items();
-            request.conversation.replace_media(items, omitted_media);
-        }
+        avoid_known_refusals(&mut request, turn.findings());
+
         let predictor =
             Predictor { served: &served, tenant: &tenant, request: &request, rewrites: policy.rewrites };
         let (conversation, prompt) = predictor.predict(turn.findings().source);
         if prompt.is_late {
             turn.update_findings(|findings| findings.source = PromptSource::Estimate);
         }
+
         let prefix_tokens = |items, parts| predictor.prefix_tokens(&prompt, &turn.digests, items, parts);
         // Without nodes, the engines have no connector that uses hints, and vLLM warns about each of them.
-        let has_nodes = served.placement.has_router() && request.protocol != Protocol::Embeddings;
-        let mut hints = match has_nodes {
-            true => BlockHints::new(&request, &turn, || prefix_tokens(turn.shared_items, usize::MAX)),
-            false => BlockHints::default(),
-        };
+        let sends_hints = served.placement.has_router() && request.protocol != Protocol::Embeddings;
+        let mut hints =
+            if sends_hints { BlockHints::new(&request, &turn, prefix_tokens) } else { BlockHints::default() };
         let prefixes = prefixes_to_retain(&request, prompt.tokens.len(), prefix_tokens);
         let retained_tokens = prefixes.iter().map(|prefix| prefix.tokens).max().unwrap_or_default();
-        if has_nodes && !prefixes.is_empty() && served.accepts_hints() {
-            let (account, scope) =
-                ([&tenant.name[..], &served.base], (&served.name, &request.hints.cache_salt));
+        if sends_hints && !prefixes.is_empty() && served.accepts_hints() {
             let tokens_max = self.count_budget_tokens(&tenant, &served, &policy);
-            hints.retention = self.budgets.admit(account, tokens_max, scope, &prompt.tokens, prefixes);
+            let scope = (&served.name, &request.hints.cache_salt);
+            hints.retention =
+                self.budgets.admit(&tenant.name, &served.base, tokens_max, scope, &prompt.tokens, prefixes);
         }
         served.placement.end_prompts(&session, &turn.ended);
+
         record_stage("tokenize", prompt.tokenization);
         record_stage("render", began.elapsed().saturating_sub(prompt.tokenization));
         Ok(EngineRequest {
@@ -138,14 +145,15 @@ impl Gateway {
         let served = self.restore(&mut request, tenant, &policy)?;
         let predictor = Predictor { served: &served, tenant, request: &request, rewrites: policy.rewrites };
         let (_, mut prompt) = predictor.predict(PromptSource::Engine);
+        // If no engine has counted, the model's files are still more precise than the estimate.
         if prompt.source == PromptSource::Estimate && served.files.is_some() {
             (_, prompt) = predictor.predict(PromptSource::Files);
         }
         Ok(prompt.tokens.len())
     }
 
-    /// Restores the parts of the conversation that the client omitted or serialised differently, and sets the tenant's cache
-    /// salt and the name of the model, which it returns.
+    /// Returns the model of a request, and restores the parts of the conversation that the client omitted or serialised
+    /// differently. Also applies the tenant's cache salt and its limit of priorities.
     fn restore(
         &self,
         request: &mut GenerateRequest,
@@ -154,6 +162,7 @@ impl Gateway {
     ) -> Result<Arc<ServedModel>, ApiError> {
         let served = self.model(&request.model, tenant)?;
         request.model.clone_from(&served.name);
+
         if let Some(previous) = request.reply.previous_response.clone() {
             tenant.memory().stored.resume(&previous, request)?;
         }
@@ -161,6 +170,7 @@ impl Gateway {
             return Err(ApiError::invalid("the conversation is empty; send at least one message"));
         }
         check_sizes(&request.conversation)?;
+
         if served.always_reasons() {
             request.replace_disabled_thinking();
         }
@@ -169,11 +179,13 @@ impl Gateway {
             request.conversation.repair_arguments();
             remove_attribution(&mut request.conversation);
         }
+
         request.hints.cache_salt = tenant.cache_salt(request.hints.cache_salt.as_deref());
-        if let Some(limit) = tenant.settings.priority_max {
+        if let Some(priority_max) = tenant.settings.priority_max {
+            let tier_max = u32::try_from(priority_max.max(0)).unwrap_or(u32::MAX);
             let precedence = &mut request.hints.precedence;
-            precedence.priority = precedence.priority.min(limit);
-            precedence.tier = precedence.tier.min(u32::try_from(limit.max(0)).unwrap_or(u32::MAX));
+            precedence.priority = precedence.priority.min(priority_max);
+            precedence.tier = precedence.tier.min(tier_max);
         }
         Ok(served)
     }
@@ -181,33 +193,49 @@ impl Gateway {
     /// Returns how many tokens of a model a tenant may retain.
     fn count_budget_tokens(&self, tenant: &Tenant, served: &ServedModel, policy: &Policy) -> usize {
         let share = policy.retained_percent / 100.0 * tenant.weight_share;
-        let tokens =
-            tenant.settings.retained_tokens.unwrap_or(match served.capacity_tokens(&self.fleet.capacity) {
-                Some(tokens) => (tokens as f64 * share).ceil() as usize,
-                None if share == 0.0 => 0,
-                // An engine reports the size of a token only after its first request, whose markers must have an effect too.
-                None => served.context_tokens.unwrap_or(usize::MAX).min(FIRST_BUDGET_TOKENS),
-            });
+        let default_tokens = match served.capacity_tokens(&self.fleet.capacity) {
+            Some(capacity_tokens) => (capacity_tokens as f64 * share).ceil() as usize,
+            None if share == 0.0 => 0,
+            // An engine reports the size of a token only after its first request, whose markers must have an effect too.
+            None => served.context_tokens.unwrap_or(usize::MAX).min(FIRST_BUDGET_TOKENS),
+        };
+        let tokens = tenant.settings.retained_tokens.unwrap_or(default_tokens);
+
         metrics::gauge!("hearth_gateway_retention_budget_tokens", "tenant" => tenant.name.clone(), "model" => served.base.clone())
             .set(tokens as f64);
         tokens
     }
 }
 
+/// Returns the name of a session with that of its tenant in front. Clients choose the names of sessions, so a name is valid
+/// only within one tenant.
+fn qualify_session(tenant: &Tenant, session: &str) -> String {
+    format!("{}/{session}", tenant.name)
+}
+
+/// Replaces the parts of a request that engines have refused in earlier requests of its session.
+fn avoid_known_refusals(request: &mut GenerateRequest, findings: SessionFindings) {
+    if findings.refuses_effort_none {
+        request.replace_disabled_thinking();
+    }
+    if findings.is_text_only {
+        let item_count = request.conversation.count_omissible_items();
+        request.conversation.replace_media(item_count, omitted_media);
+    }
+}
+
 /// Checks the number of tools, and the size of the arguments of calls before they are parsed. Arguments are JSON inside
 /// strings, so the limit on the values of a body does not cover them.
 fn check_sizes(conversation: &Conversation) -> Result<(), ApiError> {
-    let (mut bytes, mut values, tools) = (0, 0, conversation.tools.len());
+    let mut bytes = 0;
+    let mut values = 0;
     for item in &conversation.items {
         let ItemContent::ToolCall(call) = &item.content else { continue };
         let text = call.arguments.as_bytes();
         bytes += text.len();
-        // Arguments that are encoded twice hide their values in a string.
-        values += if text.trim_ascii_start().starts_with(b"\"") {
-            text.len() / 2
-        } else {
-            count_values(text, None)
-        };
+        // Arguments that are encoded twice hide their values in a string, in which each needs at least two bytes.
+        let is_encoded_twice = text.trim_ascii_start().starts_with(b"\"");
+        values += if is_encoded_twice { text.len() / 2 } else { count_values(text, None) };
     }
     if bytes > PROMPT_BYTES_MAX || values > ARGUMENT_VALUES_MAX {
         let message = format!(
@@ -215,6 +243,8 @@ fn check_sizes(conversation: &Conversation) -> Result<(), ApiError> {
         );
         return Err(ApiError { message, kind: ErrorKind::TooLarge });
     }
+
+    let tools = conversation.tools.len();
     if tools > TOOLS_MAX {
         return Err(ApiError::invalid(format!("`tools` has {tools} tools; send at most {TOOLS_MAX}")));
     }

@@ -53,7 +53,10 @@ impl<'a> WaitClock<'a> {
     }
 
     fn total(&self) -> Duration {
-        self.waited + self.waiting_since.map_or(Duration::ZERO, |since| since.elapsed())
+        match self.waiting_since {
+            Some(since) => self.waited + since.elapsed(),
+            None => self.waited,
+        }
     }
 }
 

@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+/// The period to which the limits in the settings refer.
 const MINUTE: Duration = Duration::from_secs(60);
+/// Tolerance with which a balance counts as one despite rounding errors.
 const ROUNDING: f64 = 1e-6;
 
 /// A token bucket: the amount that a tenant may still use. It grows continuously, up to the limit for one minute.
@@ -13,7 +15,15 @@ const ROUNDING: f64 = 1e-6;
 /// until the balance has grown to one again.
 #[derive(Default)]
 pub(super) struct Allowance {
-    left: Mutex<Option<(f64, Instant)>>,
+    /// `None` before the first use, at which the bucket is full.
+    balance: Mutex<Option<Balance>>,
+}
+
+#[derive(Clone, Copy)]
+struct Balance {
+    amount: f64,
+    /// The time up to which `amount` includes the growth.
+    updated_at: Instant,
 }
 
 impl Allowance {
@@ -27,21 +37,24 @@ impl Allowance {
 
     fn take_at(&self, amount: usize, per_minute: u32, now: Instant) -> Result<(), Duration> {
         let limit = f64::from(per_minute);
-        let mut left = self.left.lock();
-        let (before, at) = left.unwrap_or((limit, now));
-        let grown = now.saturating_duration_since(at).as_secs_f64() / MINUTE.as_secs_f64() * limit;
-        let available = (before + grown).min(limit);
+        let mut balance = self.balance.lock();
+        let previous = balance.unwrap_or(Balance { amount: limit, updated_at: now });
+        let elapsed = now.saturating_duration_since(previous.updated_at);
+        let elapsed_minutes = elapsed.as_secs_f64() / MINUTE.as_secs_f64();
+        let available = (previous.amount + elapsed_minutes * limit).min(limit);
+
         if available < 1.0 - ROUNDING {
-            return Err(MINUTE.mul_f64((1.0 - available) / limit.max(1.0)));
+            let wait_minutes = (1.0 - available) / limit.max(1.0);
+            return Err(MINUTE.mul_f64(wait_minutes));
         }
-        *left = Some((available - amount as f64, now));
+        *balance = Some(Balance { amount: available - amount as f64, updated_at: now });
         Ok(())
     }
 
-    /// Takes an amount that was used already.
+    /// Subtracts an amount that was used already, whatever the balance is.
     pub(super) fn charge(&self, amount: usize) {
-        if let Some((left, _)) = self.left.lock().as_mut() {
-            *left -= amount as f64;
+        if let Some(balance) = self.balance.lock().as_mut() {
+            balance.amount -= amount as f64;
         }
     }
 }

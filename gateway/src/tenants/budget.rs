@@ -3,6 +3,7 @@
 //! Prefixes are counted by their content, as the store keeps them. A prefix that several prompts share counts once, and
 //! a client cannot free any budget by reusing or changing the name of a session.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::Arc;
@@ -34,15 +35,19 @@ struct ChunkTable {
 
 struct RetainedChunk {
     until: Instant,
+    /// The counter of the account that pays for the chunk.
     counter: ChunkCounter,
 }
 
-/// Counts the chunks that hold a clone of it.
+/// Counts chunks by its reference count. Each chunk holds a clone, so removing a chunk frees its part of the budget.
 type ChunkCounter = Arc<()>;
 
+/// The retained chunks of one tenant and model.
 #[derive(Clone, Default)]
 struct Account {
+    /// The chunks that clients have asked to retain.
     marked: ChunkCounter,
+    /// The chunks that the gateway retains on its own.
     unmarked: ChunkCounter,
 }
 
@@ -62,50 +67,73 @@ pub struct RetainedPrefix {
 pub struct Retention {
     /// The admitted prefixes, from the shortest to the longest.
     pub prefixes: Vec<RetainedPrefix>,
+    /// The digests of the prompt's chunks.
     digests: Vec<u64>,
 }
 
 impl RetentionBudgets {
-    /// Admits the `prefixes` of the `tokens` of a prompt that fit into the budget of a tenant, which is `tokens_max` of this model. The models
-    /// that the tenant uses share it equally. `scope` is whatever else distinguishes the blocks of the prompt.
+    /// Admits those `prefixes` of a prompt's `tokens` that fit into the budget of a `tenant` for a `model`.
+    ///
+    /// `tokens_max` is the tenant's whole budget in tokens of this model. The models that the tenant uses share it equally.
+    /// `scope` is whatever else distinguishes the blocks of the prompt, such as its salt.
     pub fn admit(
         &self,
-        [tenant, model]: [&str; 2],
+        tenant: &str,
+        model: &str,
         tokens_max: usize,
         scope: impl Hash,
         tokens: &[u32],
         mut prefixes: Vec<RetainedPrefix>,
     ) -> Retention {
-        prefixes.sort_by_key(|prefix| (!prefix.is_marked, prefix.tokens));
-        let longest = prefixes.iter().map(|prefix| prefix.tokens).max().unwrap_or_default();
-        let chain = tokens.chunks(CHUNK_TOKENS).scan(self.hasher.hash_one(scope), |digest, chunk| {
-            *digest = self.hasher.hash_one((*digest, chunk));
-            Some(*digest)
-        });
-        let digests: Vec<u64> = chain.take(longest.div_ceil(CHUNK_TOKENS)).collect();
+        // Marked prefixes get the budget first, and shorter ones before longer ones.
+        prefixes.sort_by_key(|prefix| (Reverse(prefix.is_marked), prefix.tokens));
+        let chunk_count = prefixes.iter().map(RetainedPrefix::chunk_count).max().unwrap_or_default();
+        let digests = self.chunk_digests(scope, tokens, chunk_count);
+        debug_assert_eq!(digests.len(), chunk_count, "no prefix is longer than its prompt");
+
         let mut table = self.table.lock();
         let now = Instant::now();
+        // The table grows only if the removal of expired chunks does not free enough space.
         if table.chunks.len() + digests.len() > table.chunks.capacity() {
             table.sweep(now);
         }
-        let models = table.accounts.entry(tenant.to_owned()).or_default();
-        models.retain(|_, account| count(&account.marked) + count(&account.unmarked) > 0);
-        let account = models.entry(model.to_owned()).or_default().clone();
-        let chunks_max = tokens_max.div_ceil(CHUNK_TOKENS) / models.len();
-        prefixes.retain(|prefix| {
-            let digests = &digests[..prefix.tokens.div_ceil(CHUNK_TOKENS)];
-            let is_admitted = table.add(&account, chunks_max, digests, prefix, now) || {
+        let accounts = table.accounts.entry(tenant.to_owned()).or_default();
+        // A model without retained chunks gets no share of the budget.
+        accounts.retain(|_, account| count_clones(&account.marked) + count_clones(&account.unmarked) > 0);
+        let account = accounts.entry(model.to_owned()).or_default().clone();
+        let chunks_max = tokens_max.div_ceil(CHUNK_TOKENS) / accounts.len();
+
+        let mut admitted = Vec::new();
+        for prefix in prefixes {
+            let prefix_digests = &digests[..prefix.chunk_count()];
+            let mut is_admitted = table.add(&account, chunks_max, prefix_digests, &prefix, now);
+            if !is_admitted {
+                // Expired chunks count until they are removed.
                 table.sweep(now);
-                table.add(&account, chunks_max, digests, prefix, now)
-            };
-            let result = if is_admitted { "retained" } else { "over_budget" };
+                is_admitted = table.add(&account, chunks_max, prefix_digests, &prefix, now);
+            }
+
             let kind = if prefix.is_marked { "marked" } else { "unmarked" };
+            let result = if is_admitted { "retained" } else { "over_budget" };
             metrics::counter!("hearth_gateway_retentions_total", "kind" => kind, "result" => result)
                 .increment(1);
-            is_admitted
-        });
-        prefixes.sort_by_key(|prefix| prefix.tokens);
-        Retention { prefixes, digests }
+            if is_admitted {
+                admitted.push(prefix);
+            }
+        }
+        admitted.sort_by_key(|prefix| prefix.tokens);
+        Retention { prefixes: admitted, digests }
+    }
+
+    /// Returns the digests of the first `chunk_count` chunks. Each covers the `scope` and all tokens up to the chunk's end.
+    fn chunk_digests(&self, scope: impl Hash, tokens: &[u32], chunk_count: usize) -> Vec<u64> {
+        let mut digests = Vec::with_capacity(chunk_count);
+        let mut digest = self.hasher.hash_one(scope);
+        for chunk in tokens.chunks(CHUNK_TOKENS).take(chunk_count) {
+            digest = self.hasher.hash_one((digest, chunk));
+            digests.push(digest);
+        }
+        digests
     }
 
     /// Restarts the durations of a prompt at the end of its answer, as the engine does in the store.
@@ -113,23 +141,47 @@ impl RetentionBudgets {
         let mut table = self.table.lock();
         let now = Instant::now();
         for prefix in &retention.prefixes {
-            for digest in &retention.digests[..prefix.tokens.div_ceil(CHUNK_TOKENS)] {
-                table
-                    .chunks
-                    .entry(*digest)
-                    .and_modify(|chunk| chunk.until = chunk.until.max(now + prefix.duration));
+            let until = now + prefix.duration;
+            for digest in &retention.digests[..prefix.chunk_count()] {
+                if let Some(chunk) = table.chunks.get_mut(digest) {
+                    chunk.until = chunk.until.max(until);
+                }
             }
         }
     }
 }
 
-/// Returns the number of chunks with a counter of an account in the table.
-fn count(counter: &ChunkCounter) -> usize {
+/// Returns the number of references to a counter besides that of its account in the table.
+fn count_clones(counter: &ChunkCounter) -> usize {
     Arc::strong_count(counter) - 1
 }
 
+impl RetainedPrefix {
+    fn chunk_count(&self) -> usize {
+        self.tokens.div_ceil(CHUNK_TOKENS)
+    }
+}
+
+impl Account {
+    /// Returns the counter to which the new chunks of a prefix are added.
+    fn counter_for(&self, prefix: &RetainedPrefix) -> &ChunkCounter {
+        if prefix.is_marked { &self.marked } else { &self.unmarked }
+    }
+}
+
+impl RetainedChunk {
+    /// Whether an `account` can retain the chunk as part of a `prefix` until this time without using more of its budget.
+    fn is_paid(&self, account: &Account, prefix: &RetainedPrefix, until: Instant) -> bool {
+        // Tenants with the same salt share chunks. The tenant that has asked for the latest end pays for them.
+        self.until >= until
+            || Arc::ptr_eq(&self.counter, account.counter_for(prefix))
+            || Arc::ptr_eq(&self.counter, &account.marked)
+    }
+}
+
 impl ChunkTable {
-    /// Retains the chunks of a prefix, unless that exceeds the limit. `account` is a clone of the one in the table.
+    /// Retains the chunks of a prefix, unless that exceeds `chunks_max`, and returns whether it did. `account` is a clone of
+    /// the one in the table.
     fn add(
         &mut self,
         account: &Account,
@@ -138,26 +190,28 @@ impl ChunkTable {
         prefix: &RetainedPrefix,
         now: Instant,
     ) -> bool {
-        let (until, counter) =
-            (now + prefix.duration, if prefix.is_marked { &account.marked } else { &account.unmarked });
-        // Tenants with the same salt share chunks. The tenant that has asked for the latest end pays for them.
-        let is_paid = |chunk: &RetainedChunk| {
-            chunk.until >= until
-                || Arc::ptr_eq(&chunk.counter, counter)
-                || Arc::ptr_eq(&chunk.counter, &account.marked)
-        };
-        let new = digests.iter().filter(|digest| !self.chunks.get(digest).is_some_and(is_paid)).count();
-        let used =
-            count(&account.marked) - 1 + if prefix.is_marked { 0 } else { count(&account.unmarked) - 1 };
-        if new > 0 && used + new > chunks_max {
+        let until = now + prefix.duration;
+        let existing_chunks = digests.iter().filter_map(|digest| self.chunks.get(digest));
+        let paid_count = existing_chunks.filter(|chunk| chunk.is_paid(account, prefix, until)).count();
+        let new_count = digests.len() - paid_count;
+
+        // One clone of each counter belongs to `account`, and the others to chunks.
+        let marked_count = count_clones(&account.marked) - 1;
+        let unmarked_count = count_clones(&account.unmarked) - 1;
+        // Unmarked chunks do not keep a marked prefix out.
+        let used_count = if prefix.is_marked { marked_count } else { marked_count + unmarked_count };
+        if new_count > 0 && used_count + new_count > chunks_max {
             return false;
         }
+
         for digest in digests {
-            match self.chunks.get_mut(digest).filter(|chunk| is_paid(chunk)) {
-                Some(chunk) => chunk.until = chunk.until.max(until),
-                None => {
-                    drop(self.chunks.insert(*digest, RetainedChunk { until, counter: Arc::clone(counter) }));
-                }
+            if let Some(chunk) = self.chunks.get_mut(digest)
+                && chunk.is_paid(account, prefix, until)
+            {
+                chunk.until = chunk.until.max(until);
+            } else {
+                let counter = Arc::clone(account.counter_for(prefix));
+                self.chunks.insert(*digest, RetainedChunk { until, counter });
             }
         }
         true
@@ -165,10 +219,13 @@ impl ChunkTable {
 
     /// Removes the expired chunks, unless that was done a moment ago.
     fn sweep(&mut self, now: Instant) {
-        if self.next_sweep.is_none_or(|next| next <= now) {
-            self.chunks.retain(|_, chunk| chunk.until > now);
-            self.next_sweep = Some(now + SWEEP_PAUSE_FACTOR * now.elapsed());
+        if self.next_sweep.is_some_and(|next_sweep| now < next_sweep) {
+            return;
         }
+        self.chunks.retain(|_, chunk| chunk.until > now);
+        // A sweep holds the lock of all tenants, so the pause limits its share of the time.
+        let sweep_time = now.elapsed();
+        self.next_sweep = Some(now + SWEEP_PAUSE_FACTOR * sweep_time);
     }
 }
 
@@ -194,7 +251,7 @@ mod tests {
             let prefix =
                 RetainedPrefix { tokens: tokens.len(), duration: Duration::from_secs(seconds), is_marked };
             budgets.table.lock().next_sweep = None;
-            let admitted = budgets.admit([tenant, "m"], 5 * CHUNK_TOKENS, "", &tokens, vec![prefix]).prefixes;
+            let admitted = budgets.admit(tenant, "m", 5 * CHUNK_TOKENS, "", &tokens, vec![prefix]).prefixes;
             assert_eq!(!admitted.is_empty(), is_admitted, "{reason}");
         }
     }

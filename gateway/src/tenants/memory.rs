@@ -71,7 +71,7 @@ impl TenantMemory {
     /// # Errors
     /// [`ErrorKind::Overloaded`]: the tenant's other waiting requests have used up its share.
     pub fn reserve_waiting(&self, size_bytes: usize) -> Result<SemaphorePermit<'_>, ApiError> {
-        let size_kb = u32::try_from(size_bytes >> 10).unwrap_or(u32::MAX);
+        let size_kb = u32::try_from(size_bytes / 1_024).unwrap_or(u32::MAX);
         self.waiting.try_acquire_many(size_kb).map_err(|_| ApiError {
             message: "too many large requests are waiting for engines; retry later".into(),
             kind: ErrorKind::Overloaded,

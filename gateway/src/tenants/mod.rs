@@ -18,6 +18,10 @@ pub use memory::TenantMemory;
 
 /// Name of the tenant of `--api-keys`, and of all clients if no key is required.
 const DEFAULT: &str = "default";
+/// Weight of a tenant whose settings have none.
+const DEFAULT_WEIGHT: f64 = 1.0;
+/// Length of the longest cache salt that vLLM accepts.
+const SALT_BYTES_MAX: usize = 128;
 
 /// The settings of a tenant, in a table `[tenants.NAME]`.
 #[derive(Debug, Default, Clone, PartialEq, Deserialize)]
@@ -75,6 +79,53 @@ struct TenantUsage {
     memory: TenantMemory,
 }
 
+/// Creates the tenants of one version of the settings.
+struct TenantBuilder<'a> {
+    /// What the tenants of the previous settings have used, by their names.
+    previous_usage: HashMap<&'a str, &'a Arc<TenantUsage>>,
+    /// Number of tenants that divide the gateway's memory.
+    tenant_count: usize,
+    total_weight: f64,
+}
+
+impl TenantBuilder<'_> {
+    fn build(&self, name: &str, settings: TenantSettings) -> Arc<Tenant> {
+        let usage = match self.previous_usage.get(name) {
+            Some(usage) => Arc::clone(usage),
+            None => Arc::new(TenantUsage {
+                memory: TenantMemory::new(self.tenant_count),
+                ..TenantUsage::default()
+            }),
+        };
+        let weight_share = settings.weight_or_default() / self.total_weight;
+        Arc::new(Tenant { name: name.to_owned(), settings, weight_share, usage })
+    }
+}
+
+impl TenantSettings {
+    /// Returns the settings of the tenant [`DEFAULT`], which has no limits and no salt.
+    fn of_default_tenant(keys: PathBuf) -> Self {
+        Self { keys, cache_salt: Some(String::new()), ..Self::default() }
+    }
+
+    fn weight_or_default(&self) -> f64 {
+        self.weight.unwrap_or(DEFAULT_WEIGHT)
+    }
+
+    /// Checks the settings of the tenant `name`, and that name.
+    fn check(&self, name: &str) -> anyhow::Result<()> {
+        let weight = self.weight_or_default();
+        ensure!(weight > 0.0 && weight.is_finite(), "the weight of the tenant {name} must be above 0");
+        // A slash separates the tenant's part of a salt or of a session's name from the client's part.
+        let salt = self.cache_salt.as_deref().unwrap_or_default();
+        ensure!(
+            !name.contains('/') && !salt.contains('/'),
+            "the name and the salt of the tenant {name} must not contain a slash"
+        );
+        Ok(())
+    }
+}
+
 impl Tenants {
     /// Reads the keys of all tenants. `default_keys` is the file of `--api-keys`. Without any file, no key is required.
     ///
@@ -85,57 +136,52 @@ impl Tenants {
         default_keys: Option<&Path>,
         previous: &Self,
     ) -> anyhow::Result<Self> {
-        let usage: HashMap<&str, &Arc<TenantUsage>> =
-            previous.all().map(|tenant| (tenant.name.as_str(), &tenant.usage)).collect();
-        let count = settings.len() + usize::from(default_keys.is_some());
-        let weights = settings.values().map(|settings| settings.weight.unwrap_or(1.0));
-        let total_weight = weights.sum::<f64>() + f64::from(default_keys.is_some() || settings.is_empty());
-        let make = |name: &str, settings: TenantSettings| {
-            let new = || Arc::new(TenantUsage { memory: TenantMemory::new(count), ..TenantUsage::default() });
-            let usage = usage.get(name).map_or_else(new, |usage| Arc::clone(usage));
-            let weight_share = settings.weight.unwrap_or(1.0) / total_weight;
-            Arc::new(Tenant { name: name.to_owned(), settings, weight_share, usage })
+        let mut builder = TenantBuilder {
+            previous_usage: previous.all().map(|tenant| (tenant.name.as_str(), &tenant.usage)).collect(),
+            tenant_count: settings.len(),
+            total_weight: settings.values().map(TenantSettings::weight_or_default).sum(),
         };
-        let shared = default_keys.map(|keys| {
-            let settings = TenantSettings {
-                keys: keys.to_owned(),
-                cache_salt: Some(String::new()),
-                ..TenantSettings::default()
-            };
-            (DEFAULT, settings)
-        });
-        let named = settings.iter().map(|(name, settings)| (name.as_str(), settings.clone()));
+        let has_default_tenant = default_keys.is_some() || settings.is_empty();
+        if has_default_tenant {
+            builder.tenant_count += 1;
+            builder.total_weight += DEFAULT_WEIGHT;
+        }
+
         let mut tenants = Self::default();
-        for (name, settings) in shared.into_iter().chain(named) {
-            ensure!(
-                settings.weight.is_none_or(|weight| weight > 0.0 && weight.is_finite()),
-                "the weight of the tenant {name} must be above 0"
-            );
-            ensure!(
-                !name.contains('/') && settings.cache_salt.as_ref().is_none_or(|salt| !salt.contains('/')),
-                "the name and the salt of the tenant {name} must not contain a slash"
-            );
-            let tenant = make(name, settings);
-            let keys = read_keys(&tenant.settings.keys).with_context(|| {
-                format!("`keys` of the tenant {name} must be a file with one key per line")
-            })?;
-            if keys.is_empty() {
-                tracing::warn!(tenant = name, "the file of a tenant has no keys, so its clients are refused");
-            }
-            tenants.named.push(Arc::clone(&tenant));
-            for key in keys {
-                let other = tenants.by_key.insert(key, Arc::clone(&tenant));
+        if let Some(keys) = default_keys {
+            let default_settings = TenantSettings::of_default_tenant(keys.to_owned());
+            tenants.add_with_keys(builder.build(DEFAULT, default_settings))?;
+        }
+        for (name, tenant_settings) in settings {
+            tenant_settings.check(name)?;
+            tenants.add_with_keys(builder.build(name, tenant_settings.clone()))?;
+        }
+        if !tenants.have_keys() {
+            let default_settings = TenantSettings::of_default_tenant(PathBuf::new());
+            tenants.anonymous = Some(builder.build(DEFAULT, default_settings));
+        }
+        Ok(tenants)
+    }
+
+    /// Adds a tenant with the keys in its file.
+    fn add_with_keys(&mut self, tenant: Arc<Tenant>) -> anyhow::Result<()> {
+        let name = tenant.name.as_str();
+        let keys = read_keys(&tenant.settings.keys)
+            .with_context(|| format!("`keys` of the tenant {name} must be a file with one key per line"))?;
+        if keys.is_empty() {
+            tracing::warn!(tenant = name, "the file of a tenant has no keys, so its clients are refused");
+        }
+
+        for key in keys {
+            if let Some(earlier_owner) = self.by_key.insert(key, Arc::clone(&tenant)) {
                 ensure!(
-                    other.is_none_or(|other| other.name == name),
+                    earlier_owner.name == name,
                     "the tenant {name} has a key that another tenant has too"
                 );
             }
         }
-        if !tenants.have_keys() {
-            let settings = TenantSettings { cache_salt: Some(String::new()), ..TenantSettings::default() };
-            tenants.anonymous = Some(make(DEFAULT, settings));
-        }
-        Ok(tenants)
+        self.named.push(tenant);
+        Ok(())
     }
 
     /// Returns the same tenants with the keys that their files have now. A tenant whose file cannot be read keeps its keys,
@@ -167,11 +213,14 @@ impl Tenants {
     /// # Errors
     /// [`ErrorKind::Unauthorized`]
     pub fn find(&self, key: &str) -> Result<Arc<Tenant>, ApiError> {
-        let found = self.by_key.get(&blake3::hash(key.as_bytes())).or(self.anonymous.as_ref());
-        found.cloned().ok_or_else(|| {
-            let message = "the API key is missing or unknown; send it as `Authorization: Bearer KEY`".into();
-            ApiError { message, kind: ErrorKind::Unauthorized }
-        })
+        if let Some(tenant) = self.by_key.get(&blake3::hash(key.as_bytes())) {
+            return Ok(Arc::clone(tenant));
+        }
+        if let Some(tenant) = &self.anonymous {
+            return Ok(Arc::clone(tenant));
+        }
+        let message = "the API key is missing or unknown; send it as `Authorization: Bearer KEY`".into();
+        Err(ApiError { message, kind: ErrorKind::Unauthorized })
     }
 }
 
@@ -198,16 +247,18 @@ pub struct TenantShare {
 impl Tenant {
     /// Returns the salt for the blocks of a request. `requested` is the one that the client has sent.
     pub fn cache_salt(&self, requested: Option<&str>) -> Option<String> {
-        let own = self.settings.cache_salt.as_deref().unwrap_or(&self.name);
+        let tenant_salt = self.settings.cache_salt.as_deref().unwrap_or(&self.name);
         let salt = match requested.unwrap_or_default() {
-            "" if own.is_empty() => return None,
-            "" => own.to_owned(),
+            "" if tenant_salt.is_empty() => return None,
+            "" => tenant_salt.to_owned(),
             // The result cannot equal the salt of another tenant, because their salts contain no slash.
-            requested => format!("{own}/{requested}"),
+            requested => format!("{tenant_salt}/{requested}"),
         };
         // vLLM refuses salts that are longer or contain one of these characters.
-        let is_accepted = salt.len() <= 128 && !salt.contains(['@', '/', '\\', '\0']);
-        Some(if is_accepted { salt } else { blake3::hash(salt.as_bytes()).to_string() })
+        if salt.len() > SALT_BYTES_MAX || salt.contains(['@', '/', '\\', '\0']) {
+            return Some(blake3::hash(salt.as_bytes()).to_string());
+        }
+        Some(salt)
     }
 
     /// Returns the tenant's sessions and its memory for requests.
@@ -218,12 +269,12 @@ impl Tenant {
     /// Returns the tenant's share of the engines of a model.
     pub fn share(&self) -> TenantShare {
         TenantShare {
-            weight: self.settings.weight.unwrap_or(1.0),
+            weight: self.settings.weight_or_default(),
             running_max: self.settings.concurrent_requests.unwrap_or(usize::MAX).max(1),
         }
     }
 
-    /// Counts a request.
+    /// Counts a request, unless the tenant has reached its limit of requests or of tokens per minute.
     ///
     /// # Errors
     /// [`ErrorKind::RateLimited`]
@@ -232,7 +283,7 @@ impl Tenant {
         self.take("requests", &self.usage.requests, 1, self.settings.requests_per_minute)
     }
 
-    /// Checks that tokens are left.
+    /// Checks that the tenant has not reached its limit of tokens per minute.
     ///
     /// # Errors
     /// [`ErrorKind::RateLimited`]
@@ -240,21 +291,23 @@ impl Tenant {
         self.take("tokens", &self.usage.tokens, 0, self.settings.tokens_per_minute)
     }
 
+    /// Subtracts an `amount` from an allowance, if the tenant has a `limit` for it. `unit` names the amount in messages.
     fn take(
         &self,
-        what: &str,
+        unit: &str,
         allowance: &Allowance,
         amount: usize,
         limit: Option<u32>,
     ) -> Result<(), ApiError> {
         let Some(limit) = limit else { return Ok(()) };
-        allowance.take(amount, limit).map_err(|wait| {
+        if let Err(wait) = allowance.take(amount, limit) {
+            tracing::info!(tenant = self.name, limit, "the limit of {unit} per minute is reached");
             let wait_s = wait.as_secs_f64().ceil() as u64;
             let message =
-                format!("the limit of {limit} {what} per minute is reached; retry after {wait_s} s");
-            tracing::info!(tenant = self.name, limit, "the limit of {what} per minute is reached");
-            ApiError { message, kind: ErrorKind::RateLimited { wait_s } }
-        })
+                format!("the limit of {limit} {unit} per minute is reached; retry after {wait_s} s");
+            return Err(ApiError { message, kind: ErrorKind::RateLimited { wait_s } });
+        }
+        Ok(())
     }
 
     /// Counts the tokens of a request: the computed ones of the prompt, and those of the answer.
