@@ -47,9 +47,11 @@ impl Chain {
 
     /// The keys as fields of a request. They share one allocation, also when the request is cloned.
     pub(crate) fn wire_keys(&self) -> Vec<Bytes> {
-        let keys: Vec<[u8; 32]> = self.keys.iter().map(|key| key.0).collect();
+        const KEY_BYTES: usize = size_of::<BlockKey>();
+        let keys: Vec<[u8; KEY_BYTES]> = self.keys.iter().map(|key| key.0).collect();
         let joined = Bytes::from(keys.into_flattened());
-        (0..joined.len()).step_by(32).map(|start| joined.slice(start..start + 32)).collect()
+        let key_starts = (0..joined.len()).step_by(KEY_BYTES);
+        key_starts.map(|start| joined.slice(start..start + KEY_BYTES)).collect()
     }
 
     /// Depth of the block at `index` in its prompt. Deeper blocks are evicted first.

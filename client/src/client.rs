@@ -273,11 +273,12 @@ impl Client {
         first_block: usize,
         timeout: Option<Duration>,
     ) -> Vec<ChangeResult> {
-        match Chain::from_keys(chain.keys().iter().skip(first_block).copied().collect()) {
-            Ok(chain) => self.state.demote(&chain, timeout).await,
-            // A chain that ends before that block.
-            Err(_) => Vec::new(),
-        }
+        let keys = chain.keys().iter().skip(first_block).copied().collect();
+        let Ok(unneeded) = Chain::from_keys(keys) else {
+            // The chain ends before `first_block`.
+            return Vec::new();
+        };
+        self.state.demote(&unneeded, timeout).await
     }
 
     /// Brings the blocks of a chain to a tier of a node before they are requested, within `timeout` (default: the

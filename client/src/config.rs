@@ -8,7 +8,8 @@ use hearth_proto::limits::CALL_DEADLINE_MS_DEFAULT;
 use hearth_proto::{ClusterId, NamespaceId};
 use hearth_tls::Tls;
 
-/// How long an extra connection may be idle, and the pause after a failed attempt to open one.
+/// How long an extra TCP connection may be idle, and the pause after a failed attempt to open one. It can be short, because
+/// extra connections are opened in the background and no call waits for them (ADR 21).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Configuration of a [`Client`](crate::Client).
@@ -58,6 +59,8 @@ impl ClientConfig {
 
     /// The tenant that the certificate names; `None` for every other role, and without TLS.
     pub fn tenant(&self) -> Option<String> {
-        Some(self.tls.as_ref()?.role().tenant()?.to_owned())
+        let role = self.tls.as_ref()?.role();
+        let tenant = role.tenant()?;
+        Some(tenant.to_owned())
     }
 }

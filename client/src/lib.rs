@@ -57,10 +57,12 @@ pub use config::ClientConfig;
 pub use error::{DiscoveryError, LookupError, RequestError, StatusError};
 #[doc(hidden)]
 pub use health::planted_bugs;
-pub use health::{FailureCause, NodeFailure, NodeFailures, NodeLabel, NodeService, SeedConflict};
+pub use health::{
+    FailureCause, NodeFailure, NodeFailures, NodeLabel, NodeService, SeedCluster, SeedConflict,
+};
 pub use hearth_fabric::{
     BlockBuf, DeviceMemory, EngineBuf, Gpu, GpuError, GpuPath, PageRun, PagedCache, ProcessCounters,
-    RING_BYTES_DEFAULT, RdmaDevices, ScatterList, Snapshot, TransferMemory, TransportKind,
+    RING_BYTES_DEFAULT, RdmaDevices, ScatterList, Snapshot, StagingBuf, TransferMemory, TransportKind,
     default_socket_dir,
 };
 pub use hearth_proto::{TraceId, TraceParent, Urgency};

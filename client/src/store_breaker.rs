@@ -1,11 +1,11 @@
 //! Circuit breaker for the whole store, which keeps engines from waiting for an unavailable one.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use hearth_fabric::{BlockBuf, Connection, GetItem, Transport};
+use hearth_fabric::{BlockBuf, GetItem, Transport};
 use hearth_proto::limits::BREAKER_PAUSE_MS_MIN;
 use hearth_proto::{BlockKey, Incarnation, Urgency};
 use parking_lot::Mutex;
@@ -15,19 +15,20 @@ use crate::health::{
     BreakerState, CallOutcome, FailureCause, LATENESS_VALID_MS, LateBlock, LoggedCauses, NodeFailure,
     NodeFailures, RESPONSE_MS_MIN,
 };
-use crate::nodes::{ControlPeer, DataPeer, TransferSpec};
+use crate::nodes::{ConnectionLease, ControlPeer, DataPeer, TransferSpec};
 use crate::rpc::ClientState;
 
-/// Time limit of a probe.
-const PROBE_MS_MAX: u64 = 250;
-/// Longest pause between probes.
+/// Time limit of a probe. The breaker opens when the first probe has failed, so calls still wait for the store this long.
+const PROBE_TIMEOUT_MS: u64 = 250;
+/// Longest pause between probes. It limits how long the breaker stays open after the store has recovered.
 const PROBE_PAUSE_MS_MAX: u64 = 1_000;
 /// Number of nodes that are probed in parallel.
 const PROBE_NODES_MAX: usize = 8;
 
 const _: () = {
-    assert!(PROBE_MS_MAX >= RESPONSE_MS_MIN);
-    assert!(BREAKER_PAUSE_MS_MIN <= PROBE_PAUSE_MS_MAX && PROBE_PAUSE_MS_MAX < LATENESS_VALID_MS);
+    assert!(PROBE_TIMEOUT_MS >= RESPONSE_MS_MIN, "the timeout of a probe must count against the node");
+    assert!(BREAKER_PAUSE_MS_MIN <= PROBE_PAUSE_MS_MAX, "the pause grows from its minimum to its maximum");
+    assert!(PROBE_PAUSE_MS_MAX < LATENESS_VALID_MS, "a probe must retry a late block before it is forgotten");
 };
 
 /// A client with a circuit breaker for the whole store.
@@ -81,21 +82,9 @@ impl StoreBreaker {
     /// Reports a call without any response, or a get without any block by its deadline. Must be called in a
     /// tokio runtime.
     pub fn report_failure(&self) {
-        if self.shared.state.lock().begin_probe() {
-            let shared = Arc::downgrade(&self.shared);
-            // The task ends when a probe succeeds or the breaker is dropped.
-            tokio::spawn(async move {
-                let mut pause = Duration::from_millis(BREAKER_PAUSE_MS_MIN);
-                let mut logged = LoggedCauses::default();
-                while let Some(shared) = shared.upgrade() {
-                    if shared.probe_store(&mut logged).await {
-                        return;
-                    }
-                    drop(shared);
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(Duration::from_millis(PROBE_PAUSE_MS_MAX));
-                }
-            });
+        let must_probe = self.shared.state.lock().begin_probe();
+        if must_probe {
+            tokio::spawn(probe_until_available(Arc::downgrade(&self.shared)));
         }
     }
 }
@@ -103,29 +92,35 @@ impl StoreBreaker {
 impl SharedBreaker {
     /// Probes the store, updates the breaker, and returns whether the store is available.
     async fn probe_store(&self, logged: &mut LoggedCauses) -> bool {
-        let until = Instant::now() + Duration::from_millis(PROBE_MS_MAX);
-        let Err(mut outage) = self.client.state.check_health(until).await else {
+        let client = &self.client.state;
+        let until = Instant::now() + Duration::from_millis(PROBE_TIMEOUT_MS);
+        let Err(mut outage) = client.check_health(until).await else {
             if let Some(downtime) = self.state.lock().recover(Instant::now()) {
                 tracing::info!("Hearth is available again after {downtime:.1?}; calls resume in steps");
             }
             return true;
         };
+
         // The breaker opens before the diagnosis, which may take a second.
-        let is_beginning = self.state.lock().outage().is_none();
-        if is_beginning {
+        let is_new_outage = self.state.lock().outage().is_none();
+        if is_new_outage {
             self.state.lock().open(outage.clone(), Instant::now());
         }
-        let client = &self.client.state;
         client.detect_block_ports(&mut outage, client.deadline(None)).await;
+
         let mut has_new_cause = false;
         for failure in outage.iter() {
-            has_new_cause |= logged.insert(&failure.cause);
+            if logged.insert(&failure.cause) {
+                has_new_cause = true;
+            }
         }
-        if is_beginning {
+        if is_new_outage {
             tracing::warn!("Hearth is unavailable, so every block is a miss: {outage}");
         } else if has_new_cause {
             tracing::warn!("Hearth still serves no block: {outage}");
         }
+
+        // The diagnosis may have made the causes more precise.
         self.state.lock().open(outage, Instant::now());
         false
     }
@@ -135,13 +130,16 @@ impl ClientState {
     /// Checks whether any node and any block service responds. Paused nodes are asked too.
     async fn check_health(&self, until: Instant) -> Result<(), NodeFailures> {
         let control_peers = self.topology.control_peers();
-        let checks =
-            control_peers.iter().take(PROBE_NODES_MAX).map(|peer| self.check_control_peer(peer, until));
-        any_healthy(checks).await?;
-        let peers = self.topology.write_targets(self.topology.next_rotation() as u64);
-        any_healthy(peers.iter().take(PROBE_NODES_MAX).map(|peer| self.check_peer(peer, until))).await
+        let probed_control_peers = control_peers.iter().take(PROBE_NODES_MAX);
+        any_healthy(probed_control_peers.map(|peer| self.check_control_peer(peer, until))).await?;
+
+        // The rotation makes successive probes of a large cluster ask different nodes.
+        let data_peers = self.topology.write_targets(self.topology.next_rotation() as u64);
+        let probed_data_peers = data_peers.iter().take(PROBE_NODES_MAX);
+        any_healthy(probed_data_peers.map(|peer| self.check_data_peer(peer, until))).await
     }
 
+    /// Checks that a node answers a gRPC call, and that its cluster has a node that is up.
     async fn check_control_peer(
         &self,
         control_peer: &ControlPeer,
@@ -157,48 +155,69 @@ impl ClientState {
         Ok(())
     }
 
-    async fn check_peer(&self, peer: &Arc<DataPeer>, until: Instant) -> Result<(), NodeFailure> {
+    /// Checks that the block service of a node answers. If its blocks were late, also checks that one arrives in time.
+    async fn check_data_peer(&self, peer: &Arc<DataPeer>, until: Instant) -> Result<(), NodeFailure> {
         let started = Instant::now();
         let connection = peer.connection(&self.config, TransferSpec::default(), until).await?;
         // No block has this key. The response is a miss, which proves that the node works.
         let answer = connection.contains(vec![BlockKey([0; 32])], until).await;
-        let outcome = answer
-            .as_ref()
-            .map_or_else(|status| CallOutcome::from_status(*status), |_| CallOutcome::Answered);
-        let late_block = peer.late_block().filter(|_| outcome == CallOutcome::Answered);
-        let Some(late_block) = late_block else {
-            peer.record_call(connection.endpoint(), outcome, started, until);
-            return match outcome {
-                CallOutcome::Answered => Ok(()),
-                CallOutcome::Timeout => Err(peer.health.failure(FailureCause::Timeout)),
-                CallOutcome::Disconnected => Err(peer.health.failure(FailureCause::closed())),
-            };
-        };
-        let started = Instant::now();
-        let until = started + late_block.timeout;
-        let outcome = retry_late_block(&connection, late_block, until).await;
-        peer.record_call(connection.endpoint(), outcome, started, until);
-        // A regular call may have received a block in the meantime.
-        if outcome != CallOutcome::Answered && peer.late_block().is_some() {
-            return Err(peer.health.failure(FailureCause::LateBlocks));
+        let outcome = CallOutcome::from_result(&answer);
+
+        if outcome == CallOutcome::Answered
+            && let Some(late_block) = peer.late_block()
+        {
+            return check_late_block(peer, &connection, late_block).await;
         }
-        // The block arrived, or the node no longer has it. In the second case the next regular call shows
-        // whether blocks arrive.
-        peer.record_lateness(None);
-        Ok(())
+
+        peer.record_call(connection.endpoint(), outcome, started, until);
+        match outcome {
+            CallOutcome::Answered => Ok(()),
+            CallOutcome::Timeout => Err(peer.health.failure(FailureCause::Timeout)),
+            CallOutcome::Disconnected => Err(peer.health.failure(FailureCause::closed())),
+        }
     }
 }
 
-/// Requests a late block again, with the timeout of its get.
-async fn retry_late_block(connection: &Connection, late_block: LateBlock, until: Instant) -> CallOutcome {
-    let item = GetItem { key: late_block.key, buffer: BlockBuf::in_place() };
-    let mut blocks = connection.get(vec![item], Incarnation(0), Urgency::Normal, until);
-    match blocks.next().await {
-        Some(completion) => {
-            completion.result.map_or_else(CallOutcome::from_status, |_| CallOutcome::Answered)
+/// Probes the store, with growing pauses, until it is available or the breaker is dropped.
+async fn probe_until_available(breaker: Weak<SharedBreaker>) {
+    let mut pause = Duration::from_millis(BREAKER_PAUSE_MS_MIN);
+    let mut logged = LoggedCauses::default();
+    while let Some(shared) = breaker.upgrade() {
+        let is_available = shared.probe_store(&mut logged).await;
+        if is_available {
+            return;
         }
-        None => CallOutcome::Timeout,
+
+        // The pause must not keep a dropped client and its connections alive.
+        drop(shared);
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(Duration::from_millis(PROBE_PAUSE_MS_MAX));
     }
+}
+
+/// Requests a late block again, with the timeout of its get. Fails if the node still does not deliver it in time.
+async fn check_late_block(
+    peer: &DataPeer,
+    connection: &ConnectionLease,
+    late_block: LateBlock,
+) -> Result<(), NodeFailure> {
+    let started = Instant::now();
+    let until = started + late_block.timeout;
+    let item = GetItem { key: late_block.key, buffer: BlockBuf::in_place() };
+    let outcome = match connection.get(vec![item], Incarnation(0), Urgency::Normal, until).next().await {
+        Some(completion) => CallOutcome::from_result(&completion.result),
+        None => CallOutcome::Timeout,
+    };
+    peer.record_call(connection.endpoint(), outcome, started, until);
+
+    // A regular call may have received a block in the meantime.
+    if outcome != CallOutcome::Answered && peer.late_block().is_some() {
+        return Err(peer.health.failure(FailureCause::LateBlocks));
+    }
+    // The block arrived, or the node no longer has it. In the second case the next regular call shows
+    // whether blocks arrive.
+    peer.clear_late_blocks();
+    Ok(())
 }
 
 /// Returns as soon as one check succeeds; otherwise the failures of all checks. Without a check, nothing has failed.

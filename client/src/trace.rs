@@ -35,16 +35,24 @@ pub fn current_trace() -> Option<TraceParent> {
 
 /// Returns a trace with a new id, for a caller that has none.
 pub fn new_trace() -> TraceParent {
-    // Random keys without a system call. A forked process has the same keys, but another time.
-    let (keys, now) = (RandomState::new(), SystemTime::now());
-    let id = u128::from(keys.hash_one((0_u8, now))) << 64 | u128::from(keys.hash_one((1_u8, now)));
-    TraceParent::without_span(TraceId(id.max(1).to_be_bytes()))
+    // `RandomState` has random keys without a system call. A forked process has the same keys, but another time.
+    let hasher = RandomState::new();
+    let now = SystemTime::now();
+    let high_bits = hasher.hash_one((0_u8, now));
+    let low_bits = hasher.hash_one((1_u8, now));
+    let id = u128::from(high_bits) << 64 | u128::from(low_bits);
+
+    // An id of zero is invalid in W3C Trace Context.
+    let trace_id = TraceId(id.max(1).to_be_bytes());
+    TraceParent::without_span(trace_id)
 }
 
+/// Returns the trace of the surrounding [`with_trace`], even if that is `None`. Calls `fallback` only outside of one.
 pub(crate) fn current_or(fallback: impl FnOnce() -> Option<TraceParent>) -> Option<TraceParent> {
     TRACE.try_with(|trace| *trace).unwrap_or_else(|_| fallback())
 }
 
+/// Returns the trace of the surrounding [`with_trace`], or a new trace outside of one.
 pub(crate) fn current_or_new() -> Option<TraceParent> {
     current_or(|| Some(new_trace()))
 }

@@ -13,7 +13,7 @@ use super::lookup::{Freshness, LookupResult};
 use crate::chain::Chain;
 use crate::health::CallOutcome;
 use crate::nodes::{DataPeer, TransferSpec};
-use crate::rpc::{ClientState, attempt_deadline};
+use crate::rpc::{ClientState, attempt_deadline, halfway_to};
 
 /// The result of a removal or a demotion for one block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl ClientState {
         timeout: Option<Duration>,
     ) -> Vec<ChangeResult> {
         let deadline = self.deadline(timeout);
-        let fresh = self.lookup_fresh(chain, &Freshness::Linearizable, attempt_deadline(deadline, 2)).await;
+        let fresh = self.lookup_fresh(chain, &Freshness::Linearizable, halfway_to(deadline)).await;
         // If the linearizable lookup fails, the client removes the replicas that it knows of. Other replicas may exist,
         // so the default result is `Unknown`.
         let (lookup, default_result) = match fresh {
@@ -58,13 +58,14 @@ impl ClientState {
         timeout: Option<Duration>,
     ) -> Vec<ChangeResult> {
         let deadline = self.deadline(timeout);
-        let lookup = self.locate(chain, attempt_deadline(deadline, 2)).await;
+        let lookup = self.locate(chain, halfway_to(deadline)).await;
         let default_result =
             if lookup.source().is_some() { ChangeResult::NotStored } else { ChangeResult::Unknown };
         self.change(&lookup, BlockChange::Demote, default_result, deadline).await
     }
 
-    /// Changes the blocks on all nodes that store them, and returns one result for each block.
+    /// Changes the blocks on all nodes that store them, and returns one result for each block. A block that no node has gets
+    /// `default_result`.
     async fn change(
         &self,
         lookup: &LookupResult,
@@ -97,15 +98,21 @@ impl ClientState {
                 }
             }
         }
+
         let mut calls = Vec::new();
         for (&node, blocks) in &blocks_by_node {
             let keys = blocks.iter().map(|&index| lookup.chain().keys()[index]).collect();
             calls.push(self.change_on(node, keys, change, deadline));
         }
         let answers = join_all(calls).await;
+
         let mut statuses = Vec::new();
         for (blocks, answer) in blocks_by_node.into_values().zip(answers) {
-            let node_statuses = answer.unwrap_or_else(|status| vec![status; blocks.len()]);
+            let node_statuses = match answer {
+                Ok(node_statuses) => node_statuses,
+                // The request has failed as a whole.
+                Err(status) => vec![status; blocks.len()],
+            };
             statuses.extend(blocks.into_iter().zip(node_statuses));
         }
         statuses
@@ -135,24 +142,24 @@ impl ClientState {
         deadline: Instant,
     ) -> Result<Vec<BlockStatus>, BlockStatus> {
         let mut answer = Err(BlockStatus::Disconnected);
-        // An RDMA failure does not count against the node: the call is repeated over TCP.
-        for _ in 0..2 {
+        // An RDMA failure does not count against the node: the second attempt uses TCP.
+        for _attempt in 0..2 {
             let Ok(connection) = peer.connection(&self.config, TransferSpec::default(), deadline).await
             else {
                 break;
             };
             let uses_rdma = connection.transport_kind() == TransportKind::Rdma;
             let started = Instant::now();
-            let until = attempt_deadline(deadline, if uses_rdma { 2 } else { 1 });
+            // RDMA leaves half of the time for that second attempt.
+            let time_shares = if uses_rdma { 2 } else { 1 };
+            let until = attempt_deadline(deadline, time_shares);
             answer = match change {
                 BlockChange::Remove => connection.remove(keys.to_vec(), until).await,
                 BlockChange::Demote => connection.demote(keys.to_vec(), until).await,
                 BlockChange::Retain(retention) => connection.retain(keys.to_vec(), retention, until).await,
             };
-            let outcome = match &answer {
-                Ok(_) => CallOutcome::Answered,
-                Err(status) => CallOutcome::from_status(*status),
-            };
+
+            let outcome = CallOutcome::from_result(&answer);
             peer.record_call(connection.endpoint(), outcome, started, until);
             if outcome == CallOutcome::Answered || !uses_rdma {
                 break;
@@ -165,10 +172,12 @@ impl ClientState {
 impl ChangeResult {
     /// Combines the result so far with the status from another node.
     fn merge(self, status: BlockStatus) -> Self {
-        match (self, status) {
-            (Self::Unknown, _) => Self::Unknown,
-            (_, BlockStatus::Ok) => Self::Changed,
-            (known, BlockStatus::Miss) => known,
+        if self == Self::Unknown {
+            return Self::Unknown;
+        }
+        match status {
+            BlockStatus::Ok => Self::Changed,
+            BlockStatus::Miss => self,
             _ => Self::Unknown,
         }
     }

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use hearth_fabric::{
-    BlockBuf, Connection, EngineBuf, GetItem, Gpu, GpuError, GpuPath, PutItem, ScatterList, Transport,
-    TransportKind, socket_path,
+    BlockBuf, Connection, EngineBuf, GetItem, Gpu, GpuError, GpuPath, Proximity, PutItem, ScatterList,
+    Transport, TransportKind, socket_path,
 };
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::{BlockKey, Incarnation, Urgency, v1};
 
+use super::get::PORTIONS_IN_FLIGHT;
 use super::probe::{ProbeError, random_key};
 use crate::error::DiscoveryError;
 use crate::nodes::{DataPeer, TransferSpec};
@@ -25,10 +26,14 @@ const RATE_ROUNDS_MAX: usize = 30;
 /// GPUDirect is disabled if host memory is faster by this factor. Below it, GPUDirect is kept because it spares the bandwidth
 /// of the host's memory.
 const HOST_SPEEDUP_MAX: f64 = 1.5;
-/// The first round loads one block. After a round that is shorter than this, the next one is longer by [`ROUND_GROWTH`].
+/// Duration from which a round measures a rate, and not mostly latency. The first round loads one block, and rounds grow until
+/// they take this long.
 const ROUND_TIME_MIN: Duration = Duration::from_millis(5);
+/// Factor by which the number of blocks grows after a round that was too short.
 const ROUND_GROWTH: usize = 8;
+/// Limit of blocks in one round.
 const ROUND_BLOCKS_MAX: usize = 256;
+/// Limit of concurrent loads in one round.
 const LOADS_IN_FLIGHT_MAX: usize = 32;
 
 /// A block that is sent from a GPU to a node and back.
@@ -76,18 +81,23 @@ impl ClientState {
                 break;
             }
         }
-        Ok(failures.pop().map(Err))
+        match failures.pop() {
+            Some(last_failure) => Ok(Some(Err(last_failure))),
+            None => Ok(None),
+        }
     }
 
     /// Returns the nodes with which to test a transport, in the order of the attempts.
     fn peers_to_probe(&self, transport: TransportKind) -> Vec<Arc<DataPeer>> {
         // The workers of a cluster start together, so they choose different nodes.
-        let peers = self.topology.write_targets(uuid::Uuid::new_v4().as_u64_pair().1);
+        let (_, random_spread) = uuid::Uuid::new_v4().as_u64_pair();
+        let peers = self.topology.write_targets(random_spread);
         let remote: Vec<_> = peers.iter().filter(|peer| !self.is_local(peer)).cloned().collect();
         // A NIC reaches the node on its own host even without a cable.
         if transport == TransportKind::Shm || remote.is_empty() { peers } else { remote }
     }
 
+    /// Whether a node is the client's own, or has a socket on this host.
     fn is_local(&self, peer: &DataPeer) -> bool {
         let socket_dir = self.config.socket_dir.as_ref();
         self.topology.local_node() == Some(peer.node)
@@ -97,20 +107,18 @@ impl ClientState {
     /// Tests a transport with one node; `None` if either end lacks the transport.
     async fn probe_node(&self, node: &v1::Node, probe: &GpuProbe) -> Option<Result<GpuPath, ProbeError>> {
         let may_be_direct = probe.transport == TransportKind::Rdma && probe.gpu.paths().allows_gpudirect();
-        // A NIC that cannot reach the GPU damages the block, ends the connection, or never completes its write.
-        let status = match self.probe_connections(node, probe, DirectUse::Allowed).await? {
-            Err(ProbeError::Load(
-                status @ (BlockStatus::Corrupt
-                | BlockStatus::IoError
-                | BlockStatus::Disconnected
-                | BlockStatus::DeadlineExceeded),
-            )) if may_be_direct => status,
+        let first_result = self.probe_connections(node, probe, DirectUse::Allowed).await?;
+        let status = match first_result {
+            Err(ProbeError::Load(status)) if may_be_direct && may_be_fault_of_gpudirect(status) => status,
             result => return Some(result),
         };
+
+        // GPUDirect is at fault only if the block arrives through host memory.
         let through_host = self.probe_connections(node, probe, DirectUse::Avoided).await?;
         if through_host.is_err() {
             return Some(through_host);
         }
+
         // A link or the node may have failed for a moment, which must not cost GPUDirect until the engine restarts.
         if matches!(status, BlockStatus::Disconnected | BlockStatus::DeadlineExceeded) {
             let repeated = self.probe_connections(node, probe, DirectUse::Allowed).await?;
@@ -118,6 +126,7 @@ impl ClientState {
                 return Some(repeated);
             }
         }
+
         probe.gpu.paths().disable_gpudirect(&format!(
             "the self-test of GPUDirect failed ({status:?}); turn off ACS and set iommu=pt between the NIC and the GPU"
         ));
@@ -140,17 +149,38 @@ impl ClientState {
                 Err(error) => result = Some(Err(error)),
             }
         }
+
         // Loads use only the devices that are nearest to the GPU.
-        let proximity = |connection: &Connection| connection.locality().proximity(probe.gpu.locality());
-        let nearest = connections.iter().map(proximity).max();
-        for connection in connections.iter().filter(|connection| Some(proximity(connection)) == nearest) {
-            result = Some(ProbeBlock { connection, probe, key: random_key() }.round_trip(direct_use).await);
-            if matches!(result, Some(Err(_))) {
-                break;
+        let best_proximity = connections.iter().map(|connection| proximity(connection, &probe.gpu)).max();
+        for connection in &connections {
+            if Some(proximity(connection, &probe.gpu)) != best_proximity {
+                continue;
+            }
+            let block = ProbeBlock { connection, probe, key: random_key() };
+            match block.round_trip(direct_use).await {
+                Ok(path) => result = Some(Ok(path)),
+                Err(error) => return Some(Err(error)),
             }
         }
         result
     }
+}
+
+/// Whether a NIC that cannot reach the GPU could cause this status. Such a NIC damages the block, ends the connection, or never
+/// completes its write.
+fn may_be_fault_of_gpudirect(status: BlockStatus) -> bool {
+    matches!(
+        status,
+        BlockStatus::Corrupt
+            | BlockStatus::IoError
+            | BlockStatus::Disconnected
+            | BlockStatus::DeadlineExceeded
+    )
+}
+
+/// How near the device of a connection is to a GPU.
+fn proximity(connection: &Connection, gpu: &Gpu) -> Proximity {
+    connection.locality().proximity(gpu.locality())
 }
 
 /// The block of a probe on one connection.
@@ -164,30 +194,36 @@ impl ProbeBlock<'_> {
     /// Stores the source, loads it into the target, measures the rates, and removes the block. Returns the path that later
     /// loads take.
     async fn round_trip(&self, direct_use: DirectUse) -> Result<GpuPath, ProbeError> {
-        let result = async {
-            self.store().await?;
-            let path = self.load(direct_use).await?;
-            // A busy node may refuse the loads. The path works nevertheless.
-            if let Err(error) = self.measure(path).await {
-                tracing::debug!(%error, "gpu: the rate of {} is unknown", path.as_str());
-            }
-            // The caller compares the target, so the last load takes the path that the rates have selected.
-            self.load(direct_use).await
-        };
-        let result = result.await;
+        let result = self.store_and_load(direct_use).await;
         // A block that is not removed here is evicted in time.
         let _ = self.connection.remove(vec![self.key], self.deadline()).await;
         result
     }
 
+    /// Runs the steps of [`Self::round_trip`] after which the block must be removed, even if one fails.
+    async fn store_and_load(&self, direct_use: DirectUse) -> Result<GpuPath, ProbeError> {
+        self.store().await?;
+        let path = self.load(direct_use).await?;
+        // A busy node may refuse the loads. The path works nevertheless.
+        if let Err(error) = self.measure(path).await {
+            tracing::debug!(%error, "gpu: the rate of {} is unknown", path.as_str());
+        }
+        // The caller compares the target, so the last load takes the path that the rates have selected.
+        self.load(direct_use).await
+    }
+
+    /// Copies the source from the GPU to staging memory, and stores it on the node.
     async fn store(&self) -> Result<(), ProbeError> {
         let GpuProbe { gpu, source, .. } = self.probe;
         let staged = self.connection.memory().staging_buf(source.len()).ok_or(GpuError::Busy)?;
-        let snapshot = gpu.snapshot(vec![(source.clone(), staged)])?.pop().ok_or(GpuError::Busy)?;
+        let mut snapshots = gpu.snapshot(vec![(source.clone(), staged)])?;
+        let snapshot = snapshots.pop().ok_or(GpuError::Busy)?;
         let (payload, crc32) = snapshot.into_payload().await?;
+
         let item = PutItem { crc32: Some(crc32), ..PutItem::new(self.key, payload) };
-        let stored = self.connection.put(vec![item], self.deadline()).next().await;
-        stored.expect("every block completes").result.map_err(ProbeError::Block)?;
+        let completion = self.connection.put(vec![item], self.deadline()).next().await;
+        let completion = completion.expect("every block completes");
+        completion.result.map_err(ProbeError::Block)?;
         Ok(())
     }
 
@@ -203,25 +239,30 @@ impl ProbeBlock<'_> {
         if tokio::time::timeout_at(deadline.into(), self.connection.reserve(&mut items)).await.is_err() {
             return Err(ProbeError::Load(BlockStatus::Overloaded));
         }
-        let got = self.connection.get(items, Incarnation(0), Urgency::Normal, deadline).next().await;
-        let got = got.expect("every block completes");
-        got.result.map_err(ProbeError::Load)?;
-        Ok(got.buffer.gpu_path().expect("the block has reached the GPU"))
+
+        let completion = self.connection.get(items, Incarnation(0), Urgency::Normal, deadline).next().await;
+        let completion = completion.expect("every block completes");
+        completion.result.map_err(ProbeError::Load)?;
+        Ok(completion.buffer.gpu_path().expect("the block has reached the GPU"))
     }
 
     /// Records the rate of a path. It compares GPUDirect with host memory, and disables GPUDirect if that is much faster.
     async fn measure(&self, path: GpuPath) -> Result<(), ProbeError> {
         let mut rate: f64 = 0.0;
+        // This stays zero unless `path` is GPUDirect.
         let mut host_rate: f64 = 0.0;
         let mut block_count = 1;
         for round in 1..=RATE_ROUNDS_MAX {
             let started = Instant::now();
-            rate = rate.max(self.measure_round(path, block_count).await?);
+            let round_rate = self.measure_round(path, block_count).await?;
+            rate = rate.max(round_rate);
             let elapsed = started.elapsed();
             // The paths take turns, so that other traffic affects both.
             if path == GpuPath::GpuDirect {
-                host_rate = host_rate.max(self.measure_round(GpuPath::RdmaHost, block_count).await?);
+                let round_host_rate = self.measure_round(GpuPath::RdmaHost, block_count).await?;
+                host_rate = host_rate.max(round_host_rate);
             }
+
             if round >= RATE_ROUNDS_MIN && host_rate <= HOST_SPEEDUP_MAX * rate {
                 break;
             }
@@ -229,6 +270,7 @@ impl ProbeBlock<'_> {
                 block_count = ROUND_BLOCKS_MAX.min(block_count * ROUND_GROWTH);
             }
         }
+
         let paths = self.probe.gpu.paths();
         paths.record_rate(path, rate);
         if path == GpuPath::GpuDirect {
@@ -249,20 +291,25 @@ impl ProbeBlock<'_> {
     async fn measure_round(&self, path: GpuPath, count: usize) -> Result<f64, ProbeError> {
         let direct_use = if path == GpuPath::GpuDirect { DirectUse::Allowed } else { DirectUse::Avoided };
         let block_bytes = self.probe.target.len();
-        // A get has two portions of this size in flight.
+        // The probe has as many bytes in flight as a regular get.
         let portion_bytes = BlockBuf::of_engine(&self.pages()?).rdma_request_bytes_max();
-        let in_flight = (2 * portion_bytes / block_bytes).clamp(1, LOADS_IN_FLIGHT_MAX);
+        let loads_in_flight =
+            (PORTIONS_IN_FLIGHT * portion_bytes / block_bytes).clamp(1, LOADS_IN_FLIGHT_MAX);
+
         let started = Instant::now();
         let loads = stream::iter(0..count).map(|_| self.load(direct_use));
-        let paths: Vec<GpuPath> = loads.buffer_unordered(in_flight).try_collect().await?;
-        let bytes = block_bytes * paths.iter().filter(|taken| **taken == path).count();
+        let paths: Vec<GpuPath> = loads.buffer_unordered(loads_in_flight).try_collect().await?;
+        let blocks_on_path = paths.iter().filter(|taken| **taken == path).count();
+        let bytes = block_bytes * blocks_on_path;
         Ok(bytes as f64 / started.elapsed().as_secs_f64())
     }
 
+    /// Returns write access to the target.
     fn pages(&self) -> Result<EngineBuf, GpuError> {
         EngineBuf::on_gpu(&self.probe.gpu, self.probe.target.clone())
     }
 
+    /// Returns the deadline of a transfer that starts now.
     fn deadline(&self) -> Instant {
         Instant::now() + self.probe.timeout
     }

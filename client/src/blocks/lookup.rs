@@ -53,11 +53,9 @@ impl Freshness {
         let kind = match self {
             Self::Any => return None,
             Self::AtLeast(indexes) => {
-                let index = |(group, index): &(GroupId, LogIndex)| v1::GroupIndex {
-                    group_id: group.0,
-                    index: index.0,
-                };
-                v1::freshness::Kind::AtLeast(v1::AtLeast { indexes: indexes.iter().map(index).collect() })
+                let indexes =
+                    indexes.iter().map(|(group, index)| v1::GroupIndex { group_id: group.0, index: index.0 });
+                v1::freshness::Kind::AtLeast(v1::AtLeast { indexes: indexes.collect() })
             }
             Self::Linearizable => v1::freshness::Kind::Linearizable(v1::Linearizable {}),
         };
@@ -122,14 +120,15 @@ impl LookupResult {
         self.trace
     }
 
-    fn from_error(chain: &Chain, why: LookupError, trace: Option<TraceParent>) -> Self {
+    /// Returns the result of a lookup that no node has answered, in which every block is a miss.
+    fn from_error(chain: &Chain, error: LookupError, trace: Option<TraceParent>) -> Self {
         let replicas = vec![Vec::new(); chain.len()];
         Self {
             chain: chain.clone(),
             replicas,
             overflow: Vec::new(),
             put_space_bytes: 0,
-            source: Err(why),
+            source: Err(error),
             trace,
         }
     }
@@ -161,12 +160,13 @@ impl ClientState {
         self.send_lookup(chain, request, deadline).await
     }
 
-    /// Returns the request for a lookup with any freshness that is no use.
+    /// Returns the request for a lookup that accepts an answer of any age, and does not count as a use.
     fn lookup_request(&self, chain: &Chain) -> v1::LookupBlocksRequest {
         let slow_node_ids = self.topology.slow_nodes(Instant::now());
         v1::LookupBlocksRequest { keys: chain.wire_keys(), slow_node_ids, ..Default::default() }
     }
 
+    /// Sends the lookup of `chain`. Without an answer, every block is a miss.
     async fn lookup_or_miss(
         self: &Arc<Self>,
         chain: &Chain,
@@ -174,8 +174,10 @@ impl ClientState {
         deadline: Instant,
     ) -> LookupResult {
         let trace = trace::current_or_new();
-        let answered = with_trace(trace, self.send_lookup(chain, request, deadline)).await;
-        answered.unwrap_or_else(|why| LookupResult::from_error(chain, why, trace))
+        match with_trace(trace, self.send_lookup(chain, request, deadline)).await {
+            Ok(lookup) => lookup,
+            Err(error) => LookupResult::from_error(chain, error, trace),
+        }
     }
 
     /// Sends the lookup of `chain` to one node after the other, until one answers.
@@ -186,35 +188,21 @@ impl ClientState {
         deadline: Instant,
     ) -> Result<LookupResult, LookupError> {
         self.refresh_nodes_if_old();
-        // The error of a node that works is more useful than the failures of other nodes.
         let mut answered_error = None;
-        let on_result = |control_peer: &ControlPeer,
-                         result: Result<v1::LookupBlocksResponse, CallFailure<'_>>| {
-            let failure = match result {
-                Ok(answer) => return self.accept_lookup(chain, control_peer, answer),
-                Err(failure) => failure,
-            };
-            let address = control_peer.address.clone();
-            // The node works, but could not reach the required freshness in time.
-            if let CallFailure::Status(status) = failure
-                && status.code() == Code::Aborted
-            {
-                control_peer.health.record_success();
-                answered_error =
-                    Some(LookupError::NotFresh { address, problem: status.message().to_owned() });
-                return ControlFlow::Continue(failure.cause());
-            }
-            let cause = record_read_failure(control_peer, failure);
-            if let FailureCause::Refused(detail) = &cause {
-                let trace_id = trace::id_field(current_trace());
-                tracing::warn!(trace_id, "{} refused a lookup: {detail}", control_peer.health.describe());
-                answered_error = Some(LookupError::Refused { address, detail: detail.clone() });
-            }
-            ControlFlow::Continue(cause)
-        };
-        let found = self.try_peers(request, deadline, RetryPolicy::FewNodes, request_lookup, on_result);
-        let found = with_trace(trace::current_or_new(), found).await;
-        found.map_err(|failures| answered_error.unwrap_or(LookupError::Unanswered(failures)))
+        let attempts =
+            self.try_peers(request, deadline, RetryPolicy::FewNodes, request_lookup, |peer, result| {
+                match result {
+                    Ok(answer) => self.accept_lookup(chain, peer, answer),
+                    Err(failure) => {
+                        ControlFlow::Continue(record_lookup_failure(peer, failure, &mut answered_error))
+                    }
+                }
+            });
+        match with_trace(trace::current_or_new(), attempts).await {
+            Ok(lookup) => Ok(lookup),
+            // The error of a node that works is more useful than the failures of other nodes.
+            Err(failures) => Err(answered_error.unwrap_or(LookupError::Unanswered(failures))),
+        }
     }
 
     /// Looks the blocks of a put up; `None` if no node answered.
@@ -231,17 +219,19 @@ impl ClientState {
             is_use: true,
             ..Default::default()
         };
-        let on_result = |control_peer: &ControlPeer,
-                         result: Result<v1::LookupBlocksResponse, CallFailure<'_>>| {
-            match result {
-                Ok(answer) => self.accept_lookup(&chain, control_peer, answer),
-                Err(failure) => ControlFlow::Continue(record_read_failure(control_peer, failure)),
-            }
-        };
-        let found = self.try_peers(request, deadline, RetryPolicy::FewNodes, request_put_lookup, on_result);
-        let lookup = found.await.ok()?;
+        let attempts =
+            self.try_peers(request, deadline, RetryPolicy::FewNodes, request_put_lookup, |peer, result| {
+                match result {
+                    Ok(answer) => self.accept_lookup(&chain, peer, answer),
+                    Err(failure) => ControlFlow::Continue(record_read_failure(peer, failure)),
+                }
+            });
+        let lookup = attempts.await.ok()?;
+
+        // The next put can use only the space that this one leaves.
+        let answering_node = lookup.source()?.node;
         let space_bytes = lookup.put_space_bytes.saturating_sub(put_bytes);
-        self.recent_misses.lock().set_space(lookup.source()?.node, space_bytes);
+        self.recent_misses.lock().set_space(answering_node, space_bytes);
         Some(lookup)
     }
 
@@ -275,6 +265,7 @@ impl ClientState {
         control_peer.health.record_success();
         self.topology.update_nodes(&answer.nodes);
         self.topology.set_answering_node(control_peer, NodeId(answer.node_id));
+
         if answer.blocks.len() != chain.len() {
             let problem = format!("its answer has {} blocks instead of {}", answer.blocks.len(), chain.len());
             tracing::warn!("ignored a lookup of {}: {problem}", control_peer.health.describe());
@@ -291,13 +282,44 @@ impl ClientState {
         positions: &[usize],
         deadline: Instant,
     ) -> Option<Vec<Vec<Replica>>> {
-        let keys: Vec<BlockKey> = positions.iter().map(|&i| chain.keys()[i]).collect();
+        let keys: Vec<BlockKey> = positions.iter().map(|&position| chain.keys()[position]).collect();
+        let partial_chain = Chain::from_keys(keys).ok()?;
         // The first lookup has counted the use of the whole chain.
-        let answer = self.locate(&Chain::from_keys(keys).ok()?, deadline).await;
-        answer.source.is_ok().then_some(answer.replicas)
+        let lookup = self.locate(&partial_chain, deadline).await;
+        match lookup.source {
+            Ok(_) => Some(lookup.replicas),
+            Err(_) => None,
+        }
     }
 }
 
+/// Records a failed lookup in the health of its node, and returns the cause. If the node works and has answered with an error,
+/// that error replaces `answered_error`.
+fn record_lookup_failure(
+    control_peer: &ControlPeer,
+    failure: CallFailure<'_>,
+    answered_error: &mut Option<LookupError>,
+) -> FailureCause {
+    let address = control_peer.address.clone();
+    // The node works, but could not reach the required freshness in time.
+    if let CallFailure::Status(status) = failure
+        && status.code() == Code::Aborted
+    {
+        control_peer.health.record_success();
+        *answered_error = Some(LookupError::NotFresh { address, problem: status.message().to_owned() });
+        return failure.cause();
+    }
+
+    let cause = record_read_failure(control_peer, failure);
+    if let FailureCause::Refused(detail) = &cause {
+        let trace_id = trace::id_field(current_trace());
+        tracing::warn!(trace_id, "{} refused a lookup: {detail}", control_peer.health.describe());
+        *answered_error = Some(LookupError::Refused { address, detail: detail.clone() });
+    }
+    cause
+}
+
+/// Sends a lookup to one node.
 async fn request_lookup(
     channel: Channel,
     mut request: Request<v1::LookupBlocksRequest>,
@@ -310,6 +332,7 @@ async fn request_lookup(
     service.lookup_blocks(request).await
 }
 
+/// Sends a lookup to one node, marked as that of a put.
 async fn request_put_lookup(
     channel: Channel,
     mut request: Request<v1::LookupBlocksRequest>,
@@ -319,12 +342,15 @@ async fn request_put_lookup(
 }
 
 fn parse_lookup(chain: &Chain, answer: v1::LookupBlocksResponse) -> LookupResult {
-    let applied = answer.applied.iter().map(|of| (GroupId(of.group_id), LogIndex(of.index))).collect();
-    let source = LookupSource {
-        node: NodeId(answer.node_id),
-        applied,
-        staleness: (answer.staleness_ms != u64::MAX).then(|| Duration::from_millis(answer.staleness_ms)),
+    let applied =
+        answer.applied.iter().map(|group| (GroupId(group.group_id), LogIndex(group.index))).collect();
+    let staleness = match answer.staleness_ms {
+        // The node has not been in contact with a leader since its start.
+        u64::MAX => None,
+        staleness_ms => Some(Duration::from_millis(staleness_ms)),
     };
+    let source = LookupSource { node: NodeId(answer.node_id), applied, staleness };
+
     let replicas = answer
         .blocks
         .into_iter()
@@ -340,11 +366,9 @@ fn parse_lookup(chain: &Chain, answer: v1::LookupBlocksResponse) -> LookupResult
     }
 }
 
-/// Ignores replicas on tiers that this version does not know.
+/// Returns `None` for a replica on a tier that this version does not know.
 fn parse_replica(replica: v1::Replica) -> Option<Replica> {
-    Some(Replica {
-        node: NodeId(replica.node_id),
-        incarnation: Incarnation(replica.incarnation),
-        tier: Tier::from_wire(u8::try_from(replica.tier).ok()?)?,
-    })
+    let wire_tier = u8::try_from(replica.tier).ok()?;
+    let tier = Tier::from_wire(wire_tier)?;
+    Some(Replica { node: NodeId(replica.node_id), incarnation: Incarnation(replica.incarnation), tier })
 }

@@ -9,9 +9,10 @@ use hearth_proto::v1::retention_client::RetentionClient;
 use hearth_proto::v1::{self, PrefetchOutcome};
 use hearth_proto::{NodeId, Tier};
 
+use super::lookup::{LookupResult, Replica};
 use crate::chain::Chain;
 use crate::error::RequestError;
-use crate::rpc::{ClientState, attempt_deadline};
+use crate::rpc::{ClientState, halfway_to};
 
 /// Where blocks will be needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,46 +55,40 @@ impl ClientState {
             tier @ (Tier::Gpu | Tier::Remote) => return Err(RequestError::PrefetchTier { tier }),
         };
         let deadline = self.deadline(timeout);
-        let lookup = self.locate(chain, attempt_deadline(deadline, 2)).await;
+        let lookup = self.locate(chain, halfway_to(deadline)).await;
+        let was_answered = lookup.source().is_some();
         if let Some(node) = target.node
-            && lookup.source().is_some()
+            && was_answered
             && self.topology.control_peer(node).is_none()
         {
             return Err(RequestError::UnknownNode { node });
         }
-        let is_known = lookup.source().is_some();
-        let default_result = if is_known { PrefetchResult::NotStored } else { PrefetchResult::Unknown };
-        let mut results = vec![default_result; chain.len()];
-        let mut blocks_by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        for (index, replicas) in lookup.replicas().iter().enumerate() {
-            // The node that has the least to do.
-            let rank = |node, tier: Tier| (target.node.is_some_and(|target| node != target), tier);
-            if let Some(source) = replicas.iter().min_by_key(|replica| rank(replica.node, replica.tier)) {
-                blocks_by_node.entry(source.node).or_default().push(index);
-            }
+
+        let blocks_by_source = group_by_source(&lookup, target.node);
+        let chain_keys = chain.wire_keys();
+        let mut calls = Vec::new();
+        for (&source, blocks) in &blocks_by_source {
+            let keys = blocks.iter().map(|&index| chain_keys[index].clone()).collect();
+            let destination = target.node.unwrap_or(source);
+            let request = v1::PrefetchBlocksRequest { keys, node_id: destination.0, tier: wire_tier.into() };
+            calls.push(self.prefetch_on(source, request, deadline));
         }
-        let keys = &chain.wire_keys();
-        let calls = blocks_by_node.into_iter().map(|(source, blocks)| async move {
-            let keys = blocks.iter().map(|index| keys[*index].clone()).collect();
-            let node_id = target.node.unwrap_or(source).0;
-            let request = v1::PrefetchBlocksRequest { keys, node_id, tier: wire_tier.into() };
-            (blocks, self.prefetch_on(source, request, deadline).await)
-        });
-        for (blocks, outcomes) in join_all(calls).await {
+        let answers = join_all(calls).await;
+
+        let default_result = if was_answered { PrefetchResult::NotStored } else { PrefetchResult::Unknown };
+        let mut results = vec![default_result; chain.len()];
+        for (blocks, outcomes) in blocks_by_source.into_values().zip(answers) {
             for (position, index) in blocks.into_iter().enumerate() {
-                results[index] = match outcomes.get(position).and_then(|n| PrefetchOutcome::try_from(*n).ok())
-                {
-                    Some(PrefetchOutcome::Ready) => PrefetchResult::Ready,
-                    Some(PrefetchOutcome::NotStored) => PrefetchResult::NotStored,
-                    Some(PrefetchOutcome::Full) => PrefetchResult::Full,
-                    _ => PrefetchResult::Unknown,
+                results[index] = match outcomes.get(position) {
+                    Some(&outcome) => parse_outcome(outcome),
+                    None => PrefetchResult::Unknown,
                 };
             }
         }
         Ok(results)
     }
 
-    /// Returns the outcomes of a node; none if it does not answer.
+    /// Sends a prefetch to one node, and returns the outcome of each block. The list is empty if the node does not answer.
     async fn prefetch_on(
         &self,
         node: NodeId,
@@ -107,5 +102,33 @@ impl ClientState {
             Err(_) => Vec::new(),
         })
         .await
+    }
+}
+
+/// Returns the positions of the stored blocks, grouped by the node that should move them.
+fn group_by_source(lookup: &LookupResult, target_node: Option<NodeId>) -> BTreeMap<NodeId, Vec<usize>> {
+    let mut blocks_by_source: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+    for (index, replicas) in lookup.replicas().iter().enumerate() {
+        if let Some(source) = cheapest_replica(replicas, target_node) {
+            blocks_by_source.entry(source.node).or_default().push(index);
+        }
+    }
+    blocks_by_source
+}
+
+/// Returns the replica that takes the least work to prefetch: one on the target node if possible, and on the fastest tier.
+fn cheapest_replica(replicas: &[Replica], target_node: Option<NodeId>) -> Option<&Replica> {
+    replicas.iter().min_by_key(|replica| {
+        let needs_transfer = target_node.is_some_and(|target| replica.node != target);
+        (needs_transfer, replica.tier)
+    })
+}
+
+fn parse_outcome(outcome: i32) -> PrefetchResult {
+    match PrefetchOutcome::try_from(outcome) {
+        Ok(PrefetchOutcome::Ready) => PrefetchResult::Ready,
+        Ok(PrefetchOutcome::NotStored) => PrefetchResult::NotStored,
+        Ok(PrefetchOutcome::Full) => PrefetchResult::Full,
+        _ => PrefetchResult::Unknown,
     }
 }

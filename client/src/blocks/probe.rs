@@ -13,11 +13,13 @@ use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::{BlockKey, Incarnation, NodeId, Priority, Retention, Urgency, v1};
 
 use crate::error::DiscoveryError;
-use crate::nodes::{connection_options, rdma_routes};
+use crate::nodes::{connection_options, is_up, rdma_routes};
 use crate::rpc::ClientState;
 
 /// Number of requests that a probe sends to measure the round-trip time. The result is their median latency.
 const ROUND_TRIPS: usize = 32;
+/// Default time limit of each connection and each measurement. It suffices for the default blocks down to about 20 MB/s.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Size and time limit of a probe.
 #[derive(Debug, Clone, Copy)]
@@ -32,7 +34,7 @@ pub struct ProbeOptions {
 
 impl Default for ProbeOptions {
     fn default() -> Self {
-        Self { block_bytes: 1 << 20, blocks: 32, timeout: Duration::from_secs(5) }
+        Self { block_bytes: 1 << 20, blocks: 32, timeout: TIMEOUT_DEFAULT }
     }
 }
 
@@ -85,7 +87,6 @@ pub enum ProbeError {
 impl ClientState {
     pub(crate) async fn probe(&self, options: ProbeOptions) -> Result<Vec<TransportProbe>, DiscoveryError> {
         let nodes = self.nodes().await?.nodes;
-        let is_up = |node: &v1::Node| matches!(node.state(), v1::NodeState::Up | v1::NodeState::Draining);
         let mut probes = Vec::new();
         for node in nodes.into_iter().filter(is_up) {
             for (transport, address) in transports_of(&node) {
@@ -111,16 +112,19 @@ impl ClientState {
         &self,
         node: &v1::Node,
     ) -> Vec<(TransportKind, Result<(), ProbeError>)> {
-        let checks = transports_of(node).map(|(transport, address)| async move {
-            Some((
-                transport,
-                self.connect_to(node, transport, address, self.config.deadline).await?.map(drop),
-            ))
-        });
+        let mut checks = Vec::new();
+        for (transport, address) in transports_of(node) {
+            checks.push(async move {
+                let connected = self.connect_to(node, transport, address, self.config.deadline).await?;
+                // The connection has shown that the transport works, and is closed at once.
+                Some((transport, connected.map(drop)))
+            });
+        }
+        // A transport that either end lacks has no result.
         join_all(checks).await.into_iter().flatten().collect()
     }
 
-    /// As [`Self::connect`], and checks that the connection leads to `node`.
+    /// Opens a connection and checks that it leads to `node`. Returns `None` if this client or the node lacks the transport.
     async fn connect_to(
         &self,
         node: &v1::Node,
@@ -128,11 +132,8 @@ impl ClientState {
         address: &str,
         timeout: Duration,
     ) -> Option<Result<Connection, ProbeError>> {
-        Some(match self.connect(node, transport, address, timeout).await? {
-            Ok(connection) if connection.peer().node_id.0 == node.node_id => Ok(connection),
-            Ok(connection) => Err(ProbeError::OtherNode(connection.peer().node_id)),
-            Err(error) => Err(error.into()),
-        })
+        let connected = self.connect(node, transport, address, timeout).await?;
+        Some(check_node(connected, node))
     }
 
     /// Opens the connections that loads from a node would use on a transport, and returns the result of each attempt. For RDMA
@@ -144,23 +145,26 @@ impl ClientState {
         timeout: Duration,
     ) -> Vec<Result<Connection, ProbeError>> {
         if transport != TransportKind::Rdma {
-            return Vec::from_iter(self.connect_to(node, transport, &node.data_address, timeout).await);
+            return match self.connect_to(node, transport, &node.data_address, timeout).await {
+                Some(attempt) => vec![attempt],
+                None => Vec::new(),
+            };
         }
+
         let routes = rdma_routes(&self.config, &node.rdma_address);
         let mut attempts = Vec::new();
         // On a dead fabric each attempt may take its whole time, while an engine waits for its start.
         let last_start = Instant::now() + 2 * timeout;
         for route in routes.ordered {
             let options = connection_options(&self.config);
-            attempts.push(
-                match Connection::rdma(&route.to, route.from, options, Instant::now() + timeout).await {
-                    Ok(connection) if connection.peer().node_id.0 == node.node_id => Ok(connection),
-                    Ok(connection) => Err(ProbeError::OtherNode(connection.peer().node_id)),
-                    Err(ConnectError::NoRdma(VerbsError::NoDevice)) => break,
-                    Err(error) => Err(error.into()),
-                },
-            );
-            if attempts.iter().flatten().count() == routes.wanted || Instant::now() >= last_start {
+            let connected = Connection::rdma(&route.to, route.from, options, Instant::now() + timeout).await;
+            if matches!(connected, Err(ConnectError::NoRdma(VerbsError::NoDevice))) {
+                break;
+            }
+            attempts.push(check_node(connected, node));
+
+            let open_count = attempts.iter().filter(|attempt| attempt.is_ok()).count();
+            if open_count == routes.wanted || Instant::now() >= last_start {
                 break;
             }
         }
@@ -171,10 +175,11 @@ impl ClientState {
     /// devices tests all rails.
     fn route_to(&self, node: &v1::Node, address: &str) -> Option<RdmaRoute> {
         let position = split_rdma_addresses(&node.rdma_address).position(|other| other == address)?;
-        self.config.rdma.routes(address, &[], position).ordered.into_iter().next()
+        let routes = self.config.rdma.routes(address, &[], position);
+        routes.ordered.into_iter().next()
     }
 
-    /// Returns `None` if this client or the node does not support the transport.
+    /// Opens a connection outside the connection pool. Returns `None` if this client or the node lacks the transport.
     async fn connect(
         &self,
         node: &v1::Node,
@@ -207,78 +212,130 @@ impl ClientState {
     }
 }
 
-/// Lists the transports to a node with their addresses. RDMA has one for each device of the node.
-fn transports_of(node: &v1::Node) -> impl Iterator<Item = (TransportKind, &str)> {
-    let devices = split_rdma_addresses(&node.rdma_address).map(|address| (TransportKind::Rdma, address));
-    let data = node.data_address.as_str();
-    [(TransportKind::Shm, data)].into_iter().chain(devices).chain([(TransportKind::Tcp, data)])
+/// Returns the new connection if it leads to `node`.
+fn check_node(
+    connected: Result<Connection, ConnectError>,
+    node: &v1::Node,
+) -> Result<Connection, ProbeError> {
+    let connection = connected?;
+    let connected_node = connection.peer().node_id;
+    if connected_node != NodeId(node.node_id) {
+        return Err(ProbeError::OtherNode(connected_node));
+    }
+    Ok(connection)
 }
 
+/// Lists the transports to a node with their addresses, the preferred one first. RDMA has one entry for each device of the node.
+fn transports_of(node: &v1::Node) -> Vec<(TransportKind, &str)> {
+    let mut transports = vec![(TransportKind::Shm, node.data_address.as_str())];
+    for address in split_rdma_addresses(&node.rdma_address) {
+        transports.push((TransportKind::Rdma, address));
+    }
+    transports.push((TransportKind::Tcp, node.data_address.as_str()));
+    transports
+}
+
+/// Measures one connection with random blocks, and removes them afterwards.
 async fn measure(connection: &Connection, options: ProbeOptions) -> Result<TransportSpeed, ProbeError> {
     let deadline = Instant::now() + options.timeout;
-    let len = options.block_bytes.clamp(1, BLOCK_BYTES_MAX);
-    let keys: Vec<BlockKey> = (0..options.blocks.clamp(1, CHAIN_BLOCKS_MAX)).map(|_| random_key()).collect();
-    let bytes = (keys.len() * len) as f64;
-    let mut round_trips = Vec::with_capacity(ROUND_TRIPS);
-    for _ in 0..ROUND_TRIPS {
-        let started = Instant::now();
-        connection.contains(vec![keys[0]], deadline).await.map_err(ProbeError::Block)?;
-        round_trips.push(started.elapsed());
-    }
-    round_trips.sort_unstable();
+    let block_bytes = options.block_bytes.clamp(1, BLOCK_BYTES_MAX);
+    let block_count = options.blocks.clamp(1, CHAIN_BLOCKS_MAX);
+    let keys: Vec<BlockKey> = (0..block_count).map(|_| random_key()).collect();
+    let round_trip = median_round_trip(connection, keys[0], deadline).await?;
+
     // The node evicts these blocks first and does not write them to disk.
     let retention =
         Retention { priority: Priority::MIN, duration_ms: Some(options.timeout.as_millis() as u64) };
-    let payloads = keys.iter().map(|key| payload(key, len));
-    let items: Vec<_> = keys
+    let items = keys
         .iter()
-        .zip(payloads)
-        .map(|(key, bytes)| PutItem { retention, ..PutItem::new(*key, bytes) })
+        .map(|key| PutItem { retention, ..PutItem::new(*key, payload(key, block_bytes)) })
         .collect();
-    let speed = async {
-        let put = Instant::now();
-        let mut stored = connection.put(items, deadline);
-        while let Some(completion) = stored.next().await {
-            completion.result.map_err(ProbeError::Block)?;
-        }
-        let put = put.elapsed();
-        // The second run counts: the first one touches the buffers for the first time, which is slower.
-        let (mut got, mut buffers) = (Duration::MAX, vec![BlockBuf::with_capacity(len); keys.len()]);
-        for _ in 0..2 {
-            let items = keys.iter().zip(buffers.drain(..)).map(|(key, buffer)| GetItem { key: *key, buffer });
-            let items = items.collect();
-            let started = Instant::now();
-            let mut blocks = connection.get(items, Incarnation(0), Urgency::Normal, deadline);
-            while let Some(completion) = blocks.next().await {
-                completion.result.map_err(ProbeError::Block)?;
-                buffers.push(completion.buffer);
-            }
-            got = started.elapsed();
-        }
+    let total_bytes = (block_count * block_bytes) as f64;
+    // The blocks are removed after a failed transfer too, so an error leaves only this block of code.
+    let transfers = async {
+        let put_time = time_put(connection, items, deadline).await?;
+        let get_time = time_get(connection, &keys, block_bytes, deadline).await?;
         Ok(TransportSpeed {
-            round_trip: round_trips[ROUND_TRIPS / 2],
-            put_bytes_per_second: bytes / put.as_secs_f64(),
-            get_bytes_per_second: bytes / got.as_secs_f64(),
+            round_trip,
+            put_bytes_per_second: total_bytes / put_time.as_secs_f64(),
+            get_bytes_per_second: total_bytes / get_time.as_secs_f64(),
         })
     };
-    let speed = speed.await;
+    let speed = transfers.await;
+
     // A block that is not removed here has the lowest priority and is evicted soon.
-    let _ = connection.remove(keys.clone(), deadline + options.timeout).await;
+    let _ = connection.remove(keys, deadline + options.timeout).await;
     speed
 }
 
+/// Returns the median latency of [`ROUND_TRIPS`] small requests.
+async fn median_round_trip(
+    connection: &Connection,
+    key: BlockKey,
+    deadline: Instant,
+) -> Result<Duration, ProbeError> {
+    let mut round_trips = Vec::with_capacity(ROUND_TRIPS);
+    for _ in 0..ROUND_TRIPS {
+        let started = Instant::now();
+        connection.contains(vec![key], deadline).await.map_err(ProbeError::Block)?;
+        round_trips.push(started.elapsed());
+    }
+    round_trips.sort_unstable();
+    Ok(round_trips[ROUND_TRIPS / 2])
+}
+
+/// Stores blocks, and returns the time until the last acknowledgement.
+async fn time_put(
+    connection: &Connection,
+    items: Vec<PutItem>,
+    deadline: Instant,
+) -> Result<Duration, ProbeError> {
+    let started = Instant::now();
+    let mut completions = connection.put(items, deadline);
+    while let Some(completion) = completions.next().await {
+        completion.result.map_err(ProbeError::Block)?;
+    }
+    Ok(started.elapsed())
+}
+
+/// Reads blocks twice into the same buffers, and returns the time of the second get. The first one is slower, because it touches
+/// the buffers for the first time.
+async fn time_get(
+    connection: &Connection,
+    keys: &[BlockKey],
+    block_bytes: usize,
+    deadline: Instant,
+) -> Result<Duration, ProbeError> {
+    let mut buffers = vec![BlockBuf::with_capacity(block_bytes); keys.len()];
+    let mut get_time = Duration::MAX;
+    for _ in 0..2 {
+        let items =
+            keys.iter().zip(buffers.drain(..)).map(|(&key, buffer)| GetItem { key, buffer }).collect();
+        let started = Instant::now();
+        let mut completions = connection.get(items, Incarnation(0), Urgency::Normal, deadline);
+        while let Some(completion) = completions.next().await {
+            completion.result.map_err(ProbeError::Block)?;
+            buffers.push(completion.buffer);
+        }
+        get_time = started.elapsed();
+    }
+    Ok(get_time)
+}
+
+/// Returns a key that no stored block has.
 pub(super) fn random_key() -> BlockKey {
-    let (one, other) = (uuid::Uuid::new_v4(), uuid::Uuid::new_v4());
     let mut key = [0; 32];
-    key[..16].copy_from_slice(one.as_bytes());
-    key[16..].copy_from_slice(other.as_bytes());
+    key[..16].copy_from_slice(uuid::Uuid::new_v4().as_bytes());
+    key[16..].copy_from_slice(uuid::Uuid::new_v4().as_bytes());
     BlockKey(key)
 }
 
 /// Random bytes, different for each block, so that compression and deduplication cannot distort the
 /// measurement.
 fn payload(key: &BlockKey, len: usize) -> Bytes {
-    let mut state = u64::from_le_bytes(key.0[..8].try_into().expect("a key has 32 bytes")) | 1;
+    // The generator is xorshift64, whose state must not be zero.
+    let seed = key.0.first_chunk().expect("a key has 32 bytes");
+    let mut state = u64::from_le_bytes(*seed) | 1;
     let mut bytes = Vec::with_capacity(len + 8);
     while bytes.len() < len {
         state ^= state << 13;

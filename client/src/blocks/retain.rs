@@ -15,9 +15,9 @@ use super::change::BlockChange;
 use super::lookup::LookupResult;
 use crate::chain::Chain;
 use crate::error::{LookupError, RequestError};
-use crate::health::{FailureCause, NodeFailures};
+use crate::health::{FailureCause, NodeFailure, NodeFailures};
 use crate::nodes::DataPeer;
-use crate::rpc::{CALL_ATTEMPTS_MAX, CallError, ClientState, attempt_deadline};
+use crate::rpc::{CALL_ATTEMPTS_MAX, CallError, ClientState, attempt_deadline, halfway_to};
 
 impl ClientState {
     pub(crate) async fn set_retention(
@@ -31,16 +31,19 @@ impl ClientState {
         {
             return Err(RequestError::RetentionTooLong { duration_ms }.into());
         }
+
         let deadline = self.deadline(timeout);
         // The lookup, the nodes with replicas and the own node share the time.
         let lookup = self.locate(chain, attempt_deadline(deadline, 3)).await;
         if let Some(LookupError::Refused { detail, .. }) = lookup.error() {
             return Err(CallError::Refused { reason: v1::RefusalReason::NotAllowed, detail: detail.clone() });
         }
-        let remaining = self.retain_replicas(&lookup, retention, attempt_deadline(deadline, 2)).await;
+
+        let remaining = self.retain_replicas(&lookup, retention, halfway_to(deadline)).await;
         if remaining.is_empty() {
             return Ok(());
         }
+
         let targets = self.write_targets(chain, deadline).await;
         if targets.is_empty() {
             return Err(CallError::Unavailable(self.no_node_failures(&lookup)));
@@ -48,7 +51,8 @@ impl ClientState {
         self.retain_on_any(&targets, &remaining, retention, deadline).await
     }
 
-    /// Sends the retention to all nodes with replicas. Returns the keys that have no replica, or a node that has failed.
+    /// Sends the retention to all nodes with replicas. Returns the keys of the blocks that have no replica, or a replica whose
+    /// node has not accepted the retention.
     async fn retain_replicas(
         &self,
         lookup: &LookupResult,
@@ -61,6 +65,7 @@ impl ClientState {
                 failed_indexes.insert(index);
             }
         }
+
         let mut remaining = Vec::new();
         for (index, key) in lookup.chain().keys().iter().enumerate() {
             if lookup.replicas()[index].is_empty() || failed_indexes.contains(&index) {
@@ -79,23 +84,23 @@ impl ClientState {
         deadline: Instant,
     ) -> Result<(), CallError> {
         let mut failures = Vec::new();
-        let mut attempts = CALL_ATTEMPTS_MAX as usize;
+        let mut attempts_left = CALL_ATTEMPTS_MAX as usize;
         for (position, peer) in targets.iter().enumerate() {
-            if attempts == 0 {
+            if attempts_left == 0 {
                 break;
             }
-            let cause = if peer.admits(Instant::now()) {
-                let until = attempt_deadline(deadline, attempts.min(targets.len() - position));
-                attempts -= 1;
-                match self.send_change(peer, keys, BlockChange::Retain(retention), until).await {
-                    Ok(statuses) => return check_statuses(peer, &statuses),
-                    Err(status) => FailureCause::Failed(status.to_string()),
-                }
-            } else {
-                FailureCause::Timeout
-            };
-            // The cause that has paused a node is more precise, for example a refused connection.
-            failures.push(peer.health.current_failure().unwrap_or_else(|| peer.health.failure(cause)));
+            if !peer.admits(Instant::now()) {
+                failures.push(failure_of(peer, FailureCause::Timeout));
+                continue;
+            }
+
+            let time_shares = attempts_left.min(targets.len() - position);
+            let until = attempt_deadline(deadline, time_shares);
+            attempts_left -= 1;
+            match self.send_change(peer, keys, BlockChange::Retain(retention), until).await {
+                Ok(statuses) => return check_statuses(peer, &statuses),
+                Err(status) => failures.push(failure_of(peer, FailureCause::Failed(status.to_string()))),
+            }
         }
         let failures = NodeFailures::from_list(failures, None).expect("each target has added a failure");
         Err(CallError::Unknown(failures))
@@ -111,11 +116,18 @@ impl ClientState {
     }
 }
 
+/// Returns why a node is paused, because that is more precise, for example a refused connection. For a node that is not paused,
+/// returns the failure with `cause`.
+fn failure_of(peer: &DataPeer, cause: FailureCause) -> NodeFailure {
+    peer.health.current_failure().unwrap_or_else(|| peer.health.failure(cause))
+}
+
 /// Whether a node has applied a retention, or keeps it for a block that appears later.
 fn is_accepted(status: BlockStatus) -> bool {
     matches!(status, BlockStatus::Ok | BlockStatus::Miss)
 }
 
+/// Returns a refusal unless the node has accepted the retention of every block.
 fn check_statuses(peer: &DataPeer, statuses: &[BlockStatus]) -> Result<(), CallError> {
     let refused_count = statuses.iter().filter(|status| !is_accepted(**status)).count();
     if refused_count == 0 {

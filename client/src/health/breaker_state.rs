@@ -6,6 +6,7 @@ use hearth_proto::limits::{CLIENT_RAMP_STEP_MS, CLIENT_RAMP_STEPS};
 
 use super::NodeFailures;
 
+/// Duration of each step in which calls resume after an outage.
 const STEP: Duration = Duration::from_millis(CLIENT_RAMP_STEP_MS);
 
 /// Admits all calls, none, or a growing share after an outage.
@@ -39,13 +40,18 @@ impl BreakerState {
             BreakerPhase::Open { .. } => return false,
             BreakerPhase::HalfOpen { since } => since,
         };
-        let step = now.saturating_duration_since(since).as_millis() / STEP.as_millis();
-        let Some(left) = CLIENT_RAMP_STEPS.checked_sub(u32::try_from(step).unwrap_or(u32::MAX)) else {
+
+        let elapsed_ms = now.saturating_duration_since(since).as_millis();
+        let finished_steps = u32::try_from(elapsed_ms / STEP.as_millis()).unwrap_or(u32::MAX);
+        if finished_steps > CLIENT_RAMP_STEPS {
             self.phase = BreakerPhase::Closed;
             return true;
-        };
+        }
+
+        // Each step doubles the share of admitted calls, until it is one in one.
+        let calls_per_admission = 1 << (CLIENT_RAMP_STEPS - finished_steps);
         self.calls = self.calls.wrapping_add(1);
-        left == 0 || self.calls.is_multiple_of(1 << left)
+        self.calls.is_multiple_of(calls_per_admission)
     }
 
     /// The reason of the outage, while no call is admitted.
@@ -58,10 +64,14 @@ impl BreakerState {
 
     /// Returns true for the one caller that must probe the store, until [`BreakerState::recover`].
     pub(crate) fn begin_probe(&mut self) -> bool {
-        !std::mem::replace(&mut self.is_probing, true)
+        if self.is_probing {
+            return false;
+        }
+        self.is_probing = true;
+        true
     }
 
-    /// Records an outage; false if one was known, for whatever reason.
+    /// Opens the breaker. If it is open already, only replaces the reason and returns false.
     pub(crate) fn open(&mut self, outage: NodeFailures, now: Instant) -> bool {
         if let BreakerPhase::Open { reason, .. } = &mut self.phase {
             *reason = outage;
@@ -71,7 +81,7 @@ impl BreakerState {
         true
     }
 
-    /// Records that the store is available, and returns how long no call was admitted.
+    /// Records that the store is available. Returns how long the breaker was open; `None` if it was not.
     pub(crate) fn recover(&mut self, now: Instant) -> Option<Duration> {
         self.is_probing = false;
         let BreakerPhase::Open { since, .. } = self.phase else { return None };

@@ -5,15 +5,14 @@
 
 use std::error::Error;
 use std::mem::{Discriminant, discriminant};
-use std::{fmt, io, iter};
+use std::{fmt, io};
 
 use hearth_fabric::{ConnectError, ConnectionError, VerbsError};
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::frame::{FrameError, GoodbyeReason};
 use hearth_proto::{ClusterId, ClusterLabel, NodeId, TraceId, WrongCluster, v1};
 use hearth_tls::CertificateRefusal;
 use tonic::{Code, Status, TimeoutExpired};
-
-use super::planted_bugs::PlantedBug;
 
 /// Number of failures that a message lists. A longer line would be hard to read, and the causes usually repeat.
 const LISTED_FAILURES_MAX: usize = 4;
@@ -115,28 +114,39 @@ pub enum FailureCause {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the addresses belong to different clusters: {} to cluster {}, and {} to cluster {}; keep only the addresses of one",
-    one.0, one.1, other.0, other.1
+    one.address, one.cluster, other.address, other.cluster
 )]
 pub struct SeedConflict {
-    /// The address of a seed, and its cluster.
-    pub one: (String, ClusterLabel),
-    /// The address of a seed in the other cluster, and that cluster.
-    pub other: (String, ClusterLabel),
+    /// The seed that has answered first.
+    pub one: SeedCluster,
+    /// A seed of another cluster.
+    pub other: SeedCluster,
+}
+
+/// A seed, and the cluster that has answered at its address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SeedCluster {
+    /// The `HOST:PORT` of the seed.
+    pub address: String,
+    /// The cluster of the node at that address.
+    pub cluster: ClusterLabel,
 }
 
 /// The kinds of causes that the log has named since a service last worked. Causes may alternate, so a comparison with
 /// only the previous one would repeat the same lines.
 #[derive(Debug, Default)]
-pub(crate) struct LoggedCauses(Vec<Discriminant<FailureCause>>);
+pub(crate) struct LoggedCauses {
+    kinds: Vec<Discriminant<FailureCause>>,
+}
 
 impl LoggedCauses {
     /// Records the kind of a cause. Returns false if it was recorded before.
     pub(crate) fn insert(&mut self, cause: &FailureCause) -> bool {
         let kind = discriminant(cause);
-        if self.0.contains(&kind) {
+        if self.kinds.contains(&kind) {
             return false;
         }
-        self.0.push(kind);
+        self.kinds.push(kind);
         true
     }
 }
@@ -173,9 +183,7 @@ impl From<NodeFailure> for NodeFailures {
 
 impl fmt::Display for NodeFailures {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if PlantedBug::CausesDropped.is_on() {
-            return formatter.write_str("any node");
-        }
+        planted_bug!(CausesDropped => return formatter.write_str("any node"));
         write!(formatter, "{}", self.first())?;
         for failure in self.iter().take(LISTED_FAILURES_MAX).skip(1) {
             write!(formatter, "; {failure}")?;
@@ -258,6 +266,7 @@ impl FailureCause {
         if let Some(wrong) = WrongCluster::from_status(status) {
             return Self::OtherCluster(Box::new(wrong));
         }
+
         let message = status.message().to_owned();
         if let Some(port) = status.metadata().get(LISTEN_PORT_HEADER) {
             let listen_port = port.to_str().ok().and_then(|port| port.parse().ok());
@@ -267,6 +276,7 @@ impl FailureCause {
         if message.starts_with("grpc-status header missing") {
             return Self::HttpPort { listen_port: None };
         }
+
         if status.metadata().contains_key(REFUSAL_HEADER) {
             return Self::Refused(message);
         }
@@ -306,7 +316,11 @@ impl FailureCause {
         if let Some(refusal) = CertificateRefusal::find(error) {
             return Self::Certificate(refusal);
         }
-        let innermost = iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
+
+        let mut innermost = error;
+        while let Some(source) = innermost.source() {
+            innermost = source;
+        }
         if innermost.is::<TimeoutExpired>() {
             return Self::Timeout;
         }
@@ -318,6 +332,7 @@ impl FailureCause {
     }
 }
 
+/// Returns the advice for an address with another port than the node's `--listen`.
 fn listen_advice(listen_port: Option<u16>) -> String {
     match listen_port {
         Some(port) => format!("use port {port}, the --listen of that node"),

@@ -17,8 +17,11 @@ pub(crate) struct LateBlock {
 
 /// Whether the blocks of a node arrive too late.
 #[derive(Debug, Default)]
-pub(crate) struct LateBlocks(Option<LatePeriod>);
+pub(crate) struct LateBlocks {
+    period: Option<LatePeriod>,
+}
 
+/// A time in which blocks were late and none arrived in time.
 #[derive(Debug, Clone, Copy)]
 struct LatePeriod {
     latest: LateBlock,
@@ -31,26 +34,34 @@ struct LatePeriod {
 impl LateBlocks {
     /// Records a late block.
     pub(crate) fn record(&mut self, latest: LateBlock, now: Instant) {
-        let previous = self.current(now);
-        let since = previous.map_or(now, |period| period.since);
-        self.0 = Some(LatePeriod { latest, since, is_repeated: previous.is_some() });
+        self.period = match self.current_period(now) {
+            Some(period) => Some(LatePeriod { latest, since: period.since, is_repeated: true }),
+            None => Some(LatePeriod { latest, since: now, is_repeated: false }),
+        };
     }
 
     /// Records that blocks arrive in time, or that their lateness is unknown.
     pub(crate) fn clear(&mut self) {
-        self.0 = None;
+        self.period = None;
     }
 
     /// The last late block, if there were at least two. It expires: the cause may be one block that never
     /// arrives, or a caller with a shorter timeout than others.
     pub(crate) fn latest(&self, now: Instant) -> Option<LateBlock> {
-        self.current(now).filter(|period| period.is_repeated).map(|period| period.latest)
+        match self.current_period(now) {
+            Some(period) if period.is_repeated => Some(period.latest),
+            _ => None,
+        }
     }
 
-    fn current(&self, now: Instant) -> Option<LatePeriod> {
-        let is_recent =
-            |since| now.saturating_duration_since(since) < Duration::from_millis(LATENESS_VALID_MS);
-        self.0.filter(|period| is_recent(period.since))
+    /// Returns the period of late blocks, unless it has expired.
+    fn current_period(&self, now: Instant) -> Option<LatePeriod> {
+        let period = self.period?;
+        let age = now.saturating_duration_since(period.since);
+        if age >= Duration::from_millis(LATENESS_VALID_MS) {
+            return None;
+        }
+        Some(period)
     }
 }
 

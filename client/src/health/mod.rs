@@ -12,17 +12,22 @@ use std::time::{Duration, Instant};
 use hearth_proto::frame::BlockStatus;
 
 pub(crate) use breaker_state::BreakerState;
-pub use failure::{FailureCause, NodeFailure, NodeFailures, NodeLabel, NodeService, SeedConflict};
+pub use failure::{
+    FailureCause, NodeFailure, NodeFailures, NodeLabel, NodeService, SeedCluster, SeedConflict,
+};
 pub(crate) use failure::{LoggedCauses, REFUSAL_HEADER};
 pub(crate) use late_blocks::{LateBlock, LateBlocks};
 pub(crate) use node_breaker::NodeBreaker;
 
-/// Timeouts shorter than this do not count against a node.
+/// Timeouts shorter than this do not count against a node, so that one caller's short timeout cannot pause it for all.
 pub(crate) const RESPONSE_MS_MIN: u64 = 50;
-/// How long late blocks keep the breaker open before a regular call is tried again.
+/// How long late blocks keep the breaker open before a regular call is tried again. Without a limit, one block that never
+/// arrives would keep it open for ever.
 pub(crate) const LATENESS_VALID_MS: u64 = 60_000;
 
 /// The outcome of a call, as far as it concerns the health of the node.
+///
+/// The variants are ordered from worst to best. A call for several blocks has the best outcome of its blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CallOutcome {
     /// No response by the deadline.
@@ -40,6 +45,14 @@ impl CallOutcome {
             BlockStatus::DeadlineExceeded => Self::Timeout,
             BlockStatus::Disconnected => Self::Disconnected,
             _ => Self::Answered,
+        }
+    }
+
+    /// The outcome that the result of a block or of a whole request implies.
+    pub(crate) fn from_result<T>(result: &Result<T, BlockStatus>) -> Self {
+        match result {
+            Ok(_) => Self::Answered,
+            Err(status) => Self::from_status(*status),
         }
     }
 }

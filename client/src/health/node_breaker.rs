@@ -4,13 +4,12 @@ use std::time::{Duration, Instant};
 
 use hearth_proto::limits::BREAKER_PAUSE_MS_MIN;
 
-/// Longest pause of a failed node.
-const BREAKER_PAUSE_MS_MAX: u64 = 5_000;
-
-const _: () = assert!(BREAKER_PAUSE_MS_MIN <= BREAKER_PAUSE_MS_MAX);
-
+/// Pause of a node after its first failure.
 const PAUSE_MIN: Duration = Duration::from_millis(BREAKER_PAUSE_MS_MIN);
-const PAUSE_MAX: Duration = Duration::from_millis(BREAKER_PAUSE_MS_MAX);
+/// Longest pause of a failed node. It limits how long a node stays unused after it has recovered.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+const _: () = assert!(PAUSE_MIN.as_millis() <= PAUSE_MAX.as_millis(), "the pause grows up to its maximum");
 
 /// Pauses calls to a node after a failure.
 #[derive(Debug, Clone, Copy, Default)]
@@ -27,14 +26,13 @@ struct Pause {
 impl NodeBreaker {
     /// Whether a call may be sent now. After a pause, one call per pause length is admitted as a probe.
     pub(crate) fn admits(&mut self, now: Instant) -> bool {
-        match &mut self.pause {
-            None => true,
-            Some(pause) if now < pause.until => false,
-            Some(pause) => {
-                pause.until = now + pause.length;
-                true
-            }
+        let Some(pause) = &mut self.pause else { return true };
+        if now < pause.until {
+            return false;
         }
+        // This call is the probe. Other calls are refused until it succeeds, or for another pause.
+        pause.until = now + pause.length;
+        true
     }
 
     /// Records a successful call, which ends the pause.
@@ -44,7 +42,10 @@ impl NodeBreaker {
 
     /// Records a failed call. Each pause is twice as long as the one before.
     pub(crate) fn record_failure(&mut self, now: Instant) {
-        let length = self.pause.map_or(PAUSE_MIN, |pause| (pause.length * 2).min(PAUSE_MAX));
+        let length = match self.pause {
+            Some(previous) => (previous.length * 2).min(PAUSE_MAX),
+            None => PAUSE_MIN,
+        };
         self.pause = Some(Pause { until: now + length, length });
     }
 }

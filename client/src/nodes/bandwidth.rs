@@ -19,16 +19,22 @@ pub(crate) struct TransferLog {
     in_flight_bytes: AtomicU64,
 }
 
-/// A running transfer of blocks from one node.
+/// A running transfer of blocks from one node. Dropping it adds its measurements to the log.
 pub(crate) struct Transfer<'a> {
     log: &'a TransferLog,
     transport: TransportKind,
     is_from_own_node: bool,
     started: Instant,
+    /// Bytes of the other transfers that were in flight when this one started.
     ahead_bytes: u64,
     requested_bytes: u64,
-    /// Received bytes of each tier, and the time of its last block.
-    tiers: BTreeMap<Tier, (u64, Instant)>,
+    tiers: BTreeMap<Tier, TierProgress>,
+}
+
+/// What a transfer has received from one tier.
+struct TierProgress {
+    bytes: u64,
+    last_block_at: Instant,
 }
 
 impl TransferLog {
@@ -60,17 +66,24 @@ impl TransferLog {
 impl Transfer<'_> {
     /// Records a received block.
     pub(crate) fn record_block(&mut self, tier: Tier, len: usize) {
-        let (bytes, at) = self.tiers.entry(tier).or_insert((0, self.started));
-        *bytes += len as u64;
-        *at = Instant::now();
+        let progress =
+            self.tiers.entry(tier).or_insert(TierProgress { bytes: 0, last_block_at: self.started });
+        progress.bytes += len as u64;
+        progress.last_block_at = Instant::now();
     }
 }
 
 impl Drop for Transfer<'_> {
     fn drop(&mut self) {
         self.log.in_flight_bytes.fetch_sub(self.requested_bytes, Ordering::Relaxed);
+
+        let transport = match self.transport {
+            TransportKind::Shm => router::Transport::Shm,
+            TransportKind::Rdma => router::Transport::Rdma,
+            TransportKind::Tcp => router::Transport::Tcp,
+        };
         let mut finished = self.log.finished.lock();
-        for (tier, (bytes, at)) in std::mem::take(&mut self.tiers) {
+        for (&tier, progress) in &self.tiers {
             if finished.len() == ROUTER_MEASURES_MAX {
                 finished.pop_front();
             }
@@ -78,15 +91,10 @@ impl Drop for Transfer<'_> {
                 // Both enums number the tiers in the same way.
                 tier: tier as i32,
                 is_local: self.is_from_own_node,
-                transport: match self.transport {
-                    TransportKind::Shm => router::Transport::Shm,
-                    TransportKind::Rdma => router::Transport::Rdma,
-                    TransportKind::Tcp => router::Transport::Tcp,
-                }
-                .into(),
-                bytes,
+                transport: transport.into(),
+                bytes: progress.bytes,
                 ahead_bytes: self.ahead_bytes,
-                seconds: at.duration_since(self.started).as_secs_f64(),
+                seconds: progress.last_block_at.duration_since(self.started).as_secs_f64(),
             });
         }
     }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use hearth_fabric::{Connection, Locality, RdmaRoute, Transport, TransportKind};
+use hearth_fabric::{Connection, Locality, Proximity, RdmaRoute, Transport, TransportKind};
 use tokio::task::JoinSet;
 
 /// Load of a connection, in bytes, above which calls prefer another connection. Below it calls share one connection,
@@ -70,19 +70,16 @@ impl ConnectionPool {
     /// if none is open. Of equally loaded ones it takes the oldest, so that extra connections become idle.
     pub(crate) fn lease(&mut self, spec: TransferSpec) -> Option<ConnectionLease> {
         self.remove_closed();
-        let load = |pooled: &&Arc<PooledConnection>| pooled.load_bytes.load(Ordering::Relaxed) / BUSY_BYTES;
-        self.nearest_to(spec.locality).min_by_key(load).map(|pooled| pooled.lease(spec.bytes))
+        let least_loaded = self.nearest_to(spec.locality).min_by_key(|pooled| pooled.load_level())?;
+        Some(least_loaded.lease(spec.bytes))
     }
 
     /// Number of connections that a call uses in parallel: all RDMA connections, if each gets enough bytes.
     pub(crate) fn stripes(&mut self, spec: TransferSpec) -> usize {
         self.remove_closed();
-        let rails = self
-            .nearest_to(spec.locality)
-            .filter(|pooled| matches!(pooled.endpoint, TransportEndpoint::Rdma(_)))
-            .count();
-        let worth = usize::try_from(spec.bytes / BUSY_BYTES).unwrap_or(usize::MAX);
-        rails.min(worth).max(1)
+        let rdma_count = self.nearest_to(spec.locality).filter(|pooled| pooled.is_rdma()).count();
+        let worthwhile_count = usize::try_from(spec.bytes / BUSY_BYTES).unwrap_or(usize::MAX);
+        rdma_count.min(worthwhile_count).max(1)
     }
 
     /// Whether calls use shared memory.
@@ -92,7 +89,7 @@ impl ConnectionPool {
 
     /// Whether calls use RDMA.
     pub(crate) fn uses_rdma(&self) -> bool {
-        self.connections.iter().any(|pooled| matches!(pooled.endpoint, TransportEndpoint::Rdma(_)))
+        self.connections.iter().any(|pooled| pooled.is_rdma())
     }
 
     /// Whether the choice of a connection depends on the location of the caller's memory.
@@ -103,9 +100,8 @@ impl ConnectionPool {
     /// The connections whose devices are nearest to a location. For GPU memory these are the devices below
     /// the same PCI Express switch or root, then those of the same NUMA node, then all.
     fn nearest_to(&self, locality: Locality) -> impl Iterator<Item = &Arc<PooledConnection>> {
-        let proximity = move |pooled: &PooledConnection| pooled.connection.locality().proximity(locality);
-        let nearest = self.suited_for(locality).map(|pooled| proximity(pooled)).max();
-        self.suited_for(locality).filter(move |pooled| Some(proximity(pooled)) == nearest)
+        let best_proximity = self.suited_for(locality).map(|pooled| pooled.proximity(locality)).max();
+        self.suited_for(locality).filter(move |pooled| Some(pooled.proximity(locality)) == best_proximity)
     }
 
     /// The connections that may carry a transfer at a location. Beside shared memory, RDMA carries only the loads that the
@@ -114,14 +110,13 @@ impl ConnectionPool {
         let uses_shm = self.uses_shm();
         self.connections.iter().filter(move |pooled| {
             let is_beside_shm = uses_shm && pooled.endpoint != TransportEndpoint::Shm;
-            let connection = &pooled.connection;
-            !is_beside_shm
-                || (connection.locality().shares_switch_with(locality) && connection.has_gpudirect())
+            !is_beside_shm || pooled.writes_directly_to(locality)
         })
     }
 
-    /// Makes new calls use this connection, and an RDMA connection also keeps those to other devices and that of
-    /// shared memory. Calls in flight on the replaced connections still finish there.
+    /// Makes new calls use this connection. Calls in flight on the replaced connections still finish there.
+    ///
+    /// An RDMA connection replaces those over TCP and an older one on its route. Any other connection replaces all.
     pub(crate) fn replace(
         &mut self,
         connection: Connection,
@@ -150,19 +145,29 @@ impl ConnectionPool {
     /// Whether to open an extra connection, up to [`TCP_CONNECTIONS_MAX`]. After true, the caller must report the
     /// result with [`ConnectionPool::finish_growth`].
     pub(crate) fn begin_growth(&mut self) -> bool {
-        while self.extra_connections.try_join_next().is_some() {}
-        let can_grow = !self.is_growing && self.connections.len() < TCP_CONNECTIONS_MAX;
-        self.is_growing |= can_grow;
-        can_grow
+        self.remove_finished_tasks();
+        if self.is_growing || self.connections.len() >= TCP_CONNECTIONS_MAX {
+            return false;
+        }
+        self.is_growing = true;
+        true
     }
 
-    /// Adds an extra connection, unless calls use another transport by now.
+    /// Adds an extra connection, unless it has failed to open or calls use another transport by now.
     pub(crate) fn finish_growth(&mut self, connection: Option<Connection>) -> Option<Weak<PooledConnection>> {
         self.is_growing = false;
-        let connection = connection
-            .filter(|_| self.connections.iter().any(|pooled| pooled.endpoint == TransportEndpoint::Tcp))?;
+        let connection = connection?;
+        let uses_tcp = self.connections.iter().any(|pooled| pooled.endpoint == TransportEndpoint::Tcp);
+        if !uses_tcp {
+            return None;
+        }
         self.connections.push(PooledConnection::new(connection, TransportEndpoint::Tcp));
         self.connections.last().map(Arc::downgrade)
+    }
+
+    /// Removes the finished tasks from `extra_connections`, which would otherwise grow with every new connection.
+    pub(crate) fn remove_finished_tasks(&mut self) {
+        while self.extra_connections.try_join_next().is_some() {}
     }
 
     /// Closes an extra or RDMA connection that was idle since the last call. Returns whether it is still open and
@@ -172,15 +177,17 @@ impl ConnectionPool {
         let position = self.connections.iter().position(|other| Arc::as_ptr(other) == pooled.as_ptr());
         let Some(position) = position else { return false };
         let pooled = &self.connections[position];
-        if position == 0 && pooled.route().is_none() {
+        // An extra TCP connection that has become the oldest one replaces the first connection, which is never closed as idle.
+        if position == 0 && !pooled.is_rdma() {
             return false;
         }
-        let has_work =
-            pooled.was_used.swap(false, Ordering::Relaxed) || pooled.load_bytes.load(Ordering::Relaxed) > 0;
-        if !has_work {
-            self.connections.remove(position);
+
+        let was_used = pooled.was_used.swap(false, Ordering::Relaxed);
+        if was_used || pooled.load_bytes.load(Ordering::Relaxed) > 0 {
+            return true;
         }
-        has_work
+        self.connections.remove(position);
+        false
     }
 
     /// Removes the connections of one transport that were opened before `started`.
@@ -219,11 +226,32 @@ impl PooledConnection {
         }
     }
 
+    fn is_rdma(&self) -> bool {
+        self.route().is_some()
+    }
+
+    /// The load in whole multiples of [`BUSY_BYTES`], so that connections with small loads count as equal.
+    fn load_level(&self) -> u64 {
+        self.load_bytes.load(Ordering::Relaxed) / BUSY_BYTES
+    }
+
+    /// How near the device of the connection is to a location.
+    fn proximity(&self, locality: Locality) -> Proximity {
+        self.connection.locality().proximity(locality)
+    }
+
+    /// Whether the device is on the switch of the GPU at this location, and writes into GPU memory.
+    fn writes_directly_to(&self, locality: Locality) -> bool {
+        self.connection.locality().shares_switch_with(locality) && self.connection.has_gpudirect()
+    }
+
+    /// Adds a call of `bytes` to the load, until the lease is dropped.
     pub(crate) fn lease(self: &Arc<Self>, bytes: u64) -> ConnectionLease {
         // A call of unknown size counts as well.
         let bytes = bytes.max(1);
         self.was_used.store(true, Ordering::Relaxed);
-        let is_busy = self.load_bytes.fetch_add(bytes, Ordering::Relaxed) >= BUSY_BYTES;
+        let earlier_load_bytes = self.load_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let is_busy = earlier_load_bytes >= BUSY_BYTES;
         ConnectionLease { pooled: Arc::clone(self), bytes, is_busy }
     }
 }
@@ -231,10 +259,10 @@ impl PooledConnection {
 /// Distributes blocks over connections. Neighbours go to different connections, so that blocks arrive roughly
 /// in chain order.
 pub(crate) fn distribute<T>(blocks: Vec<T>, stripes: usize) -> Vec<Vec<T>> {
-    let mut parts: Vec<Vec<T>> = (0..stripes.clamp(1, blocks.len().max(1))).map(|_| Vec::new()).collect();
-    let count = parts.len();
+    let part_count = stripes.min(blocks.len()).max(1);
+    let mut parts: Vec<Vec<T>> = (0..part_count).map(|_| Vec::new()).collect();
     for (position, block) in blocks.into_iter().enumerate() {
-        parts[position % count].push(block);
+        parts[position % part_count].push(block);
     }
     parts
 }

@@ -10,10 +10,10 @@ mod service_health;
 mod speed;
 mod topology;
 
-pub(crate) use bandwidth::TransferLog;
-pub(crate) use connections::{TransferSpec, distribute};
-pub(crate) use node::{ControlPeer, DataPeer, connection_options, rdma_routes};
+pub(crate) use bandwidth::{Transfer, TransferLog};
+pub(crate) use connections::{ConnectionLease, TransferSpec, distribute};
+pub(crate) use node::{CONNECT_TIMEOUT, ControlPeer, DataPeer, connection_options, rdma_routes};
 pub(crate) use recent_misses::RecentMisses;
 pub use service_health::NODE_HEALTH_TARGET;
 pub(crate) use speed::{AVOIDED_FACTOR, ReadSource, best_rate, choose_source};
-pub(crate) use topology::{Failover, Topology};
+pub(crate) use topology::{Failover, Topology, is_up};

@@ -8,7 +8,7 @@ use hearth_fabric::{
     ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, RdmaRoute, RdmaRoutes, Transport,
     TransportKind, VerbsError, socket_path,
 };
-use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
+use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, RDMA_CONNECT_MS_MAX};
 use hearth_proto::{BlockKey, ClusterLabel, NodeId};
 use hearth_tls::Tls;
 use parking_lot::{Mutex, MutexGuard};
@@ -26,15 +26,26 @@ use crate::health::{
     CallOutcome, FailureCause, LateBlock, LateBlocks, NodeFailure, NodeLabel, NodeService, had_time_to_answer,
 };
 
-/// Time limit of one connection attempt, within the caller's deadline.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// Interval at which calls over the network look for the node's socket on this host.
+/// Time limit of one connection attempt, within the caller's deadline. A call with the default deadline then has time left for
+/// another node.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Silence on a gRPC connection with open calls after which the client sends a ping. Without pings, a long poll would wait for a
+/// dead host until its deadline.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for the answer to a ping. After it the connection is closed, so that its calls continue at another node.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval at which calls over the network look for the node's socket on this host. Each look costs a task and a system call.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// An RDMA connection may be idle this many times as long as an extra TCP connection, which is 30 s by default. It occupies
 /// a queue pair and half a MiB of locked memory at both ends, but its replacement delays a call.
 const RDMA_IDLE_FACTOR: u32 = 10;
 /// A call waits for a new RDMA connection for at most its remaining time divided by this.
 const RDMA_WAIT_DIVISOR: u32 = 20;
+
+const _: () = assert!(
+    CONNECT_TIMEOUT.as_millis() < CALL_DEADLINE_MS_DEFAULT as u128,
+    "a call must have time left for another node"
+);
 
 /// The gRPC services at one address.
 pub(crate) struct ControlPeer {
@@ -49,8 +60,8 @@ impl ControlPeer {
         let endpoint = hearth_tls::grpc_endpoint(address).ok()?;
         let endpoint = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(Duration::from_secs(5))
-            .keep_alive_timeout(Duration::from_secs(3));
+            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
         let channel = hearth_tls::connect_grpc_lazy(&endpoint, tls);
         let health = ServiceHealth::new(NodeService::Control, address);
         Some(Self { address: address.to_owned(), channel, health })
@@ -59,7 +70,9 @@ impl ControlPeer {
 
 /// The transports through which a client has connected to one cluster. Each is logged once, for the first node.
 #[derive(Default)]
-pub(crate) struct UsedTransports(Mutex<HashSet<TransportKind>>);
+pub(crate) struct UsedTransports {
+    kinds: Mutex<HashSet<TransportKind>>,
+}
 
 /// The block service of one node at one address.
 pub(crate) struct DataPeer {
@@ -76,6 +89,7 @@ pub(crate) struct DataPeer {
     /// The last block that has arrived corrupt without RDMA. Its stored bytes are damaged, so RDMA is not at fault.
     damaged_block: Mutex<Option<BlockKey>>,
     speed: Mutex<NodeSpeed>,
+    /// A function that also locks `connections` takes that lock first.
     rails: Mutex<Rails>,
     connections: Mutex<ConnectionPool>,
     socket_checked_at: Mutex<Instant>,
@@ -121,6 +135,7 @@ impl DataPeer {
         self.rails.lock().update_addresses(addresses);
     }
 
+    /// Whether a call may be sent now. At the end of a pause, only one call is admitted.
     pub(crate) fn admits(&self, now: Instant) -> bool {
         self.health.admits(now)
     }
@@ -170,12 +185,14 @@ impl DataPeer {
         *self.damaged_block.lock() == Some(key)
     }
 
-    /// Records whether the blocks of a get arrived in time. `late` is one of its blocks if none did.
-    pub(crate) fn record_lateness(&self, late: Option<LateBlock>) {
-        match late {
-            Some(late) => self.late_blocks.lock().record(late, Instant::now()),
-            None => self.late_blocks.lock().clear(),
-        }
+    /// Records one block of a get of which no block has arrived in time.
+    pub(crate) fn record_late_block(&self, late_block: LateBlock) {
+        self.late_blocks.lock().record(late_block, Instant::now());
+    }
+
+    /// Forgets the late blocks, because a block has arrived in time or the node no longer has the late one.
+    pub(crate) fn clear_late_blocks(&self) {
+        self.late_blocks.lock().clear();
     }
 
     /// A block that arrived too late, if none has arrived in time since. While there is one, a response to a
@@ -197,17 +214,23 @@ impl DataPeer {
             Some(lease) => lease,
             None => self.first_connection(config, spec, deadline).await?,
         };
+
+        // Faster transports are connected in the background.
         if *lease.endpoint() != TransportEndpoint::Shm {
             self.connect_shm(config);
         }
         self.connect_rdma(config);
+
         if *lease.endpoint() == TransportEndpoint::Tcp {
             self.wait_for_rdma(deadline).await;
             let mut connections = self.connections.lock();
-            if connections.uses_rdma() {
-                lease = connections.lease(spec).unwrap_or(lease);
+            if connections.uses_rdma()
+                && let Some(rdma_lease) = connections.lease(spec)
+            {
+                lease = rdma_lease;
             }
         }
+
         if *lease.endpoint() == TransportEndpoint::Tcp && lease.is_busy {
             self.add_connection(config);
         }
@@ -216,8 +239,9 @@ impl DataPeer {
 
     /// Describes the transfer of a call. `locality` is evaluated only if the connection pool depends on it.
     pub(crate) fn transfer_spec(&self, bytes: u64, locality: impl FnOnce() -> Locality) -> TransferSpec {
-        let is_needed = self.connections.lock().depends_on_locality();
-        TransferSpec { bytes, locality: if is_needed { locality() } else { Locality::default() } }
+        let needs_locality = self.connections.lock().depends_on_locality();
+        let locality = if needs_locality { locality() } else { Locality::default() };
+        TransferSpec { bytes, locality }
     }
 
     /// Whether calls use shared memory now.
@@ -225,12 +249,14 @@ impl DataPeer {
         self.connections.lock().uses_shm()
     }
 
-    /// Whether calls use RDMA now, or the next call may because it opens the first connection.
+    /// Whether calls use RDMA now, or the next call may do so.
     pub(crate) fn uses_rdma(&self) -> bool {
         let mut connections = self.connections.lock();
         let has_open = connections.has_open();
         let rails = self.rails.lock();
-        connections.uses_rdma() || rails.promising_attempt().is_some() || !has_open && rails.has_addresses()
+        let is_connecting = rails.promising_attempt().is_some();
+        let will_connect = !has_open && rails.has_addresses();
+        connections.uses_rdma() || is_connecting || will_connect
     }
 
     /// Number of connections over which a call is distributed.
@@ -238,7 +264,7 @@ impl DataPeer {
         self.connections.lock().stripes(spec)
     }
 
-    /// Opens the first connection.
+    /// Returns the first connection by `deadline`. A failure is recorded in the node's health if the node is at fault.
     async fn first_connection(
         &self,
         config: &ClientConfig,
@@ -247,31 +273,45 @@ impl DataPeer {
     ) -> Result<ConnectionLease, NodeFailure> {
         let started = Instant::now();
         let deadline = deadline.min(started + CONNECT_TIMEOUT);
-        let connect = async {
-            let _guard = self.connecting.lock().await;
-            if let Some(existing) = self.connections.lock().lease(spec) {
-                return Ok(existing);
-            }
-            let connection = self.check_node(self.connect(config, deadline).await)?;
-            let endpoint = if connection.transport_kind() == TransportKind::Shm {
-                TransportEndpoint::Shm
-            } else {
-                TransportEndpoint::Tcp
-            };
-            self.log_first_use(&connection);
-            Ok(self.connections.lock().replace(connection, endpoint).lease(spec.bytes))
-        };
+        let connect = self.connect_unless_connected(config, spec, deadline);
         let cause = match tokio::time::timeout_at(deadline.into(), connect).await {
             Ok(Ok(lease)) => return Ok(lease),
             Ok(Err(cause)) => cause,
-            Err(_) => FailureCause::ConnectTimeout,
+            Err(_elapsed) => FailureCause::ConnectTimeout,
         };
+
         let is_at_fault = cause != FailureCause::ConnectTimeout || had_time_to_answer(started, deadline);
         // Another call may have connected in the meantime.
         if is_at_fault && !self.connections.lock().has_open() {
             self.health.record_failure(cause.clone());
         }
         Err(self.health.failure(cause))
+    }
+
+    /// Waits for the attempts of other calls, and opens a connection if none of them has.
+    async fn connect_unless_connected(
+        &self,
+        config: &ClientConfig,
+        spec: TransferSpec,
+        deadline: Instant,
+    ) -> Result<ConnectionLease, FailureCause> {
+        let _guard = self.connecting.lock().await;
+        if let Some(existing) = self.connections.lock().lease(spec) {
+            return Ok(existing);
+        }
+
+        let connected = self.connect(config, deadline).await;
+        let connection = self.check_node(connected)?;
+        self.log_first_use(&connection);
+
+        let endpoint = if connection.transport_kind() == TransportKind::Shm {
+            TransportEndpoint::Shm
+        } else {
+            TransportEndpoint::Tcp
+        };
+        let mut connections = self.connections.lock();
+        let pooled = connections.replace(connection, endpoint);
+        Ok(pooled.lease(spec.bytes))
     }
 
     /// Returns the new connection if it leads to this node.
@@ -288,7 +328,7 @@ impl DataPeer {
     /// Logs a connection if it is the client's first one to this cluster through its transport.
     fn log_first_use(&self, connection: &Connection) {
         let transport = connection.transport_kind();
-        let is_first = self.used_transports.0.lock().insert(transport);
+        let is_first = self.used_transports.kinds.lock().insert(transport);
         if is_first {
             let name = self.cluster.as_ref().map(|cluster| cluster.name.clone()).unwrap_or_default();
             tracing::info!(
@@ -305,33 +345,34 @@ impl DataPeer {
     fn add_connection(self: &Arc<Self>, config: &ClientConfig) {
         let mut connections = self.connections.lock();
         if connections.begin_growth() {
-            connections.extra_connections.spawn(keep_extra_connection(
-                Arc::downgrade(self),
-                self.address.clone(),
-                config.clone(),
-            ));
+            let task = keep_extra_connection(Arc::downgrade(self), self.address.clone(), config.clone());
+            connections.extra_connections.spawn(task);
         }
     }
 
-    /// Replaces the connections over the network if the node has a socket on this host by now. A node that starts opens its
-    /// port first. No call waits for this.
+    /// Changes to shared memory in the background, if the node has a socket on this host by now. A node that starts opens its
+    /// port before its socket, so a client may have connected over the network.
     fn connect_shm(self: &Arc<Self>, config: &ClientConfig) {
-        let (mut checked_at, now) = (self.socket_checked_at.lock(), Instant::now());
-        let Some(dir) = config.socket_dir.as_ref().filter(|_| now >= *checked_at + SOCKET_CHECK_INTERVAL)
-        else {
+        let Some(socket_dir) = &config.socket_dir else { return };
+        let mut checked_at = self.socket_checked_at.lock();
+        let now = Instant::now();
+        if now < *checked_at + SOCKET_CHECK_INTERVAL {
             return;
-        };
+        }
         *checked_at = now;
         if self.uses_shm() {
             return;
         }
-        let (peer, socket, options) =
-            (Arc::clone(self), socket_path(dir, &self.address), connection_options(config));
+
+        let peer = Arc::clone(self);
+        let socket = socket_path(socket_dir, &self.address);
+        let options = connection_options(config);
         tokio::spawn(async move {
-            if socket.exists()
-                && let Ok(connection) =
-                    peer.check_node(Connection::shm(&socket, options, now + CONNECT_TIMEOUT).await)
-            {
+            if !socket.exists() {
+                return;
+            }
+            let connected = Connection::shm(&socket, options, now + CONNECT_TIMEOUT).await;
+            if let Ok(connection) = peer.check_node(connected) {
                 peer.log_first_use(&connection);
                 peer.connections.lock().replace(connection, TransportEndpoint::Shm);
             }
@@ -346,28 +387,29 @@ impl DataPeer {
         let now = Instant::now();
         let gpus = config.memory.gpu_localities();
         let is_local = self.uses_shm();
+        // Beside shared memory, RDMA carries only loads into GPUs (ADR 54).
         if is_local && gpus.is_empty() {
             return;
         }
-        let has_new_routes = {
-            let mut rails = self.rails.lock();
-            rails.set_local(is_local);
-            rails.refresh(now, gpus.len(), |addresses| {
-                if is_local {
-                    config.rdma.loopback_routes(addresses, &gpus)
-                } else {
-                    rdma_routes(config, addresses)
-                }
-            })
-        };
+
+        let mut rails = self.rails.lock();
+        rails.set_local(is_local);
+        let has_new_routes = rails.refresh(now, gpus.len(), |addresses| {
+            if is_local {
+                config.rdma.loopback_routes(addresses, &gpus)
+            } else {
+                rdma_routes(config, addresses)
+            }
+        });
+        drop(rails);
         if has_new_routes {
             self.close_spare_rails();
         }
-        let due = {
-            let connections = self.connections.lock();
-            self.rails.lock().begin_connecting(now, |route| connections.has_rail(route))
-        };
-        for route in due {
+
+        let connections = self.connections.lock();
+        let due_routes = self.rails.lock().begin_connecting(now, |route| connections.has_rail(route));
+        drop(connections);
+        for route in due_routes {
             let peer = Arc::clone(self);
             let options = ConnectionOptions { is_loopback: is_local, ..connection_options(config) };
             let idle_timeout = config.idle_timeout * RDMA_IDLE_FACTOR;
@@ -386,50 +428,62 @@ impl DataPeer {
         connected: Result<Connection, ConnectError>,
         idle_timeout: Duration,
     ) {
-        let mut has_no_rdma = false;
+        let mut has_succeeded = false;
         if let Err(ConnectError::NoRdma(error)) = &connected
             && error.is_absence()
         {
-            has_no_rdma = true;
             warn_of_unusable_rdma(error);
-        }
-        let connected = self.check_node(connected);
-        let has_succeeded = connected.is_ok();
-        match connected {
-            Ok(connection) => {
-                self.log_first_use(&connection);
-                let mut connections = self.connections.lock();
-                let pooled = Arc::downgrade(connections.replace(connection, TransportEndpoint::Rdma(route.clone())));
-                while connections.extra_connections.try_join_next().is_some() {}
-                connections.extra_connections.spawn(close_when_idle(Arc::downgrade(self), pooled, idle_timeout));
+        } else {
+            match self.check_node(connected) {
+                Ok(connection) => {
+                    self.add_rdma_connection(connection, route, idle_timeout);
+                    has_succeeded = true;
+                }
+                Err(cause) => self.warn_of_failed_route(route, &cause),
             }
-            Err(_) if has_no_rdma => {}
-            Err(cause) if self.uses_shm() => self.rdma_warning.call_once(|| {
-                tracing::warn!(
-                    "cannot connect by RDMA {route} of {}: {cause}; CPUs copy its blocks to the GPU; check the link of \
-                     the device (`rdma link`)",
-                    self.health.describe()
-                );
-            }),
-            Err(cause) => self.rdma_warning.call_once(|| {
-                tracing::warn!(
-                    "cannot connect by RDMA {route} of {}: {cause}; blocks use another device, or TCP if none works; \
-                     check the links of both devices (`rdma link`), or select devices with HEARTH_RDMA",
-                    self.health.describe()
-                );
-            }),
         }
+
         self.rails.lock().finish_connecting(route, has_succeeded, Instant::now());
         self.close_spare_rails();
         self.rdma_attempt_ended.notify_waiters();
     }
 
+    /// Makes calls use an RDMA connection until it has been idle for `idle_timeout`.
+    fn add_rdma_connection(
+        self: &Arc<Self>,
+        connection: Connection,
+        route: &RdmaRoute,
+        idle_timeout: Duration,
+    ) {
+        self.log_first_use(&connection);
+        let mut connections = self.connections.lock();
+        let pooled = connections.replace(connection, TransportEndpoint::Rdma(route.clone()));
+        let task = close_when_idle(Arc::downgrade(self), Arc::downgrade(pooled), idle_timeout);
+        connections.remove_finished_tasks();
+        connections.extra_connections.spawn(task);
+    }
+
+    /// Logs the first failure to connect to this node by RDMA.
+    fn warn_of_failed_route(&self, route: &RdmaRoute, cause: &FailureCause) {
+        let consequence_and_fix = if self.uses_shm() {
+            "CPUs copy its blocks to the GPU; check the link of the device (`rdma link`)"
+        } else {
+            "blocks use another device, or TCP if none works; check the links of both devices (`rdma link`), or select \
+             devices with HEARTH_RDMA"
+        };
+        self.rdma_warning.call_once(|| {
+            let node = self.health.describe();
+            tracing::warn!("cannot connect by RDMA {route} of {node}: {cause}; {consequence_and_fix}");
+        });
+    }
+
     /// Closes the RDMA connections that better routes have replaced.
     fn close_spare_rails(&self) {
         let mut connections = self.connections.lock();
-        let kept = self.rails.lock().routes_to_keep(|route| connections.has_rail(route));
-        if !kept.is_empty() || connections.uses_shm() {
-            connections.retain_rails(&kept);
+        let kept_routes = self.rails.lock().routes_to_keep(|route| connections.has_rail(route));
+        // Without shared memory, the old connections remain until a connection on a new route is open.
+        if !kept_routes.is_empty() || connections.uses_shm() {
+            connections.retain_rails(&kept_routes);
         }
     }
 
@@ -438,10 +492,14 @@ impl DataPeer {
     /// Connecting takes milliseconds. Without the wait, the first load from each node would pass through TCP and a CPU, and so
     /// would the first one after an idle period.
     async fn wait_for_rdma(&self, deadline: Instant) {
+        // The future exists before the check, so that it cannot miss the end of the attempt.
         let attempt_ended = self.rdma_attempt_ended.notified();
-        let Some(began) = self.rails.lock().promising_attempt() else { return };
+        let Some(attempt_started) = self.rails.lock().promising_attempt() else { return };
+
+        // The limit counts from the start of the attempt, so that an attempt that hangs does not delay later calls.
         let now = Instant::now();
-        let until = began + deadline.saturating_duration_since(now) / RDMA_WAIT_DIVISOR;
+        let wait_max = deadline.saturating_duration_since(now) / RDMA_WAIT_DIVISOR;
+        let until = attempt_started + wait_max;
         if now < until {
             let _is_late = tokio::time::timeout_at(until.into(), attempt_ended).await;
         }
@@ -455,11 +513,13 @@ impl DataPeer {
         let Some(socket) = socket.filter(|socket| socket.exists()) else {
             return Connection::network(&self.address, tls, options, deadline).await;
         };
+
         let shm_cause = match Connection::shm(&socket, options.clone(), deadline).await {
             // A node that does not respond here does not respond over the network either.
             result @ (Ok(_) | Err(ConnectError::DeadlineExceeded)) => return result,
             Err(error) => FailureCause::from_connect_error(&error),
         };
+
         let connection = Connection::network(&self.address, tls, options, deadline).await?;
         // The warning follows the connection, because a node that was killed also leaves its socket behind.
         tracing::warn!(
@@ -484,19 +544,26 @@ fn warn_of_unusable_rdma(error: &VerbsError) {
 }
 
 /// Opens an extra connection, and returns when it has been closed as idle.
+///
+/// The peer owns this task, so the task holds no strong reference to the peer while it waits.
 async fn keep_extra_connection(peer: Weak<DataPeer>, address: String, config: ClientConfig) {
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     let connected =
         Connection::network(&address, config.tls.as_ref(), connection_options(&config), deadline).await;
-    let connection = peer.upgrade().and_then(|peer| peer.check_node(connected).ok());
+    let connection = match peer.upgrade() {
+        Some(peer) => peer.check_node(connected).ok(),
+        None => return,
+    };
     if connection.is_none() {
         // A pause, so that a node at its connection limit is not asked by every call.
         tokio::time::sleep(config.idle_timeout).await;
     }
-    let Some(pooled) = peer.upgrade().and_then(|peer| peer.connections.lock().finish_growth(connection))
-    else {
-        return;
+
+    let added = match peer.upgrade() {
+        Some(peer) => peer.connections.lock().finish_growth(connection),
+        None => return,
     };
+    let Some(pooled) = added else { return };
     close_when_idle(peer, pooled, config.idle_timeout).await;
 }
 
@@ -504,7 +571,9 @@ async fn keep_extra_connection(peer: Weak<DataPeer>, address: String, config: Cl
 async fn close_when_idle(peer: Weak<DataPeer>, pooled: Weak<PooledConnection>, idle_timeout: Duration) {
     loop {
         tokio::time::sleep(idle_timeout).await;
-        if !peer.upgrade().is_some_and(|peer| peer.connections.lock().retain_if_used(&pooled)) {
+        let Some(peer) = peer.upgrade() else { return };
+        let must_check_again = peer.connections.lock().retain_if_used(&pooled);
+        if !must_check_again {
             return;
         }
     }

@@ -4,15 +4,12 @@ use std::time::{Duration, Instant};
 
 use hearth_fabric::{RdmaRoute, RdmaRoutes};
 
-/// Pause after an RDMA failure; doubles with each failure.
-const RDMA_PAUSE_MS_MIN: u64 = 1_000;
-/// Longest pause after an RDMA failure.
-const RDMA_PAUSE_MS_MAX: u64 = 60_000;
+/// Pause of a route after its first failure; doubles with each failure. Calls use another route or TCP in the meantime.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Longest pause of a route. It limits how long a repaired link stays unused.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-const _: () = assert!(RDMA_PAUSE_MS_MIN <= RDMA_PAUSE_MS_MAX);
-
-const PAUSE_MIN: Duration = Duration::from_millis(RDMA_PAUSE_MS_MIN);
-const PAUSE_MAX: Duration = Duration::from_millis(RDMA_PAUSE_MS_MAX);
+const _: () = assert!(PAUSE_MIN.as_millis() <= PAUSE_MAX.as_millis(), "the pause grows up to its maximum");
 
 /// How long routes are used before they are chosen again, because the links of this host may have changed.
 const ROUTES_AGE_MAX: Duration = Duration::from_secs(30);
@@ -24,18 +21,25 @@ pub(crate) struct Rails {
     addresses: String,
     /// The node is on this host, and shares its memory.
     is_local: bool,
-    /// When the routes were chosen, and for how many GPUs.
-    chosen: Option<(Instant, usize)>,
+    /// `None` if the routes must be chosen again.
+    chosen: Option<RouteChoice>,
     /// The best route first.
     rails: Vec<Rail>,
     /// The number of connections to keep.
     wanted: usize,
 }
 
+/// When the routes were chosen, and for how many GPUs.
+#[derive(Debug, Clone, Copy)]
+struct RouteChoice {
+    at: Instant,
+    gpu_count: usize,
+}
+
 /// One route to a node.
 ///
-/// One task at a time connects it. After a failure the route is paused, twice as long as the last time unless it has worked
-/// since.
+/// One task at a time connects it. After a failure the route is paused, twice as long as the last time unless that was
+/// long ago.
 #[derive(Debug)]
 struct Rail {
     route: RdmaRoute,
@@ -45,6 +49,7 @@ struct Rail {
     failure: Option<RailFailure>,
 }
 
+/// The latest failure of a route, and the length of the pause that it has started.
 #[derive(Debug, Clone, Copy)]
 struct RailFailure {
     at: Instant,
@@ -60,7 +65,7 @@ impl Rails {
         }
     }
 
-    /// Records whether the node shares its memory. The routes to such a node are others.
+    /// Records whether the node shares its memory with this client. Such a node is reached over loopback routes.
     pub(crate) fn set_local(&mut self, is_local: bool) {
         if self.is_local != is_local {
             self.is_local = is_local;
@@ -81,19 +86,24 @@ impl Rails {
         gpu_count: usize,
         choose: impl FnOnce(&str) -> RdmaRoutes,
     ) -> bool {
-        if self.chosen.is_some_and(|(at, count)| count == gpu_count && now < at + ROUTES_AGE_MAX) {
+        if let Some(chosen) = self.chosen
+            && chosen.gpu_count == gpu_count
+            && now < chosen.at + ROUTES_AGE_MAX
+        {
             return false;
         }
+
         let routes = choose(&self.addresses);
-        let mut known = std::mem::take(&mut self.rails);
+        let mut old_rails = std::mem::take(&mut self.rails);
         for route in routes.ordered {
-            self.rails.push(match known.iter().position(|rail| rail.route == route) {
-                Some(position) => known.swap_remove(position),
+            let rail = match old_rails.iter().position(|rail| rail.route == route) {
+                Some(position) => old_rails.swap_remove(position),
                 None => Rail { route, connecting_since: None, is_suspect: false, failure: None },
-            });
+            };
+            self.rails.push(rail);
         }
         self.wanted = routes.wanted;
-        self.chosen = Some((now, gpu_count));
+        self.chosen = Some(RouteChoice { at: now, gpu_count });
         true
     }
 
@@ -106,22 +116,23 @@ impl Rails {
         now: Instant,
         is_connected: impl Fn(&RdmaRoute) -> bool,
     ) -> Vec<RdmaRoute> {
-        let mut due = Vec::new();
-        let mut missing = self.wanted;
+        let mut due_routes = Vec::new();
+        let mut missing_count = self.wanted;
         for rail in &mut self.rails {
-            if missing == 0 {
+            if missing_count == 0 {
                 break;
             }
             let is_open = is_connected(&rail.route);
             if !is_open && rail.connecting_since.is_none() && !rail.is_paused(now) {
                 rail.connecting_since = Some(now);
-                due.push(rail.route.clone());
+                due_routes.push(rail.route.clone());
             }
+            // A route that has failed does not count until it is connected, so the next one is connected as its spare.
             if is_open || !rail.is_suspect {
-                missing -= 1;
+                missing_count -= 1;
             }
         }
-        due
+        due_routes
     }
 
     /// Records the end of a connection attempt.
@@ -172,8 +183,13 @@ impl Rail {
         if self.is_paused(now) {
             return;
         }
-        let previous = self.failure.filter(|failure| now < failure.at + failure.pause + PAUSE_MAX);
-        let pause = previous.map_or(PAUSE_MIN, |failure| (failure.pause * 2).min(PAUSE_MAX));
+        let pause = match self.failure {
+            // The pause starts again from its minimum only after a long time without a failure.
+            Some(previous) if now < previous.at + previous.pause + PAUSE_MAX => {
+                (previous.pause * 2).min(PAUSE_MAX)
+            }
+            _ => PAUSE_MIN,
+        };
         self.failure = Some(RailFailure { at: now, pause });
     }
 

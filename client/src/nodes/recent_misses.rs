@@ -39,8 +39,9 @@ impl RecentMisses {
 
     /// Forgets the miss of a block, and returns its time.
     pub(crate) fn remove(&mut self, key: &BlockKey) -> Option<Instant> {
-        let older = self.older.remove(key);
-        self.newer.remove(key).or(older)
+        let older_miss = self.older.remove(key);
+        let newer_miss = self.newer.remove(key);
+        newer_miss.or(older_miss)
     }
 
     /// Records the space for new blocks that a node has reported.
@@ -65,9 +66,10 @@ impl RecentMisses {
                 missed_count += 1;
             }
         }
-        let does_fit = self.node == Some(node) && put_bytes <= self.space_bytes;
+
+        let has_space = self.node == Some(node) && put_bytes <= self.space_bytes;
         self.space_bytes = self.space_bytes.saturating_sub(put_bytes);
-        does_fit && missed_count == keys.len()
+        has_space && missed_count == keys.len()
     }
 }
 

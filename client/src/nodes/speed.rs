@@ -5,21 +5,30 @@
 
 use std::time::{Duration, Instant};
 
-/// Duration from which a transfer measures the rate of a node.
+/// Duration from which a transfer measures the rate of a node, and not mostly its latency.
 const LONG_TRANSFER: Duration = Duration::from_millis(10);
-/// Duration of a transfer that weighs as much as all earlier ones.
+/// Duration of a transfer that has the same weight in a node's rate as all earlier transfers together.
 const HALF_LIFE: Duration = Duration::from_millis(50);
 /// A node is avoided if another replica is faster by this factor.
 pub(crate) const AVOIDED_FACTOR: f64 = 4.0;
 /// A node is reported to operators if its last transfers were all slower than another node by this factor. The factor
 /// exceeds that between memory and disks.
 const REPORTED_FACTOR: f64 = 16.0;
-/// Time between two probes of a node that is not read.
+/// Number of consecutive long transfers that must be slow before a node is reported to operators.
+const REPORTED_TRANSFERS: usize = 3;
+/// A block on a disk is expected to take this many times as long as one in memory.
+const DISK_SLOWDOWN: f64 = 2.0;
+/// Time between two probes of a node that is not read. Without probes, the client would not notice that the node is fast again.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Age up to which a measurement counts for reports.
+/// Age up to which a measurement counts for reports. An idle client must not keep reporting a node that may have recovered.
 const REPORTED_AGE_MAX: Duration = Duration::from_secs(30);
-/// Duration of a transfer from which it is worth measuring the other replicas.
+/// Duration of a transfer from which it is worth measuring the farther replicas, which are otherwise never read.
 const DELAYING_TRANSFER: Duration = Duration::from_millis(250);
+
+const _: () = assert!(
+    PROBE_INTERVAL.as_millis() < REPORTED_AGE_MAX.as_millis(),
+    "probes must keep the measurement of an avoided node recent enough for reports"
+);
 
 /// The transfers from one node.
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,8 +43,9 @@ pub(crate) struct NodeSpeed {
     pub(crate) rate: f64,
     /// Number of consecutive long transfers. Without any, the rate is only a lower bound.
     long_transfers: usize,
-    /// The rates of the last of them.
-    recent_rates: [f64; 3],
+    /// The rates of the latest long transfers, as a ring buffer.
+    recent_rates: [f64; REPORTED_TRANSFERS],
+    /// Duration of the latest transfer.
     last_duration: Duration,
     /// The end of the latest transfer, or the start of the latest probe.
     measured_at: Option<Instant>,
@@ -57,19 +67,42 @@ pub(crate) struct ReadSource {
     pub(crate) is_on_disk: bool,
 }
 
+/// The cost of reading one more block from a source. Costs are compared field by field, and the lowest wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SourceCost {
+    is_avoided: bool,
+    distance: Distance,
+    /// The expected time until the block arrives, as the bits of an `f64`. The bits of positive numbers have the order of
+    /// the numbers.
+    arrival_time_bits: u64,
+}
+
 impl NodeSpeed {
     /// Records a transfer during which the node has delivered `bytes`.
     pub(crate) fn record(&mut self, bytes: u64, duration: Duration, now: Instant) {
-        let rate = bytes as f64 / duration.as_secs_f64().max(1e-6);
+        // The lower limit prevents a division by zero.
+        let seconds = duration.as_secs_f64().max(1e-6);
+        let transfer_rate = bytes as f64 / seconds;
         if duration < LONG_TRANSFER {
-            (self.rate, self.long_transfers) = (self.rate.max(rate), 0);
+            // A short transfer shows only a lower bound of the rate.
+            self.rate = self.rate.max(transfer_rate);
+            self.long_transfers = 0;
         } else {
-            let weight = if self.rate > 0.0 { (-duration.div_duration_f64(HALF_LIFE)).exp2() } else { 0.0 };
-            self.rate = (self.rate * weight + rate * (1.0 - weight)).max(1.0);
-            self.recent_rates[self.long_transfers % 3] = rate;
+            self.rate = self.moving_average(transfer_rate, duration);
+            self.recent_rates[self.long_transfers % REPORTED_TRANSFERS] = transfer_rate;
             self.long_transfers += 1;
         }
-        (self.last_duration, self.measured_at) = (duration, Some(now));
+        self.last_duration = duration;
+        self.measured_at = Some(now);
+    }
+
+    /// Returns the node's rate after one more long transfer. The longer the transfer, the less the earlier ones count.
+    fn moving_average(&self, transfer_rate: f64, duration: Duration) -> f64 {
+        let half_lives = duration.div_duration_f64(HALF_LIFE);
+        let old_weight = if self.rate > 0.0 { (-half_lives).exp2() } else { 0.0 };
+        let average = self.rate * old_weight + transfer_rate * (1.0 - old_weight);
+        // A rate of zero would mean that the node was never measured.
+        average.max(1.0)
     }
 
     /// Whether the node is known to be much slower than `best_rate`.
@@ -79,9 +112,18 @@ impl NodeSpeed {
 
     /// Whether the node is so slow beside `other` that operators should know.
     pub(crate) fn is_slow_beside(&self, other: &Self, now: Instant) -> bool {
-        let is_recent = |speed: &Self| speed.measured_at.is_some_and(|at| now < at + REPORTED_AGE_MAX);
-        let is_slow = self.recent_rates.iter().all(|rate| rate * REPORTED_FACTOR < other.rate);
-        self.long_transfers >= self.recent_rates.len() && is_slow && is_recent(self) && is_recent(other)
+        if self.long_transfers < REPORTED_TRANSFERS {
+            return false;
+        }
+        if !self.is_recent(now) || !other.is_recent(now) {
+            return false;
+        }
+        self.recent_rates.iter().all(|rate| rate * REPORTED_FACTOR < other.rate)
+    }
+
+    /// Whether the latest measurement still counts for reports.
+    fn is_recent(&self, now: Instant) -> bool {
+        self.measured_at.is_some_and(|measured_at| now < measured_at + REPORTED_AGE_MAX)
     }
 
     /// Whether reads from this node take so long that another replica may be much faster.
@@ -89,14 +131,37 @@ impl NodeSpeed {
         self.last_duration >= DELAYING_TRANSFER
     }
 
-    /// Returns true to one caller per interval, who measures the node without waiting for it.
+    /// Returns true to one caller per interval, which must then measure the node in the background.
     pub(crate) fn begin_probe(&mut self, now: Instant) -> bool {
-        let is_due =
-            self.in_flight_blocks == 0 && self.measured_at.is_none_or(|at| now >= at + PROBE_INTERVAL);
-        if is_due {
-            self.measured_at = Some(now);
+        // A transfer in flight measures the node already.
+        if self.in_flight_blocks > 0 {
+            return false;
         }
-        is_due
+        if let Some(measured_at) = self.measured_at
+            && now < measured_at + PROBE_INTERVAL
+        {
+            return false;
+        }
+        self.measured_at = Some(now);
+        true
+    }
+}
+
+impl ReadSource {
+    /// Returns the cost of one more block. `best_rate` is the highest rate among all sources of that block.
+    fn cost(&self, best_rate: f64) -> SourceCost {
+        // Only a long transfer can show that a node is slower than the best.
+        let rate = if self.speed.long_transfers > 0 { self.speed.rate } else { best_rate };
+        let queued_blocks = self.speed.in_flight_blocks + 1;
+        let mut arrival_time = queued_blocks as f64 / rate;
+        if self.is_on_disk {
+            arrival_time *= DISK_SLOWDOWN;
+        }
+        SourceCost {
+            is_avoided: self.speed.is_avoided(best_rate),
+            distance: self.distance,
+            arrival_time_bits: arrival_time.to_bits(),
+        }
     }
 }
 
@@ -108,15 +173,9 @@ pub(crate) fn best_rate(sources: &[ReadSource]) -> f64 {
 /// Returns the position of the source for one more block: of the nearest sources that are not much slower than the best,
 /// the one that would deliver it first. Among equal ones, the earliest in the list is chosen.
 pub(crate) fn choose_source(sources: &[ReadSource]) -> Option<usize> {
+    // The lower limit prevents a division by zero before any source was measured.
     let best_rate = best_rate(sources).max(1.0);
-    let cost = |source: &ReadSource| {
-        let ReadSource { speed, distance, is_on_disk } = source;
-        let rate = if speed.long_transfers > 0 { speed.rate } else { best_rate };
-        let finish = (speed.in_flight_blocks + 1) as f64 / rate * if *is_on_disk { 2.0 } else { 1.0 };
-        // The bits of positive numbers have the order of the numbers.
-        (speed.is_avoided(best_rate), *distance, finish.to_bits())
-    };
-    (0..sources.len()).min_by_key(|at| cost(&sources[*at]))
+    (0..sources.len()).min_by_key(|&position| sources[position].cost(best_rate))
 }
 
 #[cfg(test)]
@@ -127,7 +186,11 @@ mod tests {
 
     fn source(distance: Distance, rate: u64) -> ReadSource {
         let mut speed = NodeSpeed::default();
-        (0..3).filter(|_| rate > 0).for_each(|_| speed.record(rate, SECOND, Instant::now()));
+        if rate > 0 {
+            for _ in 0..3 {
+                speed.record(rate, SECOND, Instant::now());
+            }
+        }
         ReadSource { speed, distance, is_on_disk: false }
     }
 
@@ -162,7 +225,9 @@ mod tests {
         assert!(!node.is_avoided(fast.rate));
         node.record(100, SECOND, now);
         assert!(node.is_avoided(fast.rate) && !node.is_slow_beside(&fast, now));
-        (0..2).for_each(|_| node.record(0, SECOND, now));
+        for _ in 0..2 {
+            node.record(0, SECOND, now);
+        }
         assert!(node.is_slow_beside(&fast, now) && !node.is_slow_beside(&fast, now + REPORTED_AGE_MAX));
         assert!(!node.begin_probe(now) && node.begin_probe(now + SECOND) && !node.begin_probe(now + SECOND));
         node.record(100, Duration::from_millis(1), now);

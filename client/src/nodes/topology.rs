@@ -10,22 +10,22 @@ use std::time::{Duration, Instant};
 
 use hearth_pool::is_only_voter;
 use hearth_proto::limits::NODES_MAX;
-use hearth_proto::{ClusterId, ClusterLabel, ClusterName, Incarnation, NodeId, v1};
+use hearth_proto::{ClusterId, ClusterLabel, ClusterName, NodeId, v1};
 use hearth_tls::Tls;
 use parking_lot::RwLock;
 
 use super::node::{ControlPeer, DataPeer, UsedTransports};
-use super::speed::Distance;
+use super::speed::{Distance, NodeSpeed};
 use crate::health::{NodeFailure, NodeLabel};
 
 /// A node is very small if the largest one has more than this many times its capacity.
 const SMALL_NODE_DIVISOR: u64 = 16;
 /// Number of slow nodes that a lookup reports.
 const SLOW_NODES_MAX: usize = 8;
-/// Age after which the list of nodes is refreshed.
+/// Age after which the list of nodes is refreshed, so that puts find new nodes and avoid draining ones.
 const REFRESH_AFTER: Duration = Duration::from_secs(2);
-/// Lower limit of that age for each node in the list, so that the work per second does not grow with the cluster. The
-/// answers to lookups describe their nodes at once.
+/// In a large cluster the list is refreshed only after this time for each of its nodes, so that the work per second does not grow
+/// with the cluster. Gets do not depend on the refresh, because the answer to a lookup describes its nodes.
 const REFRESH_AFTER_PER_NODE: Duration = Duration::from_millis(20);
 /// Number of nodes besides the seeds that a client asks.
 const FALLBACK_NODES_MAX: usize = 16;
@@ -61,15 +61,8 @@ pub(crate) struct Failover {
 }
 
 struct KnownNode {
-    /// The registration that the other fields belong to. Nodes that lag behind may still report an older
-    /// one.
-    incarnation: Incarnation,
-    /// False for a down or removed node. Removed nodes are kept, so that an outdated report cannot bring them
-    /// back.
-    is_up: bool,
-    /// The node is being drained: blocks that are put there would have to be moved.
-    is_draining: bool,
-    /// Zone and capacities.
+    /// The latest report about the node: its registration, state, zone and capacities. Removed nodes are kept, so that an
+    /// outdated report cannot bring them back.
     description: v1::Node,
     /// A random number. The client falls back to the nodes with the lowest ones.
     fallback_rank: u64,
@@ -77,14 +70,32 @@ struct KnownNode {
     data_peer: Arc<DataPeer>,
 }
 
+/// How well a node that is up suits new blocks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteClass {
+    Regular,
+    /// The node is very small, or exists only to vote.
+    Small,
+    /// The node is being drained: blocks that are put there would have to be moved.
+    Draining,
+}
+
+/// A node that has delivered blocks to this client.
+struct MeasuredNode<'a> {
+    id: NodeId,
+    zone: &'a str,
+    speed: NodeSpeed,
+}
+
 impl Topology {
     pub(crate) fn new(seeds: Vec<Arc<ControlPeer>>, cluster: Option<ClusterId>, tls: Option<Tls>) -> Self {
         let cluster = cluster.map(|id| ClusterLabel { id, name: ClusterName::default() });
+        let random_byte = uuid::Uuid::new_v4().as_bytes()[0];
         Self {
             seeds,
             tls,
             known: RwLock::new(KnownNodes { cluster, ..KnownNodes::default() }),
-            rotations: AtomicUsize::new(uuid::Uuid::new_v4().as_bytes()[0].into()),
+            rotations: AtomicUsize::new(random_byte.into()),
         }
     }
 
@@ -100,7 +111,9 @@ impl Topology {
 
     /// Keeps to `found` from now on, unless the client has a cluster already. Returns the client's cluster.
     pub(crate) fn adopt_cluster(&self, found: &ClusterLabel) -> ClusterLabel {
-        self.known.write().cluster.get_or_insert_with(|| found.clone()).clone()
+        let mut known = self.known.write();
+        let cluster = known.cluster.get_or_insert_with(|| found.clone());
+        cluster.clone()
     }
 
     /// Changes to the successor of the cluster `old`, unless another call has done so. The nodes of the old cluster are
@@ -121,42 +134,41 @@ impl Topology {
         let mut known = self.known.write();
         for node in nodes {
             let id = NodeId(node.node_id);
-            let incarnation = Incarnation(node.incarnation);
-            let is_draining = node.state() == v1::NodeState::Draining;
-            let is_up = is_draining || node.state() == v1::NodeState::Up;
             match known.nodes.get_mut(&id) {
-                Some(old) if incarnation < old.incarnation => {}
-                Some(old)
-                    if old.data_peer.address == node.data_address
-                        && old.is_control_peer_at(&node.control_address) =>
-                {
-                    (old.is_up, old.is_draining) = (is_up, is_draining);
+                // A node that lags behind may still report an older registration.
+                Some(old) if node.incarnation < old.description.incarnation => {}
+                Some(old) if old.has_addresses_of(node) => {
                     old.description.clone_from(node);
                     old.data_peer.set_rdma_addresses(&node.rdma_address);
-                    old.incarnation = incarnation;
                 }
-                old => {
-                    if old.is_none() && !known.make_space() {
+                Some(_) => self.insert_node(&mut known, node),
+                None => {
+                    let has_space = known.make_space();
+                    if has_space {
+                        self.insert_node(&mut known, node);
+                    } else {
                         tracing::warn!(node = %id, "a node beyond the limit of {NODES_MAX} is not used");
-                        continue;
                     }
-                    let control_peer = self.control_peer_for(&node.control_address);
-                    if let Some(control_peer) = &control_peer {
-                        control_peer.health.set_node(node.into());
-                    }
-                    let new = KnownNode {
-                        incarnation,
-                        is_up,
-                        is_draining,
-                        description: node.clone(),
-                        fallback_rank: RandomState::new().hash_one(id),
-                        control_peer,
-                        data_peer: known.new_data_peer(node),
-                    };
-                    known.nodes.insert(id, new);
                 }
             }
         }
+    }
+
+    /// Adds a node without any connections, in place of what is known under its id.
+    fn insert_node(&self, known: &mut KnownNodes, node: &v1::Node) {
+        let id = NodeId(node.node_id);
+        let control_peer = self.control_peer_for(&node.control_address);
+        if let Some(control_peer) = &control_peer {
+            control_peer.health.set_node(node.into());
+        }
+        let new_node = KnownNode {
+            description: node.clone(),
+            fallback_rank: RandomState::new().hash_one(id),
+            control_peer,
+            data_peer: known.new_data_peer(node),
+        };
+        known.nodes.insert(id, new_node);
+        debug_assert!(known.nodes.len() <= NODES_MAX, "the caller has made space (INV-BOUND)");
     }
 
     /// Records which node has answered at an address. The node at the first seed is the caller's own.
@@ -165,49 +177,51 @@ impl Topology {
         if let Some(known) = self.known.read().nodes.get(&node) {
             answered_by.health.set_node(NodeLabel::from(&known.description));
         }
-        if self.seeds.first().is_some_and(|seed| seed.address == answered_by.address) {
-            let mut known = self.known.write();
-            if known.local_node.replace(node) != Some(node) {
-                let advertised = known.nodes.get(&node).map(|node| &node.data_peer.address);
-                let is_on_host = advertised
-                    .into_iter()
-                    .chain([&answered_by.address])
-                    .any(|address| is_own_address(address));
-                known.is_local_on_host = is_on_host;
-            }
+
+        let is_first_seed = self.seeds.first().is_some_and(|seed| seed.address == answered_by.address);
+        if !is_first_seed {
+            return;
         }
+        let mut known = self.known.write();
+        // Every lookup comes here, and the examination of the addresses takes system calls.
+        if known.local_node == Some(node) {
+            return;
+        }
+        known.local_node = Some(node);
+        let advertises_own_address =
+            known.nodes.get(&node).is_some_and(|local| is_own_address(&local.data_peer.address));
+        known.is_local_on_host = advertises_own_address || is_own_address(&answered_by.address);
     }
 
     /// Whether to refresh the list of nodes. Returns true to one caller per period, which must refresh it.
     pub(crate) fn begin_refresh(&self, now: Instant) -> bool {
         let mut known = self.known.write();
         let age_max = REFRESH_AFTER.max(REFRESH_AFTER_PER_NODE * known.nodes.len() as u32);
-        let is_due = known.refreshed_at.is_none_or(|at| now.duration_since(at) >= age_max);
-        if is_due {
-            known.refreshed_at = Some(now);
+        if let Some(refreshed_at) = known.refreshed_at
+            && now.duration_since(refreshed_at) < age_max
+        {
+            return false;
         }
-        is_due
+        known.refreshed_at = Some(now);
+        true
     }
 
     /// The nodes to ask, in this order: the substitute of a failover, the seeds, then other nodes that are up. In a large
     /// cluster each client has its own few others, so that the clients of a failed seed do not all turn to the same node.
     pub(crate) fn control_peers(&self) -> Vec<Arc<ControlPeer>> {
         let known = self.known.read();
-        let mut others: Vec<&KnownNode> = known.nodes.values().filter(|node| node.is_up).collect();
-        if others.len() > FALLBACK_NODES_MAX {
-            others.select_nth_unstable_by_key(FALLBACK_NODES_MAX, |node| node.fallback_rank);
-            others.truncate(FALLBACK_NODES_MAX);
-            others.sort_unstable_by_key(|node| node.fallback_rank);
-        }
         let mut control_peers = self.seeds.clone();
-        for other in others.iter().filter_map(|node| node.control_peer.as_ref()) {
-            if control_peers.iter().all(|listed| listed.address != other.address) {
-                control_peers.push(other.clone());
+        for node in known.fallback_nodes() {
+            let Some(fallback) = &node.control_peer else { continue };
+            let is_listed = control_peers.iter().any(|listed| listed.address == fallback.address);
+            if !is_listed {
+                control_peers.push(Arc::clone(fallback));
             }
         }
+
         if let Some(Failover { substitute, .. }) = &known.failover {
             control_peers.retain(|peer| peer.address != substitute.address);
-            control_peers.insert(0, substitute.clone());
+            control_peers.insert(0, Arc::clone(substitute));
         }
         control_peers
     }
@@ -232,13 +246,13 @@ impl Topology {
     /// Returns the gRPC services of a node that is known and up.
     pub(crate) fn control_peer(&self, node: NodeId) -> Option<Arc<ControlPeer>> {
         let known = self.known.read();
-        known.nodes.get(&node).filter(|node| node.is_up).and_then(|node| node.control_peer.clone())
+        known.up_node(node)?.control_peer.clone()
     }
 
     /// Returns the block service of a node that is known and up.
     pub(crate) fn data_peer(&self, node: NodeId) -> Option<Arc<DataPeer>> {
         let known = self.known.read();
-        known.nodes.get(&node).filter(|node| node.is_up).map(|node| node.data_peer.clone())
+        Some(Arc::clone(&known.up_node(node)?.data_peer))
     }
 
     /// The node at the first seed address, once it has answered. It stores the client's new blocks.
@@ -256,18 +270,25 @@ impl Topology {
         self.rotations.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The other hosts that deliver blocks much more slowly than the fastest host of their zone.
+    /// Returns the ids of the nodes on other hosts that deliver blocks much more slowly than the fastest node of their zone.
     pub(crate) fn slow_nodes(&self, now: Instant) -> Vec<u64> {
         let known = self.known.read();
-        let remote =
-            known.nodes.iter().filter(|(id, node)| node.is_up && known.distance(**id) != Distance::OwnHost);
-        let speeds = remote.map(|(id, node)| (id.0, node.description.zone.as_str(), *node.data_peer.speed()));
-        let mut measured: Vec<_> = speeds.filter(|(.., speed)| speed.rate > 0.0).collect();
-        measured.sort_by(|a, b| a.1.cmp(b.1).then(b.2.rate.total_cmp(&a.2.rate)));
-        let zones = measured.chunk_by(|a, b| a.1 == b.1);
-        let slow = zones
-            .flat_map(|zone| zone.iter().filter(move |(.., speed)| speed.is_slow_beside(&zone[0].2, now)));
-        slow.map(|(id, ..)| *id).take(SLOW_NODES_MAX).collect()
+        let mut measured = known.measured_remote_nodes();
+        // By zone, and within a zone the fastest node first.
+        measured
+            .sort_by(|one, other| one.zone.cmp(other.zone).then(other.speed.rate.total_cmp(&one.speed.rate)));
+
+        let mut slow_ids = Vec::new();
+        for zone_nodes in measured.chunk_by(|one, other| one.zone == other.zone) {
+            let fastest = &zone_nodes[0];
+            for node in zone_nodes {
+                if node.speed.is_slow_beside(&fastest.speed, now) {
+                    slow_ids.push(node.id.0);
+                }
+            }
+        }
+        slow_ids.truncate(SLOW_NODES_MAX);
+        slow_ids
     }
 
     /// Whether a node is known to have a durable tier.
@@ -286,28 +307,33 @@ impl Topology {
     /// last, even the local one.
     pub(crate) fn write_targets(&self, spread: u64) -> Vec<Arc<DataPeer>> {
         let known = self.known.read();
-        let up_nodes = || known.nodes.values().filter(|node| node.is_up);
+        let largest_bytes = known.up_nodes().map(KnownNode::capacity_bytes).max().unwrap_or_default();
+
         let mut peers = Vec::new();
-        let largest_bytes = up_nodes().map(KnownNode::capacity_bytes).max().unwrap_or_default();
-        let only_votes = |node: &KnownNode| is_only_voter(&node.description, largest_bytes);
-        let is_small =
-            |node: &KnownNode| only_votes(node) || node.capacity_bytes() < largest_bytes / SMALL_NODE_DIVISOR;
-        for is_large in [true, false] {
-            let first = peers.len();
-            let nodes = up_nodes().filter(|node| !node.is_draining && is_small(node) != is_large);
-            peers.extend(nodes.map(|node| node.data_peer.clone()));
-            let added = &mut peers[first..];
-            added.rotate_left((spread % added.len().max(1) as u64) as usize);
+        for class in [WriteClass::Regular, WriteClass::Small] {
+            let class_start = peers.len();
+            peers.extend(known.data_peers_of_class(class, largest_bytes));
+            let class_peers = &mut peers[class_start..];
+            if !class_peers.is_empty() {
+                let rotation = spread % class_peers.len() as u64;
+                class_peers.rotate_left(rotation as usize);
+            }
         }
-        let local_node = known.local_node.filter(|id| !known.nodes.get(id).is_some_and(only_votes));
-        if let Some(position) = peers.iter().position(|peer| Some(peer.node) == local_node) {
-            let local_node = peers.remove(position);
-            peers.insert(0, local_node);
+
+        if let Some(position) = peers.iter().position(|peer| Some(peer.node) == known.local_node) {
+            let local_node = &known.nodes[&peers[position].node];
+            if !is_only_voter(&local_node.description, largest_bytes) {
+                let local_peer = peers.remove(position);
+                peers.insert(0, local_peer);
+            }
         }
-        peers.extend(up_nodes().filter(|node| node.is_draining).map(|node| node.data_peer.clone()));
+
+        peers.extend(known.data_peers_of_class(WriteClass::Draining, largest_bytes));
         peers
     }
 
+    /// Returns the seed with this address, so that the node has one channel and one health, or else a new peer. `None` if the
+    /// address is malformed.
     fn control_peer_for(&self, address: &str) -> Option<Arc<ControlPeer>> {
         match self.seeds.iter().find(|seed| seed.address == address) {
             Some(seed) => Some(seed.clone()),
@@ -317,6 +343,51 @@ impl Topology {
 }
 
 impl KnownNodes {
+    fn up_nodes(&self) -> impl Iterator<Item = &KnownNode> {
+        self.nodes.values().filter(|node| node.is_up())
+    }
+
+    fn up_node(&self, id: NodeId) -> Option<&KnownNode> {
+        self.nodes.get(&id).filter(|node| node.is_up())
+    }
+
+    /// Returns the nodes that this client asks after its seeds, at most [`FALLBACK_NODES_MAX`].
+    fn fallback_nodes(&self) -> Vec<&KnownNode> {
+        let mut nodes: Vec<&KnownNode> = self.up_nodes().collect();
+        if nodes.len() > FALLBACK_NODES_MAX {
+            // This moves the lowest ranks to the front, without sorting a long list.
+            nodes.select_nth_unstable_by_key(FALLBACK_NODES_MAX, |node| node.fallback_rank);
+            nodes.truncate(FALLBACK_NODES_MAX);
+            nodes.sort_unstable_by_key(|node| node.fallback_rank);
+        }
+        nodes
+    }
+
+    /// Returns the nodes on other hosts that are up and have delivered blocks to this client.
+    fn measured_remote_nodes(&self) -> Vec<MeasuredNode<'_>> {
+        let mut measured = Vec::new();
+        for (&id, node) in &self.nodes {
+            if !node.is_up() || self.distance(id) == Distance::OwnHost {
+                continue;
+            }
+            let speed = *node.data_peer.speed();
+            if speed.rate > 0.0 {
+                measured.push(MeasuredNode { id, zone: &node.description.zone, speed });
+            }
+        }
+        measured
+    }
+
+    /// Returns the block services of the nodes that are up and have this class. The largest node has `largest_bytes`.
+    fn data_peers_of_class(
+        &self,
+        class: WriteClass,
+        largest_bytes: u64,
+    ) -> impl Iterator<Item = Arc<DataPeer>> {
+        let nodes = self.up_nodes().filter(move |node| node.write_class(largest_bytes) == class);
+        nodes.map(|node| Arc::clone(&node.data_peer))
+    }
+
     fn new_data_peer(&self, node: &v1::Node) -> Arc<DataPeer> {
         let used_transports = Arc::clone(&self.used_transports);
         let data_peer =
@@ -326,23 +397,36 @@ impl KnownNodes {
     }
 
     fn distance(&self, node: NodeId) -> Distance {
-        let zone_of = |node: NodeId| self.nodes.get(&node).map(|node| &node.description.zone);
-        // A client in a container has other addresses than the node of its host.
-        let shares_memory = || self.nodes.get(&node).is_some_and(|node| node.data_peer.uses_shm());
-        match self.local_node {
-            Some(local) if local == node && (self.is_local_on_host || shares_memory()) => Distance::OwnHost,
-            Some(local) if zone_of(local) != zone_of(node) => Distance::OtherZone,
-            _ => Distance::OwnZone,
+        let Some(local_node) = self.local_node else { return Distance::OwnZone };
+        if node == local_node && self.shares_host_with(local_node) {
+            return Distance::OwnHost;
         }
+        if self.zone_of(node) == self.zone_of(local_node) { Distance::OwnZone } else { Distance::OtherZone }
     }
 
-    /// Makes space for one more node, if necessary by removing one that is not up.
+    /// Whether the client runs on the host of its local node.
+    fn shares_host_with(&self, local_node: NodeId) -> bool {
+        if self.is_local_on_host {
+            return true;
+        }
+        // A client in a container has other addresses than the node of its host.
+        self.nodes.get(&local_node).is_some_and(|node| node.data_peer.uses_shm())
+    }
+
+    fn zone_of(&self, id: NodeId) -> Option<&str> {
+        Some(&self.nodes.get(&id)?.description.zone)
+    }
+
+    /// Makes space for one more node, if necessary by removing one that is not up. Returns false if that is impossible.
     fn make_space(&mut self) -> bool {
         if self.nodes.len() < NODES_MAX {
             return true;
         }
-        let removable = self.nodes.iter().find(|(_, node)| !node.is_up).map(|(id, _)| *id);
-        removable.is_some_and(|id| self.nodes.remove(&id).is_some())
+        let Some((&removable_id, _)) = self.nodes.iter().find(|(_, node)| !node.is_up()) else {
+            return false;
+        };
+        self.nodes.remove(&removable_id);
+        true
     }
 }
 
@@ -350,22 +434,51 @@ impl KnownNodes {
 /// seed, and must not all prefer it. A name is not resolved, because that could block.
 fn is_own_address(address: &str) -> bool {
     if let Ok(address) = address.parse::<SocketAddr>() {
-        return !UdpSocket::bind((address.ip(), 0))
-            .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
+        // A socket can be bound only to an address of this host.
+        return match UdpSocket::bind((address.ip(), 0)) {
+            Ok(_) => true,
+            Err(error) => error.kind() != ErrorKind::AddrNotAvailable,
+        };
     }
+
+    // Either name may have a domain, so only their first labels are compared.
     let own_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let own_label = own_name.trim().split('.').next();
     let label = address.split([':', '.']).next();
-    label == Some("localhost") || label == own_name.trim().split('.').next()
+    label == Some("localhost") || label == own_label
+}
+
+/// Whether a node serves blocks. A draining node still does.
+pub(crate) fn is_up(node: &v1::Node) -> bool {
+    matches!(node.state(), v1::NodeState::Up | v1::NodeState::Draining)
 }
 
 impl KnownNode {
+    fn is_up(&self) -> bool {
+        is_up(&self.description)
+    }
+
+    /// Returns how well this node suits new blocks, in a cluster whose largest node has `largest_bytes`.
+    fn write_class(&self, largest_bytes: u64) -> WriteClass {
+        if self.description.state() == v1::NodeState::Draining {
+            return WriteClass::Draining;
+        }
+        let is_very_small = self.capacity_bytes() < largest_bytes / SMALL_NODE_DIVISOR;
+        if is_very_small || is_only_voter(&self.description, largest_bytes) {
+            return WriteClass::Small;
+        }
+        WriteClass::Regular
+    }
+
     /// Memory and NVMe together.
     fn capacity_bytes(&self) -> u64 {
         self.description.host_capacity_bytes.saturating_add(self.description.nvme_capacity_bytes)
     }
 
-    fn is_control_peer_at(&self, address: &str) -> bool {
-        self.control_peer.as_ref().is_some_and(|control_peer| control_peer.address == address)
+    /// Whether the connections to this node lead to the addresses in a new report about it.
+    fn has_addresses_of(&self, node: &v1::Node) -> bool {
+        let Some(control_peer) = &self.control_peer else { return false };
+        control_peer.address == node.control_address && self.data_peer.address == node.data_address
     }
 }
 

@@ -16,14 +16,15 @@ use router::router_client::RouterClient;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::rpc::{CallFailure, ClientState, RetryPolicy};
+use crate::health::RESPONSE_MS_MIN;
+use crate::rpc::{CALL_ATTEMPTS_MAX, CallFailure, ClientState, RetryPolicy};
 use crate::trace::{self, with_trace};
 pub use error::RouteError;
 use error::refusal;
 
-/// Shortest timeout of a placement that is shared between attempts on several nodes. A share of a shorter one would often end
-/// before the router can answer.
-const SHARED_TIMEOUT_MIN: Duration = Duration::from_millis(150);
+/// Shortest timeout of a placement that is shared between attempts on several nodes. Each attempt then has enough time for its
+/// timeout to count against the node. A share of a shorter timeout would often end before the router can answer.
+const SHARED_TIMEOUT_MIN: Duration = Duration::from_millis(RESPONSE_MS_MIN * CALL_ATTEMPTS_MAX as u64);
 
 /// The request router of a cluster. Cheap to clone.
 ///
@@ -69,11 +70,15 @@ impl Routing {
         if request.request_id.is_empty() {
             request.request_id = uuid::Uuid::new_v4().simple().to_string();
         }
+
+        let is_too_short_to_share = deadline < Instant::now() + SHARED_TIMEOUT_MIN;
+        let policy = if is_too_short_to_share { RetryPolicy::LongPoll } else { RetryPolicy::FewNodes };
         let call = async |channel, request| service(channel).place_prompt(request).await;
-        let is_short = deadline < Instant::now() + SHARED_TIMEOUT_MIN;
-        let policy = if is_short { RetryPolicy::LongPoll } else { RetryPolicy::FewNodes };
-        let outcome = self.state.call_peers(request, deadline, policy, call, stop_at_refusal);
-        with_trace(trace::current_or_new(), outcome).await.map_err(RouteError::Unanswered)?
+        let attempts = self.state.call_peers(request, deadline, policy, call, stop_at_refusal);
+        match with_trace(trace::current_or_new(), attempts).await {
+            Ok(answer_or_refusal) => answer_or_refusal,
+            Err(failures) => Err(RouteError::Unanswered(failures)),
+        }
     }
 
     /// Reports that a request has finished, or its prefill; false if this was known or the request had
@@ -90,7 +95,8 @@ impl Routing {
         let request =
             router::ReportCompletionRequest { request_id: request_id.to_owned(), stage: stage.into() };
         let call = async |channel, request| service(channel).report_completion(request).await;
-        Ok(self.call_any(request, self.state.deadline(timeout), call).await?.changed)
+        let answer = self.call_any(request, self.state.deadline(timeout), call).await?;
+        Ok(answer.changed)
     }
 
     /// Reports the measurements and the load of a worker. Duplicate reports are harmless. If the report has
@@ -148,8 +154,10 @@ impl Routing {
         deadline: Instant,
         call: impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, RouteError> {
-        let outcome = self.state.call_peers(request, deadline, RetryPolicy::FewNodes, call, stop_at_refusal);
-        outcome.await.map_err(RouteError::Unanswered)?
+        match self.state.call_peers(request, deadline, RetryPolicy::FewNodes, call, stop_at_refusal).await {
+            Ok(answer_or_refusal) => answer_or_refusal,
+            Err(failures) => Err(RouteError::Unanswered(failures)),
+        }
     }
 }
 

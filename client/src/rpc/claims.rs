@@ -1,7 +1,7 @@
 //! Single-flight prefill: of all workers that miss a block, one computes it and the others load it.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hearth_proto::limits::{CLAIM_ROUNDS_MAX, GRPC_MESSAGE_BYTES_MAX};
@@ -13,7 +13,7 @@ use v1::claim_block_response::Result as Claimed;
 use v1::renew_claim_response::Result as Renewed;
 use v1::watch_claim_response::Result as Watched;
 
-use super::{CallError, ClientState, RetryPolicy, millis};
+use super::{CallError, ClientState, RetryPolicy, millis, time_until};
 use crate::chain::Chain;
 
 /// The exclusive right to compute a block.
@@ -102,6 +102,8 @@ impl ClientState {
         };
         let answer =
             self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, request_claim).await?;
+
+        // `request_claim` has checked that the answer has a claim only if a block of the chain is missing.
         let present_blocks = (answer.present_blocks as usize).min(chain.len());
         let status = match answer.result {
             Some(Claimed::Granted(granted)) => {
@@ -126,7 +128,8 @@ impl ClientState {
         let ClaimGrant { key, token, .. } = *grant;
         let request = v1::RenewClaimRequest { key: key.0.to_vec().into(), token, ttl_ms: millis(ttl) };
         let call = async |channel, request| ClaimsClient::new(channel).renew_claim(request).await;
-        match self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, call).await?.result {
+        let answer = self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, call).await?;
+        match answer.result {
             Some(Renewed::Granted(granted)) => Ok(Some(to_claim_grant(key, &granted))),
             Some(Renewed::Ended(_)) | None => Ok(None),
         }
@@ -151,7 +154,8 @@ impl ClientState {
         let deadline = self.deadline(timeout);
         let request = v1::WatchClaimRequest { key: key.0.to_vec().into(), wait_ms: 0 };
         let call = async |channel, request| ClaimsClient::new(channel).watch_claim(request).await;
-        match self.call_any(request, deadline, RetryPolicy::LongPoll, call).await?.result {
+        let answer = self.call_any(request, deadline, RetryPolicy::LongPoll, call).await?;
+        match answer.result {
             Some(Watched::Present(_)) => Ok(WatchResult::Present),
             Some(Watched::Free(_)) => Ok(WatchResult::Free),
             Some(Watched::Held(_)) | None => Ok(WatchResult::Held),
@@ -166,24 +170,31 @@ impl ClientState {
         timeout: Option<Duration>,
     ) -> PrefillDecision {
         let deadline = self.deadline(timeout);
-        let left = || Some(deadline.saturating_duration_since(Instant::now()));
-        let mut watched = 0;
-        while watched < chain.len() + CLAIM_ROUNDS_MAX && left() != Some(Duration::ZERO) {
-            let (key, present_blocks) = match self.claim(chain, claimant, ttl, left()).await {
-                Ok(ClaimResult { status: ClaimStatus::Present, .. }) => return PrefillDecision::Load,
-                Ok(ClaimResult { status: ClaimStatus::Granted(grant), present_blocks }) => {
-                    return PrefillDecision::Compute { present_blocks, grant };
-                }
-                Ok(ClaimResult { status: ClaimStatus::Held { key, .. }, present_blocks }) => {
-                    (key, present_blocks)
-                }
+        // Another worker may store the blocks one by one, and each of them takes a round.
+        let rounds_max = chain.len() + CLAIM_ROUNDS_MAX;
+        for _ in 0..rounds_max {
+            let time_left = time_until(deadline);
+            if time_left.is_zero() {
+                break;
+            }
+
+            let claim = match self.claim(chain, claimant, ttl, Some(time_left)).await {
+                Ok(claim) => claim,
                 Err(error) => {
                     tracing::debug!(%error, "computing without a claim");
                     return PrefillDecision::ComputeUnclaimed;
                 }
             };
-            match self.watch_block(key, left()).await {
-                Ok(WatchResult::Present | WatchResult::Free) => watched += 1,
+            let present_blocks = claim.present_blocks;
+            let held_key = match claim.status {
+                ClaimStatus::Present => return PrefillDecision::Load,
+                ClaimStatus::Granted(grant) => return PrefillDecision::Compute { present_blocks, grant },
+                ClaimStatus::Held { key, .. } => key,
+            };
+
+            match self.watch_block(held_key, Some(time_until(deadline))).await {
+                // The next round claims the block that is then the first missing one.
+                Ok(WatchResult::Present | WatchResult::Free) => {}
                 Ok(WatchResult::Held) => return PrefillDecision::StillClaimed { present_blocks },
                 Err(error) => {
                     tracing::debug!(%error, "computing without waiting");
@@ -207,8 +218,11 @@ async fn request_claim(
     let block_count = request.get_ref().keys.len();
     let mut service = ClaimsClient::new(channel).max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
     let response = service.claim_block(request).await?;
-    let has_missing_block = (response.get_ref().present_blocks as usize) < block_count;
-    if response.get_ref().result.is_some() != has_missing_block {
+
+    let answer = response.get_ref();
+    let has_missing_block = (answer.present_blocks as usize) < block_count;
+    let has_claim = answer.result.is_some();
+    if has_claim != has_missing_block {
         return Err(Status::internal("its response does not match the chain"));
     }
     Ok(response)

@@ -1,5 +1,6 @@
 //! Discovery of nodes, and the status of a single node.
 
+use std::fmt::Display;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,18 +9,19 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use hearth_proto::v1::admin_client::AdminClient;
 use hearth_proto::v1::directory_client::DirectoryClient;
-use hearth_proto::{NodeId, v1};
+use hearth_proto::{ClusterId, NodeId, v1};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::{CallFailure, ClientState, RetryPolicy, attempt_deadline, record_read_failure};
+use super::{ClientState, PeerResult, RetryPolicy, halfway_to, record_read_failure};
 use crate::error::{DiscoveryError, StatusError};
-use crate::health::{FailureCause, NodeFailures};
+use crate::health::{FailureCause, NodeFailure, NodeFailures};
 use crate::nodes::{ControlPeer, Failover};
 
 /// Nodes that are asked at once whether they can replace a detached one.
 const SUBSTITUTES_MAX: usize = 4;
-/// Longest wait for their answers. In a cluster without a leader, every discovery may wait that long.
+/// Longest wait for the answer of a detached node or of a possible substitute. It is short, because in a cluster without a
+/// leader every discovery may wait that long.
 const SUBSTITUTE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl ClientState {
@@ -28,42 +30,70 @@ impl ClientState {
     pub(crate) async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {
         let deadline = self.deadline(None);
         self.follow_successor(deadline).await;
+
         let failover = self.topology.failover();
-        let shortly = || attempt_deadline(deadline, 2).min(Instant::now() + SUBSTITUTE_TIMEOUT);
         if let Some(Failover { detached, .. }) = &failover
-            && let Ok(answer @ v1::ListNodesResponse { is_detached: false, .. }) =
-                self.nodes_of(detached, shortly()).await
+            && let Ok(answer) = self.nodes_of(detached, failover_deadline(deadline)).await
+            && !answer.is_detached
         {
             tracing::info!(node = %detached.address, "a node has recovered, and is used again");
             self.topology.set_failover(None);
             return Ok(answer);
         }
+
         let (address, answer) = self.nodes_of_any(deadline).await?;
         if !answer.is_detached {
             return Ok(answer);
         }
-        let (answered, others): (Vec<_>, Vec<_>) =
-            self.topology.control_peers().into_iter().partition(|peer| peer.address == address);
-        let Some(detached) = failover.map(|failover| failover.detached).or(answered.into_iter().next())
-        else {
-            return Ok(answer);
+
+        let mut control_peers = self.topology.control_peers();
+        let answering_peer = control_peers.iter().find(|peer| peer.address == address);
+        let detached = match (failover, answering_peer) {
+            // During a failover, the node to return to remains the one that was detached first.
+            (Some(failover), _) => failover.detached,
+            (None, Some(peer)) => Arc::clone(peer),
+            (None, None) => return Ok(answer),
         };
-        let mut calls = FuturesUnordered::new();
-        for peer in others {
-            if calls.len() < SUBSTITUTES_MAX && peer.health.admits(Instant::now()) {
-                calls.push(async move { (self.nodes_of(&peer, shortly()).await, peer) });
-            }
+        control_peers.retain(|peer| peer.address != address);
+        if let Some((substitute, substitute_answer)) = self.find_substitute(control_peers, deadline).await {
+            tracing::warn!(node = address, substitute = %substitute.address, "a node is detached from its cluster");
+            self.topology.set_failover(Some(Failover { detached, substitute }));
+            return Ok(substitute_answer);
         }
-        while let Some((other, substitute)) = calls.next().await {
-            if let Ok(other @ v1::ListNodesResponse { is_detached: false, .. }) = other {
-                tracing::warn!(node = address, substitute = %substitute.address, "a node is detached from its cluster");
-                self.topology.set_failover(Some(Failover { detached, substitute }));
-                return Ok(other);
-            }
-        }
+
+        // No node is better, so the client uses the list of the detached one.
         self.topology.set_failover(None);
         self.topology.update_nodes(&answer.nodes);
         Ok(answer)
+    }
+
+    /// Asks a few of the candidates at once. Returns the first that answers and is not detached, and its list of nodes.
+    async fn find_substitute(
+        &self,
+        candidates: Vec<Arc<ControlPeer>>,
+        deadline: Instant,
+    ) -> Option<(Arc<ControlPeer>, v1::ListNodesResponse)> {
+        let mut calls = FuturesUnordered::new();
+        for peer in candidates {
+            if calls.len() == SUBSTITUTES_MAX {
+                break;
+            }
+            if peer.health.admits(Instant::now()) {
+                calls.push(async move {
+                    let result = self.nodes_of(&peer, failover_deadline(deadline)).await;
+                    (peer, result)
+                });
+            }
+        }
+
+        while let Some((peer, result)) = calls.next().await {
+            if let Ok(answer) = result
+                && !answer.is_detached
+            {
+                return Some((peer, answer));
+            }
+        }
+        None
     }
 
     /// Returns the address of the first node that answers, and its list of nodes.
@@ -71,24 +101,24 @@ impl ClientState {
         &self,
         deadline: Instant,
     ) -> Result<(String, v1::ListNodesResponse), DiscoveryError> {
-        let on_result = |control_peer: &ControlPeer,
-                         result: Result<v1::ListNodesResponse, CallFailure<'_>>| {
-            let seed = control_peer.address.clone();
-            match self.accept_nodes(control_peer, result) {
-                Ok(answer) => ControlFlow::Break(Ok((seed, answer))),
-                Err(FailureCause::Refused(detail)) => {
-                    ControlFlow::Break(Err(DiscoveryError::Refused { seed, detail }))
-                }
-                Err(cause) => ControlFlow::Continue(cause),
-            }
-        };
         let request = v1::ListNodesRequest {};
-        match self.try_peers(request, deadline, RetryPolicy::AllNodes, request_nodes, on_result).await {
+        let attempts =
+            self.try_peers(request, deadline, RetryPolicy::AllNodes, request_nodes, |peer, result| {
+                let seed = peer.address.clone();
+                match self.accept_nodes(peer, result) {
+                    Ok(answer) => ControlFlow::Break(Ok((seed, answer))),
+                    Err(FailureCause::Refused(detail)) => {
+                        ControlFlow::Break(Err(DiscoveryError::Refused { seed, detail }))
+                    }
+                    Err(cause) => ControlFlow::Continue(cause),
+                }
+            });
+        match attempts.await {
             Ok(result) => result,
             Err(mut failures) => {
                 // Without the box, the futures of callers nest deeper than the compiler's default limit.
                 self.detect_block_ports(&mut failures, deadline).boxed().await;
-                Err(discovery_error(failures, self.config.cluster.is_some()))
+                Err(discovery_error(failures, self.config.cluster))
             }
         }
     }
@@ -99,25 +129,29 @@ impl ClientState {
         control_peer: &ControlPeer,
         until: Instant,
     ) -> Result<v1::ListNodesResponse, FailureCause> {
-        let on_result = |control_peer: &ControlPeer,
-                         result: Result<v1::ListNodesResponse, CallFailure<'_>>| {
-            self.accept_nodes(control_peer, result)
-        };
-        self.call_peer(control_peer, v1::ListNodesRequest {}, until, &request_nodes, on_result).await
+        let request = v1::ListNodesRequest {};
+        let call = self.call_peer(control_peer, request, until, &request_nodes, |peer, result| {
+            self.accept_nodes(peer, result)
+        });
+        call.await
     }
 
     /// Updates the known nodes from a response, and records the outcome in the node's health.
     fn accept_nodes(
         &self,
         control_peer: &ControlPeer,
-        result: Result<v1::ListNodesResponse, CallFailure<'_>>,
+        result: PeerResult<'_, v1::ListNodesResponse>,
     ) -> Result<v1::ListNodesResponse, FailureCause> {
-        let answer = result.map_err(|failure| record_read_failure(control_peer, failure))?;
+        let answer = match result {
+            Ok(answer) => answer,
+            Err(failure) => return Err(record_read_failure(control_peer, failure)),
+        };
         if let Err(cause) = self.check_cluster(&answer.cluster_id, &answer.cluster_name) {
             control_peer.health.record_failure(cause.clone());
             return Err(cause);
         }
         control_peer.health.record_success();
+
         // The list of a detached node is frozen, and names that node as up.
         if !answer.is_detached || self.topology.failover().is_none() {
             self.topology.update_nodes(&answer.nodes);
@@ -127,25 +161,27 @@ impl ClientState {
     }
 
     pub(crate) async fn status(&self, address: &str) -> Result<v1::ReadStatusResponse, StatusError> {
-        let error = |problem: String| StatusError { address: address.to_owned(), problem };
-        let control_peer = ControlPeer::new(address, self.config.tls.as_ref());
-        let control_peer = control_peer.ok_or_else(|| error("malformed address; write HOST:PORT".into()))?;
+        let Some(control_peer) = ControlPeer::new(address, self.config.tls.as_ref()) else {
+            return Err(status_error(address, "malformed address; write HOST:PORT"));
+        };
         let mut service = AdminClient::new(control_peer.channel);
         let call = service.read_status(v1::ReadStatusRequest {});
         match tokio::time::timeout_at(self.deadline(None).into(), call).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
-            Ok(Err(status)) => Err(error(FailureCause::from_status(&status).to_string())),
-            Err(_) => Err(error(FailureCause::Timeout.to_string())),
+            Ok(Err(status)) => Err(status_error(address, FailureCause::from_status(&status))),
+            Err(_elapsed) => Err(status_error(address, FailureCause::Timeout)),
         }
     }
 
     /// Returns the status of a node, and fails if another node has its address.
     pub(crate) async fn node_status(&self, node: &v1::Node) -> Result<v1::ReadStatusResponse, StatusError> {
-        let error = |problem: String| StatusError { address: node.control_address.clone(), problem };
-        let status = self.status(&node.control_address).await?;
-        self.check_cluster(&status.cluster_id, "").map_err(|cause| error(cause.to_string()))?;
+        let address = &node.control_address;
+        let status = self.status(address).await?;
+        if let Err(cause) = self.check_cluster(&status.cluster_id, "") {
+            return Err(status_error(address, cause));
+        }
         if status.node_id != node.node_id {
-            return Err(error(format!("the address belongs to node {}", status.node_id)));
+            return Err(status_error(address, format!("the address belongs to node {}", status.node_id)));
         }
         Ok(status)
     }
@@ -163,8 +199,19 @@ impl ClientState {
     }
 }
 
-/// Leaves the deadline out of the request. With it, a call that times out could end with an error of tonic, which counts
-/// as a failure of the node however short the time was.
+/// Returns the deadline for asking a detached node or a possible substitute, within a discovery that ends at `deadline`.
+fn failover_deadline(deadline: Instant) -> Instant {
+    halfway_to(deadline).min(Instant::now() + SUBSTITUTE_TIMEOUT)
+}
+
+fn status_error(address: &str, problem: impl Display) -> StatusError {
+    StatusError { address: address.to_owned(), problem: problem.to_string() }
+}
+
+/// Asks one node for its list of nodes.
+///
+/// The request leaves the deadline out. With it, a call that times out could end with an error of tonic, which counts as a
+/// failure of the node however short the time was.
 async fn request_nodes(
     channel: Channel,
     mut request: Request<v1::ListNodesRequest>,
@@ -174,20 +221,19 @@ async fn request_nodes(
 }
 
 /// Returns the error of a discovery in which no node of the client's cluster has answered.
-fn discovery_error(failures: NodeFailures, has_configured_cluster: bool) -> DiscoveryError {
-    // A retry can succeed unless certificates are the only cause.
-    let has_other_cause =
-        failures.iter().any(|failure| !matches!(failure.cause, FailureCause::Certificate(_)));
-    match failures.first().cause.clone() {
+fn discovery_error(failures: NodeFailures, configured_cluster: Option<ClusterId>) -> DiscoveryError {
+    let are_all_about_certificates =
+        failures.iter().all(|failure| matches!(failure.cause, FailureCause::Certificate(_)));
+    let NodeFailure { address: seed, cause, .. } = failures.first().clone();
+    match cause {
         // The configuration contradicts itself if it names both this seed and another cluster.
-        FailureCause::OtherCluster(wrong) if has_configured_cluster => DiscoveryError::OtherCluster {
-            seed: failures.first().address.clone(),
-            found: wrong.found,
-            wanted: wrong.wanted.id,
-        },
+        FailureCause::OtherCluster(wrong) if configured_cluster.is_some() => {
+            DiscoveryError::OtherCluster { seed, found: wrong.found, wanted: wrong.wanted.id }
+        }
         FailureCause::TwoClusters(conflict) => DiscoveryError::TwoClusters(conflict),
-        FailureCause::Certificate(refusal) if !has_other_cause => {
-            DiscoveryError::Certificate { seed: failures.first().address.clone(), refusal }
+        // A retry can succeed unless certificates are the only cause.
+        FailureCause::Certificate(refusal) if are_all_about_certificates => {
+            DiscoveryError::Certificate { seed, refusal }
         }
         _ => DiscoveryError::Unreachable(failures),
     }

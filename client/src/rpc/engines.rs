@@ -16,6 +16,7 @@ impl ClientState {
         mut report: router::ReportEngineRequest,
         timeout: Option<Duration>,
     ) -> Result<router::ReportEngineResponse, CallError> {
+        // Zero means no node.
         report.node_id = self.topology.local_node().map_or(0, |node| node.0);
         let call = async |channel, request| service(channel).report_engine(request).await;
         self.call_any(report, self.deadline(timeout), RetryPolicy::FewNodes, call).await
@@ -27,15 +28,15 @@ impl ClientState {
     ) -> Result<Vec<router::EngineLayout>, CallError> {
         let request = router::ListLayoutsRequest { model: model.to_owned() };
         let call = async |channel, request| service(channel).list_layouts(request).await;
-        Ok(self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await?.layouts)
+        let answer = self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await?;
+        Ok(answer.layouts)
     }
 
     pub(crate) async fn served_models(self: &Arc<Self>) -> Result<Vec<router::ServedModel>, CallError> {
+        let request = router::ListModelsRequest {};
         let call = async |channel, request| service(channel).list_models(request).await;
-        Ok(self
-            .call_any(router::ListModelsRequest {}, self.deadline(None), RetryPolicy::FewNodes, call)
-            .await?
-            .models)
+        let answer = self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await?;
+        Ok(answer.models)
     }
 }
 

@@ -17,13 +17,13 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::{Classified, ErrorKind, TraceParent, v1};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::error::RequestError;
-use crate::health::planted_bugs::PlantedBug;
 use crate::health::{FailureCause, NodeFailures, REFUSAL_HEADER, had_time_to_answer};
 use crate::nodes::ControlPeer;
 use crate::trace::{self, current_trace, with_trace};
@@ -87,11 +87,35 @@ pub(crate) enum CallFailure<'a> {
     Timeout,
 }
 
+/// The answer of one node, or why there is none.
+pub(crate) type PeerResult<'a, A> = Result<A, CallFailure<'a>>;
+
+/// What a failed call has done to the state of the cluster.
+enum CallEffect {
+    /// The cluster has refused the request, and would refuse it through any node.
+    Refused(CallError),
+    NotApplied,
+    Unknown,
+}
+
 impl CallFailure<'_> {
     pub(crate) fn cause(self) -> FailureCause {
         match self {
             Self::Status(status) => FailureCause::from_status(status),
             Self::Timeout => FailureCause::Timeout,
+        }
+    }
+
+    fn effect(self) -> CallEffect {
+        let Self::Status(status) = self else { return CallEffect::Unknown };
+        match status.code() {
+            // The node cannot execute the request, or the connection could not be opened.
+            Code::Unavailable | Code::Unimplemented => CallEffect::NotApplied,
+            Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal => CallEffect::Unknown,
+            _ => {
+                let reason = refusal_reason(status).unwrap_or_default();
+                CallEffect::Refused(CallError::Refused { reason, detail: status.message().to_owned() })
+            }
         }
     }
 }
@@ -106,22 +130,18 @@ impl ClientState {
         call: impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, CallError> {
         // After one unknown outcome, a later failure cannot prove that the request was not executed.
-        let mut may_be_done = false;
-        let on_failure = |failure: CallFailure<'_>| {
-            match failure {
-                CallFailure::Status(status) => match effect_of(status) {
-                    CallEffect::Refused(refused) => return ControlFlow::Break(refused),
-                    CallEffect::NotApplied => {}
-                    CallEffect::Unknown => may_be_done = true,
-                },
-                CallFailure::Timeout => may_be_done = true,
+        let mut may_be_applied = false;
+        let attempts = self.call_peers(request, deadline, policy, call, |failure| match failure.effect() {
+            CallEffect::Refused(refusal) => ControlFlow::Break(refusal),
+            CallEffect::NotApplied => ControlFlow::Continue(()),
+            CallEffect::Unknown => {
+                may_be_applied = true;
+                ControlFlow::Continue(())
             }
-            ControlFlow::Continue(())
-        };
-        let calls = self.call_peers(request, deadline, policy, call, on_failure);
-        match with_trace(trace::current_or_new(), calls).await {
-            Ok(outcome) => outcome,
-            Err(failures) if may_be_done => Err(CallError::Unknown(failures)),
+        });
+        match with_trace(trace::current_or_new(), attempts).await {
+            Ok(answer_or_refusal) => answer_or_refusal,
+            Err(failures) if may_be_applied => Err(CallError::Unknown(failures)),
             Err(failures) => Err(CallError::Unavailable(failures)),
         }
     }
@@ -137,31 +157,10 @@ impl ClientState {
         mut on_failure: impl FnMut(CallFailure<'_>) -> ControlFlow<E>,
     ) -> Result<Result<A, E>, NodeFailures> {
         self.refresh_nodes_if_old();
-        let on_result = |control_peer: &ControlPeer, result: Result<A, CallFailure<'_>>| {
-            let failure = match result {
-                Ok(answer) => {
-                    control_peer.health.record_success();
-                    return ControlFlow::Break(Ok(answer));
-                }
-                Err(failure) => failure,
-            };
-            if let ControlFlow::Break(refused) = on_failure(failure) {
-                control_peer.health.record_success();
-                return ControlFlow::Break(Err(refused));
-            }
-            let cause = failure.cause();
-            match (failure, &cause) {
-                // `call_peer` has recorded it.
-                (CallFailure::Timeout, _) => {}
-                // The node has answered, for example that it has no leader. It may still serve reads.
-                (_, FailureCause::Unavailable(_)) => control_peer.health.record_success(),
-                // These answers may concern only this call.
-                (_, FailureCause::Failed(_) | FailureCause::OtherBuild(_)) => {}
-                _ => control_peer.health.record_failure(cause.clone()),
-            }
-            ControlFlow::Continue(cause)
-        };
-        self.try_peers(request, deadline, policy, call, on_result).await
+        let attempts = self.try_peers(request, deadline, policy, call, |control_peer, result| {
+            stop_at_answer_or_refusal(control_peer, result, &mut on_failure)
+        });
+        attempts.await
     }
 
     /// Calls one node after the other until `on_result` returns a result. If the attempts or the time run out,
@@ -175,42 +174,47 @@ impl ClientState {
         deadline: Instant,
         policy: RetryPolicy,
         call: impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
-        mut on_result: impl FnMut(&ControlPeer, Result<A, CallFailure<'_>>) -> ControlFlow<T, FailureCause>,
+        mut on_result: impl FnMut(&ControlPeer, PeerResult<'_, A>) -> ControlFlow<T, FailureCause>,
     ) -> Result<T, NodeFailures> {
-        let mut failures = Vec::new();
         let control_peers = self.topology.control_peers();
-        let mut attempts = match policy {
+        let mut attempts_left = match policy {
             RetryPolicy::FewNodes | RetryPolicy::LongPoll => CALL_ATTEMPTS_MAX as usize,
             RetryPolicy::AllNodes => control_peers.len(),
         };
+        let mut failures = Vec::new();
         let mut has_compared_seeds = false;
         for (position, control_peer) in control_peers.iter().enumerate() {
             let now = Instant::now();
-            if attempts == 0 || now >= deadline {
+            if attempts_left == 0 || now >= deadline {
                 break;
             }
             // Checked directly before the call: at the end of a pause only one call is admitted.
             if !control_peer.health.admits(now) {
-                failures.extend(control_peer.health.current_failure());
+                if let Some(cause_of_pause) = control_peer.health.current_failure() {
+                    failures.push(cause_of_pause);
+                }
                 continue;
             }
             if !has_compared_seeds {
                 has_compared_seeds = true;
                 self.choose_cluster(deadline).await?;
             }
+
             let until = match policy {
-                RetryPolicy::FewNodes | RetryPolicy::AllNodes => attempt_deadline(
-                    deadline,
-                    attempts.min(control_peers.len() - position).min(CALL_ATTEMPTS_MAX as usize),
-                ),
+                RetryPolicy::FewNodes | RetryPolicy::AllNodes => {
+                    let peers_left = control_peers.len() - position;
+                    let time_shares = attempts_left.min(peers_left).min(CALL_ATTEMPTS_MAX as usize);
+                    attempt_deadline(deadline, time_shares)
+                }
                 RetryPolicy::LongPoll => deadline,
             };
-            attempts -= 1;
+            attempts_left -= 1;
             match self.call_peer(control_peer, request.clone(), until, &call, &mut on_result).await {
                 ControlFlow::Break(result) => return Ok(result),
                 ControlFlow::Continue(cause) => failures.push(control_peer.health.failure(cause)),
             }
         }
+
         let trace_id = current_trace().map(|trace| trace.trace_id);
         match NodeFailures::from_list(failures, trace_id) {
             Some(failures) => Err(failures),
@@ -227,80 +231,127 @@ impl ClientState {
         request: Q,
         until: Instant,
         call: &impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
-        on_result: impl FnOnce(&ControlPeer, Result<A, CallFailure<'_>>) -> T,
+        on_result: impl FnOnce(&ControlPeer, PeerResult<'_, A>) -> T,
     ) -> T {
         let started = Instant::now();
-        let mut request = Request::new(request);
-        request.set_timeout(until.saturating_duration_since(started));
-        // The address may have passed to another cluster, which then refuses the call (INV-MEMBER).
-        if let Some(cluster) = self.topology.cluster()
-            && !PlantedBug::CallNotMarked.is_on()
-        {
-            cluster.mark_call(request.metadata_mut());
-        }
-        if let Some(Ok(mut value)) =
-            current_trace().map(|trace| AsciiMetadataValue::try_from(trace.to_string()))
-        {
-            // A sensitive header is not added to the header table of HTTP/2. Each request has a different trace value, so
-            // indexing it would only displace useful entries.
-            value.set_sensitive(true);
-            request.metadata_mut().insert(TraceParent::HEADER, value);
-        }
+        let request = self.with_headers(request, until.saturating_duration_since(started));
+        let had_enough_time = had_time_to_answer(started, until);
+
         match tokio::time::timeout_at(until.into(), call(control_peer.channel.clone(), request)).await {
             Ok(Ok(answer)) => on_result(control_peer, Ok(answer.into_inner())),
-            // The timeout of gRPC can end a short call first. That is no fault of the node either.
-            Ok(Err(status))
-                if had_time_to_answer(started, until)
-                    || FailureCause::from_status(&status) != FailureCause::Timeout =>
-            {
+            Ok(Err(status)) => {
+                // The timeout of gRPC can end a short call before ours does. That is no fault of the node either.
+                if !had_enough_time && FailureCause::from_status(&status) == FailureCause::Timeout {
+                    return on_result(control_peer, Err(CallFailure::Timeout));
+                }
                 on_result(control_peer, Err(CallFailure::Status(&status)))
             }
-            Ok(Err(_)) | Err(_) => {
-                if had_time_to_answer(started, until) {
+            Err(_elapsed) => {
+                if had_enough_time {
                     control_peer.health.record_failure(FailureCause::Timeout);
                 }
                 on_result(control_peer, Err(CallFailure::Timeout))
             }
         }
     }
+
+    /// Returns a request whose headers name its timeout, the client's cluster and the current trace.
+    fn with_headers<Q>(&self, message: Q, timeout: Duration) -> Request<Q> {
+        let mut request = Request::new(message);
+        request.set_timeout(timeout);
+
+        // The address may have passed to another cluster, which then refuses the call (INV-MEMBER).
+        let cluster = self.topology.cluster();
+        planted_bug!(CallNotMarked => let cluster = None);
+        if let Some(cluster) = cluster {
+            cluster.mark_call(request.metadata_mut());
+        }
+
+        if let Some(trace) = current_trace()
+            && let Ok(mut value) = AsciiMetadataValue::try_from(trace.to_string())
+        {
+            // A sensitive header is not added to the header table of HTTP/2. Each request has a different trace value, so
+            // indexing it would only displace useful entries.
+            value.set_sensitive(true);
+            request.metadata_mut().insert(TraceParent::HEADER, value);
+        }
+        request
+    }
+}
+
+/// Ends the attempts of a call if a node has answered, or `on_failure` returns a refusal. Records the result in the health of
+/// the node.
+fn stop_at_answer_or_refusal<A, E>(
+    control_peer: &ControlPeer,
+    result: PeerResult<'_, A>,
+    on_failure: impl FnOnce(CallFailure<'_>) -> ControlFlow<E>,
+) -> ControlFlow<Result<A, E>, FailureCause> {
+    let failure = match result {
+        Ok(answer) => {
+            control_peer.health.record_success();
+            return ControlFlow::Break(Ok(answer));
+        }
+        Err(failure) => failure,
+    };
+    if let ControlFlow::Break(refusal) = on_failure(failure) {
+        // A node that refuses a request works.
+        control_peer.health.record_success();
+        return ControlFlow::Break(Err(refusal));
+    }
+    if matches!(failure, CallFailure::Timeout) {
+        // `call_peer` has recorded the timeout.
+        return ControlFlow::Continue(FailureCause::Timeout);
+    }
+
+    let cause = failure.cause();
+    match cause {
+        // The node has answered, for example that it has no leader. It may still serve reads.
+        FailureCause::Unavailable(_) => control_peer.health.record_success(),
+        // These answers may concern only this call.
+        FailureCause::Failed(_) | FailureCause::OtherBuild(_) => {}
+        _ => control_peer.health.record_failure(cause.clone()),
+    }
+    ControlFlow::Continue(cause)
 }
 
 /// Records the failure of a call that every working node answers by itself, and returns the cause.
 pub(crate) fn record_read_failure(control_peer: &ControlPeer, failure: CallFailure<'_>) -> FailureCause {
+    if matches!(failure, CallFailure::Timeout) {
+        // `call_peer` has recorded the timeout.
+        return FailureCause::Timeout;
+    }
+
     let cause = failure.cause();
-    match (failure, &cause) {
-        // `call_peer` has recorded it.
-        (CallFailure::Timeout, _) => {}
-        (_, FailureCause::Refused(_)) => control_peer.health.record_success(),
+    match cause {
+        // A node that refuses this client works.
+        FailureCause::Refused(_) => control_peer.health.record_success(),
         _ => control_peer.health.record_failure(cause.clone()),
     }
     cause
 }
 
-enum CallEffect {
-    Refused(CallError),
-    NotApplied,
-    Unknown,
-}
-
-fn effect_of(status: &Status) -> CallEffect {
-    match status.code() {
-        // The node cannot execute the request, or the connection could not be opened.
-        Code::Unavailable | Code::Unimplemented => CallEffect::NotApplied,
-        Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal => CallEffect::Unknown,
-        _ => {
-            let name = status.metadata().get(REFUSAL_HEADER).and_then(|name| name.to_str().ok());
-            let reason = name.and_then(v1::RefusalReason::from_str_name).unwrap_or_default();
-            CallEffect::Refused(CallError::Refused { reason, detail: status.message().to_owned() })
-        }
-    }
+/// Returns the reason that a node has named for its refusal, if this version knows it.
+fn refusal_reason(status: &Status) -> Option<v1::RefusalReason> {
+    let header = status.metadata().get(REFUSAL_HEADER)?;
+    v1::RefusalReason::from_str_name(header.to_str().ok()?)
 }
 
 /// The deadline of the next attempt, if `attempts` attempts share the time until `deadline`.
 pub(crate) fn attempt_deadline(deadline: Instant, attempts: usize) -> Instant {
     let now = Instant::now();
+    let time_left = deadline.saturating_duration_since(now);
     let attempts = u32::try_from(attempts.max(1)).unwrap_or(u32::MAX);
-    now + deadline.saturating_duration_since(now) / attempts
+    now + time_left / attempts
+}
+
+/// The deadline of a step that leaves half of the time until `deadline` for the later steps.
+pub(crate) fn halfway_to(deadline: Instant) -> Instant {
+    attempt_deadline(deadline, 2)
+}
+
+/// The time that is left until `deadline`; zero if it has passed.
+pub(crate) fn time_until(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
 }
 
 /// A duration in milliseconds, as in protobuf messages.

@@ -32,6 +32,7 @@ impl ClientState {
         self.pin_keys(pin_id, Vec::new(), ttl, timeout).await
     }
 
+    /// Pins the blocks with these keys. Without keys, renews the pin and keeps its blocks.
     async fn pin_keys(
         self: &Arc<Self>,
         pin_id: [u8; 16],
@@ -51,7 +52,8 @@ impl ClientState {
     ) -> Result<bool, CallError> {
         let request = v1::UnpinBlocksRequest { pin_id: pin_id.to_vec().into() };
         let call = async |channel, request| RetentionClient::new(channel).unpin_blocks(request).await;
-        Ok(self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, call).await?.changed)
+        let answer = self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, call).await?;
+        Ok(answer.changed)
     }
 
     pub(crate) async fn pins(
@@ -59,8 +61,8 @@ impl ClientState {
         timeout: Option<Duration>,
     ) -> Result<v1::ListPinsResponse, CallError> {
         let call = async |channel, request| {
-            let service = RetentionClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-            { service }.list_pins(request).await
+            let mut service = RetentionClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+            service.list_pins(request).await
         };
         self.call_any(v1::ListPinsRequest {}, self.deadline(timeout), RetryPolicy::FewNodes, call).await
     }

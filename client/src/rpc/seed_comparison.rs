@@ -13,17 +13,24 @@ use hearth_proto::{ClusterLabel, v1};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::health::{FailureCause, SeedConflict};
-use crate::nodes::ControlPeer;
+use crate::health::{FailureCause, SeedCluster, SeedConflict};
+use crate::nodes::{CONNECT_TIMEOUT, ControlPeer};
 
-/// How long a comparison waits for the first answer.
-const FIRST_SEED_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a comparison waits for the other seeds after the first one has answered.
+/// How long a client waits for nodes to name their cluster: for the first seed of a comparison, and for a node of its old
+/// cluster before it follows a successor. The call may have to connect first.
+pub(super) const CLUSTER_ANSWER_TIMEOUT: Duration = CONNECT_TIMEOUT.saturating_mul(2);
+/// How long a comparison waits for the other seeds after the first one has answered. It is short, because the first calls of a
+/// client wait this long if a seed is silent.
 const OTHER_SEEDS_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The verdict of a comparison, which several calls can await.
+type SharedVerdict = Shared<BoxFuture<'static, SeedVerdict>>;
 
 /// The latest comparison, which concurrent calls share.
 #[derive(Default)]
-pub(super) struct SeedComparison(Mutex<Option<Shared<BoxFuture<'static, SeedVerdict>>>>);
+pub(super) struct SeedComparison {
+    latest: Mutex<Option<SharedVerdict>>,
+}
 
 /// The result of a comparison.
 #[derive(Clone, Debug)]
@@ -43,8 +50,8 @@ pub(super) struct ClusterAnswer {
 
 impl SeedComparison {
     /// Returns the result of the comparison that is in progress or unread, or else of a new one.
-    pub(super) fn result(&self, seeds: &[Arc<ControlPeer>]) -> Shared<BoxFuture<'static, SeedVerdict>> {
-        let mut latest = self.0.lock();
+    pub(super) fn result(&self, seeds: &[Arc<ControlPeer>]) -> SharedVerdict {
+        let mut latest = self.latest.lock();
         let mut earlier_conflict = None;
         if let Some(comparison) = &*latest {
             match comparison.peek() {
@@ -53,13 +60,23 @@ impl SeedComparison {
                 Some(SeedVerdict::NoAnswer) => {}
             }
         }
+
         let task = tokio::spawn(compare(seeds.to_vec(), earlier_conflict));
-        let verdict = task.map(|ended| ended.unwrap_or(SeedVerdict::NoAnswer));
-        latest.insert(verdict.boxed().shared()).clone()
+        let verdict = task.map(|joined| joined.unwrap_or(SeedVerdict::NoAnswer));
+        let shared_verdict = verdict.boxed().shared();
+        *latest = Some(shared_verdict.clone());
+        shared_verdict
     }
 }
 
-/// Asks a node for its cluster. The health of the node stays unchanged.
+impl ClusterAnswer {
+    fn to_seed_cluster(&self) -> SeedCluster {
+        SeedCluster { address: self.peer.address.clone(), cluster: self.cluster.clone() }
+    }
+}
+
+/// Asks a node for its cluster. The error is the node, if its call fails or its answer is invalid. The health of the node stays
+/// unchanged.
 pub(super) async fn ask_for_cluster(peer: Arc<ControlPeer>) -> Result<ClusterAnswer, Arc<ControlPeer>> {
     let mut service = DirectoryClient::new(peer.channel.clone());
     let Ok(response) = service.list_nodes(v1::ListNodesRequest {}).await else { return Err(peer) };
@@ -84,7 +101,7 @@ async fn compare(seeds: Vec<Arc<ControlPeer>>, earlier_conflict: Option<Box<Seed
 
 /// Returns the answers that arrive in time. Pauses the silent seeds if none does.
 async fn collect_answers(seeds: &[Arc<ControlPeer>]) -> Vec<ClusterAnswer> {
-    let mut until = Instant::now() + FIRST_SEED_TIMEOUT;
+    let mut until = Instant::now() + CLUSTER_ANSWER_TIMEOUT;
     let mut calls: FuturesUnordered<_> = seeds.iter().cloned().map(ask_for_cluster).collect();
     let mut silent = seeds.to_vec();
     let mut answers = Vec::new();
@@ -97,6 +114,7 @@ async fn collect_answers(seeds: &[Arc<ControlPeer>]) -> Vec<ClusterAnswer> {
             Err(failed) => silent.retain(|seed| !Arc::ptr_eq(seed, &failed)),
         }
     }
+
     if answers.is_empty() {
         for seed in silent {
             seed.health.record_failure(FailureCause::Timeout);
@@ -105,24 +123,29 @@ async fn collect_answers(seeds: &[Arc<ControlPeer>]) -> Vec<ClusterAnswer> {
     answers
 }
 
+/// Returns the verdict on the answers of the seeds. `earlier_conflict` is the result of the previous comparison.
 fn decide(answers: &[ClusterAnswer], earlier_conflict: Option<Box<SeedConflict>>) -> SeedVerdict {
     // The silence of a seed does not end a conflict, because the remaining seed may be the wrong one.
     if let Some(conflict) = earlier_conflict {
-        let has_answered = |address: &str| answers.iter().any(|answer| answer.peer.address == address);
-        if !has_answered(&conflict.one.0) || !has_answered(&conflict.other.0) {
+        let have_both_answered =
+            has_answered(answers, &conflict.one) && has_answered(answers, &conflict.other);
+        if !have_both_answered {
             return SeedVerdict::TwoClusters(conflict);
         }
     }
+
     // A suspended cluster has given way to another one, so the two do not conflict.
     let mut serving = answers.iter().filter(|answer| !answer.is_suspended);
     let Some(one) = serving.next() else { return SeedVerdict::NoAnswer };
     let Some(other) = serving.find(|answer| answer.cluster.id != one.cluster.id) else {
         return SeedVerdict::OneCluster(one.cluster.clone());
     };
-    SeedVerdict::TwoClusters(Box::new(SeedConflict {
-        one: (one.peer.address.clone(), one.cluster.clone()),
-        other: (other.peer.address.clone(), other.cluster.clone()),
-    }))
+    let conflict = SeedConflict { one: one.to_seed_cluster(), other: other.to_seed_cluster() };
+    SeedVerdict::TwoClusters(Box::new(conflict))
+}
+
+fn has_answered(answers: &[ClusterAnswer], seed: &SeedCluster) -> bool {
+    answers.iter().any(|answer| answer.peer.address == seed.address)
 }
 
 #[cfg(test)]

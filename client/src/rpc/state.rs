@@ -33,10 +33,17 @@ impl ClientState {
         if config.tenant().is_some() {
             // These transports have no client certificates: nodes would assign the caller to the default
             // namespace.
-            (config.socket_dir, config.rdma) = (None, RdmaDevices::Off);
+            config.socket_dir = None;
+            config.rdma = RdmaDevices::Off;
         }
-        let seeds = config.seeds.iter().map(|seed| parse_seed(seed, config.tls.as_ref()));
-        let seeds = seeds.collect::<Result<_, _>>()?;
+
+        let mut seeds = Vec::new();
+        for address in &config.seeds {
+            let Some(seed) = parse_seed(address, config.tls.as_ref()) else {
+                return Err(DiscoveryError::BadSeed { seed: address.clone() });
+            };
+            seeds.push(Arc::new(seed));
+        }
         Ok(Self {
             topology: Topology::new(seeds, config.cluster, config.tls.clone()),
             transfer_log: TransferLog::default(),
@@ -48,16 +55,16 @@ impl ClientState {
 
     /// The deadline of a call with this timeout.
     pub(crate) fn deadline(&self, timeout: Option<Duration>) -> Instant {
-        let longest = Duration::from_millis(CALL_DEADLINE_MS_MAX);
-        Instant::now() + timeout.unwrap_or(self.config.deadline).min(longest)
+        let timeout = timeout.unwrap_or(self.config.deadline);
+        Instant::now() + timeout.min(Duration::from_millis(CALL_DEADLINE_MS_MAX))
     }
 }
 
-fn parse_seed(seed: &str, tls: Option<&Tls>) -> Result<Arc<ControlPeer>, DiscoveryError> {
-    let bad = || DiscoveryError::BadSeed { seed: seed.to_owned() };
-    let (host, port) = seed.rsplit_once(':').ok_or_else(bad)?;
+/// Returns the gRPC services at an address; `None` unless it has the form `HOST:PORT`.
+fn parse_seed(address: &str, tls: Option<&Tls>) -> Option<ControlPeer> {
+    let (host, port) = address.rsplit_once(':')?;
     if host.is_empty() || host.contains('/') || port.parse::<u16>().is_err() {
-        return Err(bad());
+        return None;
     }
-    ControlPeer::new(seed, tls).map(Arc::new).ok_or_else(bad)
+    ControlPeer::new(address, tls)
 }

@@ -14,7 +14,7 @@ use crate::nodes::{ControlPeer, connection_options};
 
 /// The port of `hearthd` without `--listen`.
 const LISTEN_PORT_DEFAULT: u16 = 7400;
-/// Time limit for the examination of all seeds.
+/// Time limit for the examination of all seeds. The examination only improves an error, and delays that error this long.
 const EXAMINATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ClientState {
@@ -24,13 +24,20 @@ impl ClientState {
         let tls = self.config.tls.as_ref();
         for failure in failures.iter_mut() {
             // An address that has answered once has the right port.
-            if failure.node.is_some() || !matches!(failure.cause, FailureCause::Connection(_)) {
+            if failure.node.is_some() {
                 continue;
             }
+            // A block port accepts a gRPC connection and then closes it.
+            if !matches!(failure.cause, FailureCause::Connection(_)) {
+                continue;
+            }
+
             let options = connection_options(&self.config);
             let Ok(connection) = Connection::network(&failure.address, tls, options, deadline).await else {
                 continue;
             };
+
+            // The handshake of the block protocol has succeeded, so this is a block port.
             let peer = connection.peer();
             let search = self.find_listen_port(&failure.address, &peer);
             let listen_port = tokio::time::timeout_at(deadline.into(), search).await.unwrap_or(None);
@@ -45,13 +52,11 @@ impl ClientState {
         // By default the block port follows the gRPC port, and further nodes of a host usually keep this order.
         for port in [block_port.saturating_sub(1), LISTEN_PORT_DEFAULT] {
             let candidate = ControlPeer::new(&format!("{host}:{port}"), self.config.tls.as_ref())?;
-            let Ok(answer) =
-                DirectoryClient::new(candidate.channel).list_nodes(v1::ListNodesRequest {}).await
-            else {
-                continue;
-            };
-            let answer = answer.into_inner();
-            if answer.node_id == node.node_id.0 && answer.cluster_id[..] == node.cluster_id.0 {
+            let mut service = DirectoryClient::new(candidate.channel);
+            let Ok(response) = service.list_nodes(v1::ListNodesRequest {}).await else { continue };
+            let answer = response.into_inner();
+            let is_same_node = answer.node_id == node.node_id.0 && answer.cluster_id[..] == node.cluster_id.0;
+            if is_same_node {
                 return Some(port);
             }
         }

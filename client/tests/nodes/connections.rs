@@ -144,7 +144,9 @@ async fn small_calls_share_a_connection() {
         assert_eq!(setup.get(TEST_TIMEOUT).await, Ok(()));
     }
     assert_eq!(setup.proxy.counts().made, 1);
-    (0..8).for_each(|block| setup.unblock(block));
+    for block in 0..8 {
+        setup.unblock(block);
+    }
     for call in calls {
         assert_eq!(in_time(call).await.expect("no call panics"), Ok(()));
     }
@@ -161,7 +163,9 @@ async fn connections_are_bounded_and_idle_ones_are_closed() {
     // On a busy machine a connection may have been closed as idle; the next call replaces it.
     setup.proxy.wait_for_counts(|counts| counts.open >= CONNECTIONS_MAX).await;
     assert_eq!(setup.proxy.counts().open, CONNECTIONS_MAX);
-    (0..UNBLOCKED).for_each(|block| setup.unblock(block));
+    for block in 0..UNBLOCKED {
+        setup.unblock(block);
+    }
     for call in calls {
         assert_eq!(in_time(call).await.expect("no call panics"), Ok(()));
     }

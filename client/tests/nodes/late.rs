@@ -76,7 +76,11 @@ async fn a_long_read_uses_all_replicas_and_avoids_one_while_it_is_slow() {
         v1::Node { data_address: proxy.address.clone(), ..records[1].clone() },
     ]);
     router.set_replicas(nodes.iter().map(|node| node.replica(INCARNATION)).collect());
-    nodes.iter().for_each(|node| (0..BLOCKS).for_each(|n| node.service.store(key(n), payload(n, LEN))));
+    for node in &nodes {
+        for number in 0..BLOCKS {
+            node.service.store(key(number), payload(number, LEN));
+        }
+    }
     let client = Client::connect(ClientConfig::new([address])).await.expect("the router answers");
     // The timeout would allow the slow node to deliver its share.
     let read = async || -> BTreeSet<u64> {

@@ -201,7 +201,9 @@ async fn a_put_stays_on_a_node_while_it_acknowledges_blocks() {
     let (mut results, held) = retry_if_delayed(async || {
         let (near, far, _router, client) = two_nodes().await;
         let (gate, stored) = (Arc::new(Semaphore::new(0)), Semaphore::new(0));
-        keys(count).into_iter().for_each(|key| near.service.fault(key, Fault::Waits(gate.clone())));
+        for key in keys(count) {
+            near.service.fault(key, Fault::Waits(gate.clone()));
+        }
         let mut results = Vec::new();
         let put = client.put_each(&chain, &blocks, put_options(timeout), |position, result| {
             results.push((position, result));
@@ -239,7 +241,9 @@ async fn a_silent_node_costs_its_share_and_the_next_one_stores() {
     let (results, held) = retry_if_delayed(async || {
         let (near, far, _router, client) = two_nodes().await;
         let never = Arc::new(Semaphore::new(0));
-        keys(8).into_iter().for_each(|key| near.service.fault(key, Fault::Waits(never.clone())));
+        for key in keys(8) {
+            near.service.fault(key, Fault::Waits(never.clone()));
+        }
         let (started, timeout) = (Instant::now(), Duration::from_millis(400));
         let results = client.put(&chain(8), &blocks(8), put_options(timeout)).await.expect("well formed");
         (started.elapsed() < timeout).then(|| (results, far.stored_blocks(8)))

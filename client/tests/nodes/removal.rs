@@ -9,7 +9,9 @@ use crate::support::{INCARNATION, key, payload};
 use crate::{GRACE, Node, chain, retry_if_delayed, two_nodes};
 
 fn store(node: &Node, numbers: impl IntoIterator<Item = u32>) {
-    numbers.into_iter().for_each(|number| node.service.store(key(number), payload(number, 100)));
+    for number in numbers {
+        node.service.store(key(number), payload(number, 100));
+    }
 }
 
 #[tokio::test]

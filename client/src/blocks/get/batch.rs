@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use hearth_fabric::{BlockBuf, Locality};
 use hearth_proto::frame::BlockStatus;
+use hearth_proto::limits::BLOCK_BYTES_MAX;
 use hearth_proto::{Incarnation, NodeId};
 
 use super::{GetResult, MissReason};
@@ -13,17 +14,20 @@ use crate::nodes::{DataPeer, TransferSpec, distribute};
 
 /// A block that a get has not received yet.
 pub(super) struct PendingBlock {
+    /// Position in the chain.
     pub(super) index: usize,
+    /// The caller's buffer; `None` while a connection has it, and after it was lost with one.
     buffer: Option<BlockBuf>,
     /// Size of the caller's buffer. A buffer that is lost with its connection is replaced by one of this
     /// size.
-    pub(super) capacity: usize,
+    capacity: usize,
     /// A second buffer for the same destination; `None` if the caller's buffer owns its memory.
     spare_buffer: Option<BlockBuf>,
     /// Node registrations that were asked for the block. A node that has registered again may be asked again.
     pub(super) tried: Vec<(NodeId, Incarnation)>,
     /// Registrations whose RDMA transfer failed or that were too slow. They are asked again once no other replica is left.
     pub(super) last_resorts: Vec<(NodeId, Incarnation)>,
+    /// The result of the block if no further node delivers it.
     pub(super) reason: MissReason,
     /// The node has registered again since the lookup, so its location is outdated.
     pub(super) is_stale: bool,
@@ -48,7 +52,10 @@ impl Batch {
     /// Adds a block, which the nodes `others` have too.
     pub(super) fn push<'a>(&mut self, block: PendingBlock, others: impl Iterator<Item = &'a Arc<DataPeer>>) {
         let mut others = others.peekable();
-        if others.peek().is_none() || self.alternatives.is_empty() && !self.pending.is_empty() {
+        let is_only_replica = others.peek().is_none();
+        let has_earlier_only_replica = !self.pending.is_empty() && self.alternatives.is_empty();
+        // A batch is abandoned as a whole, so one block without another replica leaves it without alternatives.
+        if is_only_replica || has_earlier_only_replica {
             self.alternatives.clear();
         } else {
             for other in others {
@@ -70,19 +77,31 @@ impl Batch {
         }
     }
 
+    /// Returns the size of the transfer, and the location of its destination.
     pub(super) fn transfer_spec(&self) -> TransferSpec {
         let bytes = self.pending.iter().map(|block| block.capacity as u64).sum();
-        let first = || self.pending.first().and_then(PendingBlock::any_buffer);
-        self.peer.transfer_spec(bytes, || first().map_or_else(Locality::default, Locality::of_buffer))
+        self.peer.transfer_spec(bytes, || match self.first_buffer() {
+            Some(buffer) => Locality::of_buffer(buffer),
+            None => Locality::default(),
+        })
+    }
+
+    /// Returns a buffer with the destination of the first block, which stands for those of all blocks.
+    fn first_buffer(&self) -> Option<&BlockBuf> {
+        self.pending.first()?.any_buffer()
+    }
+
+    /// Whether no block has a replica that is left to try.
+    pub(super) fn is_exhausted(&self, replicas: &BTreeMap<usize, Vec<Replica>>) -> bool {
+        self.pending.iter().all(|block| block.is_exhausted(replicas))
     }
 
     /// Splits the batch into parts for parallel transfers over several RDMA devices, if the node has them and
     /// the batch is large enough.
     pub(super) fn stripes(mut self) -> impl Iterator<Item = Self> {
-        let stripes = self.peer.stripes(self.transfer_spec());
-        distribute(std::mem::take(&mut self.pending), stripes)
-            .into_iter()
-            .map(move |part| self.with_blocks(part))
+        let stripe_count = self.peer.stripes(self.transfer_spec());
+        let stripes = distribute(std::mem::take(&mut self.pending), stripe_count);
+        stripes.into_iter().map(move |blocks| self.with_blocks(blocks))
     }
 
     /// Marks blocks as missed that were not requested, because the deadline passed or a transfer failed.
@@ -97,27 +116,33 @@ impl Batch {
     /// Splits the batch into portions that are requested a few at a time. Over RDMA, a portion is limited by
     /// the registered memory that its blocks pass through.
     pub(super) fn portions(mut self) -> impl Iterator<Item = Self> {
-        let first = self.pending.first().and_then(PendingBlock::any_buffer).filter(|_| self.peer.uses_rdma());
-        let receive_bytes_max = first.map_or(usize::MAX, BlockBuf::rdma_request_bytes_max);
-        portions(std::mem::take(&mut self.pending), receive_bytes_max)
-            .into_iter()
-            .map(move |part| self.with_blocks(part))
+        let receive_bytes_max = match self.first_buffer() {
+            Some(buffer) if self.peer.uses_rdma() => buffer.rdma_request_bytes_max(),
+            _ => usize::MAX,
+        };
+        let portions = portions(std::mem::take(&mut self.pending), receive_bytes_max);
+        portions.into_iter().map(move |blocks| self.with_blocks(blocks))
     }
 }
 
 /// Splits blocks, in order, so that no portion needs more than `receive_bytes_max` bytes of receive memory.
 fn portions(pending: Vec<PendingBlock>, receive_bytes_max: usize) -> Vec<Vec<PendingBlock>> {
-    let mut portions = vec![Vec::new()];
-    let mut bytes = 0;
+    let mut portions = Vec::new();
+    let mut portion = Vec::new();
+    let mut portion_bytes = 0;
     for block in pending {
-        let receive_bytes = block.any_buffer().map_or(block.capacity, BlockBuf::rdma_slot_bytes);
-        if bytes > 0 && bytes + receive_bytes > receive_bytes_max {
-            portions.push(Vec::new());
-            bytes = 0;
+        let receive_bytes = match block.any_buffer() {
+            Some(buffer) => buffer.rdma_slot_bytes(),
+            None => block.capacity,
+        };
+        if portion_bytes > 0 && portion_bytes + receive_bytes > receive_bytes_max {
+            portions.push(std::mem::take(&mut portion));
+            portion_bytes = 0;
         }
-        bytes += receive_bytes;
-        portions.last_mut().expect("the list starts with one portion").push(block);
+        portion_bytes += receive_bytes;
+        portion.push(block);
     }
+    portions.push(portion);
     portions
 }
 
@@ -141,14 +166,30 @@ impl PendingBlock {
         self.buffer.as_ref().or(self.spare_buffer.as_ref())
     }
 
-    pub(super) fn take_buffer(&mut self) -> BlockBuf {
-        let spare_buffer = || self.spare_buffer.as_ref().and_then(BlockBuf::replacement);
-        self.buffer.take().or_else(spare_buffer).unwrap_or_else(|| BlockBuf::with_capacity(self.capacity))
+    /// The length of the block as far as its buffer shows it; zero if the buffer accepts any length.
+    pub(super) fn known_len(&self) -> usize {
+        if self.capacity < BLOCK_BYTES_MAX { self.capacity } else { 0 }
     }
 
+    /// Returns the buffer for the next request: the caller's, or a replacement if that was lost with a connection.
+    pub(super) fn take_buffer(&mut self) -> BlockBuf {
+        if let Some(buffer) = self.buffer.take() {
+            return buffer;
+        }
+        if let Some(spare_buffer) = &self.spare_buffer
+            && let Some(replacement) = spare_buffer.replacement()
+        {
+            return replacement;
+        }
+        BlockBuf::with_capacity(self.capacity)
+    }
+
+    /// Records why a request for the block has failed, and takes the buffer of that request back.
     pub(super) fn record_failure(&mut self, status: BlockStatus, buffer: BlockBuf) {
         self.reason = reason_of(status);
-        self.buffer = Some(buffer).filter(|buffer| buffer.capacity() >= self.capacity);
+        // A buffer loses its memory if the block was being received when the deadline passed or the connection ended.
+        let has_kept_memory = buffer.capacity() >= self.capacity;
+        self.buffer = if has_kept_memory { Some(buffer) } else { None };
         self.is_stale = status == BlockStatus::Stale;
         self.has_left = status == BlockStatus::Miss;
     }
@@ -165,13 +206,21 @@ impl PendingBlock {
         }
     }
 
-    /// Returns the replicas that may be asked next, each node with its fastest tier.
+    /// Returns the replicas that may be asked next, each node with its fastest tier. If all were tried, these are the last
+    /// resorts, which are then used up.
     pub(super) fn take_candidates(&mut self, replicas: &[Replica]) -> Vec<Replica> {
-        let mut candidates: Vec<Replica> = replicas.iter().filter(|r| !self.has_tried(r)).copied().collect();
+        let untried = replicas.iter().filter(|replica| !self.has_tried(replica));
+        let mut candidates: Vec<Replica> = untried.copied().collect();
         if candidates.is_empty() {
             let last_resorts = std::mem::take(&mut self.last_resorts);
-            candidates.extend(replicas.iter().filter(|r| last_resorts.contains(&(r.node, r.incarnation))));
+            for replica in replicas {
+                if last_resorts.contains(&(replica.node, replica.incarnation)) {
+                    candidates.push(*replica);
+                }
+            }
         }
+
+        // Faster tiers sort first, and the first replica of each node remains.
         candidates.sort_by_key(|replica| (replica.node, replica.tier));
         candidates.dedup_by_key(|replica| replica.node);
         candidates
@@ -183,7 +232,7 @@ impl PendingBlock {
 
     /// Whether no replica is left to try.
     pub(super) fn is_exhausted(&self, replicas: &BTreeMap<usize, Vec<Replica>>) -> bool {
-        self.last_resorts.is_empty() && replicas[&self.index].iter().all(|r| self.has_tried(r))
+        self.last_resorts.is_empty() && replicas[&self.index].iter().all(|replica| self.has_tried(replica))
     }
 
     pub(super) fn report_miss(self, done: &mut impl FnMut(usize, GetResult)) {

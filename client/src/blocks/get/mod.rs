@@ -3,35 +3,35 @@
 //! A get runs in rounds. A block that fails on one node is requested from another replica while the deadline
 //! allows, and is reported as a miss after that. A transfer that is much slower than another replica ends early.
 //! A block that RDMA has damaged is requested again through the next path: GPUDirect, host memory, TCP.
+//!
+//! A round has one *batch* of blocks for each node. A batch is split into a *stripe* for each RDMA connection, and a stripe into
+//! *portions* that fit into the registered memory. Each portion is one request to the node.
 
 mod batch;
+mod portion;
 mod sources;
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
-use hearth_fabric::{BlockBuf, GetItem, GpuPath, Transport, TransportKind};
-use hearth_proto::frame::BlockStatus;
-use hearth_proto::limits::BLOCK_BYTES_MAX;
+use hearth_fabric::{BlockBuf, TransportKind};
 use hearth_proto::{BlockKey, NodeId, Tier, TraceParent, Urgency};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::blocks::lookup::{LookupResult, Replica};
 use crate::chain::Chain;
 use crate::error::RequestError;
-use crate::health::{CallOutcome, LateBlock, had_time_to_answer};
-use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, attempt_deadline};
+use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, halfway_to, time_until};
 use crate::trace;
 use batch::{Batch, PendingBlock};
-use sources::{CONNECT_TIMEOUT_WITH_ALTERNATIVES, MeasuredTransfer, PROGRESS_INTERVAL, RoundPlan};
+use sources::RoundPlan;
 
 /// Maximum number of portions of one RDMA get that are in flight at a time.
-const PORTIONS_IN_FLIGHT: usize = 2;
+pub(super) const PORTIONS_IN_FLIGHT: usize = 2;
 
 /// A block that was read: exactly the bytes that were put (INV-BYTES), verified by checksum on arrival.
 #[derive(Debug)]
@@ -110,6 +110,9 @@ impl GetOptions {
     }
 }
 
+/// Receives each hit with the position of its block in the chain. The channel holds at most the blocks of one get.
+type HitSender = UnboundedSender<(usize, Hit)>;
+
 /// Options that all calls of one round share.
 #[derive(Clone, Copy)]
 struct RoundOptions {
@@ -129,13 +132,14 @@ impl ClientState {
     ) -> Vec<GetResult> {
         let deadline = self.deadline(options.timeout);
         let lookup = self.lookup(chain, deadline).await;
-        let held = lookup.held_prefix();
-        let buffers = (0..held).map(|index| (index, BlockBuf::with_capacity(block_bytes))).collect();
-        let mut results: Vec<Option<GetResult>> = (0..held).map(|_| None).collect();
-        let left = deadline.saturating_duration_since(Instant::now());
-        let options = GetOptions { timeout: Some(left), ..options };
-        let got = self.get(&lookup, buffers, options, |index, result| results[index] = Some(result));
-        got.await.expect("every position is in the chain that was looked up");
+        let stored_count = lookup.held_prefix();
+
+        let buffers = (0..stored_count).map(|index| (index, BlockBuf::with_capacity(block_bytes))).collect();
+        let mut results: Vec<Option<GetResult>> = (0..stored_count).map(|_| None).collect();
+        let options = GetOptions { timeout: Some(time_until(deadline)), ..options };
+        let get = self.get(&lookup, buffers, options, |index, result| results[index] = Some(result));
+        get.await.expect("every position is in the chain that was looked up");
+        debug_assert!(results.iter().all(Option::is_some), "a get reports every block");
         results.into_iter().flatten().collect()
     }
 
@@ -151,30 +155,40 @@ impl ClientState {
         if let Some(&(index, _)) = blocks.iter().find(|(index, _)| *index >= count) {
             return Err(RequestError::OutsideChain { index, count });
         }
+
         let trace = trace::current_or(|| lookup.trace());
         let mut pending: Vec<PendingBlock> =
             blocks.into_iter().map(|(index, buffer)| PendingBlock::new(index, buffer)).collect();
         let mut replicas: BTreeMap<usize, Vec<Replica>> =
             pending.iter().map(|block| (block.index, lookup.replicas[block.index].clone())).collect();
-        for attempt in 0..CALL_ATTEMPTS_MAX {
-            let last = attempt + 1 == CALL_ATTEMPTS_MAX;
+        for round_number in 1..=CALL_ATTEMPTS_MAX {
             let RoundPlan { batches, unavailable, probes } = self.plan_round(&replicas, pending);
-            probes.into_iter().for_each(|probe| self.spawn_probe(lookup.chain.keys(), probe));
-            unavailable.into_iter().for_each(|block| block.report_miss(&mut done));
+            for probe in probes {
+                self.spawn_probe(lookup.chain.keys(), probe);
+            }
+            for block in unavailable {
+                block.report_miss(&mut done);
+            }
             if batches.is_empty() {
                 return Ok(());
             }
-            let has_other_copies =
-                batches.iter().flat_map(|b| &b.pending).any(|block| !block.is_exhausted(&replicas));
-            let until = if last || !has_other_copies { deadline } else { attempt_deadline(deadline, 2) };
-            let round = RoundOptions { urgency: options.urgency, until, is_last: last, trace };
+
+            // A round leaves time for the next one only if that would have another replica to ask.
+            let is_last = round_number == CALL_ATTEMPTS_MAX;
+            let has_other_replicas = batches.iter().any(|batch| !batch.is_exhausted(&replicas));
+            let until = if has_other_replicas && !is_last { halfway_to(deadline) } else { deadline };
+            let round = RoundOptions { urgency: options.urgency, until, is_last, trace };
             pending = self.fetch_round(lookup, batches, round, &mut done).await;
-            if last || Instant::now() >= deadline {
+
+            if is_last || Instant::now() >= deadline {
                 break;
             }
             self.refresh_stale(lookup, &mut pending, &mut replicas, deadline).await;
         }
-        pending.into_iter().for_each(|block| block.report_miss(&mut done));
+
+        for block in pending {
+            block.report_miss(&mut done);
+        }
         Ok(())
     }
 
@@ -187,198 +201,58 @@ impl ClientState {
         done: &mut impl FnMut(usize, GetResult),
     ) -> Vec<PendingBlock> {
         let keys = lookup.chain.keys();
-        let (results, mut arrived) = unbounded_channel();
-        let parts = batches.into_iter().flat_map(Batch::stripes);
-        let mut fetches: FuturesUnordered<_> =
-            parts.map(|part| self.fetch(keys, part, round, results.clone())).collect();
-        drop(results);
-        let mut left = Vec::new();
+        let (hit_sender, mut hit_receiver) = unbounded_channel();
+        let mut fetches = FuturesUnordered::new();
+        for stripe in batches.into_iter().flat_map(Batch::stripes) {
+            fetches.push(self.fetch_stripe(keys, stripe, round, hit_sender.clone()));
+        }
+        // The loop below ends only when no sender is left.
+        drop(hit_sender);
+
+        let mut missing = Vec::new();
         loop {
             tokio::select! {
-                Some((index, hit)) = arrived.recv() => done(index, GetResult::Hit(hit)),
-                Some(failed) = fetches.next() => left.extend(failed),
-                else => return left,
+                Some((index, hit)) = hit_receiver.recv() => done(index, GetResult::Hit(hit)),
+                Some(failed) = fetches.next() => missing.extend(failed),
+                else => return missing,
             }
         }
     }
 
-    /// Requests a batch from one node. Hits are sent to `results` as they arrive; the missing blocks are
-    /// returned.
-    ///
-    /// The channel is bounded by the request: it holds at most the blocks of one chain.
-    async fn fetch(
+    /// Requests a stripe from its node, a few portions at a time. Sends hits to `hits` as they arrive, and returns the missing
+    /// blocks.
+    async fn fetch_stripe(
         &self,
         keys: &[BlockKey],
-        batch: Batch,
+        stripe: Batch,
         round: RoundOptions,
-        results: UnboundedSender<(usize, Hit)>,
+        hits: HitSender,
     ) -> Vec<PendingBlock> {
-        // After a failed transfer, the remaining portions do not use the same connection.
-        let is_lost = AtomicBool::new(false);
-        let fetch = |portion: Batch| {
-            let (results, is_lost) = (&results, &is_lost);
-            async move {
-                if is_lost.load(Ordering::Relaxed) || Instant::now() >= round.until {
-                    return portion.into_skipped();
-                }
-                let left = self.fetch_portion(keys, portion, round, results).await;
-                is_lost.fetch_or(left.iter().any(PendingBlock::is_lost), Ordering::Relaxed);
-                left
-            }
-        };
-        stream::iter(batch.portions()).map(fetch).buffered(PORTIONS_IN_FLIGHT).concat().await
+        let has_lost_portion = AtomicBool::new(false);
+        let fetches = stream::iter(stripe.portions())
+            .map(|portion| self.fetch_or_skip_portion(keys, portion, round, &hits, &has_lost_portion));
+        fetches.buffered(PORTIONS_IN_FLIGHT).concat().await
     }
 
-    async fn fetch_portion(
+    /// Requests a portion, unless the round has ended or the transfer of an earlier portion of its stripe has failed. Returns the
+    /// missing blocks.
+    async fn fetch_or_skip_portion(
         &self,
         keys: &[BlockKey],
-        batch: Batch,
+        portion: Batch,
         round: RoundOptions,
-        results: &UnboundedSender<(usize, Hit)>,
+        hits: &HitSender,
+        has_lost_portion: &AtomicBool,
     ) -> Vec<PendingBlock> {
-        let spec = batch.transfer_spec();
-        let Batch { peer, incarnation, mut pending, alternatives } = batch;
-        let RoundOptions { urgency, until, is_last, trace } = round;
-        let has_alternatives = !is_last && !alternatives.is_empty();
-        let connect_by = if has_alternatives {
-            until.min(Instant::now() + CONNECT_TIMEOUT_WITH_ALTERNATIVES)
-        } else {
-            until
-        };
-        let Ok(connection) = peer.connection(&self.config, spec, connect_by).await else {
-            pending.iter_mut().for_each(|block| block.reason = MissReason::Unreachable);
-            return pending;
-        };
-        let transport = connection.transport_kind();
-        let capacity_bytes = pending
-            .iter()
-            .filter(|block| block.capacity < BLOCK_BYTES_MAX)
-            .map(|block| block.capacity as u64)
-            .sum();
-        let ask = |block: &mut PendingBlock| {
-            // The reason if the node sends no status for the block.
-            block.reason = MissReason::Deadline;
-            let key = keys[block.index];
-            let mut buffer = block.take_buffer();
-            // A block that is damaged in the node would pause GPUDirect again with every load.
-            if peer.is_damaged_block(key) {
-                buffer = buffer.without_gpudirect();
-            }
-            GetItem { key, buffer }
-        };
-        let mut items: Vec<_> = pending.iter_mut().map(ask).collect();
-        // The wait is for the blocks of other gets, so it does not count against this node.
-        if tokio::time::timeout_at(until.into(), connection.reserve(&mut items)).await.is_err() {
-            for (block, item) in pending.iter_mut().zip(items) {
-                block.record_failure(BlockStatus::DeadlineExceeded, item.buffer);
-                block.keep_last_resort(peer.node, incarnation);
-            }
-            return pending;
+        // After a failed transfer, the remaining portions must not use the same connection.
+        if has_lost_portion.load(Ordering::Relaxed) || Instant::now() >= round.until {
+            return portion.into_skipped();
         }
-        let is_from_own_node = self.topology.local_node() == Some(peer.node);
-        let mut transfer = self.transfer_log.begin(capacity_bytes, transport, is_from_own_node);
-        let mut measured = MeasuredTransfer::begin(&peer, &pending);
-        let started = Instant::now();
-        let mut completions = connection.with_trace(trace).get(items, incarnation, urgency, until);
-        let mut outcome = CallOutcome::Timeout;
-        let mut left: Vec<Option<PendingBlock>> = pending.into_iter().map(Some).collect();
-        // If RDMA delivers nothing for half of the time, the missing blocks are requested over TCP.
-        let timeout = attempt_deadline(until, 2).saturating_duration_since(started);
-        let can_use_tcp =
-            transport == TransportKind::Rdma && !is_last && had_time_to_answer(started, started + timeout);
-        let mut idle_timer = pin!(tokio::time::sleep(timeout));
-        let mut progress_timer = pin!(tokio::time::sleep(PROGRESS_INTERVAL));
-        let mut is_abandoned = false;
-        let mut has_rdma_corrupted = false;
-        loop {
-            let completion = tokio::select! {
-                biased;
-                completion = completions.next() => completion,
-                () = &mut idle_timer, if can_use_tcp => {
-                    outcome = CallOutcome::Timeout;
-                    None
-                }
-                () = &mut progress_timer, if has_alternatives => {
-                    progress_timer.as_mut().reset(tokio::time::Instant::now() + PROGRESS_INTERVAL);
-                    is_abandoned = measured.is_straggling(&alternatives);
-                    if is_abandoned { None } else { continue }
-                }
-            };
-            let Some(completion) = completion else { break };
-            let Some(slot) = left.get_mut(completion.index as usize) else { continue };
-            match completion.result {
-                Ok(got) => {
-                    outcome = CallOutcome::Answered;
-                    transfer.record_block(got.tier, got.len);
-                    if let Some(block) = slot.take() {
-                        measured.record_block(got.len);
-                        let hit =
-                            Hit { buffer: completion.buffer, tier: got.tier, node: peer.node, transport };
-                        // The receiver is polled together with this future, so it still exists.
-                        let _ = results.send((block.index, hit));
-                    }
-                }
-                Err(status) => {
-                    outcome = outcome.max(CallOutcome::from_status(status));
-                    let Some(block) = slot else { continue };
-                    // A node that finds the damage itself sends no block.
-                    let has_arrived_corrupt = status == BlockStatus::Corrupt && completion.block_len > 0;
-                    let key = keys[block.index];
-                    if has_arrived_corrupt && transport != TransportKind::Rdma {
-                        peer.record_damaged_block(key);
-                    } else if has_arrived_corrupt && !peer.is_damaged_block(key) {
-                        block.last_resorts.push((peer.node, incarnation));
-                        // The fabric pauses GPUDirect by itself, and the connection remains usable.
-                        has_rdma_corrupted |= completion.buffer.gpu_path() != Some(GpuPath::GpuDirect);
-                    }
-                    block.record_failure(status, completion.buffer);
-                }
-            }
-            if can_use_tcp {
-                idle_timer.as_mut().reset(tokio::time::Instant::now() + timeout);
-            }
+        let missing = self.fetch_portion(keys, portion, round, hits).await;
+        if missing.iter().any(PendingBlock::is_lost) {
+            has_lost_portion.store(true, Ordering::Relaxed);
         }
-        let count = left.len();
-        let mut left: Vec<PendingBlock> = left.into_iter().flatten().collect();
-        if let Some(first) = left.first() {
-            tracing::debug!(
-                trace_id = trace::id_field(trace), node = %peer.node, blocks = left.len(),
-                reason = first.reason.as_str(), "a node did not deliver blocks"
-            );
-        }
-        measured.end(is_abandoned || outcome == CallOutcome::Timeout);
-        if is_abandoned {
-            // The node is slow, which is no failure.
-            left.iter_mut().for_each(|block| block.keep_last_resort(peer.node, incarnation));
-            return left;
-        }
-        if transport == TransportKind::Rdma {
-            // The connection may have closed after it delivered some blocks.
-            outcome = if connection.is_closed() { CallOutcome::Disconnected } else { outcome };
-            if has_rdma_corrupted {
-                tracing::warn!(
-                    "a block of {} has a wrong checksum after RDMA, so RDMA is paused; if this repeats, check \
-                     the error counters of both NICs",
-                    peer.health.describe()
-                );
-                outcome = CallOutcome::Disconnected;
-            }
-            left.iter_mut().for_each(|block| block.keep_last_resort(peer.node, incarnation));
-        }
-        peer.record_call(connection.endpoint(), outcome, started, until);
-        match left.first() {
-            _ if left.len() < count => peer.record_lateness(None),
-            Some(block)
-                if outcome == CallOutcome::Timeout
-                    && transport != TransportKind::Rdma
-                    && had_time_to_answer(started, until) =>
-            {
-                let timeout = until.saturating_duration_since(started);
-                peer.record_lateness(Some(LateBlock { key: keys[block.index], timeout }));
-            }
-            _ => {}
-        }
-        left
+        missing
     }
 
     /// Repeats the lookup for blocks whose node has registered again or may have moved them. The answer only
@@ -390,25 +264,30 @@ impl ClientState {
         replicas: &mut BTreeMap<usize, Vec<Replica>>,
         deadline: Instant,
     ) {
-        let may_move = self.topology.has_several_nodes();
-        let outdated = |block: &mut PendingBlock| {
-            let may_have_moved =
-                std::mem::take(&mut block.has_left) && may_move && block.is_exhausted(replicas);
-            (std::mem::take(&mut block.is_stale) || may_have_moved).then_some(block.index)
-        };
-        let stale: Vec<usize> = pending.iter_mut().filter_map(outdated).collect();
-        if stale.is_empty() {
+        let can_blocks_move = self.topology.has_several_nodes();
+        let mut stale_indexes = Vec::new();
+        for block in pending {
+            // A block that has left one node needs no lookup while it has another known replica.
+            let may_have_moved = block.has_left && can_blocks_move && block.is_exhausted(replicas);
+            if block.is_stale || may_have_moved {
+                stale_indexes.push(block.index);
+            }
+            block.has_left = false;
+            block.is_stale = false;
+        }
+        if stale_indexes.is_empty() {
             return;
         }
+
         // Half of the remaining time is left for the get itself.
-        let Some(found) = self.lookup_positions(&lookup.chain, &stale, attempt_deadline(deadline, 2)).await
+        let Some(answer) = self.lookup_positions(&lookup.chain, &stale_indexes, halfway_to(deadline)).await
         else {
             return;
         };
-        for (index, found) in stale.into_iter().zip(found) {
-            let known = replicas.entry(index).or_default();
-            known.retain(|old| !found.iter().any(|new| new.node == old.node));
-            known.extend(found);
+        for (index, new_replicas) in stale_indexes.into_iter().zip(answer) {
+            let block_replicas = replicas.entry(index).or_default();
+            block_replicas.retain(|old| !new_replicas.iter().any(|new| new.node == old.node));
+            block_replicas.extend(new_replicas);
         }
     }
 }

@@ -1,36 +1,32 @@
 //! The choice of the node for each block of a get, and the measurement of the transfers on which that choice depends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_fabric::BlockBuf;
-use hearth_proto::limits::BLOCK_BYTES_MAX;
 use hearth_proto::{BlockKey, Incarnation, NodeId, Tier, Urgency};
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::batch::{Batch, PendingBlock};
 use super::{MissReason, RoundOptions};
 use crate::blocks::lookup::Replica;
-use crate::nodes::{AVOIDED_FACTOR, DataPeer, ReadSource, best_rate, choose_source};
+use crate::nodes::{AVOIDED_FACTOR, DataPeer, ReadSource, Topology, best_rate, choose_source};
 use crate::rpc::ClientState;
 
-/// Interval at which a transfer is compared with the rates of other replicas.
-pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
-/// Time limit for connecting to a node while another one has the blocks too.
-pub(super) const CONNECT_TIMEOUT_WITH_ALTERNATIVES: Duration = Duration::from_millis(250);
 /// Consecutive checks that a transfer must fail before it is abandoned. One can fail because this process was paused.
 const FAILED_CHECKS_MAX: u32 = 2;
 /// Payload of a probe. A smaller one would pass a limited link in one burst.
 const PROBE_BYTES: usize = 1 << 20;
+/// Limit of blocks in a probe. It applies if the blocks are small, or their length is unknown.
 const PROBE_BLOCKS_MAX: usize = 64;
+/// Time limit of a probe. It can be long enough for a very slow node, because no call waits for a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The nodes that a round has examined, with the blocks that it has assigned to each; `None` for unreachable ones.
-type RoundSources = BTreeMap<NodeId, Option<(Arc<DataPeer>, ReadSource)>>;
+/// One batch for each registration of a node.
+type BatchesByNode = BTreeMap<(NodeId, Incarnation), Batch>;
 
 /// The blocks of one round, grouped by node.
-#[derive(Default)]
 pub(super) struct RoundPlan {
     pub(super) batches: Vec<Batch>,
     /// Blocks without a reachable replica.
@@ -39,14 +35,38 @@ pub(super) struct RoundPlan {
     pub(super) probes: Vec<Batch>,
 }
 
-/// A running transfer from one node. Dropping it returns its blocks to the node's count.
+/// The nodes that a round has examined. Each is examined once, because at the end of a pause a node admits only one call.
+#[derive(Default)]
+struct RoundNodes {
+    reachable: BTreeMap<NodeId, ReachableNode>,
+    /// Nodes that are down or paused.
+    unreachable: BTreeSet<NodeId>,
+}
+
+struct ReachableNode {
+    peer: Arc<DataPeer>,
+    /// The blocks in flight include those that the round has assigned to the node so far.
+    source: ReadSource,
+}
+
+/// The probes that a round has planned so far.
+#[derive(Default)]
+struct RoundProbes {
+    /// Whether this round probes a node. Each node is asked once, because it allows only one probe per interval.
+    is_due: BTreeMap<NodeId, bool>,
+    batches: BatchesByNode,
+}
+
+/// A running transfer from one node. Dropping it subtracts its missing blocks from the node's blocks in flight.
 pub(super) struct MeasuredTransfer<'a> {
     peer: &'a DataPeer,
     started_at: Instant,
-    delivered_before: u64,
+    /// The bytes that the node had delivered when the transfer started.
+    delivered_bytes_before: u64,
     missing_blocks: usize,
     /// Length of a block if the caller's buffers show it, otherwise zero.
     block_bytes: u64,
+    /// Number of consecutive checks in which another replica was much faster.
     failed_checks: u32,
 }
 
@@ -57,61 +77,62 @@ impl ClientState {
         replicas: &BTreeMap<usize, Vec<Replica>>,
         pending: Vec<PendingBlock>,
     ) -> RoundPlan {
-        let (now, mut known, mut plan) = (Instant::now(), RoundSources::new(), RoundPlan::default());
-        let (mut batches, mut probes) = (BTreeMap::new(), BTreeMap::new());
-        let mut is_probed: BTreeMap<NodeId, bool> = BTreeMap::new();
+        let now = Instant::now();
         let rotation = self.topology.next_rotation();
+        let mut nodes = RoundNodes::default();
+        let mut probes = RoundProbes::default();
+        let mut batches = BatchesByNode::new();
+        let mut unavailable = Vec::new();
         for mut block in pending {
             let mut candidates = block.take_candidates(&replicas[&block.index]);
-            let has_candidates = !candidates.is_empty();
-            candidates.retain(|replica| {
-                known.entry(replica.node).or_insert_with(|| self.read_source(replica.node, now)).is_some()
-            });
-            let first = rotation % candidates.len().max(1);
-            candidates.rotate_left(first);
-            let state_of =
-                |replica: &Replica| known[&replica.node].as_ref().expect("unreachable nodes were removed");
-            let source_of =
-                |replica| ReadSource { is_on_disk: Replica::is_on_disk(replica), ..state_of(replica).1 };
-            let sources: Vec<ReadSource> = candidates.iter().map(source_of).collect();
-            let Some(chosen) = choose_source(&sources) else {
-                block.reason = if has_candidates { MissReason::Unreachable } else { block.reason };
-                plan.unavailable.push(block);
+            if candidates.is_empty() {
+                // The block keeps the reason of its last failure.
+                unavailable.push(block);
                 continue;
-            };
-            let peers: Vec<&Arc<DataPeer>> = candidates.iter().map(|replica| &state_of(replica).0).collect();
-            let others = |at: usize| {
-                peers.iter().enumerate().filter(move |(other, _)| *other != at).map(|(_, peer)| *peer)
-            };
-            for (at, source) in sources.iter().enumerate().filter(|(at, _)| *at != chosen) {
-                let is_farther =
-                    source.distance > sources[chosen].distance && sources[chosen].speed.is_delaying();
-                if (source.speed.is_avoided(best_rate(&sources)) || is_farther)
-                    && *is_probed.entry(peers[at].node).or_insert_with(|| peers[at].speed().begin_probe(now))
+            }
+            for candidate in &candidates {
+                nodes.examine(candidate.node, &self.topology, now);
+            }
+            candidates.retain(|candidate| nodes.reachable.contains_key(&candidate.node));
+            if candidates.is_empty() {
+                block.reason = MissReason::Unreachable;
+                unavailable.push(block);
+                continue;
+            }
+
+            // The first of equal sources is chosen, so the rotation spreads gets over them.
+            let first = rotation % candidates.len();
+            candidates.rotate_left(first);
+            let sources: Vec<ReadSource> =
+                candidates.iter().map(|candidate| nodes.source(candidate)).collect();
+            let chosen = choose_source(&sources).expect("there is a candidate");
+
+            for (position, candidate) in candidates.iter().enumerate() {
+                if position != chosen
+                    && is_worth_probing(&sources[position], &sources[chosen], best_rate(&sources))
                 {
-                    add_probe(batch_of(&mut probes, &candidates[at], peers[at]), &block, others(at));
+                    let alternatives = nodes.other_peers(&candidates, candidate.node);
+                    probes.add(&block, candidate, nodes.peer(candidate.node), alternatives, now);
                 }
             }
+
             let replica = candidates[chosen];
             block.tried.push((replica.node, replica.incarnation));
-            batch_of(&mut batches, &replica, peers[chosen]).push(block, others(chosen));
-            if let Some(Some((_, source))) = known.get_mut(&replica.node) {
-                source.speed.in_flight_blocks += 1;
-            }
+            let batch = batch_of(&mut batches, &replica, nodes.peer(replica.node));
+            batch.push(block, nodes.other_peers(&candidates, replica.node));
+            nodes.count_assigned_block(replica.node);
         }
-        RoundPlan { batches: batches.into_values().collect(), probes: probes.into_values().collect(), ..plan }
-    }
-
-    fn read_source(&self, node: NodeId, now: Instant) -> Option<(Arc<DataPeer>, ReadSource)> {
-        let peer = self.topology.data_peer(node).filter(|peer| peer.admits(now))?;
-        let source =
-            ReadSource { speed: *peer.speed(), distance: self.topology.distance(node), is_on_disk: false };
-        Some((peer, source))
+        RoundPlan {
+            batches: batches.into_values().collect(),
+            unavailable,
+            probes: probes.batches.into_values().collect(),
+        }
     }
 
     /// Reads blocks in the background and discards them. No call waits for this, and it ends by a deadline.
     pub(super) fn spawn_probe(self: &Arc<Self>, keys: &[BlockKey], probe: Batch) {
-        let (state, keys) = (Arc::clone(self), keys.to_vec());
+        let state = Arc::clone(self);
+        let keys = keys.to_vec();
         let round = RoundOptions {
             urgency: Urgency::Normal,
             until: Instant::now() + PROBE_TIMEOUT,
@@ -119,84 +140,147 @@ impl ClientState {
             trace: None,
         };
         tokio::spawn(async move {
-            let (results, _hits) = unbounded_channel();
-            state.fetch_portion(&keys, probe, round, &results).await;
+            let (hits, _unread_hits) = unbounded_channel();
+            state.fetch_portion(&keys, probe, round, &hits).await;
         });
     }
 }
 
-fn batch_of<'a>(
-    batches: &'a mut BTreeMap<(NodeId, Incarnation), Batch>,
-    replica: &Replica,
-    peer: &Arc<DataPeer>,
-) -> &'a mut Batch {
+impl RoundNodes {
+    /// Records whether a node is reachable, and its speed and distance, unless this round has examined it before.
+    fn examine(&mut self, node: NodeId, topology: &Topology, now: Instant) {
+        if self.reachable.contains_key(&node) || self.unreachable.contains(&node) {
+            return;
+        }
+        if let Some(peer) = topology.data_peer(node)
+            && peer.admits(now)
+        {
+            let source =
+                ReadSource { speed: *peer.speed(), distance: topology.distance(node), is_on_disk: false };
+            self.reachable.insert(node, ReachableNode { peer, source });
+        } else {
+            self.unreachable.insert(node);
+        }
+    }
+
+    /// Describes a replica on a reachable node.
+    fn source(&self, replica: &Replica) -> ReadSource {
+        let is_on_disk = replica.tier > Tier::Host;
+        ReadSource { is_on_disk, ..self.reachable[&replica.node].source }
+    }
+
+    /// Returns the block service of a reachable node.
+    fn peer(&self, node: NodeId) -> &Arc<DataPeer> {
+        &self.reachable[&node].peer
+    }
+
+    /// Returns the block services of reachable replicas, except for that of one node.
+    fn other_peers(&self, replicas: &[Replica], except: NodeId) -> impl Iterator<Item = &Arc<DataPeer>> {
+        let others = replicas.iter().filter(move |replica| replica.node != except);
+        others.map(|replica| self.peer(replica.node))
+    }
+
+    /// Counts a block as in flight from a node, so that the round spreads its further blocks over the replicas.
+    fn count_assigned_block(&mut self, node: NodeId) {
+        if let Some(reachable) = self.reachable.get_mut(&node) {
+            reachable.source.speed.in_flight_blocks += 1;
+        }
+    }
+}
+
+impl RoundProbes {
+    /// Adds a block to the probe of a replica's node, if that probe is due and still too small.
+    fn add<'a>(
+        &mut self,
+        block: &PendingBlock,
+        replica: &Replica,
+        peer: &Arc<DataPeer>,
+        alternatives: impl Iterator<Item = &'a Arc<DataPeer>>,
+        now: Instant,
+    ) {
+        let is_due = *self.is_due.entry(peer.node).or_insert_with(|| peer.speed().begin_probe(now));
+        if !is_due {
+            return;
+        }
+
+        let probe = batch_of(&mut self.batches, replica, peer);
+        let latest_block_bytes = peer.speed().block_bytes as usize;
+        let block_bytes = latest_block_bytes.max(block.known_len());
+        let block_count = probe.pending.len();
+        if block_count < PROBE_BLOCKS_MAX && block_count * block_bytes < PROBE_BYTES {
+            probe.push(PendingBlock::new(block.index, BlockBuf::in_place()), alternatives);
+        }
+    }
+}
+
+/// Whether a source that was not chosen should be measured, because it may now be faster than the chosen one. Regular gets
+/// measure neither an avoided source nor a farther one.
+fn is_worth_probing(source: &ReadSource, chosen: &ReadSource, best_rate: f64) -> bool {
+    if source.speed.is_avoided(best_rate) {
+        return true;
+    }
+    source.distance > chosen.distance && chosen.speed.is_delaying()
+}
+
+/// Returns the batch for the node of a replica, and creates it if necessary.
+fn batch_of<'a>(batches: &'a mut BatchesByNode, replica: &Replica, peer: &Arc<DataPeer>) -> &'a mut Batch {
     batches
         .entry((replica.node, replica.incarnation))
         .or_insert_with(|| Batch::new(Arc::clone(peer), replica.incarnation))
 }
 
-/// Adds a block to a probe that is still too small.
-fn add_probe<'a>(
-    probe: &mut Batch,
-    block: &PendingBlock,
-    alternatives: impl Iterator<Item = &'a Arc<DataPeer>>,
-) {
-    let block_bytes = (probe.peer.speed().block_bytes as usize).max(known_len(block));
-    if probe.pending.len() < PROBE_BLOCKS_MAX
-        && probe.pending.len() * block_bytes.max(PROBE_BYTES / PROBE_BLOCKS_MAX) < PROBE_BYTES
-    {
-        probe.push(PendingBlock::new(block.index, BlockBuf::in_place()), alternatives);
-    }
-}
-
-/// The length of a block as far as its buffer shows it; zero if that accepts any length.
-fn known_len(block: &PendingBlock) -> usize {
-    if block.capacity < BLOCK_BYTES_MAX { block.capacity } else { 0 }
-}
-
-impl Replica {
-    fn is_on_disk(&self) -> bool {
-        self.tier > Tier::Host
-    }
-}
-
 impl<'a> MeasuredTransfer<'a> {
+    /// Starts the measurement, and adds the blocks to the node's blocks in flight.
     pub(super) fn begin(peer: &'a DataPeer, blocks: &[PendingBlock]) -> Self {
         let mut speed = peer.speed();
         speed.in_flight_blocks += blocks.len();
         Self {
             peer,
             started_at: Instant::now(),
-            delivered_before: speed.delivered_bytes,
+            delivered_bytes_before: speed.delivered_bytes,
             missing_blocks: blocks.len(),
-            block_bytes: blocks.first().map_or(0, known_len) as u64,
+            block_bytes: blocks.first().map_or(0, PendingBlock::known_len) as u64,
             failed_checks: 0,
         }
     }
 
+    /// Records a block of `len` bytes that has arrived.
     pub(super) fn record_block(&mut self, len: usize) {
         let mut speed = self.peer.speed();
+        debug_assert!(speed.in_flight_blocks >= self.missing_blocks, "`begin` has counted the blocks");
         speed.in_flight_blocks -= 1;
         speed.delivered_bytes += len as u64;
-        (speed.block_bytes, self.block_bytes) = (len as u64, len as u64);
+        speed.block_bytes = len as u64;
+        self.block_bytes = len as u64;
         self.missing_blocks -= 1;
     }
 
-    /// Whether one of the `alternatives` is much faster than this transfer, even if its next block arrived now.
-    pub(super) fn is_straggling(&mut self, alternatives: &[Arc<DataPeer>]) -> bool {
+    /// Checks whether one of the `alternatives` is much faster than this transfer, even if its next block arrived now.
+    pub(super) fn check_progress(&mut self, alternatives: &[Arc<DataPeer>]) {
         let speeds = alternatives.iter().map(|peer| *peer.speed());
-        let Some(best) = speeds.max_by(|a, b| a.rate.total_cmp(&b.rate)) else { return false };
-        let block_bytes = if self.block_bytes > 0 { self.block_bytes } else { best.block_bytes };
-        let bytes = self.peer.speed().delivered_bytes - self.delivered_before + block_bytes;
-        let is_slow = bytes as f64 * AVOIDED_FACTOR < best.rate * self.started_at.elapsed().as_secs_f64();
-        self.failed_checks = if is_slow { self.failed_checks + 1 } else { 0 };
+        let Some(fastest) = speeds.max_by(|one, other| one.rate.total_cmp(&other.rate)) else { return };
+
+        let next_block_bytes = if self.block_bytes > 0 { self.block_bytes } else { fastest.block_bytes };
+        let delivered_bytes = self.peer.speed().delivered_bytes - self.delivered_bytes_before;
+        let best_case_bytes = (delivered_bytes + next_block_bytes) as f64;
+        let alternative_bytes = fastest.rate * self.started_at.elapsed().as_secs_f64();
+        if best_case_bytes * AVOIDED_FACTOR < alternative_bytes {
+            self.failed_checks += 1;
+        } else {
+            self.failed_checks = 0;
+        }
+    }
+
+    /// Whether the transfer has failed enough consecutive checks to be abandoned.
+    pub(super) fn is_straggling(&self) -> bool {
         self.failed_checks >= FAILED_CHECKS_MAX
     }
 
-    /// Records the rate of the transfer. One without blocks shows a rate only if it `has_stalled`, and not after misses.
+    /// Records the rate of the transfer. A transfer without blocks counts only if it `has_stalled`, because misses do not show
+    /// that a node is slow.
     pub(super) fn end(self, has_stalled: bool) {
         let mut speed = self.peer.speed();
-        let bytes = speed.delivered_bytes - self.delivered_before;
+        let bytes = speed.delivered_bytes - self.delivered_bytes_before;
         if bytes > 0 || has_stalled {
             speed.record(bytes, self.started_at.elapsed(), Instant::now());
         }

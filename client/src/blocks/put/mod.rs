@@ -28,7 +28,7 @@ use crate::chain::Chain;
 use crate::config::ClientConfig;
 use crate::error::RequestError;
 use crate::nodes::DataPeer;
-use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, attempt_deadline};
+use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, attempt_deadline, halfway_to};
 use crate::trace::{self, with_trace};
 use node_call::{NodeCall, UnstoredBlock};
 use split::{BlockDestination, PutNodes, split_put};
@@ -36,7 +36,8 @@ use split::{BlockDestination, PutNodes, split_put};
 /// A request without payloads takes at most 1/N of the time of a put, where N is this value. The remaining time is enough to
 /// store the blocks if a node does not answer.
 const QUERY_TIME_DIVISOR: usize = 4;
-/// Time limit of a request without payloads in a put with a long deadline.
+/// Time limit of a request without payloads in a put with a long deadline. Such a request does not get slower with the size of
+/// the put, so a silent node need not cost more.
 const QUERY_TIME_MAX: Duration = Duration::from_secs(1);
 /// Nodes with free space that receive failed blocks. The last attempt remains for the own node, which stores every block by
 /// evicting others.
@@ -132,13 +133,14 @@ impl ClientState {
     ) -> Result<(), RequestError> {
         let deadline = self.deadline(options.timeout);
         for block in blocks {
-            check(chain, block)?;
+            check_block(chain, block)?;
         }
         if blocks.is_empty() {
             return Ok(());
         }
+
         // The channel holds at most one result per block.
-        let (results, mut arrived) = unbounded_channel();
+        let (result_sender, mut result_receiver) = unbounded_channel();
         let put = PutCall {
             config: &self.config,
             chain,
@@ -147,10 +149,11 @@ impl ClientState {
             ack: options.ack,
             deadline,
             trace: trace::current_or_new(),
-            results,
+            results: result_sender,
         };
+        // This ends when the put has ended and dropped its sender.
         let report = async {
-            while let Some((position, result)) = arrived.recv().await {
+            while let Some((position, result)) = result_receiver.recv().await {
                 done(position, result);
             }
         };
@@ -165,25 +168,29 @@ impl ClientState {
         chain: &Chain,
         deadline: Instant,
     ) -> Vec<Arc<DataPeer>> {
-        let spread = u64::from_le_bytes(chain.keys()[0].0[..8].try_into().expect("a key has 32 bytes"));
-        let known = self.topology.write_targets(spread);
-        if !known.is_empty() {
+        // The first key decides the order of the other nodes, so that different chains prefer different ones.
+        let key_prefix = chain.keys()[0].0.first_chunk().expect("a key has 32 bytes");
+        let spread = u64::from_le_bytes(*key_prefix);
+        let targets = self.topology.write_targets(spread);
+        if !targets.is_empty() {
             self.refresh_nodes_if_old();
-            return known;
+            return targets;
         }
+
         // A failed discovery shows as "unreachable" in every result.
-        let _ = tokio::time::timeout_at(attempt_deadline(deadline, 2).into(), self.nodes()).await;
+        let _ = tokio::time::timeout_at(halfway_to(deadline).into(), self.nodes()).await;
         self.topology.write_targets(spread)
     }
 
     /// Stores the blocks, and reports one result for each.
     async fn run_put(&self, put: PutCall<'_>) {
         let unstored = if put.targets.is_empty() {
-            (0..put.blocks.len()).map(|position| UnstoredBlock::new(position, false)).collect()
+            (0..put.blocks.len()).map(UnstoredBlock::new).collect()
         } else {
             let plan = self.plan_put(&put).await;
             put.execute(plan).await
         };
+
         if let Some(first) = unstored.first() {
             let trace_id = trace::id_field(put.trace);
             tracing::debug!(
@@ -200,7 +207,10 @@ impl ClientState {
 
     /// Chooses a node for each block, with a lookup if necessary. The put has at least one target.
     async fn plan_put(&self, put: &PutCall<'_>) -> PutPlan {
+        debug_assert!(!put.targets.is_empty(), "`run_put` plans no put without targets");
         let first = put.targets[0].node;
+
+        // The lookup and the split need the blocks in chain order.
         let mut positions: Vec<usize> = (0..put.blocks.len()).collect();
         positions.sort_by_key(|&position| put.blocks[position].index);
         let keys: Vec<BlockKey> =
@@ -262,16 +272,16 @@ impl ClientState {
         let mut usable = Vec::new();
         for part in &lookup.overflow {
             let node = NodeId(part.node_id);
-            if put.target(node).is_some()
-                && !slow_nodes.contains(&node.0)
-                && self.can_acknowledge(node, put.ack)
-            {
+            let is_up = put.target(node).is_some();
+            let is_slow = slow_nodes.contains(&part.node_id);
+            if is_up && !is_slow && self.can_acknowledge(node, put.ack) {
                 usable.push(*part);
             }
         }
         usable
     }
 
+    /// Whether a node can give this acknowledgement. A durable one needs a disk.
     fn can_acknowledge(&self, node: NodeId, ack: AckLevel) -> bool {
         ack == AckLevel::Host || self.topology.has_disk(node)
     }
@@ -296,9 +306,11 @@ impl PutPlan {
     }
 
     fn add(&mut self, position: usize, destination: BlockDestination) {
-        let (BlockDestination::Stored(node) | BlockDestination::New(node)) = destination;
-        let is_stored = matches!(destination, BlockDestination::Stored(_));
-        self.blocks_by_node.entry(node).or_default().push(UnstoredBlock::new(position, is_stored));
+        let (node, block) = match destination {
+            BlockDestination::Stored(node) => (node, UnstoredBlock::listed(position)),
+            BlockDestination::New(node) => (node, UnstoredBlock::new(position)),
+        };
+        self.blocks_by_node.entry(node).or_default().push(block);
     }
 }
 
@@ -331,6 +343,7 @@ impl PutCall<'_> {
         let mut failed_nodes = Vec::new();
         for ((node, blocks), outcome) in plan.blocks_by_node.into_iter().zip(outcomes) {
             let Some(outcome) = outcome else {
+                // The node is paused or no time was left, so nothing was sent.
                 pending.extend(blocks);
                 continue;
             };
@@ -342,6 +355,7 @@ impl PutCall<'_> {
         if pending.is_empty() {
             return pending;
         }
+
         // A listed block counts as new if its node has not confirmed it.
         for block in &mut pending {
             block.is_stored = false;
@@ -354,17 +368,23 @@ impl PutCall<'_> {
     fn planned_call(&self, node: NodeId, blocks: &[UnstoredBlock]) -> NodeCall<'_> {
         let peer = self.target(node).expect("a plan names only targets");
         if node == self.targets[0].node {
-            let tries = self.targets.len().min(CALL_ATTEMPTS_MAX as usize);
-            return NodeCall { put: self, peer, deadline: self.deadline, tries };
+            // Each node that may be tried after the first target keeps a share of the time.
+            let time_shares = self.targets.len().min(CALL_ATTEMPTS_MAX as usize);
+            return NodeCall { put: self, peer, deadline: self.deadline, time_shares };
         }
-        if blocks.iter().any(|block| !block.is_stored) {
+        let is_overflow = blocks.iter().any(|block| !block.is_stored);
+        if is_overflow {
             // Half of the time remains for the first target, in case the node of an overflow is slow.
-            return NodeCall { put: self, peer, deadline: attempt_deadline(self.deadline, 2), tries: 2 };
+            return NodeCall { put: self, peer, deadline: halfway_to(self.deadline), time_shares: 2 };
         }
+
+        // The node only confirms blocks that it stores already.
         match self.ack {
             // The node may have to write the stored blocks to its disk.
-            AckLevel::Durable => NodeCall { put: self, peer, deadline: self.deadline, tries: 2 },
-            AckLevel::Host => NodeCall { put: self, peer, deadline: query_deadline(self.deadline), tries: 1 },
+            AckLevel::Durable => NodeCall { put: self, peer, deadline: self.deadline, time_shares: 2 },
+            AckLevel::Host => {
+                NodeCall { put: self, peer, deadline: query_deadline(self.deadline), time_shares: 1 }
+            }
         }
     }
 
@@ -376,19 +396,22 @@ impl PutCall<'_> {
         failed_nodes: &[NodeId],
     ) -> Vec<UnstoredBlock> {
         let peers = self.retry_peers(spare_nodes, failed_nodes);
-        let mut attempts = CALL_ATTEMPTS_MAX as usize;
+        let mut attempts_left = CALL_ATTEMPTS_MAX as usize;
+        // A failed call to the first target was the first attempt.
         if failed_nodes.contains(&self.targets[0].node) {
-            attempts -= 1;
+            attempts_left -= 1;
         }
+
         for (position, &peer) in peers.iter().enumerate() {
-            if attempts == 0 || pending.is_empty() {
+            if attempts_left == 0 || pending.is_empty() {
                 break;
             }
-            let tries = attempts.min(peers.len() - position);
-            let call = NodeCall { put: self, peer, deadline: self.deadline, tries };
+            let time_shares = attempts_left.min(peers.len() - position);
+            let call = NodeCall { put: self, peer, deadline: self.deadline, time_shares };
+            // A paused node is skipped, and uses no attempt.
             if let Some(outcome) = call.send(&pending).await {
                 pending = outcome.pending;
-                attempts -= 1;
+                attempts_left -= 1;
             }
         }
         pending
@@ -423,7 +446,8 @@ fn query_deadline(deadline: Instant) -> Instant {
     attempt_deadline(deadline, QUERY_TIME_DIVISOR).min(Instant::now() + QUERY_TIME_MAX)
 }
 
-fn check(chain: &Chain, block: &PutBlock) -> Result<(), RequestError> {
+/// Checks that a block is in the chain and has a valid length.
+fn check_block(chain: &Chain, block: &PutBlock) -> Result<(), RequestError> {
     let index = block.index;
     let len = block.payload.len();
     if index >= chain.len() {

@@ -26,9 +26,14 @@ pub(super) struct UnstoredBlock {
 }
 
 impl UnstoredBlock {
-    /// A block that has not been sent yet.
-    pub(super) fn new(position: usize, is_stored: bool) -> Self {
-        Self { position, is_stored, reason: NotStoredReason::Unreachable }
+    /// A new block that has not been sent yet.
+    pub(super) fn new(position: usize) -> Self {
+        Self { position, is_stored: false, reason: NotStoredReason::Unreachable }
+    }
+
+    /// A block that the directory lists on the node to which it will be sent.
+    pub(super) fn listed(position: usize) -> Self {
+        Self { is_stored: true, ..Self::new(position) }
     }
 }
 
@@ -51,7 +56,7 @@ pub(super) struct NodeCall<'a> {
     pub(super) deadline: Instant,
     /// Number of nodes that share the time until `deadline`, including this one. The call ends when the node has been
     /// silent for its share.
-    pub(super) tries: usize,
+    pub(super) time_shares: usize,
 }
 
 impl NodeCall<'_> {
@@ -77,6 +82,7 @@ impl NodeCall<'_> {
         for stripe in distribute(blocks, stripes) {
             calls.push(self.send_stripe(stripe));
         }
+
         let mut total = NodeCallOutcome::default();
         for outcome in join_all(calls).await {
             total.pending.extend(outcome.pending);
@@ -88,17 +94,18 @@ impl NodeCall<'_> {
 
     /// Sends blocks over one connection.
     async fn send_stripe(&self, blocks: Vec<UnstoredBlock>) -> NodeCallOutcome {
-        let connect_deadline = attempt_deadline(self.deadline, self.tries);
+        let connect_deadline = attempt_deadline(self.deadline, self.time_shares);
         let connected =
             self.peer.connection(self.put.config, self.transfer_spec(&blocks), connect_deadline).await;
         let Ok(connection) = connected else {
             return NodeCallOutcome { pending: blocks, has_failed: true, has_lost_rdma: false };
         };
+
         let uses_rdma = connection.transport_kind() == TransportKind::Rdma;
         // An RDMA call leaves a share of the time for its repetition over TCP.
-        let tries = self.tries + usize::from(uses_rdma);
+        let time_shares = if uses_rdma { self.time_shares + 1 } else { self.time_shares };
         let started = Instant::now();
-        let first_answer_deadline = attempt_deadline(self.deadline, tries).min(self.deadline);
+        let first_answer_deadline = attempt_deadline(self.deadline, time_shares).min(self.deadline);
         let idle_timeout = first_answer_deadline.saturating_duration_since(started);
         let mut idle_timer = pin!(tokio::time::sleep_until(first_answer_deadline.into()));
 
@@ -112,7 +119,7 @@ impl NodeCall<'_> {
                 biased;
                 completion = completions.next() => completion,
                 // The last node gets all of the remaining time.
-                () = &mut idle_timer, if tries > 1 => {
+                () = &mut idle_timer, if time_shares > 1 => {
                     if uses_rdma {
                         // Earlier acknowledgements do not prove that the RDMA connection still works.
                         health = CallOutcome::Timeout;
@@ -121,11 +128,9 @@ impl NodeCall<'_> {
                 }
             };
             let Some(completion) = completion else { break };
-            let Some(block) = unanswered.get_mut(completion.index as usize).and_then(Option::take) else {
-                continue;
-            };
-            let status = completion.result.err().unwrap_or(BlockStatus::Ok);
-            health = health.max(CallOutcome::from_status(status));
+            let Some(slot) = unanswered.get_mut(completion.index as usize) else { continue };
+            let Some(block) = slot.take() else { continue };
+            health = health.max(CallOutcome::from_result(&completion.result));
             self.handle_answer(block, completion.result, &mut outcome);
             let next_answer_deadline = (Instant::now() + idle_timeout).min(self.deadline);
             idle_timer.as_mut().reset(next_answer_deadline.into());

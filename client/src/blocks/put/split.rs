@@ -31,7 +31,7 @@ pub(super) fn split_put(
     replicas: &[Vec<Replica>],
     nodes: &PutNodes<'_>,
 ) -> Vec<BlockDestination> {
-    assert_eq!(payload_lens.len(), replicas.len());
+    debug_assert_eq!(payload_lens.len(), replicas.len(), "a lookup has one entry for each key");
     let mut destinations = Vec::with_capacity(replicas.len());
     let mut new_positions = Vec::new();
     for (position, listed) in replicas.iter().enumerate() {
@@ -43,6 +43,7 @@ pub(super) fn split_put(
             }
         }
     }
+
     for part in nodes.overflow {
         let mut assigned_bytes = 0;
         while assigned_bytes < part.bytes
