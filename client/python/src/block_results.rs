@@ -31,7 +31,10 @@ impl BlockResults {
     /// `deadline`, `unreachable`, `overloaded`, `full`, `corrupt`, `refused`, `claimed_by_other` or `wrong_size`.
     #[getter]
     fn statuses(&self) -> Vec<&'static str> {
-        self.blocks.iter().map(|outcome| outcome.unwrap_or_else(|why| why)).collect()
+        let statuses = self.blocks.iter().map(|outcome| match *outcome {
+            Ok(status) | Err(status) => status,
+        });
+        statuses.collect()
     }
 
     fn __len__(&self) -> usize {
@@ -39,9 +42,14 @@ impl BlockResults {
     }
 
     fn __getitem__(&self, index: isize) -> PyResult<bool> {
-        let from_end = if index < 0 { self.blocks.len() } else { 0 };
-        let outcome = from_end.checked_add_signed(index).and_then(|index| self.blocks.get(index));
-        outcome.map(Result::is_ok).ok_or_else(|| PyIndexError::new_err("block index out of range"))
+        // A negative index counts from the end, as in a list.
+        let origin = if index < 0 { self.blocks.len() } else { 0 };
+        if let Some(position) = origin.checked_add_signed(index)
+            && let Some(outcome) = self.blocks.get(position)
+        {
+            return Ok(outcome.is_ok());
+        }
+        Err(PyIndexError::new_err("block index out of range"))
     }
 
     fn __iter__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyIterator>> {

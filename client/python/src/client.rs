@@ -1,5 +1,6 @@
 //! The native client that the Python class `hearth.Client` uses. It converts arguments and submits jobs.
 
+use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +33,7 @@ pub(crate) struct NativeClient {
 }
 
 impl NativeClient {
+    /// Starts a job that needs no memory of the caller.
     fn submit(
         &self,
         layout: &[u8],
@@ -39,9 +41,12 @@ impl NativeClient {
         deadline_ms: u64,
         operation: BlockOperation,
     ) -> Result<Job, ClientError> {
-        Ok(Job::new(self.jobs.submit(self.request(layout, keys, deadline_ms)?, operation)?))
+        let request = self.request(layout, keys, deadline_ms)?;
+        let handle = self.jobs.submit(request, operation)?;
+        Ok(Job::new(handle))
     }
 
+    /// Converts the arguments that all jobs have, and adds the parts and the trace of this client.
     fn request(
         &self,
         layout: &[u8],
@@ -50,8 +55,15 @@ impl NativeClient {
     ) -> Result<JobRequest, ClientError> {
         // This may be the first call after a fork.
         forward_logs(keys.py());
-        let mut request = job_request(layout, keys, deadline_ms)?.with_parts(self.parts.clone())?;
-        request.trace = self.trace.unwrap_or(request.trace);
+
+        let Ok(layout) = layout.try_into() else {
+            return Err(ClientError::Request("a layout id has 32 bytes".into()));
+        };
+        let request = JobRequest::new(LayoutId(layout), prefix_hashes(keys)?, deadline_ms)?;
+        let mut request = request.with_parts(self.parts.clone())?;
+        if let Some(trace) = self.trace {
+            request.trace = trace;
+        }
         Ok(request)
     }
 }
@@ -69,11 +81,15 @@ impl NativeClient {
     ) -> Result<Self, ClientError> {
         forward_logs(py);
         let mut config = ClientConfig::new(seeds);
-        config.tls = tls_dir.as_deref().map(Tls::read).transpose()?;
-        if let Some(name) = namespace.filter(|name| **name != *config.namespace()) {
-            let own = config.namespace();
+        if let Some(tls_dir) = &tls_dir {
+            config.tls = Some(Tls::read(tls_dir)?);
+        }
+        if let Some(name) = namespace
+            && name != config.namespace()
+        {
+            let granted = config.namespace();
             return Err(ClientError::Access(format!(
-                "the certificate gives access to the namespace {own:?}, not to {name:?}; set `tls_dir` to a folder \
+                "the certificate gives access to the namespace {granted:?}, not to {name:?}; set `tls_dir` to a folder \
                  with a certificate for the URI {TENANT_URI_PREFIX}{name}"
             )));
         }
@@ -81,8 +97,11 @@ impl NativeClient {
             gpu.check_process()?;
             config.memory = memory.clone();
         }
+
         let jobs = Arc::new(JobClient::new(config)?);
-        gpu.iter().try_for_each(|gpu| jobs.attach(&gpu.gpu))?;
+        if let Some(Gpu { gpu, .. }) = gpu {
+            jobs.attach(gpu)?;
+        }
         Ok(Self { jobs, trace: None, parts: SegmentParts::default() })
     }
 
@@ -119,31 +138,21 @@ impl NativeClient {
         target: &GpuBlock,
         deadline_ms: u32,
     ) -> Result<Option<&'static str>, ClientError> {
-        let unknown =
-            || ClientError::Request(format!("{transport:?} is not a transport; use shm, rdma or tcp"));
+        let Some(kind) = TransportKind::ALL.into_iter().find(|kind| kind.as_str() == transport) else {
+            let text = format!("{transport:?} is not a transport; use shm, rdma or tcp");
+            return Err(ClientError::Request(text));
+        };
         let probe = GpuProbe {
-            transport: TransportKind::ALL
-                .into_iter()
-                .find(|kind| kind.as_str() == transport)
-                .ok_or_else(unknown)?,
+            transport: kind,
             gpu: source.gpu.clone(),
             source: source.list.clone(),
             target: target.list.clone(),
             timeout: Duration::from_millis(deadline_ms.into()),
         };
-        match py.detach(|| self.jobs.probe_gpu(&probe))?.transpose() {
-            Ok(path) => Ok(path.map(|path| path.as_str())),
-            Err(error @ ProbeError::Gpu(_)) => Err(ClientError::Device(error.to_string())),
-            // TCP replaces RDMA that damages blocks. The other transports have no replacement.
-            Err(
-                error @ (ProbeError::Block(BlockStatus::Corrupt)
-                | ProbeError::Load(BlockStatus::Corrupt | BlockStatus::IoError)),
-            ) if probe.transport != TransportKind::Rdma => Err(ClientError::Device(error.to_string())),
-            Err(error) => {
-                let causes =
-                    std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-                Err(ClientError::Config(causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")))
-            }
+        match py.detach(|| self.jobs.probe_gpu(&probe))? {
+            None => Ok(None),
+            Some(Ok(path)) => Ok(Some(path.as_str())),
+            Some(Err(error)) => Err(probe_error(&error, kind)),
         }
     }
 
@@ -161,7 +170,8 @@ impl NativeClient {
     ) -> Result<Option<(u32, Vec<String>)>, ClientError> {
         let report = serde_json::from_str(report)
             .map_err(|error| ClientError::Request(format!("the report of an engine is invalid: {error}")))?;
-        match py.detach(|| self.jobs.report_engine(report, Duration::from_millis(deadline_ms.into())))? {
+        let timeout = Duration::from_millis(deadline_ms.into());
+        match py.detach(|| self.jobs.report_engine(report, timeout))? {
             Ok(response) => Ok(Some((response.interval_ms, response.other_traits))),
             Err(error @ CallError::Refused { .. }) => Err(ClientError::Request(error.to_string())),
             Err(_) => Ok(None),
@@ -280,10 +290,12 @@ impl NativeClient {
                 return Err(ClientError::Request(text));
             }
         };
+
         let request = self.request(layout, keys, deadline_ms)?;
         let requirements = MemoryRequirements { access: AccessMode::Write, float: FloatType::named(dtype) };
         let memory = block_memory(&self.jobs, buffers, request.blocks(), block_bytes, requirements)?;
-        Ok(Job::new(self.jobs.submit_get(request, memory, urgency)?))
+        let handle = self.jobs.submit_get(request, memory, urgency)?;
+        Ok(Job::new(handle))
     }
 
     #[allow(clippy::too_many_arguments)] // Python passes them by name.
@@ -302,29 +314,56 @@ impl NativeClient {
     ) -> Result<Job, ClientError> {
         let retention = Retention { priority: Priority::new(priority)?, duration_ms: retention_ms };
         let ack = if durable { AckLevel::Durable } else { AckLevel::Host };
+
         let request = self.request(layout, keys, deadline_ms)?;
         let requirements = MemoryRequirements { access: AccessMode::Read, float: FloatType::named(dtype) };
         let memory = block_memory(&self.jobs, buffers, request.blocks(), block_bytes, requirements)?;
-        Ok(Job::new(self.jobs.submit_put(request, memory, PutJobOptions { depth, ack, retention })?))
+        let handle = self.jobs.submit_put(request, memory, PutJobOptions { depth, ack, retention })?;
+        Ok(Job::new(handle))
     }
 }
 
-/// Converts the arguments that all jobs have.
-fn job_request(layout: &[u8], keys: &Bound<'_, PyAny>, deadline_ms: u64) -> Result<JobRequest, ClientError> {
-    let layout =
-        LayoutId(layout.try_into().map_err(|_| ClientError::Request("a layout id has 32 bytes".into()))?);
-    let not_bytes =
-        || ClientError::Request("keys must be a list of bytes, such as the engine's block hashes".into());
-    let mut hashes = Vec::with_capacity(keys.len().unwrap_or(0).min(CHAIN_BLOCKS_MAX));
-    // One key above the limit suffices for the error.
-    for key in keys.try_iter().map_err(|_| not_bytes())?.take(CHAIN_BLOCKS_MAX + 1) {
-        let key = key.map_err(|_| not_bytes())?;
-        hashes.push(PrefixHash::new(key.cast::<PyBytes>().map_err(|_| not_bytes())?.as_bytes())?);
+/// Converts the failure of a GPU probe. A fault of the GPU, or a damaged block without RDMA, is a device error.
+fn probe_error(error: &ProbeError, transport: TransportKind) -> ClientError {
+    let is_device_error = match error {
+        ProbeError::Gpu(_) => true,
+        // TCP replaces RDMA that damages blocks. The other transports have no replacement.
+        ProbeError::Block(BlockStatus::Corrupt)
+        | ProbeError::Load(BlockStatus::Corrupt | BlockStatus::IoError) => transport != TransportKind::Rdma,
+        _ => false,
+    };
+    if is_device_error {
+        return ClientError::Device(error.to_string());
     }
-    JobRequest::new(layout, hashes, deadline_ms)
+
+    let mut messages = vec![error.to_string()];
+    let mut next_source = error.source();
+    while let Some(source) = next_source {
+        messages.push(source.to_string());
+        next_source = source.source();
+    }
+    ClientError::Config(messages.join(": "))
 }
 
-/// Converts the buffers of `count` blocks. There may be fewer or one more, which the job rejects.
+/// Converts an iterable of `bytes`. Stops after one key above the limit, which suffices for the job to reject them.
+fn prefix_hashes(keys: &Bound<'_, PyAny>) -> Result<Vec<PrefixHash>, ClientError> {
+    // An iterator has no length.
+    let expected_count = keys.len().unwrap_or(0);
+    let mut hashes = Vec::with_capacity(expected_count.min(CHAIN_BLOCKS_MAX));
+    let Ok(keys) = keys.try_iter() else { return Err(keys_are_not_bytes()) };
+    for key in keys.take(CHAIN_BLOCKS_MAX + 1) {
+        let Ok(key) = key else { return Err(keys_are_not_bytes()) };
+        let Ok(bytes) = key.cast::<PyBytes>() else { return Err(keys_are_not_bytes()) };
+        hashes.push(PrefixHash::new(bytes.as_bytes())?);
+    }
+    Ok(hashes)
+}
+
+fn keys_are_not_bytes() -> ClientError {
+    ClientError::Request("keys must be a list of bytes, such as the engine's block hashes".into())
+}
+
+/// Converts the buffers of `count` blocks. Stops after one buffer too many, which suffices for the job to reject them.
 fn block_memory(
     jobs: &JobClient,
     buffers: &Bound<'_, PyAny>,
@@ -332,24 +371,25 @@ fn block_memory(
     block_bytes: Option<usize>,
     requirements: MemoryRequirements,
 ) -> Result<Vec<BlockMemory>, ClientError> {
-    let not_a_list = |_| ClientError::Memory("buffers must be a list with the memory of each block".into());
     let mut memory = Vec::with_capacity(count);
-    for buffer in buffers.try_iter().map_err(not_a_list)? {
-        let index = memory.len();
-        let block = memory_of(&buffer.map_err(not_a_list)?, requirements, jobs);
-        let block = block.map_err(|problem| problem.for_block(index))?;
+    let Ok(buffers) = buffers.try_iter() else { return Err(buffers_are_not_a_list()) };
+    for (index, buffer) in buffers.take(count + 1).enumerate() {
+        let Ok(buffer) = buffer else { return Err(buffers_are_not_a_list()) };
+        let block = memory_of(&buffer, requirements, jobs).map_err(|error| error.for_block(index))?;
         let len = block.block_bytes();
-        if let Some(expected) = block_bytes.filter(|expected| *expected != len) {
+        if let Some(expected) = block_bytes
+            && expected != len
+        {
             let text = format!("the buffer of block {index} has {len} bytes, but blocks have {expected}");
             return Err(ClientError::Memory(text));
         }
         memory.push(block);
-        if memory.len() > count {
-            // One buffer too many suffices for the error.
-            break;
-        }
     }
     Ok(memory)
+}
+
+fn buffers_are_not_a_list() -> ClientError {
+    ClientError::Memory("buffers must be a list with the memory of each block".into())
 }
 
 /// Returns the id of a layout. Blocks of equal layouts are interchangeable.

@@ -23,6 +23,11 @@ pub(crate) enum ClientError {
 }
 
 impl ClientError {
+    /// Converts an exception that an object has raised while its memory was examined.
+    pub(crate) fn unusable_memory(py: Python<'_>, error: &PyErr) -> Self {
+        Self::Memory(error.value(py).to_string())
+    }
+
     /// Adds the index of the block to an error about its memory.
     pub(crate) fn for_block(self, index: usize) -> Self {
         match self {
@@ -43,11 +48,17 @@ impl From<ClientError> for PyErr {
             ClientError::Access(text) => ("AccessError", text),
             ClientError::Closed => ("ClosedError", "the client is closed; create a new one".to_owned()),
         };
-        Python::attach(|py| {
-            let made = py.import("hearth.errors").and_then(|errors| errors.getattr(class)?.call1((&text,)));
-            made.map_or_else(|_| PyRuntimeError::new_err(text), Self::from_value)
+        Python::attach(|py| match new_exception(py, class, &text) {
+            Ok(exception) => Self::from_value(exception),
+            Err(_) => PyRuntimeError::new_err(text),
         })
     }
+}
+
+/// Creates an exception of a class in `hearth.errors`.
+fn new_exception<'py>(py: Python<'py>, class: &str, text: &str) -> PyResult<Bound<'py, PyAny>> {
+    let class = py.import("hearth.errors")?.getattr(class)?;
+    class.call1((text,))
 }
 
 impl From<DiscoveryError> for ClientError {

@@ -58,15 +58,18 @@ impl Gpu {
         blocks: Vec<Bound<'_, GpuBlock>>,
         stream: u64,
     ) -> Result<Vec<Snapshot>, ClientError> {
-        let lists = blocks.iter().map(|block| block.get().list.clone());
-        let staged = lists.map_while(|list| self.memory.staging_buf(list.len()).map(|staged| (list, staged)));
-        let staged = staged.collect();
+        let mut staged_blocks = Vec::new();
+        for block in &blocks {
+            let list = &block.get().list;
+            let Some(staging_buf) = self.memory.staging_buf(list.len()) else { break };
+            staged_blocks.push((list.clone(), staging_buf));
+        }
+
         // SAFETY: the caller guarantees a stream of this GPU.
-        let snapshots = py.detach(|| unsafe { self.gpu.snapshot_in_stream(staged, stream) })?;
-        Ok(snapshots
-            .into_iter()
-            .map(|snapshot| Snapshot { gpu: self.gpu.clone(), copy: Mutex::new(Some(snapshot)) })
-            .collect())
+        let copies = py.detach(|| unsafe { self.gpu.snapshot_in_stream(staged_blocks, stream) })?;
+        let snapshots =
+            copies.into_iter().map(|copy| Snapshot { gpu: self.gpu.clone(), copy: Mutex::new(Some(copy)) });
+        Ok(snapshots.collect())
     }
 
     /// Makes later gets and puts of a `GpuBlock` wait for the work in `stream` so far.
@@ -95,8 +98,13 @@ impl Gpu {
     /// The rates that `Client.probe_gpu` has measured, in bytes per second, by their path.
     #[getter]
     fn path_rates(&self) -> BTreeMap<&'static str, f64> {
-        let rate_of = |path: GpuPath| Some((path.as_str(), self.gpu.paths().bytes_per_second(path)?));
-        GpuPath::ALL.into_iter().filter_map(rate_of).collect()
+        let mut rates = BTreeMap::new();
+        for path in GpuPath::ALL {
+            if let Some(rate) = self.gpu.paths().bytes_per_second(path) {
+                rates.insert(path.as_str(), rate);
+            }
+        }
+        rates
     }
 
     /// The bytes that have arrived intact, by their path: `loopback`, `shm`, `gpudirect`, `rdma_host` and `tcp`.
@@ -129,31 +137,27 @@ impl GpuCache {
         columns: usize,
         null_page: Option<u32>,
     ) -> Result<Self, ClientError> {
-        if let Some([.., stride, len]) = runs.iter().find(|[.., stride, len]| stride < len) {
+        let runs: Vec<PageRun> = runs.into_iter().map(page_run).collect();
+        if let Some(PageRun { stride, len, .. }) = runs.iter().find(|run| run.stride < run.len) {
             return Err(ClientError::Memory(format!(
                 "pages of {len} bytes overlap at a distance of {stride}"
             )));
         }
-        if runs.is_empty()
-            || runs
-                .iter()
-                .any(|[allocation, column, ..]| *allocation >= allocations.len() || *column >= columns)
-        {
+        let has_invalid_run =
+            runs.iter().any(|run| run.allocation >= allocations.len() || run.column >= columns);
+        if runs.is_empty() || has_invalid_run {
             return Err(ClientError::Memory(
                 "a cache needs runs, each with an existing allocation and column".into(),
             ));
         }
-        // SAFETY: the caller guarantees that the owner keeps the memory allocated.
-        let adopt = |(address, len, owner)| unsafe { gpu.gpu.adopt(address, len, owner) };
-        let allocations = allocations.into_iter().map(adopt).collect::<Result<_, _>>()?;
-        let run = |[allocation, column, offset, stride, len]: [usize; 5]| PageRun {
-            allocation,
-            column,
-            offset,
-            stride,
-            len,
-        };
-        let cache = PagedCache::new(allocations, runs.into_iter().map(run).collect(), columns, null_page)?;
+
+        let mut adopted = Vec::with_capacity(allocations.len());
+        for (address, len, owner) in allocations {
+            // SAFETY: the caller guarantees that the owner keeps the memory allocated.
+            let memory = unsafe { gpu.gpu.adopt(address, len, owner) }?;
+            adopted.push(memory);
+        }
+        let cache = PagedCache::new(adopted, runs, columns, null_page)?;
         Ok(Self { gpu: gpu.gpu.clone(), cache })
     }
 
@@ -168,13 +172,24 @@ impl GpuCache {
             );
             return Err(ClientError::Request(text));
         }
-        let block = |pages| {
-            let list = self.cache.block(pages)?;
-            self.gpu.check(&list)?;
-            Ok(GpuBlock { gpu: self.gpu.clone(), list })
-        };
-        py.detach(|| pages.chunks(pages.len() / count).map(block).collect())
+
+        let numbers_per_block = pages.len() / count;
+        py.detach(|| pages.chunks(numbers_per_block).map(|block_pages| self.block(block_pages)).collect())
     }
+}
+
+impl GpuCache {
+    /// Returns the memory of one stored block with these page numbers.
+    fn block(&self, pages: &[u32]) -> Result<GpuBlock, ClientError> {
+        let list = self.cache.block(pages)?;
+        self.gpu.check(&list)?;
+        Ok(GpuBlock { gpu: self.gpu.clone(), list })
+    }
+}
+
+/// Names the five numbers with which Python describes a run of a [`GpuCache`].
+fn page_run([allocation, column, offset, stride, len]: [usize; 5]) -> PageRun {
+    PageRun { allocation, column, offset, stride, len }
 }
 
 /// The memory of one block in a `GpuCache`, as a buffer for gets and puts. They do not wait for the engine's work on the
@@ -204,6 +219,7 @@ impl Snapshot {
 }
 
 impl Snapshot {
+    /// Takes the bytes for their only use, a put or a read.
     pub(crate) fn take(&self) -> Result<hearth_client::Snapshot, ClientError> {
         self.gpu.check_process()?;
         let copy = self.copy.lock().take();

@@ -11,8 +11,10 @@ use pyo3::prelude::*;
 use crate::block_results::BlockResults;
 use crate::jobs::{CompletedJobs, JobHandle};
 
-/// Interval at which a waiting thread checks for signals, such as Ctrl+C.
-const SIGNALS_EVERY: Duration = Duration::from_millis(100);
+/// Interval at which a waiting thread checks for signals, such as Ctrl+C. Python handles no signal while the thread waits.
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Time after its deadline at which a waiting thread cancels a job (INV-DEADLINE).
+const DEADLINE_GRACE: Duration = Duration::from_millis(DEADLINE_GRACE_MS);
 
 /// A running or completed operation on blocks. `result()` waits for its end, `await` does so in asyncio, and
 /// `done()` returns at once.
@@ -46,25 +48,36 @@ impl Job {
         drop(self.handle.take_memory());
     }
 
-    /// Waits until `until`, or until the deadline of the job if that is earlier.
+    /// The time by which the job has ended, or else is cancelled by a thread that waits for it.
+    fn cancel_at(&self) -> Instant {
+        self.handle.deadline() + DEADLINE_GRACE
+    }
+
+    /// Waits for the end of the job until `until`, and returns whether it has ended. Cancels a job that is overdue.
     fn wait_until(&self, py: Python<'_>, until: Instant) -> PyResult<bool> {
-        let last = self.handle.deadline() + Duration::from_millis(DEADLINE_GRACE_MS);
+        let cancel_at = self.cancel_at();
         loop {
-            let now = Instant::now();
-            let next = until.min(last).min(now + SIGNALS_EVERY);
-            if py.detach(|| self.handle.wait_until(next)) {
+            let next_signal_check = Instant::now() + SIGNAL_CHECK_INTERVAL;
+            let wake_at = until.min(cancel_at).min(next_signal_check);
+            let has_ended = py.detach(|| self.handle.wait_until(wake_at));
+            if has_ended {
                 return Ok(true);
             }
-            if Instant::now() >= last {
+
+            let now = Instant::now();
+            if now >= cancel_at {
                 // The job is not executed: the machine is overloaded, or this process was forked from the one
                 // with the job's threads.
                 self.cancel(py);
                 return Ok(true);
             }
-            if Instant::now() >= until {
+            if now >= until {
                 return Ok(false);
             }
-            py.check_signals().inspect_err(|_| self.cancel(py))?;
+            if let Err(interrupt) = py.check_signals() {
+                self.cancel(py);
+                return Err(interrupt);
+            }
         }
     }
 }
@@ -95,14 +108,8 @@ impl Job {
     /// Waits until the job ends, for at most `timeout` seconds. Returns whether it has ended.
     #[pyo3(signature = (timeout=None))]
     fn wait(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
-        let longest = self.handle.deadline() + Duration::from_secs(1);
-        let timeout = timeout.map(|seconds| Duration::try_from_secs_f64(seconds.max(0.0)));
-        let until = match timeout {
-            Some(Ok(timeout)) => {
-                Instant::now().checked_add(timeout).map_or(longest, |until| until.min(longest))
-            }
-            Some(Err(_)) | None => longest,
-        };
+        // Without a timeout, or with one that is too long to represent, the wait lasts as long as the job.
+        let until = timeout.and_then(instant_after).unwrap_or(self.cancel_at());
         self.wait_until(py, until)
     }
 
@@ -125,14 +132,21 @@ impl Job {
     }
 
     fn __await__<'py>(slf: Bound<'py, Self>) -> PyResult<Bound<'py, PyAny>> {
-        let waiting = slf.py().import("hearth.async_jobs")?.call_method1("wait_for_job", (slf,))?;
-        waiting.call_method0("__await__")
+        let async_jobs = slf.py().import("hearth.async_jobs")?;
+        let coroutine = async_jobs.call_method1("wait_for_job", (slf,))?;
+        coroutine.call_method0("__await__")
     }
 
     fn __repr__(&self) -> String {
         let state = if self.handle.has_ended() { "ended" } else { "running" };
         format!("<hearth.Job {}: {state}>", self.handle.id())
     }
+}
+
+/// Returns the time `seconds` from now; `None` if it is too far away to represent. A negative number counts as zero.
+fn instant_after(seconds: f64) -> Option<Instant> {
+    let duration = Duration::try_from_secs_f64(seconds.max(0.0)).ok()?;
+    Instant::now().checked_add(duration)
 }
 
 /// A queue of completed jobs, for a thread that must not wait for a single job.

@@ -20,7 +20,7 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 
 /// Events that one statement in the source code may send at once, such as one for each node.
 const BURST: u32 = 20;
-/// Interval of its events after that, as in the log of a node.
+/// Interval between the events of one statement after its burst. It equals the interval in the log of a node.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Longest datagram. It equals `EVENT_BYTES_MAX` of `hearth.logs`.
 const EVENT_BYTES_MAX: usize = 8 << 10;
@@ -37,6 +37,7 @@ pub(crate) fn forward_logs(py: Python<'_>) {
     let _started = start(py);
 }
 
+/// Creates the socket pair of this process, and starts Python's thread that reads it.
 fn start(py: Python<'_>) -> PyResult<()> {
     let (sender, receiver) = UnixDatagram::pair()?;
     sender.set_nonblocking(true)?;
@@ -77,18 +78,22 @@ impl ProcessLog {
         Some(log)
     }
 
+    /// Sends an event to Python, or counts it as suppressed if its statement is over its limit or the socket is full.
     fn send(&self, event: &Event<'_>) {
         let now = Instant::now();
         let mut limits = self.limits.lock();
         let limit = limits
             .entry(event.metadata().callsite())
             .or_insert(StatementLimit { full_at: now, suppressed: 0 });
+
+        // Each event takes one token, which returns after `INTERVAL`. The bucket holds `BURST` tokens.
         let full_at = limit.full_at.max(now) + INTERVAL;
         if full_at > now + INTERVAL * BURST {
             limit.suppressed += 1;
             return;
         }
         limit.full_at = full_at;
+
         match self.sender.send(&encode(event, limit.suppressed)) {
             Ok(_) => limit.suppressed = 0,
             Err(_) => limit.suppressed += 1,
@@ -103,6 +108,7 @@ fn encode(event: &Event<'_>, suppressed: u64) -> Vec<u8> {
     if suppressed > 0 {
         text.add_field("suppressed", &suppressed);
     }
+
     let metadata = event.metadata();
     let level = metadata.level();
     let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();

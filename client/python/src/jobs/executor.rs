@@ -7,23 +7,42 @@ use bytes::Bytes;
 use hearth_client::{
     CallError, Chain, ChangeResult, GetOptions, GetResult, Gpu, GpuError, LookupResult, MissReason,
     NotStoredReason, PrefetchResult, PrefetchTarget, PrefillDecision, PutBlock, PutOptions, PutResult,
-    RequestError, ScatterList, Snapshot, StoreBreaker,
+    RequestError, ScatterList, Snapshot, StagingBuf, StoreBreaker,
 };
 use hearth_proto::AckLevel;
+use hearth_proto::limits::DEADLINE_GRACE_MS;
+use tokio::time::timeout_at;
 
 use super::handle::{BlockOutcome, JobHandle, WRONG_SIZE};
-use super::memory::{BlockMemory, PayloadRelease, gpus_of, host_payload, payload_lease};
+use super::memory::{BlockMemory, PayloadLease, PayloadRelease, gpus_of, host_payload, payload_lease};
 use super::request::{BlockOperation, PutJobOptions};
 
 /// Maximum total size of the payload copies that one put holds at a time. A single block may exceed the limit.
 const COPIES_BYTES_MAX: usize = 64 << 20;
 
-/// How long a put waits for its connection to release the caller's memory, within the grace period of its deadline.
-const RELEASE_WAIT_MS: u64 = 25;
+/// How long a put waits for its connection to release the caller's memory. The wait may begin at the deadline, so it takes only a
+/// part of the grace period (INV-DEADLINE).
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(DEADLINE_GRACE_MS / 2);
 
 /// The state that all jobs of a client share.
 pub(super) struct JobExecutor {
     pub(super) breaker: StoreBreaker,
+}
+
+/// A block of a put that is still on its GPU.
+struct BlockOnGpu {
+    /// Position in the chain.
+    index: usize,
+    gpu: Gpu,
+    list: ScatterList,
+}
+
+/// The copy of a block from its GPU to staging memory.
+struct BlockCopy {
+    /// Position in the chain.
+    index: usize,
+    /// The copy in progress, or why it has not started.
+    snapshot: Result<Snapshot, GpuError>,
 }
 
 impl JobExecutor {
@@ -36,15 +55,23 @@ impl JobExecutor {
         until: Instant,
     ) {
         let client = self.breaker.client();
-        let timeout = Some(left_until(until));
+        let timeout = Some(time_until(until));
         match operation {
-            BlockOperation::Lookup => self.record_lookup(&client.lookup(chain, timeout).await, job),
-            BlockOperation::Locate => self.record_lookup(&client.locate(chain, timeout).await, job),
+            BlockOperation::Lookup => {
+                let lookup = client.lookup(chain, timeout).await;
+                self.record_lookup(&lookup, job);
+            }
+            BlockOperation::Locate => {
+                let lookup = client.locate(chain, timeout).await;
+                self.record_lookup(&lookup, job);
+            }
             BlockOperation::Remove => {
-                self.record_changes(client.remove(chain, timeout).await, "removed", job);
+                let results = client.remove(chain, timeout).await;
+                self.record_changes(results, "removed", job);
             }
             BlockOperation::Demote => {
-                self.record_changes(client.demote(chain, 0, timeout).await, "demoted", job);
+                let results = client.demote(chain, 0, timeout).await;
+                self.record_changes(results, "demoted", job);
             }
             BlockOperation::Prefetch(target) => self.prefetch(chain, target, job, until).await,
             BlockOperation::Retain(retention) => {
@@ -74,31 +101,26 @@ impl JobExecutor {
 
     /// Reads the stored blocks into the caller's memory.
     pub(super) async fn get(&self, chain: &Chain, job: &JobHandle, options: GetOptions, until: Instant) {
-        let lookup = self.breaker.client().lookup(chain, Some(left_until(until))).await;
+        let lookup = self.breaker.client().lookup(chain, Some(time_until(until))).await;
         self.record_misses(&lookup, job);
         if !wait_for_gpus(job.gpus(), job, chain.len(), until).await {
             return;
         }
-        let is_held = |index: &usize| !lookup.replicas()[*index].is_empty();
-        let blocks = job.buffers((0..chain.len()).filter(is_held));
+
+        let stored_indexes = (0..chain.len()).filter(|&index| !lookup.replicas()[index].is_empty());
+        let blocks = job.buffers(stored_indexes);
         if blocks.is_empty() {
             // Nothing is stored, or the job was cancelled.
             return;
         }
-        let options = GetOptions { timeout: Some(left_until(until)), ..options };
+
+        let options = GetOptions { timeout: Some(time_until(until)), ..options };
         let mut was_answered = false;
-        let got = self.breaker.client().get(&lookup, blocks, options, |index, result| match result {
-            GetResult::Hit(hit) => {
-                was_answered = true;
-                job.record_hit(index, &hit);
-            }
-            GetResult::Miss { reason, .. } => {
-                was_answered |= !matches!(reason, MissReason::Deadline | MissReason::Unreachable);
-                let is_longer = reason == MissReason::BufferTooSmall;
-                job.set_outcome(index, Err(if is_longer { WRONG_SIZE } else { reason.as_str() }));
-            }
+        let get = self.breaker.client().get(&lookup, blocks, options, |index, result| {
+            was_answered |= is_answer_to_get(&result);
+            record_get_result(index, result, job);
         });
-        got.await.expect("every position is in the chain that was looked up");
+        get.await.expect("every position is in the chain that was looked up");
         if !was_answered {
             self.breaker.report_failure();
         }
@@ -118,39 +140,8 @@ impl JobExecutor {
             return;
         }
         for batch in put_batches(memory) {
-            let (payload_lease, release) = payload_lease();
-            let mut blocks = Vec::new();
-            let mut on_gpus = Vec::new();
-            let mut snapshots = Vec::new();
-            for (index, place) in batch {
-                if Instant::now() >= until {
-                    return;
-                }
-                match place {
-                    BlockMemory::Host(pieces) => {
-                        let payload = host_payload(pieces, &payload_lease);
-                        let crc32 = crc32fast::hash(&payload);
-                        blocks.push(put_block(index, payload, crc32, options));
-                    }
-                    BlockMemory::Gpu(gpu, list) => on_gpus.push((index, gpu, list)),
-                    BlockMemory::Snapshot(snapshot) => snapshots.push((index, Ok(snapshot))),
-                }
-            }
-            drop(payload_lease);
-            // All copies from GPUs are started before the first one is awaited.
-            let Ok(taken) = tokio::time::timeout_at(until.into(), self.snapshot(on_gpus)).await else {
-                return;
-            };
-            for (index, snapshot) in snapshots.into_iter().chain(taken) {
-                match tokio::time::timeout_at(until.into(), async { snapshot?.into_payload().await }).await {
-                    Ok(Ok((bytes, crc32))) => blocks.push(put_block(index, bytes, crc32, options)),
-                    Ok(Err(error)) => {
-                        tracing::warn!(%error, "cannot copy a block from its GPU");
-                        job.set_outcome(index, Err(NotStoredReason::Failed.as_str()));
-                    }
-                    Err(_late) => return,
-                }
-            }
+            let (lease, release) = payload_lease();
+            let Some(blocks) = self.prepare_blocks(batch, lease, job, options, until).await else { return };
             if job.has_ended() {
                 // The job was cancelled, so the memory may have changed before its checksum was computed.
                 return;
@@ -161,22 +152,76 @@ impl JobExecutor {
         }
     }
 
-    /// Waits for staging memory, and starts to copy blocks from their GPUs to it. Each has its position.
-    async fn snapshot(
+    /// Returns the blocks of a batch in host memory, with their checksums; `None` if the deadline passes first. A block that
+    /// cannot be copied from its GPU fails, and is left out.
+    async fn prepare_blocks(
         &self,
-        blocks: Vec<(usize, Gpu, ScatterList)>,
-    ) -> Vec<(usize, Result<Snapshot, GpuError>)> {
+        batch: Vec<(usize, BlockMemory)>,
+        lease: PayloadLease,
+        job: &JobHandle,
+        options: PutJobOptions,
+        until: Instant,
+    ) -> Option<Vec<PutBlock>> {
+        let mut blocks = Vec::new();
+        let mut on_gpus = Vec::new();
+        let mut copies = Vec::new();
+        for (index, memory) in batch {
+            if Instant::now() >= until {
+                return None;
+            }
+            match memory {
+                BlockMemory::Host(pieces) => {
+                    let payload = host_payload(pieces, &lease);
+                    let crc32 = crc32fast::hash(&payload);
+                    blocks.push(put_block(index, payload, crc32, options));
+                }
+                BlockMemory::Gpu(gpu, list) => on_gpus.push(BlockOnGpu { index, gpu, list }),
+                BlockMemory::Snapshot(snapshot) => copies.push(BlockCopy { index, snapshot: Ok(snapshot) }),
+            }
+        }
+        // From here on, only the payloads hold the lease.
+        drop(lease);
+
+        // All copies from GPUs are started before the first one is awaited.
+        let new_copies = timeout_at(until.into(), self.start_copies(on_gpus)).await.ok()?;
+        for copy in copies.into_iter().chain(new_copies) {
+            let index = copy.index;
+            match timeout_at(until.into(), copy.into_payload()).await {
+                Ok(Ok((payload, crc32))) => blocks.push(put_block(index, payload, crc32, options)),
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "cannot copy a block from its GPU");
+                    job.set_outcome(index, Err(NotStoredReason::Failed.as_str()));
+                }
+                Err(_late) => return None,
+            }
+        }
+        Some(blocks)
+    }
+
+    /// Waits for staging memory, and starts to copy blocks from their GPUs to it.
+    async fn start_copies(&self, blocks: Vec<BlockOnGpu>) -> Vec<BlockCopy> {
         if blocks.is_empty() {
             return Vec::new();
         }
-        let lens: Vec<usize> = blocks.iter().map(|(.., list)| list.len()).collect();
-        let staged = self.breaker.client().config().memory.wait_for_staging_bufs(&lens).await;
-        let mut staged = staged.into_iter().flatten();
-        let take = move |(index, gpu, list): (usize, Gpu, ScatterList)| {
-            let taken = staged.next().map_or(Ok(Vec::new()), |staged| gpu.snapshot(vec![(list, staged)]));
-            (index, taken.and_then(|mut taken| taken.pop().ok_or(GpuError::Busy)))
-        };
-        tokio::task::spawn_blocking(move || blocks.into_iter().map(take).collect()).await.unwrap_or_default()
+        let lens: Vec<usize> = blocks.iter().map(|block| block.list.len()).collect();
+        let memory = &self.breaker.client().config().memory;
+        // The list is empty if the staging memory is too small, or cannot be created.
+        let staging_bufs = memory.wait_for_staging_bufs(&lens).await.unwrap_or_default();
+
+        let task = tokio::task::spawn_blocking(move || {
+            let mut staging_bufs = staging_bufs.into_iter();
+            let mut copies = Vec::with_capacity(blocks.len());
+            for block in blocks {
+                let index = block.index;
+                let snapshot = match staging_bufs.next() {
+                    Some(staging_buf) => block.start_copy(staging_buf),
+                    None => Err(GpuError::Busy),
+                };
+                copies.push(BlockCopy { index, snapshot });
+            }
+            copies
+        });
+        task.await.unwrap_or_default()
     }
 
     /// Stores blocks with known checksums. If the caller changes the memory before it is sent, the node
@@ -191,18 +236,17 @@ impl JobExecutor {
         mut release: PayloadRelease,
     ) {
         let mut was_answered = false;
-        let options = PutOptions { ack, timeout: Some(left_until(until)) };
+        let options = PutOptions { ack, timeout: Some(time_until(until)) };
         let put = self.breaker.client().put_each(chain, &blocks, options, |position, result| {
-            was_answered |= !matches!(
-                result,
-                PutResult::NotStored(NotStoredReason::Unknown | NotStoredReason::Unreachable)
-            );
+            was_answered |= is_answer_to_put(result);
             job.set_outcome(blocks[position].index, outcome_of(result));
         });
         put.await.expect("the job request has validated sizes and positions");
+
+        // The connection may still read payloads that were sent from the caller's memory without a copy.
         drop(blocks);
-        let timeout = Duration::from_millis(RELEASE_WAIT_MS);
-        let _all_dropped = tokio::time::timeout(timeout, release.wait()).await;
+        let _all_dropped = tokio::time::timeout(RELEASE_TIMEOUT, release.wait()).await;
+
         if !was_answered {
             self.breaker.report_failure();
         }
@@ -210,22 +254,25 @@ impl JobExecutor {
 
     /// Brings blocks to a tier of a node.
     async fn prefetch(&self, chain: &Chain, target: PrefetchTarget, job: &JobHandle, until: Instant) {
-        let results = self.breaker.client().prefetch(chain, target, Some(left_until(until))).await;
-        let results = results.map_err(|error| match error {
-            RequestError::UnknownNode { .. } => "unknown_node",
-            _ => "invalid_tier",
-        });
-        for index in 0..chain.len() {
-            let outcome = results.as_ref().map_err(|why| *why).and_then(|results| match results[index] {
+        let results = match self.breaker.client().prefetch(chain, target, Some(time_until(until))).await {
+            Ok(results) => results,
+            Err(RequestError::UnknownNode { .. }) => {
+                return record_all(Err("unknown_node"), chain.len(), job);
+            }
+            Err(_) => return record_all(Err("invalid_tier"), chain.len(), job),
+        };
+        for (index, result) in results.into_iter().enumerate() {
+            let outcome = match result {
                 PrefetchResult::Ready => Ok(target.tier.as_str()),
                 PrefetchResult::NotStored => Err(MissReason::NotStored.as_str()),
                 PrefetchResult::Full => Err(NotStoredReason::Full.as_str()),
                 PrefetchResult::Unknown => Err(NotStoredReason::Unknown.as_str()),
-            });
+            };
             job.set_outcome(index, outcome);
         }
     }
 
+    /// Records the results of a removal or a demotion. `success` is the outcome of a block that was changed.
     fn record_changes(&self, results: Vec<ChangeResult>, success: &'static str, job: &JobHandle) {
         if results.iter().all(|result| *result == ChangeResult::Unknown) {
             self.breaker.report_failure();
@@ -242,15 +289,32 @@ impl JobExecutor {
 
     /// Records the reason of each miss of a lookup.
     fn record_misses(&self, lookup: &LookupResult, job: &JobHandle) {
-        if lookup.source().is_none() {
+        let was_answered = lookup.source().is_some();
+        if !was_answered {
             self.breaker.report_failure();
         }
-        let why = if lookup.source().is_some() { MissReason::NotStored } else { MissReason::Unreachable };
+        let reason = if was_answered { MissReason::NotStored } else { MissReason::Unreachable };
         for (index, replicas) in lookup.replicas().iter().enumerate() {
             if replicas.is_empty() {
-                job.set_outcome(index, Err(why.as_str()));
+                job.set_outcome(index, Err(reason.as_str()));
             }
         }
+    }
+}
+
+impl BlockOnGpu {
+    /// Starts to copy the block to `staging_buf`.
+    fn start_copy(self, staging_buf: StagingBuf) -> Result<Snapshot, GpuError> {
+        let mut snapshots = self.gpu.snapshot(vec![(self.list, staging_buf)])?;
+        // The GPU takes no snapshot if it has no memory free for it.
+        snapshots.pop().ok_or(GpuError::Busy)
+    }
+}
+
+impl BlockCopy {
+    /// Waits for the copy, and returns its bytes and their crc32.
+    async fn into_payload(self) -> Result<(Bytes, u32), GpuError> {
+        self.snapshot?.into_payload().await
     }
 }
 
@@ -275,31 +339,58 @@ fn put_block(index: usize, payload: Bytes, crc32: u32, options: PutJobOptions) -
     PutBlock { retention: options.retention, crc32: Some(crc32), ..PutBlock::new(index, payload) }
 }
 
+/// Whether the result of a block shows that a node has responded to the get.
+fn is_answer_to_get(result: &GetResult) -> bool {
+    !matches!(result, GetResult::Miss { reason: MissReason::Deadline | MissReason::Unreachable, .. })
+}
+
+/// Whether the result of a block shows that a node has responded to the put.
+fn is_answer_to_put(result: PutResult) -> bool {
+    !matches!(result, PutResult::NotStored(NotStoredReason::Unknown | NotStoredReason::Unreachable))
+}
+
+fn record_get_result(index: usize, result: GetResult, job: &JobHandle) {
+    match result {
+        GetResult::Hit(hit) => job.record_hit(index, &hit),
+        GetResult::Miss { reason: MissReason::BufferTooSmall, .. } => job.set_outcome(index, Err(WRONG_SIZE)),
+        GetResult::Miss { reason, .. } => job.set_outcome(index, Err(reason.as_str())),
+    }
+}
+
 /// Records the result of a call that concerns all blocks.
-fn record_call(result: Result<&'static str, CallError>, blocks: usize, job: &JobHandle) {
-    let outcome = result.map_err(|error| {
-        tracing::debug!(%error, "a call about stored blocks failed");
-        match error {
-            CallError::Request(_) | CallError::Refused { .. } => "refused",
-            CallError::Unavailable { .. } => MissReason::Unreachable.as_str(),
-            CallError::Unknown { .. } => NotStoredReason::Unknown.as_str(),
-        }
-    });
-    (0..blocks).for_each(|index| job.set_outcome(index, outcome));
+fn record_call(result: Result<&'static str, CallError>, block_count: usize, job: &JobHandle) {
+    let error = match result {
+        Ok(success) => return record_all(Ok(success), block_count, job),
+        Err(error) => error,
+    };
+    tracing::debug!(%error, "a call about stored blocks failed");
+    let reason = match error {
+        CallError::Request(_) | CallError::Refused { .. } => "refused",
+        CallError::Unavailable { .. } => MissReason::Unreachable.as_str(),
+        CallError::Unknown { .. } => NotStoredReason::Unknown.as_str(),
+    };
+    record_all(Err(reason), block_count, job);
+}
+
+/// Records one outcome for all blocks of a job.
+fn record_all(outcome: BlockOutcome, block_count: usize, job: &JobHandle) {
+    for index in 0..block_count {
+        job.set_outcome(index, outcome);
+    }
 }
 
 /// Records who computes the first missing block.
-fn record_decision(decision: &PrefillDecision, blocks: usize, job: &JobHandle) {
-    let (present_blocks, next) = match decision {
-        PrefillDecision::Load => (blocks, Ok("stored")),
+fn record_decision(decision: &PrefillDecision, block_count: usize, job: &JobHandle) {
+    let (present_blocks, first_missing_outcome) = match decision {
+        PrefillDecision::Load => (block_count, Ok("stored")),
         PrefillDecision::Compute { present_blocks, .. } => (*present_blocks, Ok("claimed")),
         PrefillDecision::StillClaimed { present_blocks } => (*present_blocks, Err("claimed_by_other")),
         PrefillDecision::ComputeUnclaimed => return,
     };
-    for index in 0..blocks {
+    for index in 0..block_count {
         let outcome = match index.cmp(&present_blocks) {
             Ordering::Less => Ok("stored"),
-            Ordering::Equal => next,
+            Ordering::Equal => first_missing_outcome,
             Ordering::Greater => Err(MissReason::NotStored.as_str()),
         };
         job.set_outcome(index, outcome);
@@ -307,14 +398,14 @@ fn record_decision(decision: &PrefillDecision, blocks: usize, job: &JobHandle) {
 }
 
 /// Waits until the GPUs have finished the engine's earlier work on the memory. Returns false if that fails or
-/// takes too long. The `count` blocks of the job fail with the GPU.
+/// takes too long. If a GPU fails, all `count` blocks of the job fail.
 async fn wait_for_gpus(gpus: Vec<Gpu>, job: &JobHandle, count: usize, until: Instant) -> bool {
     for gpu in gpus {
-        match tokio::time::timeout_at(until.into(), gpu.wait_for_engine()).await {
+        match timeout_at(until.into(), gpu.wait_for_engine()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::warn!(%error, "cannot wait for the engine's work on a GPU");
-                (0..count).for_each(|index| job.set_outcome(index, Err(MissReason::Failed.as_str())));
+                record_all(Err(MissReason::Failed.as_str()), count, job);
                 return false;
             }
             Err(_late) => return false,
@@ -323,7 +414,7 @@ async fn wait_for_gpus(gpus: Vec<Gpu>, job: &JobHandle, count: usize, until: Ins
     true
 }
 
-fn left_until(until: Instant) -> Duration {
+fn time_until(until: Instant) -> Duration {
     until.saturating_duration_since(Instant::now())
 }
 

@@ -43,6 +43,7 @@ pub(crate) struct JobHandle {
 }
 
 struct BlockState {
+    /// True from the moment when the job begins to end. The outcomes are then final.
     is_closed: bool,
     outcomes: Vec<BlockOutcome>,
     /// Write access to `memory`. Declared before `memory`, so that it is dropped and thereby revoked first.
@@ -107,17 +108,8 @@ impl JobHandle {
 
     /// The outcome of each key so far. With several parts it is the first failure, or else the slowest tier.
     pub(crate) fn outcomes(&self) -> Vec<BlockOutcome> {
-        let worse = |first: BlockOutcome, next: BlockOutcome| match (first, next) {
-            (Ok(_), Err(_)) => next,
-            (Ok(_), Ok(tier)) if tier == Tier::Nvme.as_str() => next,
-            _ => first,
-        };
         let block_state = self.block_state.lock();
-        block_state
-            .outcomes
-            .chunks(self.parts)
-            .filter_map(|parts| parts.iter().copied().reduce(worse))
-            .collect()
+        block_state.outcomes.chunks(self.parts).map(combine_parts).collect()
     }
 
     /// Returns the memory of a get after the job has ended.
@@ -136,7 +128,9 @@ impl JobHandle {
     pub(crate) fn cancel(self: &Arc<Self>) {
         self.end();
         let task = self.status.lock().task.take();
-        task.iter().for_each(AbortHandle::abort);
+        if let Some(task) = task {
+            task.abort();
+        }
     }
 
     /// Adds the job to `queue` when it ends, or at once if it has ended.
@@ -158,19 +152,27 @@ impl JobHandle {
         }
     }
 
+    /// Makes the outcomes final, revokes access to the memory, and only then reports the end. It may be called repeatedly.
     pub(super) fn end(self: &Arc<Self>) {
         let mut block_state = self.block_state.lock();
         block_state.is_closed = true;
         let bufs = Arc::clone(&block_state.bufs);
         drop(block_state);
+
         // Outside the lock: a concurrent call also waits here for copies in progress.
-        bufs.iter().for_each(EngineBuf::revoke);
+        for buf in bufs.iter() {
+            buf.revoke();
+        }
+
         let mut status = self.status.lock();
         status.has_ended = true;
         let queues = std::mem::take(&mut status.queues);
         drop(status);
+
         self.ended.notify_all();
-        queues.into_iter().for_each(|queue| queue.push(Arc::clone(self)));
+        for queue in queues {
+            queue.push(Arc::clone(self));
+        }
     }
 
     /// The GPUs with memory of this job.
@@ -182,14 +184,22 @@ impl JobHandle {
     /// job has ended.
     pub(super) fn buffers(&self, indices: impl Iterator<Item = usize>) -> Vec<(usize, BlockBuf)> {
         let mut block_state = self.block_state.lock();
-        let BlockState { is_closed: false, bufs, memory, .. } = &mut *block_state else { return Vec::new() };
-        let (blocks, leased): (Vec<_>, Vec<_>) = indices
-            .map(|index| {
-                let buf = memory[index].lease();
-                ((index, BlockBuf::of_engine(&buf)), buf)
-            })
-            .unzip();
-        *bufs = leased.into();
+        if block_state.is_closed {
+            return Vec::new();
+        }
+
+        let mut blocks = Vec::new();
+        let mut leased = Vec::new();
+        for index in indices {
+            let buf = block_state.memory[index].lease();
+            blocks.push((index, BlockBuf::of_engine(&buf)));
+            leased.push(buf);
+        }
+        debug_assert!(
+            block_state.bufs.is_empty(),
+            "a job leases its memory once, so that `end` revokes all leases"
+        );
+        block_state.bufs = leased.into();
         blocks
     }
 
@@ -209,7 +219,7 @@ impl JobHandle {
         runtime: &Runtime,
         future: impl Future<Output = ()> + Send + 'static,
     ) {
-        let end = EndOnDrop(Arc::clone(self));
+        let end = EndOnDrop { job: Arc::clone(self) };
         let task = runtime.spawn(async move {
             let _end = end;
             future.await;
@@ -218,11 +228,26 @@ impl JobHandle {
     }
 }
 
-struct EndOnDrop(Arc<JobHandle>);
+/// Returns the outcome of a key from those of its parts, of which there is at least one.
+fn combine_parts(parts: &[BlockOutcome]) -> BlockOutcome {
+    if let Some(first_failure) = parts.iter().find(|outcome| outcome.is_err()) {
+        return *first_failure;
+    }
+    let on_nvme = Ok(Tier::Nvme.as_str());
+    if parts.contains(&on_nvme) {
+        return on_nvme;
+    }
+    parts[0]
+}
+
+/// Ends a job when its task ends for any reason.
+struct EndOnDrop {
+    job: Arc<JobHandle>,
+}
 
 impl Drop for EndOnDrop {
     fn drop(&mut self) {
-        self.0.end();
+        self.job.end();
     }
 }
 
@@ -242,6 +267,7 @@ impl CompletedJobs {
         Ok(Self { ended: Mutex::default(), event: event.into() })
     }
 
+    /// Adds a job that has ended, and makes the eventfd readable.
     pub(super) fn push(&self, job: Arc<JobHandle>) {
         let mut ended = self.ended.lock();
         ended.push(job);

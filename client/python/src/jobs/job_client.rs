@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use hearth_client::{
@@ -24,14 +24,16 @@ use crate::error::ClientError;
 
 /// Limit of jobs in flight per client. Further jobs end at once with misses.
 const CLIENT_JOBS_MAX: usize = 1_024;
-/// Interval at which an engine reports its load throughput to routers, if it has loaded blocks.
-const TRANSFER_REPORT_INTERVAL_MS: u64 = 1_000;
+/// Interval at which an engine reports its load throughput to routers, if it has loaded blocks. It limits the age of the
+/// measurements from which the router estimates load times.
+const TRANSFER_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A client of one cluster that executes jobs.
 ///
 /// After a fork, the child process gets its own connections on the first call.
 pub(crate) struct JobClient {
     config: ClientConfig,
+    /// `None` after the client was closed.
     state: Mutex<Option<ProcessState>>,
     /// The worker whose load throughput is reported, if any.
     worker: Mutex<Option<router::ReportMeasurementsRequest>>,
@@ -54,26 +56,20 @@ impl ProcessState {
         let runtime =
             runtime().map_err(|error| ClientError::Config(format!("cannot start threads: {error}")))?;
         let _entered = runtime.enter();
-        let executor = Arc::new(JobExecutor { breaker: StoreBreaker::new(Client::new(config.clone())?) });
-        let job_permits = Arc::new(Semaphore::new(CLIENT_JOBS_MAX));
-        let (process_id, gpus) = (std::process::id(), BTreeMap::new());
-        Ok(Self { process_id, runtime, executor, job_permits, gpus, report_task: None })
+        let breaker = StoreBreaker::new(Client::new(config.clone())?);
+        Ok(Self {
+            process_id: std::process::id(),
+            runtime,
+            executor: Arc::new(JobExecutor { breaker }),
+            job_permits: Arc::new(Semaphore::new(CLIENT_JOBS_MAX)),
+            gpus: BTreeMap::new(),
+            report_task: None,
+        })
     }
 
+    /// Starts to report the load throughput of a worker, and stops the reports for the previous one.
     fn start_reports(&mut self, worker: router::ReportMeasurementsRequest) {
-        let executor = Arc::downgrade(&self.executor);
-        let report_task = self.runtime.spawn(async move {
-            loop {
-                tokio::time::sleep(Duration::from_millis(TRANSFER_REPORT_INTERVAL_MS)).await;
-                let Some(executor) = executor.upgrade() else { return };
-                if executor.breaker.admits()
-                    && let Err(error) =
-                        executor.breaker.client().routing().report_bandwidth(worker.clone(), None).await
-                {
-                    tracing::debug!(%error, "cannot report the load throughput to a router");
-                }
-            }
-        });
+        let report_task = self.runtime.spawn(report_periodically(Arc::downgrade(&self.executor), worker));
         if let Some(previous) = self.report_task.replace(report_task) {
             previous.abort();
         }
@@ -86,13 +82,26 @@ impl Drop for ProcessState {
             // After a fork, the sockets and the epoll instance are shared with the parent process. Closing
             // them here would disturb its connections, so they are leaked until the process ends. The GPU
             // driver does not work in a forked process.
-            std::mem::forget((
-                Arc::clone(&self.executor),
-                std::mem::take(&mut self.gpus),
-                self.report_task.take(),
-            ));
+            std::mem::forget(Arc::clone(&self.executor));
+            std::mem::forget(std::mem::take(&mut self.gpus));
+            std::mem::forget(self.report_task.take());
         } else if let Some(report_task) = &self.report_task {
             report_task.abort();
+        }
+    }
+}
+
+/// Reports the load throughput of a worker to the router, until the executor is dropped.
+async fn report_periodically(executor: Weak<JobExecutor>, worker: router::ReportMeasurementsRequest) {
+    loop {
+        tokio::time::sleep(TRANSFER_REPORT_INTERVAL).await;
+        let Some(executor) = executor.upgrade() else { return };
+        if !executor.breaker.admits() {
+            continue;
+        }
+        let routing = executor.breaker.client().routing();
+        if let Err(error) = routing.report_bandwidth(worker.clone(), None).await {
+            tracing::debug!(%error, "cannot report the load throughput to a router");
         }
     }
 }
@@ -136,9 +145,13 @@ impl JobClient {
     /// [`ClientError::Closed`] and [`ClientError::Device`].
     pub(crate) fn gpu(&self, ordinal: u32) -> Result<Gpu, ClientError> {
         let mut state = self.state.lock();
-        let gpu = match self.current_state(&mut state)?.gpus.entry(ordinal) {
-            Entry::Occupied(open) => open.get().clone(),
-            Entry::Vacant(free) => free.insert(Gpu::open(ordinal, RING_BYTES_DEFAULT)?).clone(),
+        let gpus = &mut self.current_state(&mut state)?.gpus;
+        let gpu = match gpus.entry(ordinal) {
+            Entry::Occupied(entry) => entry.get().clone(),
+            Entry::Vacant(entry) => {
+                let gpu = Gpu::open(ordinal, RING_BYTES_DEFAULT)?;
+                entry.insert(gpu).clone()
+            }
         };
         drop(state);
         self.attach(&gpu)?;
@@ -169,11 +182,11 @@ impl JobClient {
         probe: &GpuProbe,
     ) -> Result<Option<Result<GpuPath, ProbeError>>, ClientError> {
         self.attach(&probe.gpu)?;
-        let mut state = self.state.lock();
-        let ProcessState { runtime, executor, .. } = self.current_state(&mut state)?;
-        let (runtime, executor) = (*runtime, Arc::clone(executor));
-        drop(state);
-        Ok(runtime.block_on(executor.breaker.client().probe_gpu(probe)).ok().flatten())
+        let (runtime, client) = self.runtime_and_client()?;
+        match runtime.block_on(client.probe_gpu(probe)) {
+            Ok(result) => Ok(result),
+            Err(_no_node_answered) => Ok(None),
+        }
     }
 
     /// Starts an operation that needs no memory of the caller.
@@ -256,15 +269,19 @@ impl JobClient {
         report: router::ReportEngineRequest,
         timeout: Duration,
     ) -> Result<Result<router::ReportEngineResponse, CallError>, ClientError> {
-        let mut state = self.state.lock();
-        let ProcessState { runtime, executor, .. } = self.current_state(&mut state)?;
-        let runtime = *runtime;
-        let client = executor.breaker.client().clone();
-        drop(state);
+        let (runtime, client) = self.runtime_and_client()?;
         Ok(runtime.block_on(client.report_engine(report, Some(timeout))))
     }
 
-    /// Creates a job and starts it, unless it ends at once.
+    /// Returns what a blocking call needs, so that it does not hold the lock of the state while it waits.
+    fn runtime_and_client(&self) -> Result<(&'static Runtime, Client), ClientError> {
+        let mut state = self.state.lock();
+        let ProcessState { runtime, executor, .. } = self.current_state(&mut state)?;
+        Ok((*runtime, executor.breaker.client().clone()))
+    }
+
+    /// Creates a job that executes `work`. A job without blocks, or without resources, ends at once. `memory` is the destination
+    /// of a get.
     fn start<F: Future<Output = ()> + Send + 'static>(
         &self,
         request: JobRequest,
@@ -273,28 +290,27 @@ impl JobClient {
     ) -> Result<Arc<JobHandle>, ClientError> {
         let JobRequest { layout, hashes, parts, until, trace } = request;
         let resources = self.reserve_resources()?;
-        // The outcome of blocks without a response.
-        let reason = resources.as_ref().err().copied().unwrap_or(MissReason::Deadline);
-        let job = JobHandle::new(
-            hashes.len(),
-            parts.selected(),
-            Err(reason.as_str()),
-            memory,
-            until,
-            trace.trace_id,
-        );
-        match resources {
-            Ok(JobResources { executor, runtime, permit }) if !hashes.is_empty() => {
-                let handle = Arc::clone(&job);
-                job.spawn(runtime, async move {
-                    let _permit = permit;
-                    let keys = hashes.iter().flat_map(|hash| parts.keys(layout, hash)).collect();
-                    let chain =
-                        Chain::from_keys(keys).expect("the job request has validated the number of keys");
-                    with_trace(Some(trace), work(executor, chain, handle, until)).await;
-                });
-            }
-            _ => job.end(),
+        // A block keeps this reason unless the job records another outcome for it.
+        let initial_reason = match &resources {
+            Ok(_) => MissReason::Deadline,
+            Err(reason) => *reason,
+        };
+        let initial_outcome = Err(initial_reason.as_str());
+        let job =
+            JobHandle::new(hashes.len(), parts.selected(), initial_outcome, memory, until, trace.trace_id);
+
+        if let Ok(JobResources { executor, runtime, permit }) = resources
+            && !hashes.is_empty()
+        {
+            let handle = Arc::clone(&job);
+            job.spawn(runtime, async move {
+                let _permit = permit;
+                let keys = hashes.iter().flat_map(|hash| parts.keys(layout, hash)).collect();
+                let chain = Chain::from_keys(keys).expect("the job request has validated the number of keys");
+                with_trace(Some(trace), work(executor, chain, handle, until)).await;
+            });
+        } else {
+            job.end();
         }
         Ok(job)
     }
@@ -303,11 +319,13 @@ impl JobClient {
     fn reserve_resources(&self) -> Result<Result<JobResources, MissReason>, ClientError> {
         let mut state = self.state.lock();
         let ProcessState { runtime, executor, job_permits, .. } = self.current_state(&mut state)?;
-        Ok(match Arc::clone(job_permits).try_acquire_owned() {
-            Err(_) => Err(MissReason::Overloaded),
-            Ok(_) if !executor.breaker.admits() => Err(MissReason::Unreachable),
-            Ok(permit) => Ok(JobResources { executor: Arc::clone(executor), runtime, permit }),
-        })
+        let Ok(permit) = Arc::clone(job_permits).try_acquire_owned() else {
+            return Ok(Err(MissReason::Overloaded));
+        };
+        if !executor.breaker.admits() {
+            return Ok(Err(MissReason::Unreachable));
+        }
+        Ok(Ok(JobResources { executor: Arc::clone(executor), runtime, permit }))
     }
 
     /// Returns the state of this process, and creates it after a fork.
@@ -318,12 +336,14 @@ impl JobClient {
         let current_state = state.as_mut().ok_or(ClientError::Closed)?;
         if current_state.process_id != std::process::id() {
             // The staging memory is shared with the parent process, which still allocates from it.
-            *current_state = ProcessState::new(&ClientConfig {
-                memory: TransferMemory::default(),
-                ..self.config.clone()
-            })?;
+            let config = ClientConfig { memory: TransferMemory::default(), ..self.config.clone() };
+            *current_state = ProcessState::new(&config)?;
+
+            // The task that reports for the worker has not survived the fork.
             let worker = self.worker.lock().clone();
-            worker.into_iter().for_each(|worker| current_state.start_reports(worker));
+            if let Some(worker) = worker {
+                current_state.start_reports(worker);
+            }
         }
         Ok(current_state)
     }

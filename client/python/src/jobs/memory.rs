@@ -132,19 +132,23 @@ pub(super) fn gpus_of(memory: &[BlockMemory]) -> Vec<Gpu> {
 /// Marks the memory of a payload as in use until all clones are dropped.
 #[derive(Clone)]
 pub(super) struct PayloadLease {
-    _lease: mpsc::Sender<Infallible>,
+    /// Sends nothing. The channel closes when the last sender is dropped.
+    _sender: mpsc::Sender<Infallible>,
 }
 
 /// Waits for all clones of a [`PayloadLease`] to be dropped.
-pub(super) struct PayloadRelease(mpsc::Receiver<Infallible>);
+pub(super) struct PayloadRelease {
+    receiver: mpsc::Receiver<Infallible>,
+}
 
+/// Returns a new lease, and the means to wait for its end.
 pub(super) fn payload_lease() -> (PayloadLease, PayloadRelease) {
-    let (payload_lease, free) = mpsc::channel(1);
-    (PayloadLease { _lease: payload_lease }, PayloadRelease(free))
+    let (sender, receiver) = mpsc::channel(1);
+    (PayloadLease { _sender: sender }, PayloadRelease { receiver })
 }
 
 impl PayloadRelease {
     pub(super) async fn wait(&mut self) {
-        let _closed = self.0.recv().await;
+        let _closed = self.receiver.recv().await;
     }
 }

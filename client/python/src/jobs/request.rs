@@ -75,8 +75,9 @@ impl SegmentParts {
 
     /// Returns the keys of the selected parts of a segment.
     pub(crate) fn keys(&self, layout: LayoutId, hash: &PrefixHash) -> impl Iterator<Item = BlockKey> + use<> {
-        let (key, count) = (BlockKey::derive(layout, hash), self.count);
-        self.indices.clone().map(move |index| key.part(index, count))
+        let segment_key = BlockKey::derive(layout, hash);
+        let part_count = self.count;
+        self.indices.clone().map(move |index| segment_key.part(index, part_count))
     }
 
     /// Number of selected parts.

@@ -8,8 +8,14 @@ use tokio::runtime::{Builder, Runtime};
 /// Limit of threads. They copy and checksum blocks, and four can handle two or three fast network links.
 const THREADS_MAX: usize = 4;
 
-/// The runtime and the id of its process, because threads do not survive a fork.
-static PROCESS_RUNTIME: Mutex<Option<(u32, &'static Runtime)>> = Mutex::new(None);
+/// The runtime that was started last. A forked process needs a new one, because threads do not survive a fork.
+static PROCESS_RUNTIME: Mutex<Option<ProcessRuntime>> = Mutex::new(None);
+
+/// A runtime, and the process that has its threads.
+struct ProcessRuntime {
+    process_id: u32,
+    runtime: &'static Runtime,
+}
 
 /// Returns the runtime of this process, which exists until the process ends.
 ///
@@ -18,15 +24,17 @@ static PROCESS_RUNTIME: Mutex<Option<(u32, &'static Runtime)>> = Mutex::new(None
 pub(super) fn runtime() -> io::Result<&'static Runtime> {
     let mut current = PROCESS_RUNTIME.lock();
     let process_id = std::process::id();
-    if let Some((owner_id, runtime)) = *current
-        && owner_id == process_id
+    if let Some(existing) = &*current
+        && existing.process_id == process_id
     {
-        return Ok(runtime);
+        return Ok(existing.runtime);
     }
-    let threads = std::thread::available_parallelism().map_or(1, usize::from).clamp(2, THREADS_MAX);
+
+    let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
+    let threads = cpu_count.clamp(2, THREADS_MAX);
     let runtime =
         Builder::new_multi_thread().worker_threads(threads).thread_name("hearth").enable_all().build()?;
     let runtime: &'static Runtime = Box::leak(Box::new(runtime));
-    *current = Some((process_id, runtime));
+    *current = Some(ProcessRuntime { process_id, runtime });
     Ok(runtime)
 }

@@ -27,32 +27,32 @@ pub(super) fn memory_part(
     Some(of_array(object, &interface, requirements, jobs))
 }
 
+/// Returns the memory that `interface`, the `__cuda_array_interface__` of `object`, describes.
 fn of_array(
     object: &Bound<'_, PyAny>,
     interface: &Bound<'_, PyAny>,
     requirements: MemoryRequirements,
     jobs: &JobClient,
 ) -> Result<MemoryPart, ClientError> {
-    let unusable = |error: PyErr| ClientError::Memory(error.value(object.py()).to_string());
-    let CudaArrayInterface { shape, element_bytes, float, address, is_read_only, strides, stream } =
-        CudaArrayInterface::read(interface).map_err(unusable)?;
-    requirements.check(float)?;
-    if requirements.access == AccessMode::Write && is_read_only {
+    let array = CudaArrayInterface::read(interface)
+        .map_err(|error| ClientError::unusable_memory(object.py(), &error))?;
+    requirements.check(array.float)?;
+    if requirements.access == AccessMode::Write && array.is_read_only {
         return Err(ClientError::Memory("the array is read-only, but a get must write to it".into()));
     }
-    let len = shape.iter().try_fold(element_bytes, |len, extent| len.checked_mul(*extent));
-    let len = len.filter(|_| is_contiguous(&shape, strides.as_deref(), element_bytes)).ok_or_else(|| {
-        ClientError::Memory(
+    let Some(len) = array.contiguous_len_bytes() else {
+        return Err(ClientError::Memory(
             "the array is not contiguous; pass a list with the contiguous pieces of the block".into(),
-        )
-    })?;
-    let gpu = jobs.gpu(Gpu::ordinal_of(address)?)?;
-    if let Some(stream) = stream {
+        ));
+    };
+
+    let gpu = jobs.gpu(Gpu::ordinal_of(array.address)?)?;
+    if let Some(stream) = array.stream {
         // SAFETY: the producer guarantees a valid stream of this GPU.
         unsafe { gpu.wait_for_stream(stream) }?;
     }
     // SAFETY: the array keeps its memory valid while `object` exists, and it was checked for write access.
-    unsafe { MemoryPart::on_gpu(gpu, address, len, object.clone().unbind()) }
+    unsafe { MemoryPart::on_gpu(gpu, array.address, len, object.clone().unbind()) }
 }
 
 /// The fields of `__cuda_array_interface__`.
@@ -72,33 +72,50 @@ struct CudaArrayInterface {
 impl CudaArrayInterface {
     fn read(interface: &Bound<'_, PyAny>) -> PyResult<Self> {
         let fields = interface.cast::<PyDict>()?;
-        let strides = fields.get_item("strides")?.map(|strides| strides.extract::<Option<Vec<i64>>>());
         // For example `<f4`: byte order, kind, and bytes per element.
-        let kind: String = interface.get_item("typestr")?.extract()?;
-        let element_bytes: usize =
-            kind.trim_start_matches(|letter: char| !letter.is_ascii_digit()).parse()?;
+        let type_string: String = interface.get_item("typestr")?.extract()?;
+        let size_digits = type_string.trim_start_matches(|letter: char| !letter.is_ascii_digit());
+        let element_bytes: usize = size_digits.parse()?;
+        let float = if type_string.contains('f') { FloatType::of_bytes(element_bytes) } else { None };
+
         let (address, is_read_only) = interface.get_item("data")?.extract()?;
         let version: u32 = interface.get_item("version")?.extract()?;
-        let stream = fields.get_item("stream")?.map(|stream| stream.extract::<Option<u64>>());
-        Ok(Self {
-            shape: interface.get_item("shape")?.extract()?,
-            element_bytes,
-            float: if kind.contains('f') { FloatType::of_bytes(element_bytes) } else { None },
-            address,
-            is_read_only,
-            strides: strides.transpose()?.flatten(),
-            stream: if version < STREAM_SINCE { Some(LEGACY_STREAM) } else { stream.transpose()?.flatten() },
-        })
-    }
-}
+        let shape = interface.get_item("shape")?.extract()?;
 
-/// Whether the elements are adjacent, in the order of their indices.
-fn is_contiguous(shape: &[usize], strides: Option<&[i64]>, element_bytes: usize) -> bool {
-    let Some(strides) = strides else { return true };
-    let mut expected = element_bytes as i64;
-    shape.iter().zip(strides).rev().all(|(extent, stride)| {
-        let is_next = *extent == 1 || *stride == expected;
-        expected = expected.saturating_mul(*extent as i64);
-        is_next
-    })
+        // The remaining fields may be missing, or `None`.
+        let strides = match fields.get_item("strides")? {
+            Some(strides) => strides.extract()?,
+            None => None,
+        };
+        let stream = if version < STREAM_SINCE {
+            Some(LEGACY_STREAM)
+        } else if let Some(stream) = fields.get_item("stream")? {
+            stream.extract()?
+        } else {
+            None
+        };
+        Ok(Self { shape, element_bytes, float, address, is_read_only, strides, stream })
+    }
+
+    /// Returns the length of the array in bytes; `None` if it is not contiguous, or the length overflows.
+    fn contiguous_len_bytes(&self) -> Option<usize> {
+        if !self.is_contiguous() {
+            return None;
+        }
+        self.shape.iter().try_fold(self.element_bytes, |len, extent| len.checked_mul(*extent))
+    }
+
+    /// Whether the elements are adjacent, in the order of their indices.
+    fn is_contiguous(&self) -> bool {
+        let Some(strides) = &self.strides else { return true };
+        let mut expected_stride = self.element_bytes as i64;
+        for (&extent, &stride) in self.shape.iter().zip(strides).rev() {
+            // The stride of a dimension with one element is never used.
+            if extent != 1 && stride != expected_stride {
+                return false;
+            }
+            expected_stride = expected_stride.saturating_mul(extent as i64);
+        }
+        true
+    }
 }

@@ -4,7 +4,10 @@
 #![allow(unsafe_code)] // Reads the producer's structure in a capsule.
 
 use std::ffi::c_void;
+use std::ptr::NonNull;
+use std::slice;
 
+use hearth_client::Gpu;
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyCapsule};
 
@@ -48,14 +51,16 @@ pub(super) fn memory_part(
     Some(of_tensor(object, &device, requirements, jobs))
 }
 
+/// Returns the memory of a tensor. `device` is the result of its `__dlpack_device__`.
 fn of_tensor(
     object: &Bound<'_, PyAny>,
     device: &Bound<'_, PyAny>,
     requirements: MemoryRequirements,
     jobs: &JobClient,
 ) -> Result<MemoryPart, ClientError> {
-    let unusable = |error: PyErr| ClientError::Memory(error.value(object.py()).to_string());
-    let (device_type, device_id): (i32, u32) = device.extract().map_err(unusable)?;
+    let py = object.py();
+    let (device_type, device_id): (i32, u32) =
+        device.extract().map_err(|error| ClientError::unusable_memory(py, &error))?;
     let gpu = match device_type {
         CUDA => Some(jobs.gpu(device_id)?),
         host if HOST_DEVICES.contains(&host) => None,
@@ -66,30 +71,25 @@ fn of_tensor(
             )));
         }
     };
-    // With this argument, the producer makes our stream wait for its own work on the memory.
-    let stream = gpu.as_ref().map(|gpu| [("stream", gpu.stream())].into_py_dict(object.py()));
-    let stream = stream.transpose().map_err(unusable)?;
-    let export = object.call_method("__dlpack__", (), stream.as_ref()).map_err(unusable)?;
-    let capsule = export.cast::<PyCapsule>().map_err(|error| unusable(error.into()))?;
-    let tensor = capsule.pointer_checked(Some(c"dltensor")).map_err(unusable)?.cast::<DlTensor>();
+
+    let (export, tensor) =
+        export_tensor(object, gpu.as_ref()).map_err(|error| ClientError::unusable_memory(py, &error))?;
     // SAFETY: a capsule of this name points to a `DLManagedTensor`, which exists as long as the capsule. No
     // other code has the capsule, so the tensor cannot be taken out of it.
     let tensor = unsafe { tensor.as_ref() };
     if tensor.type_code == OPAQUE_HANDLE {
         return Err(ClientError::Memory("the tensor has references instead of numbers".into()));
     }
-    requirements.check(match tensor.type_code {
-        FLOAT => FloatType::of_bytes(usize::from(tensor.type_bits / 8)),
-        BFLOAT => Some(FloatType::Bf16),
-        _ => None,
-    })?;
-    let len = len_bytes(tensor).ok_or_else(|| {
-        ClientError::Memory(
+    requirements.check(tensor.float_type())?;
+    let Some(len) = tensor.contiguous_len_bytes() else {
+        return Err(ClientError::Memory(
             "the tensor is not contiguous; pass a list with the contiguous pieces of the block".into(),
-        )
-    })?;
+        ));
+    };
+
     let offset =
         usize::try_from(tensor.byte_offset).map_err(|error| ClientError::Memory(error.to_string()))?;
+    // A null pointer stays null, so that a tensor without memory is refused below.
     let start = if tensor.data.is_null() { tensor.data } else { tensor.data.wrapping_byte_add(offset) };
     let keeper = export.clone().unbind();
     match gpu {
@@ -101,27 +101,65 @@ fn of_tensor(
     }
 }
 
-/// Returns the length of a contiguous tensor in bytes; `None` if it is not contiguous.
-fn len_bytes(tensor: &DlTensor) -> Option<usize> {
-    let dimensions = usize::try_from(tensor.dimensions).ok()?;
-    let extents = |list: *const i64| match dimensions {
-        0 => &[],
-        // SAFETY: the caller passes a list that is not null. It has one entry per dimension, and exists as
-        // long as the tensor.
-        _ => unsafe { std::slice::from_raw_parts(list, dimensions) },
+/// Exports a tensor. Returns the capsule, and the description inside it, which is valid as long as the capsule exists.
+fn export_tensor<'py>(
+    object: &Bound<'py, PyAny>,
+    gpu: Option<&Gpu>,
+) -> PyResult<(Bound<'py, PyAny>, NonNull<DlTensor>)> {
+    // With this argument, the producer makes our stream wait for its own work on the memory.
+    let arguments = match gpu {
+        Some(gpu) => Some([("stream", gpu.stream())].into_py_dict(object.py())?),
+        None => None,
     };
-    let shape = extents(tensor.shape);
-    let mut expected: i64 = 1;
-    if tensor.strides.is_null() {
-        expected = shape.iter().try_fold(1_i64, |all, extent| all.checked_mul(*extent))?;
-    } else {
-        for (extent, stride) in shape.iter().zip(extents(tensor.strides)).rev() {
-            if *extent != 1 && *stride != expected {
-                return None;
-            }
-            expected = expected.checked_mul(*extent)?;
+    let export = object.call_method("__dlpack__", (), arguments.as_ref())?;
+    let capsule = export.cast::<PyCapsule>()?;
+    let tensor = capsule.pointer_checked(Some(c"dltensor"))?.cast::<DlTensor>();
+    Ok((export, tensor))
+}
+
+impl DlTensor {
+    /// Returns the floating-point type of the elements; `None` for other types.
+    fn float_type(&self) -> Option<FloatType> {
+        match self.type_code {
+            FLOAT => FloatType::of_bytes(usize::from(self.type_bits / 8)),
+            BFLOAT => Some(FloatType::Bf16),
+            _ => None,
         }
     }
-    let bits = usize::from(tensor.type_bits) * usize::from(tensor.type_lanes);
-    Some(usize::try_from(expected).ok()?.checked_mul(bits)?.div_ceil(8))
+
+    /// Returns the length of the tensor in bytes; `None` if it is not contiguous, or the length overflows.
+    fn contiguous_len_bytes(&self) -> Option<usize> {
+        let element_count = usize::try_from(self.contiguous_element_count()?).ok()?;
+        let element_bits = usize::from(self.type_bits) * usize::from(self.type_lanes);
+        let total_bits = element_count.checked_mul(element_bits)?;
+        Some(total_bits.div_ceil(8))
+    }
+
+    /// Returns the number of elements; `None` if they are not adjacent in the order of their indices, or the number overflows.
+    fn contiguous_element_count(&self) -> Option<i64> {
+        let dimensions = usize::try_from(self.dimensions).ok()?;
+        if dimensions == 0 {
+            // A scalar has one element, and its lists may be null.
+            return Some(1);
+        }
+        // SAFETY: the shape of a tensor with dimensions is not null. It has one entry per dimension, and exists as long as
+        // the tensor.
+        let shape = unsafe { slice::from_raw_parts(self.shape, dimensions) };
+        if self.strides.is_null() {
+            // A tensor without strides is contiguous.
+            return shape.iter().try_fold(1_i64, |count, extent| count.checked_mul(*extent));
+        }
+
+        // SAFETY: the strides are not null. They have one entry per dimension, and exist as long as the tensor.
+        let strides = unsafe { slice::from_raw_parts(self.strides, dimensions) };
+        let mut element_count: i64 = 1;
+        for (&extent, &stride) in shape.iter().zip(strides).rev() {
+            // Each stride must span all later dimensions. That of a dimension with one element is never used.
+            if extent != 1 && stride != element_count {
+                return None;
+            }
+            element_count = element_count.checked_mul(extent)?;
+        }
+        Some(element_count)
+    }
 }

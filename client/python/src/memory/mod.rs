@@ -15,6 +15,9 @@ use crate::error::ClientError;
 use crate::gpu::{self, GpuBlock};
 use crate::jobs::{BlockMemory, HostMemory, JobClient};
 
+/// The codes in the element format of a buffer that stand for objects and pointers (PEP 3118).
+const REFERENCE_FORMAT_CODES: &[u8] = b"OPX&";
+
 /// The access that a job needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AccessMode {
@@ -95,30 +98,38 @@ pub(crate) enum MemoryPart {
 }
 
 impl MemoryPart {
+    /// Returns the memory of an object with the buffer protocol, DLPack or the CUDA Array Interface, tried in this order.
     fn of(
         object: &Bound<'_, PyAny>,
         requirements: MemoryRequirements,
         jobs: &JobClient,
     ) -> Result<Self, ClientError> {
-        match PyMemoryView::from(object) {
-            Ok(view) => Self::of_view(&view, requirements),
-            Err(error) => dlpack::memory_part(object, requirements, jobs)
-                .or_else(|| cuda_array::memory_part(object, requirements, jobs))
-                .unwrap_or_else(|| Err(ClientError::Memory(error.value(object.py()).to_string()))),
+        let buffer_error = match PyMemoryView::from(object) {
+            Ok(view) => return Self::of_view(&view, requirements),
+            Err(error) => error,
+        };
+        if let Some(result) = dlpack::memory_part(object, requirements, jobs) {
+            return result;
         }
+        if let Some(result) = cuda_array::memory_part(object, requirements, jobs) {
+            return result;
+        }
+        Err(ClientError::unusable_memory(object.py(), &buffer_error))
     }
 
+    /// Returns the memory of an object with the buffer protocol.
     fn of_view(
         view: &Bound<'_, PyMemoryView>,
         requirements: MemoryRequirements,
     ) -> Result<Self, ClientError> {
-        let unusable = |error: PyErr| ClientError::Memory(error.value(view.py()).to_string());
-        let buffer = PyUntypedBuffer::get(view).map_err(unusable)?;
+        let buffer =
+            PyUntypedBuffer::get(view).map_err(|error| ClientError::unusable_memory(view.py(), &error))?;
+        let format = buffer.format().to_bytes();
         // A get would overwrite object references with invalid ones.
-        if buffer.format().to_bytes().iter().any(|code| b"OPX&".contains(code)) {
+        if format.iter().any(|code| REFERENCE_FORMAT_CODES.contains(code)) {
             return Err(ClientError::Memory("the buffer has references instead of numbers".into()));
         }
-        requirements.check(FloatType::of_format(buffer.format().to_bytes()))?;
+        requirements.check(FloatType::of_format(format))?;
         if requirements.access == AccessMode::Write && buffer.readonly() {
             return Err(ClientError::Memory("the buffer is read-only, but a get must write to it".into()));
         }
@@ -127,7 +138,9 @@ impl MemoryPart {
                 "the buffer is not contiguous; pass a list with the contiguous pieces of the block".into(),
             ));
         }
-        let (start, len) = (buffer.buf_ptr(), buffer.len_bytes());
+
+        let start = buffer.buf_ptr();
+        let len = buffer.len_bytes();
         buffer.release(view.py());
         // SAFETY: only this code has the view, which keeps the checked memory exported until it is dropped.
         unsafe { Self::on_host(start.cast(), len, view.clone().into_any().unbind()) }
@@ -182,6 +195,7 @@ pub(crate) fn memory_of(
         }
         return Ok(BlockMemory::Snapshot(snapshot.get().take()?));
     }
+
     let parts: Vec<_> = if let Ok(list) = object.cast::<PyList>() {
         list.iter().collect()
     } else if let Ok(tuple) = object.cast::<PyTuple>() {
@@ -189,13 +203,23 @@ pub(crate) fn memory_of(
     } else {
         vec![object.clone()]
     };
+    join_parts(&parts, requirements, jobs)
+}
+
+/// Returns the memory of a block that consists of these objects, which are all on the host or all on one GPU.
+fn join_parts(
+    parts: &[Bound<'_, PyAny>],
+    requirements: MemoryRequirements,
+    jobs: &JobClient,
+) -> Result<BlockMemory, ClientError> {
     if parts.is_empty() {
         return Err(ClientError::Memory("a block needs at least one piece of memory".into()));
     }
+
     let mut host_pieces = Vec::new();
     let mut gpu_pieces = Vec::new();
     let mut first_gpu = None;
-    for part in &parts {
+    for part in parts {
         match MemoryPart::of(part, requirements, jobs)? {
             MemoryPart::Host(piece) => host_pieces.push(piece),
             MemoryPart::Gpu(gpu, piece) => {
@@ -204,6 +228,7 @@ pub(crate) fn memory_of(
             }
         }
     }
+
     let Some(gpu) = first_gpu else {
         return Ok(BlockMemory::Host(host_pieces));
     };
