@@ -23,7 +23,7 @@ impl EntryHandle {
 pub(crate) enum EvictionGoal {
     /// The tier needs space, and this block has the lowest value.
     Space,
-    /// Together with its neighbours it takes the space that a longer record needs.
+    /// The block and its neighbours take the space that a longer record needs.
     Window,
     /// The block was evicted because its namespace exceeds its quota.
     Quota,

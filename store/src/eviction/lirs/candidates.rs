@@ -46,7 +46,7 @@ pub(crate) struct CandidateState {
     pub(crate) queue_position: QueuePosition,
     /// Position in its chain.
     pub(crate) depth: u16,
-    /// False if it cannot be evicted now.
+    /// False if the candidate cannot be evicted now.
     pub(crate) is_free: bool,
 }
 
@@ -58,6 +58,6 @@ pub(crate) trait EvictionCandidates<H> {
     /// Stores the position of a candidate.
     fn set_queue_position(&self, candidate: H, queue_position: QueuePosition);
 
-    /// Gives a candidate the default priority, because its retention has expired. Returns the one before.
+    /// Gives a candidate the default priority, because its retention has expired. Returns its previous priority.
     fn expire(&self, candidate: H) -> PriorityLevel;
 }

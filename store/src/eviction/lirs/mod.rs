@@ -52,17 +52,21 @@ const PROBATION_DIVISOR: usize = 20;
 pub struct Tick(u32);
 
 impl Tick {
-    /// The other bits of a stored [`QueuePosition`] are its segment.
-    const MAX: u32 = (1 << 30) - 1;
+    /// A tick has 2^N microseconds, where N is this value.
+    const LENGTH_LOG2_US: u32 = 16;
+    /// Bits of a tick. The other two bits of a stored [`QueuePosition`] are its segment.
+    const BITS: u32 = 30;
+    const MAX: u32 = (1 << Self::BITS) - 1;
 
     /// The tick that contains `us`.
     pub fn from_us(us: u64) -> Self {
-        Self((us >> 16).min(u64::from(Self::MAX)) as u32)
+        let ticks = us >> Self::LENGTH_LOG2_US;
+        Self(ticks.min(u64::from(Self::MAX)) as u32)
     }
 
     /// Returns the start of the tick in microseconds.
     pub(crate) fn begin_us(self) -> u64 {
-        u64::from(self.0) << 16
+        u64::from(self.0) << Self::LENGTH_LOG2_US
     }
 }
 
@@ -71,23 +75,23 @@ impl Tick {
 pub struct QueuePosition {
     /// The queue.
     pub segment: Segment,
-    /// The time by which it is ordered there. A block with a later use moves to the protected ones.
+    /// The time by which the block is ordered in that queue. A block with a later use moves to the protected queue.
     pub queued_at: Tick,
 }
 
 impl QueuePosition {
-    /// The position to which a block moves after its last use, if that was later.
+    /// The position to which a block moves after its last use, if that use was later than `queued_at`.
     pub(crate) fn after_use(self, used_at: Tick) -> Self {
         if used_at > self.queued_at { Self { segment: Segment::Protected, queued_at: used_at } } else { self }
     }
 
     /// The position as one number, to store it.
     pub(crate) fn to_bits(self) -> u32 {
-        (self.segment as u32) << 30 | self.queued_at.0
+        (self.segment as u32) << Tick::BITS | self.queued_at.0
     }
 
     pub(crate) fn from_bits(bits: u32) -> Self {
-        let segment = match bits >> 30 {
+        let segment = match bits >> Tick::BITS {
             0 => Segment::Demoted,
             1 => Segment::Probation,
             _ => Segment::Protected,

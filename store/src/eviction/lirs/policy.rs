@@ -4,13 +4,17 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::miniature::MiniatureCaches;
-use super::requests::{ChainLink, PUT_GAP_TICKS, RecentRequests, RequestState, USE_GAP_TICKS};
+use super::miniature::{MiniatureCaches, SimulatedPolicy};
+use super::requests::{
+    ChainLink, PUT_GAP_TICKS, RecentRequests, RequestState, ReusePrediction, USE_GAP_TICKS,
+};
 use super::{QueuePosition, Segment, Tick};
 
-/// Minimum and maximum number of remembered puts, 8 bytes each. Only the first new block of a request needs
-/// one, so the minimum suffices for chains. Single values need one for every fourth block of the tier.
-const FIRST_PUTS: (usize, usize) = (1 << 15, 1 << 20);
+/// Minimum number of remembered puts, 8 bytes each. It suffices for chains, of which only the first new block of a request
+/// is remembered.
+const FIRST_PUTS_MIN: usize = 1 << 15;
+/// Maximum number of remembered puts. Single values need one for every fourth block of the tier.
+const FIRST_PUTS_MAX: usize = 1 << 20;
 
 /// LIRS for one tier, or LRU while that finds more. Takes 400 KiB, or 2 bytes per block of a large tier.
 ///
@@ -22,7 +26,7 @@ pub struct LirsPolicy {
     /// The last use of the oldest protected block.
     oldest_protected: AtomicU32,
     miniature: Mutex<MiniatureCaches>,
-    /// A block is simulated if its hash ends with this number of zeros.
+    /// A block is simulated if its hash ends with this number of zeros. A copy of the value in `miniature`, without a lock.
     sampled_zeros: AtomicU32,
     is_lru_ahead: AtomicBool,
 }
@@ -30,7 +34,7 @@ pub struct LirsPolicy {
 impl LirsPolicy {
     /// A policy for a tier of about `capacity_blocks`.
     pub fn new(capacity_blocks: usize) -> Self {
-        let first_puts = (capacity_blocks / 4).clamp(FIRST_PUTS.0, FIRST_PUTS.1);
+        let first_puts = (capacity_blocks / 4).clamp(FIRST_PUTS_MIN, FIRST_PUTS_MAX);
         Self {
             requests: RecentRequests::default(),
             first_puts: (0..first_puts).map(|_| AtomicU64::new(0)).collect(),
@@ -51,13 +55,17 @@ impl LirsPolicy {
         queue_position: QueuePosition,
         now: Tick,
     ) -> Tick {
-        let began_at =
-            self.requests.state_after(link, USE_GAP_TICKS, now).map_or(now, |request| request.began_at);
-        self.requests.record(link, RequestState { began_at, returns_soon: None }, now);
+        let request = self.requests.state_after(link, USE_GAP_TICKS, now);
+        let began_at = request.map_or(now, |request| request.began_at);
+        self.requests.record(link, RequestState { began_at, prediction: None }, now);
         self.simulate_use(hash, began_at, depth);
+
         let QueuePosition { segment, queued_at } = queue_position;
-        // Any use of a demoted block is a later one, even if its request began before the demotion.
-        began_at.max(Tick(queued_at.0.saturating_add(u32::from(segment == Segment::Demoted))))
+        if segment == Segment::Demoted {
+            // Any use cancels a demotion, even if its request began earlier. Only a later time moves the block.
+            return began_at.max(Tick(queued_at.0.saturating_add(1)));
+        }
+        began_at.max(queued_at)
     }
 
     /// Records the put of a new block. Returns the position by which to insert it into the queues, whose
@@ -65,11 +73,15 @@ impl LirsPolicy {
     pub fn record_put(&self, hash: u64, link: ChainLink, depth: u16, now: Tick) -> QueuePosition {
         let request = self.requests.state_after(link, PUT_GAP_TICKS, now);
         let began_at = request.map_or(now, |request| request.began_at);
-        let decided = request.and_then(|request| request.returns_soon);
-        let returns_soon = decided.unwrap_or_else(|| self.returns_soon(hash, began_at));
-        self.requests.record(link, RequestState { began_at, returns_soon: Some(returns_soon) }, now);
+        // The prediction for the first new block of a request holds for the following ones.
+        let prediction = match request.and_then(|request| request.prediction) {
+            Some(prediction) => prediction,
+            None => self.record_first_put(hash, began_at),
+        };
+        self.requests.record(link, RequestState { began_at, prediction: Some(prediction) }, now);
         self.simulate_use(hash, began_at, depth);
-        let is_protected = returns_soon || self.is_lru_ahead.load(Ordering::Relaxed);
+
+        let is_protected = prediction == ReusePrediction::Soon || self.is_lru_ahead.load(Ordering::Relaxed);
         let segment = if is_protected { Segment::Protected } else { Segment::Probation };
         QueuePosition { segment, queued_at: began_at }
     }
@@ -77,7 +89,8 @@ impl LirsPolicy {
     /// Records that a block entered the tier.
     pub fn record_insertion(&self, hash: u64) {
         let Some(mut miniature) = self.sample(hash) else { return };
-        if miniature.record_insertion(hash) {
+        let has_sample_shrunk = miniature.record_insertion(hash);
+        if has_sample_shrunk {
             self.sampled_zeros.store(miniature.sampled_zeros(), Ordering::Relaxed);
         }
     }
@@ -109,28 +122,45 @@ impl LirsPolicy {
         used_at.0 >= self.oldest_protected.load(Ordering::Relaxed)
     }
 
-    /// True if the block was put more recently than the oldest protected block was used. Records this put.
-    fn returns_soon(&self, hash: u64, now: Tick) -> bool {
-        let tag = hash >> 32 << 32;
-        let last = self.first_puts[hash as usize % self.first_puts.len()]
-            .swap(tag | u64::from(now.0), Ordering::Relaxed);
-        last >> 32 << 32 == tag && last as u32 > self.oldest_protected.load(Ordering::Relaxed)
-    }
+    /// Remembers the put of the first new block of a request. Predicts that the block returns soon if its previous put is
+    /// more recent than the last use of the oldest protected block.
+    fn record_first_put(&self, hash: u64, now: Tick) -> ReusePrediction {
+        let tag = hash >> 32;
+        let word = &self.first_puts[hash as usize % self.first_puts.len()];
+        let previous_word = word.swap(tag << 32 | u64::from(now.0), Ordering::Relaxed);
 
-    fn simulate_use(&self, hash: u64, used_at: Tick, depth: u16) {
-        let Some(mut miniature) = self.sample(hash) else { return };
-        miniature.record_use(hash, used_at, depth);
-        if let Some(is_lru_ahead) = miniature.is_lru_ahead() {
-            self.is_lru_ahead.store(is_lru_ahead, Ordering::Relaxed);
+        let is_same_block = previous_word >> 32 == tag;
+        let previous_put_at = previous_word as u32;
+        if is_same_block && previous_put_at > self.oldest_protected.load(Ordering::Relaxed) {
+            ReusePrediction::Soon
+        } else {
+            ReusePrediction::Late
         }
     }
 
-    /// Locks the simulated caches if the block is in the sample. They stay usable after a panic of another
-    /// thread.
+    /// Uses a block in the simulated caches if it is in the sample, and switches to the policy that leads there.
+    fn simulate_use(&self, hash: u64, used_at: Tick, depth: u16) {
+        let Some(mut miniature) = self.sample(hash) else { return };
+        miniature.record_use(hash, used_at, depth);
+        if let Some(leader) = miniature.leader() {
+            self.is_lru_ahead.store(leader == SimulatedPolicy::Lru, Ordering::Relaxed);
+        }
+    }
+
+    /// Locks the simulated caches if the block is in the sample.
     fn sample(&self, hash: u64) -> Option<MutexGuard<'_, MiniatureCaches>> {
-        let is_sampled = || hash.trailing_zeros() >= self.sampled_zeros.load(Ordering::Relaxed);
-        let miniature = is_sampled().then(|| self.miniature.lock());
+        if !self.is_sampled(hash) {
+            return None;
+        }
+        let miniature = self.miniature.lock();
         // The sample may have become smaller before the lock was taken.
-        miniature.filter(|_| is_sampled())
+        if !self.is_sampled(hash) {
+            return None;
+        }
+        Some(miniature)
+    }
+
+    fn is_sampled(&self, hash: u64) -> bool {
+        hash.trailing_zeros() >= self.sampled_zeros.load(Ordering::Relaxed)
     }
 }

@@ -17,7 +17,24 @@ pub(crate) struct EvictionQueues<H> {
 }
 
 /// Identifies a queue.
-type QueueKey = (PriorityLevel, Segment);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueKey {
+    level: PriorityLevel,
+    segment: Segment,
+}
+
+impl QueueKey {
+    /// The lowest key of a priority.
+    fn first_of(level: PriorityLevel) -> Self {
+        Self { level, segment: Segment::Demoted }
+    }
+}
+
+/// The first candidate of a queue that can be evicted.
+struct QueueFront<H> {
+    candidate: H,
+    queued_at: Tick,
+}
 
 impl<H> Default for EvictionQueues<H> {
     fn default() -> Self {
@@ -48,34 +65,37 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         queue_position: QueuePosition,
     ) {
         if let Some(at_us) = priority.until_us {
-            let known = self.expiries.remove(&(at_us, candidate));
-            assert!(known, "a candidate with an expiry is listed");
+            let was_listed = self.expiries.remove(&(at_us, candidate));
+            assert!(was_listed, "a candidate with an expiry is listed");
         }
         self.take(priority.level, candidate, queue_position);
     }
 
-    /// Applies the default priority to candidates whose retention has expired, and demotes those that had it already:
-    /// they are no longer needed. Returns true if there were any.
+    /// Applies the default priority to candidates whose retention has expired. Those that had the default priority already
+    /// are demoted, because they are no longer needed. Returns true if any retention has expired.
     pub(crate) fn expire(&mut self, now_us: u64, candidates: &impl EvictionCandidates<H>) -> bool {
-        let before = self.expiries.len();
+        let mut has_any_expired = false;
         while let Some((at_us, candidate)) = self.expiries.first().copied()
             && at_us <= now_us
         {
             self.expiries.pop_first();
-            let level = candidates.expire(candidate);
+            has_any_expired = true;
+
+            let previous_level = candidates.expire(candidate);
             let state = candidates.state(candidate);
-            self.take(level, candidate, state.queue_position);
+            self.take(previous_level, candidate, state.queue_position);
+
             let mut queue_position = state.queue_position;
-            if level == PriorityLevel::DEFAULT {
+            if previous_level == PriorityLevel::DEFAULT {
                 queue_position = QueuePosition { segment: Segment::Demoted, queued_at: state.used_at };
                 candidates.set_queue_position(candidate, queue_position);
             }
             self.push(PriorityLevel::DEFAULT, candidate, queue_position, state.depth);
         }
-        self.expiries.len() < before
+        has_any_expired
     }
 
-    /// The last use of the oldest protected candidate, where the last victim was chosen. `None` if there was none.
+    /// The last use of the oldest protected candidate that [`Self::next`] has seen most recently; `None` if it has seen none.
     pub(crate) fn oldest_protected(&self) -> Option<Tick> {
         self.oldest_protected
     }
@@ -85,14 +105,16 @@ impl<H: Copy + Ord> EvictionQueues<H> {
     /// The lowest priority is first, without exception. Takes O(log n) on average: a candidate moves at most
     /// once after each use.
     pub(crate) fn next(&mut self, now: Tick, candidates: &impl EvictionCandidates<H>) -> Option<H> {
-        let end = (PriorityLevel::PINNED, Segment::Demoted);
-        let mut begin = (PriorityLevel::LOWEST, Segment::Demoted);
+        let mut begin = QueueKey::first_of(PriorityLevel::LOWEST);
+        let end = QueueKey::first_of(PriorityLevel::PINNED);
         loop {
-            let (level, _) = *self.queues.range(begin..end).next()?.0;
-            if let Some(next) = self.next_of(level, now, candidates) {
-                return Some(next);
+            let (lowest_key, _) = self.queues.range(begin..end).next()?;
+            let level = lowest_key.level;
+            if let Some(victim) = self.next_of(level, now, candidates) {
+                return Some(victim);
             }
-            begin.0 = level.next();
+            // All candidates of this priority are in use.
+            begin = QueueKey::first_of(level.next());
         }
     }
 
@@ -103,48 +125,68 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         now: Tick,
         candidates: &impl EvictionCandidates<H>,
     ) -> Option<H> {
-        let [demoted, probation, protected] = [Segment::Demoted, Segment::Probation, Segment::Protected]
-            .map(|segment| self.settle((level, segment), now, candidates));
-        if let Some((_, queued_at)) = protected {
-            self.oldest_protected = Some(queued_at);
+        let demoted = self.settle(QueueKey { level, segment: Segment::Demoted }, now, candidates);
+        let probation = self.settle(QueueKey { level, segment: Segment::Probation }, now, candidates);
+        // This queue is last, because the other two move their used candidates into it.
+        let protected = self.settle(QueueKey { level, segment: Segment::Protected }, now, candidates);
+        if let Some(protected) = &protected {
+            self.oldest_protected = Some(protected.queued_at);
         }
-        let len = |segment| self.queues.get(&(level, segment)).map_or(0, RecencyQueue::len);
-        let is_probation_full = len(Segment::Probation) > len(Segment::Protected) / PROBATION_DIVISOR;
-        let (front, _) = demoted.or(probation.filter(|_| is_probation_full)).or(protected).or(probation)?;
-        Some(front)
+
+        let front = if demoted.is_some() {
+            demoted
+        } else if self.is_probation_full(level) {
+            probation.or(protected)
+        } else {
+            protected.or(probation)
+        };
+        front.map(|front| front.candidate)
     }
 
-    /// Moves candidates that were used, or are in use, from the front of a queue. Returns the new front with
-    /// its time.
+    /// True if a priority has more candidates on probation than [`PROBATION_DIVISOR`] allows.
+    fn is_probation_full(&self, level: PriorityLevel) -> bool {
+        let probation_len = self.queue_len(QueueKey { level, segment: Segment::Probation });
+        let protected_len = self.queue_len(QueueKey { level, segment: Segment::Protected });
+        probation_len > protected_len / PROBATION_DIVISOR
+    }
+
+    fn queue_len(&self, key: QueueKey) -> usize {
+        self.queues.get(&key).map_or(0, RecencyQueue::len)
+    }
+
+    /// Moves candidates that were used, or are in use, away from the front of a queue. Returns the new front.
     fn settle(
         &mut self,
         key: QueueKey,
         now: Tick,
         candidates: &impl EvictionCandidates<H>,
-    ) -> Option<(H, Tick)> {
-        let (level, segment) = key;
+    ) -> Option<QueueFront<H>> {
+        let mut front = None;
+        // Busy candidates stay out of the queue until the search ends, or it would find them again for ever.
         let mut busy = Vec::new();
-        let front = loop {
-            let Some(queue) = self.queues.get_mut(&key) else { break None };
-            let Some((candidate, state)) = queue.front(candidates) else { break None };
+        while let Some(queue) = self.queues.get_mut(&key)
+            && let Some((candidate, state)) = queue.front(candidates)
+        {
             let queued_at = state.queue_position.queued_at;
-            if state.is_free && state.used_at <= queued_at {
-                break Some((candidate, queued_at));
-            }
-            queue.pop_front();
             if state.used_at > queued_at {
-                let used = QueuePosition { segment: Segment::Protected, queued_at: state.used_at };
-                candidates.set_queue_position(candidate, used);
-                self.push(level, candidate, used, state.depth);
-            } else {
+                queue.pop_front();
+                let queue_position = QueuePosition { segment: Segment::Protected, queued_at: state.used_at };
+                candidates.set_queue_position(candidate, queue_position);
+                self.push(key.level, candidate, queue_position, state.depth);
+            } else if !state.is_free {
+                queue.pop_front();
                 busy.push((candidate, state.depth));
+            } else {
+                front = Some(QueueFront { candidate, queued_at });
+                break;
             }
-        };
+        }
+
         for (candidate, depth) in busy {
             // A busy block is queued again in its current segment, as if it had just been used.
-            let queue_position = QueuePosition { segment, queued_at: now };
+            let queue_position = QueuePosition { segment: key.segment, queued_at: now };
             candidates.set_queue_position(candidate, queue_position);
-            self.push(level, candidate, queue_position, depth);
+            self.push(key.level, candidate, queue_position, depth);
         }
         if self.queues.get(&key).is_some_and(|queue| queue.len() == 0) {
             self.queues.remove(&key);
@@ -152,13 +194,16 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         front
     }
 
+    /// Adds a candidate to the queue of its priority and position. Does not list its expiry.
     fn push(&mut self, level: PriorityLevel, candidate: H, queue_position: QueuePosition, depth: u16) {
-        let queue = self.queues.entry((level, queue_position.segment)).or_default();
+        let key = QueueKey { level, segment: queue_position.segment };
+        let queue = self.queues.entry(key).or_default();
         queue.push(candidate, queue_position.queued_at, depth);
     }
 
+    /// Removes a candidate from the queue of its priority and position. Its expiry stays listed.
     fn take(&mut self, level: PriorityLevel, candidate: H, queue_position: QueuePosition) {
-        let key = (level, queue_position.segment);
+        let key = QueueKey { level, segment: queue_position.segment };
         let queue = self.queues.get_mut(&key).expect("a candidate is in the queue of its position");
         queue.remove(candidate, queue_position.queued_at);
         if queue.len() == 0 {

@@ -2,6 +2,7 @@
 //!
 //! Only the oldest candidates are sorted. The others are in unsorted buckets, each for a range of times.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{CandidateState, EvictionCandidates, Tick};
@@ -13,13 +14,31 @@ const BUCKET_LEN: usize = 512;
 /// than the newest sorted one.
 const SORTED_LEN_MAX: usize = 8 * BUCKET_LEN;
 
-/// The time, and the inverted depth: the deepest of simultaneous candidates is first.
-type Rank = (Tick, u16);
+/// How recently a block was used. The least is evicted first: the oldest, and the deepest of simultaneous blocks.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Recency {
+    time: Tick,
+    depth: Reverse<u16>,
+}
+
+impl Recency {
+    pub(super) const LEAST: Self = Self::new(Tick(0), u16::MAX);
+
+    pub(super) const fn new(time: Tick, depth: u16) -> Self {
+        Self { time, depth: Reverse(depth) }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SortedCandidate<H> {
+    recency: Recency,
+    candidate: H,
+}
 
 /// A priority queue with 4 to 5 bytes per candidate of 4 bytes.
 pub(super) struct RecencyQueue<H> {
     /// The oldest candidates; the next victim is last.
-    sorted: Vec<(Rank, H)>,
+    sorted: Vec<SortedCandidate<H>>,
     /// All others, by the start of their bucket. A candidate is in the last bucket that starts no later than
     /// its time, or in an earlier one.
     buckets: BTreeMap<Tick, Vec<H>>,
@@ -39,15 +58,19 @@ impl<H: Copy + Ord> RecencyQueue<H> {
 
     pub(super) fn push(&mut self, candidate: H, queued_at: Tick, depth: u16) {
         self.len += 1;
-        let rank = (queued_at, u16::MAX - depth);
         if self.sorted.len() > SORTED_LEN_MAX {
             self.unsort_newest();
         }
-        if self.sorted.first().is_some_and(|(newest, _)| rank <= *newest) {
-            let at = self.sorted.partition_point(|(other, _)| *other > rank);
-            return self.sorted.insert(at, (rank, candidate));
+
+        let recency = Recency::new(queued_at, depth);
+        if self.sorted.first().is_some_and(|newest| recency <= newest.recency) {
+            let index = self.sorted.partition_point(|other| other.recency > recency);
+            self.sorted.insert(index, SortedCandidate { recency, candidate });
+            return;
         }
+
         match self.buckets.range_mut(..=queued_at).next_back() {
+            // Two buckets cannot have the same start, so a full bucket still takes the candidates of its first tick.
             Some((start, bucket)) if bucket.len() < BUCKET_LEN || *start == queued_at => {
                 bucket.push(candidate);
             }
@@ -60,58 +83,60 @@ impl<H: Copy + Ord> RecencyQueue<H> {
     /// Removes a candidate, which must be here.
     pub(super) fn remove(&mut self, candidate: H, queued_at: Tick) {
         self.len -= 1;
-        if let Some(at) = self.sorted.iter().rposition(|(_, other)| *other == candidate) {
-            self.sorted.remove(at);
+        if let Some(index) = self.sorted.iter().rposition(|other| other.candidate == candidate) {
+            self.sorted.remove(index);
             return;
         }
-        let emptied = self.buckets.range_mut(..=queued_at).rev().find_map(|(start, bucket)| {
-            let at = bucket.iter().position(|other| *other == candidate)?;
-            bucket.swap_remove(at);
-            Some(bucket.is_empty().then_some(*start))
-        });
-        if let Some(start) = emptied.expect("a candidate is in the queue of its position") {
-            self.buckets.remove(&start);
+
+        for (&start, bucket) in self.buckets.range_mut(..=queued_at).rev() {
+            let Some(index) = bucket.iter().position(|other| *other == candidate) else { continue };
+            bucket.swap_remove(index);
+            if bucket.is_empty() {
+                self.buckets.remove(&start);
+            }
+            return;
         }
+        unreachable!("a candidate is in the queue of its position");
     }
 
     /// The candidate that is first in the order, with its state.
     pub(super) fn front(&mut self, candidates: &impl EvictionCandidates<H>) -> Option<(H, CandidateState)> {
         while self.sorted.is_empty() {
-            self.sort_bucket(candidates)?;
+            let (_, oldest_bucket) = self.buckets.pop_first()?;
+            self.sort_bucket(oldest_bucket, candidates);
         }
-        let (_, candidate) = *self.sorted.last()?;
+        let candidate = self.sorted.last()?.candidate;
         Some((candidate, candidates.state(candidate)))
     }
 
-    /// Removes the front.
+    /// Removes the candidate that [`Self::front`] has just returned.
     pub(super) fn pop_front(&mut self) {
-        self.len -= usize::from(self.sorted.pop().is_some());
+        self.sorted.pop().expect("the front is sorted");
+        self.len -= 1;
     }
 
     /// Returns the newer half of the sorted candidates to a bucket.
     fn unsort_newest(&mut self) {
         let count = self.sorted.len() / 2;
-        let ((start, _), _) = self.sorted[count - 1];
-        self.buckets
-            .entry(start)
-            .or_default()
-            .extend(self.sorted.drain(..count).map(|(_, candidate)| candidate));
+        let start = self.sorted[count - 1].recency.time;
+        let newer_half = self.sorted.drain(..count).map(|sorted| sorted.candidate);
+        self.buckets.entry(start).or_default().extend(newer_half);
     }
 
-    fn sort_bucket(&mut self, candidates: &impl EvictionCandidates<H>) -> Option<()> {
-        let (_, bucket) = self.buckets.pop_first()?;
-        let end = self.buckets.first_key_value().map(|(start, _)| *start);
+    /// Moves the candidates of the oldest bucket, which the caller has removed, to `sorted`.
+    fn sort_bucket(&mut self, bucket: Vec<H>, candidates: &impl EvictionCandidates<H>) {
         for candidate in bucket {
             let CandidateState { queue_position, depth, .. } = candidates.state(candidate);
             let queued_at = queue_position.queued_at;
-            if end.is_none_or(|end| queued_at < end) {
-                self.sorted.push(((queued_at, u16::MAX - depth), candidate));
-            } else {
-                // This part of the bucket was divided off when the bucket was full.
-                self.buckets.range_mut(..=queued_at).next_back()?.1.push(candidate);
+            match self.buckets.range_mut(..=queued_at).next_back() {
+                // This part of the bucket's range of times was divided off when the bucket was full.
+                Some((_, later_bucket)) => later_bucket.push(candidate),
+                None => {
+                    let recency = Recency::new(queued_at, depth);
+                    self.sorted.push(SortedCandidate { recency, candidate });
+                }
             }
         }
-        self.sorted.sort_unstable_by(|a, b| b.cmp(a));
-        Some(())
+        self.sorted.sort_unstable_by_key(|sorted| Reverse(*sorted));
     }
 }

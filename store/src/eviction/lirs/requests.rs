@@ -12,9 +12,17 @@ const USES: usize = 1 << 14;
 /// Maximum time between a put and the block before it in one request, in ticks: 10 seconds, in which an engine computes
 /// thousands of tokens.
 pub(super) const PUT_GAP_TICKS: u32 = 153;
-/// That time for a stored block, which needs no computation: one second. A store that has only the later part of a chain
-/// would otherwise often take it for the continuation of an earlier request.
+/// Maximum time between the use of a stored block and the block before it in one request, in ticks: one second, because
+/// a stored block needs no computation. With a longer time, a store that has only the later part of a chain would often
+/// take that part for the continuation of an earlier request.
 pub(super) const USE_GAP_TICKS: u32 = 15;
+
+// A remembered use is one word. From the lowest bit on, it has a tag of the block's name (14 bits), the prediction (2),
+// the duration of the request so far (16), and the start of the request (32).
+const TAG_BITS: u32 = 14;
+const PREDICTION_SHIFT: u32 = TAG_BITS;
+const DURATION_SHIFT: u32 = 16;
+const BEGAN_AT_SHIFT: u32 = 32;
 
 /// Names a block and the one before it in its chain. Equal blocks have equal names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,52 +37,89 @@ impl ChainLink {
     /// Names blocks by tenant and position, for callers that do not know the key of the previous block.
     /// Simultaneous requests of a tenant may then be mistaken for each other.
     pub fn by_position(namespace: u32, depth: u16) -> Self {
-        let name =
-            |depth| (u64::from(namespace) << 16 | u64::from(depth)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        Self { block: name(depth), previous: depth.checked_sub(1).map(name) }
+        let previous = depth.checked_sub(1).map(|previous_depth| name_by_position(namespace, previous_depth));
+        Self { block: name_by_position(namespace, depth), previous }
     }
+}
+
+/// The name of the block at a position in the chains of a tenant. The multiplication spreads both over all bits.
+fn name_by_position(namespace: u32, depth: u16) -> u64 {
+    let position = u64::from(namespace) << 16 | u64::from(depth);
+    position.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+/// When the new blocks of a request are expected to be used again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReusePrediction {
+    /// Sooner than the oldest protected block.
+    Soon = 1,
+    /// Later than the oldest protected block, or never.
+    Late = 2,
 }
 
 /// The state of a request after one of its blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RequestState {
     pub(super) began_at: Tick,
-    /// The decision for this block if it was new.
-    pub(super) returns_soon: Option<bool>,
+    /// `None` if the block was stored already.
+    pub(super) prediction: Option<ReusePrediction>,
 }
 
-/// The last uses. Each takes one word: the start of the request, its duration so far, the decision, and a
-/// tag.
-pub(super) struct RecentRequests(Box<[AtomicU64]>);
+/// The last uses of blocks. A use replaces the earlier one with the same index.
+pub(super) struct RecentRequests {
+    uses: Box<[AtomicU64]>,
+}
 
 impl Default for RecentRequests {
     fn default() -> Self {
-        Self((0..USES).map(|_| AtomicU64::new(0)).collect())
+        Self { uses: (0..USES).map(|_| AtomicU64::new(0)).collect() }
     }
 }
 
 impl RecentRequests {
+    /// Remembers the state of the request that has used a block, for the next block of its chain.
     pub(super) fn record(&self, link: ChainLink, state: RequestState, now: Tick) {
-        let (at, tag) = place(link.block);
-        let duration = now.0.saturating_sub(state.began_at.0).min(u16::MAX.into());
-        let decision = state.returns_soon.map_or(0, |returns_soon| 2 | u64::from(returns_soon));
-        let word = u64::from(state.began_at.0) << 32 | u64::from(duration) << 16 | decision << 14 | tag;
-        self.0[at].store(word, Ordering::Relaxed);
+        let duration_ticks = now.0.saturating_sub(state.began_at.0).min(u16::MAX.into());
+        let prediction_bits = state.prediction.map_or(0, |prediction| prediction as u64);
+        let word = u64::from(state.began_at.0) << BEGAN_AT_SHIFT
+            | u64::from(duration_ticks) << DURATION_SHIFT
+            | prediction_bits << PREDICTION_SHIFT
+            | tag_of(link.block);
+        self.uses[index_of(link.block)].store(word, Ordering::Relaxed);
     }
 
     /// The state of the request that used the previous block; `None` if a new request begins.
     pub(super) fn state_after(&self, link: ChainLink, gap_ticks: u32, now: Tick) -> Option<RequestState> {
-        let (at, tag) = place(link.previous?);
-        let word = self.0[at].load(Ordering::Relaxed);
-        let (began_at, duration) = ((word >> 32) as u32, (word >> 16) as u16);
-        let idle_ticks = now.0.checked_sub(began_at)?.saturating_sub(duration.into());
-        let returns_soon = (word >> 15 & 1 == 1).then_some(word >> 14 & 1 == 1);
-        (word & 0x3fff == tag && idle_ticks <= gap_ticks)
-            .then_some(RequestState { began_at: Tick(began_at), returns_soon })
+        let previous = link.previous?;
+        let word = self.uses[index_of(previous)].load(Ordering::Relaxed);
+        let tag = word & ((1 << TAG_BITS) - 1);
+        if tag != tag_of(previous) {
+            return None;
+        }
+
+        let began_at = Tick((word >> BEGAN_AT_SHIFT) as u32);
+        let duration_ticks = (word >> DURATION_SHIFT) as u16;
+        let age_ticks = now.0.checked_sub(began_at.0)?;
+        let idle_ticks = age_ticks.saturating_sub(duration_ticks.into());
+        if idle_ticks > gap_ticks {
+            return None;
+        }
+
+        let prediction = match (word >> PREDICTION_SHIFT) & 0b11 {
+            0 => None,
+            1 => Some(ReusePrediction::Soon),
+            _ => Some(ReusePrediction::Late),
+        };
+        Some(RequestState { began_at, prediction })
     }
 }
 
-/// The place of a name, and a tag of 14 bits that is never zero.
-fn place(name: u64) -> (usize, u64) {
-    (name as usize % USES, (name >> 50).max(1))
+/// The index of the word that remembers the use of a block.
+fn index_of(name: u64) -> usize {
+    name as usize % USES
+}
+
+/// The highest bits of a block's name. They are never zero, so an unused word matches no block.
+fn tag_of(name: u64) -> u64 {
+    (name >> (u64::BITS - TAG_BITS)).max(1)
 }

@@ -146,9 +146,13 @@ fn the_tail_of_a_chain_is_evicted_before_its_head_even_if_the_blocks_arrive_slow
 #[test]
 fn many_blocks_that_are_older_than_the_front_keep_their_order() {
     let mut tier = TestTier::new(100_000);
-    [0, 50_000].into_iter().for_each(|block| tier.insert(block, DEFAULT, protected_at(Tick(block)), 0));
+    for block in [0, 50_000] {
+        tier.insert(block, DEFAULT, protected_at(Tick(block)), 0);
+    }
     assert_eq!(tier.evict(Tick(60_000)), Some(0));
-    (1..20_000).for_each(|block| tier.insert(block, DEFAULT, protected_at(Tick(block)), 0));
+    for block in 1..20_000 {
+        tier.insert(block, DEFAULT, protected_at(Tick(block)), 0);
+    }
     assert!(evict_all(&mut tier, Tick(60_000)).into_iter().eq((1..20_000).chain([50_000])));
 }
 
@@ -169,7 +173,9 @@ fn any_later_use_cancels_a_demotion() {
     let mut tier = TestTier::new(100);
     let now = Tick(1_000);
     tier.request(1, 3, now);
-    (1..=3).for_each(|block| tier.demote(block));
+    for block in 1..=3 {
+        tier.demote(block);
+    }
     tier.request(11, 1, now);
     // In the same tick as the demotion.
     tier.request(1, 1, now);
@@ -182,11 +188,15 @@ fn any_later_use_cancels_a_demotion() {
 #[test]
 fn leased_blocks_are_skipped_and_count_as_used() {
     let mut tier = TestTier::new(100);
-    (1..=4).for_each(|block| tier.insert(block, DEFAULT, protected_at(Tick(block)), 0));
+    for block in 1..=4 {
+        tier.insert(block, DEFAULT, protected_at(Tick(block)), 0);
+    }
     let lease = |tier: &TestTier, is_free| tier.blocks.change(1, |block| block.state.is_free = is_free);
     lease(&tier, false);
     assert_eq!(tier.evict(Tick(10)), Some(2));
-    (3..=4).for_each(|block| tier.remove(block));
+    for block in 3..=4 {
+        tier.remove(block);
+    }
     assert_eq!(tier.evict(Tick(11)), None);
     lease(&tier, true);
     tier.insert(5, DEFAULT, protected_at(Tick(10)), 0);
