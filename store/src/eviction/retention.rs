@@ -25,30 +25,39 @@ impl BlockRetention {
         Self { priority: retention.priority, expires_at_us, depth }
     }
 
+    /// The depth in 16 bits, as the index and the eviction queues store it. All deeper blocks count as equally deep.
+    pub(crate) fn packed_depth(&self) -> u16 {
+        u16::try_from(self.depth).unwrap_or(u16::MAX)
+    }
+
+    pub(crate) fn has_expired(&self, now_us: u64) -> bool {
+        self.expires_at_us.is_some_and(|at_us| at_us <= now_us)
+    }
+
     /// The part of the retention that remains. After its end, a block has the default retention.
     pub(crate) fn remaining(&self, now_us: u64) -> Retention {
-        match self.expires_at_us {
-            None => Retention { priority: self.priority, duration_ms: None },
-            Some(at_us) if at_us > now_us => {
-                Retention { priority: self.priority, duration_ms: Some((at_us - now_us).div_ceil(1_000)) }
-            }
-            Some(_) => Retention::default(),
+        if self.has_expired(now_us) {
+            return Retention::default();
         }
+        let duration_ms = self.expires_at_us.map(|at_us| (at_us - now_us).div_ceil(1_000));
+        Retention { priority: self.priority, duration_ms }
     }
 
     /// True if `other` has a higher priority now, or the same one for a clearly longer time.
     pub(crate) fn is_weaker_than(&self, other: Retention, now_us: u64) -> bool {
-        let own = self.remaining(now_us);
-        if own.priority != other.priority {
-            return own.priority < other.priority;
+        let remaining = self.remaining(now_us);
+        if remaining.priority != other.priority {
+            return remaining.priority < other.priority;
         }
-        let own_ms = own.duration_ms.unwrap_or(u64::MAX);
-        other.duration_ms.unwrap_or(u64::MAX) > own_ms.saturating_add(END_TOLERANCE_US / 1_000)
+
+        let remaining_ms = remaining.duration_ms.unwrap_or(u64::MAX);
+        let other_ms = other.duration_ms.unwrap_or(u64::MAX);
+        other_ms > remaining_ms.saturating_add(END_TOLERANCE_US / 1_000)
     }
 
     /// True if the priority is above the default until an end that is later than `at_us`.
     pub(crate) fn is_promised_after(&self, at_us: u64) -> bool {
-        self.priority > Priority::DEFAULT && self.expires_at_us > Some(at_us)
+        self.priority > Priority::DEFAULT && self.expires_at_us.is_some_and(|end_us| end_us > at_us)
     }
 
     /// True if `other` would only shorten this retention. Several clients retain a shared prefix in any order, and each

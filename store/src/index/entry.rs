@@ -20,10 +20,13 @@ pub(crate) const SECTORS_MAX: u64 = PENDING;
 const NO_HOST: [u8; 3] = [u8::MAX; 3];
 /// The `expires` of a retention without an end.
 const NEVER: u32 = 0;
-/// Unit of `expires`.
+/// Unit of `expires`: a tenth of a second, with which 32 bits last for 13 years.
 const EXPIRY_UNIT_US: u64 = 100_000;
 
+// The bits of `flags`.
 const VERIFIED: u8 = 1;
+const EXPIRED_IN_ARENA: u8 = 2;
+const EXPIRED_ON_NVME: u8 = 4;
 const PINNED: u8 = 8;
 const STREAMED: u8 = 16;
 
@@ -34,6 +37,7 @@ const STREAMED: u8 = 16;
 pub(crate) struct IndexEntry {
     key: [u8; 32],
     namespace: u32,
+    /// The lower and the upper half. A `u64` would align the entry to 8 bytes.
     generation: [u32; 2],
     /// The lower 32 bits of the first sector of the replica on NVMe, of `ABSENT` or of `PENDING`.
     sector_low: u32,
@@ -46,6 +50,7 @@ pub(crate) struct IndexEntry {
     /// Position in the eviction queues of the NVMe tier.
     queue_position: u32,
     pub(crate) used_at: Tick,
+    /// The end of the retention, in units of `EXPIRY_UNIT_US` since the store opened, or `NEVER`.
     expires: u32,
     depth: u16,
     priority: u8,
@@ -88,8 +93,8 @@ impl LocalTier {
     /// The flag that is set while the retention of the block counts as expired in this tier.
     const fn expired_bit(self) -> u8 {
         match self {
-            Self::Host => 2,
-            Self::Nvme => 4,
+            Self::Host => EXPIRED_IN_ARENA,
+            Self::Nvme => EXPIRED_ON_NVME,
         }
     }
 }
@@ -149,6 +154,10 @@ impl IndexEntry {
         BlockId { namespace: NamespaceId(self.namespace), key: BlockKey(self.key) }
     }
 
+    pub(crate) fn version(&self) -> BlockVersion {
+        BlockVersion { id: self.id(), generation: self.generation() }
+    }
+
     pub(crate) fn chain_link(&self) -> ChainLink {
         ChainLink::by_position(self.namespace, self.depth)
     }
@@ -190,7 +199,8 @@ impl IndexEntry {
     }
 
     pub(crate) fn generation(&self) -> Generation {
-        Generation(u64::from(self.generation[1]) << 32 | u64::from(self.generation[0]))
+        let [low, high] = self.generation;
+        Generation(u64::from(high) << 32 | u64::from(low))
     }
 
     /// The size with which the block counts for limits. No block takes less than a sector, so tiny blocks cannot fill a
@@ -224,13 +234,20 @@ impl IndexEntry {
                 sector
             }
         };
-        (self.sector_low, self.sector_high) = (sector as u32, (sector >> 32) as u8);
+        self.sector_low = sector as u32;
+        self.sector_high = (sector >> 32) as u8;
+    }
+
+    /// True if the block is durable on NVMe.
+    pub(crate) fn is_on_nvme(&self) -> bool {
+        matches!(self.nvme(), NvmeReplica::Stored(_))
     }
 
     pub(crate) fn is_in_arena(&self) -> bool {
         self.host != NO_HOST
     }
 
+    /// The index of the block among the shard's blocks in the arena.
     pub(super) fn host(&self) -> u32 {
         let [low, middle, high] = self.host;
         u32::from_le_bytes([low, middle, high, 0])
@@ -251,6 +268,7 @@ impl IndexEntry {
         !self.is_in_arena() && self.nvme() == NvmeReplica::Absent
     }
 
+    /// False for a replica of a previous run whose record was not read yet.
     pub(crate) fn is_verified(&self) -> bool {
         self.flags & VERIFIED != 0
     }
@@ -272,29 +290,22 @@ impl IndexEntry {
     pub(crate) fn retention(&self) -> BlockRetention {
         BlockRetention {
             priority: self.retention_priority(),
-            expires_at_us: (self.expires != NEVER)
-                .then(|| Clock::OPENED_US + u64::from(self.expires) * EXPIRY_UNIT_US),
+            expires_at_us: unpack_expiry(self.expires),
             depth: u32::from(self.depth),
         }
     }
 
-    /// True if the block has this retention.
+    /// True if the block has this retention, as precisely as an entry can store it.
     pub(crate) fn has_retention(&self, retention: &BlockRetention) -> bool {
-        (self.retention_priority(), self.depth, self.expires) == Self::pack_retention(retention)
+        self.retention_priority() == retention.priority
+            && self.depth == retention.packed_depth()
+            && self.expires == pack_expiry(retention.expires_at_us)
     }
 
     pub(crate) fn set_retention(&mut self, retention: &BlockRetention) {
-        let (priority, depth, expires) = Self::pack_retention(retention);
-        (self.priority, self.depth, self.expires) = (priority.value(), depth, expires);
-    }
-
-    fn pack_retention(retention: &BlockRetention) -> (Priority, u16, u32) {
-        let expires = retention.expires_at_us.map_or(NEVER, |at_us| {
-            let units = at_us.saturating_sub(Clock::OPENED_US).div_ceil(EXPIRY_UNIT_US);
-            // The end can be at most 13 years away; a later one counts as none.
-            u32::try_from(units).map_or(NEVER, |units| units.max(1))
-        });
-        (retention.priority, u16::try_from(retention.depth).unwrap_or(u16::MAX), expires)
+        self.priority = retention.priority.value();
+        self.depth = retention.packed_depth();
+        self.expires = pack_expiry(retention.expires_at_us);
     }
 
     pub(crate) fn depth(&self) -> u16 {
@@ -310,12 +321,13 @@ impl IndexEntry {
         if self.is_pinned() && tier == LocalTier::Nvme {
             return EffectivePriority { level: PriorityLevel::PINNED, until_us: None };
         }
-        match self.flags & tier.expired_bit() {
-            0 => EffectivePriority {
-                level: PriorityLevel::of(self.retention_priority()),
-                until_us: self.retention().expires_at_us,
-            },
-            _ => EffectivePriority { level: PriorityLevel::of(Priority::DEFAULT), until_us: None },
+        let has_expired = self.flags & tier.expired_bit() != 0;
+        if has_expired {
+            return EffectivePriority { level: PriorityLevel::DEFAULT, until_us: None };
+        }
+        EffectivePriority {
+            level: PriorityLevel::of(self.retention_priority()),
+            until_us: unpack_expiry(self.expires),
         }
     }
 
@@ -324,15 +336,19 @@ impl IndexEntry {
         self.flags & PINNED != 0
     }
 
-    pub(crate) fn set_pinned(&mut self, pinned: bool) {
-        self.flags = if pinned { self.flags | PINNED } else { self.flags & !PINNED };
+    pub(crate) fn set_pinned(&mut self, is_pinned: bool) {
+        if is_pinned {
+            self.flags |= PINNED;
+        } else {
+            self.flags &= !PINNED;
+        }
     }
 
     /// Checks whether the retention has expired, and returns the priority by which to queue the block in a
     /// tier.
     pub(crate) fn refresh_priority(&mut self, tier: LocalTier, now_us: u64) -> EffectivePriority {
         self.flags &= !tier.expired_bit();
-        if self.retention().expires_at_us.is_some_and(|at_us| at_us <= now_us) {
+        if self.retention().has_expired(now_us) {
             self.expire(tier);
         }
         self.effective_priority(tier)
@@ -342,6 +358,26 @@ impl IndexEntry {
     pub(crate) fn expire(&mut self, tier: LocalTier) {
         self.flags |= tier.expired_bit();
     }
+}
+
+/// Converts the end of a retention to the `expires` of an entry, rounded up.
+fn pack_expiry(expires_at_us: Option<u64>) -> u32 {
+    let Some(at_us) = expires_at_us else { return NEVER };
+    let units = at_us.saturating_sub(Clock::OPENED_US).div_ceil(EXPIRY_UNIT_US);
+    match u32::try_from(units) {
+        // Zero would mean `NEVER`.
+        Ok(units) => units.max(1),
+        // An end that is more than 13 years away counts as none.
+        Err(_) => NEVER,
+    }
+}
+
+/// Converts the `expires` of an entry to the end of its retention, in microseconds.
+fn unpack_expiry(expires: u32) -> Option<u64> {
+    if expires == NEVER {
+        return None;
+    }
+    Some(Clock::OPENED_US + u64::from(expires) * EXPIRY_UNIT_US)
 }
 
 #[cfg(test)]

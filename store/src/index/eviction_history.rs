@@ -79,22 +79,25 @@ impl EvictionReason {
     ) -> Self {
         let retention = entry.retention();
         let priority = retention.priority;
-        if retention.expires_at_us.is_some_and(|at_us| at_us <= now_us) {
+        if retention.has_expired(now_us) {
             return Self::RetentionExpired;
         }
-        match (goal, tier) {
-            (EvictionGoal::Window, _) => Self::LongerBlock(priority),
-            (EvictionGoal::Quota, _) => Self::QuotaExceeded(priority),
-            (EvictionGoal::Capacity, _) => Self::CapacityReduced(priority),
-            (EvictionGoal::Space, LocalTier::Host) if entry.nvme() == NvmeReplica::Pending => {
-                Self::Unwritten(priority)
+
+        match goal {
+            EvictionGoal::Window => Self::LongerBlock(priority),
+            EvictionGoal::Quota => Self::QuotaExceeded(priority),
+            EvictionGoal::Capacity => Self::CapacityReduced(priority),
+            EvictionGoal::Space => {
+                if tier == LocalTier::Nvme {
+                    Self::LowestRank(priority)
+                } else if entry.nvme() == NvmeReplica::Pending {
+                    Self::Unwritten(priority)
+                } else if has_nvme && !is_worth_writing(priority, AckLevel::Host) {
+                    Self::NotWritten(priority)
+                } else {
+                    Self::LowestRank(priority)
+                }
             }
-            (EvictionGoal::Space, LocalTier::Host)
-                if has_nvme && !is_worth_writing(priority, AckLevel::Host) =>
-            {
-                Self::NotWritten(priority)
-            }
-            (EvictionGoal::Space, LocalTier::Host | LocalTier::Nvme) => Self::LowestRank(priority),
         }
     }
 }
@@ -161,14 +164,9 @@ impl EvictionHistory {
         if self.entries.is_empty() {
             self.entries = vec![None; ENTRIES].into();
         }
-        let rank = |entry: &&mut Option<HistoryEntry>| match entry {
-            Some(entry) if entry.hash == hash => (0, 0),
-            None => (1, 0),
-            Some(entry) => (2, entry.at_ms),
-        };
-        if let Some(entry) = self.entries[set_of(hash)].iter_mut().min_by_key(rank) {
-            *entry = Some(HistoryEntry { hash, at_ms, tier, reason });
-        }
+        let set = &mut self.entries[set_of(hash)];
+        let way = way_to_replace(set, hash);
+        set[way] = Some(HistoryEntry { hash, at_ms, tier, reason });
     }
 
     /// The record of a block.
@@ -177,6 +175,15 @@ impl EvictionHistory {
         let entry = set.iter().flatten().find(|entry| entry.hash == hash)?;
         Some(EvictionRecord { tier: entry.tier, reason: entry.reason, at_ms: entry.at_ms })
     }
+}
+
+/// The position in a set for the record of a block: that of its earlier record, an empty one, or that of the oldest record.
+fn way_to_replace(set: &[Option<HistoryEntry>], hash: u64) -> usize {
+    if let Some(way) = set.iter().position(|entry| entry.is_some_and(|entry| entry.hash == hash)) {
+        return way;
+    }
+    // `None` is less than any time, so an empty position is chosen first.
+    (0..WAYS).min_by_key(|way| set[*way].map(|entry| entry.at_ms)).expect("a set has ways")
 }
 
 /// The set of a hash. The lowest bits of all hashes in a shard are equal, so higher ones select the set.
@@ -222,7 +229,9 @@ mod tests {
             n.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31).wrapping_mul(0xbf58_476d_1ce4_e5b9)
         };
         let count = 10 * ENTRIES as u64;
-        (0..count).for_each(|n| history.record(mixed(n), Tier::Host, EvictionReason::Removed, n + 1));
+        for n in 0..count {
+            history.record(mixed(n), Tier::Host, EvictionReason::Removed, n + 1);
+        }
         let found = |from: u64| (from..count).filter(|n| at(&history, mixed(*n)) == Some(n + 1)).count();
         let half = ENTRIES / 2;
         assert!(

@@ -30,6 +30,17 @@ const CHUNK_ENTRIES: usize = u64::BITS as usize;
 /// The result for a call that waits until a block is durable.
 pub(crate) type DurabilityResult = Result<(), PutError>;
 
+/// The storage of [`CHUNK_ENTRIES`] entries.
+type EntryChunk = [Option<IndexEntry>; CHUNK_ENTRIES];
+
+/// Whether a caller waits for the lock of a shard.
+#[derive(Clone, Copy)]
+pub(crate) enum LockMode {
+    Wait,
+    /// Gives up if the shard is locked. The lock order forbids waiting while a space map is locked.
+    Try,
+}
+
 /// A handle consists of the shard's number and the number of the entry in the shard.
 impl EntryHandle {
     const ENTRY_BITS: u32 = 24;
@@ -47,6 +58,7 @@ impl EntryHandle {
     }
 }
 
+/// All blocks of a store. The hash of a block's id selects its shard.
 pub(crate) struct Index {
     shards: Box<[Mutex<Shard>]>,
     seed: HashSeed,
@@ -58,10 +70,14 @@ pub(crate) struct HashSeed(pub(crate) [u64; 4]);
 
 impl HashSeed {
     fn hash(&self, id: &BlockId) -> u64 {
-        let (words, _) = id.key.0.as_chunks::<8>();
-        let word = |n: usize| u64::from_le_bytes(words[n]) ^ self.0[n];
+        let (key_words, _) = id.key.0.as_chunks::<8>();
+        let words: [u64; 4] =
+            std::array::from_fn(|index| u64::from_le_bytes(key_words[index]) ^ self.0[index]);
         let namespace = u64::from(id.namespace.0) << 32;
-        fold_multiply(word(0) ^ namespace, word(1)) ^ fold_multiply(word(2), word(3)).rotate_left(23)
+
+        let first_half = fold_multiply(words[0] ^ namespace, words[1]);
+        let second_half = fold_multiply(words[2], words[3]);
+        first_half ^ second_half.rotate_left(23)
     }
 }
 
@@ -95,18 +111,21 @@ const _: () = assert!(size_of::<HostBlock>() <= 64);
 /// The entries of a shard whose ranks have changed, as one bit for each. A change is thus recorded once and is never
 /// dropped, however often it repeats. A bit may outlive its entry, which costs one needless update.
 #[derive(Default)]
-pub(crate) struct ChangedRanks(Vec<u64>);
+pub(crate) struct ChangedRanks {
+    /// One word for each chunk of entries.
+    words: Vec<u64>,
+}
 
 impl ChangedRanks {
     pub(crate) fn insert(&mut self, handle: EntryHandle) {
         let entry = handle.index() as usize;
-        self.0[entry / CHUNK_ENTRIES] |= 1 << (entry % CHUNK_ENTRIES);
+        self.words[entry / CHUNK_ENTRIES] |= 1 << (entry % CHUNK_ENTRIES);
     }
 
     /// Clears all bits, and returns the numbers of their entries.
     fn take(&mut self) -> Vec<usize> {
         let mut entries = Vec::new();
-        for (chunk, word) in self.0.iter_mut().enumerate() {
+        for (chunk, word) in self.words.iter_mut().enumerate() {
             while *word != 0 {
                 entries.push(chunk * CHUNK_ENTRIES + word.trailing_zeros() as usize);
                 // Clears the lowest bit that is set.
@@ -117,20 +136,27 @@ impl ChangedRanks {
     }
 }
 
+/// The blocks under one lock of the index.
 pub(crate) struct Shard {
     number: usize,
     seed: HashSeed,
+    /// Finds the number of a block's entry.
     table: Table,
-    chunks: Vec<Box<[Option<IndexEntry>; CHUNK_ENTRIES]>>,
-    /// Freed entries, and the number of entries that were ever allocated.
-    free: Vec<u32>,
-    allocated: u32,
+    /// The entries, by their numbers.
+    chunks: Vec<Box<EntryChunk>>,
+    /// Numbers of removed entries, which are used again first.
+    free_entries: Vec<u32>,
+    /// The lowest number that no entry has had yet.
+    next_entry: u32,
+    /// The blocks in the arena. An [`IndexEntry`] has the index of its block here.
     arena_entries: Vec<Option<ArenaEntry>>,
+    /// Unused indices of `arena_entries`.
     free_arena_entries: Vec<u32>,
     /// Reads of blocks from NVMe that are in flight.
     pub(crate) reads_in_flight: FxHashMap<BlockId, InFlightRead>,
     /// Calls that wait until a block is durable.
     pub(crate) waiters: FxHashMap<BlockId, Vec<oneshot::Sender<DurabilityResult>>>,
+    /// Number of gets that this shard has answered from the arena.
     pub(crate) gets_host: u64,
     /// Ranks that the index on disk does not have yet.
     pub(crate) unsaved_ranks: ChangedRanks,
@@ -141,14 +167,21 @@ pub(crate) struct Shard {
 
 impl Index {
     pub(crate) fn new(seed: HashSeed) -> Self {
-        Self { shards: (0..SHARDS).map(|number| Mutex::new(Shard::new(number, seed))).collect(), seed }
+        let shards = (0..SHARDS).map(|number| Mutex::new(Shard::new(number, seed))).collect();
+        Self { shards, seed }
     }
 
+    /// True if any tier holds the block.
+    pub(crate) fn contains(&self, id: &BlockId) -> bool {
+        self.shard(id).find(id).is_some()
+    }
+
+    /// Locks the shard of a block.
     pub(crate) fn shard(&self, id: &BlockId) -> MutexGuard<'_, Shard> {
         self.shards[self.seed.hash(id) as usize % SHARDS].lock()
     }
 
-    /// The shard of an entry.
+    /// Locks the shard of an entry.
     pub(crate) fn shard_of(&self, handle: EntryHandle) -> MutexGuard<'_, Shard> {
         self.shards[handle.shard()].lock()
     }
@@ -158,21 +191,21 @@ impl Index {
         self.seed.hash(id)
     }
 
-    /// The shard of an entry, unless another thread has locked it.
-    pub(crate) fn try_shard_of(&self, handle: EntryHandle) -> Option<MutexGuard<'_, Shard>> {
-        self.shards[handle.shard()].try_lock()
+    /// Locks the shard of an entry. Returns `None` only with [`LockMode::Try`].
+    pub(crate) fn lock_shard_of(&self, handle: EntryHandle, mode: LockMode) -> Option<MutexGuard<'_, Shard>> {
+        let shard = &self.shards[handle.shard()];
+        match mode {
+            LockMode::Wait => Some(shard.lock()),
+            LockMode::Try => shard.try_lock(),
+        }
     }
 
-    /// [`Index::shard_of`] or [`Index::try_shard_of`].
-    pub(crate) fn lock_shard_of(&self, handle: EntryHandle, may_wait: bool) -> Option<MutexGuard<'_, Shard>> {
-        if may_wait { Some(self.shard_of(handle)) } else { self.try_shard_of(handle) }
-    }
-
-    /// The shard with a number below [`SHARDS`].
+    /// Locks the shard with a number below [`SHARDS`].
     pub(crate) fn shard_at(&self, number: usize) -> MutexGuard<'_, Shard> {
         self.shards[number].lock()
     }
 
+    /// Locks each shard when the iterator reaches it.
     pub(crate) fn shards(&self) -> impl Iterator<Item = MutexGuard<'_, Shard>> {
         self.shards.iter().map(Mutex::lock)
     }
@@ -185,13 +218,20 @@ impl Index {
         let mut replicas = Vec::new();
         for shard in self.shards() {
             for entry in shard.entries() {
-                let (id, payload_len) = (entry.id(), entry.payload_len());
-                let delta = |tier| BlockDelta { id, tier, added: true, payload_len };
-                replicas.extend(entry.is_in_arena().then(|| delta(Tier::Host)));
-                replicas.extend(matches!(entry.nvme(), NvmeReplica::Stored(_)).then(|| delta(Tier::Nvme)));
+                let id = entry.id();
+                let payload_len = entry.payload_len();
+                if entry.is_in_arena() {
+                    replicas.push(BlockDelta { id, tier: Tier::Host, added: true, payload_len });
+                }
+                if entry.is_on_nvme() {
+                    replicas.push(BlockDelta { id, tier: Tier::Nvme, added: true, payload_len });
+                }
             }
             drop(shard);
-            replicas.drain(..).try_for_each(&mut visit)?;
+
+            for replica in replicas.drain(..) {
+                visit(replica)?;
+            }
         }
         ControlFlow::Continue(())
     }
@@ -209,8 +249,8 @@ impl Shard {
             seed,
             table: Table::default(),
             chunks: Vec::new(),
-            free: Vec::new(),
-            allocated: 0,
+            free_entries: Vec::new(),
+            next_entry: 0,
             arena_entries: Vec::new(),
             free_arena_entries: Vec::new(),
             reads_in_flight: FxHashMap::default(),
@@ -241,6 +281,17 @@ impl Shard {
         self.get_mut(&version.id).filter(|entry| entry.generation() == version.generation)
     }
 
+    /// The entry of a block, if it still has the given version and waits for its write to NVMe.
+    pub(crate) fn pending_entry(&mut self, version: &BlockVersion) -> Option<&mut IndexEntry> {
+        self.entry_of_version(version).filter(|entry| entry.nvme() == NvmeReplica::Pending)
+    }
+
+    /// True if the block still has the given version, and its record on NVMe begins at `sector`.
+    pub(crate) fn names_record(&self, version: &BlockVersion, sector: u64) -> bool {
+        let Some(entry) = self.get(&version.id) else { return false };
+        entry.generation() == version.generation && entry.nvme() == NvmeReplica::Stored(sector)
+    }
+
     pub(crate) fn entry(&self, handle: EntryHandle) -> &IndexEntry {
         self.entry_at(handle.index())
     }
@@ -252,9 +303,7 @@ impl Shard {
     }
 
     pub(crate) fn entry_mut(&mut self, handle: EntryHandle) -> &mut IndexEntry {
-        let entry = handle.index() as usize;
-        let slot = &mut self.chunks[entry / CHUNK_ENTRIES][entry % CHUNK_ENTRIES];
-        slot.as_mut().expect("a handle is valid as long as its entry exists")
+        self.storage_mut(handle.index()).as_mut().expect("a handle is valid as long as its entry exists")
     }
 
     /// Every entry.
@@ -280,11 +329,12 @@ impl Shard {
         self.versions_of(&numbers)
     }
 
+    /// The versions of the blocks with these entry numbers. Skips entries that were removed.
     fn versions_of(&self, numbers: &[usize]) -> Vec<BlockVersion> {
         let mut versions = Vec::new();
         for number in numbers {
             if let Some(entry) = &self.chunks[number / CHUNK_ENTRIES][number % CHUNK_ENTRIES] {
-                versions.push(BlockVersion { id: entry.id(), generation: entry.generation() });
+                versions.push(entry.version());
             }
         }
         versions
@@ -292,31 +342,39 @@ impl Shard {
 
     /// Adds the entry of a block that has none.
     pub(crate) fn insert(&mut self, block: &NewBlock) -> EntryHandle {
-        let entry = self.free.pop().unwrap_or_else(|| {
-            self.allocated += 1;
-            self.allocated - 1
-        });
-        if entry as usize / CHUNK_ENTRIES == self.chunks.len() {
-            self.chunks.push(Box::new([const { None }; CHUNK_ENTRIES]));
-            self.unsaved_ranks.0.push(0);
-            self.unshared_ranks.0.push(0);
-        }
-        self.chunks[entry as usize / CHUNK_ENTRIES][entry as usize % CHUNK_ENTRIES] =
-            Some(IndexEntry::new(block));
-        let Self { table, chunks, seed, .. } = self;
-        table.insert(seed.hash(&block.id), entry, |entry| seed.hash(&entry_in(chunks, entry).id()));
+        let entry = self.allocate_entry();
+        *self.storage_mut(entry) = Some(IndexEntry::new(block));
+
+        let hash = self.seed.hash(&block.id);
+        self.table.insert(hash, entry, |moved| self.seed.hash(&entry_in(&self.chunks, moved).id()));
         EntryHandle::new(self.number, entry)
+    }
+
+    /// Returns an unused entry number, and adds a chunk for it if necessary.
+    fn allocate_entry(&mut self) -> u32 {
+        if let Some(entry) = self.free_entries.pop() {
+            return entry;
+        }
+
+        let entry = self.next_entry;
+        self.next_entry += 1;
+        if entry as usize == self.chunks.len() * CHUNK_ENTRIES {
+            self.chunks.push(Box::new([const { None }; CHUNK_ENTRIES]));
+            self.unsaved_ranks.words.push(0);
+            self.unshared_ranks.words.push(0);
+        }
+        entry
     }
 
     /// Removes an entry that has no replica left and is in no eviction queue. Returns its hash.
     pub(crate) fn remove(&mut self, handle: EntryHandle) -> u64 {
-        let entry = handle.index();
         assert!(self.entry(handle).is_empty(), "a removed entry has no replica");
+        let entry = handle.index();
         let hash = self.seed.hash(&self.entry(handle).id());
-        let Self { table, chunks, seed, .. } = self;
-        table.remove(hash, entry, |entry| seed.hash(&entry_in(chunks, entry).id()));
-        self.chunks[entry as usize / CHUNK_ENTRIES][entry as usize % CHUNK_ENTRIES] = None;
-        self.free.push(entry);
+        self.table.remove(hash, entry, |moved| self.seed.hash(&entry_in(&self.chunks, moved).id()));
+
+        *self.storage_mut(entry) = None;
+        self.free_entries.push(entry);
         hash
     }
 
@@ -343,19 +401,26 @@ impl Shard {
     /// The block in the arena that belongs to an entry.
     pub(crate) fn host(&self, handle: EntryHandle) -> Option<&Arc<HostBlock>> {
         let entry = self.entry(handle);
-        entry.is_in_arena().then(|| &self.arena_entry(entry).block)
+        if !entry.is_in_arena() {
+            return None;
+        }
+        Some(&self.arena_entry(entry).block)
     }
 
     /// Sets the block in the arena of an entry that has none.
     pub(crate) fn set_host(&mut self, handle: EntryHandle, block: Arc<HostBlock>) {
         assert!(!self.entry(handle).is_in_arena(), "a block is in the arena once");
-        let at = self.free_arena_entries.pop().unwrap_or_else(|| {
-            self.arena_entries.push(None);
-            self.arena_entries.len() as u32 - 1
-        });
+        let index = match self.free_arena_entries.pop() {
+            Some(index) => index,
+            None => {
+                self.arena_entries.push(None);
+                self.arena_entries.len() as u32 - 1
+            }
+        };
+
         let payload_address = block.slot().payload().as_ptr().addr();
-        self.arena_entries[at as usize] = Some(ArenaEntry { block, payload_address });
-        self.entry_mut(handle).set_host(at);
+        self.arena_entries[index as usize] = Some(ArenaEntry { block, payload_address });
+        self.entry_mut(handle).set_host(index);
     }
 
     /// Removes the block in the arena from an entry.
@@ -364,10 +429,10 @@ impl Shard {
         if !entry.is_in_arena() {
             return None;
         }
-        let at = entry.host();
+        let index = entry.host();
         entry.clear_host();
-        self.free_arena_entries.push(at);
-        self.arena_entries[at as usize].take().map(|arena_entry| arena_entry.block)
+        self.free_arena_entries.push(index);
+        self.arena_entries[index as usize].take().map(|arena_entry| arena_entry.block)
     }
 
     /// Prefetches the memory that is needed to lease a block of the arena and to read its first bytes. The
@@ -392,8 +457,10 @@ impl Shard {
         self.waiters.get(id).is_some_and(|waiters| waiters.iter().any(|waiter| !waiter.is_closed()))
     }
 
+    /// Sends `result` to all calls that wait until the block is durable.
     pub(crate) fn complete_waiters(&mut self, id: &BlockId, result: &DurabilityResult) {
-        for waiter in self.waiters.remove(id).into_iter().flatten() {
+        let Some(waiters) = self.waiters.remove(id) else { return };
+        for waiter in waiters {
             // Fails if the call no longer waits.
             let _ = waiter.send(result.clone());
         }
@@ -403,17 +470,23 @@ impl Shard {
         entry_in(&self.chunks, entry)
     }
 
+    /// The storage of the entry with this number, which is empty while the number is unused.
+    fn storage_mut(&mut self, entry: u32) -> &mut Option<IndexEntry> {
+        &mut self.chunks[entry as usize / CHUNK_ENTRIES][entry as usize % CHUNK_ENTRIES]
+    }
+
     fn memory_bytes(&self) -> usize {
         self.table.memory_bytes()
-            + self.chunks.len() * size_of::<[Option<IndexEntry>; CHUNK_ENTRIES]>()
+            + self.chunks.len() * size_of::<EntryChunk>()
             + self.chunks.capacity() * size_of::<usize>()
-            + (self.unsaved_ranks.0.capacity() + self.unshared_ranks.0.capacity()) * size_of::<u64>()
-            + (self.free.capacity() + self.free_arena_entries.capacity()) * size_of::<u32>()
+            + (self.unsaved_ranks.words.capacity() + self.unshared_ranks.words.capacity()) * size_of::<u64>()
+            + (self.free_entries.capacity() + self.free_arena_entries.capacity()) * size_of::<u32>()
             + self.arena_entries.capacity() * size_of::<Option<ArenaEntry>>()
     }
 }
 
-fn entry_in(chunks: &[Box<[Option<IndexEntry>; CHUNK_ENTRIES]>], entry: u32) -> &IndexEntry {
+/// The entry with a number from the table. Borrows only the chunks, so that the table can change meanwhile.
+fn entry_in(chunks: &[Box<EntryChunk>], entry: u32) -> &IndexEntry {
     let slot = &chunks[entry as usize / CHUNK_ENTRIES][entry as usize % CHUNK_ENTRIES];
     slot.as_ref().expect("the table names existing entries")
 }

@@ -8,6 +8,7 @@
 const ENTRY_BITS: u32 = 24;
 /// The maximum number of entries in a table.
 pub(super) const ENTRIES_MAX: u32 = (1 << ENTRY_BITS) - 1;
+/// A bucket without an entry. It differs from all others, because no entry has the number [`ENTRIES_MAX`].
 const EMPTY: u32 = u32::MAX;
 const BUCKETS_MIN: usize = 16;
 
@@ -17,8 +18,15 @@ pub(super) struct Table {
     count: usize,
 }
 
+/// The eight bits of a hash that a bucket holds, at their position in the bucket.
 fn tag(hash: u64) -> u32 {
-    (hash as u32 >> 16 & 0xff) << ENTRY_BITS
+    // The lowest bits select the shard and the upper half selects the bucket, so neither would distinguish neighbours.
+    let hash_bits = (hash as u32 >> 16) & 0xff;
+    hash_bits << ENTRY_BITS
+}
+
+fn tag_of(bucket: u32) -> u32 {
+    bucket & !ENTRIES_MAX
 }
 
 fn entry_of(bucket: u32) -> u32 {
@@ -42,7 +50,7 @@ impl Table {
             if bucket == EMPTY {
                 return None;
             }
-            if bucket & !ENTRIES_MAX == tag && is_match(entry_of(bucket)) {
+            if tag_of(bucket) == tag && is_match(entry_of(bucket)) {
                 return Some(entry_of(bucket));
             }
             index = self.next_bucket(index);
@@ -68,8 +76,9 @@ impl Table {
             assert!(self.buckets[hole] != EMPTY, "a removed entry is in the table");
             hole = self.next_bucket(hole);
         }
-        // Entries behind the hole move into it if a lookup finds them there, so that probe sequences have no
-        // gaps.
+
+        // A lookup ends at an empty bucket. So each following entry whose probe sequence passes the hole moves into it,
+        // and leaves a new hole.
         let mut index = self.next_bucket(hole);
         while self.buckets[index] != EMPTY {
             let home_bucket = self.home_bucket(hash_of(entry_of(self.buckets[index])));
@@ -83,14 +92,19 @@ impl Table {
         self.count -= 1;
     }
 
+    /// Adds half as many buckets, and places all entries again.
     fn grow(&mut self, hash_of: impl Fn(u32) -> u64) {
-        let len = (self.buckets.len() * 3 / 2).max(BUCKETS_MIN);
-        let old = std::mem::replace(&mut self.buckets, vec![EMPTY; len].into_boxed_slice());
-        for bucket in old.into_iter().filter(|bucket| *bucket != EMPTY) {
-            self.place(hash_of(entry_of(bucket)), entry_of(bucket));
+        let bucket_count = (self.buckets.len() * 3 / 2).max(BUCKETS_MIN);
+        let old_buckets = std::mem::replace(&mut self.buckets, vec![EMPTY; bucket_count].into_boxed_slice());
+        for bucket in old_buckets {
+            if bucket != EMPTY {
+                let entry = entry_of(bucket);
+                self.place(hash_of(entry), entry);
+            }
         }
     }
 
+    /// Writes an entry to the first empty bucket of its probe sequence.
     fn place(&mut self, hash: u64, entry: u32) {
         let mut index = self.home_bucket(hash);
         while self.buckets[index] != EMPTY {
@@ -109,7 +123,7 @@ impl Table {
         if index + 1 == self.buckets.len() { 0 } else { index + 1 }
     }
 
-    /// Steps from one bucket to another.
+    /// The number of steps from one bucket to another. After the last bucket follows the first.
     fn distance(&self, from: usize, to: usize) -> usize {
         if to >= from { to - from } else { to + self.buckets.len() - from }
     }

@@ -105,53 +105,65 @@ impl StoreConfig {
 
     /// Estimated number of blocks on NVMe, if they have the typical size.
     pub(crate) fn nvme_blocks(&self) -> usize {
-        let capacities = self.nvme.iter().flat_map(|nvme| &nvme.slabs).map(|slab| slab.capacity_bytes);
+        let Some(nvme) = &self.nvme else { return 0 };
+        let capacities = nvme.slabs.iter().map(|slab| slab.capacity_bytes);
         let bytes = capacities.fold(0, u64::saturating_add);
         usize::try_from(bytes / TYPICAL_BLOCK_BYTES).unwrap_or(usize::MAX)
     }
 
+    /// Refuses a configuration whose sizes or slabs cannot work.
     pub(crate) fn check(&self) -> Result<(), OpenError> {
-        let refuse = |detail: String| Err(OpenError::Config { detail });
         if self.extent_bytes == 0
             || !self.extent_bytes.is_multiple_of(SECTOR_BYTES)
             || self.extent_bytes > EXTENT_BYTES_MAX
         {
-            return refuse(format!(
+            let detail = format!(
                 "extent_bytes must be a multiple of {SECTOR_BYTES} up to {EXTENT_BYTES_MAX}, got {}",
                 self.extent_bytes
-            ));
+            );
+            return Err(OpenError::Config { detail });
         }
+
         let extent_bytes = self.extent_bytes as u64;
         if self.arena_bytes < extent_bytes {
-            return refuse(format!(
+            let detail = format!(
                 "arena_bytes must hold at least one extent of {extent_bytes} bytes, got {}",
                 self.arena_bytes
-            ));
+            );
+            return Err(OpenError::Config { detail });
         }
-        let addressable = u64::from(u32::MAX) * SECTOR_BYTES as u64;
-        if self.arena_bytes > addressable {
-            return refuse(format!("arena_bytes must be at most {addressable}, got {}", self.arena_bytes));
+        let addressable_bytes = u64::from(u32::MAX) * SECTOR_BYTES as u64;
+        if self.arena_bytes > addressable_bytes {
+            let detail = format!("arena_bytes must be at most {addressable_bytes}, got {}", self.arena_bytes);
+            return Err(OpenError::Config { detail });
         }
-        self.nvme.as_ref().map_or(Ok(()), |nvme| nvme.check(extent_bytes))
+
+        if let Some(nvme) = &self.nvme {
+            nvme.check(extent_bytes)?;
+        }
+        Ok(())
     }
 }
 
 impl NvmeConfig {
+    /// Refuses a wrong number of slabs, a slab that is smaller than an extent, and a path that is named twice.
     fn check(&self, extent_bytes: u64) -> Result<(), OpenError> {
-        let refuse = |detail: String| Err(OpenError::Config { detail });
         if self.slabs.is_empty() || self.slabs.len() > SLABS_MAX {
-            return refuse(format!("nvme.slabs must name 1 to {SLABS_MAX} slabs, got {}", self.slabs.len()));
+            let detail = format!("nvme.slabs must name 1 to {SLABS_MAX} slabs, got {}", self.slabs.len());
+            return Err(OpenError::Config { detail });
         }
-        for (n, slab) in self.slabs.iter().enumerate() {
+        for (index, slab) in self.slabs.iter().enumerate() {
             if slab.capacity_bytes < extent_bytes {
-                return refuse(format!(
+                let detail = format!(
                     "the capacity of {} must hold at least one extent of {extent_bytes} bytes, got {}",
                     slab.path.display(),
                     slab.capacity_bytes
-                ));
+                );
+                return Err(OpenError::Config { detail });
             }
-            if self.slabs[..n].iter().any(|other| other.path == slab.path) {
-                return refuse(format!("nvme.slabs names {} twice", slab.path.display()));
+            if self.slabs[..index].iter().any(|earlier| earlier.path == slab.path) {
+                let detail = format!("nvme.slabs names {} twice", slab.path.display());
+                return Err(OpenError::Config { detail });
             }
         }
         Ok(())

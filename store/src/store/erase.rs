@@ -6,6 +6,7 @@
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{BlockId, Classified, ErrorKind};
@@ -19,9 +20,11 @@ use crate::nvme::device::SlabFile;
 use crate::nvme::drive::{Drive, DriveFault};
 use crate::nvme::volume::SlabOffset;
 use crate::tiers::nvme::write::WriterMessage;
+use crate::tiers::{Core, NvmeTier};
 
-/// Free sectors that are unavailable at a time: 1 MiB of the arena and 32 MiB of a drive. Puts evict blocks instead.
+/// Free sectors of the arena that are erased at a time: 1 MiB. Puts cannot use them meanwhile, and evict blocks instead.
 const ARENA_STEP_SECTORS: u32 = 256;
+/// Free sectors of a drive that are erased at a time: 32 MiB.
 const DRIVE_STEP_SECTORS: u32 = 8_192;
 
 /// Why an erasure is not complete. The caller repeats the call.
@@ -56,9 +59,17 @@ impl Classified for EraseError {
 /// The space of a store that may still hold the bytes of blocks that were removed or evicted before [`Store::begin_scrub`].
 pub struct Scrub {
     store: Store,
-    /// Ranges of sectors, each within one extent.
+    /// The sectors of the arena that are left to erase. Each range is within one extent.
     arena: Vec<Range<u64>>,
+    /// The sectors of the drives that are left to erase. Each range is within one extent.
     drives: Vec<Range<u64>>,
+}
+
+/// The progress of one call of [`Scrub::run`].
+struct ScrubProgress<'a> {
+    core: &'a Core,
+    remaining_bytes: u64,
+    report: &'a mut dyn FnMut(u64),
 }
 
 impl Store {
@@ -72,14 +83,22 @@ impl Store {
         for shard in core.index.shards() {
             let ids: Vec<BlockId> = shard.entries().map(IndexEntry::id).collect();
             drop(shard);
-            for id in ids.iter().filter(|id| is_selected(id)) {
+            for id in &ids {
+                if !is_selected(id) {
+                    continue;
+                }
                 let removed = core.remove_from_tiers(id, EvictionReason::Removed, |_| true);
-                if let (Some((version, NvmeReplica::Pending)), Some(nvme)) = (removed, &core.nvme) {
+                // The removal has queued the deletion of a durable replica, but not that of a pending one.
+                if let Some(removed) = removed
+                    && removed.nvme == NvmeReplica::Pending
+                    && let Some(nvme) = &core.nvme
+                {
                     // A closed store is reported below.
-                    let _ = nvme.mailbox.send(WriterMessage::Delete { version, done: None });
+                    let _ = nvme.mailbox.send(WriterMessage::Delete { version: removed.version, done: None });
                 }
             }
         }
+
         let Some(nvme) = &core.nvme else { return Ok(()) };
         let (done, committed) = oneshot::channel();
         nvme.mailbox.send(WriterMessage::AwaitDeletion { done }).map_err(|_| EraseError::Closed)?;
@@ -88,17 +107,18 @@ impl Store {
 
     /// Begins to erase all space that holds no block. [`Scrub::run`] does the work.
     pub fn begin_scrub(&self) -> Scrub {
-        let extents = |space: &Mutex<SpaceMap>| {
-            let space = space.lock();
-            (0..space.count()).map(|extent| space.sectors_of(extent)).collect::<Vec<_>>()
-        };
-        let drives = self
-            .core()
-            .nvme
-            .iter()
-            .flat_map(|nvme| extents(&nvme.space).into_iter().zip(nvme.volume.stripes()));
-        let drives = drives.filter_map(|(sectors, stripe)| stripe.map(|_| sectors)).collect();
-        Scrub { store: self.clone(), arena: extents(self.core().arena.space()), drives }
+        let core = self.core();
+        let mut drives = Vec::new();
+        if let Some(nvme) = &core.nvme {
+            let extents = extent_ranges(&nvme.space);
+            for (sectors, stripe) in extents.into_iter().zip(nvme.volume.stripes()) {
+                // A missing extent has no stripe.
+                if stripe.is_some() {
+                    drives.push(sectors);
+                }
+            }
+        }
+        Scrub { store: self.clone(), arena: extent_ranges(core.arena.space()), drives }
     }
 }
 
@@ -109,82 +129,120 @@ impl Scrub {
     /// # Errors
     /// [`EraseError`] for the part that is still left. Everything else is erased, and the next call continues.
     pub fn run(&mut self, mut report: impl FnMut(u64)) -> Result<(), EraseError> {
-        let (core, drives) = (self.store.core(), &self.store.inner.drives);
-        let (mut left_bytes, mut failure) = (bytes_of(&self.arena) + bytes_of(&self.drives), None);
-        let mut advance = |bytes| {
-            left_bytes -= bytes;
-            report(left_bytes);
-            !core.is_closed()
-        };
-        scrub(core.arena.space(), &mut self.arena, ARENA_STEP_SECTORS, &mut advance, |sectors| {
+        let core = self.store.core();
+        let remaining_bytes = self.arena.iter().chain(&self.drives).map(bytes_of).sum();
+        let mut progress = ScrubProgress { core, remaining_bytes, report: &mut report };
+
+        scrub(core.arena.space(), &mut self.arena, ARENA_STEP_SECTORS, &mut progress, |sectors| {
             core.arena.erase(sectors);
-            true
-        });
+            Ok(())
+        })?;
         if let Some(nvme) = &core.nvme {
             nvme.mailbox.send(WriterMessage::EraseEncoder).map_err(|_| EraseError::Closed)?;
-            let before = self.drives.clone();
-            scrub(&nvme.space, &mut self.drives, DRIVE_STEP_SECTORS, &mut advance, |sectors| {
-                let SlabOffset { slab, offset } = nvme.volume.locate(sectors.start);
-                let erased = with_file(&drives[slab], |file| file.erase(offset, bytes_of([&sectors])));
-                nvme.space.lock().release(sectors.start);
-                erased.map_err(|error| failure = Some(error)).is_ok()
-            });
-            let finish = |drive: &Drive| {
-                with_file(drive, |file| file.sync().and_then(|()| delete_damaged_copies(&drive.path)))
-            };
-            for error in drives.iter().filter_map(|drive| finish(drive).err()) {
-                // After a failed sync, the erased ranges may have their old contents again (INV-EIO).
-                if matches!(error, EraseError::Io(..)) {
-                    self.drives.clone_from(&before);
-                }
-                failure = Some(error);
-            }
+            scrub_drives(nvme, &self.store.inner.drives, &mut self.drives, &mut progress)?;
         }
-        failure.or((left_bytes > 0).then_some(EraseError::InUse(left_bytes))).map_or(Ok(()), Err)
+
+        if progress.remaining_bytes > 0 {
+            return Err(EraseError::InUse(progress.remaining_bytes));
+        }
+        Ok(())
     }
 }
 
-/// Passes over `ranges` once, and leaves those in it that are not erased. `erase` releases the record that it receives.
-/// `advance` receives the bytes that are done, and returns whether to continue.
+/// Erases `ranges` on the drives and syncs the drives. A failure does not stop the remaining work; the last one is returned.
+fn scrub_drives(
+    nvme: &NvmeTier,
+    drives: &[Arc<Drive>],
+    ranges: &mut Vec<Range<u64>>,
+    progress: &mut ScrubProgress<'_>,
+) -> Result<(), EraseError> {
+    let initial_ranges = ranges.clone();
+    let mut result = scrub(&nvme.space, ranges, DRIVE_STEP_SECTORS, progress, |sectors| {
+        let SlabOffset { slab, offset } = nvme.volume.locate(sectors.start);
+        let erased = with_file(&drives[slab], |file| file.erase(offset, bytes_of(&sectors)));
+        nvme.space.lock().release(sectors.start);
+        erased
+    });
+
+    for drive in drives {
+        let finished = with_file(drive, |file| {
+            file.sync()?;
+            delete_damaged_copies(&drive.path)
+        });
+        if let Err(error) = finished {
+            // After a failed sync, the erased ranges may have their old contents again (INV-EIO).
+            if matches!(error, EraseError::Io(..)) {
+                ranges.clone_from(&initial_ranges);
+            }
+            result = Err(error);
+        }
+    }
+    result
+}
+
+/// Passes over `ranges` once, and leaves the parts in it that are not erased. Stops early if the store closes.
+///
+/// `erase` receives sectors that are allocated as a record, and releases that record. Returns its last failure.
 fn scrub(
     space: &Mutex<SpaceMap>,
     ranges: &mut Vec<Range<u64>>,
     step_sectors: u32,
-    advance: &mut impl FnMut(u64) -> bool,
-    mut erase: impl FnMut(Range<u64>) -> bool,
-) {
+    progress: &mut ScrubProgress<'_>,
+    mut erase: impl FnMut(Range<u64>) -> Result<(), EraseError>,
+) -> Result<(), EraseError> {
+    let mut result = Ok(());
     let mut deferred = Vec::new();
-    while let Some(Range { mut start, end }) = ranges.pop() {
-        let mut done_bytes = 0;
-        while start < end {
-            let (step, step_end) = space.lock().begin_scrub(start..end, step_sectors);
-            if step == ScrubStep::Skip || step == ScrubStep::Erase && erase(start..step_end) {
-                done_bytes += bytes_of([&(start..step_end)]);
-            } else {
-                deferred.push(start..step_end);
+    while let Some(mut range) = ranges.pop() {
+        while !range.is_empty() {
+            let (step, step_end) = space.lock().begin_scrub(range.clone(), step_sectors);
+            let sectors = range.start..step_end;
+            range.start = step_end;
+            match step {
+                ScrubStep::Skip => progress.remaining_bytes -= bytes_of(&sectors),
+                ScrubStep::Defer => deferred.push(sectors),
+                ScrubStep::Erase => match erase(sectors.clone()) {
+                    Ok(()) => progress.remaining_bytes -= bytes_of(&sectors),
+                    Err(error) => {
+                        deferred.push(sectors);
+                        result = Err(error);
+                    }
+                },
             }
-            start = step_end;
         }
-        if !advance(done_bytes) {
+
+        (progress.report)(progress.remaining_bytes);
+        if progress.core.is_closed() {
             break;
         }
     }
     ranges.append(&mut deferred);
+    result
+}
+
+/// The sectors of each extent of a tier.
+fn extent_ranges(space: &Mutex<SpaceMap>) -> Vec<Range<u64>> {
+    let space = space.lock();
+    (0..space.count()).map(|extent| space.sectors_of(extent)).collect()
 }
 
 /// Deletes the former slabs at `path` that were renamed because they were damaged.
 fn delete_damaged_copies(path: &Path) -> io::Result<()> {
     let prefix = format!("{}.damaged-", path.file_name().unwrap_or_default().display());
-    let entries = std::fs::read_dir(path.with_file_name("."))?.flatten();
-    entries
-        .filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
-        .try_for_each(|entry| std::fs::remove_file(entry.path()))
+    let folder = path.with_file_name(".");
+    for entry in std::fs::read_dir(folder)?.flatten() {
+        if entry.file_name().to_string_lossy().starts_with(&prefix) {
+            std::fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
+/// Runs an operation on the file of a drive. Fails if the drive is out of service.
 fn with_file(drive: &Drive, operation: impl FnOnce(&SlabFile) -> io::Result<()>) -> Result<(), EraseError> {
-    operation(&drive.slab()?.file).map_err(|error| EraseError::Io(drive.path.clone(), error))
+    let slab = drive.slab()?;
+    operation(&slab.file).map_err(|error| EraseError::Io(drive.path.clone(), error))
 }
 
-fn bytes_of<'a>(ranges: impl IntoIterator<Item = &'a Range<u64>>) -> u64 {
-    ranges.into_iter().map(|sectors| (sectors.end - sectors.start) * SECTOR_BYTES as u64).sum()
+fn bytes_of(sectors: &Range<u64>) -> u64 {
+    (sectors.end - sectors.start) * SECTOR_BYTES as u64
 }

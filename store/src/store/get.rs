@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{BlockId, Generation, Tier, Urgency};
 use tokio::sync::watch;
@@ -18,7 +19,6 @@ use crate::nvme::device::{ReadCompletion, Request};
 use crate::nvme::format::Footer;
 use crate::nvme::format::codec::{self, Codec};
 use crate::nvme::volume::SlabOffset;
-use crate::planted_bugs::PlantedBug;
 use crate::tiers::{Core, NvmeTier};
 
 /// The result of a get.
@@ -101,44 +101,47 @@ pub(super) fn get_host(core: &Core, id: &BlockId) -> Option<Lease> {
     shard.host(handle).map(|host| Lease::new(host, Tier::Host))
 }
 
-/// Leases a block, and reads it from NVMe into the arena if necessary. Without `promotion`, [`promotion_of`] decides.
+/// Leases a block, and reads it from NVMe into the arena if necessary. Without `forced_promotion`, [`promotion_of`]
+/// decides whether the block stays there.
 pub(super) async fn get(
     core: &Core,
     id: &BlockId,
     urgency: Urgency,
-    promotion: Option<Promotion>,
+    forced_promotion: Option<Promotion>,
     deadline: Instant,
 ) -> Result<GetOutcome, GetError> {
-    let mut waited = false;
+    let mut has_waited_for_read = false;
     loop {
         if core.is_closed() {
             return Err(GetError::Closed);
         }
-        match look_up(core, id, urgency, waited) {
+        match look_up(core, id, urgency, has_waited_for_read) {
             LookupResult::Host(lease) => return Ok(GetOutcome::Hit(lease)),
             LookupResult::Miss => {
                 core.counters.gets_missed.add(1);
                 return Ok(GetOutcome::Miss(MissReason::NotStored));
             }
             LookupResult::Nvme(SingleFlight::Follower(reading), _) => {
-                waited = true;
+                has_waited_for_read = true;
                 wait_for_read(core, reading, deadline).await?;
             }
-            LookupResult::Nvme(SingleFlight::Leader(record, ended), by_policy) => {
+            LookupResult::Nvme(SingleFlight::Leader(record, ended), policy_promotion) => {
                 let _read_guard = ReadGuard::new(core, id, ended);
-                let promotion = promotion.unwrap_or(by_policy);
-                if let Some(outcome) = read_record(core, &record, promotion, deadline, deadline).await? {
-                    if let Some(entry) = core.index.shard(id).entry_of_version(&record.version) {
-                        // Without effect on a promoted block: the flag is cleared when it leaves the arena.
-                        entry.set_streamed();
-                    }
-                    let counter = match outcome {
-                        GetOutcome::Hit(_) => &core.counters.gets_nvme,
-                        GetOutcome::Miss(_) => &core.counters.gets_missed,
-                    };
-                    counter.add(1);
-                    return Ok(outcome);
+                let promotion = forced_promotion.unwrap_or(policy_promotion);
+                let Some(outcome) = read_record(core, &record, promotion, deadline, deadline).await? else {
+                    // The record was replaced or evicted during the read.
+                    continue;
+                };
+
+                if let Some(entry) = core.index.shard(id).entry_of_version(&record.version) {
+                    // Without effect on a promoted block: the flag is cleared when it leaves the arena.
+                    entry.set_streamed();
                 }
+                match outcome {
+                    GetOutcome::Hit(_) => core.counters.gets_nvme.add(1),
+                    GetOutcome::Miss(_) => core.counters.gets_missed.add(1),
+                }
+                return Ok(outcome);
             }
         }
     }
@@ -157,7 +160,7 @@ pub(crate) async fn verify_recovered(core: &Core, id: &BlockId, deadline: Instan
         if core.is_closed() {
             return Err(GetError::Closed);
         }
-        match find_unverified(core, id) {
+        match start_or_join_verification(core, id) {
             None => return Ok(()),
             Some(SingleFlight::Leader(record, ended)) => {
                 let _read_guard = ReadGuard::new(core, id, ended);
@@ -170,14 +173,17 @@ pub(crate) async fn verify_recovered(core: &Core, id: &BlockId, deadline: Instan
     }
 }
 
+/// Waits until the read of another call has ended, successfully or not.
 pub(crate) async fn wait_for_read(
     core: &Core,
     mut reading: watch::Receiver<()>,
     deadline: Instant,
 ) -> Result<(), GetError> {
     // The channel never carries a value: it closes when the read has ended.
-    let ended = core.clock.timeout_at(deadline, reading.changed()).await;
-    ended.map(drop).map_err(|_| GetError::Deadline)
+    match core.clock.timeout_at(deadline, reading.changed()).await {
+        Ok(_closed) => Ok(()),
+        Err(_elapsed) => Err(GetError::Deadline),
+    }
 }
 
 /// Ends a single-flight read when it is dropped. Calls that wait for the read then look the block up again.
@@ -199,17 +205,19 @@ impl Drop for ReadGuard<'_> {
     }
 }
 
-fn look_up(core: &Core, id: &BlockId, urgency: Urgency, waited: bool) -> LookupResult {
+/// Records a use of a block and leases it in the arena, or else starts or joins its read from NVMe.
+fn look_up(core: &Core, id: &BlockId, urgency: Urgency, has_waited_for_read: bool) -> LookupResult {
     let now_us = core.clock.now_us();
-    let mut guard = core.index.shard(id);
-    let shard = &mut *guard;
+    let mut shard = core.index.shard(id);
     let Some(handle) = shard.find(id) else { return LookupResult::Miss };
     shard.prefetch_host(handle);
-    // Before this use replaces the time of the last one.
+    // The promotion depends on the time of the last use, which this use replaces.
     let promotion = promotion_of(core, shard.entry(handle));
-    core.record_use(shard, handle, now_us);
+    core.record_use(&mut shard, handle, now_us);
+
     if let Some(host) = shard.host(handle) {
-        if waited {
+        // A block that the read of another call has brought into the arena counts as found on NVMe.
+        if has_waited_for_read {
             core.counters.gets_nvme.add(1);
             return LookupResult::Host(Lease::new(host, Tier::Nvme));
         }
@@ -217,8 +225,11 @@ fn look_up(core: &Core, id: &BlockId, urgency: Urgency, waited: bool) -> LookupR
         shard.gets_host += 1;
         return LookupResult::Host(lease);
     }
-    start_or_join_read(shard, id, urgency)
-        .map_or(LookupResult::Miss, |read| LookupResult::Nvme(read, promotion))
+
+    match start_or_join_read(&mut shard, id, urgency) {
+        Some(read) => LookupResult::Nvme(read, promotion),
+        None => LookupResult::Miss,
+    }
 }
 
 /// Decides whether a get promotes a block. The start of a chain is promoted, up to the size of an extent: it is cheap,
@@ -230,7 +241,8 @@ fn promotion_of(core: &Core, entry: &IndexEntry) -> Promotion {
     if is_start || returns_soon { Promotion::Always } else { Promotion::IfAwaited }
 }
 
-fn find_unverified(core: &Core, id: &BlockId) -> Option<SingleFlight> {
+/// Starts or joins the read of a block whose record is not verified; `None` if there is no such block.
+fn start_or_join_verification(core: &Core, id: &BlockId) -> Option<SingleFlight> {
     let mut shard = core.index.shard(id);
     if shard.get(id)?.is_verified() {
         return None;
@@ -242,15 +254,20 @@ fn find_unverified(core: &Core, id: &BlockId) -> Option<SingleFlight> {
 pub(crate) fn start_or_join_read(shard: &mut Shard, id: &BlockId, urgency: Urgency) -> Option<SingleFlight> {
     let entry = shard.get(id)?;
     let NvmeReplica::Stored(sector) = entry.nvme() else { return None };
-    if let Some(reading) = shard.reads_in_flight.get_mut(id) {
-        reading.urgency = reading.urgency.max(urgency);
-        reading.awaited = true;
-        return Some(SingleFlight::Follower(reading.ended.clone()));
+    let record = StoredRecord {
+        version: entry.version(),
+        sector,
+        payload_len: entry.payload_len(),
+        crc32: entry.crc32(),
+    };
+
+    if let Some(read) = shard.reads_in_flight.get_mut(id) {
+        read.urgency = read.urgency.max(urgency);
+        read.awaited = true;
+        return Some(SingleFlight::Follower(read.ended.clone()));
     }
-    let entry = shard.get(id)?;
+
     let (ended, reading) = watch::channel(());
-    let version = BlockVersion { id: *id, generation: entry.generation() };
-    let record = StoredRecord { version, sector, payload_len: entry.payload_len(), crc32: entry.crc32() };
     shard.reads_in_flight.insert(*id, InFlightRead { ended: reading, urgency, awaited: false });
     Some(SingleFlight::Leader(record, ended))
 }
@@ -268,8 +285,11 @@ pub(crate) async fn read_record(
     deadline: Instant,
 ) -> Result<Option<GetOutcome>, GetError> {
     let Some(nvme) = &core.nvme else { return Ok(None) };
-    let permit = core.clock.timeout_at(deadline, nvme.read_permits.acquire()).await;
-    let _permit = permit.map_err(|_| GetError::Deadline)?.map_err(|_| GetError::Closed)?;
+    let _permit = match core.clock.timeout_at(deadline, nvme.read_permits.acquire()).await {
+        Ok(Ok(permit)) => permit,
+        Ok(Err(_closed)) => return Err(GetError::Closed),
+        Err(_elapsed) => return Err(GetError::Deadline),
+    };
     let mut slot = match core.reserve(record.payload_len as usize, slot_deadline).await {
         Ok(slot) => slot,
         Err(ReserveError::Closed) => return Err(GetError::Closed),
@@ -279,22 +299,22 @@ pub(crate) async fn read_record(
             return Ok(Some(drop_record(core, nvme, record, MissReason::Corrupt)));
         }
     };
-    // A compressed record is shorter than the slot that was reserved for its payload. If another record is there by now,
-    // this one is gone.
-    let found = nvme.space.lock().record_at(record.sector);
-    let Some(found) = found.filter(|found| found.sectors <= slot.slot().sectors()) else {
-        return Ok(is_indexed(core, record).then(|| drop_record(core, nvme, record, MissReason::Corrupt)));
-    };
-    slot.narrow(found.sectors);
+
+    // A compressed record is shorter than the slot that was reserved for its payload.
+    let allocated = nvme.space.lock().record_at(record.sector);
+    match allocated {
+        Some(allocated) if allocated.sectors <= slot.slot().sectors() => slot.narrow(allocated.sectors),
+        // No record is there, or a longer one. That is damage only if the index still names this one.
+        _ if is_indexed(core, record) => {
+            return Ok(Some(drop_record(core, nvme, record, MissReason::Corrupt)));
+        }
+        _ => return Ok(None),
+    }
+
     let (done, filled_slot) = ReadCompletion::new();
     let SlabOffset { slab, offset } = nvme.volume.locate(record.sector);
-    nvme.volume.device(slab).submit(Request::Read {
-        offset,
-        slot,
-        urgency: urgency_of(core, record),
-        deadline,
-        done,
-    });
+    let urgency = urgency_of(core, record);
+    nvme.volume.device(slab).submit(Request::Read { offset, slot, urgency, deadline, done });
     match core.clock.timeout_at(deadline, filled_slot).await {
         Ok(Ok(slot)) => Ok(finish_read(core, nvme, record, promotion, slot)),
         Ok(Err(error)) => handle_read_error(core, nvme, record, &error),
@@ -305,7 +325,10 @@ pub(crate) async fn read_record(
 /// The current urgency of the read of a record.
 fn urgency_of(core: &Core, record: &StoredRecord) -> Urgency {
     let id = &record.version.id;
-    core.index.shard(id).reads_in_flight.get(id).map_or_else(Urgency::default, |reading| reading.urgency)
+    match core.index.shard(id).reads_in_flight.get(id) {
+        Some(read) => read.urgency,
+        None => Urgency::default(),
+    }
 }
 
 /// True if other calls wait for the read of a record.
@@ -314,7 +337,8 @@ fn is_awaited(core: &Core, record: &StoredRecord) -> bool {
     core.index.shard(id).reads_in_flight.get(id).is_some_and(|reading| reading.awaited)
 }
 
-/// Verifies a record that was read in full, and promotes or drops it.
+/// Verifies a record that was read in full, and promotes or drops it. Returns `None` if the record was replaced or evicted
+/// during the read.
 fn finish_read(
     core: &Core,
     nvme: &NvmeTier,
@@ -332,12 +356,15 @@ fn finish_read(
             }
             Some(GetOutcome::Hit(lease))
         }
-        _ if !is_indexed(core, record) => None,
+        // The slot of a record that was evicted meanwhile may hold anything.
+        RecordCheck::Corrupt | RecordCheck::Stale if !is_indexed(core, record) => None,
         RecordCheck::Corrupt => {
             // After a crash, the index may name slots that were reused. That is no fault of the drive.
             let id = &record.version.id;
-            if core.index.shard(id).get(id).is_some_and(IndexEntry::is_verified) {
-                nvme.volume.device(nvme.volume.locate(record.sector).slab).record_damage();
+            let was_verified = core.index.shard(id).get(id).is_some_and(IndexEntry::is_verified);
+            if was_verified {
+                let slab = nvme.volume.locate(record.sector).slab;
+                nvme.volume.device(slab).record_damage();
             }
             core.counters.corrupt_blocks.add(1);
             Some(drop_record(core, nvme, record, MissReason::Corrupt))
@@ -352,29 +379,31 @@ fn finish_read(
 /// Compares a record with its index entry, and decompresses it if necessary (INV-BYTES, INV-FENCE).
 fn check_record(record: &StoredRecord, slot: &mut SlotMut) -> RecordCheck {
     let Ok(footer) = Footer::decode(slot.footer()) else { return RecordCheck::Corrupt };
-    let expected = (record.version.id, record.version.generation);
-    // Without planted bugs this is the checksum in the index.
-    let crc32 = if PlantedBug::GenerationNotChecked.is_on() { footer.payload_crc } else { record.crc32 };
-    let is_whole =
-        |payload: &[u8]| crc32fast::hash(payload) == crc32 || PlantedBug::ChecksumNotVerified.is_on();
-    let generation = if PlantedBug::GenerationNotChecked.is_on() { expected.1 } else { footer.generation };
-    if (footer.id, generation) != expected {
+    let BlockVersion { id, generation } = record.version;
+    let crc32 = record.crc32;
+    planted_bug!(GenerationNotChecked => let generation = footer.generation);
+    planted_bug!(GenerationNotChecked => let crc32 = footer.payload_crc);
+    if footer.id != id || footer.generation != generation {
         return RecordCheck::Stale;
     }
-    if (footer.payload_len, footer.payload_crc) != (record.payload_len, crc32) {
+    if footer.payload_len != record.payload_len || footer.payload_crc != crc32 {
         return RecordCheck::Corrupt;
     }
+
     let Some(stored) = slot.stored(footer.stored_len) else { return RecordCheck::Corrupt };
     if footer.codec == Codec::Raw {
-        let fills = slot.slot().record_len() == slot.slot().sectors() as usize * SECTOR_BYTES;
-        if !fills || !is_whole(stored) {
+        let fills_slot = slot.slot().record_len() == slot.slot().sectors() as usize * SECTOR_BYTES;
+        if !fills_slot || !has_checksum(stored, crc32) {
             return RecordCheck::Corrupt;
         }
         return RecordCheck::Valid;
     }
-    let stored = stored.to_vec();
+
+    // The payload is decompressed into the slot that holds the compressed bytes.
+    let compressed = stored.to_vec();
     slot.widen();
-    if codec::decode(footer.codec, &stored, slot).is_err() || !is_whole(slot) {
+    let decoded = codec::decode(footer.codec, &compressed, slot);
+    if decoded.is_err() || !has_checksum(slot, crc32) {
         return RecordCheck::Corrupt;
     }
     // The slot may be written to NVMe again, so it must hold a raw record.
@@ -382,32 +411,37 @@ fn check_record(record: &StoredRecord, slot: &mut SlotMut) -> RecordCheck {
     RecordCheck::Valid
 }
 
+fn has_checksum(payload: &[u8], crc32: u32) -> bool {
+    planted_bug!(ChecksumNotVerified => return true);
+    crc32fast::hash(payload) == crc32
+}
+
 /// Enters a block that was read from NVMe into the index as its arena replica, if the index still names its
 /// record.
 fn promote(core: &Core, record: &StoredRecord, block: &Arc<HostBlock>) {
     let id = &record.version.id;
     let mut shard = core.index.shard(id);
-    let Some(entry) = shard.entry_of_version(&record.version).filter(|entry| !entry.is_in_arena()) else {
+    let Some(entry) = shard.entry_of_version(&record.version) else { return };
+    if entry.is_in_arena() {
         return;
-    };
+    }
     entry.set_verified();
-    block.set_queue_position(core.admit(id, entry.depth(), LocalTier::Host, core.clock.now_us()));
+    let queue_position = core.admit(id, entry.depth(), LocalTier::Host, core.clock.now_us());
+    block.set_queue_position(queue_position);
+
     let handle = shard.find(id).expect("the shard is locked since the entry was found");
     shard.set_host(handle, Arc::clone(block));
-    core.report_delta(id, LocalTier::Host, true, record.payload_len);
+    core.report_addition(id, LocalTier::Host, record.payload_len);
     drop(shard);
     core.enqueue_host(id, block);
 }
 
 /// True if the index still names the record. Otherwise its slot may have been reused during the read.
 fn is_indexed(core: &Core, record: &StoredRecord) -> bool {
-    let mut shard = core.index.shard(&record.version.id);
-    shard
-        .entry_of_version(&record.version)
-        .is_some_and(|entry| entry.nvme() == NvmeReplica::Stored(record.sector))
+    core.index.shard(&record.version.id).names_record(&record.version, record.sector)
 }
 
-/// Removes the index entry of an unusable record.
+/// Removes the NVMe replica of an unusable record from the index, and returns the miss.
 fn drop_record(core: &Core, nvme: &NvmeTier, record: &StoredRecord, reason: MissReason) -> GetOutcome {
     let Generation(generation) = record.version.generation;
     // Stale records are expected after a crash, damaged ones are not.
@@ -429,18 +463,23 @@ fn handle_read_error(
 ) -> Result<Option<GetOutcome>, GetError> {
     // With an errno, the device itself failed. Without one, the store's I/O driver refused the read, because
     // it was late or the driver is stopped.
-    match error.kind() {
-        io::ErrorKind::TimedOut if error.raw_os_error().is_none() => return Err(GetError::Deadline),
-        io::ErrorKind::NotConnected if error.raw_os_error().is_none() => return Err(GetError::Closed),
-        _ => {}
+    if error.raw_os_error().is_none() {
+        match error.kind() {
+            io::ErrorKind::TimedOut => return Err(GetError::Deadline),
+            io::ErrorKind::NotConnected => return Err(GetError::Closed),
+            _ => {}
+        }
     }
+
     core.counters.io_errors.add(1);
     if error.kind() == io::ErrorKind::UnexpectedEof {
         // The file was truncated before the end of the record, but the device works.
         core.counters.corrupt_blocks.add(1);
         return Ok(Some(drop_record(core, nvme, record, MissReason::Corrupt)));
     }
-    if !core.fail_extents_of(nvme, record.sector) {
+
+    let is_failure_recorded = core.fail_extents_of(nvme, record.sector);
+    if !is_failure_recorded {
         return Err(GetError::Closed);
     }
     // Another thread that fails the extent at this moment may not have reached this record yet.

@@ -27,13 +27,13 @@ use hearth_proto::{AckLevel, BlockDelta, BlockId, NamespaceId, Priority, Retenti
 pub use pool::{LastTier, RankedBlock};
 pub use put::{PutMeta, PutOrigin, PutOutcome, RepeatedPut};
 pub use recovery::RecoveryReport;
-use recovery::open::StoreThreads;
+use recovery::open::{OpenedStore, StoreThreads};
 pub use replica::BlockCopy;
 
 use crate::arena::{Arena, Lease, SlotMut};
 use crate::error::{CapacityError, GetError, OpenError, PinError, PutError, ReserveError};
 use crate::eviction::Tick;
-use crate::index::{EvictionRecord, NvmeReplica};
+use crate::index::EvictionRecord;
 use crate::nvme::drive::{Drive, DriveFault};
 use crate::sync::Clock;
 use crate::tiers::deltas::DeltaStatus;
@@ -41,9 +41,11 @@ use crate::tiers::nvme::write::abandon_waiting_writes;
 use crate::tiers::stats::StoreStats;
 use crate::tiers::{Core, RemoteReplicas};
 
-/// Interval of log messages about the blocks that are left to write when a store closes.
+/// Interval of log messages about the blocks that are left to write when a store closes. They show an operator that a long
+/// shutdown makes progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// Time for the writes that the devices have begun when a store gives up the others.
+/// Time for the writes that the devices have begun when a store gives up the others. A slow device needs some seconds for
+/// the bytes in flight, and one that hangs must not block the shutdown.
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One node's block store. Clones are handles to the same store.
@@ -79,7 +81,7 @@ impl Store {
     /// # Errors
     /// [`OpenError`]. A refused open changes nothing on disk. A dead or absent drive is no error: see [`Store::drive_faults`].
     pub fn open(config: StoreConfig) -> Result<(Self, RecoveryReport), OpenError> {
-        let (core, threads, report) = recovery::open::open(&config, None)?;
+        let OpenedStore { core, threads, report } = recovery::open::open(&config, None)?;
         Ok((Self::new(core, threads), report))
     }
 
@@ -93,7 +95,8 @@ impl Store {
         let config = StoreConfig { extent_bytes: bytes, ..StoreConfig::in_memory(bytes as u64) };
         config.check()?;
         let arena = Arena::on_nodes(config.arena_bytes, config.extent_bytes, &[])?;
-        Ok(Self::new(Arc::new(recovery::new_core(&config, arena, Clock::real(), seed)), None))
+        let core = recovery::new_core(&config, arena, Clock::real(), seed);
+        Ok(Self::new(Arc::new(core), None))
     }
 
     /// Waits until each earlier put is durable on NVMe or its write was given up.
@@ -122,27 +125,29 @@ impl Store {
         let core = self.core();
         let close = self.inner.close();
         tokio::pin!(close);
+
         if let Some(nvme) = &core.nvme {
             nvme.write_queue.lock().prepare_shutdown();
-        }
-        while let Some(nvme) = &core.nvme {
-            let next = deadline.min(Instant::now() + PROGRESS_INTERVAL);
-            tokio::select! {
-                () = &mut close => return,
-                () = tokio::time::sleep_until(next.into()) => {}
-            }
-            let blocks = nvme.pending_writes.lock().len();
-            if Instant::now() < deadline {
+            loop {
+                let wake_at = deadline.min(Instant::now() + PROGRESS_INTERVAL);
+                tokio::select! {
+                    () = &mut close => return,
+                    () = tokio::time::sleep_until(wake_at.into()) => {}
+                }
+                if Instant::now() >= deadline {
+                    break;
+                }
+                let blocks = nvme.pending_writes.lock().len();
                 tracing::info!(blocks, "writing blocks to disk before the shutdown");
-                continue;
             }
+
             let dropped = abandon_waiting_writes(core, nvme);
             tracing::warn!(
                 dropped,
                 "the time for the shutdown is over: blocks that were not put as durable are lost"
             );
-            break;
         }
+
         if tokio::time::timeout(LAST_WRITES_TIMEOUT, close).await.is_err() {
             tracing::error!("a disk does not complete its last writes: the store is not closed");
         }
@@ -200,10 +205,10 @@ impl Store {
     /// The tiers that hold a block. Does not count as a use.
     pub fn contains(&self, id: &BlockId) -> Tiers {
         let shard = self.core().index.shard(id);
-        shard.get(id).map_or_else(Tiers::default, |entry| Tiers {
-            host: entry.is_in_arena(),
-            nvme: matches!(entry.nvme(), NvmeReplica::Stored(_)),
-        })
+        match shard.get(id) {
+            Some(entry) => Tiers { host: entry.is_in_arena(), nvme: entry.is_on_nvme() },
+            None => Tiers::default(),
+        }
     }
 
     /// Length of a block's payload in bytes; `None` if no tier holds it. Does not count as a use.
@@ -322,7 +327,8 @@ impl Store {
     /// Marks a block as no longer needed: it is evicted before all others of its priority. Any later use cancels this.
     /// Returns false if no tier holds the block.
     pub fn demote(&self, id: &BlockId) -> bool {
-        self.core().demote(id, Tick::from_us(self.core().clock.now_us()))
+        let now = Tick::from_us(self.core().clock.now_us());
+        self.core().demote(id, now)
     }
 
     /// Keeps a block on this node for `duration`, whatever else has to be evicted. A second pin replaces the
@@ -331,6 +337,7 @@ impl Store {
     /// # Errors
     /// [`PinError`]: no tier holds the block, or too many bytes are pinned in its tier or by its namespace.
     pub fn pin(&self, id: &BlockId, duration: Duration, quota_bytes: u64) -> Result<(), PinError> {
+        // A block that is only in the arena would not outlive the process.
         put::write_to_nvme(self.core(), id, Priority::MAX);
         self.core().pin(id, duration, quota_bytes)
     }
@@ -388,6 +395,7 @@ impl Store {
     /// Changes during the call are in the deltas: report the inventory first, then the deltas.
     pub fn inventory(&self) -> Vec<BlockDelta> {
         let mut replicas = Vec::new();
+        // The visit never breaks.
         let _ = self.for_each_replica(|delta| {
             replicas.push(delta);
             ControlFlow::Continue(())
@@ -438,13 +446,16 @@ impl Store {
     }
 }
 
+/// What the handles of one store share. Dropping it closes the store.
 struct Inner {
     core: Arc<Core>,
     drives: Vec<Arc<Drive>>,
+    /// `None` without an NVMe tier, and once the store closes.
     threads: Mutex<Option<StoreThreads>>,
 }
 
 impl Inner {
+    /// Refuses further calls, and waits until the threads have ended unless another call has stopped them.
     async fn close(&self) {
         self.core.closed.store(true, Ordering::SeqCst);
         self.core.arena.notify_waiters();

@@ -12,13 +12,16 @@ use hearth_proto::{BlockId, Generation, NamespaceId, Priority, v1};
 use super::{Store, put};
 use crate::eviction::{BlockRetention, EntryHandle, EvictionGoal, Segment, Tick};
 use crate::index::{EvictionReason, IndexEntry, NvmeReplica, SHARDS};
+use crate::sync::Clock;
 use crate::tiers::Core;
 use crate::tiers::nvme::WriteBudget;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::victims::{HostCandidates, NvmeCandidates};
 
-/// Time after an eviction for which the tier counts as full at the size that it had then, in microseconds.
+/// Time after an eviction for which the tier counts as full at the size that it had then, in microseconds. The time is
+/// limited because the cause may end, such as a full file system.
 const FULL_US: u64 = 60_000_000;
+const _: () = assert!(FULL_US <= Clock::OPENED_US, "a tier without evictions does not count as full");
 
 /// The space of the last tier, and its puts and evictions since the store opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -51,7 +54,7 @@ pub struct RankedBlock {
     pub payload_len: u32,
     /// Position in its chain.
     pub depth: u32,
-    /// Its value.
+    /// Its rank, which decides the order of eviction.
     pub rank: v1::BlockRank,
     /// Whether it is pinned on this node.
     pub is_pinned: bool,
@@ -84,7 +87,7 @@ impl RankedBlock {
 
     /// Whether `later` is this block, and has not been used, demoted, retained, pinned or replaced in between.
     pub fn is_unchanged_in(&self, later: &Self) -> bool {
-        // Only the age differs.
+        // The rank contains the age, which grows by itself. Its other parts follow from the private fields.
         *later == Self { rank: later.rank, ..*self }
     }
 
@@ -113,23 +116,30 @@ impl Store {
         let core = self.core();
         let counters = &core.counters;
         let now_us = core.clock.now_us();
+
         let mut is_over_budget = false;
         let mut has_deferred_writes = false;
         let mut capacity_bytes = core.arena.len_bytes();
         let mut waiting_bytes = 0;
         if let Some(nvme) = &core.nvme {
             capacity_bytes = nvme.volume.capacity_bytes();
-            // Writes that have begun have their slots.
+            // Writes that have begun have their slots, which count as used.
             let in_flight_bytes = nvme.write_queue.lock().in_flight_bytes();
-            waiting_bytes = nvme.pending_writes.lock().record_bytes().saturating_sub(in_flight_bytes);
+            let pending_bytes = nvme.pending_writes.lock().record_bytes();
+            waiting_bytes = pending_bytes.saturating_sub(in_flight_bytes);
             if let Some(budget) = &mut *nvme.budget.lock() {
                 has_deferred_writes = budget.deferred_count() > 0;
                 is_over_budget = has_deferred_writes || budget.is_low(now_us);
             }
         }
-        let was_full = now_us < counters.full_at_us.value() + FULL_US;
-        let usable_bytes =
-            if was_full { counters.full_bytes.value().min(capacity_bytes) } else { capacity_bytes };
+
+        // A tier that had to evict below its capacity cannot use the rest.
+        let has_evicted_recently = now_us < counters.full_at_us.value() + FULL_US;
+        let usable_bytes = if has_evicted_recently {
+            counters.full_bytes.value().min(capacity_bytes)
+        } else {
+            capacity_bytes
+        };
         let used_bytes = core.last_tier_used_bytes();
         LastTier {
             capacity_bytes,
@@ -170,7 +180,8 @@ impl Store {
         let mut coldest: Vec<RankedBlock> = Vec::new();
         let mut listed_bytes = 0;
         self.preview(|block| {
-            if listed_bytes >= bytes && coldest.last().is_some_and(|last| !last.is_used_with(&block)) {
+            let begins_another_request = coldest.last().is_some_and(|last| !last.is_used_with(&block));
+            if listed_bytes >= bytes && begins_another_request {
                 return ControlFlow::Break(());
             }
             if !is_excluded(&block.id) {
@@ -186,15 +197,18 @@ impl Store {
     pub fn namespace_space(&self, id: NamespaceId) -> v1::NamespaceSpace {
         let core = &**self.core();
         let now_us = core.clock.now_us();
-        let mut evictor = core.nvme.as_ref().map_or(&core.host_evictor, |nvme| &nvme.evictor).lock();
-        let next = match &core.nvme {
+        let mut evictor = match &core.nvme {
+            Some(nvme) => nvme.evictor.lock(),
+            None => core.host_evictor.lock(),
+        };
+        let victim = match &core.nvme {
             Some(nvme) => evictor.next_in_namespace(id, now_us, &NvmeCandidates { core, nvme, now_us }),
             None => evictor.next_in_namespace(id, now_us, &HostCandidates { core, now_us }),
         };
         v1::NamespaceSpace {
             namespace_id: id.0,
             used_bytes: evictor.charged_bytes(id),
-            lowest: next.map(|next| core.index.shard_of(next).entry(next).rank(now_us)),
+            lowest: victim.map(|victim| core.index.shard_of(victim).entry(victim).rank(now_us)),
             incoming_bytes: 0,
         }
     }
@@ -223,6 +237,7 @@ impl Store {
         });
         if self.has_nvme() {
             lowest.extend(self.lowest_only_in_memory(count));
+            // Within a priority, demoted blocks are first, and then the oldest.
             lowest.sort_by_key(|block| (block.rank.priority, !block.is_demoted, block.used_at));
             lowest.truncate(count);
         }
@@ -233,8 +248,9 @@ impl Store {
 
     /// Removes an additional copy of a popular block, unless it was pinned or written to NVMe meanwhile.
     pub fn release_popular_copy(&self, id: &BlockId) {
-        let is_temporary = |entry: &IndexEntry| entry.nvme() == NvmeReplica::Absent && !entry.is_pinned();
-        self.core().remove_from_tiers(id, EvictionReason::CopyUnused, is_temporary);
+        self.core().remove_from_tiers(id, EvictionReason::CopyUnused, |entry| {
+            entry.nvme() == NvmeReplica::Absent && !entry.is_pinned()
+        });
     }
 
     /// Counts a use of a block without reading it. Returns false if no tier holds the block.
@@ -311,9 +327,14 @@ impl Store {
             Some(budget) => budget.deferred().take(CHAIN_BLOCKS_MAX).collect(),
             None => Vec::new(),
         };
+
         let mut deferred = Vec::new();
         let mut listed_bytes = 0;
-        for block in ids.iter().filter(|id| !is_excluded(id)).filter_map(|id| self.ranked(id)) {
+        for id in &ids {
+            if is_excluded(id) {
+                continue;
+            }
+            let Some(block) = self.ranked(id) else { continue };
             if listed_bytes >= bytes {
                 break;
             }
@@ -344,39 +365,49 @@ impl Store {
         let core = &**self.core();
         let now_us = core.clock.now_us();
         let mut lowest = Vec::new();
-        core.host_evictor.lock().preview(now_us, &HostCandidates { core, now_us }, |handle: EntryHandle| {
+        let candidates = HostCandidates { core, now_us };
+        core.host_evictor.lock().preview(now_us, &candidates, |handle| {
             if lowest.len() >= count {
                 return ControlFlow::Break(());
             }
             let shard = core.index.shard_of(handle);
-            if shard.entry(handle).nvme() == NvmeReplica::Absent {
-                lowest.push(RankedBlock::of(shard.entry(handle), now_us));
+            let entry = shard.entry(handle);
+            if entry.nvme() == NvmeReplica::Absent {
+                lowest.push(RankedBlock::of(entry, now_us));
             }
             ControlFlow::Continue(())
         });
         lowest
     }
 
+    /// Removes a block from every tier, unless it is pinned or has changed since it was ranked. Returns true if it did.
     fn remove_unchanged(&self, block: &RankedBlock, reason: EvictionReason) -> bool {
         let now_us = self.core().clock.now_us();
-        let is_unchanged =
-            |entry: &IndexEntry| !entry.is_pinned() && block.is_unchanged_in(&RankedBlock::of(entry, now_us));
-        self.core().remove_from_tiers(&block.id, reason, is_unchanged).is_some()
+        let removed = self.core().remove_from_tiers(&block.id, reason, |entry| {
+            !entry.is_pinned() && block.is_unchanged_in(&RankedBlock::of(entry, now_us))
+        });
+        removed.is_some()
     }
 }
 
 impl Core {
     /// Counts an eviction from the last tier, before its slot is free. The caller holds no lock of a shard.
     pub(crate) fn record_eviction(&self, goal: EvictionGoal, used_at: Tick, now_us: u64) {
-        if matches!(goal, EvictionGoal::Space | EvictionGoal::Window) {
-            self.counters.evictions_for_space.add(1);
-            self.counters.evicted_idle_ms.add(now_us.saturating_sub(used_at.begin_us()) / 1_000);
-            self.counters.full_bytes.set(self.last_tier_used_bytes());
-            self.counters.full_at_us.set(now_us);
+        // Evictions for a quota or a smaller size do not show that the tier is full.
+        if !matches!(goal, EvictionGoal::Space | EvictionGoal::Window) {
+            return;
         }
+        let idle_ms = now_us.saturating_sub(used_at.begin_us()) / 1_000;
+        self.counters.evictions_for_space.add(1);
+        self.counters.evicted_idle_ms.add(idle_ms);
+        self.counters.full_bytes.set(self.last_tier_used_bytes());
+        self.counters.full_at_us.set(now_us);
     }
 
     fn last_tier_used_bytes(&self) -> u64 {
-        self.nvme.as_ref().map_or(self.arena.space(), |nvme| &nvme.space).lock().used_bytes()
+        match &self.nvme {
+            Some(nvme) => nvme.space.lock().used_bytes(),
+            None => self.arena.space().lock().used_bytes(),
+        }
     }
 }

@@ -10,7 +10,7 @@ use super::get::verify_recovered;
 use crate::arena::{HostBlock, SlotMut};
 use crate::error::PutError;
 use crate::eviction::{BlockRetention, QueuePosition, Segment, is_worth_writing};
-use crate::index::{BlockVersion, DurabilityResult, LocalTier, NewBlock, NvmeReplica, Shard};
+use crate::index::{BlockVersion, DurabilityResult, IndexEntry, LocalTier, NewBlock, NvmeReplica, Shard};
 use crate::nvme::format::Footer;
 use crate::nvme::format::codec::Codec;
 use crate::tiers::nvme::write::{WriteJob, submit_write};
@@ -61,21 +61,28 @@ pub struct PutOutcome {
     pub existed: bool,
 }
 
+/// Receives the result of a block's write, for a put that waits until the block is durable.
+type DurabilityReceiver = oneshot::Receiver<DurabilityResult>;
+
 /// A block that was stored under the id before the put.
 struct ExistingBlock {
     version: BlockVersion,
     /// Present if the caller waits for the block to be durable.
-    wait: Option<oneshot::Receiver<DurabilityResult>>,
+    durability: Option<DurabilityReceiver>,
     /// Present if the block has to be written to NVMe first.
-    write: Option<Arc<HostBlock>>,
+    block_to_write: Option<Arc<HostBlock>>,
     /// True if the put changes the retention of the block.
     retention_changes: bool,
 }
 
 /// The result of publishing a block.
 enum PublishResult {
-    /// The block is in the index. The receiver is present if the caller waits for durability.
-    New(WriteTime, Option<oneshot::Receiver<DurabilityResult>>),
+    /// The block is in the index.
+    New {
+        write_time: WriteTime,
+        /// Present if the caller waits for the block to be durable.
+        durability: Option<DurabilityReceiver>,
+    },
     /// Another put stored the block first.
     Existing(ExistingBlock),
 }
@@ -104,23 +111,37 @@ struct PutRequest {
 impl PutRequest {
     /// The position at which the block enters the eviction queues of a tier.
     fn queue_position(&self, core: &Core, tier: LocalTier) -> QueuePosition {
-        let PutOrigin::Copy(_, rank) = &self.origin else {
-            return core.admit(&self.id, self.depth(), tier, self.now_us);
-        };
-        let position = QueuePosition::from_rank(rank, self.now_us);
-        if tier == LocalTier::Host && self.ack == AckLevel::Durable {
-            // A durable copy is in the arena only until it is on NVMe.
-            return QueuePosition { segment: Segment::Demoted, ..position };
+        match &self.origin {
+            PutOrigin::Client => core.admit(&self.id, self.retention.packed_depth(), tier, self.now_us),
+            PutOrigin::Copy(_, rank) => {
+                let position = QueuePosition::from_rank(rank, self.now_us);
+                if tier == LocalTier::Host && self.ack == AckLevel::Durable {
+                    // A durable copy is in the arena only until it is on NVMe.
+                    return QueuePosition { segment: Segment::Demoted, ..position };
+                }
+                position
+            }
         }
-        position
     }
 
-    fn depth(&self) -> u16 {
-        u16::try_from(self.retention.depth).unwrap_or(u16::MAX)
+    /// True if the put replaces the retention of a stored block.
+    fn changes_retention_of(&self, entry: &IndexEntry) -> bool {
+        let stored = entry.retention();
+        let offered = self.retention;
+        if stored.outlasts(&offered) {
+            return false;
+        }
+        // Another engine may compute the block again without hints. Its put must not end a retention that was promised.
+        let has_no_hints = offered.priority == Priority::DEFAULT && offered.expires_at_us.is_none();
+        if has_no_hints && stored.is_promised_after(self.now_us) {
+            return false;
+        }
+        !entry.has_retention(&offered)
     }
 
-    fn has_purpose(&self, purpose: CopyPurpose) -> bool {
-        matches!(self.origin, PutOrigin::Copy(own, _) if own == purpose)
+    /// True if the put is a copy from another node with this purpose.
+    fn is_copy_for(&self, purpose: CopyPurpose) -> bool {
+        matches!(self.origin, PutOrigin::Copy(copy_purpose, _) if copy_purpose == purpose)
     }
 
     /// Decides when a new block is written. One that has to wait joins the queue of the write budget.
@@ -129,18 +150,21 @@ impl PutRequest {
         if self.ack == AckLevel::Durable {
             return WriteTime::Now;
         }
-        if self.has_purpose(CopyPurpose::Popular) {
+        if self.is_copy_for(CopyPurpose::Popular) {
             return WriteTime::Never;
         }
         if !is_worth_writing(self.retention.priority, self.ack) {
             core.counters.nvme_rejected_blocks.add(1);
             return WriteTime::Never;
         }
-        if !self.has_purpose(CopyPurpose::Drain)
-            && let Some(budget) = &mut *nvme.budget.lock()
+        if self.is_copy_for(CopyPurpose::Drain) {
+            return WriteTime::Now;
+        }
+
+        if let Some(budget) = &mut *nvme.budget.lock()
             && !budget.allows_write(self.now_us)
         {
-            budget.defer(self.id, self.retention.priority, self.depth());
+            budget.defer(self.id, self.retention.priority, self.retention.packed_depth());
             return WriteTime::Later;
         }
         WriteTime::Now
@@ -148,7 +172,7 @@ impl PutRequest {
 
     fn submit_write(&self, core: &Core, nvme: &NvmeTier, block: Arc<HostBlock>) {
         let job = WriteJob::new(nvme, self.id, block);
-        submit_write(core, nvme, job, self.retention.priority, self.ack == AckLevel::Durable);
+        submit_write(core, nvme, job, self.retention.priority, self.ack);
     }
 }
 
@@ -167,30 +191,32 @@ pub(super) async fn put(
     if core.is_closed() {
         return Err(PutError::Closed);
     }
+
     let now_us = core.clock.now_us();
     let retention = BlockRetention::new(meta.retention, meta.depth, now_us);
     let payload_len = u32::try_from(slot.len()).expect("payloads are bounded by BLOCK_BYTES_MAX");
     let request = PutRequest { id, payload_len, crc32: Some(meta.crc32), retention, ack, origin, now_us };
-    let existing = core.index.shard(&id).put_again(core, &request)?;
-    let existing = match existing {
-        Some(existing) => {
-            drop(slot);
-            existing
+
+    let existing = core.index.shard(&id).begin_repeated_put(core, &request)?;
+    if let Some(existing) = existing {
+        // The slot is not needed, and the put may wait for long.
+        drop(slot);
+        return finish_repeated_put(core, &request, existing, deadline).await;
+    }
+
+    let block = seal(core, &request, meta.crc32, slot)?;
+    match publish(core, &request, &block)? {
+        PublishResult::New { write_time, durability } => {
+            let generation = block.generation();
+            start_new_block(core, &request, block, write_time);
+            wait_until_durable(core, durability, deadline).await?;
+            Ok(PutOutcome { generation, existed: false })
         }
-        None => {
-            let block = seal(core, &request, meta.crc32, slot)?;
-            match publish(core, &request, &block)? {
-                PublishResult::New(write_time, wait) => {
-                    let generation = block.generation();
-                    start_new_block(core, &request, block, write_time);
-                    wait_until_durable(core, wait, deadline).await?;
-                    return Ok(PutOutcome { generation, existed: false });
-                }
-                PublishResult::Existing(existing) => existing,
-            }
+        PublishResult::Existing(existing) => {
+            drop(block);
+            finish_repeated_put(core, &request, existing, deadline).await
         }
-    };
-    put_again(core, &request, existing, deadline).await
+    }
 }
 
 /// Repeats the put of a stored block without its bytes; `None` if the block is not stored.
@@ -211,16 +237,18 @@ pub(super) async fn put_stored(
         // Only a durable put makes a promise that is worth a read of the record (INV-ACK).
         verify_recovered(core, &id, deadline).await?;
     }
+
     let now_us = core.clock.now_us();
     let retention = BlockRetention::new(retention, depth, now_us);
     let request = PutRequest { id, payload_len, crc32: None, retention, ack, origin, now_us };
-    let existing = core.index.shard(&id).put_again(core, &request)?;
-    match existing {
-        Some(existing) => put_again(core, &request, existing, deadline).await.map(Some),
-        None => Ok(None),
-    }
+
+    let existing = core.index.shard(&id).begin_repeated_put(core, &request)?;
+    let Some(existing) = existing else { return Ok(None) };
+    let outcome = finish_repeated_put(core, &request, existing, deadline).await?;
+    Ok(Some(outcome))
 }
 
+/// Refuses a put that this store cannot serve, or whose bytes do not have their checksum.
 fn check_put(core: &Core, slot: &SlotMut, meta: &PutMeta, ack: AckLevel) -> Result<(), PutError> {
     if core.is_closed() {
         return Err(PutError::Closed);
@@ -260,12 +288,15 @@ fn seal(
 /// Adds a new block to the index, or returns the block that is already stored.
 fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<PublishResult, PutError> {
     let mut shard = core.index.shard(&request.id);
-    if let Some(existing) = shard.put_again(core, request)? {
+    // Another put may have stored the block while the shard was not locked.
+    if let Some(existing) = shard.begin_repeated_put(core, request)? {
         return Ok(PublishResult::Existing(existing));
     }
+
     let write_time = request.schedule_write(core);
     let host_position = request.queue_position(core, LocalTier::Host);
     block.set_queue_position(host_position);
+    // The index entry has the position in the last tier that the block enters.
     let queue_position = match write_time {
         WriteTime::Now | WriteTime::Later => request.queue_position(core, LocalTier::Nvme),
         WriteTime::Never => host_position,
@@ -282,24 +313,33 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
         verified: true,
     });
     shard.set_host(handle, Arc::clone(block));
-    core.report_delta(&request.id, LocalTier::Host, true, request.payload_len);
+    core.report_addition(&request.id, LocalTier::Host, request.payload_len);
+
     core.counters.puts.add(1);
     core.counters.put_bytes.add(u64::from(request.payload_len));
-    if !request.has_purpose(CopyPurpose::Move) && !request.has_purpose(CopyPurpose::Popular) {
+    if !request.is_copy_for(CopyPurpose::Move) && !request.is_copy_for(CopyPurpose::Popular) {
         core.counters.client_put_bytes.add(u64::from(request.payload_len));
     }
-    let wait = (request.ack == AckLevel::Durable).then(|| shard.add_durability_waiter(&request.id));
-    Ok(PublishResult::New(write_time, wait))
+
+    let durability = match request.ack {
+        AckLevel::Durable => Some(shard.add_durability_waiter(&request.id)),
+        AckLevel::Host => None,
+    };
+    Ok(PublishResult::New { write_time, durability })
 }
 
 /// Starts the write of a new block, or makes it a candidate for eviction.
 fn start_new_block(core: &Arc<Core>, request: &PutRequest, block: Arc<HostBlock>, write_time: WriteTime) {
-    match &core.nvme {
-        Some(nvme) if write_time == WriteTime::Now => request.submit_write(core, nvme, block),
-        _ => core.enqueue_host(&request.id, &block),
-    }
-    if write_time == WriteTime::Later {
-        write_deferred(core);
+    match write_time {
+        WriteTime::Now => {
+            let nvme = core.nvme.as_ref().expect("only a store with an NVMe tier schedules writes");
+            request.submit_write(core, nvme, block);
+        }
+        WriteTime::Later => {
+            core.enqueue_host(&request.id, &block);
+            write_deferred(core);
+        }
+        WriteTime::Never => core.enqueue_host(&request.id, &block),
     }
 }
 
@@ -308,7 +348,10 @@ pub(super) fn write_deferred(core: &Arc<Core>) {
     let Some(nvme) = &core.nvme else { return };
     loop {
         let now_us = core.clock.now_us();
-        let next = nvme.budget.lock().as_mut().and_then(|budget| budget.take_next(now_us));
+        let next = match &mut *nvme.budget.lock() {
+            Some(budget) => budget.take_next(now_us),
+            None => None,
+        };
         let Some(id) = next else { return };
         write_to_nvme(core, &id, Priority::DEFAULT);
     }
@@ -317,22 +360,27 @@ pub(super) fn write_deferred(core: &Arc<Core>) {
 /// Writes a block to NVMe that is only in the arena, for example so that a pin outlives the process. The block keeps its
 /// rank. `write_priority` orders it among the writes that wait for the device.
 pub(super) fn write_to_nvme(core: &Arc<Core>, id: &BlockId, write_priority: Priority) {
-    let Some(nvme) = core.nvme.as_ref().filter(|_| !core.is_closed()) else { return };
-    let block = {
-        let mut shard = core.index.shard(id);
-        let Some(handle) = shard.find(id) else { return };
-        let Some(block) = shard.host(handle).map(Arc::clone) else { return };
-        let entry = shard.entry_mut(handle);
-        if entry.nvme() != NvmeReplica::Absent {
-            return;
-        }
-        entry.set_nvme(NvmeReplica::Pending);
-        block
-    };
-    submit_write(core, nvme, WriteJob::new(nvme, *id, block), write_priority, false);
+    let Some(nvme) = &core.nvme else { return };
+    if core.is_closed() {
+        return;
+    }
+
+    let mut shard = core.index.shard(id);
+    let Some(handle) = shard.find(id) else { return };
+    if shard.entry(handle).nvme() != NvmeReplica::Absent {
+        return;
+    }
+    let Some(block) = shard.host(handle).map(Arc::clone) else { return };
+    shard.entry_mut(handle).set_nvme(NvmeReplica::Pending);
+    drop(shard);
+
+    let job = WriteJob::new(nvme, *id, block);
+    submit_write(core, nvme, job, write_priority, AckLevel::Host);
 }
 
-async fn put_again(
+/// Performs the steps of a repeated put that cannot run under the lock of the shard: changes the rank of the stored block,
+/// starts its write if necessary, and waits until it is as durable as requested.
+async fn finish_repeated_put(
     core: &Arc<Core>,
     request: &PutRequest,
     existing: ExistingBlock,
@@ -345,34 +393,43 @@ async fn put_again(
         core.change_retention(&existing.version, &request.retention);
         core.mark_unshared(&request.id);
     }
-    if let (Some(block), Some(nvme)) = (existing.write, &core.nvme) {
+
+    if let Some(block) = existing.block_to_write
+        && let Some(nvme) = &core.nvme
+    {
         request.submit_write(core, nvme, block);
     }
-    wait_until_durable(core, existing.wait, deadline).await?;
+    wait_until_durable(core, existing.durability, deadline).await?;
     Ok(PutOutcome { generation: existing.version.generation, existed: true })
 }
 
+/// Waits for the result of a block's write. Returns at once if the put does not wait for durability.
 async fn wait_until_durable(
     core: &Core,
-    wait: Option<oneshot::Receiver<DurabilityResult>>,
+    durability: Option<DurabilityReceiver>,
     deadline: Instant,
 ) -> Result<(), PutError> {
-    let Some(wait) = wait else { return Ok(()) };
-    match core.clock.timeout_at(deadline, wait).await {
-        Ok(Ok(durability)) => durability,
-        Ok(Err(_)) => Err(PutError::Closed),
-        Err(_) => Err(PutError::UnknownDurability),
+    let Some(durability) = durability else { return Ok(()) };
+    match core.clock.timeout_at(deadline, durability).await {
+        Ok(Ok(result)) => result,
+        Ok(Err(_sender_dropped)) => Err(PutError::Closed),
+        // The write continues, and may still succeed (INV-IDEMPOTENT).
+        Err(_elapsed) => Err(PutError::UnknownDurability),
     }
 }
 
 impl Shard {
-    /// Handles a put of a stored block; `None` if it is not stored. Blocks are immutable, so other bytes are
-    /// refused.
-    fn put_again(&mut self, core: &Core, request: &PutRequest) -> Result<Option<ExistingBlock>, PutError> {
+    /// Begins the put of a stored block, which [`finish_repeated_put`] completes; `None` if the block is not stored. Blocks
+    /// are immutable, so other bytes are refused.
+    fn begin_repeated_put(
+        &mut self,
+        core: &Core,
+        request: &PutRequest,
+    ) -> Result<Option<ExistingBlock>, PutError> {
         let Some(handle) = self.find(&request.id) else { return Ok(None) };
-        let entry = self.entry_mut(handle);
-        let durable = request.ack == AckLevel::Durable;
-        if durable || request.crc32.is_some() {
+        let entry = self.entry(handle);
+        let is_durable_put = request.ack == AckLevel::Durable;
+        if is_durable_put || request.crc32.is_some() {
             assert!(entry.is_verified(), "such a put verifies the replica of a previous run first");
         }
         let offered_crc32 = request.crc32.unwrap_or(entry.crc32());
@@ -380,36 +437,37 @@ impl Shard {
             core.counters.conflicts.add(1);
             return Err(PutError::Conflict { stored: entry.crc32(), offered: offered_crc32 });
         }
+
         if request.origin == PutOrigin::Client {
             core.record_use(self, handle, request.now_us);
         }
+
         let entry = self.entry_mut(handle);
-        let version = BlockVersion { id: request.id, generation: entry.generation() };
-        // Another engine may compute the block again without hints. Its put must not end a retention that was promised.
-        let stored = entry.retention();
-        let offered = request.retention;
-        let is_default = offered.priority == Priority::DEFAULT && offered.expires_at_us.is_none();
-        let is_kept = stored.outlasts(&offered) || is_default && stored.is_promised_after(request.now_us);
-        let retention_changes = !is_kept && !entry.has_retention(&offered);
-        let write = durable && entry.nvme() == NvmeReplica::Absent;
-        if write {
-            entry.set_nvme(NvmeReplica::Pending);
+        let mut existing = ExistingBlock {
+            version: entry.version(),
+            durability: None,
+            block_to_write: None,
+            retention_changes: request.changes_retention_of(entry),
+        };
+        if is_durable_put && !entry.is_on_nvme() {
+            if entry.nvme() == NvmeReplica::Absent {
+                entry.set_nvme(NvmeReplica::Pending);
+                existing.block_to_write = self.host(handle).map(Arc::clone);
+            }
+            if let Some(nvme) = &core.nvme {
+                nvme.write_queue.lock().expedite(existing.version.generation);
+            }
+            existing.durability = Some(self.add_durability_waiter(&request.id));
         }
-        let waits = durable && entry.nvme() == NvmeReplica::Pending;
-        if let Some(nvme) = core.nvme.as_ref().filter(|_| waits) {
-            nvme.write_queue.lock().expedite(version.generation);
-        }
-        let write = self.host(handle).filter(|_| write).map(Arc::clone);
-        let wait = waits.then(|| self.add_durability_waiter(&request.id));
-        Ok(Some(ExistingBlock { version, wait, write, retention_changes }))
+        Ok(Some(existing))
     }
 
-    fn add_durability_waiter(&mut self, id: &BlockId) -> oneshot::Receiver<DurabilityResult> {
-        let (sender, wait) = oneshot::channel();
+    fn add_durability_waiter(&mut self, id: &BlockId) -> DurabilityReceiver {
+        let (sender, receiver) = oneshot::channel();
         let waiters = self.waiters.entry(*id).or_default();
         // Removes abandoned waiters, so that repeated puts do not accumulate here.
         waiters.retain(|waiter| !waiter.is_closed());
         waiters.push(sender);
-        wait
+        receiver
     }
 }

@@ -15,7 +15,7 @@ use super::pool::RankedBlock;
 use crate::arena::Lease;
 use crate::error::GetError;
 use crate::eviction::EvictionGoal;
-use crate::index::{EvictionReason, LocalTier, NvmeReplica};
+use crate::index::{EvictionReason, LocalTier};
 use crate::tiers::Core;
 
 /// A leased block with the metadata that another node needs to store it.
@@ -59,6 +59,7 @@ pub(super) async fn read_copy(
                         return Ok(Some(BlockCopy { lease, block }));
                     }
                     Some(GetOutcome::Miss(_)) => return Ok(None),
+                    // The record was replaced or evicted during the read, so the block is looked up again.
                     None => {}
                 }
             }
@@ -72,13 +73,15 @@ pub(super) fn evict_from_arena(core: &Core, id: &BlockId) -> bool {
     let mut evictor = core.host_evictor.lock();
     let shard = core.index.shard(id);
     let Some(handle) = shard.find(id) else { return false };
-    let is_stored = matches!(shard.entry(handle).nvme(), NvmeReplica::Stored(_));
-    if !is_stored || shard.host(handle).is_none_or(|host| host.is_leased()) {
+    let Some(host) = shard.host(handle) else { return false };
+    let entry = shard.entry(handle);
+    if !entry.is_on_nvme() || host.is_leased() {
         return false;
     }
+
     let now_us = core.clock.now_us();
     let reason =
-        EvictionReason::of_eviction(shard.entry(handle), LocalTier::Host, EvictionGoal::Space, true, now_us);
+        EvictionReason::of_eviction(entry, LocalTier::Host, EvictionGoal::Space, core.nvme.is_some(), now_us);
     // A concurrent `enqueue_host` of the block finds that the index no longer names it.
     let block = core.unpublish_host(&mut evictor, shard, handle, reason);
     drop(evictor);
@@ -87,6 +90,7 @@ pub(super) fn evict_from_arena(core: &Core, id: &BlockId) -> bool {
     true
 }
 
+/// Leases a block in the arena, or else starts or joins its read from NVMe. Does not count as a use.
 fn find_source(core: &Core, id: &BlockId) -> CopySource {
     let now_us = core.clock.now_us();
     let mut shard = core.index.shard(id);
@@ -95,6 +99,8 @@ fn find_source(core: &Core, id: &BlockId) -> CopySource {
     if let Some(host) = shard.host(handle) {
         return CopySource::Host(Lease::new(host, Tier::Host), block);
     }
-    start_or_join_read(&mut shard, id, Urgency::Background)
-        .map_or(CopySource::Missing, |read| CopySource::Nvme(read, block))
+    match start_or_join_read(&mut shard, id, Urgency::Background) {
+        Some(read) => CopySource::Nvme(read, block),
+        None => CopySource::Missing,
+    }
 }

@@ -1,12 +1,11 @@
 //! Makes the NVMe tier smaller after its configured size was reduced.
 
-use std::collections::BTreeMap;
-
 use super::nvme::write::WriterMessage;
 use super::victims::NvmeCandidates;
 use super::{Core, NvmeTier};
 use crate::error::CapacityError;
-use crate::eviction::{BlockValue, EntryHandle, EvictionGoal};
+use crate::eviction::{BlockValue, EvictionGoal};
+use crate::index::LockMode;
 use crate::nvme::volume::OversizedSlab;
 use crate::tiers::evictor::EvictableBlocks;
 
@@ -15,59 +14,74 @@ impl Core {
     /// then returns their space to the file system. Returns the number of evicted blocks.
     pub(crate) fn apply_capacity(&self) -> Result<u64, CapacityError> {
         let Some(nvme) = &self.nvme else { return Ok(0) };
-        let (mut evicted, mut missing) = (0, 0);
+        let mut evicted_count = 0;
+        let mut missing_extents = 0;
         for OversizedSlab { extents, surplus } in nvme.volume.oversized_slabs() {
-            let in_service =
-                extents.iter().filter(|extent| nvme.space.lock().is_in_service(**extent)).count();
-            let surplus = surplus.saturating_sub(extents.len() - in_service);
+            // Extents that are out of service hold no blocks, so they count as withdrawn.
+            let out_of_service_count =
+                extents.iter().filter(|extent| !nvme.space.lock().is_in_service(**extent)).count();
+            let surplus = surplus.saturating_sub(out_of_service_count);
             if surplus == 0 {
                 continue;
             }
-            let ranked = self.rank_extents(nvme, &extents);
-            missing += surplus.saturating_sub(ranked.len());
-            for extent in ranked.into_iter().take(surplus) {
-                evicted += self.withdraw_extent(nvme, extent);
+
+            let withdrawable = self.rank_extents(nvme, &extents);
+            missing_extents += surplus.saturating_sub(withdrawable.len());
+            for extent in withdrawable.into_iter().take(surplus) {
+                evicted_count += self.withdraw_extent(nvme, extent);
             }
         }
-        if evicted > 0 {
-            tracing::info!(evicted, "the disk tier was reduced to its configured size");
+
+        if evicted_count > 0 {
+            tracing::info!(evicted = evicted_count, "the disk tier was reduced to its configured size");
         }
-        match missing as u64 * nvme.volume.extent_bytes() {
-            0 => Ok(evicted),
-            missing_bytes => {
-                Err(CapacityError::Pinned { missing_bytes, capacity_bytes: nvme.volume.capacity_bytes() })
-            }
+        if missing_extents > 0 {
+            let missing_bytes = missing_extents as u64 * nvme.volume.extent_bytes();
+            return Err(CapacityError::Pinned {
+                missing_bytes,
+                capacity_bytes: nvme.volume.capacity_bytes(),
+            });
         }
+        Ok(evicted_count)
     }
 
-    /// The extents without pinned blocks, the least valuable first: by their most valuable block.
+    /// The extents that are in service and have no pinned block. Empty ones are first, and the others follow in the order
+    /// of their most valuable blocks.
     fn rank_extents(&self, nvme: &NvmeTier, extents: &[u32]) -> Vec<u32> {
-        let blocks = NvmeCandidates { core: self, nvme, now_us: self.clock.now_us() };
-        let mut ranked: BTreeMap<(Option<BlockValue>, u32), u32> = BTreeMap::new();
-        for extent in extents.iter().copied().filter(|extent| nvme.space.lock().is_in_service(*extent)) {
-            let records: Vec<_> = nvme.space.lock().records_in(extent).collect();
-            let owners = records.iter().filter_map(|record| record.owner).map(EntryHandle::from_bits);
-            let values: Option<Vec<_>> =
-                owners.map(|owner| blocks.value(owner, true).map(|(_, value)| value)).collect();
-            if let Some(values) = values {
-                ranked.insert((values.into_iter().max(), extent), extent);
+        let candidates = NvmeCandidates { core: self, nvme, now_us: self.clock.now_us() };
+        let mut ranked = Vec::new();
+        for &extent in extents {
+            if !nvme.space.lock().is_in_service(extent) {
+                continue;
             }
+            let blocks = nvme.blocks_in_extent(extent);
+            let values: Option<Vec<BlockValue>> =
+                blocks.into_iter().map(|block| candidates.value(block, LockMode::Wait)).collect();
+            // A block that cannot be evicted has no value.
+            let Some(values) = values else { continue };
+            let highest_value = values.into_iter().max();
+            ranked.push((highest_value, extent));
         }
-        ranked.into_values().collect()
+        ranked.sort_unstable();
+        ranked.into_iter().map(|(_, extent)| extent).collect()
     }
 
-    /// Evicts the blocks of an extent, which gets no new ones. Returns their number.
+    /// Takes an extent out of service and evicts its blocks. Returns the number of evicted blocks.
     fn withdraw_extent(&self, nvme: &NvmeTier, extent: u32) -> u64 {
-        let blocks = NvmeCandidates { core: self, nvme, now_us: self.clock.now_us() };
+        let candidates = NvmeCandidates { core: self, nvme, now_us: self.clock.now_us() };
         let mut evictor = nvme.evictor.lock();
         nvme.space.lock().withdraw(extent);
-        let records: Vec<_> = nvme.space.lock().records_in(extent).collect();
-        let owners = records.into_iter().filter_map(|record| record.owner).map(EntryHandle::from_bits);
-        let evicted =
-            owners.filter(|owner| blocks.evict(&mut evictor, *owner, EvictionGoal::Capacity)).count();
+        let mut evicted_count = 0;
+        for block in nvme.blocks_in_extent(extent) {
+            let is_evicted = candidates.evict(&mut evictor, block, EvictionGoal::Capacity);
+            if is_evicted {
+                evicted_count += 1;
+            }
+        }
         drop(evictor);
+
         // The durability thread discards the extent. Fails only if the store is closed.
         let _ = nvme.mailbox.send(WriterMessage::ExtentWithdrawn);
-        evicted as u64
+        evicted_count
     }
 }

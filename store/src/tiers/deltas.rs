@@ -23,6 +23,7 @@ pub enum DeltaStatus {
     Overflowed,
 }
 
+/// A bounded queue of deltas, which is cleared when it overflows.
 pub(crate) struct DeltaQueue {
     state: Mutex<DeltaQueueState>,
     ready: Notify,
@@ -56,14 +57,18 @@ impl DeltaQueue {
         } else {
             state.queue.push_back(delta);
         }
+
+        // The caller waits only while there is nothing to take.
         if state.overflowed || state.queue.len() == 1 {
             self.ready.notify_one();
         }
     }
 
+    /// Moves up to `max` deltas to `out`, oldest first. An overflow is reported once, without deltas.
     pub(crate) fn take(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
         let mut state = self.state.lock();
-        if std::mem::take(&mut state.overflowed) {
+        if state.overflowed {
+            state.overflowed = false;
             return DeltaStatus::Overflowed;
         }
         let count = max.min(state.queue.len());
@@ -73,15 +78,15 @@ impl DeltaQueue {
 
     /// Waits until there are deltas to take. Cancel safe. One task at a time may wait.
     pub(crate) async fn ready(&self) {
-        loop {
-            {
-                let state = self.state.lock();
-                if state.overflowed || !state.queue.is_empty() {
-                    return;
-                }
-            }
+        while !self.is_ready() {
             self.ready.notified().await;
         }
+    }
+
+    /// True if there are deltas to take, or an overflow to report.
+    fn is_ready(&self) -> bool {
+        let state = self.state.lock();
+        state.overflowed || !state.queue.is_empty()
     }
 }
 
@@ -99,7 +104,9 @@ mod tests {
     #[test]
     fn deltas_are_taken_in_order() {
         let queue = DeltaQueue::with_max(10);
-        (0..5).for_each(|n| queue.push(delta(n)));
+        for n in 0..5 {
+            queue.push(delta(n));
+        }
         let mut out = Vec::new();
         assert_eq!(queue.take(3, &mut out), DeltaStatus::More);
         assert_eq!(queue.take(3, &mut out), DeltaStatus::Complete);
@@ -109,7 +116,9 @@ mod tests {
     #[test]
     fn overflow_is_reported_once() {
         let queue = DeltaQueue::with_max(2);
-        (0..5).for_each(|n| queue.push(delta(n)));
+        for n in 0..5 {
+            queue.push(delta(n));
+        }
         let mut out = Vec::new();
         assert_eq!(queue.take(9, &mut out), DeltaStatus::Overflowed);
         assert!(out.is_empty());

@@ -13,6 +13,7 @@ use crate::arena::space::SpaceMap;
 use crate::eviction::{
     BlockValue, EntryHandle, EvictionCandidates, EvictionGoal, EvictionQueues, LirsPolicy, QueuedBlock, Tick,
 };
+use crate::index::LockMode;
 
 /// Maximum number of blocks that one call evicts in their order. A long record among short ones may need many. The
 /// limit bounds how long other calls wait: evicting a block takes about a microsecond.
@@ -22,11 +23,11 @@ const PREVIEWED_MAX: usize = hearth_proto::limits::CHAIN_BLOCKS_MAX;
 
 /// The blocks of a tier, for the evictor.
 pub(crate) trait EvictableBlocks: EvictionCandidates<EntryHandle> {
+    /// The eviction policy of the tier.
     fn policy(&self) -> &LirsPolicy;
 
-    /// The namespace and the value of a block; `None` if it cannot be evicted now. Does not wait for a lock if `may_wait`
-    /// is false, and then returns `None` too.
-    fn value(&self, block: EntryHandle, may_wait: bool) -> Option<(NamespaceId, BlockValue)>;
+    /// The value of a block; `None` if the block cannot be evicted now, or if `mode` forbids waiting for its shard.
+    fn value(&self, block: EntryHandle, mode: LockMode) -> Option<BlockValue>;
 
     /// The block as it is queued.
     fn queued(&self, block: EntryHandle) -> QueuedBlock;
@@ -42,6 +43,7 @@ pub(crate) struct Evictor {
     namespaces: BTreeMap<NamespaceId, EvictableNamespace>,
 }
 
+/// The blocks of one namespace in a tier.
 #[derive(Default)]
 struct EvictableNamespace {
     queues: EvictionQueues<EntryHandle>,
@@ -57,7 +59,7 @@ enum Front {
     /// The namespace's queues have changed, so the value must be read again.
     #[default]
     Unknown,
-    /// The value that it had at least.
+    /// A lower bound of the value. The block may have been used since the value was read.
     Value(BlockValue),
     /// No block could be evicted a moment ago.
     Busy,
@@ -68,8 +70,11 @@ impl EvictableNamespace {
         self.quota_bytes.is_some_and(|quota_bytes| self.charged_bytes > quota_bytes)
     }
 
+    /// Ends the retentions whose time is over. Forgets the value of the front if that may have changed.
     fn expire(&mut self, now_us: u64, blocks: &impl EvictableBlocks) {
-        if self.queues.expire(now_us, blocks) || self.front == Front::Busy {
+        let has_any_expired = self.queues.expire(now_us, blocks);
+        // Blocks that were busy may be free by now.
+        if has_any_expired || self.front == Front::Busy {
             self.front = Front::Unknown;
         }
     }
@@ -104,13 +109,14 @@ impl Evictor {
         self.namespaces.retain(|id, namespace| namespace.charged_bytes > 0 || quotas.contains_key(id));
     }
 
-    /// Evicts up to [`EVICTIONS_MAX`] blocks of namespaces that exceed their quota. Returns true if more have to go.
+    /// Evicts up to [`EVICTIONS_MAX`] blocks of namespaces that exceed their quota. Returns true if it stopped at that limit.
     pub(crate) fn enforce_quotas(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> bool {
         for _ in 0..EVICTIONS_MAX {
-            let Some(next) = self.next_of(EvictableNamespace::exceeds_quota, now_us, blocks) else {
+            let Some(victim) = self.next_of(EvictableNamespace::exceeds_quota, now_us, blocks) else {
                 return false;
             };
-            if !blocks.evict(self, next, EvictionGoal::Quota) {
+            let is_evicted = blocks.evict(self, victim, EvictionGoal::Quota);
+            if !is_evicted {
                 return false;
             }
         }
@@ -141,15 +147,21 @@ impl Evictor {
             if namespace.front == Front::Busy {
                 return None;
             }
-            let next = namespace.queues.next(Tick::from_us(now_us), blocks);
-            let value = next.and_then(|next| blocks.value(next, true));
-            let front = value.map_or(Front::Busy, |(_, value)| Front::Value(value));
+
+            let victim = namespace.queues.next(Tick::from_us(now_us), blocks);
+            let Some(value) = victim.and_then(|victim| blocks.value(victim, LockMode::Wait)) else {
+                namespace.front = Front::Busy;
+                continue;
+            };
+            let front = Front::Value(value);
             namespace.front = front;
             let oldest_protected = namespace.queues.oldest_protected();
+
+            // The real value may exceed its lower bound, so that another namespace is the lowest now.
             let mut included = self.namespaces.values().filter(|namespace| is_included(namespace));
-            if front < Front::Busy && included.all(|other| front <= other.front) {
+            if included.all(|other| front <= other.front) {
                 blocks.policy().set_oldest_protected(oldest_protected);
-                return next;
+                return victim;
             }
         }
     }
@@ -177,7 +189,8 @@ impl Evictor {
         for (block, queued) in taken.iter().rev() {
             self.insert(*block, queued);
         }
-        // This also returns the policy to the real oldest block.
+
+        // Choosing a victim sets the policy's oldest protected block, which the preview has moved.
         self.next(now_us, blocks);
     }
 
@@ -217,26 +230,35 @@ impl Evictor {
         blocks: &impl EvictableBlocks,
     ) -> bool {
         self.expire(now_us, blocks);
-        let mut may_clear_window = true;
+        let mut has_tried_window = false;
         for _ in 0..EVICTIONS_MAX {
-            let (has_space, is_scattered) = {
-                let space = space.lock();
-                (space.has_space(sectors), space.is_scattered(sectors))
-            };
-            if has_space {
+            let space_map = space.lock();
+            if space_map.has_space(sectors) {
                 return true;
             }
-            if is_scattered && may_clear_window {
-                may_clear_window = false;
-                if self.clear_window(space, sectors, blocks) {
+            let is_scattered = space_map.is_scattered(sectors);
+            drop(space_map);
+
+            if is_scattered && !has_tried_window {
+                has_tried_window = true;
+                let is_cleared = self.clear_window(space, sectors, blocks);
+                if is_cleared {
                     return true;
                 }
             }
-            let Some(next) = self.next(now_us, blocks) else { break };
+
+            let Some(victim) = self.next(now_us, blocks) else { break };
             // The block may be in use by now. Then the next one is tried.
-            blocks.evict(self, next, EvictionGoal::Space);
+            blocks.evict(self, victim, EvictionGoal::Space);
         }
-        space.lock().has_space(sectors) || may_clear_window && self.clear_window(space, sectors, blocks)
+
+        if space.lock().has_space(sectors) {
+            return true;
+        }
+        if has_tried_window {
+            return false;
+        }
+        self.clear_window(space, sectors, blocks)
     }
 
     /// Evicts up to [`EVICTIONS_MAX`] blocks in their order while `is_needed` returns true.
@@ -247,22 +269,31 @@ impl Evictor {
         is_needed: impl Fn() -> bool,
     ) {
         self.expire(now_us, blocks);
-        for _ in (0..EVICTIONS_MAX).take_while(|_| is_needed()) {
-            let Some(next) = self.next(now_us, blocks) else { return };
-            blocks.evict(self, next, EvictionGoal::Space);
+        for _ in 0..EVICTIONS_MAX {
+            if !is_needed() {
+                return;
+            }
+            let Some(victim) = self.next(now_us, blocks) else { return };
+            blocks.evict(self, victim, EvictionGoal::Space);
         }
     }
 
     /// Evicts the adjacent blocks with the lowest value that make space for a record. Returns false if there are none, or if
     /// one of them is in use by now.
     fn clear_window(&mut self, space: &Mutex<SpaceMap>, sectors: u32, blocks: &impl EvictableBlocks) -> bool {
-        // A record without an owner is being written or read.
-        let value =
-            |owner: Option<u32>| blocks.value(EntryHandle::from_bits(owner?), false).map(|(_, value)| value);
-        let window = space.lock().cheapest_window(sectors, value);
-        window.is_some_and(|window| {
-            let mut owners = window.owners.into_iter().map(EntryHandle::from_bits);
-            owners.all(|owner| blocks.evict(self, owner, EvictionGoal::Window))
-        })
+        let window = space.lock().cheapest_window(sectors, |owner| {
+            // A record without an owner is being written or read, and has to stay.
+            let block = EntryHandle::from_bits(owner?);
+            blocks.value(block, LockMode::Try)
+        });
+        let Some(window) = window else { return false };
+
+        for owner in window.owners {
+            let is_evicted = blocks.evict(self, EntryHandle::from_bits(owner), EvictionGoal::Window);
+            if !is_evicted {
+                return false;
+            }
+        }
+        true
     }
 }

@@ -39,6 +39,7 @@ use crate::sync::Clock;
 pub(crate) const REUSE_HINT: &str =
     "after fixing the cause, start once with --nvme-reuse-failed-extents or reuse_failed_extents";
 
+/// The tiers and the index of one store.
 pub(crate) struct Core {
     pub(crate) arena: Arc<Arena>,
     /// Blocks that may be evicted from the arena. Those that wait to be written are added when nothing else can be evicted.
@@ -88,30 +89,30 @@ impl Core {
         self.closed.load(Ordering::SeqCst)
     }
 
-    /// Counts a replica that was added or is about to be removed, and queues its delta. The caller holds the
-    /// lock of the shard.
-    pub(crate) fn report_delta(&self, id: &BlockId, tier: LocalTier, added: bool, payload_len: u32) {
-        let blocks = match tier {
-            LocalTier::Host => &self.counters.host_blocks,
-            LocalTier::Nvme => &self.counters.nvme_blocks,
-        };
-        if added {
-            blocks.add(1);
-        } else {
-            blocks.subtract(1);
+    /// Counts a replica that was added, and queues its delta. The caller holds the lock of the shard.
+    pub(crate) fn report_addition(&self, id: &BlockId, tier: LocalTier, payload_len: u32) {
+        match tier {
+            LocalTier::Host => self.counters.host_blocks.add(1),
+            LocalTier::Nvme => {
+                self.counters.nvme_blocks.add(1);
+                self.counters.nvme_payload_bytes.add(u64::from(payload_len));
+            }
         }
-        if tier == LocalTier::Nvme {
-            let bytes = &self.counters.nvme_payload_bytes;
-            if added { bytes.add(u64::from(payload_len)) } else { bytes.subtract(u64::from(payload_len)) }
+        self.policies.of(tier).record_insertion(self.index.hash(id));
+        self.deltas.push(BlockDelta { id: *id, tier: tier.into(), added: true, payload_len });
+    }
+
+    /// Counts a replica that is removed, and queues its delta. The caller holds the lock of the shard.
+    pub(crate) fn report_removal(&self, id: &BlockId, tier: LocalTier, payload_len: u32) {
+        match tier {
+            LocalTier::Host => self.counters.host_blocks.subtract(1),
+            LocalTier::Nvme => {
+                self.counters.nvme_blocks.subtract(1);
+                self.counters.nvme_payload_bytes.subtract(u64::from(payload_len));
+            }
         }
-        let policy = self.policies.of(tier);
-        let hash = self.index.hash(id);
-        if added {
-            policy.record_insertion(hash);
-        } else {
-            policy.record_removal(hash);
-        }
-        self.deltas.push(BlockDelta { id: *id, tier: tier.into(), added, payload_len });
+        self.policies.of(tier).record_removal(self.index.hash(id));
+        self.deltas.push(BlockDelta { id: *id, tier: tier.into(), added: false, payload_len });
     }
 
     /// Records a use of a block. The caller holds the lock of its shard.
@@ -119,27 +120,32 @@ impl Core {
         let host_position = shard.host(handle).map(|host| host.queue_position());
         let entry = shard.entry_mut(handle);
         let hash = self.index.hash(&entry.id());
+        let link = entry.chain_link();
         let now = Tick::from_us(now_us);
-        let used_before = entry.used_at;
-        let nvme_position = (entry.nvme() != NvmeReplica::Absent).then(|| entry.queue_position());
-        for (tier, position) in [(LocalTier::Host, host_position), (LocalTier::Nvme, nvme_position)] {
-            if let Some(position) = position {
-                let policy = self.policies.of(tier);
-                let used_at = policy.record_use(hash, entry.chain_link(), entry.depth(), position, now);
-                entry.used_at = entry.used_at.max(used_at);
-            }
+
+        let previous_use = entry.used_at;
+        if let Some(position) = host_position {
+            let used_at = self.policies.host.record_use(hash, link, entry.depth(), position, now);
+            entry.used_at = entry.used_at.max(used_at);
         }
-        if entry.used_at != used_before {
+        if entry.nvme() != NvmeReplica::Absent {
+            let position = entry.queue_position();
+            let used_at = self.policies.nvme.record_use(hash, link, entry.depth(), position, now);
+            entry.used_at = entry.used_at.max(used_at);
+        }
+
+        if entry.used_at != previous_use {
             shard.record_rank_change(handle);
         }
     }
 
-    /// The position at which a block enters the eviction queues of a tier.
+    /// Records a new block with the policy of a tier, and returns the position at which it enters the eviction queues.
     pub(crate) fn admit(&self, id: &BlockId, depth: u16, tier: LocalTier, now_us: u64) -> QueuePosition {
         let link = ChainLink::by_position(id.namespace.0, depth);
         self.policies.of(tier).record_put(self.index.hash(id), link, depth, Tick::from_us(now_us))
     }
 
+    /// Takes the generation of the next put; `None` if the durability thread has not reserved more yet.
     pub(crate) fn next_generation(&self) -> Option<Generation> {
         match &self.nvme {
             Some(nvme) => nvme.next_generation(),

@@ -16,7 +16,7 @@ use crate::eviction::{
     BlockRetention, BlockValue, CandidateState, ChainLink, EntryHandle, EvictionCandidates, EvictionGoal,
     LirsPolicy, PriorityLevel, QueuePosition, QueuedBlock, Tick,
 };
-use crate::index::{IndexEntry, LocalTier, NewBlock, NvmeReplica};
+use crate::index::{IndexEntry, LocalTier, LockMode, NewBlock, NvmeReplica};
 use crate::sync::Clock;
 use crate::tiers::evictor::{EvictableBlocks, Evictor};
 use crate::tiers::victims::{block_value, candidate_state};
@@ -86,7 +86,9 @@ impl TierModel {
         assert!(!self.contains(block), "the block is not in the tier");
         let now_us = Clock::OPENED_US + now_us;
         let sector = self.allocate(now_us);
-        let packed_depth = u16::try_from(depth).unwrap_or(u16::MAX);
+
+        let retention = BlockRetention::new(retention, depth, now_us);
+        let packed_depth = retention.packed_depth();
         let link = ChainLink::by_position(0, packed_depth);
         let queue_position = self.policy.record_put(hash(block), link, packed_depth, Tick::from_us(now_us));
         let mut entry = IndexEntry::new(&NewBlock {
@@ -95,15 +97,17 @@ impl TierModel {
             payload_len: NonZeroU32::MIN,
             crc32: 0,
             nvme: NvmeReplica::Stored(sector),
-            retention: BlockRetention::new(retention, depth, now_us),
+            retention,
             used_at: queue_position.queued_at,
             queue_position,
             verified: true,
         });
+
         entry.refresh_priority(LocalTier::Nvme, now_us);
         self.evictor.insert(EntryHandle::from_bits(block), &entry.queued(LocalTier::Nvme, queue_position));
         self.policy.record_insertion(hash(block));
         self.space.lock().set_owner(sector, Some(block));
+
         let mut entries = self.entries.borrow_mut();
         if entries.len() <= block as usize {
             entries.resize_with(block as usize + 1, || None);
@@ -111,6 +115,7 @@ impl TierModel {
         entries[block as usize] = Some(entry);
     }
 
+    /// Allocates the record of a new block, after an eviction if the tier is full. Returns its sector.
     fn allocate(&mut self, now_us: u64) -> u64 {
         let tier = ModelTier { space: &self.space, policy: &self.policy, entries: &self.entries };
         if !self.space.lock().has_space(SECTORS) {
@@ -123,20 +128,20 @@ impl TierModel {
 
     /// Records a use of a block, if it is in the tier.
     pub fn used(&mut self, block: u32, now_us: u64) {
-        if let Some(Some(entry)) = self.entries.get_mut().get_mut(block as usize) {
-            let now = Tick::from_us(Clock::OPENED_US + now_us);
-            let position = entry.queue_position();
-            let used_at =
-                self.policy.record_use(hash(block), entry.chain_link(), entry.depth(), position, now);
-            entry.used_at = entry.used_at.max(used_at);
-        }
+        let Some(Some(entry)) = self.entries.get_mut().get_mut(block as usize) else { return };
+        let now = Tick::from_us(Clock::OPENED_US + now_us);
+        let position = entry.queue_position();
+        let used_at = self.policy.record_use(hash(block), entry.chain_link(), entry.depth(), position, now);
+        entry.used_at = entry.used_at.max(used_at);
     }
 
     /// Changes the retention of a block, if it is in the tier.
     pub fn retain(&mut self, block: u32, retention: Retention, now_us: u64) {
         let Some(Some(entry)) = self.entries.get_mut().get_mut(block as usize) else { return };
-        let (handle, position, now_us) =
-            (EntryHandle::from_bits(block), entry.queue_position(), Clock::OPENED_US + now_us);
+        let handle = EntryHandle::from_bits(block);
+        let position = entry.queue_position();
+        let now_us = Clock::OPENED_US + now_us;
+
         self.evictor.remove(handle, &entry.queued(LocalTier::Nvme, position));
         entry.set_retention(&BlockRetention::new(retention, entry.depth().into(), now_us));
         entry.refresh_priority(LocalTier::Nvme, now_us);
@@ -155,7 +160,7 @@ impl TierModel {
     }
 }
 
-/// Well-distributed bits of a number.
+/// A hash of a block's number (splitmix64), in place of the hash of its key.
 fn hash(block: u32) -> u64 {
     let word = (u64::from(block) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let word = (word ^ word >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -165,15 +170,17 @@ fn hash(block: u32) -> u64 {
 
 impl ModelTier<'_> {
     fn entry(&self, block: EntryHandle) -> Ref<'_, IndexEntry> {
-        let at = block.to_bits() as usize;
-        Ref::map(self.entries.borrow(), |entries| entries[at].as_ref().expect("a candidate is in the tier"))
+        let index = block.to_bits() as usize;
+        Ref::map(self.entries.borrow(), |entries| {
+            entries[index].as_ref().expect("a candidate is in the tier")
+        })
     }
 }
 
 impl EvictionCandidates<EntryHandle> for ModelTier<'_> {
     fn state(&self, block: EntryHandle) -> CandidateState {
         let entry = self.entry(block);
-        candidate_state(&entry, entry.queue_position(), true)
+        candidate_state(&entry, entry.queue_position())
     }
 
     fn set_queue_position(&self, block: EntryHandle, queue_position: QueuePosition) {
@@ -185,9 +192,9 @@ impl EvictionCandidates<EntryHandle> for ModelTier<'_> {
     fn expire(&self, block: EntryHandle) -> PriorityLevel {
         let mut entries = self.entries.borrow_mut();
         let entry = entries[block.to_bits() as usize].as_mut().expect("a candidate is in the tier");
-        let before = entry.effective_priority(LocalTier::Nvme).level;
+        let previous_level = entry.effective_priority(LocalTier::Nvme).level;
         entry.expire(LocalTier::Nvme);
-        before
+        previous_level
     }
 }
 
@@ -196,7 +203,7 @@ impl EvictableBlocks for ModelTier<'_> {
         self.policy
     }
 
-    fn value(&self, block: EntryHandle, _may_wait: bool) -> Option<(NamespaceId, BlockValue)> {
+    fn value(&self, block: EntryHandle, _mode: LockMode) -> Option<BlockValue> {
         let entry = self.entry(block);
         Some(block_value(&entry, LocalTier::Nvme, entry.queue_position()))
     }

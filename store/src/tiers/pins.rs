@@ -11,16 +11,17 @@ use hearth_proto::{BlockId, NamespaceId};
 
 use super::Core;
 use crate::error::PinError;
-use crate::index::NvmeReplica;
+use crate::index::{IndexEntry, NvmeReplica};
 
 /// Maximum part of a tier that may be pinned, in thousandths.
 const PINNED_PERMILLE_MAX: u64 = 500;
 
-/// Every change of a pin is made under the lock of its block's shard, together with the flag in the index
-/// entry.
+/// The pins of a store. Every change of a pin is made under the lock of its block's shard, together with the flag in the
+/// index entry.
 #[derive(Default)]
 pub(crate) struct Pins {
     by_id: BTreeMap<BlockId, Pin>,
+    /// The end of each pin in microseconds, with its block.
     by_end: BTreeSet<(u64, BlockId)>,
     bytes: PinnedBytes,
     /// Pinned bytes of each namespace that has any. A block in both tiers counts once.
@@ -40,7 +41,21 @@ struct PinnedBytes {
     nvme: u64,
 }
 
+impl PinnedBytes {
+    /// The bytes that a pin of this block holds.
+    fn of(entry: &IndexEntry) -> Self {
+        let block_bytes = u64::from(entry.charged_bytes());
+        match entry.nvme() {
+            NvmeReplica::Absent => Self { host: block_bytes, nvme: 0 },
+            // A pending block counts in both tiers, because it stays in the arena until it is written.
+            NvmeReplica::Pending => Self { host: block_bytes, nvme: block_bytes },
+            NvmeReplica::Stored(_) => Self { host: 0, nvme: block_bytes },
+        }
+    }
+}
+
 impl Pin {
+    /// The size of the block, counted once even if the pin holds it in both tiers.
     fn block_bytes(&self) -> u64 {
         self.bytes.host.max(self.bytes.nvme)
     }
@@ -57,6 +72,7 @@ impl Pins {
         self.by_end.first().map(|(until_us, _)| *until_us)
     }
 
+    /// Removes the pin of a block. Returns false if there was none.
     pub(crate) fn remove(&mut self, id: &BlockId) -> bool {
         let Some(pin) = self.by_id.remove(id) else { return false };
         self.by_end.remove(&(pin.until_us, *id));
@@ -79,20 +95,17 @@ impl Pins {
         limit: PinnedBytes,
         quota_bytes: u64,
     ) -> Result<(), PinError> {
-        let pinned_bytes = self.by_namespace.get(&id.namespace).copied().unwrap_or(0)
-            - self.by_id.get(&id).map_or(0, Pin::block_bytes);
+        // The limits apply without the block's previous pin, which this one replaces.
+        let previous = self.by_id.get(&id);
+        let namespace_bytes = self.by_namespace.get(&id.namespace).copied().unwrap_or(0);
+        let pinned_bytes = namespace_bytes - previous.map_or(0, Pin::block_bytes);
         if pinned_bytes + pin.block_bytes() > quota_bytes {
             return Err(PinError::QuotaReached { namespace: id.namespace, pinned_bytes, quota_bytes });
         }
-        let before = self.by_id.get(&id).map_or(PinnedBytes::default(), |pin| pin.bytes);
-        let other = PinnedBytes { host: self.bytes.host - before.host, nvme: self.bytes.nvme - before.nvme };
-        for (pinned_bytes, bytes, limit_bytes) in
-            [(other.host, pin.bytes.host, limit.host), (other.nvme, pin.bytes.nvme, limit.nvme)]
-        {
-            if bytes > 0 && pinned_bytes + bytes > limit_bytes {
-                return Err(PinError::LimitReached { pinned_bytes, limit_bytes });
-            }
-        }
+        let previous_bytes = previous.map(|previous| previous.bytes).unwrap_or_default();
+        check_tier_limit(self.bytes.host - previous_bytes.host, pin.bytes.host, limit.host)?;
+        check_tier_limit(self.bytes.nvme - previous_bytes.nvme, pin.bytes.nvme, limit.nvme)?;
+
         self.remove(&id);
         self.by_id.insert(id, pin);
         self.by_end.insert((pin.until_us, id));
@@ -104,13 +117,18 @@ impl Pins {
 
     /// Ends the part of a pin that keeps the block in the arena, because it is now on NVMe.
     pub(crate) fn leave_arena(&mut self, id: &BlockId) {
-        if let Some(pin) = self.by_id.get_mut(id).filter(|pin| pin.bytes.nvme > 0) {
-            self.bytes.host -= std::mem::take(&mut pin.bytes.host);
+        let Some(pin) = self.by_id.get_mut(id) else { return };
+        // A pin that does not count on NVMe stays counted in the arena.
+        if pin.bytes.nvme > 0 {
+            self.bytes.host -= pin.bytes.host;
+            pin.bytes.host = 0;
         }
     }
 
+    /// The block whose pin ends first, if that time has passed.
     fn first_expired(&self, now_us: u64) -> Option<BlockId> {
-        self.by_end.first().filter(|(until_us, _)| *until_us <= now_us).map(|(_, id)| *id)
+        let &(until_us, id) = self.by_end.first()?;
+        if until_us <= now_us { Some(id) } else { None }
     }
 
     fn is_expired(&self, id: &BlockId, now_us: u64) -> bool {
@@ -125,43 +143,38 @@ impl Core {
             // The pins are not locked while the block moves, because that takes other locks.
             let expired = self.pins.lock().first_expired(now_us);
             let Some(id) = expired else { return };
-            let ended = self.update_and_requeue(&id, |entry| {
-                let mut pins = self.pins.lock();
-                let ends = pins.is_expired(&id, now_us);
-                if ends {
-                    pins.remove(&id);
-                    entry.set_pinned(false);
-                }
-                ends
-            });
-            if ended.is_none() && self.index.shard(&id).find(&id).is_none() {
-                self.pins.lock().remove(&id);
-            }
+            self.expire_pin(&id, now_us);
         }
     }
-}
 
-impl Core {
+    /// Ends the pin of a block, unless another call has extended it meanwhile.
+    fn expire_pin(&self, id: &BlockId, now_us: u64) {
+        let changed = self.update_and_requeue(id, |entry| {
+            let mut pins = self.pins.lock();
+            if !pins.is_expired(id, now_us) {
+                return false;
+            }
+            pins.remove(id);
+            entry.set_pinned(false);
+            true
+        });
+        // A pin without a block would be the first expired one for ever.
+        if changed.is_none() && !self.index.contains(id) {
+            self.pins.lock().remove(id);
+        }
+    }
+
     /// Pins a block on this node for `duration`. A second pin replaces the end of the first.
     pub(crate) fn pin(&self, id: &BlockId, duration: Duration, quota_bytes: u64) -> Result<(), PinError> {
         let now_us = self.clock.now_us();
         self.expire_pins(now_us);
-        let part = |bytes: u64| bytes / 1_000 * PINNED_PERMILLE_MAX;
-        let nvme_bytes = self.nvme.as_ref().map_or(0, |nvme| nvme.volume.capacity_bytes());
-        // Durable puts may occupy another half of the arena.
-        let host_bytes = self.arena.len_bytes() / if self.nvme.is_some() { 2 } else { 1 };
-        let limit = PinnedBytes { host: part(host_bytes), nvme: part(nvme_bytes) };
+
+        let limit = self.pinned_bytes_max();
         let duration_us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let until_us = now_us.saturating_add(duration_us);
         let mut outcome = Err(PinError::NotStored);
         self.update_and_requeue(id, |entry| {
-            let block_bytes = u64::from(entry.charged_bytes());
-            let bytes = match entry.nvme() {
-                NvmeReplica::Absent => PinnedBytes { host: block_bytes, nvme: 0 },
-                // A pending block counts in both tiers, because it stays in the arena until it is written.
-                NvmeReplica::Pending => PinnedBytes { host: block_bytes, nvme: block_bytes },
-                NvmeReplica::Stored(_) => PinnedBytes { host: 0, nvme: block_bytes },
-            };
+            let bytes = PinnedBytes::of(entry);
             outcome = self.pins.lock().insert(*id, Pin { until_us, bytes }, limit, quota_bytes);
             if outcome.is_ok() {
                 entry.set_pinned(true);
@@ -169,6 +182,21 @@ impl Core {
             outcome.is_ok()
         });
         outcome
+    }
+
+    /// The bytes that may be pinned in each tier.
+    fn pinned_bytes_max(&self) -> PinnedBytes {
+        let mut host_bytes = self.arena.len_bytes();
+        let mut nvme_bytes = 0;
+        if let Some(nvme) = &self.nvme {
+            // Durable puts may occupy another half of the arena.
+            host_bytes /= 2;
+            nvme_bytes = nvme.volume.capacity_bytes();
+        }
+        PinnedBytes {
+            host: host_bytes / 1_000 * PINNED_PERMILLE_MAX,
+            nvme: nvme_bytes / 1_000 * PINNED_PERMILLE_MAX,
+        }
     }
 
     /// The pinned blocks, in no order. Some of the pins may have ended a moment ago.
@@ -179,10 +207,18 @@ impl Core {
     /// Ends a pin. Returns false if there was none.
     pub(crate) fn unpin(&self, id: &BlockId) -> bool {
         let unpinned = self.update_and_requeue(id, |entry| {
-            let removed = self.pins.lock().remove(id);
+            let was_pinned = self.pins.lock().remove(id);
             entry.set_pinned(false);
-            removed
+            was_pinned
         });
         unpinned.is_some()
     }
+}
+
+/// Refuses a pin that adds bytes to a tier beyond its limit.
+fn check_tier_limit(pinned_bytes: u64, added_bytes: u64, limit_bytes: u64) -> Result<(), PinError> {
+    if added_bytes > 0 && pinned_bytes + added_bytes > limit_bytes {
+        return Err(PinError::LimitReached { pinned_bytes, limit_bytes });
+    }
+    Ok(())
 }

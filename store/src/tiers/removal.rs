@@ -6,82 +6,101 @@ use tokio::sync::oneshot;
 use super::nvme::write::WriterMessage;
 use super::{Core, NvmeTier, REUSE_HINT};
 use crate::error::PutError;
-use crate::eviction::EntryHandle;
-use crate::index::{BlockVersion, EvictionReason, IndexEntry, LocalTier, NvmeReplica};
+use crate::index::{BlockVersion, EvictionReason, IndexEntry, NvmeReplica};
+
+/// A block that was removed from the index in memory.
+#[derive(Clone, Copy)]
+pub(crate) struct RemovedBlock {
+    pub(crate) version: BlockVersion,
+    /// The state of its NVMe replica before the removal.
+    pub(crate) nvme: NvmeReplica,
+}
 
 impl Core {
     /// Removes a block from every tier and waits until the removal is durable, or until the index on disk has
     /// refused it. Returns true if the block was stored.
     pub(crate) async fn remove(&self, id: &BlockId) -> bool {
-        let forgotten = self.remove_from_tiers(id, EvictionReason::Removed, |_| true);
-        let Some(nvme) = &self.nvme else { return forgotten.is_some() };
-        let (done, wait) = oneshot::channel();
-        let message = match forgotten {
-            Some((version, replica)) if replica != NvmeReplica::Absent => {
-                WriterMessage::Delete { version, done: Some(done) }
+        let removed = self.remove_from_tiers(id, EvictionReason::Removed, |_| true);
+        let Some(nvme) = &self.nvme else { return removed.is_some() };
+
+        let (done, committed) = oneshot::channel();
+        let message = match removed {
+            Some(removed) if removed.nvme != NvmeReplica::Absent => {
+                WriterMessage::Delete { version: removed.version, done: Some(done) }
             }
             // The index on disk may still name a replica that was evicted, or that another call removed.
             _ => WriterMessage::AwaitDeletion { done },
         };
         if nvme.mailbox.send(message).is_ok() {
             // The sender is dropped without an answer only if the index failed, which its thread has logged.
-            let _ = wait.await;
+            let _ = committed.await;
         }
-        forgotten.is_some()
+        removed.is_some()
     }
 
-    /// Removes a block from every tier if it is stored and `may_remove` accepts its entry. Returns its version and the
-    /// state of its NVMe replica.
+    /// Removes a block from every tier if it is stored and `may_remove` accepts its entry.
     pub(crate) fn remove_from_tiers(
         &self,
         id: &BlockId,
         reason: EvictionReason,
         may_remove: impl FnOnce(&IndexEntry) -> bool,
-    ) -> Option<(BlockVersion, NvmeReplica)> {
+    ) -> Option<RemovedBlock> {
         let mut host_evictor = self.host_evictor.lock();
         let mut nvme_evictor = self.nvme.as_ref().map(|nvme| nvme.evictor.lock());
         let mut shard = self.index.shard(id);
-        let handle = shard.find(id).filter(|handle| may_remove(shard.entry(*handle)))?;
-        let entry = shard.entry_mut(handle);
-        let version = BlockVersion { id: *id, generation: entry.generation() };
-        let (replica, payload_len) = (entry.nvme(), entry.payload_len());
-        let host = shard.host(handle).map(|host| host.queue_position());
-        let queued = host.map(|position| shard.entry(handle).queued(LocalTier::Host, position));
-        let host = shard.take_host(handle);
-        if host.is_some() {
-            self.report_delta(id, LocalTier::Host, false, payload_len);
+        let handle = shard.find(id)?;
+        let entry = shard.entry(handle);
+        if !may_remove(entry) {
+            return None;
         }
-        let detached = match replica {
-            NvmeReplica::Stored(_) => Some(self.detach_nvme_replica(&mut shard, handle)),
-            _ => None,
-        };
+        let removed = RemovedBlock { version: entry.version(), nvme: entry.nvme() };
+
+        let host_replica = self.detach_host_replica(&mut shard, handle);
+        let nvme_replica = self.detach_nvme_replica(&mut shard, handle);
+        // Ends a pending write too, which has no replica to detach yet.
         shard.entry_mut(handle).set_nvme(NvmeReplica::Absent);
         shard.complete_waiters(id, &Err(PutError::Removed));
         self.pins.lock().remove(id);
         self.cancel_deferred_write(id);
-        let tier = if detached.is_some() { Tier::Nvme } else { Tier::Host };
-        shard.remove_and_record(handle, tier, reason, self.clock.unix_ms());
+        let last_tier = if nvme_replica.is_some() { Tier::Nvme } else { Tier::Host };
+        shard.remove_and_record(handle, last_tier, reason, self.clock.unix_ms());
         drop(shard);
-        if let (NvmeReplica::Pending, Some(nvme)) = (replica, &self.nvme) {
+
+        if removed.nvme == NvmeReplica::Pending
+            && let Some(nvme) = &self.nvme
+        {
             // A write that still waits would keep the memory.
-            let cancelled = nvme.write_queue.lock().cancel(version.generation);
-            cancelled.into_iter().for_each(|job| job.end(nvme));
+            let cancelled_job = nvme.write_queue.lock().cancel(removed.version.generation);
+            if let Some(job) = cancelled_job {
+                job.end(nvme);
+            }
         }
+
         // The queues are locked, so no thread has used the handle since its entry was removed.
-        if let Some((block, queued)) = host.zip(queued) {
-            self.dequeue_host(&mut host_evictor, handle, &queued, &block);
+        if let Some(replica) = host_replica {
+            self.dequeue_host(&mut host_evictor, handle, &replica);
         }
-        if let (Some(detached), Some(nvme), Some(evictor)) = (&detached, &self.nvme, &mut nvme_evictor) {
-            self.dequeue_nvme(nvme, evictor, handle, detached);
-            self.release_nvme_slot(nvme, &version, detached.sector);
+        if let Some(replica) = nvme_replica
+            && let Some(nvme) = &self.nvme
+            && let Some(evictor) = &mut nvme_evictor
+        {
+            self.dequeue_nvme(nvme, evictor, handle, &replica);
+            self.release_nvme_slot(nvme, &removed.version, replica.sector);
         }
-        Some((version, replica))
+        Some(removed)
     }
 
-    /// Takes the extents out of service that contain a record. Returns false if [`Core::fail_extent`] does.
+    /// Takes the extents out of service that contain the record at `sector`. Returns false if the durability thread has
+    /// ended, as [`Core::fail_extent`] does.
     pub(crate) fn fail_extents_of(&self, nvme: &NvmeTier, sector: u64) -> bool {
-        let mut extents = nvme.space.lock().extents_of_record(sector);
-        extents.all(|extent| self.fail_extent(nvme, extent))
+        let extents = nvme.space.lock().extents_of_record(sector);
+        for extent in extents {
+            let is_out_of_service = self.fail_extent(nvme, extent);
+            if !is_out_of_service {
+                return false;
+            }
+        }
+        true
     }
 
     /// Takes an extent of the slabs out of service: its blocks lose their NVMe replicas (INV-EIO).
@@ -99,6 +118,7 @@ impl Core {
             }
             space.mark_failed(extent);
         }
+
         let location = nvme.volume.location_of(extent);
         tracing::error!(
             extent,
@@ -113,11 +133,9 @@ impl Core {
     /// Removes the NVMe replicas in an extent that is out of service.
     pub(crate) fn empty_extent(&self, nvme: &NvmeTier, extent: u32) {
         let mut evictor = nvme.evictor.lock();
-        let records: Vec<_> = nvme.space.lock().records_in(extent).collect();
-        for handle in records.into_iter().filter_map(|record| record.owner).map(EntryHandle::from_bits) {
+        for handle in nvme.blocks_in_extent(extent) {
             let shard = self.index.shard_of(handle);
-            let entry = shard.entry(handle);
-            let version = BlockVersion { id: entry.id(), generation: entry.generation() };
+            let version = shard.entry(handle).version();
             let sector = self.unpublish_nvme(nvme, &mut evictor, shard, handle, EvictionReason::ExtentFailed);
             self.release_nvme_slot(nvme, &version, sector);
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use hearth_proto::v1::BlockRank;
 use hearth_proto::{BlockId, NamespaceId, Priority, Retention, Tier};
-use parking_lot::MutexGuard;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::nvme::write::WriterMessage;
 use super::victims::{HostCandidates, NvmeCandidates};
@@ -16,15 +16,21 @@ use crate::eviction::{BlockRetention, EntryHandle, EvictionGoal, QueuePosition, 
 use crate::index::{
     BlockVersion, DurabilityResult, EvictionReason, IndexEntry, LocalTier, NvmeReplica, Shard,
 };
-use crate::tiers::evictor::Evictor;
+use crate::tiers::evictor::{EvictableBlocks, Evictor};
 
-/// Limit of lost parts that wait for the next put. The other parts of further ones age like any unused block.
+/// Limit of lost parts that wait for the next put. Beyond it, the rest of a segment ages like any unused block.
 const LOST_PARTS_MAX: usize = 4_096;
 /// Number of parts after which one put stops demoting, because clients choose the keys and their number of parts.
 const DEMOTED_PARTS_MAX: usize = 64;
 
+/// A block in the arena that was removed from its index entry, and may still be in its eviction queue.
+pub(super) struct DetachedHostReplica {
+    block: Arc<HostBlock>,
+    queued: QueuedBlock,
+}
+
 /// An NVMe replica that was removed from its index entry and is still in its eviction queue.
-pub(super) struct DetachedReplica {
+pub(super) struct DetachedNvmeReplica {
     pub(super) sector: u64,
     queued: QueuedBlock,
 }
@@ -33,6 +39,7 @@ impl Core {
     /// Makes a block of the arena a candidate for eviction, if the index still names it.
     pub(crate) fn enqueue_host(&self, id: &BlockId, block: &Arc<HostBlock>) {
         self.demote_incomplete_segments();
+
         let mut evictor = self.host_evictor.lock();
         let mut shard = self.index.shard(id);
         let Some(handle) = shard.find(id) else { return };
@@ -40,18 +47,23 @@ impl Core {
         if !is_named {
             return;
         }
-        if block.set_queued(true) {
+
+        let was_queued = block.set_queued(true);
+        if was_queued {
             drop(shard);
             drop(evictor);
             // The block may have been written meanwhile, so that it can be evicted now.
-            return self.arena.notify_waiters();
+            self.arena.notify_waiters();
+            return;
         }
+
         let entry = shard.entry_mut(handle);
         entry.refresh_priority(LocalTier::Host, self.clock.now_us());
-        let slot = block.slot();
         evictor.insert(handle, &entry.queued(LocalTier::Host, block.queue_position()));
-        self.arena.space().lock().set_owner(slot.sector(), Some(handle.to_bits()));
+        self.arena.space().lock().set_owner(block.slot().sector(), Some(handle.to_bits()));
         drop(shard);
+
+        // Quotas are enforced at once only in the last tier.
         if self.nvme.is_none() {
             let now_us = self.clock.now_us();
             evictor.enforce_quotas(now_us, &HostCandidates { core: self, now_us });
@@ -61,11 +73,13 @@ impl Core {
     }
 
     /// Makes some of the blocks that wait to be written candidates for eviction, if the disk is far behind. Returns false if
-    /// there are no others. Until this is called, only blocks are evicted that are on NVMe or need not be written.
+    /// it added none. Without this call, the arena evicts only blocks that are on NVMe or need not be written.
     pub(crate) fn enqueue_waiting_writes(&self, now_us: u64) -> bool {
         let Some(nvme) = &self.nvme else { return false };
         let candidates = nvme.write_queue.lock().take_candidates(now_us);
-        candidates.iter().for_each(|(id, block)| self.enqueue_host(id, block));
+        for (id, block) in &candidates {
+            self.enqueue_host(id, block);
+        }
         !candidates.is_empty()
     }
 
@@ -74,13 +88,13 @@ impl Core {
         match entry.nvme() {
             NvmeReplica::Stored(_) => true,
             NvmeReplica::Absent => !entry.is_pinned(),
-            // A write that has begun needs the memory, and a put may wait for it.
             NvmeReplica::Pending => {
-                let is_waiting =
-                    |nvme: &NvmeTier| nvme.write_queue.lock().is_evictable(entry.generation(), now_us);
-                !entry.is_pinned()
-                    && !shard.is_awaited(&entry.id())
-                    && self.nvme.as_ref().is_some_and(is_waiting)
+                if entry.is_pinned() || shard.is_awaited(&entry.id()) {
+                    return false;
+                }
+                // A write that has begun needs the memory, so only a waiting one can be cancelled.
+                let Some(nvme) = &self.nvme else { return false };
+                nvme.write_queue.lock().is_evictable(entry.generation(), now_us)
             }
         }
     }
@@ -99,24 +113,30 @@ impl Core {
         if !self.may_leave_arena(&shard, entry, now_us) {
             return None;
         }
+        let version = entry.version();
         let reason = EvictionReason::of_eviction(entry, LocalTier::Host, goal, self.nvme.is_some(), now_us);
-        if self.cancel_deferred_write(&entry.id()) {
+
+        let was_deferred = self.cancel_deferred_write(&version.id);
+        if was_deferred {
             self.counters.unwritten_blocks.add(1);
         }
-        let mut cancelled = None;
+
+        let mut cancelled_job = None;
         if entry.nvme() == NvmeReplica::Pending {
             let nvme = self.nvme.as_ref()?;
-            // `None` if the write has begun meanwhile.
-            cancelled = Some((nvme, nvme.write_queue.lock().cancel(entry.generation())?));
-            let entry = shard.entry_mut(handle);
-            entry.set_nvme(NvmeReplica::Absent);
-            let id = entry.id();
-            // No call waits any more, but some may have.
-            shard.complete_waiters(&id, &Err(PutError::NotDurable));
+            // The write may have begun since the check above. Then the block stays.
+            let job = nvme.write_queue.lock().cancel(version.generation)?;
+            cancelled_job = Some(job);
+            shard.entry_mut(handle).set_nvme(NvmeReplica::Absent);
+            // No call waits for the block, but the senders of calls that have given up may be left.
+            shard.complete_waiters(&version.id, &Err(PutError::NotDurable));
             self.counters.nvme_dropped_writes.add(1);
         }
+
         let host = self.unpublish_host(evictor, shard, handle, reason);
-        if let Some((nvme, job)) = cancelled {
+        if let Some(job) = cancelled_job
+            && let Some(nvme) = &self.nvme
+        {
             job.end(nvme);
         }
         self.counters.evicted_host.add(1);
@@ -132,30 +152,39 @@ impl Core {
         handle: EntryHandle,
         reason: EvictionReason,
     ) -> Arc<HostBlock> {
-        let entry = shard.entry(handle);
-        let (id, payload_len) = (entry.id(), entry.payload_len());
-        let position =
-            shard.host(handle).expect("a candidate of the arena tier is in the arena").queue_position();
-        let queued = shard.entry(handle).queued(LocalTier::Host, position);
-        let host = shard.take_host(handle).expect("it was there a moment ago");
-        self.report_delta(&id, LocalTier::Host, false, payload_len);
+        let replica = self
+            .detach_host_replica(&mut shard, handle)
+            .expect("a candidate of the arena tier is in the arena");
         self.remove_if_empty(&mut shard, handle, Tier::Host, reason);
         drop(shard);
-        self.dequeue_host(evictor, handle, &queued, &host);
-        host
+        self.dequeue_host(evictor, handle, &replica);
+        replica.block
     }
 
-    /// Removes a block that the index no longer names from its eviction queue.
-    pub(crate) fn dequeue_host(
+    /// Removes the block in the arena from its index entry; `None` if the entry has none.
+    pub(super) fn detach_host_replica(
+        &self,
+        shard: &mut Shard,
+        handle: EntryHandle,
+    ) -> Option<DetachedHostReplica> {
+        let block = shard.take_host(handle)?;
+        let entry = shard.entry(handle);
+        let queued = entry.queued(LocalTier::Host, block.queue_position());
+        self.report_removal(&entry.id(), LocalTier::Host, entry.payload_len());
+        Some(DetachedHostReplica { block, queued })
+    }
+
+    /// Removes a block that the index no longer names from the eviction queues of the arena, if it is queued.
+    pub(super) fn dequeue_host(
         &self,
         evictor: &mut Evictor,
         handle: EntryHandle,
-        queued: &QueuedBlock,
-        block: &HostBlock,
+        replica: &DetachedHostReplica,
     ) {
-        if block.set_queued(false) {
-            evictor.remove(handle, queued);
-            self.arena.space().lock().set_owner(block.slot().sector(), None);
+        let was_queued = replica.block.set_queued(false);
+        if was_queued {
+            evictor.remove(handle, &replica.queued);
+            self.arena.space().lock().set_owner(replica.block.slot().sector(), None);
         }
     }
 
@@ -167,21 +196,20 @@ impl Core {
         if nvme.space.lock().is_out_of_service(sector) {
             return false;
         }
-        let Some(entry) =
-            shard.entry_of_version(version).filter(|entry| entry.nvme() == NvmeReplica::Pending)
-        else {
-            return false;
-        };
+        let Some(entry) = shard.pending_entry(version) else { return false };
+
         entry.set_nvme(NvmeReplica::Stored(sector));
         let payload_len = entry.payload_len();
         if entry.is_pinned() {
             self.pins.lock().leave_arena(&version.id);
         }
-        self.report_delta(&version.id, LocalTier::Nvme, true, payload_len);
+        self.report_addition(&version.id, LocalTier::Nvme, payload_len);
         shard.complete_waiters(&version.id, &Ok(()));
+
         let handle = shard.find(&version.id).expect("the shard is locked since the entry was found");
         self.enqueue_nvme(nvme, &mut evictor, &mut shard, handle);
         drop(shard);
+
         let now_us = self.clock.now_us();
         evictor.enforce_quotas(now_us, &NvmeCandidates { core: self, nvme, now_us });
         true
@@ -205,29 +233,32 @@ impl Core {
     /// Changes the retention of a block in every tier and across restarts. Returns false if no tier holds the
     /// block.
     pub(crate) fn retain(&self, id: &BlockId, retention: Retention) -> bool {
-        let (version, new_retention) = {
-            let shard = self.index.shard(id);
-            let Some(entry) = shard.get(id) else { return false };
-            let new_retention = BlockRetention::new(retention, u32::from(entry.depth()), self.clock.now_us());
-            if entry.has_retention(&new_retention) || entry.retention().outlasts(&new_retention) {
-                return true;
-            }
-            (BlockVersion { id: *id, generation: entry.generation() }, new_retention)
-        };
+        let shard = self.index.shard(id);
+        let Some(entry) = shard.get(id) else { return false };
+        let new_retention = BlockRetention::new(retention, u32::from(entry.depth()), self.clock.now_us());
+        if entry.has_retention(&new_retention) || entry.retention().outlasts(&new_retention) {
+            return true;
+        }
+        let version = entry.version();
+        // The change locks the eviction queues, which precede the shard in the lock order.
+        drop(shard);
+
         self.change_retention(&version, &new_retention);
         true
     }
 
     /// Changes the retention of one version of a block, in every tier.
     pub(crate) fn change_retention(&self, version: &BlockVersion, new_retention: &BlockRetention) {
-        let changed = self.update_and_requeue(&version.id, |entry| {
-            let same = entry.generation() == version.generation;
-            if same {
-                entry.set_retention(new_retention);
+        let nvme_replica = self.update_and_requeue(&version.id, |entry| {
+            if entry.generation() != version.generation {
+                return false;
             }
-            same
+            entry.set_retention(new_retention);
+            true
         });
-        if let (Some(NvmeReplica::Stored(_)), Some(nvme)) = (changed, &self.nvme) {
+        if let Some(NvmeReplica::Stored(_)) = nvme_replica
+            && let Some(nvme) = &self.nvme
+        {
             // The index on disk records the retention for the next start.
             let _ = nvme.mailbox.send(WriterMessage::RetentionChanged(*version));
         }
@@ -239,27 +270,34 @@ impl Core {
         let now_us = self.clock.now_us();
         match &self.nvme {
             Some(nvme) => {
-                let blocks = NvmeCandidates { core: self, nvme, now_us };
-                // The quota of each namespace is scaled down to the size of the arena. Otherwise a namespace with a
-                // high priority would displace all others from the arena.
-                let (host_bytes, nvme_bytes) = (self.arena.len_bytes(), nvme.volume.capacity_bytes());
-                let scale = |bytes: u64| {
-                    (u128::from(bytes) * u128::from(host_bytes) / u128::from(nvme_bytes.max(host_bytes)))
-                        as u64
-                };
-                let host_quotas = quotas.iter().map(|(namespace, bytes)| (*namespace, scale(*bytes)));
-                self.host_evictor.lock().set_quotas(&host_quotas.collect());
+                let host_quotas = self.scale_quotas_to_arena(nvme, quotas);
+                self.host_evictor.lock().set_quotas(&host_quotas);
                 nvme.evictor.lock().set_quotas(quotas);
-                // Other calls can evict blocks in between.
-                while nvme.evictor.lock().enforce_quotas(now_us, &blocks) {}
+                evict_above_quotas(&nvme.evictor, now_us, &NvmeCandidates { core: self, nvme, now_us });
             }
             None => {
-                let blocks = HostCandidates { core: self, now_us };
                 self.host_evictor.lock().set_quotas(quotas);
-                while self.host_evictor.lock().enforce_quotas(now_us, &blocks) {}
+                evict_above_quotas(&self.host_evictor, now_us, &HostCandidates { core: self, now_us });
             }
         }
         self.arena.notify_waiters();
+    }
+
+    /// Scales the quotas of the NVMe tier down to the size of the arena. Without quotas there, a namespace with a high
+    /// priority would displace all others from the arena.
+    fn scale_quotas_to_arena(
+        &self,
+        nvme: &NvmeTier,
+        quotas: &BTreeMap<NamespaceId, u64>,
+    ) -> BTreeMap<NamespaceId, u64> {
+        let host_bytes = u128::from(self.arena.len_bytes());
+        let larger_tier_bytes = u128::from(nvme.volume.capacity_bytes()).max(host_bytes);
+        let mut host_quotas = BTreeMap::new();
+        for (&namespace, &quota_bytes) in quotas {
+            let scaled_bytes = u128::from(quota_bytes) * host_bytes / larger_tier_bytes;
+            host_quotas.insert(namespace, scaled_bytes as u64);
+        }
+        host_quotas
     }
 
     /// Marks a block as no longer needed until its first use after `at`. Returns false if no tier holds it.
@@ -267,6 +305,7 @@ impl Core {
         let hash = self.index.hash(id);
         self.policies.host.record_demotion(hash);
         self.policies.nvme.record_demotion(hash);
+
         let changed = self.requeue(id, |entry, host| {
             // Uses on other nodes arrive late. Those from before the demotion must not cancel it.
             let demoted = QueuePosition { segment: Segment::Demoted, queued_at: entry.used_at.max(at) };
@@ -276,6 +315,7 @@ impl Core {
             entry.set_queue_position(demoted);
             true
         });
+
         let mut shard = self.index.shard(id);
         if let Some(handle) = shard.find(id) {
             shard.unsaved_ranks.insert(handle);
@@ -285,7 +325,7 @@ impl Core {
         changed.is_some()
     }
 
-    /// Changes the turn of a block, if it waits for the write budget.
+    /// Gives a block another priority among those that wait for the write budget, if it is one of them.
     fn reorder_deferred_write(&self, id: &BlockId, priority: Priority) {
         if let Some(nvme) = &self.nvme
             && let Some(budget) = &mut *nvme.budget.lock()
@@ -297,20 +337,20 @@ impl Core {
     /// Applies the last use of a rank from another node, if it is later than that of the block here. Returns false if no
     /// tier holds the block.
     pub(crate) fn merge_last_use(&self, id: &BlockId, rank: &BlockRank) -> bool {
-        let other = QueuePosition::from_rank(rank, self.clock.now_us());
+        let remote = QueuePosition::from_rank(rank, self.clock.now_us());
         let mut shard = self.index.shard(id);
         let Some(handle) = shard.find(id) else { return false };
-        if other.queued_at <= shard.entry(handle).last_use().queued_at {
+        if remote.queued_at <= shard.entry(handle).last_use().queued_at {
             return true;
         }
-        match other.segment {
+        match remote.segment {
             Segment::Protected => {
-                shard.entry_mut(handle).used_at = other.queued_at;
+                shard.entry_mut(handle).used_at = remote.queued_at;
                 shard.unsaved_ranks.insert(handle);
             }
             Segment::Demoted => {
                 drop(shard);
-                self.demote(id, other.queued_at);
+                self.demote(id, remote.queued_at);
             }
             // The other copy has not been used since its put.
             Segment::Probation => {}
@@ -337,35 +377,43 @@ impl Core {
     /// Ends the wait of a block for the write budget. Returns false if it did not wait.
     pub(crate) fn cancel_deferred_write(&self, id: &BlockId) -> bool {
         let Some(nvme) = &self.nvme else { return false };
-        nvme.budget.lock().as_mut().is_some_and(|budget| budget.cancel(id))
+        match &mut *nvme.budget.lock() {
+            Some(budget) => budget.cancel(id),
+            None => false,
+        }
     }
 
     /// Demotes the remaining parts of segments that have lost one, because an engine needs all parts. The eviction
     /// itself cannot do this, because it holds the lock of the queues.
     fn demote_incomplete_segments(&self) {
-        let is_stored = |id: &BlockId| self.index.shard(id).find(id).is_some();
-        let mut examined = 0;
+        let mut examined_count = 0;
         let mut undecided = Vec::new();
-        while examined < DEMOTED_PARTS_MAX {
+        while examined_count < DEMOTED_PARTS_MAX {
             let Some(lost) = self.lost_parts.lock().pop() else { break };
-            examined += 1;
-            let is_elsewhere = match self.remote_replicas.get() {
-                Some(replicas) => replicas.is_durable_elsewhere(&lost),
-                None => Some(false),
-            };
-            let Some(is_elsewhere) = is_elsewhere else {
-                undecided.push(lost);
-                continue;
-            };
-            if is_elsewhere || is_stored(&lost) {
+            examined_count += 1;
+
+            // The segment is still complete if another node has the part, or if the part was put here again.
+            if let Some(remote_replicas) = self.remote_replicas.get() {
+                let Some(is_elsewhere) = remote_replicas.is_durable_elsewhere(&lost) else {
+                    // The answer is being fetched. A later put asks again.
+                    undecided.push(lost);
+                    continue;
+                };
+                if is_elsewhere {
+                    continue;
+                }
+            }
+            if self.index.contains(&lost) {
                 continue;
             }
-            for id in lost.key.other_parts().map(|key| BlockId { key, ..lost }) {
-                examined += 1;
+
+            for key in lost.key.other_parts() {
+                let part = BlockId { key, ..lost };
+                examined_count += 1;
                 // Unlike the demotion, this check does not lock the eviction queues.
-                if is_stored(&id) {
+                if self.index.contains(&part) {
                     // The earliest time leaves the part at its own last use, so any later use on another node restores it.
-                    self.demote(&id, Tick::default());
+                    self.demote(&part, Tick::default());
                 }
             }
         }
@@ -374,8 +422,8 @@ impl Core {
         }
     }
 
-    /// Changes an index entry and moves the block to the eviction queue that matches it. Returns the state of
-    /// the NVMe replica if `change` returned true.
+    /// Changes an index entry and moves the block to the eviction queues that match it. `change` returns whether it has
+    /// changed the entry. Returns the state of the NVMe replica; `None` if the block is not stored or was not changed.
     pub(crate) fn update_and_requeue(
         &self,
         id: &BlockId,
@@ -397,29 +445,35 @@ impl Core {
         let now_us = self.clock.now_us();
         let host = shard.host(handle).map(Arc::clone);
         let entry = shard.entry_mut(handle);
-        let queued = |entry: &IndexEntry, tier| match (tier, &host) {
-            (LocalTier::Host, Some(host)) => entry.queued(tier, host.queue_position()),
-            (LocalTier::Host, None) | (LocalTier::Nvme, _) => entry.queued(tier, entry.queue_position()),
-        };
-        let before = [LocalTier::Host, LocalTier::Nvme].map(|tier| queued(entry, tier));
-        if !change(entry, host.as_deref()) {
+
+        let host_before = queued_in_arena(entry, host.as_deref());
+        let nvme_before = entry.queued(LocalTier::Nvme, entry.queue_position());
+        let has_changed = change(entry, host.as_deref());
+        if !has_changed {
             return None;
         }
-        let after = [LocalTier::Host, LocalTier::Nvme].map(|tier| {
-            entry.refresh_priority(tier, now_us);
-            queued(entry, tier)
-        });
+        entry.refresh_priority(LocalTier::Host, now_us);
+        entry.refresh_priority(LocalTier::Nvme, now_us);
+        let host_after = queued_in_arena(entry, host.as_deref());
+        let nvme_after = entry.queued(LocalTier::Nvme, entry.queue_position());
         let replica = entry.nvme();
         drop(shard);
-        if host.is_some_and(|host| host.is_queued()) {
-            host_evictor.remove(handle, &before[0]);
-            host_evictor.insert(handle, &after[0]);
+        drop(host);
+
+        if let Some(before) = host_before
+            && let Some(after) = host_after
+        {
+            host_evictor.remove(handle, &before);
+            host_evictor.insert(handle, &after);
         }
-        if let (NvmeReplica::Stored(_), Some(evictor)) = (replica, &mut nvme_evictor) {
-            evictor.remove(handle, &before[1]);
-            evictor.insert(handle, &after[1]);
+        if let NvmeReplica::Stored(_) = replica
+            && let Some(evictor) = &mut nvme_evictor
+        {
+            evictor.remove(handle, &nvme_before);
+            evictor.insert(handle, &nvme_after);
         }
         drop(host_evictor);
+
         // A block with a lower rank than before may free a slot now.
         self.arena.notify_waiters();
         Some(replica)
@@ -433,11 +487,7 @@ impl Core {
         result: DurabilityResult,
     ) {
         let mut shard = self.index.shard(&version.id);
-        let Some(entry) =
-            shard.entry_of_version(version).filter(|entry| entry.nvme() == NvmeReplica::Pending)
-        else {
-            return;
-        };
+        let Some(entry) = shard.pending_entry(version) else { return };
         entry.set_nvme(NvmeReplica::Absent);
         self.counters.nvme_dropped_writes.add(1);
         shard.complete_waiters(&version.id, &result);
@@ -455,10 +505,8 @@ impl Core {
         reason: EvictionReason,
     ) -> bool {
         let mut evictor = nvme.evictor.lock();
-        let mut shard = self.index.shard(&version.id);
-        let stored =
-            shard.entry_of_version(version).is_some_and(|entry| entry.nvme() == NvmeReplica::Stored(sector));
-        if !stored {
+        let shard = self.index.shard(&version.id);
+        if !shard.names_record(version, sector) {
             return false;
         }
         let handle = shard.find(&version.id).expect("the shard is locked since the entry was found");
@@ -479,54 +527,62 @@ impl Core {
         handle: EntryHandle,
         reason: EvictionReason,
     ) -> u64 {
-        let detached = self.detach_nvme_replica(&mut shard, handle);
+        let replica = self
+            .detach_nvme_replica(&mut shard, handle)
+            .expect("a candidate of the NVMe tier has a stored replica");
         self.remove_if_empty(&mut shard, handle, Tier::Nvme, reason);
         drop(shard);
-        self.dequeue_nvme(nvme, evictor, handle, &detached);
-        detached.sector
+        self.dequeue_nvme(nvme, evictor, handle, &replica);
+        replica.sector
     }
 
-    /// Removes the NVMe replica from its index entry.
-    pub(super) fn detach_nvme_replica(&self, shard: &mut Shard, handle: EntryHandle) -> DetachedReplica {
+    /// Removes the NVMe replica from its index entry; `None` if the entry has no durable one.
+    pub(super) fn detach_nvme_replica(
+        &self,
+        shard: &mut Shard,
+        handle: EntryHandle,
+    ) -> Option<DetachedNvmeReplica> {
         let entry = shard.entry_mut(handle);
-        let NvmeReplica::Stored(sector) = entry.nvme() else {
-            unreachable!("a candidate of the NVMe tier has a stored replica");
-        };
-        let detached =
-            DetachedReplica { sector, queued: entry.queued(LocalTier::Nvme, entry.queue_position()) };
+        let NvmeReplica::Stored(sector) = entry.nvme() else { return None };
+        let queued = entry.queued(LocalTier::Nvme, entry.queue_position());
         entry.set_nvme(NvmeReplica::Absent);
-        self.report_delta(&entry.id(), LocalTier::Nvme, false, entry.payload_len());
-        detached
+        self.report_removal(&entry.id(), LocalTier::Nvme, entry.payload_len());
+        Some(DetachedNvmeReplica { sector, queued })
     }
 
+    /// Removes a replica that the index no longer names from the eviction queues of NVMe. Its slot stays allocated.
     pub(super) fn dequeue_nvme(
         &self,
         nvme: &NvmeTier,
         evictor: &mut Evictor,
         handle: EntryHandle,
-        detached: &DetachedReplica,
+        replica: &DetachedNvmeReplica,
     ) {
-        evictor.remove(handle, &detached.queued);
-        nvme.space.lock().set_owner(detached.sector, None);
+        evictor.remove(handle, &replica.queued);
+        nvme.space.lock().set_owner(replica.sector, None);
     }
 
-    /// Removes an index entry without replicas. Its last replica was in `tier`.
+    /// Removes an index entry if it has no replica left. Its last replica was in `tier`.
     fn remove_if_empty(&self, shard: &mut Shard, handle: EntryHandle, tier: Tier, reason: EvictionReason) {
         let entry = shard.entry(handle);
-        if entry.is_empty() {
-            if entry.is_pinned() {
-                self.pins.lock().remove(&entry.id());
-            }
-            // The other parts of a demoted part are demoted already, or have been stored again since.
-            let is_demoted = entry.queue_position().after_use(entry.used_at).segment == Segment::Demoted;
-            if !is_demoted && entry.id().key.other_parts().next().is_some() {
-                let mut lost_parts = self.lost_parts.lock();
-                if lost_parts.len() < LOST_PARTS_MAX {
-                    lost_parts.push(entry.id());
-                }
-            }
-            shard.remove_and_record(handle, tier, reason, self.clock.unix_ms());
+        if !entry.is_empty() {
+            return;
         }
+        let id = entry.id();
+        if entry.is_pinned() {
+            self.pins.lock().remove(&id);
+        }
+
+        let has_other_parts = id.key.other_parts().next().is_some();
+        // The other parts of a demoted part are demoted already, or have been stored again since.
+        let is_demoted = entry.last_use().segment == Segment::Demoted;
+        if has_other_parts && !is_demoted {
+            let mut lost_parts = self.lost_parts.lock();
+            if lost_parts.len() < LOST_PARTS_MAX {
+                lost_parts.push(id);
+            }
+        }
+        shard.remove_and_record(handle, tier, reason, self.clock.unix_ms());
     }
 
     /// Frees the slot of a replica that the index no longer names. The slot may be reused before the index on
@@ -536,5 +592,22 @@ impl Core {
         // slot.
         let _ = nvme.mailbox.send(WriterMessage::Delete { version: *version, done: None });
         nvme.space.lock().release(sector);
+    }
+}
+
+/// A block as it is queued for eviction from the arena; `None` if it is in no queue there. The caller has locked the queues.
+fn queued_in_arena(entry: &IndexEntry, host: Option<&HostBlock>) -> Option<QueuedBlock> {
+    let host = host.filter(|host| host.is_queued())?;
+    Some(entry.queued(LocalTier::Host, host.queue_position()))
+}
+
+/// Evicts the blocks of a tier that exceed the quotas of their namespaces.
+fn evict_above_quotas(evictor: &Mutex<Evictor>, now_us: u64, blocks: &impl EvictableBlocks) {
+    loop {
+        // The lock is released after each batch, so that other calls can evict blocks in between.
+        let has_more = evictor.lock().enforce_quotas(now_us, blocks);
+        if !has_more {
+            return;
+        }
     }
 }

@@ -11,13 +11,23 @@ use super::victims::{HostCandidates, block_value};
 use crate::arena::SlotMut;
 use crate::arena::space::record_sectors;
 use crate::error::ReserveError;
-use crate::eviction::{EntryHandle, EvictionGoal};
-use crate::index::{LocalTier, NvmeReplica};
+use crate::eviction::{BlockValue, EntryHandle, EvictionGoal};
+use crate::index::{LocalTier, LockMode, NvmeReplica};
 
 /// How often a call evicts blocks and loses the space to another call, before it waits in the queue.
 const EVICTION_ATTEMPTS_MAX: usize = 16;
 
+/// What it costs to drain a record of the arena. The window whose most costly record has the lowest cost is reserved.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum DrainCost {
+    /// The eviction of a block with this value.
+    Eviction(BlockValue),
+    /// The wait for a put, a read or a write that uses the record. That may take longer than the end of a lease.
+    Transfer,
+}
+
 impl Core {
+    /// Returns a slot for a payload. Evicts blocks if no slot is free, and waits for one until `deadline`.
     pub(crate) async fn reserve(
         &self,
         payload_len: usize,
@@ -32,6 +42,7 @@ impl Core {
         if self.is_closed() {
             return Err(ReserveError::Closed);
         }
+
         let sectors = record_sectors(payload_len);
         // New calls do not overtake those that already wait for the same size.
         if !self.arena.has_waiters(sectors)
@@ -39,30 +50,44 @@ impl Core {
         {
             return Ok(slot);
         }
-        let attempt = || match self.is_closed() {
-            true => Some(Err(ReserveError::Closed)),
-            false => {
-                self.try_reserve(payload_len).or_else(|| self.drain_window_for(payload_len, sectors)).map(Ok)
-            }
-        };
-        let next_retry_at = || {
-            let pin_ends_us = self.pins.lock().next_expiry_us();
-            let evictable_us =
-                self.nvme.as_ref().and_then(|nvme| nvme.write_queue.lock().evictable_from_us());
-            // If the time has passed, the next write that ends notifies this call.
-            let evictable_us = evictable_us.filter(|at_us| *at_us > self.clock.now_us());
-            let next_us = pin_ends_us.into_iter().chain(evictable_us).min();
-            next_us.map(|next_us| self.clock.instant_of(next_us))
-        };
-        let waiting = self.arena.wait_for_slot(sectors, &self.clock, next_retry_at, attempt);
+
+        let waiting = self.arena.wait_for_slot(
+            sectors,
+            &self.clock,
+            || self.next_evictable_at(),
+            || self.retry_reserve(payload_len, sectors),
+        );
         self.clock.timeout_at(deadline, waiting).await.unwrap_or(Err(ReserveError::Deadline))
+    }
+
+    /// Makes one attempt for the first call that waits for a slot of `sectors`; `None` if the call has to wait longer.
+    fn retry_reserve(&self, payload_len: usize, sectors: u32) -> Option<Result<SlotMut, ReserveError>> {
+        if self.is_closed() {
+            return Some(Err(ReserveError::Closed));
+        }
+        if let Some(slot) = self.try_reserve(payload_len) {
+            return Some(Ok(slot));
+        }
+        self.drain_window_for(payload_len, sectors).map(Ok)
+    }
+
+    /// The next time at which blocks can be evicted without any event that notifies the waiting calls: a pin ends, or the
+    /// disk is far behind.
+    fn next_evictable_at(&self) -> Option<Instant> {
+        let pin_ends_us = self.pins.lock().next_expiry_us();
+        let disk_behind_us = self.nvme.as_ref().and_then(|nvme| nvme.write_queue.lock().evictable_from_us());
+        // If that time has passed, the next write that ends notifies the waiting calls.
+        let disk_behind_us = disk_behind_us.filter(|at_us| *at_us > self.clock.now_us());
+        let earliest_us = [pin_ends_us, disk_behind_us].into_iter().flatten().min()?;
+        Some(self.clock.instant_of(earliest_us))
     }
 
     fn too_large(&self, payload_len: usize) -> ReserveError {
         let limit = self.payload_bytes_max;
-        let limit_name = match limit == hearth_proto::limits::BLOCK_BYTES_MAX {
-            true => "BLOCK_BYTES_MAX",
-            false => "the extent size less the footer",
+        let limit_name = if limit == hearth_proto::limits::BLOCK_BYTES_MAX {
+            "BLOCK_BYTES_MAX"
+        } else {
+            "the extent size less the footer"
         };
         ReserveError::TooLarge { payload_len, limit, limit_name }
     }
@@ -72,15 +97,12 @@ impl Core {
         let sectors = record_sectors(payload_len);
         // In a full arena, a slot would be wherever the last victim was. Further evictions leave space on other NUMA nodes
         // for the callers there. Without an NVMe tier, they would lose blocks.
-        let needs_local_space = || self.arena.needs_local_space(sectors);
-        if self.nvme.is_some() && needs_local_space() {
+        if self.nvme.is_some() && self.arena.needs_local_space(sectors) {
             let now_us = self.clock.now_us();
-            self.host_evictor.lock().evict_while(
-                now_us,
-                &HostCandidates { core: self, now_us },
-                needs_local_space,
-            );
+            let blocks = HostCandidates { core: self, now_us };
+            self.host_evictor.lock().evict_while(now_us, &blocks, || self.arena.needs_local_space(sectors));
         }
+
         for _ in 0..EVICTION_ATTEMPTS_MAX {
             if let Some(slot) = self.arena.allocate(payload_len) {
                 return Some(slot);
@@ -89,7 +111,12 @@ impl Core {
             self.expire_pins(now_us);
             let blocks = HostCandidates { core: self, now_us };
             let is_freed = self.host_evictor.lock().free_space(self.arena.space(), sectors, now_us, &blocks);
-            if !is_freed && !self.enqueue_waiting_writes(now_us) {
+            if is_freed {
+                continue;
+            }
+            // The last resort is to evict blocks that are not written yet.
+            let has_new_candidates = self.enqueue_waiting_writes(now_us);
+            if !has_new_candidates {
                 return None;
             }
         }
@@ -110,26 +137,35 @@ impl Core {
         self.arena.allocate_reserved(payload_len)
     }
 
-    /// The blocks in the window that is reserved for `sectors`. Reserves one if none is, and skips those with a block that
-    /// has to stay. The caller has locked the eviction queues of the arena, so no block is removed meanwhile.
+    /// Reserves a window for `sectors` unless one is reserved, and returns the blocks in it. Returns `None` if each window
+    /// has a block that must stay, or if the reserved one is for another length.
+    ///
+    /// The caller has locked the eviction queues of the arena, so no block is removed meanwhile.
     fn reserve_window(&self, sectors: u32) -> Option<Vec<EntryHandle>> {
-        let value = |owner: Option<u32>| {
-            // A put, a read or a write that uses the record will end. That may take longer than the end of a lease.
-            let Some(block) = owner.map(EntryHandle::from_bits) else { return Some((true, None)) };
-            let shard = self.index.try_shard_of(block)?;
-            let entry = shard.try_entry(block)?;
-            let may_go = !entry.is_pinned() || entry.nvme() != NvmeReplica::Absent;
-            let position = shard.host(block)?.queue_position();
-            let (_, value) = block_value(entry, LocalTier::Host, position);
-            may_go.then_some((false, Some(value)))
-        };
         let mut space = self.arena.space().lock();
         if space.reserved_range().is_none() {
-            let window = space.cheapest_window(sectors, value)?;
+            let window = space.cheapest_window(sectors, |owner| self.drain_cost(owner))?;
             space.reserve(window.start, sectors);
         }
-        let range = space.reserved_range().filter(|range| range.end - range.start == u64::from(sectors))?;
+
+        let range = space.reserved_range()?;
+        if range.end - range.start != u64::from(sectors) {
+            return None;
+        }
         let owners = space.overlapping(range).filter_map(|record| record.owner);
         Some(owners.map(EntryHandle::from_bits).collect())
+    }
+
+    /// The cost of draining the record of `owner`; `None` if its block has to stay, or if its shard is locked.
+    fn drain_cost(&self, owner: Option<u32>) -> Option<DrainCost> {
+        let Some(owner) = owner else { return Some(DrainCost::Transfer) };
+        let block = EntryHandle::from_bits(owner);
+        let shard = self.index.lock_shard_of(block, LockMode::Try)?;
+        let entry = shard.try_entry(block)?;
+        if entry.is_pinned() && entry.nvme() == NvmeReplica::Absent {
+            return None;
+        }
+        let position = shard.host(block)?.queue_position();
+        Some(DrainCost::Eviction(block_value(entry, LocalTier::Host, position)))
     }
 }

@@ -114,12 +114,15 @@ pub(crate) struct StoreCounters {
     pub(crate) nvme_dropped_writes: Counter,
     pub(crate) growth_failures: Counter,
     pub(crate) unwritten_blocks: Counter,
+    /// Payload bytes of new blocks, without moved blocks and copies of popular ones.
     pub(crate) client_put_bytes: Counter,
-    /// Evictions from the last tier for space, and the sum of the times since the last use of those blocks.
+    /// Evictions from the last tier for space.
     pub(crate) evictions_for_space: Counter,
+    /// The sum of the times for which the blocks of `evictions_for_space` had been unused.
     pub(crate) evicted_idle_ms: Counter,
-    /// The time of the latest of them, and the bytes that the tier held then.
+    /// The time of the latest eviction for space.
     pub(crate) full_at_us: Counter,
+    /// The bytes that the last tier held at `full_at_us`.
     pub(crate) full_bytes: Counter,
 }
 
@@ -127,12 +130,19 @@ impl Core {
     /// A snapshot of the counters.
     pub(crate) fn stats(&self) -> StoreStats {
         let counters = &self.counters;
-        let (nvme_capacity_bytes, nvme_used_bytes, failed_extents) =
-            self.nvme.as_ref().map_or((0, 0, 0), |nvme| {
-                let space = nvme.space.lock();
-                (nvme.volume.capacity_bytes(), space.used_bytes(), space.failed_count() as u64)
-            });
-        let pending_writes = self.nvme.as_ref().map_or(0, |nvme| nvme.pending_writes.lock().len() as u64);
+        let mut nvme_capacity_bytes = 0;
+        let mut nvme_used_bytes = 0;
+        let mut failed_extents = 0;
+        let mut pending_writes = 0;
+        if let Some(nvme) = &self.nvme {
+            let space = nvme.space.lock();
+            nvme_capacity_bytes = nvme.volume.capacity_bytes();
+            nvme_used_bytes = space.used_bytes();
+            failed_extents = space.failed_count() as u64;
+            drop(space);
+            pending_writes = nvme.pending_writes.lock().len() as u64;
+        }
+
         // The space map is unlocked again before the shards are locked, as the lock order requires.
         let host_used_bytes = self.arena.space().lock().used_bytes();
         let index_bytes = self.index.memory_bytes();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hearth_proto::NamespaceId;
+use hearth_planted_bugs::planted_bug;
 
 use super::{Core, NvmeTier};
 use crate::arena::HostBlock;
@@ -10,8 +10,7 @@ use crate::eviction::{
     BlockValue, CandidateState, EntryHandle, EvictionCandidates, EvictionGoal, LirsPolicy, PriorityLevel,
     QueuePosition, QueuedBlock,
 };
-use crate::index::{BlockVersion, EvictionReason, IndexEntry, LocalTier, NvmeReplica};
-use crate::planted_bugs::PlantedBug;
+use crate::index::{EvictionReason, IndexEntry, LocalTier, LockMode, Shard};
 use crate::tiers::evictor::{EvictableBlocks, Evictor};
 
 /// The blocks of the arena. Evicted blocks keep their replicas on NVMe.
@@ -27,16 +26,25 @@ pub(crate) struct NvmeCandidates<'a> {
     pub(crate) now_us: u64,
 }
 
+impl HostCandidates<'_> {
+    /// True if a block of the arena can be evicted as long as its shard stays locked.
+    fn is_evictable(&self, shard: &Shard, entry: &IndexEntry, host: &HostBlock) -> bool {
+        // New leases need the lock of this shard, or another lease, which is already counted.
+        !is_leased(host) && self.core.may_leave_arena(shard, entry, self.now_us)
+    }
+}
+
 impl EvictionCandidates<EntryHandle> for HostCandidates<'_> {
     fn state(&self, block: EntryHandle) -> CandidateState {
         let shard = self.core.index.shard_of(block);
         let entry = shard.entry(block);
-        // New leases need the lock of this shard, or another lease, which is already counted.
-        let is_free = shard
-            .host(block)
-            .is_some_and(|host| !is_leased(host) && self.core.may_leave_arena(&shard, entry, self.now_us));
-        let position = shard.host(block).map_or(entry.queue_position(), |host| host.queue_position());
-        candidate_state(entry, position, is_free)
+        match shard.host(block) {
+            Some(host) => CandidateState {
+                is_free: self.is_evictable(&shard, entry, host),
+                ..candidate_state(entry, host.queue_position())
+            },
+            None => CandidateState { is_free: false, ..candidate_state(entry, entry.queue_position()) },
+        }
     }
 
     fn set_queue_position(&self, block: EntryHandle, queue_position: QueuePosition) {
@@ -59,12 +67,14 @@ impl EvictableBlocks for HostCandidates<'_> {
         &self.core.policies.host
     }
 
-    fn value(&self, block: EntryHandle, may_wait: bool) -> Option<(NamespaceId, BlockValue)> {
-        let shard = self.core.index.lock_shard_of(block, may_wait)?;
+    fn value(&self, block: EntryHandle, mode: LockMode) -> Option<BlockValue> {
+        let shard = self.core.index.lock_shard_of(block, mode)?;
         let entry = shard.try_entry(block)?;
-        let host = shard.host(block).filter(|host| host.is_queued())?;
-        (!is_leased(host) && self.core.may_leave_arena(&shard, entry, self.now_us))
-            .then(|| block_value(entry, LocalTier::Host, host.queue_position()))
+        let host = shard.host(block)?;
+        if !host.is_queued() || !self.is_evictable(&shard, entry, host) {
+            return None;
+        }
+        Some(block_value(entry, LocalTier::Host, host.queue_position()))
     }
 
     fn queued(&self, block: EntryHandle) -> QueuedBlock {
@@ -84,25 +94,32 @@ impl EvictableBlocks for HostCandidates<'_> {
         if core.nvme.is_none() {
             core.record_eviction(goal, used_at, self.now_us);
         }
-        if host.is_leased() {
-            // Only with a planted bug: the slot is released now, and must not be released again with the
-            // lease.
-            core.arena.space().lock().release(host.slot().sector());
-            std::mem::forget(Arc::clone(&host));
-        }
+        planted_bug!(SlotReusedUnderLease => release_despite_lease(core, &host));
+        drop(host);
         true
     }
 }
 
+/// True if a lease keeps the block from being evicted (INV-BYTES).
 fn is_leased(host: &HostBlock) -> bool {
-    host.is_leased() && !PlantedBug::SlotReusedUnderLease.is_on()
+    planted_bug!(SlotReusedUnderLease => return false);
+    host.is_leased()
+}
+
+/// The mistake of the planted bug `SlotReusedUnderLease`: frees the slot of an evicted block that is still leased.
+fn release_despite_lease(core: &Core, host: &Arc<HostBlock>) {
+    if host.is_leased() {
+        core.arena.space().lock().release(host.slot().sector());
+        // The end of the lease must not release the slot again.
+        std::mem::forget(Arc::clone(host));
+    }
 }
 
 impl EvictionCandidates<EntryHandle> for NvmeCandidates<'_> {
     fn state(&self, block: EntryHandle) -> CandidateState {
         let shard = self.core.index.shard_of(block);
         let entry = shard.entry(block);
-        candidate_state(entry, entry.queue_position(), !entry.is_pinned())
+        CandidateState { is_free: !entry.is_pinned(), ..candidate_state(entry, entry.queue_position()) }
     }
 
     fn set_queue_position(&self, block: EntryHandle, queue_position: QueuePosition) {
@@ -119,11 +136,13 @@ impl EvictableBlocks for NvmeCandidates<'_> {
         &self.core.policies.nvme
     }
 
-    fn value(&self, block: EntryHandle, may_wait: bool) -> Option<(NamespaceId, BlockValue)> {
-        let shard = self.core.index.lock_shard_of(block, may_wait)?;
+    fn value(&self, block: EntryHandle, mode: LockMode) -> Option<BlockValue> {
+        let shard = self.core.index.lock_shard_of(block, mode)?;
         let entry = shard.try_entry(block)?;
-        let is_stored = matches!(entry.nvme(), NvmeReplica::Stored(_));
-        (is_stored && !entry.is_pinned()).then(|| block_value(entry, LocalTier::Nvme, entry.queue_position()))
+        if !entry.is_on_nvme() || entry.is_pinned() {
+            return None;
+        }
+        Some(block_value(entry, LocalTier::Nvme, entry.queue_position()))
     }
 
     fn queued(&self, block: EntryHandle) -> QueuedBlock {
@@ -133,46 +152,40 @@ impl EvictableBlocks for NvmeCandidates<'_> {
     }
 
     fn evict(&self, evictor: &mut Evictor, block: EntryHandle, goal: EvictionGoal) -> bool {
-        let (core, nvme) = (self.core, self.nvme);
+        let Self { core, nvme, now_us } = *self;
         let shard = core.index.shard_of(block);
         let entry = shard.entry(block);
         if entry.is_pinned() {
             return false;
         }
-        let version = BlockVersion { id: entry.id(), generation: entry.generation() };
-        let reason = EvictionReason::of_eviction(entry, LocalTier::Nvme, goal, true, self.now_us);
+        let version = entry.version();
+        let reason = EvictionReason::of_eviction(entry, LocalTier::Nvme, goal, core.nvme.is_some(), now_us);
         let used_at = entry.used_at;
+
         let sector = core.unpublish_nvme(nvme, evictor, shard, block, reason);
-        core.record_eviction(goal, used_at, self.now_us);
+        core.record_eviction(goal, used_at, now_us);
         core.counters.evicted_nvme.add(1);
         core.release_nvme_slot(nvme, &version, sector);
         true
     }
 }
 
-pub(crate) fn candidate_state(
-    entry: &IndexEntry,
-    queue_position: QueuePosition,
-    is_free: bool,
-) -> CandidateState {
-    CandidateState { used_at: entry.used_at, queue_position, depth: entry.depth(), is_free }
+/// The state of a block that has this position in the queues of a tier, if nothing prevents its eviction.
+pub(crate) fn candidate_state(entry: &IndexEntry, queue_position: QueuePosition) -> CandidateState {
+    CandidateState { used_at: entry.used_at, queue_position, depth: entry.depth(), is_free: true }
 }
 
 /// The value of a block that has this position in the queues of a tier.
-pub(crate) fn block_value(
-    entry: &IndexEntry,
-    tier: LocalTier,
-    queue_position: QueuePosition,
-) -> (NamespaceId, BlockValue) {
+pub(crate) fn block_value(entry: &IndexEntry, tier: LocalTier, queue_position: QueuePosition) -> BlockValue {
     let level = entry.effective_priority(tier).level;
-    (entry.id().namespace, BlockValue { level, queue_position: queue_position.after_use(entry.used_at) })
+    BlockValue { level, queue_position: queue_position.after_use(entry.used_at) }
 }
 
-/// Gives a block the default priority in a tier, and returns the one before.
+/// Gives a block the default priority in a tier, and returns its previous priority.
 fn expire(core: &Core, block: EntryHandle, tier: LocalTier) -> PriorityLevel {
     let mut shard = core.index.shard_of(block);
     let entry = shard.entry_mut(block);
-    let before = entry.effective_priority(tier).level;
+    let previous_level = entry.effective_priority(tier).level;
     entry.expire(tier);
-    before
+    previous_level
 }

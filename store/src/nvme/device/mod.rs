@@ -16,7 +16,7 @@ mod uring;
 use std::io;
 use std::sync::Arc;
 
-pub(crate) use file::SlabFile;
+pub(crate) use file::{FileIdentity, SlabFile};
 pub(crate) use request::{CompletionCallback, ReadCompletion, Request};
 
 /// The driver that transfers records between arena and device.

@@ -21,7 +21,7 @@ use crate::sim::oracle::history::{BrokenInvariant, violated};
 use crate::sim::rng::Rng;
 use crate::sim::workload::CallKind;
 use crate::sim::workload::payload::BlockName;
-use crate::store::recovery::{StoreParts, assemble};
+use crate::store::recovery::{AssembledStore, StoreParts, assemble};
 use crate::store::{NvmeConfig, Store, StoreConfig};
 use crate::sync::Clock;
 use crate::tiers::nvme::write::WriterMessage;
@@ -45,7 +45,7 @@ impl World {
                 .map_err(|error| BrokenInvariant { invariant: "OPEN", detail: error.to_string() })?;
             let parts = self.parts();
             match assemble(&config, Arc::clone(&arena), parts) {
-                Ok((core, _, report)) => {
+                Ok(AssembledStore { core, report, .. }) => {
                     let writer = Writer::new(Arc::clone(&core), Box::new(self.medium.index()));
                     let store = Store::new(core, None);
                     self.oracle.reopened(&store, &self.medium)?;

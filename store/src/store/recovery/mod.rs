@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use hearth_planted_bugs::planted_bug;
+use hearth_proto::Generation;
 use hearth_proto::limits::SECTOR_BYTES;
 use parking_lot::Mutex;
 
@@ -27,7 +29,6 @@ use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges, DiskIndexMetadata};
 use crate::nvme::format::codec::Compression;
 use crate::nvme::format::{BlockEntry, ExtentEntry, SavedUse};
 use crate::nvme::volume::{OversizedSlab, Volume, VolumeSlab};
-use crate::planted_bugs::PlantedBug;
 use crate::sync::Clock;
 use crate::tiers::deltas::DeltaQueue;
 use crate::tiers::nvme::SavedTime;
@@ -66,11 +67,15 @@ pub(crate) struct StoreParts {
     pub(crate) seed: u64,
 }
 
-/// A store, the index on disk that takes its changes, and the report.
-pub(crate) type AssembledStore = (Arc<Core>, Box<dyn DiskIndex>, RecoveryReport);
+/// A recovered store whose threads do not run yet.
+pub(crate) struct AssembledStore {
+    pub(crate) core: Arc<Core>,
+    /// For the thread that commits the changes.
+    pub(crate) disk_index: Box<dyn DiskIndex>,
+    pub(crate) report: RecoveryReport,
+}
 
-/// Builds a store with an NVMe tier, without starting threads. Returns the index on disk for the thread that
-/// commits the changes.
+/// Builds a store with an NVMe tier, without starting threads.
 pub(crate) fn assemble(
     config: &StoreConfig,
     arena: Arc<Arena>,
@@ -80,16 +85,17 @@ pub(crate) fn assemble(
     let mut core = new_core(config, arena, clock, seed);
     let (nvme, report) = recover(&core, config, slabs, &mut *disk_index)?;
     core.nvme = Some(nvme);
-    Ok((Arc::new(core), disk_index, report))
+    Ok(AssembledStore { core: Arc::new(core), disk_index, report })
 }
 
 /// A store without an NVMe tier.
 pub(crate) fn new_core(config: &StoreConfig, arena: Arc<Arena>, clock: Clock, seed: u64) -> Core {
     let mut random = Random::new(seed);
+    let hash_seed = HashSeed([random.next(), random.next(), random.next(), random.next()]);
     Core {
         arena,
         host_evictor: Mutex::default(),
-        index: Index::new(HashSeed([(); 4].map(|()| random.next()))),
+        index: Index::new(hash_seed),
         policies: TierPolicies {
             host: LirsPolicy::new(config.host_blocks()),
             nvme: LirsPolicy::new(config.nvme_blocks()),
@@ -119,41 +125,52 @@ fn recover(
     // Greater extents have no sector numbers: no version of Hearth wrote such an entry.
     let extents_max = (SECTORS_MAX / u64::from(extent_sectors)).min(u32::MAX.into());
     metadata.extents.retain(|entry| u64::from(entry.extent) < extents_max);
+
     let locations: Vec<_> = metadata.extents.iter().map(|entry| (entry.extent, entry.location)).collect();
     let volume = Volume::new(slabs, config.extent_bytes as u64, &locations);
-    let addressable = extents_max * config.extent_bytes as u64;
-    if volume.capacity_bytes() > addressable {
-        let detail = format!("the slabs may have at most {addressable} bytes in total: reduce it");
+    let addressable_bytes = extents_max * config.extent_bytes as u64;
+    if volume.capacity_bytes() > addressable_bytes {
+        let detail = format!("the slabs may have at most {addressable_bytes} bytes in total: reduce it");
         return Err(OpenError::Config { detail });
     }
+
     let saved_time = SavedTime::resume(metadata.clock, &core.clock);
     let mut loader = IndexLoader::new(core, &volume, extent_sectors, &metadata, saved_time);
-    let unreadable = disk_index.blocks(&mut |entry| loader.add(&entry))?;
+    let unreadable_count = disk_index.blocks(&mut |entry| loader.add(&entry))?;
     loader.resolve_overlaps();
     if config.nvme.as_ref().is_some_and(|nvme| nvme.reuse_failed_extents) {
         loader.reuse_failed_extents(&metadata.extents);
     }
     loader.put_extents_in_service(&volume, &metadata.extents);
     let IndexLoader { space, mut changes, mut report, .. } = loader;
+
     report.failed_extents = space.failed_count() as u64;
     log_failed_extents(&report, &metadata.extents);
-    report.dropped += unreadable;
+    report.dropped += unreadable_count;
     if report.dropped > 0 {
         tracing::warn!(
             dropped = report.dropped,
             "dropped index entries that contradict others or name missing parts of slabs"
         );
     }
-    let until = metadata.generation + GenerationAllocator::RESERVE_STEP;
-    if !PlantedBug::GenerationsReused.is_on() {
-        changes.reserve_generations(until);
-    }
+
+    let generations = reserve_generations(metadata.generation, &mut changes);
     disk_index.commit(&changes).map_err(OpenError::io("write the index"))?;
-    let generations = GenerationAllocator::new(metadata.generation, until);
+
     let compression = config.nvme.as_ref().map_or(Compression::Off, |nvme| nvme.compression);
     let nvme = NvmeTier::new(volume, space, generations, core.arena.len_bytes(), compression, saved_time);
     enqueue_recovered(core, &nvme);
     Ok((nvme, report))
+}
+
+/// Adds the first reservation of generations to `changes`. The caller commits them before it uses the allocator, so that the
+/// next run starts above all generations of this one (INV-FENCE).
+fn reserve_generations(first_generation: u64, changes: &mut DiskIndexChanges) -> GenerationAllocator {
+    let reserved_until = first_generation + GenerationAllocator::RESERVE_STEP;
+    let generations = GenerationAllocator::new(first_generation, reserved_until);
+    planted_bug!(GenerationsReused => return generations);
+    changes.reserve_generations(reserved_until);
+    generations
 }
 
 /// Loads the entries of the index on disk into memory.
@@ -162,8 +179,10 @@ struct IndexLoader<'a> {
     space: SpaceMap,
     /// The stripe of each extent; `None` if it is missing.
     stripes: Vec<Option<u16>>,
-    generation: u64,
+    /// The first generation of this run. The blocks of earlier runs have lower ones.
+    first_generation: u64,
     saved_time: SavedTime,
+    /// Corrections of the index on disk.
     changes: DiskIndexChanges,
     report: RecoveryReport,
 }
@@ -182,17 +201,17 @@ impl<'a> IndexLoader<'a> {
         for (extent, stripe) in (0..).zip(&stripes) {
             space.add_extent(stripe.unwrap_or(0), volume.continues(extent));
         }
-        // The failures of a drive that was replaced or is absent do not count.
-        for entry in
-            metadata.extents.iter().filter(|entry| entry.failed && volume.has_slab(entry.location.slab))
-        {
-            space.mark_failed(entry.extent);
+        for entry in &metadata.extents {
+            // The failures of a drive that was replaced or is absent do not count.
+            if entry.failed && volume.has_slab(entry.location.slab) {
+                space.mark_failed(entry.extent);
+            }
         }
         Self {
             core,
             space,
             stripes,
-            generation: metadata.generation,
+            first_generation: metadata.generation,
             saved_time,
             changes: DiskIndexChanges::default(),
             report: RecoveryReport::default(),
@@ -201,35 +220,46 @@ impl<'a> IndexLoader<'a> {
 
     /// The position of a recovered block in the eviction queues, which is also its last use.
     fn queue_position(&self, entry: &BlockEntry) -> QueuePosition {
-        let last_use = entry.last_use.unwrap_or_else(|| {
+        let last_use = match entry.last_use {
+            Some(last_use) => last_use,
             // Earlier versions saved no uses. Their blocks precede all others, in the order of their puts, 1 ms apart.
-            let puts_ago = self.generation - entry.generation.0;
-            let saved_us = Clock::OPENED_US.saturating_sub(puts_ago.saturating_mul(1_000));
-            SavedUse { segment: Segment::Protected, saved_us }
-        });
+            None => {
+                let puts_ago = self.first_generation - entry.generation.0;
+                let saved_us = Clock::OPENED_US.saturating_sub(puts_ago.saturating_mul(1_000));
+                SavedUse { segment: Segment::Protected, saved_us }
+            }
+        };
         let queued_at = self.saved_time.to_tick(last_use.saved_us, &self.core.clock);
         QueuePosition { segment: last_use.segment, queued_at }
     }
 
-    /// Whether a record has a length, and all of its sectors exist now.
-    fn exists(&self, sector: u64, sectors: u32) -> bool {
-        let is_present = |extent| self.stripes.get(extent as usize).is_some_and(Option::is_some);
-        self.space.contains(sector, sectors) && self.space.extents_at(sector, sectors).all(is_present)
+    /// True if a record may have this length, and none of its extents is missing.
+    fn has_sectors(&self, sector: u64, sectors: u32) -> bool {
+        if !self.space.contains(sector, sectors) {
+            return false;
+        }
+        let mut extents = self.space.extents_at(sector, sectors);
+        extents.all(|extent| self.stripes.get(extent as usize).is_some_and(Option::is_some))
+    }
+
+    /// True if this store can have written the entry, with a record of `sectors` that still exists.
+    fn is_valid(&self, entry: &BlockEntry, sectors: u32) -> bool {
+        let payload_len = entry.payload_len as usize;
+        payload_len <= self.core.payload_bytes_max
+            && entry.generation.0 < self.first_generation
+            && self.has_sectors(entry.sector, sectors)
+            && sectors <= record_sectors(payload_len)
     }
 
     /// Adds a block to the index in memory, unless its entry is invalid.
     fn add(&mut self, entry: &BlockEntry) {
-        let payload_len = NonZeroU32::new(entry.payload_len)
-            .filter(|len| len.get() as usize <= self.core.payload_bytes_max)
-            .filter(|_| entry.generation.0 < self.generation);
-        let sectors = match PlantedBug::RecordLengthIgnored.is_on() {
-            true => record_sectors(entry.payload_len as usize),
-            false => entry.sectors,
-        };
-        let Some(payload_len) = payload_len else { return self.drop_entry(entry) };
-        if !self.exists(entry.sector, sectors) || sectors > record_sectors(payload_len.get() as usize) {
+        let Some(payload_len) = NonZeroU32::new(entry.payload_len) else { return self.drop_entry(entry) };
+        let sectors = entry.sectors;
+        planted_bug!(RecordLengthIgnored => let sectors = record_sectors(entry.payload_len as usize));
+        if !self.is_valid(entry, sectors) {
             return self.drop_entry(entry);
         }
+
         let queue_position = self.queue_position(entry);
         self.core.policies.nvme.record_insertion(self.core.index.hash(&entry.id));
         let handle = self.core.index.shard(&entry.id).insert(&NewBlock {
@@ -245,27 +275,28 @@ impl<'a> IndexLoader<'a> {
             },
             used_at: queue_position.queued_at,
             queue_position,
-            verified: PlantedBug::StaleIndexTrusted.is_on(),
+            verified: false,
         });
+        planted_bug!(StaleIndexTrusted => self.core.index.shard_of(handle).entry_mut(handle).set_verified());
         self.core.counters.nvme_blocks.add(1);
         self.core.counters.nvme_payload_bytes.add(u64::from(entry.payload_len));
         self.report.blocks += 1;
         self.report.bytes += u64::from(entry.payload_len);
-        if !self.space.load(entry.sector, sectors, handle.to_bits()) {
-            self.drop_owner(Some(handle.to_bits()));
+
+        let is_loaded = self.space.load(entry.sector, sectors, handle.to_bits());
+        if !is_loaded {
+            self.drop_block(handle);
         }
     }
 
     /// Resolves records that overlap on disk: the record of the latest put is kept.
     fn resolve_overlaps(&mut self) {
         let index = &self.core.index;
-        let generation = |owner| {
-            let handle = EntryHandle::from_bits(owner);
-            index.shard_of(handle).entry(handle).generation()
-        };
-        let later = |one, other| if generation(one) > generation(other) { one } else { other };
-        for owner in self.space.resolve_overlaps(later) {
-            self.drop_owner(Some(owner));
+        let overlapped_owners = self.space.resolve_overlaps(|one, other| {
+            if generation_of(index, one) > generation_of(index, other) { one } else { other }
+        });
+        for owner in overlapped_owners {
+            self.drop_block(EntryHandle::from_bits(owner));
         }
     }
 
@@ -275,9 +306,11 @@ impl<'a> IndexLoader<'a> {
         // If the tier has become smaller, empty extents stay out of service. `Core::apply_capacity` withdraws others.
         let mut unused = BTreeSet::new();
         for OversizedSlab { extents, surplus } in volume.oversized_slabs() {
-            let is_empty = |extent: &u32| self.space.records_in(*extent).next().is_none();
-            unused.extend(extents.into_iter().rev().filter(is_empty).take(surplus));
+            let last_first = extents.into_iter().rev();
+            let empty_extents = last_first.filter(|extent| self.space.records_in(*extent).next().is_none());
+            unused.extend(empty_extents.take(surplus));
         }
+
         for extent in 0..self.space.count() {
             let Some(location) = volume.location_of(extent) else { continue };
             if unused.contains(&extent) {
@@ -301,32 +334,35 @@ impl<'a> IndexLoader<'a> {
         }
     }
 
-    /// Drops the block that owns a record. The record stays allocated.
-    fn drop_owner(&mut self, owner: Option<u32>) {
-        if let Some(owner) = owner.map(EntryHandle::from_bits) {
-            self.remove_block(owner);
-            self.report.dropped += 1;
-        }
-    }
-
-    fn remove_block(&mut self, block: EntryHandle) {
+    /// Drops a block that was added to the index in memory, and whose record is not in the space map.
+    fn drop_block(&mut self, block: EntryHandle) {
         let mut shard = self.core.index.shard_of(block);
-        let indexed = shard.entry_mut(block);
-        indexed.set_nvme(NvmeReplica::Absent);
-        self.changes.delete_block(&indexed.id());
-        let payload_len = u64::from(indexed.payload_len());
-        self.core.policies.nvme.record_removal(self.core.index.hash(&indexed.id()));
+        let entry = shard.entry_mut(block);
+        let id = entry.id();
+        let payload_bytes = u64::from(entry.payload_len());
+        entry.set_nvme(NvmeReplica::Absent);
+        self.changes.delete_block(&id);
+        self.core.policies.nvme.record_removal(self.core.index.hash(&id));
         shard.remove(block);
+
         self.core.counters.nvme_blocks.subtract(1);
-        self.core.counters.nvme_payload_bytes.subtract(payload_len);
+        self.core.counters.nvme_payload_bytes.subtract(payload_bytes);
         self.report.blocks -= 1;
-        self.report.bytes -= payload_len;
+        self.report.bytes -= payload_bytes;
+        self.report.dropped += 1;
     }
 
+    /// Drops an entry of the index on disk that was not added to the index in memory.
     fn drop_entry(&mut self, entry: &BlockEntry) {
         self.changes.delete_block(&entry.id);
         self.report.dropped += 1;
     }
+}
+
+/// The generation of the block that owns a record.
+fn generation_of(index: &Index, owner: u32) -> Generation {
+    let handle = EntryHandle::from_bits(owner);
+    index.shard_of(handle).entry(handle).generation()
 }
 
 fn log_failed_extents(report: &RecoveryReport, extents: &[ExtentEntry]) {

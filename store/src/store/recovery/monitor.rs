@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use super::slabs::{reopen, start_driver};
+use super::slabs::{AcceptedDrive, ReopenedSlab, reopen, start_driver};
+use crate::nvme::device::SlabFile;
 use crate::nvme::drive::health::{DriveHealth, SAMPLE_INTERVAL};
 use crate::nvme::drive::{Drive, OpenSlab};
 use crate::nvme::format::Superblock;
@@ -20,122 +21,155 @@ use crate::store::{NvmeConfig, StoreConfig};
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::{Core, NvmeTier};
 
-/// Interval of all checks, and the unit of the pauses.
+/// Interval of all checks, and the unit of the pauses. Each tick takes one sample of the health of the drives.
 const TICK: Duration = SAMPLE_INTERVAL;
-/// Longest wait until the index has forgotten the blocks of a failed drive.
+/// Longest wait until the index has forgotten the blocks of a failed drive. The wait is limited because the durability
+/// thread itself may hang on that drive, while it lengthens a file.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which that removal is checked. A one-shot channel has no blocking wait with a timeout.
+const REMOVAL_POLL_INTERVAL: Duration = TICK.checked_div(100).expect("the divisor is not zero");
 /// Pause before each attempt to open a drive that is out of service.
 const REOPEN_TICKS: u32 = 5;
-/// Pauses before a drive that was slow or had errors gets another trial. Each is twice as long as the previous one,
+/// First pause before a drive that was slow or had errors gets another trial. Each further pause is twice as long,
 /// because a failed trial costs the prefixes that were written meanwhile.
 const TRIAL_TICKS_MIN: u32 = 60;
+/// Longest pause before a trial: one day.
 const TRIAL_TICKS_MAX: u32 = 86_400;
+const _: () =
+    assert!(TRIAL_TICKS_MIN.is_multiple_of(REOPEN_TICKS), "a trial begins with an attempt to open the drive");
 
 /// The monitor of the drive at position `slab`.
 pub(super) struct DriveMonitor {
     pub(super) core: Arc<Core>,
-    pub(super) config: (StoreConfig, NvmeConfig),
+    pub(super) config: StoreConfig,
+    pub(super) nvme_config: NvmeConfig,
+    /// All drives of the store, because a drive is compared with the others.
     pub(super) drives: Vec<Arc<Drive>>,
     pub(super) slab: usize,
     pub(super) superblock: Superblock,
 }
 
 /// A running monitor.
-pub(super) struct MonitorThread(Sender<Infallible>, JoinHandle<()>);
+pub(super) struct MonitorThread {
+    /// Dropping the sender ends the thread.
+    stop_sender: Sender<Infallible>,
+    thread: JoinHandle<()>,
+}
 
 impl MonitorThread {
     pub(super) fn stop(self) {
-        drop(self.0);
-        if self.1.join().is_err() {
+        drop(self.stop_sender);
+        if self.thread.join().is_err() {
             tracing::error!("the monitor of a drive panicked");
         }
     }
 }
 
 impl DriveMonitor {
+    /// Starts the thread of the monitor. A drive that could not be opened is marked as offline first.
     pub(super) fn spawn(self) -> io::Result<MonitorThread> {
         if let Err(fault) = self.drive().slab() {
             tracing::error!("{fault}; the store starts without this drive");
             self.nvme().volume.set_online(self.slab, false);
         }
-        let (sender, stop) = channel();
+        let (stop_sender, stop) = channel();
         let thread =
             std::thread::Builder::new().name("hearth-drive".into()).spawn(move || self.run(&stop))?;
-        Ok(MonitorThread(sender, thread))
+        Ok(MonitorThread { stop_sender, thread })
     }
 
+    /// Checks the drive once per tick until `stop` is closed.
     fn run(&self, stop: &Receiver<Infallible>) {
         let mut healths = vec![DriveHealth::default(); self.drives.len()];
-        let (mut trial_ticks, mut ticks_until_trial, mut offline_ticks) = (TRIAL_TICKS_MIN, 0, 0);
+        let mut offline_ticks = 0;
+        // For this long after it has left service, the drive returns only if it was replaced.
+        let mut pause_ticks = 0;
+        let mut next_pause_ticks = TRIAL_TICKS_MIN;
         while stop.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
-            for (health, drive) in healths.iter_mut().zip(&self.drives) {
-                match drive.slab() {
-                    Ok(_) => health.record(drive.activity()),
-                    Err(_) => *health = DriveHealth::default(),
-                }
-            }
-            let leaves_service = healths[self.slab].fault(
-                healths.iter().enumerate().filter(|(slab, _)| *slab != self.slab).map(|(_, health)| health),
-            );
-            *self.drive().tolerated_fault.lock() =
-                healths[self.slab].own_fault().filter(|_| leaves_service.is_none());
+            let fault = self.check_health(&mut healths);
+
             let Ok(OpenSlab { file, .. }) = self.drive().slab() else {
                 offline_ticks += 1;
                 if offline_ticks % REOPEN_TICKS == 0 {
-                    self.restore(offline_ticks >= ticks_until_trial);
+                    let accepted = if offline_ticks >= pause_ticks {
+                        AcceptedDrive::Any
+                    } else {
+                        AcceptedDrive::Replacement
+                    };
+                    if let Err(cause) = self.restore(accepted) {
+                        self.drive().replace(Err(cause));
+                    }
                 }
                 continue;
             };
+
             offline_ticks = 0;
-            if let Some(cause) = leaves_service {
-                (ticks_until_trial, trial_ticks) = (trial_ticks, (2 * trial_ticks).min(TRIAL_TICKS_MAX));
+            if let Some(cause) = fault {
+                pause_ticks = next_pause_ticks;
+                next_pause_ticks = (2 * next_pause_ticks).min(TRIAL_TICKS_MAX);
                 self.retire(cause);
             } else if let Some(cause) = file.loss(&self.drive().path) {
-                ticks_until_trial = 0;
+                pause_ticks = 0;
                 self.retire(cause);
             }
         }
     }
 
+    /// Adds a sample of each drive to `healths`. Returns why this drive has to leave service; `None` if it stays.
+    fn check_health(&self, healths: &mut [DriveHealth]) -> Option<String> {
+        for (health, drive) in healths.iter_mut().zip(&self.drives) {
+            match drive.slab() {
+                Ok(_) => health.record(drive.activity()),
+                Err(_) => *health = DriveHealth::default(),
+            }
+        }
+
+        let health = &healths[self.slab];
+        let other_healths = healths[..self.slab].iter().chain(&healths[self.slab + 1..]);
+        let fault = health.fault(other_healths);
+        // A bad drive stays in service if no other one is better, but its fault is reported.
+        let tolerated_fault = if fault.is_none() { health.own_fault() } else { None };
+        *self.drive().tolerated_fault.lock() = tolerated_fault;
+        fault
+    }
+
+    /// Takes the drive out of service.
     fn retire(&self, cause: String) {
         tracing::error!(path = %self.drive().path.display(), cause, "a drive leaves service, and its blocks are lost");
         // The index forgets the blocks first, so that gets are misses instead of errors.
         let (done, mut removed) = oneshot::channel();
         if self.nvme().mailbox.send(WriterMessage::DriveFailed { slab: self.slab, done }).is_ok() {
-            // The writer itself may hang on this drive, while it lengthens a file.
-            let started = Instant::now();
+            let started_at = Instant::now();
             while removed.try_recv() == Err(oneshot::error::TryRecvError::Empty)
-                && started.elapsed() < REMOVAL_TIMEOUT
+                && started_at.elapsed() < REMOVAL_TIMEOUT
             {
-                std::thread::sleep(TICK / 100);
+                std::thread::sleep(REMOVAL_POLL_INTERVAL);
             }
         }
         self.drive().replace(Err(cause));
     }
 
-    /// Returns the drive to service if it can be opened. Without `accepts_same`, only a replacement is accepted.
-    fn restore(&self, accepts_same: bool) {
-        match self.open(accepts_same) {
-            Ok(None) => {}
-            Ok(Some((slab, is_new))) => {
-                self.drive().replace(Ok(slab));
-                // Fails only if the store is closed.
-                let _ = self.nvme().mailbox.send(WriterMessage::DriveReturned { slab: self.slab, is_new });
-                tracing::info!(path = %self.drive().path.display(), is_new, "a drive is in service again");
-            }
-            Err(cause) => self.drive().replace(Err(cause)),
-        }
+    /// Returns the drive to service if it can be opened and is accepted. The error is the reason why it cannot return yet.
+    fn restore(&self, accepted: AcceptedDrive) -> Result<(), String> {
+        let slab_config = &self.nvme_config.slabs[self.slab];
+        let reopened = reopen(slab_config, &self.nvme_config.dir, &self.superblock, accepted)?;
+        let Some(ReopenedSlab { file, is_new }) = reopened else { return Ok(()) };
+
+        let slab = self.start_with_former_size(file)?;
+        self.drive().replace(Ok(slab));
+        // Fails only if the store is closed.
+        let _ = self.nvme().mailbox.send(WriterMessage::DriveReturned { slab: self.slab, is_new });
+        tracing::info!(path = %self.drive().path.display(), is_new, "a drive is in service again");
+        Ok(())
     }
 
-    fn open(&self, accepts_same: bool) -> Result<Option<(OpenSlab, bool)>, String> {
-        let ((config, nvme), superblock) = (&self.config, &self.superblock);
-        let Some((file, is_new)) = reopen(&nvme.slabs[self.slab], &nvme.dir, superblock, accepts_same)?
-        else {
-            return Ok(None);
-        };
-        let slab = start_driver(config, nvme, file, superblock).map_err(|error| error.with_cause())?;
-        let len_bytes = superblock.data_offset
-            + self.nvme().volume.extents_of(self.slab).len() as u64 * superblock.extent_bytes;
+    /// Starts the driver of a reopened slab, and makes the slab long enough for all extents that the volume has there.
+    fn start_with_former_size(&self, file: SlabFile) -> Result<OpenSlab, String> {
+        let slab = start_driver(&self.config, &self.nvme_config, file, &self.superblock)
+            .map_err(|error| error.with_cause())?;
+
+        let extent_count = self.nvme().volume.extents_of(self.slab).len() as u64;
+        let len_bytes = self.superblock.data_offset + extent_count * self.superblock.extent_bytes;
         let missing_bytes = len_bytes.saturating_sub(slab.device.len_bytes());
         if missing_bytes > 0
             && let Err(error) = lengthen(&*slab.device, len_bytes, missing_bytes)
@@ -145,7 +179,7 @@ impl DriveMonitor {
                 "it cannot have its former size ({error}); restart the node to use a smaller drive"
             ));
         }
-        Ok(Some((slab, is_new)))
+        Ok(slab)
     }
 
     fn drive(&self) -> &Drive {

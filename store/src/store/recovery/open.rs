@@ -1,20 +1,21 @@
 //! Opens a store on real files: the index, the slabs and the threads.
 
+use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
 use super::monitor::{DriveMonitor, MonitorThread};
-use super::slabs::{OpenedSlabs, ProbedSlabs, start_driver};
-use super::{RecoveryReport, StoreParts, assemble, new_core};
+use super::slabs::{ConfiguredSlab, OpenedSlabs, ProbedSlabs, start_driver};
+use super::{AssembledStore, RecoveryReport, StoreParts, assemble, new_core};
 use crate::arena::Arena;
 use crate::error::OpenError;
-use crate::nvme::device::{Device, SlabFile};
+use crate::nvme::device::Device;
 use crate::nvme::disk_index::{CreateOptions, DiskIndex, RocksDiskIndex};
 use crate::nvme::drive::Drive;
 use crate::nvme::format::{StoreId, Superblock};
 use crate::nvme::volume::VolumeSlab;
-use crate::store::{NvmeConfig, SlabConfig, StoreConfig};
+use crate::store::{NvmeConfig, StoreConfig};
 use crate::sync::{Clock, Mailbox};
 use crate::tiers::Core;
 use crate::tiers::nvme::write::WriterMessage;
@@ -39,19 +40,31 @@ impl StoreThreads {
         if self.writer.join().is_err() {
             tracing::error!("the durability thread panicked");
         }
-        self.monitors.into_iter().for_each(MonitorThread::stop);
-        self.drives.iter().for_each(|drive| drive.stop());
+        for monitor in self.monitors {
+            monitor.stop();
+        }
+        for drive in &self.drives {
+            drive.stop();
+        }
     }
 }
 
 /// Replaces dependencies of a store before it opens, for tests.
 pub(crate) type WrapParts<'a> = &'a dyn Fn(StoreParts) -> StoreParts;
 
-/// The store, its threads if it has an NVMe tier, and the report.
-pub(crate) type OpenedStore = (Arc<Core>, Option<StoreThreads>, RecoveryReport);
+/// A store that is ready for calls.
+pub(crate) struct OpenedStore {
+    pub(crate) core: Arc<Core>,
+    /// `None` without an NVMe tier.
+    pub(crate) threads: Option<StoreThreads>,
+    pub(crate) report: RecoveryReport,
+}
 
 /// A slab whose driver runs, unless its drive is out of service.
-type StartedSlab = (Superblock, Arc<Drive>);
+struct StartedSlab {
+    superblock: Superblock,
+    drive: Arc<Drive>,
+}
 
 /// Opens a store. Tests use `wrap_parts` to inject failures.
 ///
@@ -63,24 +76,26 @@ pub(crate) fn open(
     let started_at = Instant::now();
     config.check()?;
     let clock = Clock::real();
-    let mut opened = open_once(config, wrap_parts);
-    if let (Err(OpenError::IndexDamaged { detail, .. }), Some(nvme)) = (&opened, &config.nvme) {
-        let refuse = OpenError::io("rename the damaged index");
-        let damaged_index = RocksDiskIndex::set_aside(&nvme.dir, clock.unix_ms()).map_err(refuse)?;
-        tracing::error!(
-            detail, damaged_index = %damaged_index.display(),
-            "the index on disk is damaged: it was renamed, and the store starts without its blocks"
-        );
-        opened = open_once(config, wrap_parts);
-        if let Ok((_, _, report)) = &mut opened {
-            report.index_set_aside = Some(damaged_index);
+
+    let mut opened = match (open_once(config, wrap_parts), &config.nvme) {
+        (Err(OpenError::IndexDamaged { detail, .. }), Some(nvme)) => {
+            let damaged_index = RocksDiskIndex::set_aside(&nvme.dir, clock.unix_ms())
+                .map_err(OpenError::io("rename the damaged index"))?;
+            tracing::error!(
+                detail, damaged_index = %damaged_index.display(),
+                "the index on disk is damaged: it was renamed, and the store starts without its blocks"
+            );
+            let mut opened = open_once(config, wrap_parts)?;
+            opened.report.index_set_aside = Some(damaged_index);
+            opened
         }
-    }
-    let (core, threads, mut report) = opened?;
-    report.elapsed = started_at.elapsed();
-    Ok((core, threads, report))
+        (result, _) => result?,
+    };
+    opened.report.elapsed = started_at.elapsed();
+    Ok(opened)
 }
 
+/// Makes one attempt to open a store. A damaged index is an error.
 fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<OpenedStore, OpenError> {
     let arena = Arena::on_nodes(config.arena_bytes, config.extent_bytes, &config.numa_nodes)?;
     let clock = Clock::real();
@@ -90,8 +105,9 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
             arena.prefault();
         }
         let core = Arc::new(new_core(config, arena, clock, seed));
-        return Ok((core, None, RecoveryReport::default()));
+        return Ok(OpenedStore { core, threads: None, report: RecoveryReport::default() });
     };
+
     let dir = &nvme.dir;
     std::fs::create_dir_all(dir).map_err(OpenError::io(format!("create the folder {}", dir.display())))?;
     let probed = ProbedSlabs::probe(nvme)?;
@@ -100,41 +116,59 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     let disk_index = RocksDiskIndex::open(dir, create_options)?;
     let OpenedSlabs { slabs, set_aside } =
         probed.open(config, nvme, &disk_index.metadata()?, clock.unix_ms())?;
+
     // Before the first read: memory that a device is writing to cannot be moved into a huge page.
     if config.is_arena_prefaulted {
         arena.prefault();
     }
-    let started = start(config, nvme, slabs)?;
-    let drives: Vec<_> = started.iter().map(|(_, drive)| Arc::clone(drive)).collect();
+    let started = start_drivers(config, nvme, slabs)?;
+
     let slabs = volume_slabs(config, nvme, &started);
-    let parts = StoreParts { slabs, disk_index: Box::new(disk_index), clock, seed };
-    let parts = match wrap_parts {
-        Some(wrap_parts) => wrap_parts(parts),
-        None => parts,
-    };
-    let opened = assemble(config, arena, parts).and_then(|(core, disk_index, report)| {
-        let monitor = |(slab, (superblock, _))| {
-            let (core, config, drives) = (Arc::clone(&core), (config.clone(), nvme.clone()), drives.clone());
-            DriveMonitor { core, config, drives, slab, superblock }
-                .spawn()
-                .map_err(OpenError::io("start the monitor of a drive"))
-        };
-        let monitors = started.into_iter().enumerate().map(monitor).collect::<Result<_, _>>()?;
-        let writer = spawn(&core, disk_index)?;
-        Ok((core, writer, monitors, report))
-    });
-    match opened {
-        Ok((core, writer, monitors, mut report)) => {
-            let nvme = core.nvme.as_ref().expect("it was assembled with an NVMe tier");
-            let threads = StoreThreads { mailbox: Arc::clone(&nvme.mailbox), writer, drives, monitors };
-            report.slabs_set_aside = set_aside;
-            Ok((core, Some(threads), report))
+    let mut parts = StoreParts { slabs, disk_index: Box::new(disk_index), clock, seed };
+    if let Some(wrap_parts) = wrap_parts {
+        parts = wrap_parts(parts);
+    }
+    match recover_and_start_threads(config, nvme, arena, parts, &started) {
+        Ok(mut opened) => {
+            opened.report.slabs_set_aside = set_aside;
+            Ok(opened)
         }
         Err(error) => {
-            drives.iter().for_each(|drive| drive.stop());
+            stop_drivers(&started);
             Err(error)
         }
     }
+}
+
+/// Loads the index into memory, and starts the monitors of the drives and the durability thread.
+fn recover_and_start_threads(
+    config: &StoreConfig,
+    nvme: &NvmeConfig,
+    arena: Arc<Arena>,
+    parts: StoreParts,
+    slabs: &[StartedSlab],
+) -> Result<OpenedStore, OpenError> {
+    let AssembledStore { core, disk_index, report } = assemble(config, arena, parts)?;
+
+    let drives: Vec<_> = slabs.iter().map(|slab| Arc::clone(&slab.drive)).collect();
+    let mut monitors = Vec::new();
+    for (position, slab) in slabs.iter().enumerate() {
+        let monitor = DriveMonitor {
+            core: Arc::clone(&core),
+            config: config.clone(),
+            nvme_config: nvme.clone(),
+            drives: drives.clone(),
+            slab: position,
+            superblock: slab.superblock.clone(),
+        };
+        let thread = monitor.spawn().map_err(OpenError::io("start the monitor of a drive"))?;
+        monitors.push(thread);
+    }
+
+    let writer = spawn_writer(&core, disk_index)?;
+    let nvme_tier = core.nvme.as_ref().expect("it was assembled with an NVMe tier");
+    let threads = StoreThreads { mailbox: Arc::clone(&nvme_tier.mailbox), writer, drives, monitors };
+    Ok(OpenedStore { core, threads: Some(threads), report })
 }
 
 /// The options of a store that is created now. Its first generation follows the wall clock, so it is greater
@@ -158,41 +192,60 @@ fn random_seed() -> Result<u64, OpenError> {
 }
 
 fn fill_randomly(bytes: &mut [u8]) -> Result<(), OpenError> {
-    let filled = rustix::rand::getrandom(bytes, rustix::rand::GetRandomFlags::empty());
-    filled.map(drop).map_err(|error| OpenError::io("read random bytes")(error.into()))
+    rustix::rand::getrandom(bytes, rustix::rand::GetRandomFlags::empty())
+        .map_err(io::Error::from)
+        .map_err(OpenError::io("read random bytes"))?;
+    Ok(())
 }
 
-/// Starts the driver of each slab that is open.
-fn start(
+/// Starts the driver of each slab that is open. After an error, no driver runs.
+fn start_drivers(
     config: &StoreConfig,
     nvme: &NvmeConfig,
-    slabs: Vec<(Result<SlabFile, String>, Superblock)>,
+    slabs: Vec<ConfiguredSlab>,
 ) -> Result<Vec<StartedSlab>, OpenError> {
-    let mut all: Vec<StartedSlab> = Vec::new();
-    for (slab, (file, superblock)) in nvme.slabs.iter().zip(slabs) {
-        let stop_all = |_: &OpenError| all.iter().for_each(|(_, drive)| drive.stop());
-        let open = match file {
-            Ok(file) => Ok(start_driver(config, nvme, file, &superblock).inspect_err(stop_all)?),
+    let mut started = Vec::new();
+    for (slab_config, ConfiguredSlab { file, superblock }) in nvme.slabs.iter().zip(slabs) {
+        let slab = match file {
+            Ok(file) => match start_driver(config, nvme, file, &superblock) {
+                Ok(slab) => Ok(slab),
+                Err(error) => {
+                    stop_drivers(&started);
+                    return Err(error);
+                }
+            },
+            // The drive starts out of service.
             Err(cause) => Err(cause),
         };
-        all.push((superblock, Arc::new(Drive::new(slab.path.clone(), open))));
+        let drive = Arc::new(Drive::new(slab_config.path.clone(), slab));
+        started.push(StartedSlab { superblock, drive });
     }
-    Ok(all)
+    Ok(started)
 }
 
+fn stop_drivers(slabs: &[StartedSlab]) {
+    for slab in slabs {
+        slab.drive.stop();
+    }
+}
+
+/// Describes the slabs for the volume, in the order of the configuration.
 fn volume_slabs(config: &StoreConfig, nvme: &NvmeConfig, slabs: &[StartedSlab]) -> Vec<VolumeSlab> {
-    let extents_max = |bytes: u64| u32::try_from(bytes / config.extent_bytes as u64).unwrap_or(u32::MAX);
-    let opened = |(slab, (superblock, device)): (&SlabConfig, &StartedSlab)| VolumeSlab {
-        device: Arc::<Drive>::clone(device),
-        number: superblock.slab,
-        data_offset: superblock.data_offset,
-        extents_max: extents_max(slab.capacity_bytes),
-    };
-    nvme.slabs.iter().zip(slabs).map(opened).collect()
+    let mut volume_slabs = Vec::new();
+    for (slab_config, slab) in nvme.slabs.iter().zip(slabs) {
+        let extent_count = slab_config.capacity_bytes / config.extent_bytes as u64;
+        volume_slabs.push(VolumeSlab {
+            device: Arc::<Drive>::clone(&slab.drive),
+            number: slab.superblock.slab,
+            data_offset: slab.superblock.data_offset,
+            extents_max: u32::try_from(extent_count).unwrap_or(u32::MAX),
+        });
+    }
+    volume_slabs
 }
 
 /// Starts the durability thread and the thread of the index.
-fn spawn(core: &Arc<Core>, disk_index: Box<dyn DiskIndex>) -> Result<JoinHandle<()>, OpenError> {
+fn spawn_writer(core: &Arc<Core>, disk_index: Box<dyn DiskIndex>) -> Result<JoinHandle<()>, OpenError> {
     let commits = CommitThread::spawn(disk_index).map_err(OpenError::io("start the thread of the index"))?;
     let writer = Writer::new(Arc::clone(core), Box::new(commits));
     std::thread::Builder::new()

@@ -11,12 +11,13 @@ use std::sync::Arc;
 use hearth_proto::limits::{SLAB_DATA_OFFSET_BYTES, SUPERBLOCK_BYTES};
 
 use crate::error::{DeviceError, OpenError};
-use crate::nvme::device::{self, SlabFile};
+use crate::nvme::device::{self, FileIdentity, SlabFile};
 use crate::nvme::disk_index::DiskIndexMetadata;
 use crate::nvme::drive::OpenSlab;
 use crate::nvme::format::{CreatedWith, StoreId, Superblock, SuperblockError};
 use crate::store::{NvmeConfig, SlabConfig, StoreConfig};
 
+/// The fault of a drive whose path does not exist.
 const ABSENT: &str = "it does not exist; attach or mount the drive, or create an empty file there";
 /// Bytes beyond the start of the first extent that are checked for foreign data.
 const PROBED_BEYOND_DATA_OFFSET: usize = 64 << 10;
@@ -28,35 +29,63 @@ pub(crate) struct ProbedSlabs {
 
 /// The open slabs of a store.
 pub(crate) struct OpenedSlabs {
-    /// In the order of the configuration. A failed drive has the cause instead of a file, and the superblock that it
-    /// gets when it returns.
-    pub(crate) slabs: Vec<(Result<SlabFile, String>, Superblock)>,
+    /// In the order of the configuration.
+    pub(crate) slabs: Vec<ConfiguredSlab>,
     /// New paths of damaged files.
     pub(crate) set_aside: Vec<PathBuf>,
+}
+
+/// One slab of the configuration, after the attempt to open it.
+pub(crate) struct ConfiguredSlab {
+    /// The open file, or the cause of the drive's fault.
+    pub(crate) file: Result<SlabFile, String>,
+    /// A failed drive gets this superblock when it returns.
+    pub(crate) superblock: Superblock,
+}
+
+/// The drives that may return to service at the path of a failed one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AcceptedDrive {
+    Any,
+    /// Only one that does not have an intact slab of this store.
+    Replacement,
+}
+
+/// The slab of a drive that returns to service.
+pub(super) struct ReopenedSlab {
+    pub(super) file: SlabFile,
+    /// True if the file or device was blank or absent.
+    pub(super) is_new: bool,
 }
 
 impl ProbedSlabs {
     /// Reads the start of every slab; changes nothing.
     pub(crate) fn probe(nvme: &NvmeConfig) -> Result<Self, OpenError> {
         let probed: Vec<_> = nvme.slabs.iter().map(|slab| probe_slab(&slab.path, &nvme.dir)).collect();
-        // Unknown data beside intact slabs may be what a broken drive returns. It is never overwritten.
-        let has_slab = probed.iter().any(|found| matches!(found, Ok(SlabContent::Slab(_))));
-        let tolerate = |error| match error {
-            OpenError::NotASlab { .. } if has_slab => Ok(SlabContent::Failed(error.with_cause())),
-            _ => error.into_drive_fault().map(SlabContent::Failed),
-        };
-        let contents: Vec<_> =
-            probed.into_iter().map(|found| found.or_else(tolerate)).collect::<Result<_, _>>()?;
+        let has_slab = probed.iter().any(|result| matches!(result, Ok(SlabContent::Slab(_))));
+
+        let mut contents = Vec::new();
+        for result in probed {
+            let content = match result {
+                Ok(content) => content,
+                // Unknown data beside intact slabs may be what a broken drive returns. It is never overwritten.
+                Err(error @ OpenError::NotASlab { .. }) if has_slab => {
+                    SlabContent::Failed(error.with_cause())
+                }
+                Err(error) => SlabContent::Failed(error.into_drive_fault()?),
+            };
+            contents.push(content);
+        }
         Ok(Self { contents })
     }
 
-    /// The store that a store in `dir` without an index continues: the one that created the slabs there. A slab that was
-    /// created from another folder may belong to a node that is only stopped.
+    /// The id of the store that created slabs from the folder `dir`. A store that has lost its index continues with that id.
+    /// Slabs that were created from another folder do not count, because they may belong to a node that is only stopped.
     pub(crate) fn store_id(&self, dir: &Path) -> Option<StoreId> {
-        let own = CreatedWith::hearth_in(dir);
-        let mut superblocks = self.superblocks();
-        let continued = superblocks.find(|superblock| superblock.created_with.is_from_folder_of(&own));
-        continued.map(|superblock| superblock.store_id)
+        let this_folder = CreatedWith::hearth_in(dir);
+        let superblock =
+            self.superblocks().find(|superblock| superblock.created_with.is_from_folder_of(&this_folder))?;
+        Some(superblock.store_id)
     }
 
     /// Opens the slabs, and creates those that are new. Damaged files are renamed.
@@ -67,68 +96,81 @@ impl ProbedSlabs {
         metadata: &DiskIndexMetadata,
         unix_ms: u64,
     ) -> Result<OpenedSlabs, OpenError> {
-        let has_own_slab = self.superblocks().any(|superblock| superblock.store_id == metadata.store);
-        for (slab, found) in nvme.slabs.iter().zip(&mut self.contents) {
-            // The slabs are locked before `check`, whose errors advise deleting a slab. That advice must not be given
-            // for the slab of a running node.
-            if matches!(found, SlabContent::Slab(_)) {
-                open_locked(&slab.path).map(drop).or_else(|error| error.into_drive_fault().map(drop))?;
-            }
-            if has_own_slab
-                && matches!(found, SlabContent::Slab(superblock) if superblock.store_id != metadata.store)
-            {
-                *found = SlabContent::Failed(OpenError::ForeignSlab { path: slab.path.clone() }.to_string());
-            }
-        }
+        // The errors of `check` advise deleting a slab. That advice must not be given for the slab of a running node.
+        self.refuse_locked_slabs(nvme)?;
+        self.fail_foreign_slabs(nvme, metadata.store);
         self.check(config, nvme, metadata)?;
-        let used = self.superblocks().map(|superblock| superblock.slab);
-        let known = metadata.extents.iter().map(|extent| extent.location.slab);
-        let mut next = used.chain(known).max().map_or(0, |number| number + 1);
-        let numbers: BTreeSet<u16> = self.superblocks().map(|superblock| superblock.slab).collect();
-        let is_slab_missing = metadata.extents.iter().any(|extent| !numbers.contains(&extent.location.slab));
-        let (mut aside, mut slabs, mut identities) = (Vec::new(), Vec::new(), BTreeSet::new());
-        for (slab, found) in nvme.slabs.iter().zip(self.contents) {
-            let superblock = match &found {
+
+        let found_numbers: BTreeSet<u16> = self.superblocks().map(|superblock| superblock.slab).collect();
+        let indexed_numbers: BTreeSet<u16> =
+            metadata.extents.iter().map(|extent| extent.location.slab).collect();
+        let is_slab_missing = !indexed_numbers.is_subset(&found_numbers);
+        let highest_number = found_numbers.union(&indexed_numbers).max();
+        let mut next_number = highest_number.map_or(0, |number| number + 1);
+
+        let mut opener = SlabOpener { unix_ms, identities: BTreeSet::new(), set_aside: Vec::new() };
+        let mut slabs = Vec::new();
+        for (slab, content) in nvme.slabs.iter().zip(self.contents) {
+            let superblock = match &content {
                 SlabContent::Slab(superblock) => superblock.clone(),
                 _ => {
-                    next += 1;
-                    new_superblock(config, nvme, metadata.store, next - 1)
+                    let superblock = new_superblock(config, nvme, metadata.store, next_number);
+                    next_number += 1;
+                    superblock
                 }
             };
-            let mut open = || {
-                if found == SlabContent::Damaged {
-                    tracing::error!(path = %slab.path.display(), "a slab is damaged: its blocks are lost");
-                    aside.extend(set_aside(&slab.path, unix_ms)?);
-                }
-                let file = SlabFile::open(&slab.path)?;
-                let refuse = OpenError::io(format!("read the metadata of {}", slab.path.display()));
-                if !identities.insert(file.identity().map_err(refuse)?) {
-                    return Err(OpenError::SameSlab { path: slab.path.clone() });
-                }
-                file.lock(&slab.path)?;
-                if !matches!(found, SlabContent::Slab(_)) {
-                    write_superblock(&file, &slab.path, &superblock)?;
-                }
-                tracing::info!(path = %slab.path.display(), slab = superblock.slab, "a slab is open");
-                Ok(file)
-            };
-            let file = match &found {
+            let file = match &content {
                 SlabContent::Failed(cause) => Err(cause.clone()),
+                // If the index names a slab that was not found, this path may be its drive, which is not mounted.
                 SlabContent::Absent if is_slab_missing || is_device_path(&slab.path) => Err(ABSENT.into()),
-                _ => open().map(Ok).or_else(|error| error.into_drive_fault().map(Err))?,
+                _ => match opener.open(&slab.path, &content, &superblock) {
+                    Ok(file) => Ok(file),
+                    // The store starts without a faulty drive. Other errors refuse the start.
+                    Err(error) => Err(error.into_drive_fault()?),
+                },
             };
-            slabs.push((file, superblock));
+            slabs.push(ConfiguredSlab { file, superblock });
         }
-        Ok(OpenedSlabs { slabs, set_aside: aside })
+        Ok(OpenedSlabs { slabs, set_aside: opener.set_aside })
     }
 
+    /// Fails if a slab cannot be locked, unless the cause is a fault of its drive.
+    fn refuse_locked_slabs(&self, nvme: &NvmeConfig) -> Result<(), OpenError> {
+        for (slab, content) in nvme.slabs.iter().zip(&self.contents) {
+            if matches!(content, SlabContent::Slab(_))
+                && let Err(error) = open_locked(&slab.path)
+            {
+                error.into_drive_fault()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Treats the slabs of other stores as failed drives, if at least one slab belongs to this store.
+    fn fail_foreign_slabs(&mut self, nvme: &NvmeConfig, store_id: StoreId) {
+        let has_own_slab = self.superblocks().any(|superblock| superblock.store_id == store_id);
+        if !has_own_slab {
+            return;
+        }
+        for (slab, content) in nvme.slabs.iter().zip(&mut self.contents) {
+            if let SlabContent::Slab(superblock) = content
+                && superblock.store_id != store_id
+            {
+                let error = OpenError::ForeignSlab { path: slab.path.clone() };
+                *content = SlabContent::Failed(error.to_string());
+            }
+        }
+    }
+
+    /// The superblocks of the intact slabs.
     fn superblocks(&self) -> impl Iterator<Item = &Superblock> {
-        self.contents.iter().filter_map(|found| match found {
+        self.contents.iter().filter_map(|content| match content {
             SlabContent::Slab(superblock) => Some(superblock),
             _ => None,
         })
     }
 
+    /// Refuses slabs that do not match the index or the configuration, and two slabs with the same number.
     fn check(
         &self,
         config: &StoreConfig,
@@ -136,10 +178,11 @@ impl ProbedSlabs {
         metadata: &DiskIndexMetadata,
     ) -> Result<(), OpenError> {
         let mut numbers = BTreeSet::new();
-        for (slab, found) in nvme.slabs.iter().zip(&self.contents) {
-            let SlabContent::Slab(superblock) = found else { continue };
+        for (slab, content) in nvme.slabs.iter().zip(&self.contents) {
+            let SlabContent::Slab(superblock) = content else { continue };
             check_slab(config, nvme, slab, superblock, metadata)?;
-            if !numbers.insert(superblock.slab) {
+            let is_new_number = numbers.insert(superblock.slab);
+            if !is_new_number {
                 return Err(OpenError::SameSlab { path: slab.path.clone() });
             }
         }
@@ -147,8 +190,50 @@ impl ProbedSlabs {
     }
 }
 
-/// Opens the slab of a drive that was out of service, erases it, and gives it `superblock`. Returns it, and whether it
-/// was blank; `None` if it is the previous slab and `accepts_same` is false.
+/// Opens the slabs of a store one after the other.
+struct SlabOpener {
+    /// The time in the names of damaged files.
+    unix_ms: u64,
+    /// The files and devices that were opened, because several paths may lead to one of them.
+    identities: BTreeSet<FileIdentity>,
+    /// New paths of damaged files.
+    set_aside: Vec<PathBuf>,
+}
+
+impl SlabOpener {
+    /// Opens and locks the slab at `path`. Unless an intact slab is there, a new one is created with `superblock`.
+    fn open(
+        &mut self,
+        path: &Path,
+        content: &SlabContent,
+        superblock: &Superblock,
+    ) -> Result<SlabFile, OpenError> {
+        if *content == SlabContent::Damaged {
+            tracing::error!(path = %path.display(), "a slab is damaged: its blocks are lost");
+            if let Some(new_path) = set_aside(path, self.unix_ms)? {
+                self.set_aside.push(new_path);
+            }
+        }
+
+        let file = SlabFile::open(path)?;
+        let identity =
+            file.identity().map_err(OpenError::io(format!("read the metadata of {}", path.display())))?;
+        let is_first_path = self.identities.insert(identity);
+        if !is_first_path {
+            return Err(OpenError::SameSlab { path: path.into() });
+        }
+        file.lock(path)?;
+
+        if !matches!(content, SlabContent::Slab(_)) {
+            write_superblock(&file, path, superblock)?;
+        }
+        tracing::info!(path = %path.display(), slab = superblock.slab, "a slab is open");
+        Ok(file)
+    }
+}
+
+/// Opens the slab of a drive that was out of service, erases it, and gives it `superblock`. Returns `None` if the drive is
+/// not `accepted`.
 ///
 /// # Errors
 /// Why the drive cannot return yet. Data of others is left unchanged.
@@ -156,30 +241,41 @@ pub(super) fn reopen(
     slab: &SlabConfig,
     dir: &Path,
     superblock: &Superblock,
-    accepts_same: bool,
-) -> Result<Option<(SlabFile, bool)>, String> {
+    accepted: AcceptedDrive,
+) -> Result<Option<ReopenedSlab>, String> {
     let path = &slab.path;
-    let is_blank = match probe_slab(path, dir).map_err(|error| error.with_cause())? {
-        // Elsewhere, the new file could be on the disk of the system, beneath an empty mount point.
-        SlabContent::Absent if path.parent() != Some(dir) => return Err(ABSENT.into()),
-        SlabContent::Slab(found) if found.store_id != superblock.store_id => {
+    let content = probe_slab(path, dir).map_err(|error| error.with_cause())?;
+    // Outside the store's folder, a new file could be on the disk of the system, beneath an empty mount point.
+    if content == SlabContent::Absent && path.parent() != Some(dir) {
+        return Err(ABSENT.into());
+    }
+    if let SlabContent::Slab(found_superblock) = &content {
+        if found_superblock.store_id != superblock.store_id {
             return Err(OpenError::ForeignSlab { path: path.clone() }.to_string());
         }
-        SlabContent::Slab(_) if !accepts_same => return Ok(None),
-        found => matches!(found, SlabContent::Absent | SlabContent::Blank),
-    };
-    let open = || {
-        let file = open_locked(path)?;
-        // A purge erases only the extents that the store knows, and it does not know those of a drive that was absent.
-        let old_bytes = file.len_bytes().saturating_sub(superblock.data_offset).min(slab.capacity_bytes);
-        let old_bytes = old_bytes - old_bytes % superblock.extent_bytes;
-        if !is_blank && old_bytes > 0 {
-            file.erase(superblock.data_offset, old_bytes).map_err(OpenError::io("erase its old blocks"))?;
+        if accepted == AcceptedDrive::Replacement {
+            return Ok(None);
         }
-        write_superblock(&file, path, superblock)?;
-        Ok(Some((file, is_blank)))
-    };
-    open().map_err(|error: OpenError| error.with_cause())
+    }
+
+    let is_new = matches!(content, SlabContent::Absent | SlabContent::Blank);
+    let file = open_locked(path).map_err(|error| error.with_cause())?;
+    if !is_new {
+        // A purge erases only the extents that the store knows, and it does not know those of a drive that was absent.
+        erase_extents(&file, slab, superblock).map_err(|error| error.with_cause())?;
+    }
+    write_superblock(&file, path, superblock).map_err(|error| error.with_cause())?;
+    Ok(Some(ReopenedSlab { file, is_new }))
+}
+
+/// Erases all whole extents that a slab has within its configured capacity.
+fn erase_extents(file: &SlabFile, slab: &SlabConfig, superblock: &Superblock) -> Result<(), OpenError> {
+    let data_bytes = file.len_bytes().saturating_sub(superblock.data_offset).min(slab.capacity_bytes);
+    let whole_extents_bytes = data_bytes - data_bytes % superblock.extent_bytes;
+    if whole_extents_bytes == 0 {
+        return Ok(());
+    }
+    file.erase(superblock.data_offset, whole_extents_bytes).map_err(OpenError::io("erase its old blocks"))
 }
 
 /// Starts the driver of a slab, on the NUMA node of its device.
@@ -189,20 +285,21 @@ pub(super) fn start_driver(
     file: SlabFile,
     superblock: &Superblock,
 ) -> Result<OpenSlab, OpenError> {
-    let (number, file) = (file.numa_node(), Arc::new(file));
-    let start = || device::start(Arc::clone(&file), nvme.driver);
-    let started = match config.numa_nodes.iter().find(|node| Some(node.number) == number) {
+    let device_node = file.numa_node();
+    let file = Arc::new(file);
+    let started = match config.numa_nodes.iter().find(|node| Some(node.number) == device_node) {
         Some(node) => {
             tracing::info!(
                 slab = superblock.slab,
                 numa_node = node.number,
                 "a slab is served on its NUMA node"
             );
-            node.run(start)
+            node.run(|| device::start(Arc::clone(&file), nvme.driver))
         }
-        None => start(),
+        None => device::start(Arc::clone(&file), nvme.driver),
     };
-    Ok(OpenSlab { device: started.map_err(OpenError::io("start the driver of a slab"))?, file })
+    let device = started.map_err(OpenError::io("start the driver of a slab"))?;
+    Ok(OpenSlab { device, file })
 }
 
 fn open_locked(path: &Path) -> Result<SlabFile, OpenError> {
@@ -213,9 +310,11 @@ fn open_locked(path: &Path) -> Result<SlabFile, OpenError> {
 
 /// Whether a missing path names a device. A file there would take memory, and hide the device when it returns.
 fn is_device_path(path: &Path) -> bool {
-    path.is_symlink() || path.starts_with("/dev") && !path.starts_with("/dev/shm")
+    let is_in_device_folder = path.starts_with("/dev") && !path.starts_with("/dev/shm");
+    path.is_symlink() || is_in_device_folder
 }
 
+/// Refuses a slab of another store, or one whose extents do not have the configured size.
 fn check_slab(
     config: &StoreConfig,
     nvme: &NvmeConfig,
@@ -264,24 +363,25 @@ enum SlabContent {
 
 /// Reads the start of a slab of the store in `dir`; changes nothing.
 fn probe_slab(path: &Path, dir: &Path) -> Result<SlabContent, OpenError> {
-    // Volume labels and superblocks of file systems can begin anywhere in this range.
-    let mut probed = vec![0; SLAB_DATA_OFFSET_BYTES as usize + PROBED_BEYOND_DATA_OFFSET];
     if path.is_dir() {
         return Err(DeviceError::NotADevice { path: path.into() }.into());
     }
-    let read = File::open(path).and_then(|file| read_up_to(file, &mut probed));
-    let len = match read {
-        Ok(len) => len,
+
+    // Volume labels and superblocks of file systems can begin anywhere in this range.
+    let mut probed = vec![0; SLAB_DATA_OFFSET_BYTES as usize + PROBED_BEYOND_DATA_OFFSET];
+    let read_len = match read_start(path, &mut probed) {
+        Ok(read_len) => read_len,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SlabContent::Absent),
-        Err(error) => return Err(OpenError::io(format!("read {}", path.display()))(error)),
+        Err(source) => return Err(OpenError::Io { operation: format!("read {}", path.display()), source }),
     };
+
     let (bytes, rest) = probed.split_first_chunk().expect("the range is longer than a superblock");
     let is_blank = rest.iter().all(|byte| *byte == 0);
     match Superblock::decode(bytes) {
         Ok(superblock) => Ok(SlabContent::Slab(superblock)),
         Err(SuperblockError::Blank) if is_blank => Ok(SlabContent::Blank),
         // The creation of a file that ends within the superblock was interrupted.
-        Err(_) if len < SUPERBLOCK_BYTES && Superblock::may_begin_with(&bytes[..len]) => {
+        Err(_) if read_len < SUPERBLOCK_BYTES && Superblock::may_begin_with(&bytes[..read_len]) => {
             Ok(SlabContent::Damaged)
         }
         Err(SuperblockError::EarlierBuild) => {
@@ -301,33 +401,39 @@ fn probe_slab(path: &Path, dir: &Path) -> Result<SlabContent, OpenError> {
 
 /// Writes the superblock of a new slab. It is durable when this returns.
 fn write_superblock(slab: &SlabFile, path: &Path, superblock: &Superblock) -> Result<(), OpenError> {
-    let write = || {
-        if slab.is_block_device() && slab.len_bytes() < superblock.data_offset {
-            return Err(io::Error::other(format!("the device has only {} bytes", slab.len_bytes())));
-        }
-        let mut file = OpenOptions::new().write(true).open(path)?;
-        file.write_all(&superblock.encode())?;
-        file.sync_all()
-    };
-    write().map_err(OpenError::io(format!("write the superblock of {}", path.display())))
+    let operation = format!("write the superblock of {}", path.display());
+    if slab.is_block_device() && slab.len_bytes() < superblock.data_offset {
+        let source = io::Error::other(format!("the device has only {} bytes", slab.len_bytes()));
+        return Err(OpenError::Io { operation, source });
+    }
+    write_start(path, &superblock.encode()).map_err(OpenError::io(operation))
 }
 
 /// Renames a damaged slab file and returns its new path. A device cannot be renamed: it gets a new superblock
 /// in place.
 fn set_aside(path: &Path, unix_ms: u64) -> Result<Option<PathBuf>, OpenError> {
-    let refuse = |error| OpenError::io(format!("rename the damaged slab {}", path.display()))(error);
-    if !std::fs::metadata(path).map_err(refuse)?.is_file() {
+    let operation = format!("rename the damaged slab {}", path.display());
+    let metadata = std::fs::metadata(path).map_err(OpenError::io(&operation))?;
+    if !metadata.is_file() {
         return Ok(None);
     }
-    let mut name = path.as_os_str().to_owned();
-    name.push(format!(".damaged-{unix_ms}"));
-    let aside = PathBuf::from(name);
-    std::fs::rename(path, &aside).map_err(refuse)?;
-    Ok(Some(aside))
+
+    let mut new_path = path.as_os_str().to_owned();
+    new_path.push(format!(".damaged-{unix_ms}"));
+    std::fs::rename(path, &new_path).map_err(OpenError::io(operation))?;
+    Ok(Some(new_path.into()))
 }
 
-/// Fills `bytes` up to the end of the file. Returns the number of bytes.
-fn read_up_to(mut file: File, bytes: &mut [u8]) -> io::Result<usize> {
+/// Overwrites the start of a file or device, and syncs it.
+fn write_start(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).open(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}
+
+/// Fills `bytes` from the start of a file or device, or up to its end. Returns the number of bytes that were read.
+fn read_start(path: &Path, bytes: &mut [u8]) -> io::Result<usize> {
+    let mut file = File::open(path)?;
     let mut len = 0;
     while len < bytes.len() {
         match file.read(&mut bytes[len..]) {

@@ -150,10 +150,10 @@ impl DiskIndex for FaultyDiskIndex {
     }
 
     fn commit(&mut self, changes: &DiskIndexChanges) -> io::Result<()> {
-        match take_failure(&self.commits_to_fail) {
-            true => Err(io::ErrorKind::StorageFull.into()),
-            false => self.disk_index.commit(changes),
+        if take_failure(&self.commits_to_fail) {
+            return Err(io::ErrorKind::StorageFull.into());
         }
+        self.disk_index.commit(changes)
     }
 }
 

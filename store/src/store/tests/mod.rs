@@ -87,7 +87,7 @@ fn open_changed(
         assert!(faulty.set(wrapped).is_ok(), "a store is opened once");
         change(StoreParts { slabs, disk_index: Box::new(disk_index), ..parts })
     };
-    let (core, threads, _) = open::open(config, Some(&wrap_parts)).unwrap();
+    let open::OpenedStore { core, threads, .. } = open::open(config, Some(&wrap_parts)).unwrap();
     (Store::new(core, threads), faulty.into_inner().unwrap())
 }
 

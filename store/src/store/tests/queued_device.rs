@@ -50,7 +50,7 @@ impl QueuedDevice {
             slabs[0].device = Arc::clone(device) as Arc<dyn Device>;
             StoreParts { slabs, ..parts }
         };
-        let (core, threads, _) = open::open(&config, Some(&wrap_parts)).unwrap();
+        let open::OpenedStore { core, threads, .. } = open::open(&config, Some(&wrap_parts)).unwrap();
         (Store::new(core, threads), queued.into_inner().unwrap())
     }
 

@@ -31,7 +31,9 @@ async fn gets_are_served_by_urgency() {
     device.perform_next();
     assert_hit(urgent, 6).await;
     assert!(!prefetch.is_finished() && normal.iter().all(|got| !got.is_finished()));
-    (0..5).for_each(|_| device.perform_next());
+    for _ in 0..5 {
+        device.perform_next();
+    }
     for (n, got) in (1..).zip(normal) {
         assert_hit(got, n).await;
     }

@@ -11,22 +11,30 @@ use std::collections::BTreeSet;
 use hearth_proto::{BlockId, Priority};
 use rustc_hash::FxHashMap;
 
+/// The period of the budget, in microseconds.
 const DAY_US: f64 = 86_400e6;
 /// A burst may have the budget of an hour: 1/N of a day, where N is this value.
 const BURST_DAY_DIVISOR: u64 = 24;
 /// A burst may fill at most 1/N of the tier, where N is this value.
 const BURST_CAPACITY_DIVISOR: u64 = 8;
 
-/// The smallest value is written first.
-type WriteOrder = (Reverse<Priority>, u16);
+/// The turn of a waiting block. The smallest value is written first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WriteOrder {
+    priority: Reverse<Priority>,
+    depth: u16,
+}
 
+/// A token bucket for written bytes, and the blocks that wait for it.
 pub(crate) struct WriteBudget {
     bytes_per_day: f64,
     burst_bytes: f64,
     /// Negative after writes that could not wait, by at most the budget of a day.
     available_bytes: f64,
     refilled_at_us: u64,
+    /// The waiting blocks, in the order of their writes.
     deferred: BTreeSet<(WriteOrder, BlockId)>,
+    /// The key of each waiting block in `deferred`.
     orders: FxHashMap<BlockId, WriteOrder>,
 }
 
@@ -65,7 +73,7 @@ impl WriteBudget {
     /// Adds a block that waits for the budget.
     pub(crate) fn defer(&mut self, id: BlockId, priority: Priority, depth: u16) {
         self.cancel(&id);
-        let order = (Reverse(priority), depth);
+        let order = WriteOrder { priority: Reverse(priority), depth };
         self.orders.insert(id, order);
         self.deferred.insert((order, id));
     }
@@ -78,8 +86,8 @@ impl WriteBudget {
 
     /// Changes the priority of a block, if it waits.
     pub(crate) fn change_priority(&mut self, id: &BlockId, priority: Priority) {
-        if let Some((_, depth)) = self.orders.get(id).copied() {
-            self.defer(*id, priority, depth);
+        if let Some(order) = self.orders.get(id).copied() {
+            self.defer(*id, priority, order.depth);
         }
     }
 
@@ -103,6 +111,7 @@ impl WriteBudget {
         self.deferred.len()
     }
 
+    /// Adds the budget for the time since the last call, up to a full burst.
     fn refill(&mut self, now_us: u64) {
         let elapsed_us = now_us.saturating_sub(self.refilled_at_us);
         self.refilled_at_us += elapsed_us;

@@ -15,16 +15,17 @@ pub(crate) use self::budget::WriteBudget;
 pub(crate) use self::saved_time::SavedTime;
 use self::write::{PendingWrites, WriteQueue, WriterMessage};
 use crate::arena::space::SpaceMap;
-use crate::tiers::evictor::Evictor;
-
+use crate::eviction::EntryHandle;
 use crate::nvme::format::ExtentEntry;
 use crate::nvme::format::codec::Compression;
 use crate::nvme::volume::Volume;
 use crate::sync::Mailbox;
+use crate::tiers::evictor::Evictor;
 
 /// Maximum number of reads that are queued at the devices; further reads wait.
 const DISK_QUEUE_MAX: usize = 8_192;
 
+/// The slabs of a store, their blocks, and the writes to them.
 pub(crate) struct NvmeTier {
     pub(crate) volume: Volume,
     pub(crate) space: Mutex<SpaceMap>,
@@ -73,6 +74,13 @@ impl NvmeTier {
         self.budget.lock().as_ref().map_or(0, |budget| budget.deferred_count() as u64)
     }
 
+    /// The blocks whose replicas lie in an extent, in full or in part. The handles stay valid while `evictor` is locked.
+    pub(crate) fn blocks_in_extent(&self, extent: u32) -> Vec<EntryHandle> {
+        let space = self.space.lock();
+        let owners = space.records_in(extent).filter_map(|record| record.owner);
+        owners.map(EntryHandle::from_bits).collect()
+    }
+
     /// Adds an extent to the least full slab that may grow, and returns its entry for the index on disk. Returns `None` if
     /// no slab grew; `on_refusal` is called for each slab without free space.
     pub(crate) fn grow(&self, now_us: u64, on_refusal: &mut dyn FnMut()) -> Option<ExtentEntry> {
@@ -92,11 +100,12 @@ impl NvmeTier {
         self.add_extent(extent)
     }
 
-    /// Adds an extent of the volume to the space map.
+    /// Adds an extent of the volume to the space map, and returns its entry for the index on disk.
     fn add_extent(&self, extent: u32) -> Option<ExtentEntry> {
         let stripe = self.volume.stripe_of(extent);
         let mut space = self.space.lock();
         if extent < space.count() {
+            // The extent was missing, and has its former number again.
             space.set_stripe(extent, stripe);
         } else {
             let added = space.add_extent(stripe, self.volume.continues(extent));
@@ -118,14 +127,15 @@ impl NvmeTier {
     pub(crate) async fn flush(&self) {
         let (done, wait) = oneshot::channel();
         if self.mailbox.send(WriterMessage::Flush(done)).is_ok() {
+            // The call returns whether the durability thread answers or ends.
             let _ = wait.await;
         }
     }
 
     /// Takes the generation of the next put; `None` if the durability thread has not reserved more yet.
     pub(crate) fn next_generation(&self) -> Option<Generation> {
-        let (generation, running_low) = self.generations.take();
-        if running_low {
+        let (generation, should_request_refill) = self.generations.take();
+        if should_request_refill {
             // Fails only if the store is closed, and then it needs no generations.
             let _ = self.mailbox.send(WriterMessage::GenerationsLow);
         }
@@ -153,20 +163,27 @@ impl GenerationAllocator {
         }
     }
 
-    /// Returns the next generation if one is reserved, and whether more have to be reserved. The latter is
-    /// true once per reservation.
+    /// Returns the next generation if one is reserved, and whether the caller has to request more. Only one caller for each
+    /// reservation has to.
     fn take(&self) -> (Option<Generation>, bool) {
-        let generation = self.next.fetch_add(1, Ordering::Relaxed);
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
         let reserved_until = self.reserved_until.load(Ordering::Acquire);
-        let running_low = generation + Self::RESERVE_STEP / 2 >= reserved_until
-            && !self.refill_requested.swap(true, Ordering::Relaxed);
-        ((generation < reserved_until).then_some(Generation(generation)), running_low)
+        let generation = if number < reserved_until { Some(Generation(number)) } else { None };
+
+        let is_running_low = number + Self::RESERVE_STEP / 2 >= reserved_until;
+        if !is_running_low {
+            return (generation, false);
+        }
+        let was_requested = self.refill_requested.swap(true, Ordering::Relaxed);
+        (generation, !was_requested)
     }
 
     /// The end of the next reservation.
     pub(crate) fn next_until(&self) -> u64 {
-        self.next.load(Ordering::Relaxed).max(self.reserved_until.load(Ordering::Relaxed))
-            + Self::RESERVE_STEP
+        // Refused puts advance `next` too, so it may be beyond the reservation.
+        let next = self.next.load(Ordering::Relaxed);
+        let reserved_until = self.reserved_until.load(Ordering::Relaxed);
+        next.max(reserved_until) + Self::RESERVE_STEP
     }
 
     /// Records that the generations below `reserved_until` are durably reserved.

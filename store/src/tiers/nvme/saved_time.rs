@@ -11,6 +11,7 @@ use crate::sync::Clock;
 /// Longest time that passes between two commits, as far as ranks are concerned: 30 days. After a larger jump of the wall
 /// clock, all blocks would be older than the store's clock can express, and would lose their order.
 const GAP_MS_MAX: u64 = 30 * 86_400_000;
+const _: () = assert!(GAP_MS_MAX * 1_000 < Clock::OPENED_US, "the store's clock can express the last commit");
 
 /// Converts between the store's clock and the saved time.
 #[derive(Clone, Copy, Debug)]
@@ -33,13 +34,15 @@ impl SavedTime {
         SavedClock { saved_us: clock.now_us().saturating_add(self.offset_us), unix_ms: clock.unix_ms() }
     }
 
+    /// The saved time of a tick, in microseconds.
     pub(crate) fn to_saved_us(self, tick: Tick) -> u64 {
         tick.begin_us().saturating_add(self.offset_us)
     }
 
     /// The tick of a saved time. A time in the future counts as the present.
     pub(crate) fn to_tick(self, saved_us: u64, clock: &Clock) -> Tick {
-        Tick::from_us(saved_us.saturating_sub(self.offset_us).min(clock.now_us()))
+        let store_us = saved_us.saturating_sub(self.offset_us);
+        Tick::from_us(store_us.min(clock.now_us()))
     }
 }
 

@@ -7,14 +7,14 @@ use hearth_proto::BlockId;
 use crate::arena::HostBlock;
 use crate::error::PutError;
 use crate::eviction::QueuePosition;
-use crate::index::{BlockVersion, IndexEntry, NvmeReplica};
+use crate::index::{BlockVersion, IndexEntry};
 use crate::nvme::format::{BlockEntry, SavedUse};
 use crate::tiers::{Core, NvmeTier};
 
 /// A block in the arena that has to become durable. Every job ends with either [`WriteJob::end`] or
 /// [`WriteJob::give_up`].
 pub(crate) struct WriteJob {
-    id: BlockId,
+    pub(super) id: BlockId,
     block: Arc<HostBlock>,
     /// The record to write, once it was encoded.
     record: Option<Arc<HostBlock>>,
@@ -26,6 +26,7 @@ pub(crate) struct WriteJob {
 }
 
 impl WriteJob {
+    /// Creates the job of a block, which counts as a pending write until it ends.
     pub(crate) fn new(nvme: &NvmeTier, id: BlockId, block: Arc<HostBlock>) -> Self {
         let number = nvme.pending_writes.lock().begin(block.slot().record_len() as u64);
         Self { id, block, record: None, attempts: 0, number, has_begun: false }
@@ -55,14 +56,13 @@ impl WriteJob {
     /// True while the index expects this write.
     pub(crate) fn is_wanted(&self, core: &Core) -> bool {
         let mut shard = core.index.shard(&self.id);
-        shard.entry_of_version(&self.version()).is_some_and(|entry| entry.nvme() == NvmeReplica::Pending)
+        shard.pending_entry(&self.version()).is_some()
     }
 
-    /// The index entry of the block at `sector`; `None` if the index no longer expects the write.
+    /// The entry for the index on disk of the block at `sector`; `None` if the index in memory no longer expects the write.
     pub(crate) fn disk_index_entry(&self, core: &Core, sector: u64) -> Option<BlockEntry> {
         let mut shard = core.index.shard(&self.id);
-        let entry =
-            shard.entry_of_version(&self.version()).filter(|entry| entry.nvme() == NvmeReplica::Pending)?;
+        let entry = shard.pending_entry(&self.version())?;
         Some(block_entry(core, entry, sector))
     }
 
@@ -82,13 +82,14 @@ impl WriteJob {
 
     /// Ends the job without a durable record. The block stays only in the arena.
     pub(crate) fn give_up(self, core: &Core, nvme: &NvmeTier, error: PutError) {
-        let (version, block) = (self.version(), Arc::clone(&self.block));
+        let version = self.version();
+        let block = Arc::clone(&self.block);
         self.end(nvme);
         core.give_up_writing(&version, &block, Err(error));
     }
 }
 
-/// The entry of a block whose record begins at `sector`.
+/// The entry for the index on disk of a block whose record begins at `sector`.
 pub(crate) fn block_entry(core: &Core, entry: &IndexEntry, sector: u64) -> BlockEntry {
     let retention = entry.retention();
     let nvme = core.nvme.as_ref().expect("only a store with an NVMe tier has records");

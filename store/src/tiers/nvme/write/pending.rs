@@ -20,6 +20,7 @@ impl PendingWrites {
         number
     }
 
+    /// Removes the write that [`Self::begin`] has given this number.
     pub(super) fn end(&mut self, number: u64, record_bytes: u64) {
         self.record_bytes -= record_bytes;
         let was_pending = self.numbers.remove(&number);
@@ -30,7 +31,7 @@ impl PendingWrites {
         self.numbers.len()
     }
 
-    /// The bytes of all their records without compression.
+    /// The bytes of the records of all pending writes, without compression.
     pub(crate) fn record_bytes(&self) -> u64 {
         self.record_bytes
     }

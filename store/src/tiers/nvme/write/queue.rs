@@ -16,7 +16,7 @@ use crate::eviction::QueuePosition;
 /// Bytes that are written to each slab at a time. A fast device has enough to do while the index commits, and a slow one
 /// needs some seconds for them.
 const IN_FLIGHT_BYTES_PER_SLAB: u64 = 64 << 20;
-/// Number of writes for each slab that may together exceed these bytes. With a single large block in flight, a device
+/// Number of writes for each slab that may together exceed [`IN_FLIGHT_BYTES_PER_SLAB`]. With a single large block, a device
 /// would be idle between two writes.
 const LARGE_WRITES_PER_SLAB: usize = 2;
 /// Maximum part of the arena that is being written, as a divisor.
@@ -31,9 +31,9 @@ const CANDIDATES_STEP: usize = 256;
 /// The blocks that wait to be written, and the number of bytes that are being written.
 pub(crate) struct WriteQueue {
     waiting: BTreeMap<WriteRank, WriteJob>,
-    /// The ranks of the waiting blocks, by the generations of their puts, and the times since when they wait.
-    ranks: BTreeMap<Generation, (WriteRank, u64)>,
-    /// Blocks of earlier puts are candidates for eviction already.
+    /// The waiting blocks by the generations of their puts.
+    by_generation: BTreeMap<Generation, WaitingWrite>,
+    /// The waiting blocks of lower generations are candidates for eviction already.
     candidates_until: Generation,
     in_flight: usize,
     in_flight_bytes: u64,
@@ -42,9 +42,16 @@ pub(crate) struct WriteQueue {
     in_flight_bytes_max: u64,
 }
 
+/// A write that has not begun.
+struct WaitingWrite {
+    /// The key of its job.
+    rank: WriteRank,
+    since_us: u64,
+}
+
 /// The block with the lowest rank is written first.
 ///
-/// Within a priority, these are the oldest blocks. They leave memory first, so the store then holds the most blocks. Before
+/// Within a priority, the oldest blocks are first. They leave memory first, so the store then holds the most blocks. Before
 /// a shutdown, the memory does not count, and the most valuable blocks are first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct WriteRank {
@@ -61,7 +68,7 @@ impl WriteQueue {
     pub(crate) fn new(slabs: usize, arena_bytes: u64) -> Self {
         Self {
             waiting: BTreeMap::new(),
-            ranks: BTreeMap::new(),
+            by_generation: BTreeMap::new(),
             candidates_until: Generation(0),
             in_flight: 0,
             in_flight_bytes: 0,
@@ -84,28 +91,48 @@ impl WriteQueue {
         now_us: u64,
     ) -> Option<WriteJob> {
         let generation = job.block().generation();
-        let (is_awaited, priority) = (Reverse(is_awaited), Reverse(priority));
-        let rank = WriteRank { is_awaited, priority, queue_position: Reverse(None), generation };
-        self.ranks.insert(generation, (rank, now_us));
+        let rank = WriteRank {
+            is_awaited: Reverse(is_awaited),
+            priority: Reverse(priority),
+            queue_position: Reverse(None),
+            generation,
+        };
+        self.by_generation.insert(generation, WaitingWrite { rank, since_us: now_us });
         self.waiting.insert(rank, job);
-        if self.waiting.len() == 1 { self.next() } else { None }
+
+        // If other jobs wait, the end of a write starts the next one.
+        if self.waiting.len() > 1 {
+            return None;
+        }
+        self.next()
     }
 
     /// Returns the next job that begins now, if the devices have capacity for it.
     pub(super) fn next(&mut self) -> Option<WriteJob> {
-        let next_bytes = self.waiting.first_key_value()?.1.record_bytes();
-        let bytes = self.in_flight_bytes + next_bytes;
-        let are_slabs_busy = self.in_flight >= self.slabs * LARGE_WRITES_PER_SLAB
-            && bytes > self.slabs as u64 * IN_FLIGHT_BYTES_PER_SLAB;
-        if self.in_flight > 0 && (are_slabs_busy || bytes > self.in_flight_bytes_max) {
+        let (_, first_job) = self.waiting.first_key_value()?;
+        let record_bytes = first_job.record_bytes();
+        if !self.has_capacity_for(record_bytes) {
             return None;
         }
+
         let (rank, mut job) = self.waiting.pop_first()?;
-        self.ranks.remove(&rank.generation);
+        self.by_generation.remove(&rank.generation);
         self.in_flight += 1;
-        self.in_flight_bytes += next_bytes;
+        self.in_flight_bytes += record_bytes;
         job.has_begun = true;
         Some(job)
+    }
+
+    /// True if the write of a record may begin beside those in flight.
+    fn has_capacity_for(&self, record_bytes: u64) -> bool {
+        // A record that exceeds the limits by itself would otherwise never be written.
+        if self.in_flight == 0 {
+            return true;
+        }
+        let total_bytes = self.in_flight_bytes + record_bytes;
+        let are_slabs_busy = self.in_flight >= self.slabs * LARGE_WRITES_PER_SLAB
+            && total_bytes > self.slabs as u64 * IN_FLIGHT_BYTES_PER_SLAB;
+        !are_slabs_busy && total_bytes <= self.in_flight_bytes_max
     }
 
     /// Records the end of a job that had begun.
@@ -115,13 +142,14 @@ impl WriteQueue {
     }
 
     /// Removes the job of a block that still waits.
-    pub(crate) fn cancel(&mut self, put: Generation) -> Option<WriteJob> {
-        self.waiting.remove(&self.ranks.remove(&put)?.0)
+    pub(crate) fn cancel(&mut self, generation: Generation) -> Option<WriteJob> {
+        let write = self.by_generation.remove(&generation)?;
+        self.waiting.remove(&write.rank)
     }
 
     /// Removes all jobs that wait.
     pub(super) fn take_waiting(&mut self) -> Vec<WriteJob> {
-        self.ranks.clear();
+        self.by_generation.clear();
         std::mem::take(&mut self.waiting).into_values().collect()
     }
 
@@ -129,41 +157,49 @@ impl WriteQueue {
     pub(crate) fn prepare_shutdown(&mut self) {
         for (mut rank, job) in std::mem::take(&mut self.waiting) {
             rank.queue_position = Reverse(Some(job.block().queue_position()));
-            self.ranks.entry(rank.generation).and_modify(|(known, _)| *known = rank);
+            if let Some(write) = self.by_generation.get_mut(&rank.generation) {
+                write.rank = rank;
+            }
             self.waiting.insert(rank, job);
         }
     }
 
     /// Waiting blocks that can be evicted from now on, because the disk is far behind. Each is returned once.
     pub(crate) fn take_candidates(&mut self, now_us: u64) -> Vec<(BlockId, Arc<HostBlock>)> {
-        if self.evictable_from_us().is_none_or(|from_us| from_us > now_us) {
+        if !self.is_far_behind(now_us) {
             return Vec::new();
         }
-        let waiting = self.ranks.range(self.candidates_until..).take(CANDIDATES_STEP);
-        let jobs = waiting.filter_map(|(_, (rank, _))| self.waiting.get(rank));
-        let candidates: Vec<_> = jobs.map(|job| (job.version().id, Arc::clone(job.block()))).collect();
-        if let Some((_, last)) = candidates.last() {
-            self.candidates_until = Generation(last.generation().0 + 1);
+        let mut candidates = Vec::new();
+        for (generation, write) in self.by_generation.range(self.candidates_until..).take(CANDIDATES_STEP) {
+            let Some(job) = self.waiting.get(&write.rank) else { continue };
+            candidates.push((job.id, Arc::clone(job.block())));
+            self.candidates_until = Generation(generation.0 + 1);
         }
         candidates
     }
 
     /// Whether a block can be evicted before it is written: it waits, and the disk is far behind.
-    pub(crate) fn is_evictable(&self, put: Generation, now_us: u64) -> bool {
-        self.ranks.contains_key(&put) && self.evictable_from_us().is_some_and(|from_us| from_us <= now_us)
+    pub(crate) fn is_evictable(&self, generation: Generation, now_us: u64) -> bool {
+        self.by_generation.contains_key(&generation) && self.is_far_behind(now_us)
+    }
+
+    /// True if the oldest waiting block has waited for [`BEHIND_US`].
+    fn is_far_behind(&self, now_us: u64) -> bool {
+        self.evictable_from_us().is_some_and(|from_us| from_us <= now_us)
     }
 
     /// The time from which on waiting blocks can be evicted; `None` if none wait.
     pub(crate) fn evictable_from_us(&self) -> Option<u64> {
-        self.ranks.first_key_value().map(|(_, (_, since_us))| since_us + BEHIND_US)
+        let (_, oldest) = self.by_generation.first_key_value()?;
+        Some(oldest.since_us + BEHIND_US)
     }
 
-    /// Records that a put waits until a block is durable.
-    pub(crate) fn expedite(&mut self, put: Generation) {
-        let Some((rank, _)) = self.ranks.get_mut(&put) else { return };
-        if let Some(job) = self.waiting.remove(rank) {
-            rank.is_awaited = Reverse(true);
-            self.waiting.insert(*rank, job);
+    /// Moves a waiting block ahead of those for which no put waits, because a put waits until it is durable.
+    pub(crate) fn expedite(&mut self, generation: Generation) {
+        let Some(write) = self.by_generation.get_mut(&generation) else { return };
+        if let Some(job) = self.waiting.remove(&write.rank) {
+            write.rank.is_awaited = Reverse(true);
+            self.waiting.insert(write.rank, job);
         }
     }
 

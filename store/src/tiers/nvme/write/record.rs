@@ -3,14 +3,14 @@
 use std::io;
 use std::sync::Arc;
 
-use hearth_proto::Priority;
+use hearth_planted_bugs::planted_bug;
+use hearth_proto::{AckLevel, Priority};
 
 use super::{WriteJob, WriterMessage};
 use crate::arena::HostBlock;
 use crate::error::PutError;
 use crate::nvme::device::{CompletionCallback, Request};
 use crate::nvme::volume::SlabOffset;
-use crate::planted_bugs::PlantedBug;
 use crate::tiers::{Core, NvmeTier};
 
 /// A block with an assigned slot on the device.
@@ -19,22 +19,21 @@ pub(crate) struct RecordWrite {
     pub(crate) sector: u64,
 }
 
-/// Writes a block to NVMe, now or when the devices have capacity.
-pub(crate) fn submit_write(
-    core: &Core,
-    nvme: &NvmeTier,
-    job: WriteJob,
-    priority: Priority,
-    is_awaited: bool,
-) {
+/// Writes a block to NVMe, now or when the devices have capacity. `priority` orders the writes that wait, and those for
+/// durable puts precede all others.
+pub(crate) fn submit_write(core: &Core, nvme: &NvmeTier, job: WriteJob, priority: Priority, ack: AckLevel) {
     let now_us = core.clock.now_us();
     if let Some(budget) = &mut *nvme.budget.lock() {
-        budget.cancel(&job.version().id);
+        budget.cancel(&job.id);
         budget.record_write(job.record_bytes(), now_us);
     }
-    let begun = nvme.write_queue.lock().admit(job, priority, is_awaited, now_us);
-    if begun.is_some_and(|job| !start_write(core, nvme, job)) {
-        // Others may have waited for the end of this one.
+
+    let is_awaited = ack == AckLevel::Durable;
+    let admitted = nvme.write_queue.lock().admit(job, priority, is_awaited, now_us);
+    let Some(job) = admitted else { return };
+    let has_started = start_write(core, nvme, job);
+    if !has_started {
+        // The write has ended, and other writes may have waited for that.
         start_waiting_writes(core, nvme);
     }
 }
@@ -52,16 +51,18 @@ pub(crate) fn start_waiting_writes(core: &Core, nvme: &NvmeTier) {
 pub(crate) fn abandon_waiting_writes(core: &Core, nvme: &NvmeTier) -> usize {
     let waiting = nvme.write_queue.lock().take_waiting();
     let count = waiting.len();
-    waiting.into_iter().for_each(|job| job.give_up(core, nvme, PutError::Closed));
-    // The durability thread may have nothing else to wait for. It fails only if that thread has ended.
+    for job in waiting {
+        job.give_up(core, nvme, PutError::Closed);
+    }
+    // The durability thread may have nothing else to wait for. Sending fails only if that thread has ended.
     let _ = nvme.mailbox.send(WriterMessage::Stop);
     count
 }
 
 /// Hands a block to the durability thread. Returns false if that thread has ended, which also ends the write.
 fn start_write(core: &Core, nvme: &NvmeTier, job: WriteJob) -> bool {
-    let refused = nvme.mailbox.send(WriterMessage::Write(job));
-    if let Err(WriterMessage::Write(job)) = refused {
+    let sent = nvme.mailbox.send(WriterMessage::Write(job));
+    if let Err(WriterMessage::Write(job)) = sent {
         job.give_up(core, nvme, PutError::Closed);
         return false;
     }
@@ -73,37 +74,27 @@ impl RecordWrite {
     pub(crate) fn submit(self, core: &Arc<Core>, nvme: &NvmeTier, record: Arc<HostBlock>) {
         core.counters.nvme_written_bytes.add(record.slot().record_len() as u64);
         core.counters.nvme_written_payload_bytes.add(u64::from(self.job.block().payload_len().get()));
-        self.publish_early(core, nvme);
+        planted_bug!(PublishBeforeDurable => core.publish_nvme(nvme, &self.job.version(), self.sector));
+        planted_bug!(AckBeforeDurable => core.index.shard(&self.job.id).complete_waiters(&self.job.id, &Ok(())));
+
         let SlabOffset { slab, offset } = nvme.volume.locate(self.sector);
-        let core = Arc::clone(core);
-        let done: CompletionCallback = if PlantedBug::CommitBeforeSync.is_on() {
-            self.finish_write(&core, Ok(()));
-            Box::new(drop)
-        } else {
-            Box::new(move |result| self.finish_write(&core, result))
-        };
+        let done = self.into_callback(Arc::clone(core));
         nvme.volume.device(slab).submit(Request::Write { offset, block: record, done });
+    }
+
+    /// The callback that the device runs when the record is durable or its write has failed.
+    fn into_callback(self, core: Arc<Core>) -> CompletionCallback {
+        planted_bug!(CommitBeforeSync => return { self.finish_write(&core, Ok(())); Box::new(drop) });
+        Box::new(move |result| self.finish_write(&core, result))
     }
 
     /// Reports the end of the write to the durability thread. Runs on a thread of the device.
     fn finish_write(self, core: &Core, result: io::Result<()>) {
         let nvme = core.nvme.as_ref().expect("only a store with an NVMe tier writes records");
         // Fails only if that thread panicked: otherwise it waits for every record before it closes the mailbox.
-        if let Err(WriterMessage::Written(record, _)) =
-            nvme.mailbox.send(WriterMessage::Written(self, result))
-        {
+        let sent = nvme.mailbox.send(WriterMessage::Written(self, result));
+        if let Err(WriterMessage::Written(record, _)) = sent {
             record.job.give_up(core, nvme, PutError::Closed);
-        }
-    }
-
-    /// Publishes the record too early, for two planted bugs.
-    fn publish_early(&self, core: &Core, nvme: &NvmeTier) {
-        let version = self.job.version();
-        if PlantedBug::PublishBeforeDurable.is_on() {
-            core.publish_nvme(nvme, &version, self.sector);
-        }
-        if PlantedBug::AckBeforeDurable.is_on() {
-            core.index.shard(&version.id).complete_waiters(&version.id, &Ok(()));
         }
     }
 }
