@@ -1,7 +1,6 @@
 """Stores two blocks in a cluster and reads them back.
 
-Build the package with `make wheel`, install it with `pip install ~/.cache/hearth/python/wheel/hearth_kv-*.whl`, start a node
-with `hearthd`, and run the example with the node's address:
+Install Hearth and start a node as in docs/quickstart.md, and run the example with the node's address:
 
     python examples/python/put_and_get.py 127.0.0.1:7400
 """

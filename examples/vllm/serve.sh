@@ -3,8 +3,7 @@
 #
 #     HEARTH_ADDR=127.0.0.1:7400 examples/vllm/serve.sh MODEL [FLAGS OF VLLM]...
 #
-# It needs a running node, `hearth` in the PATH, and the Python package `hearth-kv` in the environment of vLLM. See
-# docs/integrations/vllm.md for its installation, further settings, and how to see a hit.
+# First install Hearth in the environment of vLLM and start a node, as in docs/quickstart.md.
 set -euo pipefail
 
 if [[ $# -eq 0 ]]; then

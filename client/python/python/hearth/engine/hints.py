@@ -1,7 +1,7 @@
 """Hints about the blocks of a request, in the envelope `kv_hints` of vLLM and SGLang.
 
 The envelope is common to both engines, but payloads are not standardised yet. Hearth's are described in
-`docs/integrations/vllm.md`. Hints are optional: an invalid one is reported once and ignored.
+`docs/reference/hints.md`. Hints are optional: an invalid one is reported once and ignored.
 """
 
 from __future__ import annotations
