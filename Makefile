@@ -164,7 +164,7 @@ lint-dependencies: setup
 # Checks
 
 # The parts of `make check-all` that follow `make check`. Each can run alone, on a machine of its own.
-CHECK_PARTS := check-vllm-kinds check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-lab check-deploy check-dist check-arm64
+CHECK_PARTS := check-vllm-kinds check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-guides check-lab check-deploy check-dist check-arm64
 
 .PHONY: check check-all $(CHECK_PARTS)
 check:
@@ -179,6 +179,7 @@ check-vllm: test-vllm
 check-sglang: test-sglang-server
 check-neighbours: test-indexers test-lmcache test-dynamo
 check-agents: test-agents
+check-guides: test-guides
 check-lab: test-lab test-lab-nvme
 check-deploy: test-deploy test-kubernetes
 check-dist: dist

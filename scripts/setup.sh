@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the packages that the build needs with the system's package manager. Exits at once if all are installed.
-# Usage: setup.sh [python] [python-dev] [vllm] [mooncake] [dist] [emulator] [deploy]
+# Usage: setup.sh [python] [python-dev] [vllm] [mooncake] [dist] [emulator] [deploy] [guides]
 #   python      also packages for Python environments
 #   python-dev  also packages for compiling Python modules
 #   vllm        also packages for vLLM on the CPU
@@ -8,6 +8,7 @@
 #   dist        also programs that build the image
 #   emulator    also programs that run those of another architecture
 #   deploy      also programs that test the packages, the alerts and the console
+#   guides      also programs that the commands of the guides use
 # WITH_PEERS=1 also installs fio, which hearth-bench compares with the store.
 set -euo pipefail
 
@@ -76,7 +77,11 @@ for part in "$@"; do
       command -v chromium >/dev/null || required+=(chromium)
       command -v systemd-analyze >/dev/null || required+=(systemd)
       ;;
-    *) fail "unknown argument $part; use python, python-dev, vllm, mooncake, dist, emulator or deploy" ;;
+    guides)
+      command -v curl >/dev/null || required+=(curl)
+      command -v jq >/dev/null || required+=(jq)
+      ;;
+    *) fail "unknown argument $part; use python, python-dev, vllm, mooncake, dist, emulator, deploy or guides" ;;
   esac
 done
 

@@ -36,7 +36,7 @@ VLLM_NEWEST_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(VLLM_NEWEST_PY
 LMCACHE_TESTS = cd tests/engines/lmcache && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
 	LMCACHE_TRACK_USAGE=false $(KEEP_BYTECODE) "$(LMCACHE_DIR)/venv/bin/python" -m pytest
 
-.PHONY: vllm-environment vllm-newest-environment sglang-environment lmcache-environment
+.PHONY: vllm-environment vllm-newest-environment sglang-environment lmcache-environment dynamo-environment
 # Follows python-environment, because a parallel make must not run the package manager twice at once.
 vllm-environment: python-package python-environment
 	@scripts/setup.sh python python-dev vllm
@@ -50,6 +50,9 @@ sglang-environment: vllm-environment
 
 lmcache-environment: vllm-environment
 	tests/engines/lmcache/install.sh "$(LMCACHE_DIR)" "$(VLLM_DIR)"
+
+dynamo-environment: vllm-environment
+	tests/engines/dynamo/install.sh "$(DYNAMO_DIR)" "$(VLLM_DIR)"
 
 .PHONY: test-adapters test-vllm-adapter test-vllm-newest test-sglang test-lmcache-adapter
 # The longest suites come first, so that the jobs of a parallel make end together.
@@ -115,8 +118,7 @@ test-lmcache: lmcache-environment
 	$(LMCACHE_TESTS) $(PYTEST_FLAGS)
 
 # Runs Dynamo's frontend and two of its workers. Dynamo's plugins for pytest concern only its own tests.
-test-dynamo: vllm-environment
-	tests/engines/dynamo/install.sh "$(DYNAMO_DIR)" "$(VLLM_DIR)"
+test-dynamo: dynamo-environment
 	cd tests/engines/dynamo && $(PYTHON_TEST_ENV) PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 VLLM_CACHE_ROOT="$(DYNAMO_DIR)/cache" \
 		$(KEEP_BYTECODE) "$(DYNAMO_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
@@ -132,6 +134,21 @@ test-agents: sglang-environment
 	tests/agents/setup/install.sh "$(AGENTS_DIR)"
 	cd tests/agents && $(PYTHON_TEST_ENV) BINARIES="$(DEBUG_DIR)" AGENTS_DIR="$(AGENTS_DIR)" VLLM_DIR="$(VLLM_DIR)" \
 		SGLANG_DIR="$(SGLANG_DIR)" $(KEEP_BYTECODE) "$(AGENTS_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+
+# The commands of the guides
+
+GUIDE_TESTS = cd tests/guides && $(PYTHON_TEST_ENV) CACHE_DIR="$(CACHE_DIR)" $(KEEP_BYTECODE) \
+	./own_network.sh "$(PYTHON_DIR)/venv/bin/python" -m pytest
+
+.PHONY: test-guides test-guides-without-engine
+test-guides-without-engine: python-package python-environment
+	$(GUIDE_TESTS) test_without_engine.py $(PYTEST_FLAGS)
+
+# The tests have no network, so the model of the demonstration is downloaded first.
+test-guides: sglang-environment lmcache-environment dynamo-environment peers-environment
+	@scripts/setup.sh guides
+	"$(VLLM_DIR)/venv/bin/hf" download --quiet HuggingFaceTB/SmolLM2-135M-Instruct --include "*.json" --include "*.safetensors"
+	$(GUIDE_TESTS) $(PYTEST_FLAGS)
 
 # Packages, the chart, alerts and the console
 

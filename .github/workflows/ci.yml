@@ -17,7 +17,7 @@ jobs:
       matrix:
         targets:
           - lint
-          - demo test test-python
+          - demo test test-python test-guides-without-engine
           - test-adapters
     steps:
       - uses: actions/checkout@v4

@@ -1,5 +1,6 @@
 """A tiny language model with random weights, and with a tokenizer and a chat template."""
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import torch
@@ -10,10 +11,13 @@ SPECIAL = ["<s>", "</s>"]
 TEMPLATE = "{% for message in messages %}<s>{{ message.role }}\n{{ message.content }}\n{% endfor %}<s>assistant\n"
 
 
-def write_model(folder: Path, seed: int = 7) -> None:
-    """Writes the model. Each byte of text is a token. Models with different seeds differ only in their weights."""
+def write_model(folder: Path, seed: int = 7, words: Sequence[str] = ()) -> None:
+    """Writes the model. Each byte of text is a token. Models with different seeds differ only in their weights.
+
+    `words` are further tokens of the vocabulary, such as those that an engine's parsers look for.
+    """
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
-    vocabulary = {token: number for number, token in enumerate(SPECIAL + alphabet)}
+    vocabulary = {token: number for number, token in enumerate([*SPECIAL, *alphabet, *words])}
     tokenizer = Tokenizer(models.BPE(vocabulary, merges=[]))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()

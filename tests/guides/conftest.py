@@ -1,0 +1,51 @@
+"""Fixtures that prepare what a guide expects of its reader: an environment, a model and a running node."""
+
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from pages import ROOT
+from substitutions import MODEL_FOLDER, QUICKSTART
+from terminals import Terminals, is_listening
+
+CACHE_DIR = Path(os.environ["CACHE_DIR"])
+"""The folder with the environments that the Makefile installs."""
+
+
+@pytest.fixture
+def terminals(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminals]:
+    """Terminals in an empty folder, with the Python environment that the test's mark `environment` names."""
+    for port in (7400, 8000):
+        assert not is_listening(port), f"the guides need the port {port}; stop the program that uses it"
+    (environment,) = request.node.get_closest_marker("environment").args
+    # The folder has a short name, because the path of the node's socket is limited to 108 bytes.
+    terminals = Terminals(tmp_path_factory.mktemp("guide"), CACHE_DIR / environment)
+    yield terminals
+    terminals.close()
+
+
+@pytest.fixture
+def node(terminals: Terminals) -> None:
+    """Installs Hearth and starts a node, with the first commands of the quickstart."""
+    install, start_node, *_ = QUICKSTART.read_blocks()
+    terminals.run(install)
+    terminals.start(start_node)
+    terminals.wait_for_url("http://localhost:7402/readyz")
+
+
+@pytest.fixture(scope="session")
+def written_model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder of a tiny model, with the tokens that vLLM's parsers for Qwen3 look for."""
+    folder = tmp_path_factory.mktemp("model")
+    words = ["<think>", "</think>", "<tool_call>", "</tool_call>"]
+    code = f"from text_model import write_model; write_model({str(folder)!r}, words={words})"
+    subprocess.run([CACHE_DIR / "vllm/venv/bin/python", "-c", code], cwd=ROOT / "tests/engines/support", check=True)
+    return folder
+
+
+@pytest.fixture
+def model(terminals: Terminals, written_model: Path) -> None:
+    """Puts the tiny model where the substituted commands expect it."""
+    (terminals.folder / MODEL_FOLDER).symlink_to(written_model)

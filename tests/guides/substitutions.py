@@ -1,0 +1,54 @@
+"""The tested guides, with every difference between their commands and those that the tests run."""
+
+from pages import ROOT, Guide, Substitution
+
+# The tests use the programs and the package of the current build. `make test-dist` builds and installs the wheel.
+NO_BUILD = Substitution("make JOBS=$(nproc) dist\npip install dist/hearth_kv-*.whl", "python -c 'import hearth'")
+NO_DOWNLOAD = Substitution("pip install matplotlib", "python -c 'import matplotlib'")
+
+# The fixture `model` writes this folder. Each byte of a text is one token.
+MODEL_FOLDER = "tiny-model"
+TINY_MODEL = Substitution("Qwen/Qwen3-8B", MODEL_FOLDER)
+
+# In float32, an answer does not depend on which part of its prompt was cached.
+VLLM_CPU_FLAGS = "--dtype float32 --enforce-eager --block-size 32 --max-model-len 4096 --max-num-seqs 4"
+VLLM_ON_CPU = Substitution("vllm serve", f"python -m vllm.entrypoints.cli.main serve {VLLM_CPU_FLAGS}")
+DYNAMO_ON_CPU = Substitution("-m dynamo.vllm", f"-m dynamo.vllm {VLLM_CPU_FLAGS}")
+CPU_BLOCK_SIZE = Substitution('"block_size": 16', '"block_size": 32')
+SGLANG_ON_CPU = Substitution(
+    f"sglang serve {MODEL_FOLDER}",
+    f"python {ROOT}/tests/engines/sglang-server/cpu_shim.py serve {MODEL_FOLDER} --device cpu --dtype float32 "
+    "--attention-backend torch_native --context-length 4096 --max-total-tokens 8192 --sleep-on-idle",
+)
+# The environment of the tests lacks the exporter of LMCache's metrics.
+LMCACHE_ON_CPU = Substitution("--l1-size-gb 16", "--l1-size-gb 1 --supported-transfer-mode auto --disable-metrics")
+
+# On a busy machine, a load would miss the default deadlines, and the engine would compute the prompt.
+RAISE_HEARTH_DEADLINES = 's/"addr":/"lookup_timeout_ms":20000,"load_timeout_ms":20000,"addr":/'
+RAISE_SGLANG_DEADLINE = 's/"prefetch_timeout_base":0.1/"prefetch_timeout_base":20/'
+LONG_DEADLINES = Substitution(") && eval", f" | sed -e '{RAISE_HEARTH_DEADLINES}' -e '{RAISE_SGLANG_DEADLINE}') && eval")
+
+OWN_DISCOVERY_FOLDER = Substitution("/tmp/dynamo", "$PWD/dynamo-discovery")
+
+# The variables of all commands, which keep the engines small and offline.
+VARIABLES = {
+    "GLOO_SOCKET_IFNAME": "lo",
+    "HF_HUB_OFFLINE": "1",
+    "LMCACHE_TRACK_USAGE": "false",
+    "OMP_NUM_THREADS": "1",
+    "VLLM_CPU_KVCACHE_SPACE": "1",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "VLLM_HOST_IP": "127.0.0.1",
+    "VLLM_NO_USAGE_STATS": "1",
+}
+
+QUICKSTART = Guide("docs/quickstart.md", (NO_BUILD, TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES), section_count=4)
+PYTHON = Guide("client/python/README.md")
+VLLM = Guide("docs/integrations/vllm.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
+SGLANG = Guide("docs/integrations/sglang.md", (TINY_MODEL, SGLANG_ON_CPU, LONG_DEADLINES))
+LMCACHE = Guide("docs/integrations/lmcache.md", (TINY_MODEL, VLLM_ON_CPU, LMCACHE_ON_CPU, LONG_DEADLINES))
+DYNAMO = Guide("docs/integrations/dynamo.md", (TINY_MODEL, DYNAMO_ON_CPU, OWN_DISCOVERY_FOLDER, LONG_DEADLINES))
+AGENTS = Guide("docs/integrations/agents.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
+ROUTERS = Guide("docs/integrations/routers.md", (TINY_MODEL, VLLM_ON_CPU, CPU_BLOCK_SIZE, LONG_DEADLINES))
+MEASURE = Guide("docs/integrations/measure.md", (NO_DOWNLOAD,))
+GUIDES = (QUICKSTART, PYTHON, VLLM, SGLANG, LMCACHE, DYNAMO, AGENTS, ROUTERS, MEASURE)
