@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use protox::prost_reflect::DescriptorPool;
 
@@ -10,7 +10,7 @@ use protox::prost_reflect::DescriptorPool;
 const PACKAGES: [&str; 3] = ["hearth/v1", "hearth/router/v1", "hearth/router/nodes/v1"];
 
 /// Package whose messages the router also serves as JSON.
-const JSON: &str = ".hearth.router.v1";
+const JSON_PACKAGE: &str = ".hearth.router.v1";
 const JSON_MESSAGE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)] \
     #[cfg_attr(feature = \"openapi\", derive(utoipa::ToSchema))]";
 const JSON_ENUM: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(rename_all = \"snake_case\")] \
@@ -51,44 +51,50 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     sources.sort();
     let descriptors = protox::compile(&sources, [root])?;
-    let schema = write_schema(&DescriptorPool::from_file_descriptor_set(descriptors.clone())?)?;
-    std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("schema.rs"), schema)?;
+
+    let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
+    let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(out_dir.join("schema.rs"), schema_source(&pool)?)?;
+
     let mut builder = tonic_prost_build::configure()
         .bytes(".")
-        .message_attribute(JSON, JSON_MESSAGE)
-        .enum_attribute(JSON, JSON_ENUM);
+        .message_attribute(JSON_PACKAGE, JSON_MESSAGE)
+        .enum_attribute(JSON_PACKAGE, JSON_ENUM);
     for (field, module, schema, default) in JSON_FIELDS {
         let attribute = format!(
             "#[serde(with = \"crate::json::{module}\")] \
              #[cfg_attr(feature = \"openapi\", schema(value_type = {schema}, default = {default}))]"
         );
-        builder = builder.field_attribute(format!("{JSON}.{field}"), attribute);
+        builder = builder.field_attribute(format!("{JSON_PACKAGE}.{field}"), attribute);
     }
     builder.compile_fds(descriptors)?;
     Ok(())
 }
 
-/// Returns the source of the tables in `crate::limits::schema`.
-fn write_schema(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
-    let numbers: BTreeMap<_, _> =
-        pool.all_messages().map(|message| message.full_name().to_owned()).zip(0..).collect();
+/// Returns the source of the two tables that `crate::limits::schema` includes and describes.
+fn schema_source(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
+    let mut type_indices = BTreeMap::new();
+    for (index, message) in pool.all_messages().enumerate() {
+        type_indices.insert(message.full_name().to_owned(), index);
+    }
+
     let mut source = String::from("const NESTED_TYPES: &[&[(u64, usize)]] = &[");
     for message in pool.all_messages() {
-        let nested = message
-            .fields()
-            .filter_map(|field| Some((field.number(), numbers[field.kind().as_message()?.full_name()])));
-        writeln!(source, "&{:?},", nested.collect::<Vec<(u32, usize)>>())?;
+        let mut nested_types = Vec::new();
+        for field in message.fields() {
+            if let Some(field_type) = field.kind().as_message() {
+                nested_types.push((field.number(), type_indices[field_type.full_name()]));
+            }
+        }
+        writeln!(source, "&{nested_types:?},")?;
     }
+
     source += "]; const REQUEST_TYPES: &[(&str, usize)] = &[";
     for service in pool.services() {
         for call in service.methods() {
-            writeln!(
-                source,
-                "(\"/{}/{}\", {}),",
-                service.full_name(),
-                call.name(),
-                numbers[call.input().full_name()]
-            )?;
+            let path = format!("/{}/{}", service.full_name(), call.name());
+            let request_type = type_indices[call.input().full_name()];
+            writeln!(source, "(\"{path}\", {request_type}),")?;
         }
     }
     Ok(source + "];")

@@ -14,6 +14,12 @@ use crate::retention::Tier;
 const TAG_BYTES: Range<usize> = 16..24;
 /// Marks the key of a part. Any other key with these bytes can only lower the rank of its own namespace's blocks.
 const PART_MARKER: [u8; 2] = [0xa7, 0x5e];
+/// The place of [`PART_MARKER`] in the key of a part.
+const PART_MARKER_BYTES: Range<usize> = 26..28;
+/// The place of the segment's number of parts in the key of a part.
+const PART_COUNT_BYTES: Range<usize> = 28..30;
+/// The place of the part's index in its key.
+const PART_INDEX_BYTES: Range<usize> = 30..32;
 
 /// The engine's chained hash of all tokens up to the end of a block: 8 to 64 opaque bytes.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -87,19 +93,27 @@ impl BlockKey {
     #[must_use]
     pub fn part(mut self, index: u16, count: u16) -> Self {
         if count > 1 {
-            self.0[26..]
-                .copy_from_slice([PART_MARKER, count.to_le_bytes(), index.to_le_bytes()].as_flattened());
+            self.0[PART_MARKER_BYTES].copy_from_slice(&PART_MARKER);
+            self.0[PART_COUNT_BYTES].copy_from_slice(&count.to_le_bytes());
+            self.0[PART_INDEX_BYTES].copy_from_slice(&index.to_le_bytes());
         }
         self
     }
 
     /// Returns the keys of the other parts of the same segment; none if this is not the key of a part.
     pub fn other_parts(self) -> impl Iterator<Item = Self> {
-        let number = |at: usize| u16::from_le_bytes([self.0[at], self.0[at + 1]]);
-        let (count, own_index) = (number(28), number(30));
-        let is_part = self.0[26..28] == PART_MARKER && own_index < count && count <= SEGMENT_PARTS_MAX;
-        let indices = 0..if is_part { count } else { 0 };
+        let count = self.u16_at(PART_COUNT_BYTES);
+        let own_index = self.u16_at(PART_INDEX_BYTES);
+        let has_marker = self.0[PART_MARKER_BYTES] == PART_MARKER;
+        let is_part = has_marker && own_index < count && count <= SEGMENT_PARTS_MAX;
+
+        let indices = if is_part { 0..count } else { 0..0 };
         indices.filter(move |index| *index != own_index).map(move |index| self.part(index, count))
+    }
+
+    /// Reads two bytes of the key as a little-endian number.
+    fn u16_at(&self, place: Range<usize>) -> u16 {
+        u16::from_le_bytes(self.0[place].try_into().expect("the place has two bytes"))
     }
 }
 

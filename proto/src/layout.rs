@@ -20,7 +20,8 @@ impl LayoutId {
 
     /// The bytes with which the tags of all layouts of a model begin.
     pub fn model_tag(model: &str) -> [u8; 4] {
-        *blake3::derive_key("hearth.v1 model", model.as_bytes()).first_chunk().expect("a digest has 32 bytes")
+        let digest = blake3::derive_key("hearth.v1 model", model.as_bytes());
+        *digest.first_chunk().expect("a digest has 32 bytes")
     }
 }
 
@@ -76,19 +77,20 @@ impl Layout {
             hasher.update(&(text.len() as u64).to_le_bytes());
             hasher.update(text.as_bytes());
         }
-        for number in [
-            self.block_tokens,
-            self.tensor_parallel.0,
-            self.tensor_parallel.1,
-            self.pipeline_parallel.0,
-            self.pipeline_parallel.1,
-        ] {
+
+        let (tensor_rank, tensor_rank_count) = self.tensor_parallel;
+        let (pipeline_rank, pipeline_rank_count) = self.pipeline_parallel;
+        for number in [self.block_tokens, tensor_rank, tensor_rank_count, pipeline_rank, pipeline_rank_count]
+        {
             hasher.update(&number.to_le_bytes());
         }
+
         hasher.update(&(self.shape.len() as u64).to_le_bytes());
         for extent in &self.shape {
             hasher.update(&extent.to_le_bytes());
         }
+
+        // The keys of blocks repeat these bytes, so that a store can find all blocks of a model.
         let mut id = *hasher.finalize().as_bytes();
         id[..4].copy_from_slice(&LayoutId::model_tag(&self.model));
         LayoutId(id)

@@ -71,7 +71,10 @@ impl router::PromptTokens {
     /// The share of the tokens that was not computed, from 0 to 1; `None` without tokens.
     pub fn hit_rate(&self) -> Option<f64> {
         let total = self.total();
-        (total > 0).then(|| 1.0 - self.computed as f64 / total as f64)
+        if total == 0 {
+            return None;
+        }
+        Some(1.0 - self.computed as f64 / total as f64)
     }
 
     /// Adds other counts to these.

@@ -8,13 +8,21 @@ use hearth_proto::frame::{Body, FrameKind, Header, VERSION};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
-    let Some((&[kind, a, b, c, d], bytes)) = input.split_first_chunk::<5>() else { return };
+    let Some((&kind, rest)) = input.split_first() else { return };
+    let Some((payload_len, body)) = rest.split_first_chunk::<4>() else { return };
     let Some(kind) = FrameKind::from_wire(kind) else { return };
-    let (body_len, payload_len) = (bytes.len() as u32, u32::from_le_bytes([a, b, c, d]));
-    let body_crc = crc32fast::hash(bytes);
-    check_decode(&Header { version: VERSION, kind, request_id: 1, body_len, payload_len, body_crc }, bytes);
+    let header = Header {
+        version: VERSION,
+        kind,
+        request_id: 1,
+        body_len: body.len() as u32,
+        payload_len: u32::from_le_bytes(*payload_len),
+        body_crc: crc32fast::hash(body),
+    };
+    check_decode(&header, body);
 });
 
+/// Checks that a body which decodes is encoded to the same bytes again.
 fn check_decode(header: &Header, bytes: &[u8]) {
     // Readers decode a body only after a valid header.
     let Ok(header) = Header::decode(&header.encode()) else { return };

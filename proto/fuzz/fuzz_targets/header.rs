@@ -17,6 +17,7 @@ fuzz_target!(|bytes: [u8; FRAME_HEADER_BYTES]| {
     check_decode(&sealed);
 });
 
+/// Checks that a header which decodes has lengths within the limits, and is encoded to the same bytes again.
 fn check_decode(bytes: &[u8; FRAME_HEADER_BYTES]) {
     if let Ok(header) = Header::decode(bytes) {
         assert_eq!(header.encode(), *bytes, "a header has exactly one encoding");

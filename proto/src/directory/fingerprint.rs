@@ -41,7 +41,7 @@ impl Fingerprint {
         bytes
     }
 
-    /// The inverse of [`Self::to_bytes`].
+    /// Reads a fingerprint from the bytes that [`Self::to_bytes`] returns.
     #[inline]
     pub fn from_bytes(namespace: NamespaceId, bytes: &[u8; Self::BYTES]) -> Self {
         let bits = u128::from_le_bytes(*bytes);
@@ -62,7 +62,9 @@ pub(crate) fn hash_key(key: &BlockKey) -> [u64; 2] {
     let mut hasher = SipHasher13::new_with_key(HASH_KEY);
     let (words, _) = key.0.as_chunks::<8>();
     // This equals writing all bytes at once, and is faster.
-    words.iter().for_each(|word| hasher.write_u64(u64::from_le_bytes(*word)));
+    for word in words {
+        hasher.write_u64(u64::from_le_bytes(*word));
+    }
     let hashed = hasher.finish128();
     [hashed.h1, hashed.h2]
 }
@@ -80,7 +82,9 @@ mod tests {
     #[test]
     fn fingerprints_are_stable_across_versions() {
         let mut key = [0; 32];
-        key.iter_mut().zip(1..).for_each(|(byte, number)| *byte = number);
+        for (byte, number) in key.iter_mut().zip(1..) {
+            *byte = number;
+        }
         let found = Fingerprint::of(&id(key));
         assert_eq!(Fingerprint::from_bytes(NamespaceId(7), &found.to_bytes()), found);
         // Computed with another implementation of the hash.

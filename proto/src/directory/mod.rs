@@ -79,16 +79,22 @@ impl DirectoryGroups {
 
     /// Returns the position in [`Self::ids`] of the group that holds a block.
     pub fn position_of(self, key: &BlockKey) -> usize {
-        if self.0 == 1 { 0 } else { self.position(hash_key(key)) }
+        // A single group needs no hash.
+        if self == Self::ONE {
+            return 0;
+        }
+        self.position_of_hash(hash_key(key))
     }
 
-    /// Like [`Self::position_of`], for a block that is known by its fingerprint.
+    /// Returns the position in [`Self::ids`] of the group that holds the block with this fingerprint.
     pub fn position_of_fingerprint(self, fingerprint: &Fingerprint) -> usize {
-        self.position(fingerprint.words)
+        self.position_of_hash(fingerprint.words)
     }
 
-    fn position(self, [first, _]: [u64; 2]) -> usize {
-        ((u128::from(first) * u128::from(self.0)) >> 64) as usize
+    /// Divides the values of the hash's first word into one range for each group, and returns the range of this hash.
+    fn position_of_hash(self, [first_word, _]: [u64; 2]) -> usize {
+        let scaled = u128::from(first_word) * u128::from(self.count());
+        (scaled >> u64::BITS) as usize
     }
 
     /// Returns the group that holds a block.
@@ -121,7 +127,9 @@ mod tests {
         for count in [2, 3, 7, 64] {
             let groups = DirectoryGroups::new(count).unwrap();
             let mut held = vec![0_u32; count as usize];
-            (0..64_000).for_each(|number| held[groups.position_of(&key(number))] += 1);
+            for number in 0..64_000 {
+                held[groups.position_of(&key(number))] += 1;
+            }
             let fair = 64_000 / count;
             assert!(held.iter().all(|held| held.abs_diff(fair) < fair / 5), "{held:?}");
         }

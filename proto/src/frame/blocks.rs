@@ -1,13 +1,11 @@
 //! Bodies of gets and puts, and of their answers.
 
 use super::error::FrameError;
-use super::fields::{FieldReader, put_count, put_retention};
+use super::fields::{FieldReader, is_valid_block_len, put_count, put_retention};
 use super::status::BlockStatus;
 use crate::block::BlockKey;
 use crate::ids::{Generation, Incarnation, NamespaceId};
-use crate::limits::BLOCK_BYTES_MAX;
-use crate::retention::CopyPurpose;
-use crate::retention::{AckLevel, Retention, Tier};
+use crate::retention::{AckLevel, CopyPurpose, Retention, Tier};
 use crate::urgency::Urgency;
 use crate::v1::EvictionQueue;
 
@@ -56,25 +54,21 @@ impl Get {
         let count = usize::from(fields.u16("count")?);
         let [urgency, padding] = fields.array("urgency")?;
         let incarnation = Incarnation(fields.u64("incarnation")?);
-        let rest = fields.rest();
-        if count.checked_mul(36) != Some(rest.len()) {
+        if count * Self::ENTRY_BYTES != fields.remaining_bytes() {
             return Err(fields.invalid("count"));
         }
         let urgency = Urgency::from_wire(urgency).ok_or_else(|| fields.invalid("urgency"))?;
         if padding != 0 {
             return Err(fields.invalid("padding"));
         }
-        let entry = |bytes: &[u8]| {
-            let (key, capacity) = bytes.split_first_chunk::<32>()?;
-            Some(GetEntry { key: BlockKey(*key), capacity: u32::from_le_bytes(capacity.try_into().ok()?) })
-        };
-        let entries = rest.chunks_exact(36).map(entry).collect::<Option<Vec<_>>>();
-        Ok(Self {
-            deadline_ms,
-            urgency,
-            incarnation,
-            entries: entries.ok_or_else(|| fields.invalid("entries"))?,
-        })
+
+        let mut entries = Vec::with_capacity(count);
+        for _ in 0..count {
+            let key = fields.key()?;
+            let capacity = fields.u32("capacity")?;
+            entries.push(GetEntry { key, capacity });
+        }
+        Ok(Self { deadline_ms, urgency, incarnation, entries })
     }
 }
 
@@ -127,8 +121,11 @@ impl GetBlock {
 
     pub(super) fn read(fields: &mut FieldReader<'_>, payload_len: u32) -> Result<Self, FrameError> {
         let block = Self::read_fields(fields)?;
-        let done = block.status == BlockStatus::Ok;
-        if (payload_len > 0) != done || (done && block.block_len != payload_len) {
+        let has_valid_payload = match block.status {
+            BlockStatus::Ok => payload_len > 0 && payload_len == block.block_len,
+            _ => payload_len == 0,
+        };
+        if !has_valid_payload {
             return Err(fields.invalid("block_len"));
         }
         Ok(block)
@@ -140,15 +137,16 @@ impl GetBlock {
         if block.status != BlockStatus::Ok {
             return Err(fields.invalid("status"));
         }
-        if block.block_len == 0 || block.block_len as usize > BLOCK_BYTES_MAX {
+        if !is_valid_block_len(block.block_len) {
             return Err(fields.invalid("block_len"));
         }
         Ok(block)
     }
 
+    /// Reads the fields, and leaves the check of the length to the caller.
     fn read_fields(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let index = fields.u32("index")?;
-        let status = BlockStatus::from_wire(fields.u8("status")?).ok_or_else(|| fields.invalid("status"))?;
+        let status = fields.status()?;
         let tier = match fields.u8("tier")? {
             0 => None,
             number => Some(Tier::from_wire(number).ok_or_else(|| fields.invalid("tier"))?),
@@ -159,7 +157,10 @@ impl GetBlock {
         let key = fields.key()?;
         let crc32 = fields.u32("crc32")?;
         let block_len = fields.u32("block_len")?;
-        if tier.is_some() != (status == BlockStatus::Ok) {
+
+        // An answer names a tier if it has the block, and only then.
+        let has_block = status == BlockStatus::Ok;
+        if tier.is_some() != has_block {
             return Err(fields.invalid("tier"));
         }
         Ok(Self { index, status, tier, generation, incarnation, key, crc32, block_len })
@@ -198,13 +199,17 @@ impl PutBlock {
 
     pub(super) fn read(fields: &mut FieldReader<'_>, payload_len: u32) -> Result<Self, FrameError> {
         let block = Self::read_without_payload(fields)?;
-        if payload_len == 0 { Err(fields.invalid("payload")) } else { Ok(block) }
+        if payload_len == 0 {
+            return Err(fields.invalid("payload"));
+        }
+        Ok(block)
     }
 
     /// Reads the fields of a block whose bytes do not follow the frame.
     pub(super) fn read_without_payload(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let index = fields.u32("index")?;
-        let ack = AckLevel::from_wire(fields.u8("ack")?).ok_or_else(|| fields.invalid("ack"))?;
+        let ack = fields.u8("ack")?;
+        let ack = AckLevel::from_wire(ack).ok_or_else(|| fields.invalid("ack"))?;
         let retention = fields.retention()?;
         let depth = fields.u32("depth")?;
         let deadline_ms = fields.u32("deadline_ms")?;
@@ -235,7 +240,7 @@ impl PutStored {
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let block = PutBlock::read_without_payload(fields)?;
         let len = fields.u32("len")?;
-        if len == 0 || len as usize > BLOCK_BYTES_MAX {
+        if !is_valid_block_len(len) {
             return Err(fields.invalid("len"));
         }
         Ok(Self { block, len })
@@ -322,6 +327,9 @@ pub struct PutDone {
 }
 
 impl PutDone {
+    /// Length of one entry.
+    const ENTRY_BYTES: usize = 16;
+
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         put_count(out, self.entries.len());
         for entry in &self.entries {
@@ -332,12 +340,11 @@ impl PutDone {
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
-        let count = fields.count(16)?;
+        let count = fields.count(Self::ENTRY_BYTES)?;
         let mut entries = Vec::with_capacity(count);
         for _ in 0..count {
             let index = fields.u32("index")?;
-            let status =
-                BlockStatus::from_wire(fields.u8("status")?).ok_or_else(|| fields.invalid("status"))?;
+            let status = fields.status()?;
             let existed = fields.bool("existed")?;
             fields.zeros::<2>()?;
             let generation = Generation(fields.u64("generation")?);

@@ -105,8 +105,32 @@ impl Body {
     /// # Panics
     /// If a batch or payload exceeds its limit. The caller checks its input against the limits first.
     pub fn encode(&self, request_id: u64, payload_len: u32, out: &mut Vec<u8>) {
-        let start = out.len();
-        out.resize(start + FRAME_HEADER_BYTES, 0);
+        // The header contains the length and the checksum of the body, so it is filled in last.
+        let header_start = out.len();
+        let body_start = header_start + FRAME_HEADER_BYTES;
+        out.resize(body_start, 0);
+        self.write(out);
+
+        let kind = self.kind();
+        let body = &out[body_start..];
+        let (body_min, body_max) = kind.body_bytes();
+        assert!((body_min..=body_max).contains(&body.len()), "{kind:?} body of {} bytes", body.len());
+        assert!(payload_len as usize <= kind.payload_bytes_max(), "{kind:?} payload of {payload_len} bytes");
+
+        let header = Header {
+            // A frame states the oldest version that defines its content, and the first version defines all frames.
+            version: VERSION_MIN,
+            kind,
+            request_id,
+            body_len: body.len() as u32,
+            payload_len,
+            body_crc: crc32fast::hash(body),
+        };
+        out[header_start..body_start].copy_from_slice(&header.encode());
+    }
+
+    /// Appends the body to `out`.
+    fn write(&self, out: &mut Vec<u8>) {
         match self {
             Self::Hello(body) => body.write(out),
             Self::HelloAck(body) => body.write(out),
@@ -132,21 +156,6 @@ impl Body {
             Self::PutStored(body) => body.write(out),
             Self::Retain(body) => body.write(out),
         }
-        let kind = self.kind();
-        let body = &out[start + FRAME_HEADER_BYTES..];
-        let (body_min, body_max) = kind.body_bytes();
-        assert!((body_min..=body_max).contains(&body.len()), "{kind:?} body of {} bytes", body.len());
-        assert!(payload_len as usize <= kind.payload_bytes_max(), "{kind:?} payload of {payload_len} bytes");
-        let header = Header {
-            // A frame states the oldest version that defines its content, and the first version defines all frames.
-            version: VERSION_MIN,
-            kind,
-            request_id,
-            body_len: body.len() as u32,
-            payload_len,
-            body_crc: crc32fast::hash(body),
-        };
-        out[start..start + FRAME_HEADER_BYTES].copy_from_slice(&header.encode());
     }
 
     /// Decodes the body that `header` announced.
@@ -161,6 +170,7 @@ impl Body {
         if crc32fast::hash(bytes) != header.body_crc {
             return Err(FrameError::BodyCrc);
         }
+
         let mut fields = FieldReader::new(kind, bytes);
         let body = match kind {
             FrameKind::Hello => Self::Hello(Hello::read(&mut fields)?),

@@ -95,7 +95,7 @@ impl KeysRequest {
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let deadline_ms = fields.u32("deadline_ms")?;
-        let count = fields.count(32)?;
+        let count = fields.count(size_of::<BlockKey>())?;
         let mut keys = Vec::with_capacity(count);
         for _ in 0..count {
             keys.push(fields.key()?);
@@ -115,7 +115,8 @@ pub struct Retain {
 
 impl Retain {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        out.push(0);
+        let padding = 0;
+        out.push(padding);
         put_retention(out, self.retention);
         self.request.write(out);
     }
@@ -139,17 +140,21 @@ impl TierBits {
     /// Returns the set with `tier` added.
     #[must_use]
     pub const fn with(self, tier: Tier) -> Self {
-        Self(self.0 | 1 << tier as u8)
+        Self(self.0 | Self::bit_of(tier))
     }
 
     /// Returns whether `tier` is in the set.
     pub const fn has(self, tier: Tier) -> bool {
-        self.0 & 1 << tier as u8 != 0
+        self.0 & Self::bit_of(tier) != 0
     }
 
     /// Returns whether the set is empty.
     pub const fn is_empty(self) -> bool {
         self.0 == 0
+    }
+
+    const fn bit_of(tier: Tier) -> u8 {
+        1 << (tier as u8)
     }
 }
 
@@ -166,8 +171,12 @@ impl RemoveReply {
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
-        let statuses = fields.rest().iter().map(|byte| BlockStatus::from_wire(*byte)).collect::<Option<_>>();
-        Ok(Self { statuses: statuses.ok_or_else(|| fields.invalid("status"))? })
+        let count = fields.remaining_bytes();
+        let mut statuses = Vec::with_capacity(count);
+        for _ in 0..count {
+            statuses.push(fields.status()?);
+        }
+        Ok(Self { statuses })
     }
 }
 
@@ -218,21 +227,24 @@ impl RequestTrace {
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
-        let (trace_id, span_id) = (TraceId(fields.array("trace_id")?), fields.array("span_id")?);
+        let trace_id = TraceId(fields.array("trace_id")?);
+        let span_id = fields.array("span_id")?;
         let is_sampled = fields.bool("sampled")?;
         let parent = TraceParent { trace_id, span_id, is_sampled };
         if !parent.is_valid() {
             return Err(fields.invalid("trace_id"));
         }
+
         let operation = match fields.u8("operation")? {
             1 => TracedOperation::Get,
             2 => TracedOperation::Put,
             _ => return Err(fields.invalid("operation")),
         };
-        match fields.u16("count")? {
-            0 => Err(fields.invalid("count")),
-            block_count => Ok(Self { parent, operation, block_count }),
+        let block_count = fields.u16("count")?;
+        if block_count == 0 {
+            return Err(fields.invalid("count"));
         }
+        Ok(Self { parent, operation, block_count })
     }
 }
 
@@ -277,7 +289,8 @@ impl GoodbyeReason {
 
     /// Reads the wire number; `None` if a newer version added the number.
     pub fn from_wire(number: u8) -> Option<Self> {
-        Self::ALL.get(usize::from(number).checked_sub(1)?).copied()
+        let index = usize::from(number).checked_sub(1)?;
+        Self::ALL.get(index).copied()
     }
 }
 
@@ -322,8 +335,8 @@ impl Goodbye {
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
-        let reason =
-            GoodbyeReason::from_wire(fields.u8("reason")?).ok_or_else(|| fields.invalid("reason"))?;
+        let reason = fields.u8("reason")?;
+        let reason = GoodbyeReason::from_wire(reason).ok_or_else(|| fields.invalid("reason"))?;
         let text = std::str::from_utf8(fields.rest()).map_err(|_| fields.invalid("text"))?;
         Ok(Self { reason, text: text.to_owned() })
     }

@@ -2,7 +2,9 @@
 
 use super::error::FrameError;
 use super::kind::FrameKind;
+use super::status::BlockStatus;
 use crate::block::BlockKey;
+use crate::limits::BLOCK_BYTES_MAX;
 use crate::retention::{Priority, Retention};
 
 /// The part of one body that is still to be read.
@@ -16,10 +18,12 @@ impl<'a> FieldReader<'a> {
         Self { kind, rest: body }
     }
 
+    /// Returns the error for a field that is missing or has an invalid value.
     pub(super) fn invalid(&self, field: &'static str) -> FrameError {
         FrameError::Field { kind: self.kind, field }
     }
 
+    /// Reads the next `N` bytes.
     pub(super) fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], FrameError> {
         let (head, rest) = self.rest.split_first_chunk().ok_or_else(|| self.invalid(field))?;
         self.rest = rest;
@@ -50,9 +54,10 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    /// Reads what [`put_retention`] writes.
+    /// Reads a retention in the form that [`put_retention`] writes.
     pub(super) fn retention(&mut self) -> Result<Retention, FrameError> {
-        let priority = Priority::new(self.u8("priority")?).map_err(|_| self.invalid("priority"))?;
+        let priority = self.u8("priority")?;
+        let priority = Priority::new(priority).map_err(|_| self.invalid("priority"))?;
         self.zeros::<2>()?;
         let duration_ms = match self.u64("duration_ms")? {
             u64::MAX => None,
@@ -61,24 +66,36 @@ impl<'a> FieldReader<'a> {
         Ok(Retention { priority, duration_ms })
     }
 
+    pub(super) fn status(&mut self) -> Result<BlockStatus, FrameError> {
+        let number = self.u8("status")?;
+        BlockStatus::from_wire(number).ok_or_else(|| self.invalid("status"))
+    }
+
     pub(super) fn key(&mut self) -> Result<BlockKey, FrameError> {
         self.array("key").map(BlockKey)
     }
 
     /// Reads padding, which must be zero in this version.
     pub(super) fn zeros<const N: usize>(&mut self) -> Result<(), FrameError> {
-        if self.array::<N>("padding")? == [0; N] { Ok(()) } else { Err(self.invalid("padding")) }
+        let padding = self.array::<N>("padding")?;
+        if padding != [0; N] {
+            return Err(self.invalid("padding"));
+        }
+        Ok(())
     }
 
-    /// Reads the number of elements, each of `size` bytes, that fill the rest of the body. The result is checked
+    /// Reads the number of elements, each of `element_bytes`, that fill the rest of the body. The result is checked
     /// against the bytes present, so that the caller may allocate memory for it.
-    pub(super) fn count(&mut self, size: usize) -> Result<usize, FrameError> {
+    pub(super) fn count(&mut self, element_bytes: usize) -> Result<usize, FrameError> {
         let count = self.u32("count")? as usize;
-        if count.checked_mul(size) == Some(self.rest.len()) { Ok(count) } else { Err(self.invalid("count")) }
+        if count.checked_mul(element_bytes) != Some(self.rest.len()) {
+            return Err(self.invalid("count"));
+        }
+        Ok(count)
     }
 
     /// Returns the number of bytes still to be read.
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn remaining_bytes(&self) -> usize {
         self.rest.len()
     }
 
@@ -89,6 +106,7 @@ impl<'a> FieldReader<'a> {
         Ok(Self { kind: self.kind, rest: part })
     }
 
+    /// Reads all remaining bytes.
     pub(super) fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.rest)
     }
@@ -97,6 +115,11 @@ impl<'a> FieldReader<'a> {
     pub(super) fn end(self) -> Result<(), FrameError> {
         if self.rest.is_empty() { Ok(()) } else { Err(self.invalid("length")) }
     }
+}
+
+/// Whether a block can have this length in bytes.
+pub(super) fn is_valid_block_len(len: u32) -> bool {
+    (1..=BLOCK_BYTES_MAX).contains(&(len as usize))
 }
 
 /// Writes the priority, two bytes of padding, and the duration. All ones stand for a retention without end.

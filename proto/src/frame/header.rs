@@ -1,9 +1,24 @@
 //! The frame header: 32 bytes that state the kind and the lengths of what follows.
 
+use std::ops::Range;
+
 use super::error::FrameError;
 use super::kind::FrameKind;
 use super::{MAGIC, VERSION, VERSION_MIN};
 use crate::limits::FRAME_HEADER_BYTES;
+
+// The places of the fields in the header.
+const MAGIC_BYTES: Range<usize> = 0..4;
+const VERSION_BYTES: Range<usize> = 4..6;
+const KIND_BYTE: usize = 6;
+const PADDING_BYTE: usize = 7;
+const REQUEST_ID_BYTES: Range<usize> = 8..16;
+const BODY_LEN_BYTES: Range<usize> = 16..20;
+const PAYLOAD_LEN_BYTES: Range<usize> = 20..24;
+const BODY_CRC_BYTES: Range<usize> = 24..28;
+const HEADER_CRC_BYTES: Range<usize> = 28..32;
+/// The part of the header that its checksum covers.
+const CHECKSUMMED_BYTES: Range<usize> = 0..HEADER_CRC_BYTES.start;
 
 /// A frame header, with lengths within the bounds of its kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,15 +41,15 @@ impl Header {
     /// Encodes the header.
     pub fn encode(&self) -> [u8; FRAME_HEADER_BYTES] {
         let mut bytes = [0; FRAME_HEADER_BYTES];
-        bytes[0..4].copy_from_slice(&MAGIC.to_le_bytes());
-        bytes[4..6].copy_from_slice(&self.version.to_le_bytes());
-        bytes[6] = self.kind as u8;
-        bytes[8..16].copy_from_slice(&self.request_id.to_le_bytes());
-        bytes[16..20].copy_from_slice(&self.body_len.to_le_bytes());
-        bytes[20..24].copy_from_slice(&self.payload_len.to_le_bytes());
-        bytes[24..28].copy_from_slice(&self.body_crc.to_le_bytes());
-        let crc = crc32fast::hash(&bytes[..28]);
-        bytes[28..32].copy_from_slice(&crc.to_le_bytes());
+        bytes[MAGIC_BYTES].copy_from_slice(&MAGIC.to_le_bytes());
+        bytes[VERSION_BYTES].copy_from_slice(&self.version.to_le_bytes());
+        bytes[KIND_BYTE] = self.kind as u8;
+        bytes[REQUEST_ID_BYTES].copy_from_slice(&self.request_id.to_le_bytes());
+        bytes[BODY_LEN_BYTES].copy_from_slice(&self.body_len.to_le_bytes());
+        bytes[PAYLOAD_LEN_BYTES].copy_from_slice(&self.payload_len.to_le_bytes());
+        bytes[BODY_CRC_BYTES].copy_from_slice(&self.body_crc.to_le_bytes());
+        let crc = crc32fast::hash(&bytes[CHECKSUMMED_BYTES]);
+        bytes[HEADER_CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
         bytes
     }
 
@@ -44,31 +59,42 @@ impl Header {
     /// # Errors
     /// [`FrameError`]; the caller sends a [`FrameKind::Goodbye`] and closes the connection.
     pub fn decode(bytes: &[u8; FRAME_HEADER_BYTES]) -> Result<Self, FrameError> {
-        let u32_at = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        let magic = u32_at(0);
+        let magic = u32::from_le_bytes(field_at(bytes, MAGIC_BYTES));
         if magic != MAGIC {
             return Err(FrameError::BadMagic(magic));
         }
-        let version = u16::from_le_bytes([bytes[4], bytes[5]]);
+        let version = u16::from_le_bytes(field_at(bytes, VERSION_BYTES));
         if !(VERSION_MIN..=VERSION).contains(&version) {
             return Err(FrameError::Version { given: version });
         }
-        if u32_at(28) != crc32fast::hash(&bytes[..28]) {
+        let header_crc = u32::from_le_bytes(field_at(bytes, HEADER_CRC_BYTES));
+        if header_crc != crc32fast::hash(&bytes[CHECKSUMMED_BYTES]) {
             return Err(FrameError::HeaderCrc);
         }
-        let kind = FrameKind::from_wire(bytes[6]).ok_or(FrameError::UnknownKind(bytes[6]))?;
-        if bytes[7] != 0 {
+
+        let kind_number = bytes[KIND_BYTE];
+        let kind = FrameKind::from_wire(kind_number).ok_or(FrameError::UnknownKind(kind_number))?;
+        if bytes[PADDING_BYTE] != 0 {
             return Err(FrameError::Field { kind, field: "padding" });
         }
-        let (body_len, payload_len) = (u32_at(16), u32_at(20));
+
+        let body_len = u32::from_le_bytes(field_at(bytes, BODY_LEN_BYTES));
         let (body_min, body_max) = kind.body_bytes();
         if !(body_min..=body_max).contains(&(body_len as usize)) {
             return Err(FrameError::BodyLength { kind, len: body_len });
         }
+        let payload_len = u32::from_le_bytes(field_at(bytes, PAYLOAD_LEN_BYTES));
         if payload_len as usize > kind.payload_bytes_max() {
             return Err(FrameError::PayloadLength { kind, len: payload_len });
         }
-        let request_id = u64::from(u32_at(8)) | u64::from(u32_at(12)) << 32;
-        Ok(Self { version, kind, request_id, body_len, payload_len, body_crc: u32_at(24) })
+
+        let request_id = u64::from_le_bytes(field_at(bytes, REQUEST_ID_BYTES));
+        let body_crc = u32::from_le_bytes(field_at(bytes, BODY_CRC_BYTES));
+        Ok(Self { version, kind, request_id, body_len, payload_len, body_crc })
     }
+}
+
+/// Returns the bytes of one field of a header.
+fn field_at<const N: usize>(header: &[u8; FRAME_HEADER_BYTES], place: Range<usize>) -> [u8; N] {
+    header[place].try_into().expect("the place of a field is as long as its type")
 }

@@ -95,7 +95,8 @@ impl FrameKind {
 
     /// Reads the wire number; `None` if a newer version added the number.
     pub fn from_wire(number: u8) -> Option<Self> {
-        Self::ALL.get(usize::from(number).checked_sub(1)?).copied()
+        let index = usize::from(number).checked_sub(1)?;
+        Self::ALL.get(index).copied()
     }
 
     /// Returns the minimum and maximum length of the body, in bytes.
@@ -136,10 +137,12 @@ impl FrameKind {
 }
 
 const _: () = {
-    let mut i = 0;
-    while i < FrameKind::ALL.len() {
-        assert!(FrameKind::ALL[i] as usize == i + 1);
-        assert!(FrameKind::ALL[i].body_bytes().1 <= FRAME_BODY_BYTES_MAX);
-        i += 1;
+    let mut index = 0;
+    while index < FrameKind::ALL.len() {
+        let kind = FrameKind::ALL[index];
+        assert!(kind as usize == index + 1, "`from_wire` finds a kind by its position");
+        let (_, body_bytes_max) = kind.body_bytes();
+        assert!(body_bytes_max <= FRAME_BODY_BYTES_MAX);
+        index += 1;
     }
 };

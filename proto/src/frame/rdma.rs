@@ -2,8 +2,7 @@
 
 use super::blocks::{CopyHead, Get, GetBlock, PutBlock};
 use super::error::FrameError;
-use super::fields::FieldReader;
-use crate::limits::BLOCK_BYTES_MAX;
+use super::fields::{FieldReader, is_valid_block_len};
 
 /// A part of the client's memory that the node's device may access.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -16,6 +15,8 @@ pub struct RemoteMemory {
 
 impl RemoteMemory {
     const BYTES: usize = 12;
+    /// Stands on the wire for a block without a destination.
+    const ABSENT: Self = Self { address: 0, key: 0 };
 
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.address.to_le_bytes());
@@ -44,18 +45,23 @@ impl GetInto {
         assert_eq!(self.get.entries.len(), self.places.len(), "there is one place per block");
         self.get.write(out);
         for place in &self.places {
-            place.unwrap_or_default().write(out);
+            place.unwrap_or(RemoteMemory::ABSENT).write(out);
         }
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
-        // One place per entry follows the get.
-        let count = fields.len().saturating_sub(Get::HEAD_BYTES) / (Get::ENTRY_BYTES + RemoteMemory::BYTES);
-        let mut first = fields.part(Get::HEAD_BYTES + Get::ENTRY_BYTES * count)?;
-        let get = Get::read(&mut first)?;
+        // One place per entry follows the get, so the length of the body determines where the get ends.
+        let bytes_after_head = fields.remaining_bytes().saturating_sub(Get::HEAD_BYTES);
+        let count = bytes_after_head / (Get::ENTRY_BYTES + RemoteMemory::BYTES);
+        let mut get_fields = fields.part(Get::HEAD_BYTES + Get::ENTRY_BYTES * count)?;
+        let get = Get::read(&mut get_fields)?;
+
         let mut places = Vec::with_capacity(count);
         for _ in 0..count {
-            places.push(Some(RemoteMemory::read(fields)?).filter(|place| *place != RemoteMemory::default()));
+            match RemoteMemory::read(fields)? {
+                RemoteMemory::ABSENT => places.push(None),
+                place => places.push(Some(place)),
+            }
         }
         Ok(Self { get, places })
     }
@@ -101,7 +107,7 @@ impl FetchBlock {
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let block = PutBlock::read_without_payload(fields)?;
         let len = fields.u32("len")?;
-        if len == 0 || len as usize > BLOCK_BYTES_MAX {
+        if !is_valid_block_len(len) {
             return Err(fields.invalid("len"));
         }
         let memory = RemoteMemory::read(fields)?;

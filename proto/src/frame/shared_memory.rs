@@ -3,8 +3,7 @@
 
 use super::blocks::{GetBlock, PutBlock};
 use super::error::FrameError;
-use super::fields::{FieldReader, put_count};
-use crate::limits::BLOCK_BYTES_MAX;
+use super::fields::{FieldReader, is_valid_block_len, put_count};
 
 /// Answers one block of a get with its position in the memory that the node shares with the client.
 ///
@@ -32,11 +31,13 @@ impl LeasedBlock {
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let block = GetBlock::read_without_payload(fields)?;
-        let (lease_id, offset) = (fields.u64("lease_id")?, fields.u64("offset")?);
+        let lease_id = fields.u64("lease_id")?;
+        let offset = fields.u64("offset")?;
         if offset.checked_add(u64::from(block.block_len)).is_none() {
             return Err(fields.invalid("offset"));
         }
-        Ok(Self { block, lease_id, offset, hold_ms: fields.u32("hold_ms")? })
+        let hold_ms = fields.u32("hold_ms")?;
+        Ok(Self { block, lease_id, offset, hold_ms })
     }
 }
 
@@ -50,12 +51,17 @@ pub struct ReturnLeases {
 impl ReturnLeases {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         put_count(out, self.lease_ids.len());
-        out.extend(self.lease_ids.iter().flat_map(|lease_id| lease_id.to_le_bytes()));
+        for lease_id in &self.lease_ids {
+            out.extend_from_slice(&lease_id.to_le_bytes());
+        }
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
-        let count = fields.count(8)?;
-        let lease_ids = (0..count).map(|_| fields.u64("lease_ids")).collect::<Result<_, _>>()?;
+        let count = fields.count(size_of::<u64>())?;
+        let mut lease_ids = Vec::with_capacity(count);
+        for _ in 0..count {
+            lease_ids.push(fields.u64("lease_ids")?);
+        }
         Ok(Self { lease_ids })
     }
 }
@@ -82,8 +88,9 @@ impl OfferBlock {
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let block = PutBlock::read_without_payload(fields)?;
-        let (len, offset) = (fields.u32("len")?, fields.u64("offset")?);
-        if len == 0 || len as usize > BLOCK_BYTES_MAX {
+        let len = fields.u32("len")?;
+        let offset = fields.u64("offset")?;
+        if !is_valid_block_len(len) {
             return Err(fields.invalid("len"));
         }
         if offset.checked_add(u64::from(len)).is_none() {

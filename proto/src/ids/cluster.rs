@@ -19,6 +19,8 @@ use crate::hex;
 const NAME_BYTES_MAX: usize = 64;
 /// Longest part of a derived name that comes from the host of a seed.
 const HOST_BYTES_MAX: usize = 40;
+/// Bytes of the hash of all seeds that a derived name contains.
+const SEEDS_HASH_BYTES: usize = 6;
 /// Header of a call with the cluster that the call is meant for. The refusal of the call repeats the header.
 const WANTED_HEADER: &str = "hearth-cluster";
 /// Header of a refusal with the cluster of the node that has refused.
@@ -64,11 +66,13 @@ impl ClusterName {
     pub fn from_seeds(seeds: &[impl AsRef<str>]) -> Self {
         let addresses: BTreeSet<(String, u16)> = seeds.iter().map(|seed| normalize(seed.as_ref())).collect();
         let Some((first_host, _)) = addresses.first() else { return Self::default() };
+
         let mut hasher = blake3::Hasher::new();
         for (host, port) in &addresses {
             hasher.update(format!("{host} {port}\n").as_bytes());
         }
-        let hash = hex::encode(&hasher.finalize().as_bytes()[..6]);
+        let hash = hex::encode(&hasher.finalize().as_bytes()[..SEEDS_HASH_BYTES]);
+
         let host: String =
             first_host.chars().filter(|c| is_name_character(*c)).take(HOST_BYTES_MAX).collect();
         Self(format!("{host}-{hash}"))
@@ -118,7 +122,8 @@ impl fmt::Display for ClusterName {
 impl ClusterLabel {
     /// Reads the fields of a message. Returns `None` if the id is missing or malformed.
     pub fn from_wire(id: &[u8], name: &str) -> Option<Self> {
-        Some(Self { id: ClusterId::try_from(id).ok()?, name: name.parse().unwrap_or_default() })
+        let id = ClusterId::try_from(id).ok()?;
+        Some(Self { id, name: name.parse().unwrap_or_default() })
     }
 
     /// Marks a call, so that only nodes of this cluster execute it.
@@ -138,7 +143,9 @@ impl ClusterLabel {
         if wanted.id == self.id {
             return Ok(());
         }
-        let mut status = Status::unavailable(WrongCluster { found: self.clone(), wanted }.to_string());
+
+        let refusal = WrongCluster { found: self.clone(), wanted };
+        let mut status = Status::unavailable(refusal.to_string());
         status.metadata_mut().insert(WANTED_HEADER, header.clone());
         status.metadata_mut().insert(FOUND_HEADER, self.to_header());
         Err(status)
@@ -149,6 +156,7 @@ impl ClusterLabel {
         format!("{}/{}", self.id, self.name).try_into().expect("ids and names have only printable characters")
     }
 
+    /// Parses what [`Self::to_header`] returns. Only the id is required.
     fn from_header(header: &AsciiMetadataValue) -> Option<Self> {
         let text = header.to_str().ok()?;
         let (id, name) = text.split_once('/').unwrap_or((text, ""));

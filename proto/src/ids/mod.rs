@@ -167,7 +167,9 @@ impl ClusterEpoch {
 
     /// When the cluster was formed, in milliseconds since 1970. A recovery keeps this time.
     pub fn formed_at_ms(self) -> u64 {
-        (u128::from_be_bytes(self.0) >> 80) as u64
+        let mut time = [0; 8];
+        time[2..].copy_from_slice(&self.0[..6]);
+        u64::from_be_bytes(time)
     }
 }
 
@@ -190,6 +192,10 @@ pub struct TraceParent {
 }
 
 impl TraceParent {
+    /// The version that the standard forbids.
+    const INVALID_VERSION: u8 = 0xff;
+    /// The flag of a trace that the caller records.
+    const SAMPLED_FLAG: u8 = 1;
     /// Name of the header in HTTP and gRPC.
     pub const HEADER: &str = "traceparent";
     /// The span id of a caller that only has an id and records no spans. The receiver then decides about sampling.
@@ -209,11 +215,31 @@ impl TraceParent {
     pub fn is_valid(&self) -> bool {
         self.trace_id.0 != [0; 16] && self.span_id != [0; 8]
     }
+
+    /// Parses the value of the header; `None` if it is not valid.
+    fn parse_header(text: &str) -> Option<Self> {
+        let mut fields = text.split('-');
+        let [version] = hex::decode_array(fields.next()?)?;
+        let trace_id = TraceId(hex::decode_array(fields.next()?)?);
+        let span_id = hex::decode_array(fields.next()?)?;
+        let [flags] = hex::decode_array(fields.next()?)?;
+
+        if version == Self::INVALID_VERSION {
+            return None;
+        }
+        // Only later versions may append fields.
+        if version == 0 && fields.next().is_some() {
+            return None;
+        }
+        let trace = Self { trace_id, span_id, is_sampled: flags & Self::SAMPLED_FLAG != 0 };
+        trace.is_valid().then_some(trace)
+    }
 }
 
 impl fmt::Display for TraceParent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "00-{}-{}-0{}", self.trace_id, hex::encode(&self.span_id), u8::from(self.is_sampled))
+        let flags = if self.is_sampled { Self::SAMPLED_FLAG } else { 0 };
+        write!(f, "00-{}-{}-{flags:02x}", self.trace_id, hex::encode(&self.span_id))
     }
 }
 
@@ -221,19 +247,8 @@ impl FromStr for TraceParent {
     type Err = IdError;
 
     fn from_str(text: &str) -> Result<Self, IdError> {
-        let parse = || {
-            let mut fields = text.split('-');
-            let [version] = hex::decode_array(fields.next()?)?;
-            let trace_id = TraceId(hex::decode_array(fields.next()?)?);
-            let span_id = hex::decode_array(fields.next()?)?;
-            let [flags] = hex::decode_array(fields.next()?)?;
-            // Later versions may append fields.
-            let is_complete = version != 0xff && (version > 0 || fields.next().is_none());
-            Some(Self { trace_id, span_id, is_sampled: flags & 1 == 1 })
-                .filter(|trace| is_complete && trace.is_valid())
-        };
         let expected = "like 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-        parse().ok_or_else(|| IdError::new("a traceparent", expected, text))
+        Self::parse_header(text).ok_or_else(|| IdError::new("a traceparent", expected, text))
     }
 }
 

@@ -160,6 +160,7 @@ const _: () = {
     assert!(CONNECTION_LEASES_MAX <= CHAIN_BLOCKS_MAX);
     assert!(RDMA_RESOLVE_MS_MAX * 2 < RDMA_CONNECT_MS_MAX);
     assert!(RDMA_MESSAGES.is_multiple_of(2) && RDMA_MESSAGES <= 1 << 15 && RDMA_MESSAGE_BYTES > 0);
+    assert!(CALL_DEADLINE_MS_DEFAULT <= CALL_DEADLINE_MS_MAX);
     // A node must not be declared down while the control group is without a leader.
     assert!(RAFT_ELECTION_MS_MAX * 3 < NODE_DOWN_AFTER_MS);
     assert!(NODE_DOWN_AFTER_MS < VOTER_LOST_AFTER_MS);

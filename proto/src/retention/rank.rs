@@ -3,7 +3,7 @@
 use super::{Priority, Retention};
 use crate::v1::{BlockRank, EvictionQueue};
 
-/// Why a node sends a copy of a block to another node. Transfers wait in this order, the first one shortest.
+/// Why a node sends a copy of a block to another node. Transfers for an earlier purpose in this list go first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum CopyPurpose {
@@ -46,7 +46,8 @@ impl BlockRank {
 
     /// Returns the remaining retention. A priority above the highest one counts as the highest.
     pub fn retention(&self) -> Retention {
-        let priority = u8::try_from(self.priority).ok().and_then(|value| Priority::new(value).ok());
-        Retention { priority: priority.unwrap_or(Priority::MAX), duration_ms: self.retention_ms }
+        let value = u8::try_from(self.priority).unwrap_or(u8::MAX);
+        let priority = Priority::new(value).unwrap_or(Priority::MAX);
+        Retention { priority, duration_ms: self.retention_ms }
     }
 }

@@ -16,19 +16,28 @@ pub fn decode(text: &str) -> Option<Vec<u8>> {
     if !text.len().is_multiple_of(2) {
         return None;
     }
-    text.as_bytes().chunks_exact(2).map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?)).collect()
+    let mut bytes = Vec::new();
+    for pair in text.as_bytes().chunks_exact(2) {
+        let high = digit_value(pair[0])?;
+        let low = digit_value(pair[1])?;
+        bytes.push((high << 4) | low);
+    }
+    Some(bytes)
 }
 
 /// Decodes exactly `N` bytes. Returns `None` for any other length or an invalid digit.
 pub fn decode_array<const N: usize>(text: &str) -> Option<[u8; N]> {
-    (text.len() == 2 * N).then(|| decode(text)).flatten()?.try_into().ok()
+    if text.len() != 2 * N {
+        return None;
+    }
+    decode(text)?.try_into().ok()
 }
 
-fn digit(c: u8) -> Option<u8> {
-    match c {
-        b'0'..=b'9' => Some(c - b'0'),
-        b'a'..=b'f' => Some(c - b'a' + 10),
-        b'A'..=b'F' => Some(c - b'A' + 10),
+fn digit_value(digit: u8) -> Option<u8> {
+    match digit {
+        b'0'..=b'9' => Some(digit - b'0'),
+        b'a'..=b'f' => Some(digit - b'a' + 10),
+        b'A'..=b'F' => Some(digit - b'A' + 10),
         _ => None,
     }
 }

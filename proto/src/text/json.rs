@@ -18,42 +18,84 @@ use serde::{Deserialize, Serialize};
 pub fn count_values(json: &[u8], number_list: Option<(usize, &str)>) -> usize {
     /// A lower estimate is not worth an exact count.
     const ESTIMATE_MAX: usize = 1 << 15;
-    // The estimate also counts separators inside strings, but it is fast because the compiler vectorises it.
-    let is_separator = |byte: u8| (byte == b',') | (byte == b'[') | (byte == b'{');
-    let count_chunk =
-        |chunk: &[u8]| chunk.iter().fold(0, |sum: u8, byte| sum.wrapping_add(is_separator(*byte).into()));
-    let estimate: usize = json.chunks(128).map(|chunk| usize::from(count_chunk(chunk))).sum();
+
+    // Each value except the outermost one follows a separator.
+    let estimate = count_all_separators(json);
     if estimate < ESTIMATE_MAX {
         return estimate + 1;
     }
-    let (mut count, mut depth, mut at, mut last_text) = (1, 0_usize, 0, 0..0);
-    while let Some(byte) = json.get(at) {
-        at += 1;
-        count += usize::from(is_separator(*byte));
+    count_separators_of_values(json, number_list) + 1
+}
+
+/// Counts the separators `,`, `[` and `{`, also those inside strings.
+fn count_all_separators(json: &[u8]) -> usize {
+    // The compiler vectorises the inner loop, because it has no branches and counts in one byte. A chunk is too short to
+    // overflow that byte.
+    let mut count = 0;
+    for chunk in json.chunks(128) {
+        let mut chunk_count = 0_u8;
+        for &byte in chunk {
+            let is_separator = (byte == b',') | (byte == b'[') | (byte == b'{');
+            chunk_count = chunk_count.wrapping_add(u8::from(is_separator));
+        }
+        count += usize::from(chunk_count);
+    }
+    count
+}
+
+/// Counts the separators `,`, `[` and `{`, except those inside strings and between the numbers of the list with the depth
+/// and the key in `number_list`.
+fn count_separators_of_values(json: &[u8], number_list: Option<(usize, &str)>) -> usize {
+    let number_list = number_list.map(|(depth, key)| (depth, key.as_bytes()));
+    let mut count = 0;
+    let mut depth = 0_usize;
+    // The latest string since the last separator. Before a bracket, it is the key of the value that begins there.
+    let mut key: &[u8] = &[];
+    let mut position = 0;
+    while let Some(&byte) = json.get(position) {
+        position += 1;
         match byte {
             b'"' => {
-                let start = at;
-                while let Some(byte) = json.get(at).filter(|byte| **byte != b'"') {
-                    at += 1 + usize::from(*byte == b'\\');
-                }
-                (last_text, at) = (start..at, at + 1);
+                let end = find_closing_quote(json, position);
+                key = &json[position..end];
+                position = end + 1;
             }
             b'[' | b'{' => {
-                let key = &json[std::mem::take(&mut last_text)];
-                if number_list.is_some_and(|list| (list.0, list.1.as_bytes()) == (depth, key)) {
-                    at += json[at..]
-                        .iter()
-                        .take_while(|byte| matches!(byte, b'0'..=b'9' | b',' | ..=b' '))
-                        .count();
+                count += 1;
+                if number_list == Some((depth, key)) {
+                    position += leading_numbers_len(&json[position..]);
                 }
+                key = &[];
                 depth += 1;
             }
             b']' | b'}' => depth = depth.saturating_sub(1),
-            b',' => last_text = 0..0,
+            b',' => {
+                count += 1;
+                key = &[];
+            }
             _ => {}
         }
     }
     count
+}
+
+/// Returns the position of the quote that ends the string whose text begins at `start`, or else the length of `json`.
+fn find_closing_quote(json: &[u8], start: usize) -> usize {
+    let mut position = start;
+    while let Some(&byte) = json.get(position) {
+        match byte {
+            b'"' => return position,
+            // The escaped byte may be a quote.
+            b'\\' => position += 2,
+            _ => position += 1,
+        }
+    }
+    json.len()
+}
+
+/// Returns the length of the digits, commas and white space with which `json` begins.
+fn leading_numbers_len(json: &[u8]) -> usize {
+    json.iter().take_while(|byte| matches!(byte, b'0'..=b'9' | b',' | ..=b' ')).count()
 }
 
 /// A 64-bit hash.
@@ -71,7 +113,8 @@ impl FromStr for Hash64 {
     fn from_str(text: &str) -> Result<Self, Hash64Error> {
         let parsed = match text.strip_prefix("0x") {
             Some(digits) => u64::from_str_radix(digits, 16).ok(),
-            None => text.parse().ok().or_else(|| text.parse::<i64>().ok().map(i64::cast_unsigned)),
+            None if text.starts_with('-') => text.parse::<i64>().ok().map(i64::cast_unsigned),
+            None => text.parse::<u64>().ok(),
         };
         parsed.map(Self).ok_or_else(|| Hash64Error(text.to_owned()))
     }
@@ -103,6 +146,7 @@ impl<'de> Deserialize<'de> for Hash64 {
     }
 }
 
+/// Serializes hashes as numbers, and deserializes them from every form of [`Hash64`].
 pub(crate) mod hashes {
     use super::*;
 
@@ -131,6 +175,7 @@ pub(crate) mod hashes {
     }
 }
 
+/// Serializes bytes as hexadecimal text.
 pub(crate) mod hex_bytes {
     use bytes::Bytes;
 
@@ -152,6 +197,7 @@ pub(crate) mod hex_bytes {
     }
 }
 
+/// Serializes a list of byte strings as a list of hexadecimal texts.
 pub(crate) mod hex_list {
     use bytes::Bytes;
 

@@ -6,10 +6,16 @@
 /// # Errors
 /// A message that shows the expected format.
 pub fn parse(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text:?} is not a size: write a number and a unit, such as 512MiB, 4GiB or 0");
-    let digits = text.trim().find(|c: char| !c.is_ascii_digit()).unwrap_or(text.trim().len());
-    let (number, unit) = text.trim().split_at(digits);
-    let number: u64 = number.parse().map_err(|_| wrong())?;
+    parse_bytes(text.trim()).ok_or_else(|| {
+        format!("{text:?} is not a size: write a number and a unit, such as 512MiB, 4GiB or 0")
+    })
+}
+
+/// Returns `None` if the number or the unit is invalid, or if the size has more than 64 bits.
+fn parse_bytes(text: &str) -> Option<u64> {
+    let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
+    let (number, unit) = text.split_at(digit_count);
+    let number: u64 = number.parse().ok()?;
     let factor: u64 = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => 1,
         "ki" | "kib" => 1 << 10,
@@ -20,9 +26,9 @@ pub fn parse(text: &str) -> Result<u64, String> {
         "m" | "mb" => 1_000_000,
         "g" | "gb" => 1_000_000_000,
         "t" | "tb" => 1_000_000_000_000,
-        _ => return Err(wrong()),
+        _ => return None,
     };
-    number.checked_mul(factor).ok_or_else(wrong)
+    number.checked_mul(factor)
 }
 
 #[cfg(test)]
