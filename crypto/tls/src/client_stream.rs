@@ -35,7 +35,8 @@ pub struct NodeCertificate {
 
 impl ClientStream {
     pub(crate) fn new(tls: Tls, address: Option<SocketAddr>, stream: TlsStream<TcpStream>) -> Self {
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let (_, connection) = stream.get_ref();
+        let chain = connection.peer_certificates().unwrap_or_default().to_vec();
         Self { stream, node: NodeCertificate { tls, address, chain, verified_at: Instant::now() } }
     }
 
@@ -47,7 +48,8 @@ impl ClientStream {
 
     /// Waits for the first bytes of the node, and leaves them for the next read.
     pub(crate) async fn readable(&mut self) -> io::Result<()> {
-        self.stream.fill_buf().await.map(drop).map_err(|error| self.node.report(error))
+        self.stream.fill_buf().await.map_err(|error| self.node.report(error))?;
+        Ok(())
     }
 }
 
@@ -60,19 +62,23 @@ impl NodeCertificate {
         if self.verified_at.elapsed() < CHECK_INTERVAL {
             return Ok(());
         }
+
         self.tls.refresh();
         let verifier = &self.tls.current().node_verifier;
         let verified = match self.chain.split_first() {
-            Some((first, rest)) => {
-                verifier.verify_server_cert(first, rest, &node_name(), &[], UnixTime::now())
+            Some((end_entity, intermediates)) => {
+                verifier.verify_server_cert(end_entity, intermediates, &node_name(), &[], UnixTime::now())
             }
             None => Err(rustls::Error::NoCertificatesPresented),
         };
-        verified.map_err(|error| self.report(io::Error::new(io::ErrorKind::InvalidData, error)))?;
+        if let Err(error) = verified {
+            return Err(self.report(io::Error::new(io::ErrorKind::InvalidData, error)));
+        }
         self.verified_at = Instant::now();
         Ok(())
     }
 
+    /// Explains and logs an error of the connection if a certificate is its cause.
     fn report(&self, error: io::Error) -> io::Error {
         self.tls.report(NODE_CERTIFICATE, self.address, error)
     }

@@ -49,6 +49,7 @@ pub fn connect_grpc_lazy(endpoint: &Endpoint, tls: Option<&Tls>) -> Channel {
     }
 }
 
+/// Returns the service with which a gRPC channel opens its TLS connections.
 fn connector(
     tls: Tls,
 ) -> impl tower::Service<Uri, Response = TokioIo<ClientStream>, Future: Send, Error = io::Error>
@@ -56,17 +57,17 @@ fn connector(
 + Send
 + Sync
 + 'static {
-    tower::service_fn(move |uri: Uri| {
-        let tls = tls.clone();
-        Box::pin(async move {
-            let authority = uri.authority().map_or_else(String::new, ToString::to_string);
-            let stream = TcpStream::connect(authority).await?;
-            stream.set_nodelay(true)?;
-            let mut stream = tls.connect(stream).await?;
-            // The node begins with its HTTP/2 settings, or with the alert that refuses the certificate. After this point,
-            // callers would only learn that the connection has closed.
-            stream.readable().await?;
-            Ok(TokioIo::new(stream))
-        })
-    })
+    tower::service_fn(move |uri: Uri| Box::pin(connect_with_tls(tls.clone(), uri)))
+}
+
+/// Connects to the node at `uri`, and waits until the node has accepted the certificate of this process.
+async fn connect_with_tls(tls: Tls, uri: Uri) -> io::Result<TokioIo<ClientStream>> {
+    let authority = uri.authority().map(ToString::to_string).unwrap_or_default();
+    let stream = TcpStream::connect(authority).await?;
+    stream.set_nodelay(true)?;
+    let mut stream = tls.connect(stream).await?;
+    // The node begins with its HTTP/2 settings, or with the alert that refuses the certificate. After this point,
+    // callers would only learn that the connection has closed.
+    stream.readable().await?;
+    Ok(TokioIo::new(stream))
 }

@@ -65,13 +65,16 @@ pub const TLS_DIR_VARIABLE: &str = "HEARTH_TLS_DIR";
 const AUTHORITY_FILE: &str = "ca.crt";
 const CERTIFICATE_FILE: &str = "tls.crt";
 const KEY_FILE: &str = "tls.key";
-/// Shortest time between two checks whether the files have changed.
+/// Shortest time between two checks whether the files have changed. Without it, every handshake would read the files, and
+/// every read and write of a [`ClientStream`] would verify a certificate.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of consecutive checks that find the certificate files unreadable before the failure is logged. A single check
 /// may fail because the files are just being replaced.
 const UNREADABLE_CHECKS_MAX: u32 = 2;
-/// Application protocols offered in the TLS handshake (ALPN). gRPC clients require `h2`.
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+/// Name of HTTP/2 among the application protocols of a TLS handshake (ALPN). gRPC clients require it.
+const HTTP2_PROTOCOL: &[u8] = b"h2";
+/// Name of HTTP/1.1 among the application protocols of a TLS handshake.
+const HTTP1_PROTOCOL: &[u8] = b"http/1.1";
 
 /// A TLS connection that this process accepted.
 pub type ServerStream = server::TlsStream<TcpStream>;
@@ -109,14 +112,26 @@ struct CertificateFiles {
 /// The role, certificates and TLS configurations that are built from the certificate files.
 struct TlsIdentity {
     role: CertificateRole,
-    own: Vec<CertificateDer<'static>>,
+    /// The certificate of this process, followed by those of intermediate authorities.
+    own_chain: Vec<CertificateDer<'static>>,
     client: TlsConnector,
     /// Requires a client certificate.
     server: TlsAcceptor,
     /// The acceptor that also admits clients without a certificate.
     anonymous_server: TlsAcceptor,
-    verifier: Arc<dyn ClientCertVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
     node_verifier: Arc<WebPkiServerVerifier>,
+}
+
+/// The parsed contents of the certificate files, with their paths for error messages.
+struct ParsedFiles {
+    authority_path: PathBuf,
+    certificate_path: PathBuf,
+    key_path: PathBuf,
+    roots: Arc<RootCertStore>,
+    /// At least one certificate.
+    own_chain: Vec<CertificateDer<'static>>,
+    own_key: PrivateKeyDer<'static>,
 }
 
 /// A certificate file that cannot be used.
@@ -162,7 +177,7 @@ impl Tls {
     /// Uses the contents of the files if they have changed, and logs that. Unreadable and invalid files are logged once,
     /// and the previous certificates stay in use.
     ///
-    /// Handshakes and connections to nodes do this too. A process that may have none calls it regularly.
+    /// Handshakes and connections to nodes call this method too. A process that may be without both calls it regularly.
     pub fn refresh(&self) {
         // Another thread is already checking the files.
         let Some(mut last) = self.0.files.try_lock() else { return };
@@ -170,8 +185,8 @@ impl Tls {
             return;
         }
         last.checked_at = Instant::now();
-        let dir = &self.0.dir;
-        let files = match CertificateFiles::read(dir) {
+
+        let files = match CertificateFiles::read(&self.0.dir) {
             Ok(files) => files,
             Err(error) => {
                 last.unreadable_count = last.unreadable_count.saturating_add(1);
@@ -182,24 +197,32 @@ impl Tls {
             }
         };
         last.unreadable_count = 0;
-        if files == last.files {
-            return;
+
+        if files != last.files {
+            // Invalid files are remembered too, so that they are logged only once.
+            last.files = files;
+            self.replace_identity(&last.files);
         }
-        last.files = files;
-        match TlsIdentity::new(dir, &last.files) {
-            Ok(identity) => {
-                let role = identity.role.name();
-                *self.0.current.write() = Arc::new(identity);
-                self.0.changes.send_replace(());
-                match self.problem() {
-                    None => tracing::info!(dir = %dir.display(), role, "uses the renewed certificates"),
-                    Some(problem) => {
-                        tracing::error!(dir = %dir.display(), "the new certificates do not work: {problem}");
-                    }
-                }
-            }
+    }
+
+    /// Uses the certificates in `files` from now on, unless they are invalid. Logs the outcome.
+    fn replace_identity(&self, files: &CertificateFiles) {
+        let dir = &self.0.dir;
+        let identity = match TlsIdentity::new(dir, files) {
+            Ok(identity) => identity,
             Err(error) => {
                 tracing::error!(%error, "the new certificates are invalid; the previous ones stay in use");
+                return;
+            }
+        };
+        let role = identity.role.name();
+        *self.0.current.write() = Arc::new(identity);
+        self.0.changes.send_replace(());
+
+        match self.problem() {
+            None => tracing::info!(dir = %dir.display(), role, "uses the renewed certificates"),
+            Some(problem) => {
+                tracing::error!(dir = %dir.display(), "the new certificates do not work: {problem}");
             }
         }
     }
@@ -219,7 +242,7 @@ impl Tls {
 
     /// Returns when the certificate of this process expires.
     pub fn expires_at(&self) -> SystemTime {
-        expiry_of(&self.current().own[0])
+        expiry_of(&self.current().own_chain[0])
     }
 
     /// Returns why other processes refuse the certificate of this one, with the fix; `None` if they accept it.
@@ -228,9 +251,10 @@ impl Tls {
         Some(format!("{}: the certificate {problem}", self.0.dir.join(CERTIFICATE_FILE).display()))
     }
 
+    /// Returns why a node with the authorities of this process would refuse its certificate, and the fix.
     fn own_problem(&self) -> Option<&'static str> {
         let current = self.current();
-        current.client_problem(&current.own)
+        current.client_problem(&current.own_chain)
     }
 
     /// Performs the TLS handshake with a node.
@@ -241,11 +265,16 @@ impl Tls {
     /// *Cancel safety*: dropping the future closes the connection.
     pub async fn connect(&self, stream: TcpStream) -> io::Result<ClientStream> {
         self.refresh();
-        let (connector, peer) = (self.current().client.clone(), stream.peer_addr().ok());
+        let connector = self.current().client.clone();
+        let peer = stream.peer_addr().ok();
         let connected = connector.connect(node_name(), stream).await;
         let stream = connected.map_err(|error| self.report(NODE_CERTIFICATE, peer, error))?;
-        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        if certificate.map(CertificateRole::from_certificate) != Some(Ok(CertificateRole::Node)) {
+
+        // The handshake has verified the authority and the DNS name, but not the role.
+        let (_, connection) = stream.get_ref();
+        let chain = connection.peer_certificates().unwrap_or_default();
+        let role = chain.first().map(CertificateRole::from_certificate);
+        if role != Some(Ok(CertificateRole::Node)) {
             let problem = "lacks the role of a node; issue one with the URI hearth://node";
             let refusal = CertificateRefusal { subject: NODE_CERTIFICATE, problem };
             self.0.warnings.warn(refusal, peer);
@@ -262,7 +291,8 @@ impl Tls {
     /// *Cancel safety*: dropping the future closes the connection.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<ServerStream> {
         self.refresh();
-        let (acceptor, peer) = (self.current().server.clone(), stream.peer_addr().ok());
+        let acceptor = self.current().server.clone();
+        let peer = stream.peer_addr().ok();
         acceptor.accept(stream).await.map_err(|error| self.report(CLIENT_CERTIFICATE, peer, error))
     }
 
@@ -274,7 +304,8 @@ impl Tls {
     /// *Cancel safety*: dropping the future closes the connection.
     pub async fn accept_optional(&self, stream: TcpStream) -> io::Result<ServerStream> {
         self.refresh();
-        let (acceptor, peer) = (self.current().anonymous_server.clone(), stream.peer_addr().ok());
+        let acceptor = self.current().anonymous_server.clone();
+        let peer = stream.peer_addr().ok();
         acceptor.accept(stream).await.map_err(|error| self.report(CLIENT_CERTIFICATE, peer, error))
     }
 }
@@ -288,89 +319,115 @@ impl fmt::Debug for Tls {
 
 impl CertificateFiles {
     fn read(dir: &Path) -> Result<Self, TlsError> {
-        let read = |name: &str| {
-            let path = dir.join(name);
-            std::fs::read(&path).map_err(|source| TlsError::UnreadableFile { path, source })
-        };
         Ok(Self {
-            authority: read(AUTHORITY_FILE)?,
-            certificate: read(CERTIFICATE_FILE)?,
-            key: read(KEY_FILE)?,
+            authority: read_file(dir.join(AUTHORITY_FILE))?,
+            certificate: read_file(dir.join(CERTIFICATE_FILE))?,
+            key: read_file(dir.join(KEY_FILE))?,
         })
     }
 }
 
 impl TlsIdentity {
+    /// Builds the identity from the files of the folder `dir`, which errors name.
     fn new(dir: &Path, files: &CertificateFiles) -> Result<Self, TlsError> {
-        let (authority, certificate) = (dir.join(AUTHORITY_FILE), dir.join(CERTIFICATE_FILE));
-        let mut roots = RootCertStore::empty();
-        for root in certificates(&authority, &files.authority)? {
-            roots.add(root).map_err(|error| malformed(&authority, &error))?;
-        }
-        let roots = Arc::new(roots);
-        let own = certificates(&certificate, &files.certificate)?;
-        let key = dir.join(KEY_FILE);
-        let unusable_key = |error: &dyn fmt::Display| {
-            let fix = "write the key of tls.crt to it, in PEM format and without a passphrase";
-            invalid(&key, &format!("the file contains no usable private key ({error}); {fix}"))
-        };
-        let own_key = PrivateKeyDer::from_pem_slice(&files.key).map_err(|error| unusable_key(&error))?;
-        let role =
-            CertificateRole::from_certificate(&own[0]).map_err(|error| invalid(&certificate, &error))?;
-        let provider = provider();
-        let protocols: Vec<Vec<u8>> = PROTOCOLS.iter().map(|name| name.to_vec()).collect();
+        let parsed = ParsedFiles::parse(dir, files)?;
+        let role = CertificateRole::from_certificate(&parsed.own_chain[0])
+            .map_err(|error| invalid(&parsed.certificate_path, &error))?;
+
         let node_verifier =
-            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&parsed.roots), provider())
                 .build()
-                .map_err(|error| invalid(&authority, &error))?;
-        let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| invalid(&certificate, &error))?
-            .with_webpki_verifier(Arc::clone(&node_verifier))
-            .with_client_auth_cert(own.clone(), own_key.clone_key())
-            .map_err(|error| match error {
-                rustls::Error::InconsistentKeys(_) => {
-                    invalid(&key, &"the key does not belong to tls.crt; replace both files together")
-                }
-                rustls::Error::InvalidCertificate(_) => malformed(&certificate, &error),
-                _ => unusable_key(&error),
-            })?;
-        // A resumed session skips the verification of certificates, which may have expired since.
-        client.resumption = Resumption::disabled();
-        client.alpn_protocols = protocols[..1].to_vec();
-        let verifier = |is_optional: bool| {
-            let verifier =
-                WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
-            let verifier = if is_optional { verifier.allow_unauthenticated() } else { verifier };
-            verifier.build().map_err(|error| invalid(&authority, &error))
-        };
-        let server = |verifier| {
-            let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
-                .with_safe_default_protocol_versions()
-                .map_err(|error| invalid(&certificate, &error))?
-                .with_client_cert_verifier(verifier)
-                .with_single_cert(own.clone(), own_key.clone_key())
-                .map_err(|error| invalid(&certificate, &error))?;
-            config.alpn_protocols = protocols.clone();
-            config.session_storage = Arc::new(NoServerSessionStorage {});
-            config.send_tls13_tickets = 0;
-            Ok(TlsAcceptor::from(Arc::new(config)))
-        };
-        let required = verifier(false)?;
+                .map_err(|error| invalid(&parsed.authority_path, &error))?;
+        let client = parsed.connector(Arc::clone(&node_verifier))?;
+
+        let verifier_builder =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&parsed.roots), provider());
+        let client_verifier =
+            verifier_builder.clone().build().map_err(|error| invalid(&parsed.authority_path, &error))?;
+        let server = parsed.acceptor(Arc::clone(&client_verifier))?;
+
+        let anonymous_verifier = verifier_builder
+            .allow_unauthenticated()
+            .build()
+            .map_err(|error| invalid(&parsed.authority_path, &error))?;
+        let anonymous_server = parsed.acceptor(anonymous_verifier)?;
+
         Ok(Self {
             role,
-            client: TlsConnector::from(Arc::new(client)),
-            server: server(Arc::clone(&required))?,
-            anonymous_server: server(verifier(true)?)?,
-            verifier: required,
+            own_chain: parsed.own_chain,
+            client,
+            server,
+            anonymous_server,
+            client_verifier,
             node_verifier,
-            own,
         })
     }
 
     /// Returns why a node with these authorities refuses a client with this chain of certificates, and the fix.
     fn client_problem(&self, chain: &[CertificateDer<'_>]) -> Option<&'static str> {
-        self.verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).err().as_ref().map(explain)
+        match self.client_verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
+            Ok(_) => None,
+            Err(error) => Some(explain(&error)),
+        }
+    }
+}
+
+impl ParsedFiles {
+    fn parse(dir: &Path, files: &CertificateFiles) -> Result<Self, TlsError> {
+        let authority_path = dir.join(AUTHORITY_FILE);
+        let mut roots = RootCertStore::empty();
+        for root in parse_certificates(&authority_path, &files.authority)? {
+            roots.add(root).map_err(|error| malformed(&authority_path, &error))?;
+        }
+
+        let certificate_path = dir.join(CERTIFICATE_FILE);
+        let own_chain = parse_certificates(&certificate_path, &files.certificate)?;
+
+        let key_path = dir.join(KEY_FILE);
+        let own_key =
+            PrivateKeyDer::from_pem_slice(&files.key).map_err(|error| unusable_key(&key_path, &error))?;
+
+        Ok(Self { authority_path, certificate_path, key_path, roots: Arc::new(roots), own_chain, own_key })
+    }
+
+    /// Returns the client side of handshakes, which checks nodes with `node_verifier`.
+    fn connector(&self, node_verifier: Arc<WebPkiServerVerifier>) -> Result<TlsConnector, TlsError> {
+        let mut config = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| invalid(&self.certificate_path, &error))?
+            .with_webpki_verifier(node_verifier)
+            .with_client_auth_cert(self.own_chain.clone(), self.own_key.clone_key())
+            .map_err(|error| self.explain_unusable_pair(&error))?;
+        // A resumed session skips the verification of certificates, which may have expired since.
+        config.resumption = Resumption::disabled();
+        config.alpn_protocols = vec![HTTP2_PROTOCOL.to_vec()];
+        Ok(TlsConnector::from(Arc::new(config)))
+    }
+
+    /// Returns the server side of handshakes, which checks clients with `client_verifier`.
+    fn acceptor(&self, client_verifier: Arc<dyn ClientCertVerifier>) -> Result<TlsAcceptor, TlsError> {
+        let mut config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| invalid(&self.certificate_path, &error))?
+            .with_client_cert_verifier(client_verifier)
+            .with_single_cert(self.own_chain.clone(), self.own_key.clone_key())
+            .map_err(|error| invalid(&self.certificate_path, &error))?;
+        config.alpn_protocols = vec![HTTP2_PROTOCOL.to_vec(), HTTP1_PROTOCOL.to_vec()];
+        // A resumed session skips the verification of certificates, which may have expired since.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(TlsAcceptor::from(Arc::new(config)))
+    }
+
+    /// Names the file that is at fault when `rustls` refuses the certificate of this process together with its key.
+    fn explain_unusable_pair(&self, error: &rustls::Error) -> TlsError {
+        match error {
+            rustls::Error::InconsistentKeys(_) => {
+                invalid(&self.key_path, &"the key does not belong to tls.crt; replace both files together")
+            }
+            rustls::Error::InvalidCertificate(_) => malformed(&self.certificate_path, error),
+            _ => unusable_key(&self.key_path, error),
+        }
     }
 }
 
@@ -384,21 +441,35 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
-    let all = all.map_err(|error| malformed(path, &error))?;
-    if all.is_empty() {
+fn read_file(path: PathBuf) -> Result<Vec<u8>, TlsError> {
+    std::fs::read(&path).map_err(|source| TlsError::UnreadableFile { path, source })
+}
+
+/// Parses the contents of the PEM file at `path`, which must have at least one certificate.
+fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let mut certificates = Vec::new();
+    for parsed in CertificateDer::pem_slice_iter(pem) {
+        certificates.push(parsed.map_err(|error| malformed(path, &error))?);
+    }
+    if certificates.is_empty() {
         return Err(malformed(path, &"the file contains no certificate"));
     }
-    Ok(all)
+    Ok(certificates)
 }
 
 fn invalid(path: &Path, problem: &dyn fmt::Display) -> TlsError {
     TlsError::InvalidFile { path: path.to_owned(), problem: problem.to_string() }
 }
 
+/// Returns the error for a file that should contain certificates, with the fix.
 fn malformed(path: &Path, problem: &dyn fmt::Display) -> TlsError {
     invalid(path, &format!("{problem}; write an X.509 certificate of version 3 to it, in PEM format"))
+}
+
+/// Returns the error for a file that should contain the private key, with the fix.
+fn unusable_key(path: &Path, problem: &dyn fmt::Display) -> TlsError {
+    let fix = "write the key of tls.crt to it, in PEM format and without a passphrase";
+    invalid(path, &format!("the file contains no usable private key ({problem}); {fix}"))
 }
 
 #[cfg(test)]

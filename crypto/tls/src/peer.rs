@@ -9,7 +9,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::refusal::CLIENT_CERTIFICATE;
 use crate::{CertificateRefusal, CertificateRole, RoleError, ServerStream, Tls};
 
-/// Longest time until a certificate is verified again.
+/// Longest time until a certificate is verified again. It is verified earlier when it expires or the files change.
 const VERIFICATION_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The certificate of a connected peer, which was verified in the handshake.
@@ -24,13 +24,14 @@ pub struct PeerCertificate {
 impl PeerCertificate {
     /// Returns the certificate of the peer of a connection; `None` if it showed none.
     pub fn from_stream(stream: &ServerStream) -> Option<Self> {
-        let chain = stream.get_ref().1.peer_certificates()?;
-        let first = chain.first()?;
+        let (socket, connection) = stream.get_ref();
+        let chain = connection.peer_certificates()?;
+        let end_entity = chain.first()?;
         Some(Self {
-            role: CertificateRole::from_certificate(first),
-            address: stream.get_ref().0.peer_addr().ok(),
+            role: CertificateRole::from_certificate(end_entity),
+            address: socket.peer_addr().ok(),
             chain: chain.iter().map(|certificate| certificate.clone().into_owned()).collect(),
-            expires_at: expiry_of(first),
+            expires_at: expiry_of(end_entity),
         })
     }
 
@@ -66,10 +67,13 @@ impl Tls {
     }
 }
 
-/// Returns when a certificate expires. One that cannot be read has expired.
+/// Returns when a certificate expires. A certificate that cannot be read counts as expired.
 pub(crate) fn expiry_of(certificate: &CertificateDer<'_>) -> SystemTime {
-    let parsed = X509Certificate::from_der(certificate).map(|(_, parsed)| parsed.validity().not_after);
-    let seconds = parsed.map_or(0, |not_after| not_after.timestamp());
+    let not_after_s = match X509Certificate::from_der(certificate) {
+        Ok((_, parsed)) => parsed.validity().not_after.timestamp(),
+        Err(_) => 0,
+    };
+    let not_after_s = u64::try_from(not_after_s).unwrap_or(0);
     // The certificate is valid until the end of this second.
-    SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0).saturating_add(1))
+    SystemTime::UNIX_EPOCH + Duration::from_secs(not_after_s.saturating_add(1))
 }

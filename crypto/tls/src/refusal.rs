@@ -32,8 +32,16 @@ pub struct CertificateRefusal {
 impl CertificateRefusal {
     /// Returns the refusal among the causes of an error, if there is one.
     pub fn find(error: &(dyn Error + 'static)) -> Option<Self> {
-        std::iter::successors(Some(error), |&error| error.source())
-            .find_map(|error| error.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref().copied())
+        let mut cause = error;
+        loop {
+            if let Some(io_error) = cause.downcast_ref::<io::Error>()
+                && let Some(inner) = io_error.get_ref()
+                && let Some(refusal) = inner.downcast_ref::<Self>()
+            {
+                return Some(*refusal);
+            }
+            cause = cause.source()?;
+        }
     }
 }
 
@@ -45,12 +53,12 @@ impl RefusalWarnings {
     /// Logs a warning about the connection with `peer`, unless there is a recent one with the same text.
     pub(crate) fn warn(&self, refusal: CertificateRefusal, peer: Option<SocketAddr>) {
         let peer = peer.map(tracing::field::display);
-        let mut warned = self.0.lock();
-        if warned.get(&refusal).is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
+        let mut warned_at = self.0.lock();
+        if warned_at.get(&refusal).is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
             return;
         }
-        warned.insert(refusal, Instant::now());
-        drop(warned);
+        warned_at.insert(refusal, Instant::now());
+        drop(warned_at);
         tracing::warn!(peer, "closed a TLS connection: {refusal}");
     }
 }
@@ -70,7 +78,8 @@ impl Tls {
         peer: Option<SocketAddr>,
         error: io::Error,
     ) -> io::Error {
-        let (subject, problem) = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        let tls_error = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+        let (subject, problem) = match tls_error {
             Some(cause @ rustls::Error::InvalidCertificate(_)) => (subject, explain(cause)),
             Some(rustls::Error::NoCertificatesPresented) => (subject, "is missing; set its --tls-dir"),
             Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
@@ -89,7 +98,7 @@ impl Tls {
 
     /// Returns what an alert of the peer means for the certificate of this process, if it concerns it.
     fn explain_alert(&self, alert: AlertDescription) -> Option<&'static str> {
-        Some(match alert {
+        let problem = match alert {
             // The alert is the same for a certificate that is not valid yet.
             AlertDescription::CertificateExpired => self
                 .own_problem()
@@ -101,7 +110,8 @@ impl Tls {
             | AlertDescription::UnsupportedCertificate
             | AlertDescription::CertificateUnknown => UNUSABLE,
             _ => return None,
-        })
+        };
+        Some(problem)
     }
 }
 

@@ -59,25 +59,31 @@ impl CertificateRole {
         let (_, certificate) = X509Certificate::from_der(certificate)
             .map_err(|error| RoleError::InvalidCertificate(error.to_string()))?;
         let uris = uris(&certificate)?;
-        let mut roles = uris.iter().filter(|uri| {
-            uri.get(..URI_SCHEME.len()).is_some_and(|scheme| scheme.eq_ignore_ascii_case(URI_SCHEME))
-        });
-        let uri = roles.next().or(uris.first()).ok_or(RoleError::MissingUri)?;
-        if let Some(other) = roles.next() {
-            return Err(RoleError::SeveralRoles(uri.clone(), other.clone()));
-        }
-        match uri.as_str() {
-            NODE_URI => Ok(Self::Node),
-            OPERATOR_URI => Ok(Self::Operator),
-            READER_URI => Ok(Self::Reader),
-            _ => match uri.strip_prefix(TENANT_URI_PREFIX).filter(|name| !name.is_empty()) {
-                Some(name) => Ok(Self::Tenant(name.to_owned())),
-                None => Err(RoleError::UnknownUri(uri.clone())),
+        let role_uris: Vec<&String> = uris.iter().filter(|uri| has_hearth_scheme(uri)).collect();
+        match role_uris[..] {
+            [uri] => Self::from_uri(uri),
+            [first, second, ..] => Err(RoleError::SeveralRoles(first.clone(), second.clone())),
+            [] => match uris.first() {
+                Some(other_uri) => Err(RoleError::UnknownUri(other_uri.clone())),
+                None => Err(RoleError::MissingUri),
             },
         }
     }
 
-    /// Returns the name of the namespace if the owner can access no other one than this.
+    fn from_uri(uri: &str) -> Result<Self, RoleError> {
+        match uri {
+            NODE_URI => Ok(Self::Node),
+            OPERATOR_URI => Ok(Self::Operator),
+            READER_URI => Ok(Self::Reader),
+            _ => match uri.strip_prefix(TENANT_URI_PREFIX) {
+                Some(name) if !name.is_empty() => Ok(Self::Tenant(name.to_owned())),
+                _ => Err(RoleError::UnknownUri(uri.to_owned())),
+            },
+        }
+    }
+
+    /// Returns the name of the namespace to which the owner is confined. `None` for the other roles, and for the default
+    /// namespace.
     pub fn tenant(&self) -> Option<&str> {
         match self {
             Self::Tenant(name) if name != NamespaceId::DEFAULT_NAME => Some(name),
@@ -94,6 +100,11 @@ impl CertificateRole {
             Self::Tenant(_) => "namespace",
         }
     }
+}
+
+/// Whether a URI begins with [`URI_SCHEME`], in upper or lower case.
+fn has_hearth_scheme(uri: &str) -> bool {
+    uri.get(..URI_SCHEME.len()).is_some_and(|scheme| scheme.eq_ignore_ascii_case(URI_SCHEME))
 }
 
 /// Returns all URIs among the names of a certificate.
