@@ -13,9 +13,13 @@ static COMPUTATIONS: Semaphore = Semaphore::const_new(COMPUTATIONS_MAX);
 /// *Cancel safety*: work that has not started is dropped, so requests of closed connections do not accumulate.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let permit = COMPUTATIONS.acquire().await;
-    let done = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
+        // The work keeps its permit even if the caller is cancelled.
         let _permit = permit;
         work()
     });
-    done.await.unwrap_or_else(|broken| std::panic::resume_unwind(broken.into_panic()))
+    match task.await {
+        Ok(result) => result,
+        Err(join_error) => std::panic::resume_unwind(join_error.into_panic()),
+    }
 }

@@ -48,7 +48,7 @@ impl MemoryBudget {
     /// Waits until enough memory is free. `None` if the deadline passes first.
     pub async fn acquire(&self, bytes: usize, deadline: Instant) -> Option<BudgetPermit> {
         let acquiring = Arc::clone(&self.permits).acquire_many_owned(permits_for(bytes));
-        let permit = tokio::time::timeout_at(deadline.into(), acquiring).await.ok()?.ok()?;
+        let Ok(Ok(permit)) = tokio::time::timeout_at(deadline.into(), acquiring).await else { return None };
         Some(BudgetPermit { _permit: permit })
     }
 }
@@ -57,7 +57,9 @@ impl MemoryBudget {
 /// half, so that the share of one peer, which is two thirds, holds two of the largest blocks and some small ones.
 pub fn receive_bytes_max(arena_bytes: u64) -> usize {
     let arena_bytes = usize::try_from(arena_bytes).unwrap_or(usize::MAX);
-    (arena_bytes / 4).max((arena_bytes / 2).min(13 * BLOCK_BYTES_MAX / 4))
+    // Two thirds of this size are a little more than two of the largest blocks.
+    let desired_bytes = 13 * BLOCK_BYTES_MAX / 4;
+    desired_bytes.clamp(arena_bytes / 4, arena_bytes / 2)
 }
 
 fn permits_for(bytes: usize) -> u32 {

@@ -6,15 +6,20 @@ use hearth_cluster::Cluster;
 use hearth_proto::v1;
 use tonic::transport::Channel;
 
+/// Interval of the pings on a connection. Without them, a connection that a network partition has cut would stay open
+/// forever.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time without the answer to a ping after which the connection is closed, so that the next call opens a new one.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Returns a channel that connects when it is first used, within `connect_timeout`. Returns `None` if the
 /// address is invalid.
 pub fn open_channel(cluster: &Cluster, address: &str, connect_timeout: Duration) -> Option<Channel> {
     let endpoint = hearth_tls::grpc_endpoint(address).ok()?;
     let endpoint = endpoint
         .connect_timeout(connect_timeout)
-        // Without keep-alive, a connection that a network partition has cut would stay open forever.
-        .http2_keep_alive_interval(Duration::from_secs(5))
-        .keep_alive_timeout(Duration::from_secs(3));
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
     Some(hearth_tls::connect_grpc_lazy(&endpoint, cluster.tls()))
 }
 

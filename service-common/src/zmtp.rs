@@ -7,6 +7,7 @@
 //! *Source*: <https://rfc.zeromq.org/spec/23/>.
 
 use std::io;
+use std::ops::Range;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::{BudgetPermit, MemoryBudget};
 
-/// Longest time to connect to a publisher.
+/// Longest time to connect to a publisher, with the handshake. A stopped process keeps its port open, but never completes
+/// the handshake.
 pub const PUBLISHER_CONNECT_MS: u64 = 2_000;
 /// Time after which the port of a silent publisher is probed, and after which an unreachable one
 /// counts as restarted.
@@ -36,15 +38,31 @@ const LARGE_MESSAGE_BYTES: usize = 1 << 20;
 /// Limits of the messages of all publishers that are being received or applied.
 const USUAL_MESSAGES_BYTES_MAX: usize = 128 << 20;
 const LARGE_MESSAGES_BYTES_MAX: usize = 256 << 20;
-/// Longest time for a message, in addition to the time that its bytes need at the lowest rate.
+/// Longest time for a message, in addition to the time that its bytes need at the lowest rate. A peer that stops within a
+/// message would otherwise keep its part of the memory budget.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Buffer space for one read.
 const READ_BYTES: usize = 16 << 10;
 
 const GREETING_BYTES: usize = 64;
+/// Positions of the first and the last byte of the signature in a greeting. The bytes between them are padding.
+const SIGNATURE_START: usize = 0;
+const SIGNATURE_END: usize = 9;
+/// Position of the major version in a greeting.
+const MAJOR_VERSION: usize = 10;
+/// The place of the security mechanism's name in a greeting. Zeros follow a shorter name.
+const MECHANISM: Range<usize> = 12..32;
+
+/// Flag of a frame that is not the last part of its message.
 const MORE: u8 = 1;
+/// Flag of a frame whose length has eight bytes instead of one.
 const LONG: u8 = 2;
+/// Flag of a frame that is a command, and no part of a message.
 const COMMAND: u8 = 4;
+/// Length of the flags and the length field of a frame without the flag [`LONG`].
+const SHORT_HEAD_BYTES: usize = 2;
+/// Length of the flags and the length field of a frame with the flag [`LONG`].
+const LONG_HEAD_BYTES: usize = 9;
 
 static USUAL_MESSAGES: LazyLock<MemoryBudget> = LazyLock::new(|| MemoryBudget::new(USUAL_MESSAGES_BYTES_MAX));
 static LARGE_MESSAGES: LazyLock<MemoryBudget> = LazyLock::new(|| MemoryBudget::new(LARGE_MESSAGES_BYTES_MAX));
@@ -93,6 +111,14 @@ struct Frame {
     body: Bytes,
 }
 
+/// The fields that precede the body of a frame.
+#[derive(Clone, Copy)]
+struct FrameHead {
+    flags: u8,
+    head_bytes: usize,
+    body_bytes: usize,
+}
+
 impl ZmtpSocket {
     /// Connects to a publisher at `host:port` and subscribes to all topics.
     ///
@@ -122,9 +148,10 @@ impl ZmtpSocket {
             socket.receive_ready().await?;
             Ok(socket)
         };
-        timeout(Duration::from_millis(PUBLISHER_CONNECT_MS), handshake)
-            .await
-            .map_err(|_| ZmtpError::Timeout)?
+        match timeout(Duration::from_millis(PUBLISHER_CONNECT_MS), handshake).await {
+            Ok(result) => result,
+            Err(_) => Err(ZmtpError::Timeout),
+        }
     }
 
     fn new(stream: TcpStream) -> io::Result<Self> {
@@ -143,22 +170,29 @@ impl ZmtpSocket {
         })
     }
 
+    /// Exchanges greetings, and checks that the peer supports version 3 without authentication.
     async fn greet(&mut self) -> Result<(), ZmtpError> {
         let mut greeting = [0; GREETING_BYTES];
-        (greeting[0], greeting[9], greeting[10]) = (0xff, 0x7f, 3);
-        greeting[12..16].copy_from_slice(b"NULL");
+        greeting[SIGNATURE_START] = 0xff;
+        greeting[SIGNATURE_END] = 0x7f;
+        greeting[MAJOR_VERSION] = 3;
+        greeting[MECHANISM][..4].copy_from_slice(b"NULL");
         self.stream.write_all(&greeting).await?;
+
         while self.received.len() < GREETING_BYTES {
             self.read().await?;
         }
         let peer_greeting = self.received.split_to(GREETING_BYTES);
-        let is_known = peer_greeting[0] == 0xff && peer_greeting[9] & 1 == 1 && peer_greeting[10] >= 3;
-        if !is_known || peer_greeting[12..32] != greeting[12..32] {
+        let has_signature = peer_greeting[SIGNATURE_START] == 0xff && peer_greeting[SIGNATURE_END] & 1 == 1;
+        let supports_version = peer_greeting[MAJOR_VERSION] >= greeting[MAJOR_VERSION];
+        let has_same_mechanism = peer_greeting[MECHANISM] == greeting[MECHANISM];
+        if !(has_signature && supports_version && has_same_mechanism) {
             return Err(ZmtpError::Greeting);
         }
         Ok(())
     }
 
+    /// Sends the READY command, which states the type of this socket.
     async fn send_ready(&mut self, socket_type: &str) -> Result<(), ZmtpError> {
         let mut ready = BytesMut::new();
         put_name(&mut ready, "READY");
@@ -180,10 +214,10 @@ impl ZmtpSocket {
                     self.waiting_since = None;
                     return Ok(());
                 }
-                Some((b"ERROR", why)) => {
+                Some((b"ERROR", data)) => {
                     // The text has a length of one byte, like the name of a command.
-                    let (why, _) = split_command(why).unwrap_or_default();
-                    return Err(ZmtpError::Refused(String::from_utf8_lossy(why).into_owned()));
+                    let (reason, _) = split_command(data).unwrap_or_default();
+                    return Err(ZmtpError::Refused(String::from_utf8_lossy(reason).into_owned()));
                 }
                 _ => {}
             }
@@ -209,22 +243,32 @@ impl ZmtpSocket {
             self.flush_replies().await?;
             let Frame { flags, body } = self.read_frame().await?;
             if flags & COMMAND != 0 {
-                // The body has a TTL of two bytes and a context, which the PONG repeats.
-                if let Some((b"PING", ping)) = split_command(&body) {
-                    let mut pong = BytesMut::new();
-                    put_name(&mut pong, "PONG");
-                    pong.put_slice(ping.get(2..).unwrap_or_default());
-                    self.replies = encode_frame(COMMAND, &pong);
+                self.answer_ping(&body);
+                // A command between the parts of a message does not extend the deadline of the message.
+                if self.parts.is_empty() {
+                    self.waiting_since = None;
                 }
-                self.waiting_since.take_if(|_| self.parts.is_empty());
                 continue;
             }
+
             self.parts.push(body);
             if flags & MORE == 0 {
-                (self.announced_bytes, self.waiting_since) = (0, None);
+                self.announced_bytes = 0;
+                self.waiting_since = None;
                 return Ok(std::mem::take(&mut self.parts));
             }
         }
+    }
+
+    /// Prepares a PONG if the command is a PING. Other commands need no reply.
+    fn answer_ping(&mut self, command: &[u8]) {
+        let Some((b"PING", ping)) = split_command(command) else { return };
+        // The data has a TTL of two bytes and a context, which the PONG repeats.
+        let context = ping.get(2..).unwrap_or_default();
+        let mut pong = BytesMut::new();
+        put_name(&mut pong, "PONG");
+        pong.put_slice(context);
+        self.replies = encode_frame(COMMAND, &pong);
     }
 
     /// Returns the memory of the last message, which the caller keeps as long as the message.
@@ -242,87 +286,109 @@ impl ZmtpSocket {
     /// Reads the next complete frame.
     async fn read_frame(&mut self) -> Result<Frame, ZmtpError> {
         loop {
-            if let Some((head, flags, len)) = parse_head(&self.received)? {
-                if flags & COMMAND == 0 {
-                    self.admit_part(len)?;
-                } else if len > SMALL_MESSAGE_BYTES {
+            if let Some(head) = parse_head(&self.received)? {
+                // The limits are checked before the body arrives, so that it takes no memory beyond them.
+                if head.flags & COMMAND == 0 {
+                    self.admit_part(head.body_bytes)?;
+                } else if head.body_bytes > SMALL_MESSAGE_BYTES {
                     return Err(ZmtpError::TooLong);
                 }
-                if self.received.len() >= head + len {
-                    return Ok(Frame { flags, body: self.take_body(head, len) });
+                if self.received.len() >= head.head_bytes + head.body_bytes {
+                    return Ok(Frame { flags: head.flags, body: self.take_body(head) });
                 }
             }
             self.read().await?;
         }
     }
 
-    /// Checks the limits for the next part of a message, and takes memory for all its parts.
-    fn admit_part(&mut self, len: usize) -> Result<(), ZmtpError> {
-        let before: usize = self.parts.iter().map(Bytes::len).sum();
-        if len > MESSAGE_BYTES_MAX - before || self.parts.len() >= PARTS_MAX {
+    /// Checks the limits for the next part of a message, and takes memory for all its parts. The call is repeated while
+    /// the part arrives, and takes the memory only the first time.
+    fn admit_part(&mut self, part_bytes: usize) -> Result<(), ZmtpError> {
+        let earlier_bytes: usize = self.parts.iter().map(Bytes::len).sum();
+        debug_assert!(earlier_bytes <= MESSAGE_BYTES_MAX, "each earlier part was admitted (INV-BOUND)");
+        if part_bytes > MESSAGE_BYTES_MAX - earlier_bytes || self.parts.len() >= PARTS_MAX {
             return Err(ZmtpError::TooLong);
         }
-        let bytes = before + len;
-        if bytes > self.announced_bytes.max(SMALL_MESSAGE_BYTES) {
-            let budget = if bytes > LARGE_MESSAGE_BYTES { &LARGE_MESSAGES } else { &USUAL_MESSAGES };
-            self.memory = Some(budget.try_acquire(bytes).ok_or(ZmtpError::Overloaded)?);
+
+        let message_bytes = earlier_bytes + part_bytes;
+        let has_grown = message_bytes > self.announced_bytes;
+        if has_grown && message_bytes > SMALL_MESSAGE_BYTES {
+            let budget = if message_bytes > LARGE_MESSAGE_BYTES { &LARGE_MESSAGES } else { &USUAL_MESSAGES };
+            let permit = budget.try_acquire(message_bytes).ok_or(ZmtpError::Overloaded)?;
+            self.memory = Some(permit);
         }
-        self.announced_bytes = bytes;
+        self.announced_bytes = message_bytes;
         Ok(())
     }
 
-    /// Removes the first frame from the buffer. A small body does not keep the buffer in memory, and the socket does not
-    /// keep the buffer of a large one.
-    fn take_body(&mut self, head: usize, len: usize) -> Bytes {
-        let end = head + len;
-        if len > SMALL_MESSAGE_BYTES {
+    /// Removes the first frame from the buffer, and returns its body.
+    fn take_body(&mut self, head: FrameHead) -> Bytes {
+        let start = head.head_bytes;
+        let end = start + head.body_bytes;
+        if head.body_bytes > SMALL_MESSAGE_BYTES {
+            // A large body takes the buffer with it, so that the socket does not keep that memory.
             let rest = BytesMut::from(&self.received[end..]);
-            return std::mem::replace(&mut self.received, rest).freeze().slice(head..end);
+            let buffer = std::mem::replace(&mut self.received, rest);
+            return buffer.freeze().slice(start..end);
         }
-        let body = Bytes::copy_from_slice(&self.received[head..end]);
+        // A small body is copied, so that it does not keep the whole buffer in memory.
+        let body = Bytes::copy_from_slice(&self.received[start..end]);
         self.received.advance(end);
         body
     }
 
+    /// Appends the next bytes of the peer to the buffer. Only the wait for the rest of a message has a deadline.
     async fn read(&mut self) -> Result<(), ZmtpError> {
         if self.received.is_empty() && self.received.capacity() > 2 * READ_BYTES {
             // Free a large buffer after use. There may be a thousand idle engines.
             self.received = BytesMut::new();
         }
         self.received.reserve(READ_BYTES);
-        let is_within_message = !self.received.is_empty() || !self.parts.is_empty();
+
+        let deadline = self.message_deadline();
         // Bytes behind the current frame are in no budget yet.
         let mut space = (&mut self.received).limit(READ_BYTES);
-        let read = self.stream.read_buf(&mut space);
-        let count = if is_within_message {
-            let transfer_ms = self.announced_bytes as u64 * 1_000 / TRANSFER_BYTES_PER_SECOND_MIN;
-            let since = *self.waiting_since.get_or_insert_with(Instant::now);
-            let deadline = since + STALL_TIMEOUT + Duration::from_millis(transfer_ms);
-            timeout_at(deadline, read).await.map_err(|_| ZmtpError::Timeout)??
-        } else {
-            read.await?
+        let reading = self.stream.read_buf(&mut space);
+        let read_result = match deadline {
+            Some(deadline) => timeout_at(deadline, reading).await.map_err(|_| ZmtpError::Timeout)?,
+            None => reading.await,
         };
-        if count == 0 { Err(ZmtpError::Closed) } else { Ok(()) }
+        let read_bytes = read_result?;
+        if read_bytes == 0 {
+            return Err(ZmtpError::Closed);
+        }
+        Ok(())
+    }
+
+    /// Returns the time by which the current message must be complete, counted from the first call for this message.
+    /// `None` between messages.
+    fn message_deadline(&mut self) -> Option<Instant> {
+        if self.received.is_empty() && self.parts.is_empty() {
+            return None;
+        }
+        let transfer_ms = self.announced_bytes as u64 * 1_000 / TRANSFER_BYTES_PER_SECOND_MIN;
+        let waiting_since = *self.waiting_since.get_or_insert_with(Instant::now);
+        Some(waiting_since + STALL_TIMEOUT + Duration::from_millis(transfer_ms))
     }
 }
 
-/// Parses the header of the first frame: its length, the flags and the length of the body. `None` if
-/// it is incomplete.
-fn parse_head(received: &[u8]) -> Result<Option<(usize, u8, usize)>, ZmtpError> {
+/// Parses the head of the first frame. `None` if it is incomplete.
+fn parse_head(received: &[u8]) -> Result<Option<FrameHead>, ZmtpError> {
     let Some((&flags, rest)) = received.split_first() else { return Ok(None) };
     if flags & !(MORE | LONG | COMMAND) != 0 {
         return Err(ZmtpError::InvalidFrame);
     }
     if flags & LONG == 0 {
-        return Ok(rest.first().map(|len| (2, flags, usize::from(*len))));
+        let Some(&len) = rest.first() else { return Ok(None) };
+        return Ok(Some(FrameHead { flags, head_bytes: SHORT_HEAD_BYTES, body_bytes: usize::from(len) }));
     }
     let Some(len) = rest.first_chunk() else { return Ok(None) };
-    let len = usize::try_from(u64::from_be_bytes(*len)).map_err(|_| ZmtpError::TooLong)?;
-    Ok(Some((9, flags, len)))
+    let body_bytes = usize::try_from(u64::from_be_bytes(*len)).map_err(|_| ZmtpError::TooLong)?;
+    Ok(Some(FrameHead { flags, head_bytes: LONG_HEAD_BYTES, body_bytes }))
 }
 
 fn encode_frame(flags: u8, body: &[u8]) -> BytesMut {
-    let mut frame = BytesMut::with_capacity(9 + body.len());
+    let mut frame = BytesMut::with_capacity(LONG_HEAD_BYTES + body.len());
     match u8::try_from(body.len()) {
         Ok(len) => frame.put_slice(&[flags, len]),
         Err(_) => {
@@ -334,6 +400,7 @@ fn encode_frame(flags: u8, body: &[u8]) -> BytesMut {
     frame
 }
 
+/// Appends the name of a command or a property, after one byte with its length.
 fn put_name(command: &mut BytesMut, name: &str) {
     command.put_u8(name.len() as u8);
     command.put_slice(name.as_bytes());

@@ -12,6 +12,8 @@ use super::status::malformed;
 
 /// Part of a call's time that is reserved for the transmission of the answer.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
+/// Largest number of digits in a gRPC timeout.
+const TIMEOUT_DIGITS_MAX: usize = 8;
 
 /// The namespace of a caller. The authorization of a call adds it to the extensions of the request.
 #[derive(Debug, Clone, Copy)]
@@ -20,7 +22,10 @@ pub struct CallerNamespace(pub NamespaceId);
 /// Returns the namespace of a call: the tenant's namespace if the caller is a tenant, and otherwise the default
 /// namespace.
 pub fn namespace_of<T>(request: &tonic::Request<T>) -> NamespaceId {
-    request.extensions().get::<CallerNamespace>().map_or(NamespaceId::DEFAULT, |caller| caller.0)
+    match request.extensions().get() {
+        Some(&CallerNamespace(namespace)) => namespace,
+        None => NamespaceId::DEFAULT,
+    }
 }
 
 /// Returns the time by which a call must be answered, so that the answer reaches the caller before its
@@ -37,18 +42,26 @@ pub fn refresh_deadline_of(metadata: &MetadataMap) -> Instant {
 
 /// Returns the time that a call has on this node: the timeout of the caller, less the reserve for the answer.
 fn time_limit_of(metadata: &MetadataMap) -> Duration {
-    let requested = metadata.get("grpc-timeout").and_then(|value| parse_timeout(value.to_str().ok()?));
-    let limit = requested.unwrap_or(Duration::from_millis(CALL_DEADLINE_MS_DEFAULT));
-    let limit = limit.min(Duration::from_millis(CALL_DEADLINE_MS_MAX));
-    limit - RESPONSE_MARGIN.min(limit / 4)
+    let header = metadata.get("grpc-timeout").and_then(|value| value.to_str().ok());
+    let timeout = match header.and_then(parse_timeout) {
+        Some(requested) => requested.min(Duration::from_millis(CALL_DEADLINE_MS_MAX)),
+        None => Duration::from_millis(CALL_DEADLINE_MS_DEFAULT),
+    };
+    // The whole margin would leave a short call no time at all.
+    let margin = RESPONSE_MARGIN.min(timeout / 4);
+    timeout - margin
 }
 
 /// Parses a gRPC timeout: up to eight digits and a unit.
 ///
 /// *Source*: gRPC over HTTP/2, "Timeout".
 fn parse_timeout(text: &str) -> Option<Duration> {
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let count: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
+    let digit_count = text.len().checked_sub(1)?;
+    if digit_count > TIMEOUT_DIGITS_MAX {
+        return None;
+    }
+    let (digits, unit) = text.split_at_checked(digit_count)?;
+    let count: u64 = digits.parse().ok()?;
     Some(match unit {
         "H" => Duration::from_secs(count * 3_600),
         "M" => Duration::from_secs(count * 60),
@@ -62,7 +75,7 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 
 /// Parses the key of a block.
 pub fn key_of(bytes: &[u8]) -> Result<BlockKey, Status> {
-    BlockKey::try_from(bytes).map_err(|e| malformed(e.to_string()))
+    BlockKey::try_from(bytes).map_err(|error| malformed(error.to_string()))
 }
 
 /// Parses the keys of a call and checks that there are at least `min_count`.

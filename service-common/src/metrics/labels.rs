@@ -29,18 +29,35 @@ impl<K: Hash + Eq> BoundedLabel<K> {
         K: Borrow<Q>,
         Q: Hash + Eq + ToOwned<Owned = K> + ?Sized,
     {
-        let find = |values: &HashMap<K, Arc<str>>| {
-            values
-                .get(key)
-                .cloned()
-                .or_else(|| (values.len() >= LABEL_VALUES_MAX).then(|| OTHER_LABEL.into()))
-        };
-        if let Some(value) = find(&self.0.read()) {
+        let existing = Self::find(&self.0.read(), key);
+        if let Some(value) = existing {
             return value;
         }
+
         let name = name();
         let mut values = self.0.write();
-        find(&values).unwrap_or_else(|| Arc::clone(values.entry(key.to_owned()).or_insert(name.into())))
+        // Another thread may have added a value while no lock was held.
+        if let Some(value) = Self::find(&values, key) {
+            return value;
+        }
+        let value: Arc<str> = name.into();
+        values.insert(key.to_owned(), Arc::clone(&value));
+        value
+    }
+
+    /// Returns the value of a known key, or [`OTHER_LABEL`] if `values` is full. `None` if the key can be added.
+    fn find<Q>(values: &HashMap<K, Arc<str>>, key: &Q) -> Option<Arc<str>>
+    where
+        K: Borrow<Q>,
+        Q: Hash + Eq + ?Sized,
+    {
+        if let Some(value) = values.get(key) {
+            return Some(Arc::clone(value));
+        }
+        if values.len() >= LABEL_VALUES_MAX {
+            return Some(OTHER_LABEL.into());
+        }
+        None
     }
 }
 

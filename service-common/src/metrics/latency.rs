@@ -69,7 +69,7 @@ impl LatencyMetric {
     /// Returns the histogram with these labels. The call takes a lock, so the caller keeps the result.
     pub fn register(&self, labels: &[Label]) -> &'static LatencyHistogram {
         let mut histograms = self.histograms.lock();
-        if let Some((_, histogram)) = histograms.iter().find(|(known, _)| known == labels) {
+        if let Some((_, histogram)) = histograms.iter().find(|(registered, _)| registered == labels) {
             return histogram;
         }
         let histogram = Box::leak(Box::default());
@@ -82,16 +82,7 @@ impl LatencyMetric {
         let Self { name, description, .. } = self;
         writeln!(text, "# HELP {name} {description}\n# TYPE {name} histogram")?;
         for (labels, histogram) in self.histograms.lock().iter() {
-            let labels: String = labels.iter().map(|(name, value)| format!("{name}=\"{value}\",")).collect();
-            let bounds = BOUNDS_US.iter().map(|us| (*us as f64 / 1e6).to_string()).chain(["+Inf".into()]);
-            let mut total = 0;
-            for (bound, count) in bounds.zip(&histogram.counts) {
-                total += count.load(Ordering::Relaxed);
-                writeln!(text, "{name}_bucket{{{labels}le=\"{bound}\"}} {total}")?;
-            }
-            let labels = labels.strip_suffix(',').map(|labels| format!("{{{labels}}}")).unwrap_or_default();
-            let sum_s = histogram.sum_ns.load(Ordering::Relaxed) as f64 / 1e9;
-            writeln!(text, "{name}_sum{labels} {sum_s}\n{name}_count{labels} {total}")?;
+            histogram.render(name, labels, text)?;
         }
         writeln!(text)
     }
@@ -100,14 +91,40 @@ impl LatencyMetric {
 impl LatencyHistogram {
     /// Adds one sample.
     pub fn record(&self, duration: Duration) {
-        let ns = duration.as_nanos() as u64;
-        self.sum_ns.fetch_add(ns, Ordering::Relaxed);
-        self.counts[BOUNDS_US.partition_point(|us| us * 1_000 < ns)].fetch_add(1, Ordering::Relaxed);
+        let duration_ns = duration.as_nanos() as u64;
+        let bucket = BOUNDS_US.partition_point(|bound_us| bound_us * 1_000 < duration_ns);
+        self.sum_ns.fetch_add(duration_ns, Ordering::Relaxed);
+        self.counts[bucket].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the timer of an operation that began at `started_at`.
     pub fn time_from(&'static self, started_at: Instant) -> LatencyTimer {
         LatencyTimer { histogram: self, started_at }
+    }
+
+    /// Writes the buckets, the sum and the count in the text format of Prometheus.
+    fn render(&self, metric_name: &str, labels: &[Label], text: &mut String) -> std::fmt::Result {
+        let labels_with_comma: String =
+            labels.iter().map(|(name, value)| format!("{name}=\"{value}\",")).collect();
+
+        // In Prometheus, each bucket includes the samples of the buckets before it.
+        let mut total_count = 0;
+        for (bucket, count) in self.counts.iter().enumerate() {
+            total_count += count.load(Ordering::Relaxed);
+            let bound_s = match BOUNDS_US.get(bucket) {
+                Some(&bound_us) => (bound_us as f64 / 1e6).to_string(),
+                None => "+Inf".to_owned(),
+            };
+            writeln!(text, "{metric_name}_bucket{{{labels_with_comma}le=\"{bound_s}\"}} {total_count}")?;
+        }
+
+        let labels_in_braces = match labels_with_comma.strip_suffix(',') {
+            Some(labels) => format!("{{{labels}}}"),
+            None => String::new(),
+        };
+        let sum_s = self.sum_ns.load(Ordering::Relaxed) as f64 / 1e9;
+        writeln!(text, "{metric_name}_sum{labels_in_braces} {sum_s}")?;
+        writeln!(text, "{metric_name}_count{labels_in_braces} {total_count}")
     }
 }
 
