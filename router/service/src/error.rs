@@ -12,7 +12,7 @@ use hearth_router::stored::LayoutError;
 use hearth_router::workers::RoutingError;
 use tonic::{Code, Status};
 
-use crate::json::ErrorResponse;
+use crate::json::{ErrorResponse, JsonError};
 
 /// Largest number of event sources that the router follows.
 pub(crate) const ROUTER_PUBLISHERS_MAX: usize = 4_096;
@@ -21,7 +21,7 @@ pub(crate) const ROUTER_PUBLISHERS_MAX: usize = 4_096;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
     #[error(transparent)]
-    Json(#[from] crate::json::JsonError),
+    Json(#[from] JsonError),
     #[error("{0} is missing; add it")]
     Missing(&'static str),
     #[error("a chain needs exactly one of `token_ids`, `seq_hashes` and `block_hashes`; omit the others")]
@@ -80,7 +80,7 @@ pub(crate) enum ApiError {
     #[error(transparent)]
     Range(#[from] RangeError),
     #[error(transparent)]
-    Ask(#[from] RoutingError),
+    Routing(#[from] RoutingError),
 }
 
 /// Reason why a source cannot be followed. Each message names the fix.
@@ -99,40 +99,43 @@ pub(crate) enum FollowError {
 }
 
 impl ApiError {
-    fn code(&self) -> Code {
+    fn grpc_code(&self) -> Code {
         match self {
             Self::UnknownWorker | Self::NoNamedEngine | Self::UnknownModel { .. } => Code::NotFound,
             Self::TooManyExplanations | Self::TooManyEngines => Code::ResourceExhausted,
             // This includes workers that do not respond. `UNAVAILABLE` would mean that the router itself does not.
-            Self::Ask(error) if error.kind() != ErrorKind::FixRequest => Code::ResourceExhausted,
+            Self::Routing(error) if error.kind() != ErrorKind::FixRequest => Code::ResourceExhausted,
             _ => Code::InvalidArgument,
+        }
+    }
+
+    /// Returns the HTTP status. It follows from the gRPC code, except where HTTP has a more precise one.
+    fn http_status(&self) -> StatusCode {
+        match self {
+            Self::Query(_)
+            | Self::StoredChainTooLong
+            | Self::TooManyMeasurements
+            | Self::Json(JsonError::TooManyValues) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Routing(RoutingError::Place(error)) if error.has_no_available_worker() => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            _ => match self.grpc_code() {
+                Code::NotFound => StatusCode::NOT_FOUND,
+                Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+                _ => StatusCode::BAD_REQUEST,
+            },
         }
     }
 }
 
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Self {
-        Self::new(error.code(), error.to_string())
+        Self::new(error.grpc_code(), error.to_string())
     }
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let code = match (&self, self.code()) {
-            (
-                Self::Query(_)
-                | Self::StoredChainTooLong
-                | Self::TooManyMeasurements
-                | Self::Json(crate::json::JsonError::TooManyValues),
-                _,
-            ) => StatusCode::PAYLOAD_TOO_LARGE,
-            (Self::Ask(RoutingError::Place(error)), _) if error.has_no_available_worker() => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
-            (_, Code::NotFound) => StatusCode::NOT_FOUND,
-            (_, Code::ResourceExhausted) => StatusCode::TOO_MANY_REQUESTS,
-            _ => StatusCode::BAD_REQUEST,
-        };
-        (code, Json(ErrorResponse { error: self.to_string() })).into_response()
+        (self.http_status(), Json(ErrorResponse { error: self.to_string() })).into_response()
     }
 }

@@ -36,18 +36,20 @@ pub fn local_http_routes() -> Router {
         .route("/health", get(|| async { "alive\n" }))
 }
 
+/// Makes the routes refuse bodies above [`ROUTER_REQUEST_BYTES_MAX`], with an error in JSON.
 fn limit_bodies(routes: Router) -> Router {
     routes.layer(DefaultBodyLimit::max(ROUTER_REQUEST_BYTES_MAX)).layer(map_response(explain_size_limit))
 }
 
 /// Replaces the plain-text response to an oversized body by a JSON error that states the limit.
-async fn explain_size_limit(answer: Response) -> Response {
-    let is_json = |answer: &Response| {
-        let kind = answer.headers().get(header::CONTENT_TYPE);
-        kind.is_some_and(|kind| kind.as_bytes() == b"application/json")
-    };
-    if answer.status() != StatusCode::PAYLOAD_TOO_LARGE || is_json(&answer) {
-        return answer;
+async fn explain_size_limit(response: Response) -> Response {
+    if response.status() != StatusCode::PAYLOAD_TOO_LARGE {
+        return response;
+    }
+    // The handlers use this status for other limits, which their JSON errors already state.
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    if content_type.is_some_and(|content_type| content_type.as_bytes() == b"application/json") {
+        return response;
     }
     let error = format!("the request is larger than {ROUTER_REQUEST_BYTES_MAX} bytes; split it");
     (StatusCode::PAYLOAD_TOO_LARGE, Json(ErrorResponse { error })).into_response()

@@ -33,7 +33,8 @@ pub(crate) fn parse_json<T: DeserializeOwned>(
     body: &[u8],
     tokens_depth: Option<usize>,
 ) -> Result<T, JsonError> {
-    if count_values(body, tokens_depth.map(|depth| (depth, "token_ids"))) > JSON_VALUES_MAX {
+    let token_list = tokens_depth.map(|depth| (depth, "token_ids"));
+    if count_values(body, token_list) > JSON_VALUES_MAX {
         return Err(JsonError::TooManyValues);
     }
     Ok(serde_json::from_slice(body)?)

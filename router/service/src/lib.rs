@@ -128,6 +128,7 @@ impl Clock {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
+    /// Converts a time of this clock to an `Instant`.
     fn instant(self, at_ms: u64) -> Instant {
         self.started_at + Duration::from_millis(at_ms)
     }
@@ -141,20 +142,29 @@ impl Clock {
 
 /// Current Unix time in milliseconds. The expiry of reservations uses it.
 fn unix_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    since_epoch.as_millis() as u64
+}
+
+/// Returns a text field of a protobuf message, or `None` if it is empty, which stands for an absent value.
+fn non_empty(text: &str) -> Option<&str> {
+    if text.is_empty() { None } else { Some(text) }
 }
 
 /// Runs the work for a request. A long request runs on a thread for blocking work, so that it does not delay others.
-async fn run_request<T: Send + 'static>(is_long: bool, work: impl FnOnce() -> T + Send + 'static) -> T {
-    if is_long { run_blocking(work).await } else { work() }
+async fn run_request<T: Send + 'static>(
+    request_bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    if request_bytes > ROUTER_SHORT_REQUEST_BYTES { run_blocking(work).await } else { work() }
 }
 
 impl Routing {
     /// Creates a router that follows no publisher yet. Its tasks run on `threads` and end when
     /// `stop` is cancelled.
     pub fn new(bytes_max: usize, threads: Handle, stop: CancellationToken) -> Self {
-        let id = uuid::Uuid::new_v4().as_u64_pair();
-        let settings = CatalogSettings::new(bytes_max, [id.0, id.1]);
+        let random_seed: [u64; 2] = uuid::Uuid::new_v4().as_u64_pair().into();
+        let settings = CatalogSettings::new(bytes_max, random_seed);
         Self(Arc::new(RoutingInner {
             catalog: Arc::new(Catalog::new(settings)),
             bytes_max,
@@ -202,12 +212,13 @@ impl Routing {
         cluster_id: ClusterId,
         http_routes: axum::Router,
     ) -> Routes {
-        let router = RouterServer::new(RouterApi(self.clone()));
+        let router = RouterServer::new(RouterApi { routing: self.clone() });
+        let engines = EnginesServer::new(EnginesApi { routing: self.clone() });
         let nodes =
             RouterNodesServer::new(RouterNodesService { routing: self.clone(), cluster_id, http_routes });
         routes
             .add_service(router.max_decoding_message_size(ROUTER_REQUEST_BYTES_MAX))
-            .add_service(EnginesServer::new(EnginesApi(self.clone())))
+            .add_service(engines)
             .add_service(nodes.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
     }
 

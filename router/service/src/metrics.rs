@@ -13,7 +13,8 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
 use crate::Routing;
-use crate::partition_names::model_and_salt;
+use crate::ingest::PublisherCounts;
+use crate::partition_names::served_name;
 
 /// Records lookups and placements.
 pub(crate) struct RouterMetrics {
@@ -44,7 +45,7 @@ impl RouterMetrics {
 
     /// Counts the tokens that an engine has reported.
     pub(crate) fn count_prompt_tokens(&self, model: &str, tokens: &PromptTokens) {
-        let model = self.models.value(model, || model.to_owned());
+        let model = self.model_label(model);
         for (source, count) in
             [("engine", tokens.engine), ("hearth", tokens.hearth), ("computed", tokens.computed)]
         {
@@ -57,14 +58,13 @@ impl RouterMetrics {
 
     /// Counts the first missing block of a chain, if there is one.
     pub(crate) fn count_miss(&self, partition: &PartitionKey, miss: Option<&Miss>) {
-        if let Some(miss) = miss {
-            counter!("hearth_router_misses_total", "model" => self.model_label(partition), "reason" => reason_label(miss.reason()))
-                .increment(1);
-        }
+        let Some(miss) = miss else { return };
+        let model = self.model_label(served_name(partition));
+        let reason = reason_label(miss.reason());
+        counter!("hearth_router_misses_total", "model" => model, "reason" => reason).increment(1);
     }
 
-    fn model_label(&self, partition: &PartitionKey) -> Arc<str> {
-        let (model, _) = model_and_salt(partition);
+    fn model_label(&self, model: &str) -> Arc<str> {
         self.models.value(model, || model.to_owned())
     }
 }
@@ -138,6 +138,7 @@ impl Routing {
     /// Copies the current values of the catalog and the fleet into the exporter.
     pub fn refresh_metrics(&self) {
         gauge!("hearth_router_active").set(f64::from(self.is_active()));
+
         let mut exported = self.metrics().exported_partitions.lock();
         for key in exported.drain(..) {
             // The exporter keeps the last value of a gauge, so a former router would still report its index.
@@ -149,12 +150,13 @@ impl Routing {
             set_partition_gauges(partition.key(), &partition.stats());
             exported.push(partition.key().clone());
         }
+
         let EvictionCounts { runs, copies } = self.0.catalog.evicted();
         counter!("hearth_router_evicted_runs_total").absolute(runs);
         counter!("hearth_router_evicted_blocks_total").absolute(copies);
         gauge!("hearth_router_reserved_requests").set(self.fleet().reservation_count() as f64);
         set_budget("router", self.0.catalog.bytes(), self.0.bytes_max);
-        if let Some((connected, disconnected)) = self.count_publishers() {
+        if let Some(PublisherCounts { connected, disconnected }) = self.count_publishers() {
             gauge!("hearth_router_publishers", "state" => "connected").set(connected as f64);
             gauge!("hearth_router_publishers", "state" => "disconnected").set(disconnected as f64);
         }

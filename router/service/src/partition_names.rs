@@ -8,7 +8,7 @@ use hearth_router::catalog::PartitionKey;
 pub(crate) const DEFAULT_TENANT: &str = "default";
 /// Separator between a model and a salt, which keeps its blocks apart from those of other
 /// deployments of the model.
-const SALT: char = '\u{1f}';
+const SALT_SEPARATOR: char = '\u{1f}';
 
 /// Returns the tenant, or the default one if it is empty.
 pub(crate) fn tenant_or_default(tenant: &str) -> &str {
@@ -17,7 +17,7 @@ pub(crate) fn tenant_or_default(tenant: &str) -> &str {
 
 /// Returns the model name for a partition, with the salt if there is one.
 pub(crate) fn model_with_salt<'a>(model: &'a str, salt: &str) -> Cow<'a, str> {
-    if salt.is_empty() { model.into() } else { format!("{model}{SALT}{salt}").into() }
+    if salt.is_empty() { model.into() } else { format!("{model}{SALT_SEPARATOR}{salt}").into() }
 }
 
 /// Returns the model and the salt from the name of a partition.
@@ -25,9 +25,15 @@ pub(crate) fn model_and_salt(partition: &PartitionKey) -> (&str, Option<&str>) {
     split_salt(partition.model())
 }
 
-/// Reverses [`model_with_salt`].
+/// Returns the model of a partition as requests name it, without the salt.
+pub(crate) fn served_name(partition: &PartitionKey) -> &str {
+    let (model, _) = model_and_salt(partition);
+    model
+}
+
+/// Splits a name that [`model_with_salt`] has returned into the model and the salt.
 pub(crate) fn split_salt(name: &str) -> (&str, Option<&str>) {
-    match name.split_once(SALT) {
+    match name.split_once(SALT_SEPARATOR) {
         Some((model, salt)) => (model, Some(salt)),
         None => (name, None),
     }

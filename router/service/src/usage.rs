@@ -18,13 +18,14 @@ use prost::Message;
 use serde::Serialize;
 
 use crate::Routing;
-use crate::partition_names::model_and_salt;
+use crate::partition_names::served_name;
 
 /// Maximum number of rows in a usage table. The limit is small because each request searches all rows.
 const ROWS_MAX: usize = 256;
 /// Maximum number of rows of each usage table that a report includes.
 const REPORTED_ROWS_MAX: usize = 20;
-/// Time without a request after which a row expires.
+/// Time without a request after which a row expires, so that the tables show recent use. It also limits how long the
+/// prompt of an example stays in memory.
 const ROW_LIFETIME_MS: u64 = 600_000;
 /// Characters that are kept of the name of a session.
 const SESSION_CHARS_MAX: usize = 128;
@@ -84,6 +85,31 @@ struct MissExample {
     chain: Option<Arc<Chain>>,
 }
 
+impl SessionUsage {
+    fn new(session: &str, partition: &PartitionKey) -> Self {
+        Self {
+            name: session.chars().take(SESSION_CHARS_MAX).collect(),
+            model: served_name(partition).to_owned(),
+            ..Self::default()
+        }
+    }
+}
+
+impl UsageTables {
+    /// Keeps a miss as the example of its reason, unless the current example is recent.
+    fn record_miss(&mut self, miss: &Miss, chain: &Chain, model: &str, now_ms: u64) {
+        if let Some(current) = self.examples.get(&miss.reason())
+            && now_ms < current.at_ms + EXAMPLE_INTERVAL_MS
+        {
+            return;
+        }
+        let chain =
+            if chain.encoded_len() <= EXAMPLE_BYTES_MAX { Some(Arc::new(chain.clone())) } else { None };
+        let example = MissExample { model: model.to_owned(), at_ms: now_ms, miss: miss.clone(), chain };
+        self.examples.insert(miss.reason(), example);
+    }
+}
+
 impl Routing {
     /// Records an answered placement.
     pub(crate) fn record_placement_usage(
@@ -96,15 +122,15 @@ impl Routing {
             return;
         }
         self.record_chain_usage(request.chain.as_ref(), partition, placed.miss.as_ref());
-        let Some(plan) = placed.plan.as_ref().filter(|_| !request.session.is_empty()) else { return };
-        let new_session = || SessionUsage {
-            name: request.session.chars().take(SESSION_CHARS_MAX).collect(),
-            model: model_and_salt(partition).0.to_owned(),
-            ..SessionUsage::default()
-        };
-        let (id, now_ms) = (session_id(partition, &request.session), self.now_ms());
+
+        let Some(plan) = &placed.plan else { return };
+        if request.session.is_empty() {
+            return;
+        }
+        let key = session_id(partition, &request.session);
+        let now_ms = self.now_ms();
         let mut tables = self.0.usage.lock();
-        let row = tables.sessions.count(id, 1, now_ms, new_session);
+        let row = tables.sessions.count(key, 1, now_ms, || SessionUsage::new(&request.session, partition));
         // The least recently used session is replaced first.
         row.rank = now_ms;
         row.value.instance.clone_from(&placed.instance);
@@ -120,25 +146,29 @@ impl Routing {
         miss: Option<&Miss>,
     ) {
         let Some(chain) = chain else { return };
-        let (model, now_ms) = (model_and_salt(partition).0, self.now_ms());
+        let model = served_name(partition);
+        let now_ms = self.now_ms();
+
         // Long prompts are sampled, and then count for the requests that were left out.
         let weight = chain.token_ids.len().div_ceil(HASHED_TOKENS_MEAN_MAX).max(1) as u64;
-        let blocks = miss.map_or(usize::MAX, |miss| miss.block as usize);
-        let is_sampled = RandomState::new().hash_one(now_ms).is_multiple_of(weight);
-        let prefix = is_sampled.then(|| last_block(chain, partition, blocks)).flatten();
+        let random_number = RandomState::new().hash_one(now_ms);
+        let is_sampled = random_number.is_multiple_of(weight);
+        let cached_blocks_max = miss.map_or(usize::MAX, |miss| miss.block as usize);
+        let cached_prefix = if is_sampled { last_block(chain, partition, cached_blocks_max) } else { None };
+
         let mut tables = self.0.usage.lock();
-        if let Some((hash, blocks)) = prefix {
+        if let Some((hash, blocks)) = cached_prefix {
+            // Equal tokens have equal hashes in all models, so the key also contains a hash of the model and the tenant.
+            let key = hash ^ session_id(partition, "");
             let tokens = blocks as u64 * u64::from(partition.block_size());
-            let new_prefix =
-                || PrefixUsage { model: model.to_owned(), hash: format!("{hash:#018x}"), tokens };
-            // Equal tokens have equal hashes in all models.
-            tables.prefixes.count(hash ^ session_id(partition, ""), weight, now_ms, new_prefix);
+            tables.prefixes.count(key, weight, now_ms, || PrefixUsage {
+                model: model.to_owned(),
+                hash: format!("{hash:#018x}"),
+                tokens,
+            });
         }
-        let Some(miss) = miss else { return };
-        if tables.examples.get(&miss.reason()).is_none_or(|last| last.at_ms + EXAMPLE_INTERVAL_MS <= now_ms) {
-            let chain = (chain.encoded_len() <= EXAMPLE_BYTES_MAX).then(|| Arc::new(chain.clone()));
-            let example = MissExample { model: model.to_owned(), at_ms: now_ms, miss: miss.clone(), chain };
-            tables.examples.insert(miss.reason(), example);
+        if let Some(miss) = miss {
+            tables.record_miss(miss, chain, model, now_ms);
         }
     }
 
@@ -146,7 +176,7 @@ impl Routing {
     pub async fn usage_report(&self) -> UsageReport {
         let mut workers = BTreeMap::new();
         for view in self.workers().await {
-            let model = model_and_salt(&view.partition).0.to_owned();
+            let model = served_name(&view.partition).to_owned();
             *workers.entry(model).or_default() += 1;
         }
         let now_ms = self.now_ms();
@@ -163,7 +193,7 @@ impl Routing {
     /// Describes each registered engine whose KV events do not arrive: its name, its address and the cause.
     pub async fn disconnected_engines(&self) -> Vec<String> {
         // Counting is much cheaper than listing, and usually shows that all engines are connected.
-        if let Some((_, 0)) = self.count_publishers() {
+        if self.count_publishers().is_some_and(|publishers| publishers.disconnected == 0) {
             return Vec::new();
         }
         let mut engines = Vec::new();
@@ -196,30 +226,34 @@ impl Routing {
     ) -> Result<ExplainMissResponse, String> {
         let chain = self.0.usage.lock().examples.get(&reason).and_then(|example| example.chain.clone());
         let chain = chain.ok_or("the prompt of this miss is too old or too long; use `hearth explain`")?;
-        let read = move || Ok(ExplainMissRequest { chain: Some(Chain::clone(&chain)) });
-        self.explain(read, deadline).await.map_err(|error| error.to_string())
+        let explaining =
+            self.explain(move || Ok(ExplainMissRequest { chain: Some(Chain::clone(&chain)) }), deadline);
+        explaining.await.map_err(|error| error.to_string())
     }
 }
 
 /// Returns the sequence hash and the length of the chain's prefix with at most `blocks_max` blocks, unless it is empty.
 fn last_block(chain: &Chain, partition: &PartitionKey, blocks_max: usize) -> Option<(u64, usize)> {
-    fn first<T>(values: &[T], count: usize) -> &[T] {
-        &values[..values.len().min(count)]
-    }
-    let last = |hashes: &[u64]| Some((*hashes.last()?, hashes.len()));
-    if !chain.seq_hashes.is_empty() {
-        return last(first(&chain.seq_hashes, blocks_max));
-    }
-    if !chain.block_hashes.is_empty() {
-        return last(&sequence_hashes(first(&chain.block_hashes, blocks_max)));
-    }
-    let tokens = first(&chain.token_ids, blocks_max.saturating_mul(partition.block_size() as usize));
-    last(&sequence_hashes(&local_hashes(
-        tokens,
-        partition.block_size(),
-        partition.lora(),
-        Some(&chain.cache_salt),
-    )))
+    let block_size = partition.block_size();
+    let computed_hashes;
+    let hashes = if !chain.seq_hashes.is_empty() {
+        truncated(&chain.seq_hashes, blocks_max)
+    } else if !chain.block_hashes.is_empty() {
+        computed_hashes = sequence_hashes(truncated(&chain.block_hashes, blocks_max));
+        &computed_hashes
+    } else {
+        let tokens = truncated(&chain.token_ids, blocks_max.saturating_mul(block_size as usize));
+        let block_hashes = local_hashes(tokens, block_size, partition.lora(), Some(&chain.cache_salt));
+        computed_hashes = sequence_hashes(&block_hashes);
+        &computed_hashes
+    };
+    let last_hash = *hashes.last()?;
+    Some((last_hash, hashes.len()))
+}
+
+/// Returns the first `len_max` values, or all if there are fewer.
+fn truncated<T>(values: &[T], len_max: usize) -> &[T] {
+    &values[..values.len().min(len_max)]
 }
 
 /// A bounded table in which a new row replaces an expired one, or else the one with the lowest rank.
@@ -243,7 +277,7 @@ struct UsageRow<T> {
 }
 
 impl<T: Clone> RankedTable<T> {
-    /// Counts `weight` requests, and returns their row.
+    /// Counts `weight` requests, and returns their row. `new_value` is called only if the key has no row yet.
     fn count(
         &mut self,
         key: u64,
@@ -251,19 +285,32 @@ impl<T: Clone> RankedTable<T> {
         now_ms: u64,
         new_value: impl FnOnce() -> T,
     ) -> &mut UsageRow<T> {
-        let index = self.0.iter().position(|row| row.key == key).unwrap_or_else(|| {
-            let ranks = self.0.iter().map(|row| if row.is_current(now_ms) { row.rank } else { 0 });
-            let lowest = (self.0.len() == ROWS_MAX).then(|| ranks.zip(0..).min()).flatten();
-            if let Some((_, index)) = lowest {
-                self.0.swap_remove(index);
+        let index = match self.0.iter().position(|row| row.key == key) {
+            Some(index) => index,
+            None => {
+                let rank = self.make_space(now_ms);
+                self.0.push(UsageRow { key, rank, requests: 0, last_ms: now_ms, value: new_value() });
+                self.0.len() - 1
             }
-            let rank = lowest.map_or(0, |(rank, _)| rank);
-            self.0.push(UsageRow { key, rank, requests: 0, last_ms: now_ms, value: new_value() });
-            self.0.len() - 1
-        });
+        };
+
         let row = &mut self.0[index];
-        (row.rank, row.requests, row.last_ms) = (row.rank + weight, row.requests + weight, now_ms);
+        row.rank += weight;
+        row.requests += weight;
+        row.last_ms = now_ms;
         row
+    }
+
+    /// Removes the row with the lowest rank if the table is full. Returns the rank that a new row inherits.
+    fn make_space(&mut self, now_ms: u64) -> u64 {
+        if self.0.len() < ROWS_MAX {
+            return 0;
+        }
+        let ranks = self.0.iter().map(|row| if row.is_current(now_ms) { row.rank } else { 0 });
+        let (index, lowest_rank) =
+            ranks.enumerate().min_by_key(|(_, rank)| *rank).expect("the table is full");
+        self.0.swap_remove(index);
+        lowest_rank
     }
 
     /// Returns the current rows with the highest `order`.

@@ -10,6 +10,7 @@ use hearth_router::catalog::{PartitionSelector, Query};
 
 use super::stored::StoreQuery;
 use crate::error::ApiError;
+use crate::non_empty;
 use crate::partition_names::{model_with_salt, tenant_or_default};
 
 /// A checked chain of a request.
@@ -29,8 +30,9 @@ impl<'a> ChainQuery<'a> {
             return Err(ApiError::Missing("`chain.model`"));
         }
         let Chain { token_ids, seq_hashes, block_hashes, .. } = chain;
-        let named_chains = [token_ids.is_empty(), seq_hashes.is_empty(), block_hashes.is_empty()];
-        if named_chains.into_iter().filter(|is_empty| !is_empty).count() > 1 {
+        let has_form = [!token_ids.is_empty(), !seq_hashes.is_empty(), !block_hashes.is_empty()];
+        let form_count = has_form.into_iter().filter(|&is_present| is_present).count();
+        if form_count > 1 {
             return Err(ApiError::SeveralChains);
         }
         if token_ids.is_empty() && !chain.cache_salt.is_empty() {
@@ -50,7 +52,7 @@ impl<'a> ChainQuery<'a> {
             model: &self.model,
             tenant: tenant_or_default(tenant),
             lora: Some(lora),
-            block_size: Some(*block_size).filter(|size| *size > 0),
+            block_size: if *block_size == 0 { None } else { Some(*block_size) },
         }
     }
 
@@ -62,10 +64,7 @@ impl<'a> ChainQuery<'a> {
         } else if !block_hashes.is_empty() {
             Query::LocalHashes(block_hashes)
         } else {
-            Query::Tokens {
-                tokens: token_ids,
-                salt: Some(cache_salt.as_str()).filter(|salt| !salt.is_empty()),
-            }
+            Query::Tokens { tokens: token_ids, salt: non_empty(cache_salt) }
         }
     }
 
@@ -76,9 +75,9 @@ impl<'a> ChainQuery<'a> {
             model,
             has_additional_salt: !additional_salt.is_empty(),
             tenant: tenant_or_default(tenant),
-            lora: Some(lora.as_str()).filter(|lora| !lora.is_empty()),
+            lora: non_empty(lora),
             tokens: token_ids,
-            salt: Some(cache_salt.as_str()).filter(|salt| !salt.is_empty()),
+            salt: non_empty(cache_salt),
             includes_unused: self.includes_unused_layouts,
         }
     }
@@ -86,49 +85,52 @@ impl<'a> ChainQuery<'a> {
     /// Returns the number of complete blocks.
     pub(super) fn blocks(&self, block_size: u32) -> usize {
         let Chain { token_ids, seq_hashes, block_hashes, .. } = self.chain;
+        // At most one of the three lists has entries.
         token_ids.len() / block_size as usize + seq_hashes.len() + block_hashes.len()
     }
 
     /// Returns the number of tokens in the prompt, if the request contains them.
     pub(super) fn prompt_tokens(&self) -> Option<usize> {
-        Some(self.chain.token_ids.len()).filter(|tokens| *tokens > 0)
+        let tokens = &self.chain.token_ids;
+        if tokens.is_empty() { None } else { Some(tokens.len()) }
     }
 
     /// Returns a hash of the first block, or 0 if there is none. Placement breaks ties with it,
     /// so that requests with the same beginning go to the same worker.
     pub(super) fn first_block_hash(&self, block_size: u32) -> u64 {
         let Chain { token_ids, seq_hashes, block_hashes, .. } = self.chain;
-        let first = seq_hashes.first().or(block_hashes.first()).copied();
-        let hash_of_tokens = || {
-            let first = token_ids.get(..block_size as usize)?;
-            local_hashes(first, block_size, None, None).first().copied()
-        };
-        first.or_else(hash_of_tokens).unwrap_or(0)
+        if let Some(&hash) = seq_hashes.first().or(block_hashes.first()) {
+            return hash;
+        }
+        let Some(first_block) = token_ids.get(..block_size as usize) else { return 0 };
+        local_hashes(first_block, block_size, None, None).first().copied().unwrap_or(0)
     }
 
     /// Returns the layout and the keys under which nodes store the blocks, if the request states them.
     pub(super) fn stored_keys(&self, blocks: usize) -> Result<Option<(LayoutId, Vec<BlockKey>)>, ApiError> {
         let Some(StoredChain { layout_id, prefix_hashes }) = &self.chain.stored else { return Ok(None) };
-        let given = layout_id.len();
-        let layout = <[u8; 32]>::try_from(&layout_id[..]).map_err(|_| ApiError::Bytes {
-            what: "`stored.layout_id`",
-            given,
-            expected: 32,
-        })?;
+        let Ok(layout) = <[u8; 32]>::try_from(&layout_id[..]) else {
+            return Err(ApiError::Bytes { what: "`stored.layout_id`", given: layout_id.len(), expected: 32 });
+        };
         let layout = LayoutId(layout);
-        let hashes = &self.chain.seq_hashes;
         if blocks.max(prefix_hashes.len()) > CHAIN_BLOCKS_MAX {
             return Err(ApiError::StoredChainTooLong);
         }
-        if prefix_hashes.is_empty() && hashes.len() == blocks {
-            let key = |hash: &u64| Ok(BlockKey::derive(layout, &PrefixHash::new(&hash.to_be_bytes())?));
-            return Ok(Some((layout, hashes.iter().map(key).collect::<Result<_, ApiError>>()?)));
-        }
-        if prefix_hashes.len() != blocks {
+
+        let mut keys = Vec::new();
+        if prefix_hashes.len() == blocks {
+            for hash in prefix_hashes {
+                keys.push(BlockKey::derive(layout, &PrefixHash::new(hash)?));
+            }
+        } else if prefix_hashes.is_empty() && self.chain.seq_hashes.len() == blocks {
+            // The sequence hashes are the default of the prefix hashes.
+            for hash in &self.chain.seq_hashes {
+                keys.push(BlockKey::derive(layout, &PrefixHash::new(&hash.to_be_bytes())?));
+            }
+        } else {
             return Err(ApiError::StoredChain { given: prefix_hashes.len(), blocks });
         }
-        let key = |hash: &bytes::Bytes| Ok(BlockKey::derive(layout, &PrefixHash::new(hash)?));
-        Ok(Some((layout, prefix_hashes.iter().map(key).collect::<Result<_, ApiError>>()?)))
+        Ok(Some((layout, keys)))
     }
 }
 

@@ -3,6 +3,7 @@
 //! The node that receives a report registers its layout, which it has to do only for a new layout and for a renewal.
 //! It then passes the report to the router, together with the caller's namespace.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use hearth_proto::router::{
 use hearth_proto::{NamespaceId, v1};
 use hearth_router::catalog::WorkerKey;
 use hearth_router::stored::{LayoutError, StoredLayout};
-use hearth_router::workers::{WorkerRef, WorkerReport};
+use hearth_router::workers::WorkerReport;
 use hearth_service_common::grpc::request::{deadline_of, namespace_of};
 use hearth_service_common::grpc::status::status_of;
 use prost::Message;
@@ -27,11 +28,11 @@ use tonic::{Request, Response, Status};
 use super::report::{default_family, prefill_report};
 use crate::error::ApiError;
 use crate::forwarding::{Destination, RouterUnavailable};
-use crate::ingest::{REPORT_INTERVAL_MS_MIN, RegistrationId, ReportingEngine};
+use crate::ingest::{REPORT_INTERVAL_MS_MIN, RegistrationId};
 use crate::partition_names::DEFAULT_TENANT;
 use crate::{Routing, unix_ms};
 
-/// Age at which the registration of a layout in use is renewed.
+/// Age at which the registration of a layout in use is renewed. Each renewal is a commit, so most reports skip it.
 const LAYOUT_RENEWAL_MS: u64 = 300_000;
 /// Age up to which a layout counts as in use. It allows for different clocks, and for renewals that fail.
 const LAYOUT_IN_USE_MS: u64 = 3 * LAYOUT_RENEWAL_MS;
@@ -52,7 +53,9 @@ const UNNAMED_INSTANCE: &str = "(unnamed)";
 const TENANTS_LABEL: &str = "(tenants)";
 
 /// The gRPC service.
-pub(crate) struct EnginesApi(pub(crate) Routing);
+pub(crate) struct EnginesApi {
+    pub(crate) routing: Routing,
+}
 
 #[tonic::async_trait]
 impl Engines for EnginesApi {
@@ -64,30 +67,22 @@ impl Engines for EnginesApi {
         let deadline = deadline_of(request.metadata());
         let mut report = request.into_inner();
         check_report(&report)?;
-        let cluster = self.0.cluster().ok_or(RouterUnavailable::Starting)?;
+        let cluster = self.routing.cluster().ok_or(RouterUnavailable::Starting)?;
 
         let traits = std::mem::take(&mut report.traits);
         let mut other_traits = Vec::new();
-        let mut registered = Ok(());
+        let mut registration_result = Ok(());
         if let Some(layout) = &report.layout {
             let has_traits = !traits.is_empty();
-            registered = register_layout(cluster, namespace, layout, traits, deadline).await;
+            registration_result = register_layout(cluster, namespace, layout, traits, deadline).await;
             if has_traits {
                 other_traits = traits_of_related_layouts(cluster, namespace, layout);
             }
         }
 
-        // The router still works while the metadata cannot change, and the reverse.
-        let timeout = deadline.saturating_duration_since(Instant::now()).min(REPORT_FORWARD_TIMEOUT);
-        let interval_ms = match self.0.destination().await {
-            Ok(Destination::ThisNode) => self.0.record_report(namespace, &report)?.interval_ms,
-            Ok(Destination::Router(router)) => {
-                let answer = router.forward_report(namespace, report, timeout).await?;
-                answer.map_or(REPORT_INTERVAL_MS_MIN, |answer| answer.interval_ms)
-            }
-            Err(_) => REPORT_INTERVAL_MS_MIN,
-        };
-        registered.map_err(|error| status_of(&error))?;
+        // The router works while the metadata cannot change, so it gets the report even if the registration has failed.
+        let interval_ms = self.routing.deliver_report(namespace, report, deadline).await?;
+        registration_result.map_err(|error| status_of(&error))?;
         Ok(Response::new(ReportEngineResponse { interval_ms, other_traits }))
     }
 
@@ -95,10 +90,10 @@ impl Engines for EnginesApi {
         &self,
         request: Request<ListLayoutsRequest>,
     ) -> Result<Response<ListLayoutsResponse>, Status> {
-        let cluster = self.0.cluster().ok_or(RouterUnavailable::Starting)?;
+        let cluster = self.routing.cluster().ok_or(RouterUnavailable::Starting)?;
         let records = layouts_of_model(cluster, namespace_of(&request), &request.get_ref().model);
         Ok(Response::new(ListLayoutsResponse {
-            layouts: records.iter().filter_map(|record| describe(record)).collect(),
+            layouts: records.iter().filter_map(|record| decode_layout(record)).collect(),
         }))
     }
 
@@ -106,16 +101,35 @@ impl Engines for EnginesApi {
         &self,
         request: Request<ListModelsRequest>,
     ) -> Result<Response<ListModelsResponse>, Status> {
-        if let Destination::Router(router) = self.0.grpc_destination(request.metadata()).await? {
-            let call =
-                |channel, request| async move { EnginesClient::new(channel).list_models(request).await };
-            return router.forward_call(request, call).await;
+        if let Destination::Router(router) = self.routing.grpc_destination(request.metadata()).await? {
+            return router
+                .forward_call(request, |channel, request| async move {
+                    EnginesClient::new(channel).list_models(request).await
+                })
+                .await;
         }
-        Ok(Response::new(ListModelsResponse { models: self.0.served_models() }))
+        Ok(Response::new(ListModelsResponse { models: self.routing.served_models() }))
     }
 }
 
 impl Routing {
+    /// Passes the report of an engine to the router, and returns the interval until the engine's next report. A router
+    /// that is unavailable causes no error.
+    async fn deliver_report(
+        &self,
+        namespace: NamespaceId,
+        report: ReportEngineRequest,
+        deadline: Instant,
+    ) -> Result<u32, Status> {
+        let timeout = deadline.saturating_duration_since(Instant::now()).min(REPORT_FORWARD_TIMEOUT);
+        let response = match self.destination().await {
+            Ok(Destination::ThisNode) => Some(self.record_report(namespace, &report)?),
+            Ok(Destination::Router(router)) => router.forward_report(namespace, report, timeout).await?,
+            Err(_) => None,
+        };
+        Ok(response.map_or(REPORT_INTERVAL_MS_MIN, |response| response.interval_ms))
+    }
+
     /// Records the report of an engine on the router.
     pub(crate) fn record_report(
         &self,
@@ -125,29 +139,39 @@ impl Routing {
         check_report(report)?;
         let layout = report.layout.as_ref().map(registration_id);
         let recorded = self.engines().record(namespace, report, layout, self.now_ms())?;
+
         let label = if namespace == NamespaceId::DEFAULT { &report.models[0] } else { TENANTS_LABEL };
         self.metrics().count_prompt_tokens(label, &recorded.recent_tokens);
         if namespace == NamespaceId::DEFAULT && !report.prefills.is_empty() {
-            let prefills = report.prefills.iter().map(prefill_report).collect();
-            let measurements = WorkerReport { prefills, ..WorkerReport::default() };
-            let key =
-                recorded.engine.worker.clone().map_or_else(|| WorkerKey::new(UNNAMED_INSTANCE, 0), Ok)?;
-            for family in report.models.iter().filter_map(|model| default_family(model)) {
-                self.fleet().apply_report(family.worker(&key), &measurements, unix_ms());
-            }
+            let worker = match &recorded.engine.worker {
+                Some(worker) => worker.clone(),
+                None => WorkerKey::new(UNNAMED_INSTANCE, 0)?,
+            };
+            self.record_prefills(&worker, report);
         }
         Ok(ReportEngineResponse { interval_ms: recorded.interval_ms, other_traits: Vec::new() })
+    }
+
+    /// Passes the prefills of a report to the fleet, once for each served name of the engine.
+    fn record_prefills(&self, worker: &WorkerKey, report: &ReportEngineRequest) {
+        let prefills = report.prefills.iter().map(prefill_report).collect();
+        let measurements = WorkerReport { prefills, ..WorkerReport::default() };
+        for family in report.models.iter().filter_map(|model| default_family(model)) {
+            self.fleet().apply_report(family.worker(worker), &measurements, unix_ms());
+        }
     }
 
     /// Removes the engines that have long been silent, and their speeds unless their events are still followed.
     pub(crate) fn expire_engines(&self) {
         let expired = self.engines().expire(self.now_ms());
         for engine in &expired {
-            for (model, worker) in workers_of(engine) {
-                let is_followed =
-                    engine.worker.as_ref().and_then(|key| self.find_family(model, DEFAULT_TENANT, key));
-                if is_followed.is_none() {
-                    self.fleet().remove_worker(worker.id);
+            let Some(worker) = &engine.worker else { continue };
+            // An engine is a separate worker for each of its served names.
+            for model in &engine.models {
+                let Some(family) = default_family(model) else { continue };
+                let is_followed = self.find_family(model, DEFAULT_TENANT, worker).is_some();
+                if !is_followed {
+                    self.fleet().remove_worker(family.worker(worker).id);
                 }
             }
         }
@@ -160,6 +184,7 @@ impl Routing {
         for spec in cluster.namespaces().into_iter().filter_map(|usage| usage.spec) {
             namespaces.insert(NamespaceId(spec.namespace_id), spec.name);
         }
+
         let mut models = Vec::new();
         for (id, namespace) in namespaces {
             for (name, model) in self.models_of(cluster, id) {
@@ -169,11 +194,12 @@ impl Routing {
         models
     }
 
-    /// Returns the models of a namespace by their names, which the values lack.
+    /// Returns the models of a namespace by their served names. The fields `name` and `namespace` are left empty.
     fn models_of(&self, cluster: &Cluster, namespace: NamespaceId) -> BTreeMap<String, ServedModel> {
         let mut models = BTreeMap::<String, ServedModel>::new();
+        // A name is an alias unless it is the first served name of some layout or engine.
         let mut first_names = BTreeSet::new();
-        for layout in cluster.layouts(namespace).iter().filter_map(|record| describe(record)) {
+        for layout in cluster.layouts(namespace).iter().filter_map(|record| decode_layout(record)) {
             first_names.extend(layout.models.first().cloned());
             for name in layout.models {
                 let tags = &mut models.entry(name).or_default().purge_tags;
@@ -191,6 +217,7 @@ impl Routing {
         for engine in table.engines(namespace).filter(|engine| engine.is_running(self.now_ms())) {
             models.entry(engine.models[0].clone()).or_default().engines += 1;
         }
+
         for (name, model) in &mut models {
             model.is_alias = !first_names.contains(name);
         }
@@ -201,13 +228,19 @@ impl Routing {
     pub fn models_with_unknown_hashes(&self) -> Vec<String> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
         let now_ms = self.now_ms();
-        let mut in_use = BTreeSet::new();
-        for engine in self.engines().engines(NamespaceId::DEFAULT).filter(|engine| engine.is_running(now_ms))
-        {
-            in_use.extend(engine.layout);
+        let mut layouts_in_use = BTreeSet::new();
+        for engine in self.engines().engines(NamespaceId::DEFAULT) {
+            if let Some(id) = engine.layout
+                && engine.is_running(now_ms)
+            {
+                layouts_in_use.insert(id);
+            }
         }
+
         let mut problems = BTreeSet::new();
-        for layout in in_use.iter().filter_map(|id| describe(&*cluster.layout(NamespaceId::DEFAULT, id)?)) {
+        for id in &layouts_in_use {
+            let Some(record) = cluster.layout(NamespaceId::DEFAULT, id) else { continue };
+            let Some(layout) = decode_layout(&record) else { continue };
             if !layout.hashing_problem.is_empty() {
                 problems.insert(format!("model {}: {}", layout.models.join(", "), layout.hashing_problem));
             }
@@ -224,23 +257,16 @@ pub(super) fn layouts_of_model(
 ) -> Vec<Arc<v1::LayoutRecord>> {
     let mut records = cluster.layouts(namespace);
     records.retain(|record| record.models.iter().any(|name| name == model));
-    records.sort_by_key(|record| u64::MAX - record.used_at_ms);
+    records.sort_by_key(|record| Reverse(record.used_at_ms));
     records
 }
 
 /// Returns the layout of a record; `None` if this build cannot read it.
-pub(super) fn describe(record: &v1::LayoutRecord) -> Option<EngineLayout> {
+pub(super) fn decode_layout(record: &v1::LayoutRecord) -> Option<EngineLayout> {
     EngineLayout::decode(record.description.clone()).ok()
 }
 
-/// Returns the worker that an engine is for each of its served names; none if the engine has no name.
-fn workers_of(engine: &ReportingEngine) -> impl Iterator<Item = (&str, WorkerRef)> {
-    engine
-        .models
-        .iter()
-        .filter_map(|model| Some((model.as_str(), default_family(model)?.worker(engine.worker.as_ref()?))))
-}
-
+/// Checks that a report has its required fields, and is within the limits.
 fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError> {
     if report.process.is_empty() {
         return Err(ApiError::Missing("`process`"));
@@ -253,14 +279,21 @@ fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError> {
             bytes_max: PARTITION_NAME_BYTES_MAX,
         });
     }
-    if report.adapters.iter().map(Message::encoded_len).sum::<usize>() > ADAPTERS_BYTES_MAX {
+    let adapters_bytes: usize = report.adapters.iter().map(Message::encoded_len).sum();
+    if adapters_bytes > ADAPTERS_BYTES_MAX {
         return Err(ApiError::TooLarge { what: "the list of adapters", bytes_max: ADAPTERS_BYTES_MAX });
     }
     if report.prefills.len() > ROUTER_MEASURES_MAX {
         return Err(ApiError::TooManyMeasurements);
     }
+    if let Some(layout) = &report.layout {
+        check_layout(layout)?;
+    }
+    Ok(())
+}
 
-    let Some(layout) = &report.layout else { return Ok(()) };
+/// Checks that a layout is valid, and within the limits. The router need not know its hashes.
+fn check_layout(layout: &EngineLayout) -> Result<(), ApiError> {
     check_served_names(&layout.models)?;
     if layout.encoded_len() > LAYOUT_BYTES_MAX {
         return Err(ApiError::TooLarge { what: "a layout", bytes_max: LAYOUT_BYTES_MAX });
@@ -275,15 +308,18 @@ fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError> {
 }
 
 fn check_served_names(models: &[String]) -> Result<(), ApiError> {
-    let is_valid = |name: &String| (1..=PARTITION_NAME_BYTES_MAX).contains(&name.len());
-    if !(1..=SERVED_NAMES_MAX).contains(&models.len()) || !models.iter().all(is_valid) {
+    let has_valid_count = (1..=SERVED_NAMES_MAX).contains(&models.len());
+    let has_valid_lengths = models.iter().all(|name| (1..=PARTITION_NAME_BYTES_MAX).contains(&name.len()));
+    if !has_valid_count || !has_valid_lengths {
         return Err(ApiError::ServedNames { names_max: SERVED_NAMES_MAX });
     }
     Ok(())
 }
 
+/// Returns the id under which a layout is registered: a digest of its whole description.
 fn registration_id(layout: &EngineLayout) -> RegistrationId {
-    *blake3::hash(&layout.encode_to_vec()).as_bytes().first_chunk().expect("a digest has 32 bytes")
+    let digest = blake3::hash(&layout.encode_to_vec());
+    *digest.as_bytes().first_chunk().expect("a digest has 32 bytes")
 }
 
 /// Registers a layout, unless this node's copy of the metadata has a recent registration.
@@ -295,23 +331,27 @@ async fn register_layout(
     deadline: Instant,
 ) -> Result<(), CommandError> {
     let id = registration_id(layout);
-    if let Some(known) = cluster.layout(namespace, &id)
-        && unix_ms() < known.used_at_ms.saturating_add(LAYOUT_RENEWAL_MS)
-        && (traits.is_empty() || !known.traits.is_empty())
-    {
-        return Ok(());
+    if let Some(registered) = cluster.layout(namespace, &id) {
+        let is_recent = unix_ms() < registered.used_at_ms.saturating_add(LAYOUT_RENEWAL_MS);
+        let adds_traits = registered.traits.is_empty() && !traits.is_empty();
+        if is_recent && !adds_traits {
+            return Ok(());
+        }
     }
+
     let record = v1::LayoutRecord {
         namespace_id: namespace.0,
         id: id.to_vec().into(),
         models: layout.models.clone(),
         description: layout.encode_to_vec().into(),
         traits,
+        // The cluster sets the time when it applies the command.
         used_at_ms: 0,
     };
     // Half of the time remains for the router.
     let now = Instant::now();
-    cluster.put_layout(record, now + deadline.saturating_duration_since(now) / 2).await
+    let commit_deadline = now + deadline.saturating_duration_since(now) / 2;
+    cluster.put_layout(record, commit_deadline).await
 }
 
 /// Returns the traits of the other layouts in use that have a served name or the weights of `layout`.
@@ -323,19 +363,17 @@ fn traits_of_related_layouts(
     layout: &EngineLayout,
 ) -> Vec<String> {
     let own_id = registration_id(layout);
-    let is_related = |other: EngineLayout| {
-        let has_same_weights = !layout.weights.is_empty() && other.weights == layout.weights;
-        other.kind == layout.kind
-            && (has_same_weights || other.models.iter().any(|name| layout.models.contains(name)))
-    };
     let mut records = cluster.layouts(namespace);
-    records.retain(|record| {
-        let is_in_use = unix_ms() < record.used_at_ms.saturating_add(LAYOUT_IN_USE_MS);
-        is_in_use
-            && record.id[..] != own_id
-            && !record.traits.is_empty()
-            && describe(record).is_some_and(is_related)
-    });
-    records.sort_by_key(|record| u64::MAX - record.used_at_ms);
+    records.retain(|record| record.id[..] != own_id && !record.traits.is_empty());
+    records.retain(|record| unix_ms() < record.used_at_ms.saturating_add(LAYOUT_IN_USE_MS));
+    records.retain(|record| decode_layout(record).is_some_and(|other| are_related(layout, &other)));
+    records.sort_by_key(|record| Reverse(record.used_at_ms));
     records.iter().take(COMPARED_LAYOUTS_MAX).map(|record| record.traits.clone()).collect()
+}
+
+/// Whether two layouts are of one kind, and have the weights or a served name in common.
+fn are_related(layout: &EngineLayout, other: &EngineLayout) -> bool {
+    let has_same_weights = !layout.weights.is_empty() && other.weights == layout.weights;
+    let has_common_name = other.models.iter().any(|name| layout.models.contains(name));
+    other.kind == layout.kind && (has_same_weights || has_common_name)
 }

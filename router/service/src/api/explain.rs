@@ -15,9 +15,8 @@ use hearth_cluster::{Cluster, ReplicaLocation};
 use hearth_proto::router::{ExplainMissRequest, ExplainMissResponse, LookupPrefixResponse, Miss, MissReason};
 use hearth_proto::router_nodes::router_nodes_client::RouterNodesClient;
 use hearth_proto::router_nodes::{EvictionRecord, ListEvictionsRequest};
-use hearth_proto::v1;
-use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId};
-use hearth_router::catalog::{PartitionKey, PrefixEnd, Query, QueryResult};
+use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId, v1};
+use hearth_router::catalog::{PartitionKey, Query, QueryResult};
 use hearth_service_common::peers::{is_serving, open_channel};
 use hearth_service_common::run_blocking;
 
@@ -27,25 +26,33 @@ use super::reasons;
 use super::stored::StoredSegments;
 use crate::Routing;
 use crate::error::ApiError;
+use crate::forwarding::FORWARD_TIMEOUT;
 
 /// Largest number of other partitions that are searched for one chain.
 const EXPLAIN_PARTITIONS_MAX: usize = 64;
 /// Largest number of nodes that are queried for one chain, so that the cost does not grow with the cluster.
 const EXPLAIN_NODES_MAX: usize = 16;
-/// Longest time for the other nodes to return their records.
-pub(super) const EXPLAIN_MS_MAX: u64 = 1_000;
+/// Longest time for the other nodes to return their records. The explanation then lists the silent ones as unresponsive.
+pub(super) const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+const _: () = assert!(
+    EXPLAIN_TIMEOUT.as_millis() < FORWARD_TIMEOUT.as_millis(),
+    "a node that forwards the call must wait longer than the router waits for an unresponsive node"
+);
 
 /// The local part of an explanation, and the nodes to query for the rest.
 struct ChainExplanation {
-    found: LookupPrefixResponse,
-    ends: Vec<Miss>,
+    /// The result of the lookup, whose miss has the cause according to this node's records.
+    lookup: LookupPrefixResponse,
+    /// The reason why the prefix of each worker ends.
+    worker_ends: Vec<Miss>,
     /// Position of the first block that no worker and no node holds.
-    first: usize,
-    first_key: Option<BlockKey>,
-    /// Possible causes for the first missing block, with the most relevant first.
-    evicted: Vec<Miss>,
-    in_other_partitions: Vec<Miss>,
-    nodes: Vec<NodePrefixEnd>,
+    first_missing: usize,
+    /// The key under which nodes would store that block, if it is known.
+    missing_key: Option<BlockKey>,
+    /// The other layouts and partitions that hold that block, with the most relevant first.
+    held_elsewhere: Vec<Miss>,
+    node_ends: Vec<NodePrefixEnd>,
 }
 
 /// End of the prefix that a node holds.
@@ -60,64 +67,105 @@ struct NodePrefixEnd {
     next_held: Option<usize>,
 }
 
+/// The eviction records that a node has returned.
+struct NodeRecords {
+    /// The record of the first block that this node does not hold.
+    of_prefix_end: EvictionRecord,
+    /// The record of the first block that no worker and no node holds, if its key is known.
+    of_first_missing: Option<EvictionRecord>,
+}
+
 impl Routing {
     /// Returns why the first missing block is missing, from the records of this node. `None` if no
     /// block is missing.
     pub(super) fn explain_miss(
         &self,
         chain_query: &ChainQuery<'_>,
-        found: &LookupResult<'_>,
+        lookup: &LookupResult<'_>,
     ) -> Option<Miss> {
-        let first = found.first_missing();
-        if first >= found.blocks {
+        let block = lookup.first_missing();
+        if block >= lookup.blocks {
             return None;
         }
         let query = chain_query.partition_query();
-        let stored = found.store.best();
-        let missing_segment = stored.map(|stored| found.segment_of(stored, first));
-        let key = stored.zip(missing_segment).and_then(|(stored, segment)| stored.keys.get(segment));
-        let store_eviction = key.and_then(|key| self.eviction_records(&[*key]).pop());
-        let store_eviction =
-            store_eviction.and_then(|record| reasons::from_node(first, || self.node_name(), record));
 
-        // If the store has the longest prefix, it does not matter that engines have lost the start of the next segment.
-        if let Some(stored) = stored
-            && first > 0
-            && first == found.stored_blocks()
+        if let Some(stored) = lookup.store.best()
+            && block > 0
+            && block == lookup.stored_blocks()
         {
-            // The remaining blocks are no complete segment, which engines never store.
-            key?;
-            let last_block =
-                found.first_block_of(stored, found.segment_of(stored, first) + 1).max(first + 1) - 1;
-            let worker_eviction = self.worker_eviction(query, found, last_block);
-            let worker_eviction = worker_eviction.map(|miss| Miss { block: first as u32, ..miss });
-            let cause = latest(worker_eviction.into_iter().chain(store_eviction));
-            return Some(cause.unwrap_or_else(|| self.never_stored(found, first, String::new())));
+            return self.explain_end_of_stored_prefix(query, lookup, stored, block);
         }
-
-        let cause = latest(self.worker_eviction(query, found, first).into_iter().chain(store_eviction));
-        let state_loss = || {
-            let (partition, result) = found.events?;
-            let (loss, at_ms) = partition.state_loss(query, result, first)?;
-            Some(reasons::state_lost(first, String::new(), loss, self.clock().unix_ms_at(at_ms)))
-        };
-        Some(cause.or_else(state_loss).unwrap_or_else(|| self.never_stored(found, first, String::new())))
+        Some(self.explain_missing_block(query, lookup, block))
     }
 
-    fn never_stored(&self, found: &LookupResult<'_>, block: usize, holder: String) -> Miss {
-        let forgotten_ms = found.events.and_then(|(partition, _)| partition.forgotten_until_ms());
+    /// Returns why the segment that begins with `block` is missing, if the store has the longest prefix and it ends there.
+    /// `None` if the remaining blocks are no complete segment, which engines never store.
+    fn explain_end_of_stored_prefix(
+        &self,
+        query: Query<'_>,
+        lookup: &LookupResult<'_>,
+        stored: &StoredSegments,
+        block: usize,
+    ) -> Option<Miss> {
+        let segment = lookup.segment_of(stored, block);
+        let key = *stored.keys.get(segment)?;
+        let store_eviction = self.store_eviction(key, block);
+
+        // It does not matter that engines have lost the start of the segment, so only its last block is looked up.
+        let segment_end = lookup.first_block_of(stored, segment + 1).max(block + 1);
+        let worker_eviction = self.worker_eviction(query, lookup, segment_end - 1);
+        let worker_eviction = worker_eviction.map(|miss| Miss { block: block as u32, ..miss });
+
+        let eviction = latest(worker_eviction.into_iter().chain(store_eviction));
+        Some(eviction.unwrap_or_else(|| self.never_stored(lookup, block, String::new())))
+    }
+
+    /// Returns the latest eviction of a block, or else a loss of the router's state that may have hidden the block, or
+    /// else that it was never stored.
+    fn explain_missing_block(&self, query: Query<'_>, lookup: &LookupResult<'_>, block: usize) -> Miss {
+        let store_eviction = lookup.segment_key(block).and_then(|key| self.store_eviction(key, block));
+        let worker_eviction = self.worker_eviction(query, lookup, block);
+        if let Some(eviction) = latest(worker_eviction.into_iter().chain(store_eviction)) {
+            return eviction;
+        }
+
+        if let Some((partition, result)) = lookup.events
+            && let Some((loss, at_ms)) = partition.state_loss(query, result, block)
+        {
+            return reasons::state_lost(block, String::new(), loss, self.clock().unix_ms_at(at_ms));
+        }
+        self.never_stored(lookup, block, String::new())
+    }
+
+    /// Returns the reason for a block without any record, with the time up to which the partition has forgotten evictions.
+    fn never_stored(&self, lookup: &LookupResult<'_>, block: usize, holder: String) -> Miss {
+        let forgotten_ms = lookup.events.and_then(|(partition, _)| partition.forgotten_until_ms());
         reasons::never_stored(block, holder, forgotten_ms.map(|at_ms| self.clock().unix_ms_at(at_ms)))
+    }
+
+    /// Returns the eviction of the block with this key and position, if this node's store has a record of one.
+    fn store_eviction(&self, key: BlockKey, block: usize) -> Option<Miss> {
+        let record = self.eviction_records(&[key]).pop()?;
+        reasons::from_node(block, || self.node_name(), record)
+    }
+
+    /// Returns the latest eviction of a block by a worker.
+    fn worker_eviction(&self, query: Query<'_>, lookup: &LookupResult<'_>, block: usize) -> Option<Miss> {
+        let (partition, result) = lookup.events?;
+        let eviction = partition.last_eviction(query, result, block)?;
+        Some(reasons::evicted_by_worker(block, &eviction, self.clock()))
     }
 
     /// Returns the records of blocks that this node's store evicted, one for each key. The record of an
     /// unknown block is empty.
     pub(crate) fn eviction_records(&self, keys: &[BlockKey]) -> Vec<EvictionRecord> {
         let Some(source) = self.evictions() else { return vec![EvictionRecord::default(); keys.len()] };
-        let id = |key: &BlockKey| BlockId { namespace: NamespaceId::DEFAULT, key: *key };
-        source.eviction_records(&keys.iter().map(id).collect::<Vec<_>>())
+        let ids: Vec<BlockId> =
+            keys.iter().map(|&key| BlockId { namespace: NamespaceId::DEFAULT, key }).collect();
+        source.eviction_records(&ids)
     }
 
-    /// Answers `ExplainMiss`. It waits for other nodes until `deadline`, but at most for `EXPLAIN_MS_MAX`. `read`
+    /// Answers `ExplainMiss`. It waits for other nodes until `deadline`, but at most for `EXPLAIN_TIMEOUT`. `read`
     /// parses the request on a thread for blocking work, because a long request would delay others.
     pub(crate) async fn explain(
         &self,
@@ -126,146 +174,187 @@ impl Routing {
     ) -> Result<ExplainMissResponse, ApiError> {
         let _permit =
             self.explain_permits().try_acquire_owned().map_err(|_| ApiError::TooManyExplanations)?;
+
         let routing = self.clone();
         let explanation = run_blocking(move || {
             let request = read()?;
             let mut chain_query = ChainQuery::parse(request.chain.as_ref())?;
             chain_query.includes_unused_layouts = true;
-            routing.lookup_chain(&chain_query, |found| Ok(routing.explain_locally(&chain_query, &found)))
+            routing.lookup_chain(&chain_query, |lookup| Ok(routing.explain_locally(&chain_query, &lookup)))
         })
         .await?;
-        let deadline = deadline.min(Instant::now() + Duration::from_millis(EXPLAIN_MS_MAX));
-        Ok(self.query_nodes(explanation, deadline).await)
+
+        let deadline = deadline.min(Instant::now() + EXPLAIN_TIMEOUT);
+        Ok(self.complete_explanation(explanation, deadline).await)
     }
 
-    fn explain_locally(&self, chain_query: &ChainQuery<'_>, found: &LookupResult<'_>) -> ChainExplanation {
+    /// Returns the part of an explanation that needs no call to another node.
+    fn explain_locally(&self, chain_query: &ChainQuery<'_>, lookup: &LookupResult<'_>) -> ChainExplanation {
         let query = chain_query.partition_query();
-        let first = found.first_missing();
-        let ends =
-            found.events.map(|(partition, result)| partition.prefix_ends(query, result)).unwrap_or_default();
-        let miss_at_end = |end: &PrefixEnd| {
-            let known = reasons::prefix_end(end, self.clock());
-            known.unwrap_or_else(|| self.never_stored(found, end.block, reasons::worker_name(&end.worker)))
+        let first_missing = lookup.first_missing();
+        let worker_ends = self.explain_worker_ends(query, lookup);
+        let node_ends = match (self.cluster(), lookup.store.best()) {
+            (Some(cluster), Some(stored)) => find_node_ends(cluster, lookup, stored),
+            _ => Vec::new(),
         };
-        let ends: Vec<Miss> = ends.iter().map(miss_at_end).collect();
-        let stored = found.store.best();
-        let first_key = stored.and_then(|stored| stored.keys.get(found.segment_of(stored, first)).copied());
-        let nodes = self.cluster().zip(stored).map(|(cluster, stored)| node_ends(cluster, found, stored));
-        let nodes = nodes.unwrap_or_default();
-        let mut in_other_partitions = Vec::new();
-        if first < found.blocks {
-            in_other_partitions.extend(find_in_unused_layouts(found, first));
-            in_other_partitions.extend(self.find_in_other_partitions(query, found.key, first));
+
+        let mut held_elsewhere = Vec::new();
+        if first_missing < lookup.blocks {
+            held_elsewhere.extend(find_in_unused_layouts(lookup, first_missing));
+            held_elsewhere.extend(self.find_in_other_partitions(query, lookup.key, first_missing));
         }
-        let response = self.lookup_response(chain_query, found);
-        let evicted =
-            response.miss.iter().filter(|miss| miss.reason() == MissReason::Evicted).cloned().collect();
-        ChainExplanation { found: response, evicted, ends, first, first_key, in_other_partitions, nodes }
+
+        ChainExplanation {
+            lookup: self.lookup_response(chain_query, lookup),
+            worker_ends,
+            first_missing,
+            missing_key: lookup.segment_key(first_missing),
+            held_elsewhere,
+            node_ends,
+        }
     }
 
-    async fn query_nodes(&self, explanation: ChainExplanation, deadline: Instant) -> ExplainMissResponse {
+    /// Returns why the prefixes of the workers that publish events end.
+    fn explain_worker_ends(&self, query: Query<'_>, lookup: &LookupResult<'_>) -> Vec<Miss> {
+        let Some((partition, result)) = lookup.events else { return Vec::new() };
+        let mut misses = Vec::new();
+        for end in partition.prefix_ends(query, result) {
+            let miss = match reasons::prefix_end(&end, self.clock()) {
+                Some(miss) => miss,
+                None => self.never_stored(lookup, end.block, reasons::worker_name(&end.worker)),
+            };
+            misses.push(miss);
+        }
+        misses
+    }
+
+    /// Adds the records of the nodes to an explanation, and selects the cause of the first missing block.
+    async fn complete_explanation(
+        &self,
+        explanation: ChainExplanation,
+        deadline: Instant,
+    ) -> ExplainMissResponse {
         let ChainExplanation {
-            mut found,
-            mut ends,
-            first,
-            first_key,
-            mut evicted,
-            in_other_partitions,
-            nodes,
+            mut lookup,
+            worker_ends,
+            first_missing,
+            missing_key,
+            held_elsewhere,
+            node_ends,
         } = explanation;
+        let node_queries = join_all(node_ends.iter().map(|end| self.query_node(end, missing_key, deadline)));
+        let down_node_search = self.find_on_down_nodes(first_missing, missing_key, deadline);
+        let (answers, on_down_nodes) = tokio::join!(node_queries, down_node_search);
+
+        let mut prefix_ends = worker_ends;
+        prefix_ends.extend_from_slice(&on_down_nodes);
+        prefix_ends.extend_from_slice(&held_elsewhere);
+
+        // The evictions of the first missing block, beginning with the one that the lookup has found.
+        let mut evictions = Vec::new();
+        if let Some(miss) = &lookup.miss
+            && miss.reason() == MissReason::Evicted
+        {
+            evictions.push(miss.clone());
+        }
         let mut unresponsive_nodes = Vec::new();
-        let query = |end| self.query_node(end, first_key, deadline);
-        let (answers, on_down_nodes) = tokio::join!(
-            join_all(nodes.iter().map(query)),
-            self.find_on_down_nodes(first, first_key, deadline)
-        );
-        ends.extend(on_down_nodes.iter().chain(&in_other_partitions).cloned());
-        for (end, answer) in nodes.into_iter().zip(answers) {
+        for (end, answer) in node_ends.into_iter().zip(answers) {
             let NodePrefixEnd { name, block, next_held, .. } = end;
-            ends.extend(next_held.map(|next_held| reasons::parent_missing(next_held, name.clone())));
-            let Some((own, of_first_missing)) = answer else {
+            if let Some(next_held) = next_held {
+                prefix_ends.push(reasons::parent_missing(next_held, name.clone()));
+            }
+            let Some(records) = answer else {
                 unresponsive_nodes.push(name);
                 continue;
             };
-            evicted
-                .extend(of_first_missing.and_then(|cause| reasons::from_node(first, || name.clone(), cause)));
-            let cause = reasons::from_node(block, || name.clone(), own);
-            ends.push(cause.unwrap_or_else(|| reasons::never_stored(block, name, None)));
+            if let Some(record) = records.of_first_missing
+                && let Some(eviction) = reasons::from_node(first_missing, || name.clone(), record)
+            {
+                evictions.push(eviction);
+            }
+            let cause = reasons::from_node(block, || name.clone(), records.of_prefix_end);
+            prefix_ends.push(cause.unwrap_or_else(|| reasons::never_stored(block, name, None)));
         }
-        if let Some(miss) = &mut found.miss {
-            let cause = on_down_nodes.into_iter().next().or_else(|| latest(evicted));
-            let cause = cause.or_else(|| in_other_partitions.into_iter().next());
-            *miss = cause.unwrap_or_else(|| std::mem::take(miss));
+
+        if let Some(miss) = &mut lookup.miss {
+            if let Some(on_down_node) = on_down_nodes.into_iter().next() {
+                *miss = on_down_node;
+            } else if let Some(eviction) = latest(evictions) {
+                *miss = eviction;
+            } else if let Some(elsewhere) = held_elsewhere.into_iter().next() {
+                *miss = elsewhere;
+            }
         }
-        ExplainMissResponse { lookup: Some(found), prefix_ends: ends, unresponsive_nodes }
+        ExplainMissResponse { lookup: Some(lookup), prefix_ends, unresponsive_nodes }
     }
 
     /// Returns the replicas of a block on nodes that are down.
     async fn find_on_down_nodes(&self, block: usize, key: Option<BlockKey>, deadline: Instant) -> Vec<Miss> {
-        let Some((cluster, key)) = self.cluster().zip(key) else { return Vec::new() };
+        let Some(cluster) = self.cluster() else { return Vec::new() };
+        let Some(key) = key else { return Vec::new() };
         let replicas = cluster.offline_replicas(NamespaceId::DEFAULT, key, deadline).await;
-        replicas
-            .iter()
-            .map(|replica| reasons::node_down(block, name_of_node(cluster, replica.node), replica))
-            .collect()
+
+        let mut misses = Vec::new();
+        for replica in &replicas {
+            let name = match cluster.node(replica.node) {
+                Some(node) => display_name(&node),
+                None => replica.node.to_string(),
+            };
+            misses.push(reasons::node_down(block, name, replica));
+        }
+        misses
     }
 
-    /// Queries a node for the records of the first block that it lacks and of `other`. `None` if it does
+    /// Queries a node for the records of the first block that it lacks and of `missing_key`. `None` if it does
     /// not answer in time.
     async fn query_node(
         &self,
         end: &NodePrefixEnd,
-        other: Option<BlockKey>,
+        missing_key: Option<BlockKey>,
         deadline: Instant,
-    ) -> Option<(EvictionRecord, Option<EvictionRecord>)> {
+    ) -> Option<NodeRecords> {
         let cluster = self.cluster()?;
-        let keys: Vec<BlockKey> = std::iter::once(end.key).chain(other).collect();
-        let blocks = if end.node == cluster.node_id() {
+        let keys: Vec<BlockKey> = std::iter::once(end.key).chain(missing_key).collect();
+        let records = if end.node == cluster.node_id() {
             self.eviction_records(&keys)
         } else {
-            let request = ListEvictionsRequest {
-                cluster_id: cluster.cluster_id().0.to_vec().into(),
-                keys: keys.iter().map(|key| key.0.to_vec().into()).collect(),
-            };
-            // The call is too rare to keep a connection open for it.
-            let channel = open_channel(cluster, &end.address, Duration::from_millis(EXPLAIN_MS_MAX))?;
-            let mut peer = RouterNodesClient::new(channel);
-            let answer =
-                tokio::time::timeout_at(deadline.into(), peer.list_evictions(request)).await.ok()?.ok()?;
-            answer.into_inner().blocks
+            request_eviction_records(cluster, &end.address, &keys, deadline).await?
         };
-        let mut blocks = blocks.into_iter();
-        Some((blocks.next()?, blocks.next()))
-    }
 
-    /// Returns the latest eviction of a block by a worker.
-    fn worker_eviction(&self, query: Query<'_>, found: &LookupResult<'_>, block: usize) -> Option<Miss> {
-        let (partition, result) = found.events?;
-        let eviction = partition.last_eviction(query, result, block)?;
-        Some(reasons::evicted_by_worker(block, &eviction, self.clock()))
+        let mut records = records.into_iter();
+        let of_prefix_end = records.next()?;
+        let of_first_missing = records.next();
+        Some(NodeRecords { of_prefix_end, of_first_missing })
     }
 
     /// Returns the other partitions of the model that hold more of the chain. Partitions of the same tenant, which
-    /// differ in block size or adapter, come before those of other tenants. Token ids can be compared with
-    /// all partitions, hashes only with partitions that compute them in the same way.
-    fn find_in_other_partitions(&self, query: Query<'_>, own: &PartitionKey, first: usize) -> Vec<Miss> {
-        let by_tokens = matches!(query, Query::Tokens { .. });
-        let partitions = self.catalog().partitions().into_iter().filter(|other| {
-            let key = other.key();
-            let names_alike = key.block_size() == own.block_size() && key.lora() == own.lora();
-            key != own && key.model() == own.model() && (by_tokens || names_alike)
-        });
-        let tokens = |blocks: usize, key: &PartitionKey| blocks as u64 * u64::from(key.block_size());
-        let mut answer = QueryResult::new();
-        let held = partitions.take(EXPLAIN_PARTITIONS_MAX).filter_map(|other| {
-            other.query(query, &mut answer).ok()?;
-            let best = answer.workers().max_by_key(|found| found.prefix.disk_blocks)?;
-            let is_more = tokens(best.prefix.disk_blocks as usize, other.key()) > tokens(first, own);
-            is_more.then(|| reasons::in_other_partition(first, own, other.key(), best.worker))
-        });
-        let mut held: Vec<Miss> = held.collect();
-        held.sort_by_key(|miss| miss.reason == i32::from(MissReason::NamespaceDiffers));
-        held
+    /// differ in block size or adapter, come before those of other tenants.
+    fn find_in_other_partitions(
+        &self,
+        query: Query<'_>,
+        own: &PartitionKey,
+        first_missing: usize,
+    ) -> Vec<Miss> {
+        let mut partitions = self.catalog().partitions();
+        partitions.retain(|other| other.key() != own && applies_to(query, own, other.key()));
+        partitions.truncate(EXPLAIN_PARTITIONS_MAX);
+
+        let own_tokens = first_missing as u64 * u64::from(own.block_size());
+        let mut result = QueryResult::new();
+        let mut misses = Vec::new();
+        for other in &partitions {
+            let Ok(()) = other.query(query, &mut result) else { continue };
+            let Some(best) = result.workers().max_by_key(|worker| worker.prefix.disk_blocks) else {
+                continue;
+            };
+            let other_tokens = u64::from(best.prefix.disk_blocks) * u64::from(other.key().block_size());
+            if other_tokens > own_tokens {
+                misses.push(reasons::in_other_partition(first_missing, own, other.key(), best.worker));
+            }
+        }
+        // `false` sorts first.
+        misses.sort_by_key(|miss| miss.reason() == MissReason::NamespaceDiffers);
+        misses
     }
 
     fn node_name(&self) -> String {
@@ -274,14 +363,24 @@ impl Routing {
 }
 
 impl LookupResult<'_> {
+    /// Returns the position of the first block that no worker holds and that cannot be loaded from the nodes.
     fn first_missing(&self) -> usize {
-        let held = self.workers.iter().map(|worker| worker.prefix.disk_blocks as usize);
-        held.max().unwrap_or(0).max(self.stored_blocks())
+        let worker_prefixes = self.workers.iter().map(|worker| worker.prefix.disk_blocks as usize);
+        let longest_worker_prefix = worker_prefixes.max().unwrap_or(0);
+        longest_worker_prefix.max(self.stored_blocks())
     }
 
     /// Returns the number of blocks that can be loaded from the nodes.
     fn stored_blocks(&self) -> usize {
-        self.store.best().map_or(0, |stored| (stored.prefix.tokens() / self.key.block_size()) as usize)
+        let Some(stored) = self.store.best() else { return 0 };
+        (stored.prefix.tokens() / self.key.block_size()) as usize
+    }
+
+    /// Returns the key of the segment in which a block begins, in the layout with the longest prefix. `None` if there is no
+    /// such layout, or if the segment is incomplete.
+    fn segment_key(&self, block: usize) -> Option<BlockKey> {
+        let stored = self.store.best()?;
+        stored.keys.get(self.segment_of(stored, block)).copied()
     }
 
     /// Returns the position of the segment in which a block begins.
@@ -289,18 +388,73 @@ impl LookupResult<'_> {
         block * self.key.block_size() as usize / stored.prefix.segment_tokens() as usize
     }
 
+    /// Returns the position of the block in which a segment begins.
     fn first_block_of(&self, stored: &StoredSegments, segment: usize) -> usize {
         segment * stored.prefix.segment_tokens() as usize / self.key.block_size() as usize
     }
 }
 
-/// Returns a reason for each layout without a running engine that has block `first`.
-fn find_in_unused_layouts(found: &LookupResult<'_>, first: usize) -> Vec<Miss> {
+impl NodePrefixEnd {
+    /// Returns the end of a node's prefix; `None` if the node holds all segments.
+    fn of(node: v1::Node, lookup: &LookupResult<'_>, stored: &StoredSegments) -> Option<Self> {
+        let id = NodeId(node.node_id);
+        let segment = stored.replicas.iter().position(|replicas| !includes_node(replicas, id))?;
+        let key = *stored.keys.get(segment)?;
+
+        let gap_segments =
+            stored.replicas.iter().skip(segment).position(|replicas| includes_node(replicas, id));
+        let next_held =
+            gap_segments.map(|gap_segments| lookup.first_block_of(stored, segment + gap_segments));
+        // The node's later segments are useful if other nodes have the earlier ones, and then need no explanation.
+        let next_held = next_held.filter(|block| *block >= lookup.stored_blocks());
+
+        Some(Self {
+            node: id,
+            name: display_name(&node),
+            address: node.control_address,
+            block: lookup.first_block_of(stored, segment),
+            key,
+            next_held,
+        })
+    }
+}
+
+/// Requests eviction records from the node at `address`. `None` if the call fails, or does not end by the deadline.
+async fn request_eviction_records(
+    cluster: &Cluster,
+    address: &str,
+    keys: &[BlockKey],
+    deadline: Instant,
+) -> Option<Vec<EvictionRecord>> {
+    let request = ListEvictionsRequest {
+        cluster_id: cluster.cluster_id().0.to_vec().into(),
+        keys: keys.iter().map(|key| key.0.to_vec().into()).collect(),
+    };
+    // The call is too rare to keep a connection open for it.
+    let channel = open_channel(cluster, address, EXPLAIN_TIMEOUT)?;
+    let mut client = RouterNodesClient::new(channel);
+    match tokio::time::timeout_at(deadline.into(), client.list_evictions(request)).await {
+        Ok(Ok(response)) => Some(response.into_inner().blocks),
+        Ok(Err(_)) | Err(_) => None,
+    }
+}
+
+/// Whether a query for the partition `own` names the same chain in `other`. Token ids can be compared with all partitions
+/// of the model, hashes only with partitions that compute them in the same way.
+fn applies_to(query: Query<'_>, own: &PartitionKey, other: &PartitionKey) -> bool {
+    let has_tokens = matches!(query, Query::Tokens { .. });
+    let has_same_hashes = other.block_size() == own.block_size() && other.lora() == own.lora();
+    other.model() == own.model() && (has_tokens || has_same_hashes)
+}
+
+/// Returns a reason for each layout without a running engine that has the block at this position.
+fn find_in_unused_layouts(lookup: &LookupResult<'_>, block: usize) -> Vec<Miss> {
     let mut misses = Vec::new();
-    for layout in found.store.layouts.iter().filter(|layout| !layout.is_in_use) {
-        let tokens = layout.found.as_ref().map_or(0, |stored| stored.prefix.tokens());
-        if (tokens / found.key.block_size()) as usize > first {
-            misses.push(reasons::in_unused_layout(first, &layout.layout_id));
+    for layout in lookup.store.layouts.iter().filter(|layout| !layout.is_in_use) {
+        let Ok(stored) = &layout.segments else { continue };
+        let stored_blocks = (stored.prefix.tokens() / lookup.key.block_size()) as usize;
+        if block < stored_blocks {
+            misses.push(reasons::in_unused_layout(block, &layout.layout_id));
         }
     }
     misses
@@ -308,48 +462,37 @@ fn find_in_unused_layouts(found: &LookupResult<'_>, first: usize) -> Vec<Miss> {
 
 /// Returns nodes that are up and lack a part of the chain, with the end of their prefixes. It prefers this node, and
 /// then the nodes with most replicas of the chain, because they have most likely held the rest.
-fn node_ends(cluster: &Cluster, found: &LookupResult<'_>, stored: &StoredSegments) -> Vec<NodePrefixEnd> {
-    let mut ranks = BTreeMap::<NodeId, usize>::new();
+fn find_node_ends(
+    cluster: &Cluster,
+    lookup: &LookupResult<'_>,
+    stored: &StoredSegments,
+) -> Vec<NodePrefixEnd> {
+    let mut preferences = BTreeMap::<NodeId, usize>::new();
     for replica in stored.replicas.iter().flatten() {
-        *ranks.entry(replica.node).or_default() += 1;
+        *preferences.entry(replica.node).or_default() += 1;
     }
-    ranks.insert(cluster.node_id(), usize::MAX);
+    preferences.insert(cluster.node_id(), usize::MAX);
+
     let mut nodes = cluster.nodes();
-    nodes.sort_by_key(|node| Reverse(ranks.get(&NodeId(node.node_id))));
-    let ends = nodes.into_iter().filter(is_serving).filter_map(|node| NodePrefixEnd::of(node, found, stored));
-    let mut ends: Vec<NodePrefixEnd> = ends.take(EXPLAIN_NODES_MAX).collect();
+    nodes.retain(is_serving);
+    nodes.sort_by_key(|node| Reverse(preferences.get(&NodeId(node.node_id))));
+
+    let all_ends = nodes.into_iter().filter_map(|node| NodePrefixEnd::of(node, lookup, stored));
+    let mut ends: Vec<NodePrefixEnd> = all_ends.take(EXPLAIN_NODES_MAX).collect();
     ends.sort_by_key(|end| end.node);
     ends
 }
 
-impl NodePrefixEnd {
-    fn of(node: v1::Node, found: &LookupResult<'_>, stored: &StoredSegments) -> Option<Self> {
-        let id = NodeId(node.node_id);
-        let holds = |views: &[ReplicaLocation]| views.iter().any(|view| view.node == id);
-        let segment = stored.replicas.iter().position(|views| !holds(views))?;
-        let next_held = stored.replicas.iter().skip(segment).position(holds);
-        Some(Self {
-            node: id,
-            name: name(&node),
-            address: node.control_address,
-            block: found.first_block_of(stored, segment),
-            key: *stored.keys.get(segment)?,
-            // The node's later segments are useful if other nodes have the earlier ones.
-            next_held: next_held
-                .map(|more| found.first_block_of(stored, segment + more))
-                .filter(|block| *block >= found.stored_blocks()),
-        })
-    }
+fn includes_node(replicas: &[ReplicaLocation], node: NodeId) -> bool {
+    replicas.iter().any(|replica| replica.node == node)
 }
 
+/// Returns the miss with the latest time. Among equal ones, it is the last.
 fn latest(misses: impl IntoIterator<Item = Miss>) -> Option<Miss> {
     misses.into_iter().max_by_key(|miss| miss.at_ms)
 }
 
-fn name_of_node(cluster: &Cluster, id: NodeId) -> String {
-    cluster.node(id).as_ref().map_or_else(|| id.to_string(), name)
-}
-
-fn name(node: &v1::Node) -> String {
+/// Returns the name of a node, or its id if it has none.
+fn display_name(node: &v1::Node) -> String {
     if node.name.is_empty() { node.node_id.to_string() } else { node.name.clone() }
 }

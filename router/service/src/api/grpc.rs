@@ -12,11 +12,13 @@ use tonic::{Request, Response, Status};
 
 use super::place::placed_worker;
 use crate::forwarding::Destination;
-use crate::{ROUTER_SHORT_REQUEST_BYTES, Routing, run_request};
+use crate::{Routing, run_request};
 
 /// The gRPC service.
 #[derive(Clone)]
-pub(crate) struct RouterApi(pub(crate) Routing);
+pub(crate) struct RouterApi {
+    pub(crate) routing: Routing,
+}
 
 #[tonic::async_trait]
 impl Router for RouterApi {
@@ -24,7 +26,7 @@ impl Router for RouterApi {
         &self,
         request: Request<LookupPrefixRequest>,
     ) -> Result<Response<LookupPrefixResponse>, Status> {
-        if let Destination::Router(router) = self.0.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.routing.grpc_destination(request.metadata()).await? {
             return router
                 .forward_grpc(
                     request,
@@ -32,17 +34,17 @@ impl Router for RouterApi {
                 )
                 .await;
         }
-        let routing = self.0.clone();
+        let routing = self.routing.clone();
         let request = request.into_inner();
-        let is_long = request.encoded_len() > ROUTER_SHORT_REQUEST_BYTES;
-        Ok(Response::new(run_request(is_long, move || routing.lookup(&request)).await?))
+        let response = run_request(request.encoded_len(), move || routing.lookup(&request)).await?;
+        Ok(Response::new(response))
     }
 
     async fn place_prompt(
         &self,
         request: Request<PlacePromptRequest>,
     ) -> Result<Response<PlacePromptResponse>, Status> {
-        let mut response = match self.0.grpc_destination(request.metadata()).await? {
+        let mut response = match self.routing.grpc_destination(request.metadata()).await? {
             Destination::Router(router) => {
                 router
                     .forward_grpc(
@@ -52,10 +54,10 @@ impl Router for RouterApi {
                     .await?
             }
             Destination::ThisNode => {
-                let routing = self.0.clone();
+                let routing = self.routing.clone();
                 let request = request.into_inner();
-                let is_long = request.encoded_len() > ROUTER_SHORT_REQUEST_BYTES;
-                Response::new(run_request(is_long, move || routing.place(&request)).await?)
+                let placed = run_request(request.encoded_len(), move || routing.place(&request)).await?;
+                Response::new(placed)
             }
         };
         let worker = placed_worker(response.get_ref());
@@ -67,35 +69,35 @@ impl Router for RouterApi {
         &self,
         request: Request<ReportCompletionRequest>,
     ) -> Result<Response<ReportCompletionResponse>, Status> {
-        if let Destination::Router(router) = self.0.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.routing.grpc_destination(request.metadata()).await? {
             return router
                 .forward_grpc(request, |mut client, request| async move {
                     client.report_completion(request).await
                 })
                 .await;
         }
-        Ok(Response::new(self.0.complete(request.get_ref())?))
+        Ok(Response::new(self.routing.complete(request.get_ref())?))
     }
 
     async fn report_measurements(
         &self,
         request: Request<ReportMeasurementsRequest>,
     ) -> Result<Response<ReportMeasurementsResponse>, Status> {
-        if let Destination::Router(router) = self.0.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.routing.grpc_destination(request.metadata()).await? {
             return router
                 .forward_grpc(request, |mut client, request| async move {
                     client.report_measurements(request).await
                 })
                 .await;
         }
-        Ok(Response::new(self.0.report(request.get_ref())?))
+        Ok(Response::new(self.routing.report(request.get_ref())?))
     }
 
     async fn explain_miss(
         &self,
         request: Request<ExplainMissRequest>,
     ) -> Result<Response<ExplainMissResponse>, Status> {
-        if let Destination::Router(router) = self.0.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.routing.grpc_destination(request.metadata()).await? {
             return router
                 .forward_grpc(
                     request,
@@ -105,6 +107,6 @@ impl Router for RouterApi {
         }
         let deadline = deadline_of(request.metadata());
         let request = request.into_inner();
-        Ok(Response::new(self.0.explain(move || Ok(request), deadline).await?))
+        Ok(Response::new(self.routing.explain(move || Ok(request), deadline).await?))
     }
 }

@@ -1,6 +1,6 @@
 //! JSON front end of the `Router` service: `/v1/lookup`, `/v1/place` and the other calls.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::body::Bytes;
 use axum::extract::State;
@@ -9,11 +9,11 @@ use axum::routing::post;
 use axum::{Extension, Json, Router};
 use serde::de::DeserializeOwned;
 
-use super::explain::EXPLAIN_MS_MAX;
+use super::explain::EXPLAIN_TIMEOUT;
 use super::place::placed_worker;
 use crate::error::ApiError;
 use crate::json::parse_json;
-use crate::{ROUTER_SHORT_REQUEST_BYTES, Routing, run_request};
+use crate::{Routing, run_request};
 
 /// Depth of the field `chain.token_ids` in a request.
 const TOKENS_DEPTH: Option<usize> = Some(2);
@@ -50,12 +50,11 @@ async fn report(State(routing): State<Routing>, body: Bytes) -> Response {
 }
 
 async fn explain(State(routing): State<Routing>, body: Bytes) -> Response {
-    let read = move || parse_json(&body, TOKENS_DEPTH).map_err(ApiError::from);
-    let deadline = Instant::now() + Duration::from_millis(EXPLAIN_MS_MAX);
-    routing
-        .explain(read, deadline)
-        .await
-        .map_or_else(IntoResponse::into_response, |response| Json(response).into_response())
+    let deadline = Instant::now() + EXPLAIN_TIMEOUT;
+    match routing.explain(move || Ok(parse_json(&body, TOKENS_DEPTH)?), deadline).await {
+        Ok(response) => Json(response).into_response(),
+        Err(error) => error.into_response(),
+    }
 }
 
 /// Parses and handles a request. `tokens_depth` is passed to [`parse_json`].
@@ -65,9 +64,8 @@ async fn handle<Q: DeserializeOwned + 'static, A: IntoResponse + 'static>(
     tokens_depth: Option<usize>,
     handler: fn(&Routing, Q) -> Result<A, ApiError>,
 ) -> Response {
-    let is_long = body.len() > ROUTER_SHORT_REQUEST_BYTES;
     // The content type is ignored, because some clients do not send it.
-    run_request(is_long, move || match parse_json(&body, tokens_depth) {
+    run_request(body.len(), move || match parse_json(&body, tokens_depth) {
         Ok(request) => handler(&routing, request).into_response(),
         Err(error) => ApiError::from(error).into_response(),
     })

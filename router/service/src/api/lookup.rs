@@ -9,7 +9,7 @@ use hearth_router::catalog::{Partition, PartitionKey, QueryResult, SelectError, 
 use hearth_router::stored::StoredPrefix;
 
 use super::chain::ChainQuery;
-use super::stored::{StoreMatches, WorkerStore};
+use super::stored::{LayoutLookup, StoreMatches, WorkerStore};
 use crate::Routing;
 use crate::error::ApiError;
 
@@ -38,6 +38,12 @@ pub(super) struct WorkerHoldings<'a> {
     pub(super) store: WorkerStore<'a>,
 }
 
+impl<'a> WorkerHoldings<'a> {
+    fn new(worker: &'a WorkerKey, prefix: TierPrefix, store: &'a StoreMatches) -> Self {
+        Self { worker, prefix, store: store.of_worker(worker.instance(), worker.dp_rank()) }
+    }
+}
+
 impl Routing {
     /// Looks up a chain in the index of events and in the directory, and calls `then` with the result, which borrows the
     /// buffer of this thread.
@@ -54,6 +60,8 @@ impl Routing {
         };
         let block_size = partition.as_ref().map(|partition| partition.key().block_size());
         let store = self.lookup_store(chain_query, block_size)?;
+
+        // Without a partition, no engine of the model publishes events, and only the store can have blocks.
         let key = match (&partition, store.block_tokens()) {
             (Some(partition), _) => partition.key().clone(),
             (None, Some(block_tokens)) => {
@@ -94,38 +102,35 @@ impl Routing {
     pub(crate) fn lookup(&self, request: &LookupPrefixRequest) -> Result<LookupPrefixResponse, ApiError> {
         let _timer = self.metrics().time_lookup();
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;
-        self.lookup_chain(&chain_query, |found| {
-            let response = self.lookup_response(&chain_query, &found);
-            self.metrics().count_miss(found.key, response.miss.as_ref());
-            self.record_chain_usage(request.chain.as_ref(), found.key, response.miss.as_ref());
+        self.lookup_chain(&chain_query, |lookup| {
+            let response = self.lookup_response(&chain_query, &lookup);
+            self.metrics().count_miss(lookup.key, response.miss.as_ref());
+            self.record_chain_usage(request.chain.as_ref(), lookup.key, response.miss.as_ref());
             Ok(response)
         })
     }
 
+    /// Converts the result of a lookup to the wire format, and adds the cause of its first missing block.
     pub(super) fn lookup_response(
         &self,
         chain_query: &ChainQuery<'_>,
-        found: &LookupResult<'_>,
+        lookup: &LookupResult<'_>,
     ) -> LookupPrefixResponse {
-        let block_size = found.key.block_size();
-        let best = found.store.best();
-        let layouts = found.store.layouts.iter().map(|layout| LayoutMatch {
-            layout_id: layout.layout_id.clone(),
-            cluster: layout.found.as_ref().ok().map(|found| cluster_match(&found.prefix, block_size)),
-            problem: layout.found.as_ref().err().cloned().unwrap_or_default(),
-        });
+        let block_size = lookup.key.block_size();
+        let best = lookup.store.best();
         LookupPrefixResponse {
-            blocks: found.blocks as u32,
+            blocks: lookup.blocks as u32,
             block_size,
-            workers: found.workers.iter().map(|worker| worker_match(worker, block_size)).collect(),
+            workers: lookup.workers.iter().map(|worker| worker_match(worker, block_size)).collect(),
             nodes: best.map(|best| self.node_matches(&best.prefix, block_size)).unwrap_or_default(),
             cluster: best.map(|best| cluster_match(&best.prefix, block_size)),
             staleness_ms: best.and_then(|best| best.staleness).map(|staleness| staleness.as_millis() as u64),
-            miss: self.explain_miss(chain_query, found),
-            layouts: layouts.collect(),
+            miss: self.explain_miss(chain_query, lookup),
+            layouts: lookup.store.layouts.iter().map(|layout| layout_match(layout, block_size)).collect(),
         }
     }
 
+    /// Returns how many blocks of the prefix each node holds.
     fn node_matches(&self, prefix: &StoredPrefix, block_size: u32) -> Vec<NodeMatch> {
         let mut matches = Vec::new();
         for id in prefix.nodes() {
@@ -145,21 +150,23 @@ impl Routing {
 
 /// Returns the workers that publish events, and the named engines that do not.
 fn list_workers<'a>(events: Option<&'a QueryResult>, store: &'a StoreMatches) -> Vec<WorkerHoldings<'a>> {
-    let holdings = |worker: &'a WorkerKey, prefix| WorkerHoldings {
-        worker,
-        prefix,
-        store: store.of_worker(worker.instance(), worker.dp_rank()),
-    };
     let mut without_events = store.workers();
     let mut workers = Vec::new();
-    for found in events.into_iter().flat_map(QueryResult::workers) {
-        without_events.remove(&(found.worker.instance(), found.worker.dp_rank()));
-        workers.push(holdings(found.worker, found.prefix));
+    if let Some(events) = events {
+        for publisher in events.workers() {
+            without_events.remove(&(publisher.worker.instance(), publisher.worker.dp_rank()));
+            workers.push(WorkerHoldings::new(publisher.worker, publisher.prefix, store));
+        }
     }
-    if !without_events.is_empty() {
-        workers.extend(without_events.into_values().map(|worker| holdings(worker, TierPrefix::default())));
-        workers.sort_by_key(|holdings| holdings.worker);
+
+    // The result of a query is already ordered by name.
+    if without_events.is_empty() {
+        return workers;
     }
+    for worker in without_events.into_values() {
+        workers.push(WorkerHoldings::new(worker, TierPrefix::default(), store));
+    }
+    workers.sort_by_key(|holdings| holdings.worker);
     workers
 }
 
@@ -172,6 +179,18 @@ fn worker_match(holdings: &WorkerHoldings<'_>, block_size: u32) -> WorkerMatch {
         disk_blocks: holdings.prefix.disk_blocks,
         stored_blocks: holdings.store.prefix.map_or(0, |prefix| prefix.tokens() / block_size),
         node_id: holdings.store.node.map_or(0, |node| node.0),
+    }
+}
+
+fn layout_match(layout: &LayoutLookup, block_size: u32) -> LayoutMatch {
+    let layout_id = layout.layout_id.clone();
+    match &layout.segments {
+        Ok(stored) => LayoutMatch {
+            layout_id,
+            cluster: Some(cluster_match(&stored.prefix, block_size)),
+            problem: String::new(),
+        },
+        Err(problem) => LayoutMatch { layout_id, cluster: None, problem: problem.clone() },
     }
 }
 

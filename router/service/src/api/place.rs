@@ -7,6 +7,7 @@ use hearth_proto::router::{
     self, PlacePromptRequest, PlacePromptResponse, ReportCompletionRequest, ReportCompletionResponse, Stage,
 };
 use hearth_proto::router_nodes::PlacedWorker;
+use hearth_router::catalog::WorkerKey;
 use hearth_router::placement::{
     CandidateCost, ChangeOutcome, CostTerms, Explanation, LoadPlan, LoadStep, Origin, RequestId,
 };
@@ -18,12 +19,13 @@ use hearth_router::workers::{
 use super::chain::ChainQuery;
 use super::lookup::LookupResult;
 use crate::error::ApiError;
-use crate::{Routing, unix_ms};
+use crate::{Routing, non_empty, unix_ms};
 
-/// The workers among which a request is placed, with instance and rank.
+/// The workers among which a request is placed.
 struct PlacementCandidates<'a> {
     workers: Vec<WorkerCandidate>,
-    names: Vec<(&'a str, u32)>,
+    /// The name of each worker, in the order of `workers`.
+    names: Vec<&'a WorkerKey>,
 }
 
 /// Returns the worker that a placement selected. It is an extension of the gRPC or HTTP response, for logs and traces.
@@ -37,28 +39,37 @@ impl Routing {
     pub(crate) fn place(&self, request: &PlacePromptRequest) -> Result<PlacePromptResponse, ApiError> {
         let _timer = self.metrics().time_place();
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;
-        self.lookup_chain(&chain_query, |found| {
-            let routing_request = build_request(request, &chain_query, &found)?;
-            let candidates = PlacementCandidates::of(&found, &request.instances)?;
-            let now_ms = unix_ms();
-            let (outcome, explanation) = {
-                let mut fleet = self.fleet();
-                match request.explain {
-                    true => fleet
-                        .explain(&routing_request, &candidates.workers, now_ms)
-                        .map(|(outcome, explanation)| (outcome, Some(explanation)))?,
-                    false => (fleet.place(&routing_request, &candidates.workers, now_ms)?, None),
-                }
-            };
-            let miss = self.explain_miss(&chain_query, &found);
+        self.lookup_chain(&chain_query, |lookup| {
+            let routing_request = build_request(request, &chain_query, &lookup)?;
+            let candidates = PlacementCandidates::of(&lookup, &request.instances)?;
+            let mut response = self.select_worker(request, &routing_request, &candidates)?;
+
+            response.miss = self.explain_miss(&chain_query, &lookup);
             if !request.dry_run {
-                self.metrics().count_miss(found.key, miss.as_ref());
+                self.metrics().count_miss(lookup.key, response.miss.as_ref());
             }
-            let response =
-                PlacePromptResponse { miss, ..candidates.response(&routing_request, outcome, explanation) };
-            self.record_placement_usage(request, found.key, &response);
+            self.record_placement_usage(request, lookup.key, &response);
             Ok(response)
         })
+    }
+
+    /// Lets the fleet select one of the candidates. The response has no miss yet.
+    fn select_worker(
+        &self,
+        request: &PlacePromptRequest,
+        routing_request: &RoutingRequest,
+        candidates: &PlacementCandidates<'_>,
+    ) -> Result<PlacePromptResponse, ApiError> {
+        let now_ms = unix_ms();
+        if !request.explain {
+            let decision = self.fleet().place(routing_request, &candidates.workers, now_ms)?;
+            return Ok(candidates.response(routing_request, decision));
+        }
+
+        let (decision, explanation) = self.fleet().explain(routing_request, &candidates.workers, now_ms)?;
+        let mut response = candidates.response(routing_request, decision);
+        response.candidates = candidates.evaluations(explanation);
+        Ok(response)
     }
 
     /// Answers `ReportCompletion`.
@@ -81,38 +92,23 @@ impl Routing {
 fn build_request(
     request: &PlacePromptRequest,
     chain_query: &ChainQuery<'_>,
-    found: &LookupResult<'_>,
+    lookup: &LookupResult<'_>,
 ) -> Result<RoutingRequest, ApiError> {
     let id = match request.request_id.as_str() {
         "" => RequestId(uuid::Uuid::new_v4().as_u128()),
         text => parse_request_id(text).ok_or_else(|| ApiError::RequestId(text.to_owned()))?,
     };
-    let blocks = found.blocks;
-    let block_size = found.key.block_size();
-    let min_tokens = blocks as u64 * u64::from(block_size);
-    let tokens = match (request.prompt_tokens, chain_query.prompt_tokens()) {
-        (0, Some(tokens)) => tokens as u64,
-        (0, None) if min_tokens == 0 => {
-            return Err(ApiError::Missing("the prompt (`chain.token_ids`, hashes or `prompt_tokens`)"));
-        }
-        (0, None) => min_tokens + 1,
-        (tokens, _) => u64::from(tokens),
-    };
-    let tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
-    if u64::from(tokens) < min_tokens {
-        return Err(ApiError::ShortPrompt { tokens, blocks });
-    }
-    let urgency = router::Urgency::try_from(request.urgency);
-    let urgency = urgency.map_err(|_| ApiError::UnknownKind("`urgency`"))?;
-    let session = Some(&request.session).filter(|session| !session.is_empty());
+    let tokens = prompt_tokens(request, chain_query, lookup)?;
+    let urgency =
+        router::Urgency::try_from(request.urgency).map_err(|_| ApiError::UnknownKind("`urgency`"))?;
     let expires_in_ms =
         if request.expires_in_ms == 0 { RESERVATION_MS_DEFAULT } else { request.expires_in_ms };
-    let registered_bytes =
-        found.store.layouts.iter().map(|layout| layout.token_bytes.saturating_mul(block_size.into()));
+
+    let block_size = lookup.key.block_size();
     let routing_request = RoutingRequest {
-        block_bytes: std::iter::once(request.block_bytes).chain(registered_bytes).find(|bytes| *bytes > 0),
+        block_bytes: block_bytes(request, lookup),
         urgency: urgency.into(),
-        session: session.map(|session| session_id(found.key, session)),
+        session: non_empty(&request.session).map(|session| session_id(lookup.key, session)),
         first_block: chain_query.first_block_hash(block_size),
         refuse_when_full: request.refuse_when_full,
         is_dry_run: request.dry_run,
@@ -121,91 +117,134 @@ fn build_request(
     Ok(routing_request.with_output_tokens(request.output_tokens)?.with_expiry(expires_in_ms)?)
 }
 
+/// Returns the number of tokens in the prompt: the one that the request states, or else that of its chain.
+fn prompt_tokens(
+    request: &PlacePromptRequest,
+    chain_query: &ChainQuery<'_>,
+    lookup: &LookupResult<'_>,
+) -> Result<u32, ApiError> {
+    let tokens_in_blocks = lookup.blocks as u64 * u64::from(lookup.key.block_size());
+    let tokens = if request.prompt_tokens > 0 {
+        u64::from(request.prompt_tokens)
+    } else if let Some(tokens) = chain_query.prompt_tokens() {
+        tokens as u64
+    } else if tokens_in_blocks > 0 {
+        // Hashes cover only complete blocks. The default of `prompt_tokens` assumes one token after them.
+        tokens_in_blocks + 1
+    } else {
+        return Err(ApiError::Missing("the prompt (`chain.token_ids`, hashes or `prompt_tokens`)"));
+    };
+
+    let tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
+    if u64::from(tokens) < tokens_in_blocks {
+        return Err(ApiError::ShortPrompt { tokens, blocks: lookup.blocks });
+    }
+    Ok(tokens)
+}
+
+/// Returns the size of a block: the one that the request states, or else that of the first layout with a known size.
+fn block_bytes(request: &PlacePromptRequest, lookup: &LookupResult<'_>) -> Option<u64> {
+    if request.block_bytes > 0 {
+        return Some(request.block_bytes);
+    }
+    let layout = lookup.store.layouts.iter().find(|layout| layout.token_bytes > 0)?;
+    Some(layout.token_bytes.saturating_mul(lookup.key.block_size().into()))
+}
+
 impl<'a> PlacementCandidates<'a> {
     /// Selects the workers of the named instances, or all workers if `instances` is empty.
-    fn of(found: &LookupResult<'a>, instances: &[String]) -> Result<Self, ApiError> {
-        let named: BTreeSet<&str> = instances.iter().map(String::as_str).collect();
-        let family = FamilyId::of(found.key);
-        let (mut workers, mut names) = (Vec::new(), Vec::new());
-        for known in &found.workers {
-            if named.is_empty() || named.contains(known.worker.instance()) {
-                let node = known.store.node;
-                let stored = match known.store.prefix {
-                    Some(prefix) => prefix.sources(node, known.prefix.host_blocks, found.key.block_size()),
-                    None => StoreSources { node, ..StoreSources::default() },
-                };
-                workers.push(WorkerCandidate {
-                    worker: family.worker(known.worker),
-                    prefix: known.prefix,
-                    stored,
-                });
-                names.push((known.worker.instance(), known.worker.dp_rank()));
-            }
-        }
-        if found.workers.is_empty() {
+    fn of(lookup: &LookupResult<'a>, instances: &[String]) -> Result<Self, ApiError> {
+        if lookup.workers.is_empty() {
             return Err(ApiError::NoNamedEngine);
         }
+
+        let allowed_instances: BTreeSet<&str> = instances.iter().map(String::as_str).collect();
+        let family = FamilyId::of(lookup.key);
+        let mut workers = Vec::new();
+        let mut names = Vec::new();
+        for holdings in &lookup.workers {
+            if !allowed_instances.is_empty() && !allowed_instances.contains(holdings.worker.instance()) {
+                continue;
+            }
+            let node = holdings.store.node;
+            let stored = match holdings.store.prefix {
+                Some(prefix) => prefix.sources(node, holdings.prefix.host_blocks, lookup.key.block_size()),
+                None => StoreSources { node, ..StoreSources::default() },
+            };
+            workers.push(WorkerCandidate {
+                worker: family.worker(holdings.worker),
+                prefix: holdings.prefix,
+                stored,
+            });
+            names.push(holdings.worker);
+        }
+
         if workers.is_empty() {
             return Err(ApiError::UnknownWorker);
         }
         Ok(Self { workers, names })
     }
 
-    fn response(
-        &self,
-        routing_request: &RoutingRequest,
-        outcome: RoutingDecision,
-        explanation: Option<Explanation>,
-    ) -> PlacePromptResponse {
-        let RoutingDecision { placement, reservation } = outcome;
-        let (instance, dp_rank) = self.names[placement.candidate_index];
+    /// Converts the decision of the fleet to the wire format, without the candidates and the miss.
+    fn response(&self, routing_request: &RoutingRequest, decision: RoutingDecision) -> PlacePromptResponse {
+        let RoutingDecision { placement, reservation } = decision;
+        let worker = self.names[placement.candidate_index];
         PlacePromptResponse {
             request_id: format!("{:032x}", routing_request.request.0),
-            instance: instance.to_owned(),
-            dp_rank,
-            terms: Some(terms(&placement.terms)),
-            plan: Some(plan(&placement.plan)),
+            instance: worker.instance().to_owned(),
+            dp_rank: worker.dp_rank(),
+            terms: Some(encode_terms(&placement.terms)),
+            plan: Some(encode_plan(&placement.plan)),
             is_reserved: reservation.is_some(),
             is_overloaded: placement.is_overloaded,
-            candidates: explanation.map(|explanation| self.candidates(explanation)).unwrap_or_default(),
+            candidates: Vec::new(),
             miss: None,
         }
     }
 
-    fn candidates(&self, explanation: Explanation) -> Vec<router::Candidate> {
-        let all = explanation.candidates.into_iter().map(|candidate| {
-            let (instance, dp_rank) = self.names[candidate.candidate_index];
-            let named = router::Candidate { instance: instance.to_owned(), dp_rank, ..Default::default() };
+    /// Returns the cost of each candidate in the wire format, or the reason why it was excluded.
+    fn evaluations(&self, explanation: Explanation) -> Vec<router::Candidate> {
+        let mut evaluations = Vec::new();
+        for candidate in explanation.candidates {
+            let worker = self.names[candidate.candidate_index];
+            let mut evaluation = router::Candidate {
+                instance: worker.instance().to_owned(),
+                dp_rank: worker.dp_rank(),
+                ..router::Candidate::default()
+            };
             match candidate.outcome {
-                Ok(CandidateCost { terms: cost_terms, plan: load_plan }) => router::Candidate {
-                    terms: Some(terms(&cost_terms)),
-                    plan: Some(plan(&load_plan)),
-                    ..named
-                },
-                Err(reason) => router::Candidate { excluded: reason.to_string(), ..named },
+                Ok(CandidateCost { terms, plan }) => {
+                    evaluation.terms = Some(encode_terms(&terms));
+                    evaluation.plan = Some(encode_plan(&plan));
+                }
+                Err(reason) => evaluation.excluded = reason.to_string(),
             }
-        });
-        all.collect()
+            evaluations.push(evaluation);
+        }
+        evaluations
     }
 }
 
-fn terms(terms: &CostTerms) -> router::CostTerms {
+fn encode_terms(terms: &CostTerms) -> router::CostTerms {
     let CostTerms { load_s, compute_s, queue_s, decode_s, eviction_s, affinity_s, total_s } = *terms;
     router::CostTerms { queue_s, load_s, compute_s, decode_s, eviction_s, affinity_s, total_s }
 }
 
-fn plan(plan: &LoadPlan) -> router::LoadPlan {
-    let step = |step: &LoadStep| router::LoadStep {
-        tier: router::Tier::from(step.tier).into(),
-        is_local: step.origin != Origin::Cluster,
-        blocks: step.blocks,
-    };
+fn encode_plan(plan: &LoadPlan) -> router::LoadPlan {
     router::LoadPlan {
         resident_blocks: plan.resident_blocks,
-        loads: plan.loads.iter().map(step).collect(),
+        loads: plan.loads.iter().map(encode_step).collect(),
         compute_from_block: plan.compute_from_block,
         not_worth_loading_blocks: plan.not_worth_loading_blocks,
         new_tokens: plan.new_tokens,
         cached_tokens: plan.cached_tokens,
+    }
+}
+
+fn encode_step(step: &LoadStep) -> router::LoadStep {
+    router::LoadStep {
+        tier: router::Tier::from(step.tier).into(),
+        is_local: step.origin != Origin::Cluster,
+        blocks: step.blocks,
     }
 }

@@ -14,7 +14,7 @@ const ENGINE_RULE: &str = "evicted by the engine";
 /// Returns the reason for a block without any record. Records up to `forgotten_ms` may be lost, in which case
 /// the block may have been evicted before.
 pub(super) fn never_stored(block: usize, holder: String, forgotten_ms: Option<u64>) -> Miss {
-    let detail = forgotten_ms.map_or("", |_| "or evicted so long ago that the record is gone");
+    let detail = if forgotten_ms.is_some() { "or evicted so long ago that the record is gone" } else { "" };
     Miss {
         block: block as u32,
         reason: MissReason::NeverStored.into(),
@@ -32,8 +32,10 @@ pub(super) fn from_node(
     record: EvictionRecord,
 ) -> Option<Miss> {
     let EvictionRecord { reason, tier, at_ms, detail } = record;
-    let is_known = reason != i32::from(MissReason::Unspecified);
-    is_known.then_some(Miss { block: block as u32, reason, tier, holder: holder(), at_ms, detail })
+    if reason == i32::from(MissReason::Unspecified) {
+        return None;
+    }
+    Some(Miss { block: block as u32, reason, tier, holder: holder(), at_ms, detail })
 }
 
 /// Returns the reason for a block that only an offline node holds.
@@ -74,16 +76,17 @@ pub(super) fn evicted_by_worker(block: usize, eviction: &WorkerEviction, clock: 
 /// Returns why the prefix of a worker ends. `None` if the worker is not known to have held more.
 pub(super) fn prefix_end(end: &PrefixEnd, clock: Clock) -> Option<Miss> {
     let worker = worker_name(&end.worker);
-    Some(match end.cause {
-        MissCause::NeverStored => return None,
-        MissCause::ParentMissing => parent_missing(end.block, worker),
-        MissCause::Evicted { tier, at_ms } => evicted_by_worker(
-            end.block,
-            &WorkerEviction { worker: Some(end.worker.clone()), tier, at_ms },
-            clock,
-        ),
-        MissCause::StateLost { loss, at_ms } => state_lost(end.block, worker, loss, clock.unix_ms_at(at_ms)),
-    })
+    match end.cause {
+        MissCause::NeverStored => None,
+        MissCause::ParentMissing => Some(parent_missing(end.block, worker)),
+        MissCause::Evicted { tier, at_ms } => {
+            let eviction = WorkerEviction { worker: Some(end.worker.clone()), tier, at_ms };
+            Some(evicted_by_worker(end.block, &eviction, clock))
+        }
+        MissCause::StateLost { loss, at_ms } => {
+            Some(state_lost(end.block, worker, loss, clock.unix_ms_at(at_ms)))
+        }
+    }
 }
 
 /// Returns the reason for a chain of which another partition of the model holds more.
@@ -95,17 +98,28 @@ pub(super) fn in_other_partition(
 ) -> Miss {
     // The response must not identify the other tenant or its workers (INV-TENANT).
     if other.tenant() != own.tenant() {
-        let (reason, detail) = (MissReason::NamespaceDiffers.into(), "held for another tenant".into());
-        return Miss { block: block as u32, reason, detail, ..Miss::default() };
+        return Miss {
+            block: block as u32,
+            reason: MissReason::NamespaceDiffers.into(),
+            detail: "held for another tenant".into(),
+            ..Miss::default()
+        };
     }
-    let (reason, detail) = if other.lora() != own.lora() {
-        let adapter = other.lora().map_or("no adapter".into(), |lora| format!("adapter {lora:?}"));
-        (MissReason::LayoutDiffers, format!("held for {adapter}"))
+
+    let detail = if other.lora() == own.lora() {
+        format!("held in blocks of {} tokens", other.block_size())
+    } else if let Some(lora) = other.lora() {
+        format!("held for adapter {lora:?}")
     } else {
-        (MissReason::LayoutDiffers, format!("held in blocks of {} tokens", other.block_size()))
+        "held for no adapter".to_owned()
     };
-    let reason = reason.into();
-    Miss { block: block as u32, reason, holder: worker_name(worker), detail, ..Miss::default() }
+    Miss {
+        block: block as u32,
+        reason: MissReason::LayoutDiffers.into(),
+        holder: worker_name(worker),
+        detail,
+        ..Miss::default()
+    }
 }
 
 /// Returns the reason for a block that is stored in a layout which no running engine uses.
@@ -124,8 +138,14 @@ pub(super) fn state_lost(block: usize, holder: String, loss: StateLoss, at_ms: u
         | StateLoss::MemoryFull
         | StateLoss::Unregistered => MissReason::StateLost,
     };
-    let (reason, detail) = (reason.into(), loss.as_str().into());
-    Miss { block: block as u32, reason, holder, at_ms, detail, ..Miss::default() }
+    Miss {
+        block: block as u32,
+        reason: reason.into(),
+        holder,
+        at_ms,
+        detail: loss.as_str().into(),
+        ..Miss::default()
+    }
 }
 
 /// Returns the name of a worker in responses.

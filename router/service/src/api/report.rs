@@ -24,22 +24,27 @@ impl Routing {
         if request.prefills.len().max(request.transfers.len()) > ROUTER_MEASURES_MAX {
             return Err(ApiError::TooManyMeasurements);
         }
+
         let engine = self.find_reporting_engine(request);
-        let worker = match engine.as_ref().map(|engine| &engine.worker) {
-            Some(Some(worker)) => worker.clone(),
-            // The router places no requests on an engine without a name.
-            Some(None) => {
+        let worker = if let Some(engine) = &engine {
+            let Some(worker) = &engine.worker else {
+                // The router places no requests on an engine without a name.
                 count_loads(&request.transfers);
                 return Ok(ReportMeasurementsResponse::default());
-            }
-            None => WorkerKey::new(&request.instance, request.dp_rank)?,
+            };
+            worker.clone()
+        } else {
+            WorkerKey::new(&request.instance, request.dp_rank)?
         };
+
         let model = model_with_salt(&request.model, &request.additional_salt);
         let mut family = self.find_family(&model, tenant_or_default(&request.tenant), &worker);
-        if engine.is_some() {
-            family = family.or_else(|| default_family(&model));
+        // An engine that uses Hearth is a worker even if its events are not followed.
+        if family.is_none() && engine.is_some() {
+            family = default_family(&model);
         }
         let family = family.ok_or(ApiError::UnknownWorker)?;
+
         let report = parse_report(request, engine.and_then(|engine| engine.node))?;
         let outcome = self.fleet().apply_report(family.worker(&worker), &report, unix_ms());
         count_loads(&request.transfers);
@@ -57,6 +62,7 @@ impl Routing {
         let now_ms = self.now_ms();
         let mut table = self.engines();
         let Ok(worker) = WorkerKey::new(&request.instance, request.dp_rank) else {
+            // Without a valid instance, only the id identifies the engine.
             return table.find_by_id(&request.engine_id, request.dp_rank, now_ms);
         };
         table.name_engine(&request.engine_id, &worker, now_ms);
@@ -72,7 +78,12 @@ impl Routing {
         let mut family = None;
         for partition in self.catalog().partitions() {
             let key = partition.key();
-            if key.model() == model && key.tenant() == tenant && partition.mark_seen(worker, now_ms).is_ok() {
+            if key.model() != model || key.tenant() != tenant {
+                continue;
+            }
+            // The call fails if the worker does not belong to this partition.
+            let marked = partition.mark_seen(worker, now_ms);
+            if marked.is_ok() {
                 family = Some(FamilyId::of(key));
             }
         }
@@ -95,7 +106,9 @@ fn count_loads(transfers: &[router::TransferMeasure]) {
 
 /// Returns the family of a model's workers in the default tenant.
 pub(super) fn default_family(model: &str) -> Option<FamilyId> {
-    PartitionKey::new(model, DEFAULT_TENANT, None, 1).ok().map(|key| FamilyId::of(&key))
+    // A family depends only on the model and the tenant, so any adapter and block size give the same one.
+    let key = PartitionKey::new(model, DEFAULT_TENANT, None, 1).ok()?;
+    Some(FamilyId::of(&key))
 }
 
 pub(super) fn prefill_report(measure: &router::PrefillMeasure) -> PrefillReport {
@@ -108,36 +121,42 @@ pub(super) fn prefill_report(measure: &router::PrefillMeasure) -> PrefillReport 
 
 /// Converts the report of a worker whose host has `node`.
 fn parse_report(request: &ReportMeasurementsRequest, node: Option<NodeId>) -> Result<WorkerReport, ApiError> {
-    let transfer = |measure: &router::TransferMeasure| {
-        let tier = match router::Tier::try_from(measure.tier) {
-            Ok(router::Tier::Host) => Tier::Host,
-            Ok(router::Tier::Nvme | router::Tier::Remote) => Tier::Nvme,
-            Ok(router::Tier::Gpu | router::Tier::Unspecified) | Err(_) => {
-                return Err(ApiError::UnknownKind("`tier` of a transfer (host, nvme or remote)"));
-            }
-        };
-        let origin = match (measure.is_local, measure.transport()) {
-            (true, router::Transport::Unspecified) => Origin::Worker,
-            (true, _) => Origin::OwnNode,
-            (false, _) => Origin::Cluster,
-        };
-        let source_tier = SourceTier { origin, tier };
+    let mut transfers = Vec::new();
+    for measure in &request.transfers {
         let router::TransferMeasure { bytes, ahead_bytes, seconds, .. } = *measure;
-        Ok((source_tier, TransferReport { bytes, ahead_bytes, seconds }))
-    };
-    let load = |load: &router::WorkerLoad| ReportedLoad {
-        waiting_requests: load.waiting_requests,
-        waiting_tokens: load.waiting_tokens,
-        running_sequences: load.running_sequences,
-        blocks: load.blocks,
-    };
+        transfers.push((source_of(measure)?, TransferReport { bytes, ahead_bytes, seconds }));
+    }
     Ok(WorkerReport {
         prefills: request.prefills.iter().map(prefill_report).collect(),
         node,
-        transfers: request.transfers.iter().map(transfer).collect::<Result<_, _>>()?,
-        load: request.load.as_ref().map(load),
+        transfers,
+        load: request.load.as_ref().map(reported_load),
         blocks_max: request.blocks_max,
         block_bytes: request.block_bytes,
         is_draining: request.is_draining,
     })
+}
+
+/// Returns the place from which a worker has loaded blocks.
+fn source_of(measure: &router::TransferMeasure) -> Result<SourceTier, ApiError> {
+    let tier = match router::Tier::try_from(measure.tier) {
+        Ok(router::Tier::Host) => Tier::Host,
+        Ok(router::Tier::Nvme | router::Tier::Remote) => Tier::Nvme,
+        Ok(router::Tier::Gpu | router::Tier::Unspecified) | Err(_) => {
+            return Err(ApiError::UnknownKind("`tier` of a transfer (host, nvme or remote)"));
+        }
+    };
+    let origin = if !measure.is_local {
+        Origin::Cluster
+    } else if measure.transport() == router::Transport::Unspecified {
+        Origin::Worker
+    } else {
+        Origin::OwnNode
+    };
+    Ok(SourceTier { origin, tier })
+}
+
+fn reported_load(load: &router::WorkerLoad) -> ReportedLoad {
+    let router::WorkerLoad { waiting_requests, waiting_tokens, running_sequences, blocks } = *load;
+    ReportedLoad { waiting_requests, waiting_tokens, running_sequences, blocks }
 }

@@ -3,18 +3,19 @@
 //! The router reads its own copy of the directory, so a lookup never waits. It reads only the default namespace,
 //! because the engines of that namespace may call it (INV-TENANT).
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_cluster::{ChainReplicas, Cluster, ReplicaLocation};
+use hearth_cluster::{ChainReplicas, Cluster};
 use hearth_proto::router::{EngineAdapter, EngineLayout};
 use hearth_proto::{BlockKey, NamespaceId, NodeId, v1};
 use hearth_router::catalog::WorkerKey;
 use hearth_router::stored::{HashedPrompt, StoredLayout, StoredPrefix};
 
-use super::engines::{describe, layouts_of_model};
+use super::engines::{decode_layout, layouts_of_model};
 use crate::Routing;
 use crate::ingest::ReportingEngine;
 use crate::partition_names::DEFAULT_TENANT;
@@ -41,12 +42,22 @@ pub(crate) struct StoreQuery<'a> {
 #[derive(Default)]
 pub(crate) struct StoreMatches {
     pub(super) layouts: Vec<LayoutLookup>,
-    /// The running engines that have names, ordered by them, with the positions of their layouts.
-    named: Vec<(WorkerKey, Option<NodeId>, Option<usize>)>,
-    /// The layout of an engine without a name. Any worker that is not in `named` may be that engine.
+    /// The running engines that have names, ordered by them.
+    named: Vec<NamedEngine>,
+    /// Position of the layout of an engine without a name. Any worker that is not in `named` may be that engine.
     unnamed_layout: Option<usize>,
     /// Whether only workers with KV events may serve the request. The reports of engines have no additional salt.
     needs_events: bool,
+}
+
+/// A running engine that has a name.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NamedEngine {
+    worker: WorkerKey,
+    /// The node on its host.
+    node: Option<NodeId>,
+    /// Position of its layout in [`StoreMatches::layouts`]; `None` if that layout was not searched.
+    layout: Option<usize>,
 }
 
 /// The result for one layout and adapter.
@@ -59,7 +70,7 @@ pub(super) struct LayoutLookup {
     /// Whether its keys follow from tokens.
     has_known_hashes: bool,
     /// The error states why the keys are unknown.
-    pub(super) found: Result<StoredSegments, String>,
+    pub(super) segments: Result<StoredSegments, String>,
 }
 
 /// The segments of a prompt in one layout.
@@ -98,13 +109,7 @@ impl Routing {
         if records.is_empty() {
             return StoreMatches::default();
         }
-        let table = self.engines();
-        let engines: Vec<_> = table
-            .engines(NamespaceId::DEFAULT)
-            .filter(|engine| engine.serves(query.model))
-            .cloned()
-            .collect();
-        drop(table);
+        let engines = self.engines_serving(query.model);
 
         // An engine learns its layout with its first request, and an adapter when it loads it. Until then, it probably
         // has those of the others.
@@ -114,31 +119,44 @@ impl Routing {
         let mut spaces = Vec::new();
         for engine in engines.iter().filter(|engine| engine.is_running(now_ms)) {
             let adapter = adapter_of(engine, query).or(common_adapter);
-            let space = record_of(engine, &records).map(|record| KeySpace { record, adapter });
-            let position = space.and_then(|space| find_or_add(&mut spaces, space));
-            match &engine.worker {
-                Some(worker) => matches.named.push((worker.clone(), engine.node, position)),
-                None => matches.unnamed_layout = matches.unnamed_layout.or(position),
+            let layout = match record_of(engine, &records) {
+                Some(record) => find_or_add(&mut spaces, KeySpace { record, adapter }),
+                None => None,
+            };
+            if let Some(worker) = &engine.worker {
+                matches.named.push(NamedEngine { worker: worker.clone(), node: engine.node, layout });
+            } else if matches.unnamed_layout.is_none() {
+                matches.unnamed_layout = layout;
             }
         }
         matches.named.sort_unstable();
 
-        let in_use = spaces.len();
-        if in_use == 0 || query.includes_unused {
+        // The layouts that no running engine uses follow those in use.
+        let in_use_count = spaces.len();
+        if in_use_count == 0 || query.includes_unused {
             for record in 0..records.len().min(SEARCHED_LAYOUTS_MAX) {
                 find_or_add(&mut spaces, KeySpace { record, adapter: common_adapter });
             }
         }
+
         for (position, space) in spaces.iter().enumerate() {
-            let layout = describe(&records[space.record]).unwrap_or_default();
-            matches.layouts.push(LayoutLookup::of(cluster, &layout, space.adapter, query, position < in_use));
+            let layout = decode_layout(&records[space.record]).unwrap_or_default();
+            let is_in_use = position < in_use_count;
+            matches.layouts.push(LayoutLookup::of(cluster, &layout, space.adapter, query, is_in_use));
         }
         matches
     }
 
+    /// Returns the remembered engines of the default namespace that serve a model, whether they run or not.
+    fn engines_serving(&self, model: &str) -> Vec<Arc<ReportingEngine>> {
+        let table = self.engines();
+        table.engines(NamespaceId::DEFAULT).filter(|engine| engine.serves(model)).cloned().collect()
+    }
+
     /// Returns the served names of the default namespace.
     pub(crate) fn served_names(&self) -> Vec<String> {
-        let records = self.cluster().map(|cluster| cluster.layouts(NamespaceId::DEFAULT)).unwrap_or_default();
+        let Some(cluster) = self.cluster() else { return Vec::new() };
+        let records = cluster.layouts(NamespaceId::DEFAULT);
         let mut names: Vec<String> = records.iter().flat_map(|record| record.models.clone()).collect();
         names.sort_unstable();
         names.dedup();
@@ -154,16 +172,17 @@ impl StoreMatches {
         keys: Vec<BlockKey>,
         block_tokens: u32,
     ) -> Self {
-        let found = cluster.lookup(NamespaceId::DEFAULT, &keys);
-        let blocks = found.replicas.iter().take_while(|replicas| !replicas.is_empty()).count() as u32;
-        let prefix = stored_prefix(blocks * block_tokens, block_tokens, &found.replicas);
+        let in_directory = cluster.lookup(NamespaceId::DEFAULT, &keys);
+        let replicas = in_directory.replicas;
+        let prefix_blocks = replicas.iter().take_while(|replicas| !replicas.is_empty()).count() as u32;
+        let prefix = stored_prefix(prefix_blocks * block_tokens, block_tokens, &replicas);
         let lookup = LayoutLookup {
             layout_id,
             block_tokens,
             token_bytes: 0,
             is_in_use: true,
             has_known_hashes: true,
-            found: Ok(StoredSegments { prefix, keys, replicas: found.replicas, staleness: found.staleness }),
+            segments: Ok(StoredSegments { prefix, keys, replicas, staleness: in_directory.staleness }),
         };
         Self { layouts: vec![lookup], unnamed_layout: Some(0), ..Self::default() }
     }
@@ -180,36 +199,50 @@ impl StoreMatches {
     pub(super) fn best(&self) -> Option<&StoredSegments> {
         let has_engines = self.layouts.iter().any(|layout| layout.is_in_use);
         let usable = self.layouts.iter().filter(|layout| layout.is_in_use || !has_engines);
-        usable
-            .filter_map(|layout| layout.found.as_ref().ok())
-            .min_by_key(|found| u32::MAX - found.prefix.tokens())
+        let results = usable.filter_map(|layout| layout.segments.as_ref().ok());
+        // Among equally long prefixes, this selects the first. `max_by_key` would select the last.
+        results.min_by_key(|stored| Reverse(stored.prefix.tokens()))
     }
 
     /// Returns what a worker can load.
     pub(crate) fn of_worker(&self, instance: &str, dp_rank: u32) -> WorkerStore<'_> {
-        let found = self
-            .named
-            .binary_search_by_key(&(instance, dp_rank), |(key, ..)| (key.instance(), key.dp_rank()));
-        let (node, layout) = match found {
-            Ok(position) => (self.named[position].1, self.named[position].2),
-            Err(_) => (None, self.unnamed_layout),
-        };
-        let found = layout.and_then(|position| self.layouts[position].found.as_ref().ok());
-        WorkerStore { node, prefix: found.map(|found| &found.prefix) }
+        match self.named.binary_search_by_key(&(instance, dp_rank), NamedEngine::instance_and_rank) {
+            Ok(index) => {
+                let engine = &self.named[index];
+                WorkerStore { node: engine.node, prefix: self.prefix_in(engine.layout) }
+            }
+            Err(_) => WorkerStore { node: None, prefix: self.prefix_in(self.unnamed_layout) },
+        }
     }
 
-    /// Returns the engines that can be placed without KV events: all named ones, if the router can find the blocks of
-    /// any. A selection would send all requests to the first engine that an upgrade has given known hashes.
+    /// Returns the stored prefix in the layout at this position, if there is one and its keys are known.
+    fn prefix_in(&self, layout: Option<usize>) -> Option<&StoredPrefix> {
+        let stored = self.layouts[layout?].segments.as_ref().ok()?;
+        Some(&stored.prefix)
+    }
+
+    /// Returns the engines that can be placed without KV events, by instance and rank.
+    ///
+    /// These are all named engines, if the router can find the blocks of any. If only the engines with known hashes
+    /// counted, the first one that an upgrade has given such hashes would get all requests.
     pub(crate) fn workers(&self) -> BTreeMap<(&str, u32), &WorkerKey> {
-        let mut layouts = self.named.iter().filter_map(|(.., layout)| *layout);
-        if self.needs_events || !layouts.any(|position| self.layouts[position].has_known_hashes) {
+        let mut layouts = self.named.iter().filter_map(|engine| engine.layout);
+        let can_find_blocks = layouts.any(|position| self.layouts[position].has_known_hashes);
+        if self.needs_events || !can_find_blocks {
             return BTreeMap::new();
         }
-        self.named.iter().map(|(worker, ..)| ((worker.instance(), worker.dp_rank()), worker)).collect()
+        self.named.iter().map(|engine| (engine.instance_and_rank(), &engine.worker)).collect()
+    }
+}
+
+impl NamedEngine {
+    fn instance_and_rank(&self) -> (&str, u32) {
+        (self.worker.instance(), self.worker.dp_rank())
     }
 }
 
 impl LayoutLookup {
+    /// Looks up the prompt of a query in one layout, or records why its keys are unknown there.
     fn of(
         cluster: &Cluster,
         layout: &EngineLayout,
@@ -218,7 +251,7 @@ impl LayoutLookup {
         is_in_use: bool,
     ) -> Self {
         let parsed = StoredLayout::parse(layout);
-        let found = match &parsed {
+        let segments = match &parsed {
             Err(_) if !layout.hashing_problem.is_empty() => Err(layout.hashing_problem.clone()),
             Err(error) => Err(error.to_string()),
             Ok(_) if query.tokens.is_empty() => Err("the keys of stored blocks need `token_ids`".to_owned()),
@@ -236,34 +269,42 @@ impl LayoutLookup {
             token_bytes: layout.token_bytes,
             is_in_use,
             has_known_hashes: parsed.is_ok(),
-            found,
+            segments,
         }
     }
 }
 
 impl StoredSegments {
+    /// Computes the keys of a prompt, and looks them up in the directory.
     fn find(cluster: &Cluster, layout: &StoredLayout, prompt: &HashedPrompt<'_>) -> Self {
-        let mut keys = layout.keys(prompt);
-        let mut found: Vec<_> = keys.iter().map(|keys| cluster.lookup(NamespaceId::DEFAULT, keys)).collect();
-        let is_stored: Vec<Vec<bool>> = found
-            .iter()
-            .map(|found| found.replicas.iter().map(|replicas| !replicas.is_empty()).collect())
-            .collect();
-        let tokens =
-            layout.loadable_tokens(&is_stored, u32::try_from(prompt.tokens.len()).unwrap_or(u32::MAX));
+        let mut keys_by_series = layout.keys(prompt);
+        let mut results_by_series = Vec::new();
+        let mut is_stored: Vec<Vec<bool>> = Vec::new();
+        for keys in &keys_by_series {
+            let result = cluster.lookup(NamespaceId::DEFAULT, keys);
+            is_stored.push(result.replicas.iter().map(|replicas| !replicas.is_empty()).collect());
+            results_by_series.push(result);
+        }
+        let prompt_tokens = u32::try_from(prompt.tokens.len()).unwrap_or(u32::MAX);
+        let loadable_tokens = layout.loadable_tokens(&is_stored, prompt_tokens);
 
-        let segments = found.swap_remove(0);
-        let prefix = stored_prefix(tokens, layout.segment_tokens(), &segments.replicas);
-        Self { prefix, keys: keys.swap_remove(0), replicas: segments.replicas, staleness: segments.staleness }
+        // The first series has the segments. The others, with states or windows, only limit the loadable tokens.
+        let keys = keys_by_series.swap_remove(0);
+        let segments = results_by_series.swap_remove(0);
+        let prefix = stored_prefix(loadable_tokens, layout.segment_tokens(), &segments.replicas);
+        Self { prefix, keys, replicas: segments.replicas, staleness: segments.staleness }
     }
 }
 
+/// Returns a prefix of `tokens` with the nodes and tiers that hold its segments.
 fn stored_prefix(tokens: u32, segment_tokens: u32, segments: &ChainReplicas) -> StoredPrefix {
-    let location = |replica: &ReplicaLocation| (replica.node, replica.tier);
-    StoredPrefix::new(tokens, segment_tokens, segments.iter().map(|replicas| replicas.iter().map(location)))
+    let locations =
+        segments.iter().map(|replicas| replicas.iter().map(|replica| (replica.node, replica.tier)));
+    StoredPrefix::new(tokens, segment_tokens, locations)
 }
 
-/// Returns the position of an engine's layout among `records`, whose first one is the most recently used.
+/// Returns the position of an engine's layout among `records`. An engine that does not know its layout yet gets the
+/// first one, which is the most recently used.
 fn record_of(engine: &ReportingEngine, records: &[Arc<v1::LayoutRecord>]) -> Option<usize> {
     match &engine.layout {
         Some(id) => records.iter().position(|record| record.id[..] == id[..]),
@@ -271,6 +312,7 @@ fn record_of(engine: &ReportingEngine, records: &[Arc<v1::LayoutRecord>]) -> Opt
     }
 }
 
+/// Returns the adapter that a query names, if the engine has reported it.
 fn adapter_of<'a>(engine: &'a ReportingEngine, query: &StoreQuery<'_>) -> Option<&'a EngineAdapter> {
     let name = query.lora?;
     engine.adapters.iter().find(|adapter| adapter.name == name)
@@ -278,8 +320,12 @@ fn adapter_of<'a>(engine: &'a ReportingEngine, query: &StoreQuery<'_>) -> Option
 
 /// Returns the position of a key space in `spaces`, and adds it unless the limit is reached.
 fn find_or_add<'a>(spaces: &mut Vec<KeySpace<'a>>, space: KeySpace<'a>) -> Option<usize> {
-    if !spaces.contains(&space) && spaces.len() < SEARCHED_LAYOUTS_MAX {
-        spaces.push(space);
+    if let Some(position) = spaces.iter().position(|other| *other == space) {
+        return Some(position);
     }
-    spaces.iter().position(|known| *known == space)
+    if spaces.len() >= SEARCHED_LAYOUTS_MAX {
+        return None;
+    }
+    spaces.push(space);
+    Some(spaces.len() - 1)
 }

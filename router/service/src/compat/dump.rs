@@ -26,12 +26,13 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::Routing;
 use crate::json::ErrorResponse;
-use crate::partition_names::model_and_salt;
+use crate::partition_names::{model_and_salt, served_name};
 
 /// Size of the pieces in which a dump is sent.
 const DUMP_CHUNK_BYTES: usize = 1 << 20;
-/// Longest time for a client to read one piece.
-const DUMP_CHUNK_MS_MAX: u64 = 10_000;
+/// Longest time for a client to read one piece. A client that has stopped reading would otherwise keep one of the few
+/// permits for dumps.
+const DUMP_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Selection of workers. An omitted parameter matches all workers.
 #[derive(Debug, Default, Deserialize, IntoParams)]
@@ -70,10 +71,9 @@ struct TierHashes {
 impl DumpFilter {
     fn matches(&self, partition: &Partition, worker: &WorkerKey) -> bool {
         let key = partition.key();
-        let is = |wanted: &Option<String>, name: &str| wanted.as_deref().is_none_or(|wanted| wanted == name);
-        is(&self.model_name, model_and_salt(key).0)
-            && is(&self.tenant_id, key.tenant())
-            && is(&self.instance_id, worker.instance())
+        self.model_name.as_deref().is_none_or(|model| model == served_name(key))
+            && self.tenant_id.as_deref().is_none_or(|tenant| tenant == key.tenant())
+            && self.instance_id.as_deref().is_none_or(|instance| instance == worker.instance())
     }
 }
 
@@ -82,7 +82,7 @@ pub(super) async fn dump(
     State(routing): State<Routing>,
     Parameters(filter): Parameters<DumpFilter>,
 ) -> Response {
-    dump_response(routing, &filter, Duration::from_millis(DUMP_CHUNK_MS_MAX))
+    dump_response(routing, &filter, DUMP_CHUNK_TIMEOUT)
 }
 
 /// Starts a dump, whose reader has `piece_timeout` for each piece.
@@ -91,24 +91,36 @@ fn dump_response(routing: Routing, filter: &DumpFilter, piece_timeout: Duration)
         let error = "the router has reached its limit of concurrent dumps; retry later".to_owned();
         return (StatusCode::TOO_MANY_REQUESTS, Json(ErrorResponse { error })).into_response();
     };
-    let workers = routing.catalog().partitions().into_iter().flat_map(|partition| {
-        let worker_keys = partition.workers().into_iter().map(move |worker| (Arc::clone(&partition), worker));
-        worker_keys.collect::<Vec<_>>()
-    });
-    let workers = workers.filter(|(partition, worker)| filter.matches(partition, worker)).collect();
-    let (pieces, received) = mpsc::channel(1);
+
+    let mut workers = Vec::new();
+    for partition in routing.catalog().partitions() {
+        for worker in partition.workers() {
+            if filter.matches(&partition, &worker) {
+                workers.push((Arc::clone(&partition), worker));
+            }
+        }
+    }
+
     // A separate task enforces the timeout: the server does not poll the body of a reader that has stopped.
+    let (sender, receiver) = mpsc::channel(1);
     let writer = tokio::spawn(async move {
         let _permit = permit;
-        routing
-            .stop()
-            .run_until_cancelled(write_lines(workers, &pieces, piece_timeout))
-            .await
-            .unwrap_or_else(|| Err(io::Error::other("the node is stopping")))
+        let writing = write_lines(workers, &sender, piece_timeout);
+        match routing.stop().run_until_cancelled(writing).await {
+            Some(result) => result,
+            None => Err(io::Error::other("the node is stopping")),
+        }
     });
-    // After an error, the connection is aborted, so that the client does not take the dump for complete.
-    let end = once(writer).filter_map(async |ended| ended.unwrap_or_else(|broken| Err(broken.into())).err());
-    let body = ReceiverStream::new(received).map(Ok).chain(end.map(Err::<Bytes, io::Error>));
+
+    // The body ends with the writer's error, if it has one. That aborts the connection, so that the client does not take
+    // the dump for complete.
+    let pieces = ReceiverStream::new(receiver).map(Ok::<Bytes, io::Error>);
+    let failure = once(writer).filter_map(async |joined| match joined {
+        Ok(Ok(())) => None,
+        Ok(Err(error)) => Some(error),
+        Err(join_error) => Some(join_error.into()),
+    });
+    let body = pieces.chain(failure.map(Err));
     ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(body)).into_response()
 }
 
@@ -135,9 +147,9 @@ async fn write_lines(
     Ok(())
 }
 
+/// Returns the blocks of one worker as a line of JSON.
 fn encode_line(partition: &Partition, worker: &WorkerKey) -> io::Result<Vec<u8>> {
     let (model, salt) = model_and_salt(partition.key());
-    let held = |tier| partition.held_blocks(worker, tier);
     let mut line = serde_json::to_vec(&WorkerBlocks {
         model_name: model.to_owned(),
         additional_salt: salt.map(str::to_owned),
@@ -147,10 +159,10 @@ fn encode_line(partition: &Partition, worker: &WorkerKey) -> io::Result<Vec<u8>>
         instance_id: worker.instance().to_owned(),
         dp_rank: worker.dp_rank(),
         seq_hashes: TierHashes {
-            gpu: held(Tier::Gpu),
-            cpu: held(Tier::Host),
-            disk: held(Tier::Nvme),
-            remote: held(Tier::Remote),
+            gpu: partition.held_blocks(worker, Tier::Gpu),
+            cpu: partition.held_blocks(worker, Tier::Host),
+            disk: partition.held_blocks(worker, Tier::Nvme),
+            remote: partition.held_blocks(worker, Tier::Remote),
         },
     })?;
     line.push(b'\n');

@@ -26,8 +26,11 @@ use self::requests::{
 use self::responses::InstanceMatches;
 use crate::error::FollowError;
 use crate::json::{ErrorResponse, parse_json};
-use crate::partition_names::model_and_salt;
-use crate::{ROUTER_SHORT_REQUEST_BYTES, Routing, run_request};
+use crate::partition_names::served_name;
+use crate::{Routing, run_request};
+
+/// Depth of the field `token_ids` in a query.
+const TOKENS_DEPTH: Option<usize> = Some(1);
 
 /// Returns the compatible routes.
 pub(super) fn routes(routing: Routing) -> Router {
@@ -100,10 +103,8 @@ async fn register(State(routing): State<Routing>, body: Bytes) -> Result<Respons
 
 async fn unregister(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
     let selector = parse_body::<UnregisterRequest>(&body)?.validate()?;
-    let removed = {
-        let selector = selector.clone();
-        routing.unregister(move |partition, worker| selector.matches(partition, worker)).await?
-    };
+    let task_selector = selector.clone();
+    let removed = routing.unregister(move |key| task_selector.matches(&key.partition, &key.worker)).await?;
     if removed.is_empty() {
         return Err(CompatError::UnknownWorker);
     }
@@ -121,12 +122,13 @@ pub(super) struct WorkerFilter {
 }
 
 async fn workers(State(routing): State<Routing>, Parameters(filter): Parameters<WorkerFilter>) -> Response {
-    let tenant = filter.routing_group.or(filter.tenant_id);
     let mut workers = routing.workers().await;
-    workers.retain(|view| {
-        filter.model_name.as_deref().is_none_or(|model| model == model_and_salt(&view.partition).0)
-            && tenant.as_deref().is_none_or(|tenant| tenant == view.partition.tenant())
-    });
+    if let Some(model) = filter.model_name {
+        workers.retain(|view| served_name(&view.partition) == model);
+    }
+    if let Some(tenant) = filter.routing_group.or(filter.tenant_id) {
+        workers.retain(|view| view.partition.tenant() == tenant);
+    }
     Json(responses::instance_views(&workers)).into_response()
 }
 
@@ -145,55 +147,64 @@ async fn answer_query(
     body: Bytes,
     validate: fn(QueryRequest) -> Result<PrefixQuery, RequestError>,
 ) -> Result<Response, CompatError> {
-    let is_long = body.len() > ROUTER_SHORT_REQUEST_BYTES;
-    let work = move || {
-        let request = parse_json(&body, Some(1)).map_err(RequestError::from)?;
-        Ok(Json(find_matches(&routing, &validate(request)?)?).into_response())
-    };
-    run_request(is_long, work).await
+    run_request(body.len(), move || {
+        let request = parse_json(&body, TOKENS_DEPTH).map_err(RequestError::from)?;
+        let prefix_query = validate(request)?;
+        let matches = find_matches(&routing, &prefix_query)?;
+        Ok(Json(matches).into_response())
+    })
+    .await
 }
 
+/// Looks up a chain in the store and in all partitions that the query covers.
 fn find_matches(routing: &Routing, prefix_query: &PrefixQuery) -> Result<InstanceMatches, CompatError> {
     let _timer = routing.metrics().time_lookup();
     let store = routing.find_stored(&prefix_query.store_query());
     let partitions = match partitions(routing, prefix_query) {
+        Ok(partitions) => partitions,
+        // No engine of the model publishes events, but the store may have blocks.
         Err(SelectError::UnknownPartition) if store.block_tokens().is_some() => Vec::new(),
         Err(SelectError::UnknownPartition) => {
             return Err(CompatError::UnknownModel { served_names: routing.served_names() });
         }
-        partitions => partitions?,
+        Err(error) => return Err(error.into()),
     };
-    let rolled;
+
+    let sequence_hashes;
     let partition_query = match &prefix_query.chain {
         QueriedChain::Tokens(tokens) => Query::Tokens { tokens, salt: prefix_query.salt.as_deref() },
         QueriedChain::Sequence(hashes) => Query::SequenceHashes(hashes),
         // Sequence hashes are the same in all partitions, so compute them once.
         QueriedChain::Local(locals) if partitions.len() > 1 => {
-            rolled = hashes::sequence_hashes(locals);
-            Query::SequenceHashes(&rolled)
+            sequence_hashes = hashes::sequence_hashes(locals);
+            Query::SequenceHashes(&sequence_hashes)
         }
         QueriedChain::Local(locals) => Query::LocalHashes(locals),
     };
-    let ask = |partition: &Arc<Partition>| -> Result<QueryResult, QueryError> {
-        let mut found = QueryResult::new();
-        partition.query(partition_query, &mut found)?;
-        Ok(found)
-    };
-    let found: Result<Vec<QueryResult>, QueryError> = partitions.iter().map(ask).collect();
-    Ok(responses::matches(prefix_query, &found?, &store))
+
+    let mut results = Vec::new();
+    for partition in &partitions {
+        let mut result = QueryResult::new();
+        partition.query(partition_query, &mut result)?;
+        results.push(result);
+    }
+    Ok(responses::matches(prefix_query, &results, &store))
 }
 
 /// Returns the partitions that a query covers.
 fn partitions(routing: &Routing, prefix_query: &PrefixQuery) -> Result<Vec<Arc<Partition>>, SelectError> {
-    let (catalog, selector) = (&routing.0.catalog, prefix_query.partition_selector());
+    let catalog = routing.catalog();
+    let selector = prefix_query.partition_selector();
     if prefix_query.matches_any_adapter() {
         return catalog.select_all(&selector);
     }
     match catalog.select(&selector) {
         Ok(partition) => Ok(vec![partition]),
-        // The adapter has no partition until an engine uses it. The result is empty, not an error.
+        // The adapter has no partition until an engine uses it. The result is then empty, and it is only an error if the
+        // model has no partition for any adapter.
         Err(SelectError::UnknownPartition) if selector.lora.is_some() => {
-            catalog.select_all(&selector).map(|_| Vec::new())
+            catalog.select_all(&selector)?;
+            Ok(Vec::new())
         }
         Err(error) => Err(error),
     }

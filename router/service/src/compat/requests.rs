@@ -149,10 +149,12 @@ pub(super) struct WorkerSelector {
 }
 
 impl ModelScope {
+    /// Returns the name of the model in partitions, which includes the salt.
     fn model(&self) -> Result<String, RequestError> {
-        let named = [&self.model_name, &self.modelname, &self.model].into_iter().flatten().next();
-        let model = named.ok_or(RequestError::Missing("`model_name` or `model`"))?;
-        Ok(model_with_salt(model, self.additional_salt.as_deref().unwrap_or_default()).into_owned())
+        let given_name = self.model_name.as_ref().or(self.modelname.as_ref()).or(self.model.as_ref());
+        let model = given_name.ok_or(RequestError::Missing("`model_name` or `model`"))?;
+        let salt = self.additional_salt.as_deref().unwrap_or_default();
+        Ok(model_with_salt(model, salt).into_owned())
     }
 
     /// Whether the request has Dynamo's format. In registrations, only Dynamo uses the field `model_name`.
@@ -160,19 +162,23 @@ impl ModelScope {
         self.model_name.is_some()
     }
 
+    /// Returns the tenant, if the request names one.
     fn tenant_name(&self) -> Option<&str> {
         self.routing_group.as_deref().or(self.tenant_id.as_deref())
     }
 
+    /// Returns the tenant of the request, or else the default one.
     fn tenant(&self) -> String {
         self.tenant_name().unwrap_or(DEFAULT_TENANT).to_owned()
     }
 
+    /// Returns the name of the adapter, if there is one. An adapter that has only an id is refused.
     fn lora(&self) -> Result<Option<String>, RequestError> {
-        match (&self.lora_name, &self.lora_id) {
-            (None, Some(id)) if !id.is_null() => Err(RequestError::LoraId),
-            (name, _) => Ok(name.clone().filter(|name| !name.is_empty())),
+        let has_id = self.lora_id.as_ref().is_some_and(|id| !id.is_null());
+        if has_id && self.lora_name.is_none() {
+            return Err(RequestError::LoraId);
         }
+        Ok(self.lora_name.clone().filter(|name| !name.is_empty()))
     }
 }
 
@@ -180,13 +186,9 @@ impl RegisterRequest {
     pub(super) fn validate(self) -> Result<Registration, RequestError> {
         let block_size = self.scope.block_size.ok_or(RequestError::Missing("`block_size`"))?;
         let lora = self.scope.lora()?;
+        let model = self.scope.model()?;
         Ok(Registration {
-            partition: PartitionKey::new(
-                &self.scope.model()?,
-                &self.scope.tenant(),
-                lora.as_deref(),
-                block_size,
-            )?,
+            partition: PartitionKey::new(&model, &self.scope.tenant(), lora.as_deref(), block_size)?,
             worker: WorkerKey::new(&self.instance_id.to_string(), self.dp_rank.unwrap_or(0))?,
             has_numeric_name: self.instance_id.has_numeric_name(),
             uses_dynamo_format: self.scope.uses_dynamo_format(),
@@ -234,11 +236,12 @@ impl QueryRequest {
         if self.cache_salt.as_deref().is_some_and(|salt| !salt.is_empty()) {
             return Err(RequestError::SaltWithHashes);
         }
-        let numbers = |hashes: Vec<Hash64>| hashes.into_iter().map(|hash| hash.0).collect();
-        let chain = match (self.seq_hashes.take(), self.block_hashes.take()) {
-            (Some(hashes), _) => QueriedChain::Sequence(numbers(hashes)),
-            (None, Some(hashes)) => QueriedChain::Local(numbers(hashes)),
-            (None, None) => return Err(RequestError::Missing("`seq_hashes` or `block_hashes`")),
+        let chain = if let Some(hashes) = self.seq_hashes.take() {
+            QueriedChain::Sequence(hash_values(hashes))
+        } else if let Some(hashes) = self.block_hashes.take() {
+            QueriedChain::Local(hash_values(hashes))
+        } else {
+            return Err(RequestError::Missing("`seq_hashes` or `block_hashes`"));
         };
         self.build_query(chain)
     }
@@ -246,6 +249,7 @@ impl QueryRequest {
     fn build_query(self, chain: QueriedChain) -> Result<PrefixQuery, RequestError> {
         Ok(PrefixQuery {
             chain,
+            // In queries, only Mooncake uses the field `model`.
             uses_dynamo_format: self.scope.model.is_none(),
             model: self.scope.model()?,
             tenant: self.scope.tenant(),
@@ -295,8 +299,15 @@ impl PrefixQuery {
 impl InstanceName {
     /// Returns the name in the form in which the instance was registered: as a number or as text.
     pub(super) fn new(name: &str, has_numeric_name: bool) -> Self {
-        let number = || name.parse().map(Self::Number).or_else(|_| name.parse().map(Self::Large)).ok();
-        has_numeric_name.then(number).flatten().unwrap_or_else(|| Self::Text(name.to_owned()))
+        if has_numeric_name {
+            if let Ok(number) = name.parse() {
+                return Self::Number(number);
+            }
+            if let Ok(number) = name.parse() {
+                return Self::Large(number);
+            }
+        }
+        Self::Text(name.to_owned())
     }
 
     fn has_numeric_name(&self) -> bool {
@@ -312,6 +323,10 @@ impl fmt::Display for InstanceName {
             Self::Text(name) => f.write_str(name),
         }
     }
+}
+
+fn hash_values(hashes: Vec<Hash64>) -> Vec<u64> {
+    hashes.into_iter().map(|Hash64(value)| value).collect()
 }
 
 #[cfg(test)]

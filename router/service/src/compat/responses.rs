@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use hearth_router::catalog::{InstanceMatch, PartitionKey, QueryResult, RankMatch, WorkerKey};
+use hearth_router::catalog::{InstanceMatch, QueryResult};
 use hearth_router::events::StreamStats;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::requests::{InstanceName, PrefixQuery, WorkerSelector};
 use crate::api::StoreMatches;
-use crate::ingest::{Registration, WorkerView};
+use crate::ingest::{EngineKey, Registration, WorkerView};
 use crate::partition_names::model_and_salt;
 
 /// Tokens of a chain that an instance holds. For each level, the value of its best rank counts; `ranks` has
@@ -75,12 +75,12 @@ pub(crate) struct MooncakeMatch {
 }
 
 impl InstanceSummary {
-    /// Adds the match in one partition, with those ranks that satisfy `is_wanted`.
-    fn add(&mut self, found: &InstanceMatch<'_>, is_wanted: impl Fn(&RankMatch) -> bool) {
-        self.gpu = self.gpu.max(found.gpu_tokens);
-        self.host = self.host.max(found.host_tokens);
-        self.disk = self.disk.max(found.disk_tokens);
-        for rank in found.ranks().filter(is_wanted) {
+    /// Adds the match in one partition.
+    fn add(&mut self, instance: &InstanceMatch<'_>, query: &PrefixQuery) {
+        self.gpu = self.gpu.max(instance.gpu_tokens);
+        self.host = self.host.max(instance.host_tokens);
+        self.disk = self.disk.max(instance.disk_tokens);
+        for rank in instance.ranks().filter(|rank| is_listed(rank.longest_tokens, query)) {
             let tokens = self.ranks.entry(rank.dp_rank).or_default();
             *tokens = (*tokens).max(rank.gpu_tokens);
         }
@@ -116,27 +116,35 @@ impl From<InstanceSummary> for MooncakeMatch {
 }
 
 /// Builds the response to a query from the results of all its partitions, and from the store.
-pub(super) fn matches(query: &PrefixQuery, answers: &[QueryResult], store: &StoreMatches) -> InstanceMatches {
-    // Dynamo's format omits instances and ranks that hold nothing.
-    let is_reported = |tokens: u64| tokens > 0 || !query.uses_dynamo_format;
+pub(super) fn matches(query: &PrefixQuery, results: &[QueryResult], store: &StoreMatches) -> InstanceMatches {
     let mut instances = BTreeMap::<&str, InstanceSummary>::new();
-    for found in answers.iter().flat_map(QueryResult::instances) {
-        let summary = instances.entry(found.instance).or_default();
-        summary.add(&found, |rank| is_reported(rank.longest_tokens));
-        for rank in found.ranks() {
-            summary.add_stored(store, found.instance, rank.dp_rank);
+    for matched in results.iter().flat_map(QueryResult::instances) {
+        let summary = instances.entry(matched.instance).or_default();
+        summary.add(&matched, query);
+        for rank in matched.ranks() {
+            summary.add_stored(store, matched.instance, rank.dp_rank);
         }
     }
+    // Engines that publish no events can load from the store too.
     for (instance, dp_rank) in store.workers().into_keys() {
         instances.entry(instance).or_default().add_stored(store, instance, dp_rank);
     }
-    instances.retain(|name, summary| {
-        is_reported(summary.longest()) && query.instance.as_deref().is_none_or(|wanted| wanted == *name)
-    });
-    match query.uses_dynamo_format {
-        true => InstanceMatches::Dynamo(dynamo_matches(instances)),
-        false => InstanceMatches::Mooncake(BTreeMap::from([(query.tenant.clone(), by_instance(instances))])),
+
+    instances.retain(|_, summary| is_listed(summary.longest(), query));
+    if let Some(wanted) = &query.instance {
+        instances.retain(|name, _| name == wanted);
     }
+
+    if query.uses_dynamo_format {
+        InstanceMatches::Dynamo(dynamo_matches(instances))
+    } else {
+        InstanceMatches::Mooncake(BTreeMap::from([(query.tenant.clone(), by_instance(instances))]))
+    }
+}
+
+/// Whether the response lists an instance or a rank that holds `tokens`. Dynamo's format omits those that hold nothing.
+fn is_listed(tokens: u64, query: &PrefixQuery) -> bool {
+    tokens > 0 || !query.uses_dynamo_format
 }
 
 /// Builds a response in Dynamo's format. `scores` repeats the accelerator matches, and `frequencies`
@@ -144,19 +152,21 @@ pub(super) fn matches(query: &PrefixQuery, answers: &[QueryResult], store: &Stor
 fn dynamo_matches(instances: BTreeMap<&str, InstanceSummary>) -> DynamoMatches {
     let mut scores = BTreeMap::new();
     for (instance, summary) in &instances {
-        let held = summary.ranks.iter().filter(|(_, tokens)| **tokens > 0);
-        let held = by_rank(held.map(|(rank, tokens)| (*rank, *tokens)));
-        if !held.is_empty() {
-            scores.insert((*instance).to_owned(), held);
+        let ranks = summary.ranks.iter().map(|(&rank, &tokens)| (rank, tokens));
+        let gpu_tokens = by_rank(ranks.filter(|&(_, tokens)| tokens > 0));
+        if !gpu_tokens.is_empty() {
+            scores.insert((*instance).to_owned(), gpu_tokens);
         }
     }
     DynamoMatches { scores, frequencies: Vec::new(), instances: by_instance(instances) }
 }
 
+/// Converts the summary of each instance to the format `T`.
 fn by_instance<T: From<InstanceSummary>>(instances: BTreeMap<&str, InstanceSummary>) -> BTreeMap<String, T> {
     instances.into_iter().map(|(instance, summary)| (instance.to_owned(), summary.into())).collect()
 }
 
+/// Returns a JSON object whose keys are the ranks as text.
 fn by_rank<T>(ranks: impl IntoIterator<Item = (u32, T)>) -> BTreeMap<String, T> {
     ranks.into_iter().map(|(rank, value)| (rank.to_string(), value)).collect()
 }
@@ -171,13 +181,11 @@ pub(crate) struct RegisterResponse {
 }
 
 pub(super) fn register_response(registration: &Registration) -> RegisterResponse {
-    match registration.uses_dynamo_format {
-        true => RegisterResponse { status: "ok", instance_id: None },
-        false => RegisterResponse {
-            status: "registered successfully",
-            instance_id: Some(registration.worker.instance().to_owned()),
-        },
+    if registration.uses_dynamo_format {
+        return RegisterResponse { status: "ok", instance_id: None };
     }
+    let instance_id = Some(registration.worker.instance().to_owned());
+    RegisterResponse { status: "registered successfully", instance_id }
 }
 
 /// Confirmation that engines were unregistered.
@@ -189,18 +197,15 @@ pub(crate) struct UnregisterResponse {
     removed_instances: Option<Vec<String>>,
 }
 
-pub(super) fn unregister_response(
-    selector: &WorkerSelector,
-    removed: &[(PartitionKey, WorkerKey)],
-) -> UnregisterResponse {
+pub(super) fn unregister_response(selector: &WorkerSelector, removed: &[EngineKey]) -> UnregisterResponse {
     if selector.uses_dynamo_format {
         return UnregisterResponse { status: "ok", removed_instances: None };
     }
-    let name = |(partition, worker): &(PartitionKey, WorkerKey)| {
-        format!("{}|{}|{}", worker.instance(), partition.tenant(), worker.dp_rank())
-    };
-    let removed_instances = Some(removed.iter().map(name).collect());
-    UnregisterResponse { status: "unregistered successfully", removed_instances }
+    let mut names = Vec::new();
+    for EngineKey { partition, worker } in removed {
+        names.push(format!("{}|{}|{}", worker.instance(), partition.tenant(), worker.dp_rank()));
+    }
+    UnregisterResponse { status: "unregistered successfully", removed_instances: Some(names) }
 }
 
 /// A registered engine, in the format of `dynamo.indexer` with additional fields.
@@ -247,30 +252,31 @@ struct BatchCounts {
 
 /// Converts the registered workers to one entry for each instance of a partition.
 pub(super) fn instance_views(workers: &[WorkerView]) -> Vec<InstanceView> {
-    let is_same_instance = |a: &WorkerView, b: &WorkerView| {
-        a.partition == b.partition && a.worker.instance() == b.worker.instance()
-    };
     // The workers are sorted by name, so the ranks of an instance are adjacent.
     workers.chunk_by(is_same_instance).map(instance_view).collect()
+}
+
+fn is_same_instance(view: &WorkerView, other: &WorkerView) -> bool {
+    view.partition == other.partition && view.worker.instance() == other.worker.instance()
 }
 
 /// Converts the ranks of one instance. There must be at least one.
 fn instance_view(ranks: &[WorkerView]) -> InstanceView {
     let first = &ranks[0];
     let (model, salt) = model_and_salt(&first.partition);
-    let of = |view: &WorkerView| view.worker.dp_rank();
+    let is_connected = ranks.iter().all(|view| view.status.is_connected);
     InstanceView {
         instance_id: InstanceName::new(first.worker.instance(), first.has_numeric_name),
         source: "zmq",
-        status: status_label(ranks.iter().all(|view| view.status.is_connected)),
+        status: status_label(is_connected),
         model_name: model.to_owned(),
         additional_salt: salt.map(str::to_owned),
         routing_group: first.partition.tenant().to_owned(),
         tenant_id: first.partition.tenant().to_owned(),
         lora_name: first.partition.lora().map(str::to_owned),
         block_size: first.partition.block_size(),
-        endpoints: by_rank(ranks.iter().map(|view| (of(view), view.endpoint.clone()))),
-        listeners: by_rank(ranks.iter().map(|view| (of(view), listener_view(view)))),
+        endpoints: by_rank(ranks.iter().map(|view| (view.worker.dp_rank(), view.endpoint.clone()))),
+        listeners: by_rank(ranks.iter().map(|view| (view.worker.dp_rank(), listener_view(view)))),
     }
 }
 
@@ -286,6 +292,6 @@ fn listener_view(view: &WorkerView) -> ListenerView {
     }
 }
 
-const fn status_label(is_active: bool) -> &'static str {
-    if is_active { "active" } else { "pending" }
+const fn status_label(is_connected: bool) -> &'static str {
+    if is_connected { "active" } else { "pending" }
 }

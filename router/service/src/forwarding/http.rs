@@ -26,6 +26,7 @@ pub(crate) async fn forward_http(
         Destination::ThisNode => return Ok(next.run(request).await),
         Destination::Router(router) => router,
     };
+
     let method = request.method().to_string();
     let uri = request.uri().clone();
     let body = match Bytes::from_request(request, &()).await {
@@ -34,7 +35,9 @@ pub(crate) async fn forward_http(
     };
     let path_and_query = uri.path_and_query().map(ToString::to_string).unwrap_or_default();
     let request = ForwardHttpRequest { cluster_id: router.cluster_id(), method, path_and_query, body };
+
     let timeout = match uri.path() {
+        // The router waits for a commit before it answers these requests.
         "/register" | "/unregister" => REGISTER_TIMEOUT + FORWARD_TIMEOUT,
         _ => FORWARD_TIMEOUT,
     };
@@ -68,17 +71,19 @@ impl RouterConnection {
         let mut messages = client.forward_http(request).await?.into_inner();
         let head = messages.message().await?.and_then(|first| first.head);
         let body = Body::from_stream(messages.map_ok(|message| message.body));
-        head.and_then(|head| build_response(head, body))
-            .ok_or_else(|| Status::internal("the response has no valid head"))
+        let response = head.and_then(|head| build_response(head, body));
+        response.ok_or_else(|| Status::internal("the response has no valid head"))
     }
 }
 
-/// Returns `None` if the head is not valid HTTP.
+/// Builds the HTTP response from what the router has sent. Returns `None` if the head is not valid HTTP.
 fn build_response(head: HttpHead, body: Body) -> Option<Response> {
     let mut response = Response::new(body);
-    *response.status_mut() = StatusCode::from_u16(u16::try_from(head.status).ok()?).ok()?;
+    let status = u16::try_from(head.status).ok()?;
+    *response.status_mut() = StatusCode::from_u16(status).ok()?;
     if !head.content_type.is_empty() {
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::try_from(head.content_type).ok()?);
+        let content_type = HeaderValue::try_from(head.content_type).ok()?;
+        response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     }
     if let Some(worker) = head.placed_worker {
         response.extensions_mut().insert(worker);

@@ -20,7 +20,7 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use hearth_cluster::Cluster;
-use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, GRPC_MESSAGE_BYTES_MAX};
+use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, GRPC_MESSAGE_BYTES_MAX, NODE_DOWN_AFTER_MS};
 use hearth_proto::router::router_client::RouterClient;
 use hearth_proto::router::{ReportEngineRequest, ReportEngineResponse};
 use hearth_proto::router_nodes::ForwardEngineReportRequest;
@@ -39,9 +39,14 @@ use crate::json::ErrorResponse;
 
 /// Longest wait for the router. It is shorter than a takeover, so that a caller does not wait for a router that has
 /// been replaced.
-const FORWARD_TIMEOUT: Duration = Duration::from_millis(CALL_DEADLINE_MS_DEFAULT);
+pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_millis(CALL_DEADLINE_MS_DEFAULT);
 /// Header that marks a forwarded gRPC call. Its value is the id of the cluster.
 const FORWARDED_HEADER: &str = "hearth-forwarded-bin";
+
+const _: () = assert!(
+    FORWARD_TIMEOUT.as_millis() < NODE_DOWN_AFTER_MS as u128,
+    "another node takes over when the router is declared down, and a caller must not wait beyond that"
+);
 
 /// The node that answers a call.
 pub(crate) enum Destination {
@@ -93,16 +98,30 @@ impl Routing {
             self.finish_takeover().await;
             return Ok(Destination::ThisNode);
         }
+
+        let router = cluster.router().ok_or(RouterUnavailable::NoRouter)?;
         // After a restart, this node's copy of the control state may still name its previous process.
-        let router = cluster.router().filter(|router| router.node_id != cluster.node_id().0);
-        let router = router.ok_or(RouterUnavailable::NoRouter)?;
+        if router.node_id == cluster.node_id().0 {
+            return Err(RouterUnavailable::NoRouter);
+        }
+        Ok(Destination::Router(self.connection_to(cluster, router)?))
+    }
+
+    /// Returns the connection to the router. It replaces the cached one if the router's entry in the cluster has changed.
+    fn connection_to(
+        &self,
+        cluster: &Cluster,
+        router: v1::Node,
+    ) -> Result<Arc<RouterConnection>, RouterUnavailable> {
         let mut cached = self.0.router_connection.lock();
-        if let Some(connection) = cached.as_ref().filter(|connection| connection.node == router) {
-            return Ok(Destination::Router(Arc::clone(connection)));
+        if let Some(connection) = cached.as_ref()
+            && connection.node == router
+        {
+            return Ok(Arc::clone(connection));
         }
         let connection = Arc::new(RouterConnection::open(cluster, router)?);
         *cached = Some(Arc::clone(&connection));
-        Ok(Destination::Router(connection))
+        Ok(connection)
     }
 
     /// Checks that this node is the router of the cluster from which a call was forwarded. A node of another cluster
@@ -120,8 +139,9 @@ impl Routing {
 impl RouterConnection {
     /// Creates a connection that is established by its first call.
     fn open(cluster: &Cluster, node: v1::Node) -> Result<Self, RouterUnavailable> {
-        let channel = open_channel(cluster, &node.control_address, FORWARD_TIMEOUT);
-        Ok(Self { cluster: cluster.clone(), node, channel: channel.ok_or(RouterUnavailable::NoRouter)? })
+        let channel = open_channel(cluster, &node.control_address, FORWARD_TIMEOUT)
+            .ok_or(RouterUnavailable::NoRouter)?;
+        Ok(Self { cluster: cluster.clone(), node, channel })
     }
 
     /// Forwards a call of the `Router` service, like [`Self::forward_call`].
@@ -133,8 +153,11 @@ impl RouterConnection {
     where
         F: Future<Output = Result<Response<A>, Status>>,
     {
-        let client = |channel| RouterClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-        self.forward_call(received, |channel, request| call(client(channel), request)).await
+        self.forward_call(received, |channel, request| {
+            let client = RouterClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+            call(client, request)
+        })
+        .await
     }
 
     /// Forwards a gRPC call, and returns the router's answer by the caller's deadline (INV-DEADLINE). `call` names the
@@ -149,14 +172,15 @@ impl RouterConnection {
     {
         let (metadata, _, message) = received.into_parts();
         let timeout = deadline_of(&metadata).saturating_duration_since(Instant::now()).min(FORWARD_TIMEOUT);
+
         let mut request = Request::new(message);
         request.set_timeout(timeout);
-        request
-            .metadata_mut()
-            .insert_bin(FORWARDED_HEADER, BinaryMetadataValue::from_bytes(&self.cluster_id()));
+        let cluster_id = BinaryMetadataValue::from_bytes(&self.cluster_id());
+        request.metadata_mut().insert_bin(FORWARDED_HEADER, cluster_id);
         if let Some(trace) = metadata.get(TraceParent::HEADER) {
             request.metadata_mut().insert(TraceParent::HEADER, trace.clone());
         }
+
         match tokio::time::timeout(timeout, call(self.channel.clone(), request)).await {
             Ok(Ok(response)) => Ok(Response::new(response.into_inner())),
             Ok(Err(status)) if is_from_router(&status) => Err(Status::new(status.code(), status.message())),
@@ -192,6 +216,7 @@ impl RouterConnection {
         self.cluster.cluster_id().0.to_vec().into()
     }
 
+    /// Returns the error for a call that this router has not answered.
     fn unanswered(&self, cause: impl ToString) -> RouterUnavailable {
         RouterUnavailable::Unanswered { name: self.node.name.clone(), cause: cause.to_string() }
     }

@@ -35,12 +35,15 @@ impl RouterNodes for RouterNodesService {
     ) -> Result<Response<Self::ForwardHttpStream>, Status> {
         let ForwardHttpRequest { cluster_id, method, path_and_query, body } = request.into_inner();
         self.routing.accept_forwarded(&cluster_id).await?;
+
         let request = axum::http::Request::builder()
             .method(method.as_str())
             .uri(path_and_query)
             .body(Body::from(body))
             .map_err(|error| Status::invalid_argument(format!("the request is not valid HTTP: {error}")))?;
         let Ok(mut response) = self.http_routes.clone().oneshot(request).await;
+
+        // The first message has the head of the response, and the others have the pieces of its body.
         let content_type = response.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
         let head = HttpHead {
             status: response.status().as_u16().into(),
@@ -62,7 +65,8 @@ impl RouterNodes for RouterNodesService {
     ) -> Result<Response<ReportEngineResponse>, Status> {
         let ForwardEngineReportRequest { cluster_id, namespace_id, report } = request.into_inner();
         self.routing.accept_forwarded(&cluster_id).await?;
-        Ok(Response::new(self.routing.record_report(NamespaceId(namespace_id), &report.unwrap_or_default())?))
+        let response = self.routing.record_report(NamespaceId(namespace_id), &report.unwrap_or_default())?;
+        Ok(Response::new(response))
     }
 
     async fn list_evictions(
@@ -76,7 +80,8 @@ impl RouterNodes for RouterNodesService {
                 "this node belongs to another cluster, {own_id}"
             )));
         }
-        let blocks = self.routing.eviction_records(&keys_of(&keys, 1)?);
+        let keys = keys_of(&keys, 1)?;
+        let blocks = self.routing.eviction_records(&keys);
         Ok(Response::new(ListEvictionsResponse { blocks }))
     }
 }

@@ -30,12 +30,7 @@ impl PublisherAddress {
         if text.len() > PUBLISHER_ADDRESS_BYTES_MAX {
             return Err(AddressError::TooLong);
         }
-        let invalid_form = || AddressError::Form(text.to_owned());
-        let (host, port) =
-            text.strip_prefix(SCHEME).and_then(|rest| rest.rsplit_once(':')).ok_or_else(invalid_form)?;
-        if host.is_empty() || port.parse::<u16>().map_or(true, |port| port == 0) {
-            return Err(invalid_form());
-        }
+        let Some(host) = host_of(text) else { return Err(AddressError::Form(text.to_owned())) };
         if ["*", "0.0.0.0", "[::]"].contains(&host) {
             return Err(AddressError::Wildcard(text.to_owned(), host.to_owned()));
         }
@@ -52,6 +47,17 @@ impl fmt::Display for PublisherAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&self.0)
     }
+}
+
+/// Returns the host of an address. `None` unless the address has the scheme, a host, and a port other than 0.
+fn host_of(address: &str) -> Option<&str> {
+    let authority = address.strip_prefix(SCHEME)?;
+    let (host, port) = authority.rsplit_once(':')?;
+    let port: u16 = port.parse().ok()?;
+    if host.is_empty() || port == 0 {
+        return None;
+    }
+    Some(host)
 }
 
 #[cfg(test)]

@@ -11,11 +11,11 @@ use hearth_router::catalog::WorkerKey;
 
 use crate::error::{ApiError, ROUTER_PUBLISHERS_MAX};
 
-/// Interval of the reports of few engines.
+/// Interval of the reports while a namespace has few engines. A new router knows all engines after this time.
 pub(crate) const REPORT_INTERVAL_MS_MIN: u32 = 1_000;
 /// Part of the interval for each engine, so that the router receives at most 500 reports per second from a namespace.
 const REPORT_INTERVAL_MS_PER_ENGINE: u32 = 2;
-/// Time after its last report for which an engine counts as running.
+/// Time after its last report for which an engine counts as running. One lost report does not end it.
 const RUNNING_MS: u64 = 20_000;
 /// Time after its last report for which an engine is remembered. If it returns later, its tokens are counted again.
 const REMEMBERED_MS: u64 = 3_600_000;
@@ -24,7 +24,12 @@ const ENGINES_MAX: usize = ROUTER_PUBLISHERS_MAX;
 /// Limit of the models of a namespace whose tokens are counted.
 const MODELS_MAX: usize = 1_024;
 
-const _: () = assert!(2 * (ENGINES_MAX as u64 * REPORT_INTERVAL_MS_PER_ENGINE as u64) < RUNNING_MS);
+const _: () = {
+    let interval_ms_max = ENGINES_MAX as u64 * REPORT_INTERVAL_MS_PER_ENGINE as u64;
+    assert!(REPORT_INTERVAL_MS_MIN as u64 <= interval_ms_max);
+    assert!(2 * interval_ms_max < RUNNING_MS, "an engine must still count as running after one lost report");
+    assert!(RUNNING_MS < REMEMBERED_MS, "a running engine must not be forgotten");
+};
 
 /// The id of a registered layout within its namespace.
 pub(crate) type RegistrationId = [u8; 16];
@@ -74,6 +79,11 @@ impl ReportingEngine {
         !self.has_stopped && now_ms < self.last_report_ms + RUNNING_MS
     }
 
+    /// Whether the engine has been silent for so long that the table forgets it.
+    fn is_expired(&self, now_ms: u64) -> bool {
+        self.last_report_ms + REMEMBERED_MS <= now_ms
+    }
+
     pub(crate) fn serves(&self, model: &str) -> bool {
         self.models.iter().any(|name| name == model)
     }
@@ -94,19 +104,16 @@ impl EngineTable {
             table.make_space(now_ms)?;
         }
 
-        // A report that was retried through another node may arrive after a newer one.
-        let before = previous.as_ref().map(|engine| engine.tokens).unwrap_or_default();
-        let added = tokens_since(&before, &report.tokens.unwrap_or_default());
-        let mut tokens = before;
+        // A report that was retried through another node may arrive after a newer one, so the counts never decrease.
+        let mut tokens = previous.as_ref().map(|engine| engine.tokens).unwrap_or_default();
+        let added = tokens_since(&tokens, &report.tokens.unwrap_or_default());
         tokens.add(&added);
-        if table.totals.len() < MODELS_MAX || table.totals.contains_key(&report.models[0]) {
-            table.totals.entry(report.models[0].clone()).or_default().add(&added);
-        }
+        table.add_to_total(&report.models[0], &added);
 
         let engine = ReportingEngine {
             models: report.models.clone(),
             worker: previous.as_ref().and_then(|engine| engine.worker.clone()),
-            node: (report.node_id != 0).then_some(NodeId(report.node_id)),
+            node: if report.node_id == 0 { None } else { Some(NodeId(report.node_id)) },
             layout,
             // The router looks up only blocks of the default namespace.
             adapters: if namespace == NamespaceId::DEFAULT { report.adapters.clone() } else { Vec::new() },
@@ -123,21 +130,22 @@ impl EngineTable {
         {
             table.give_name(&report.process, worker);
         }
+
+        let engine_count = table.engines.len() as u32;
         Ok(RecordedReport {
             engine: Arc::clone(&table.engines[&report.process]),
             recent_tokens: if previous.is_some() { added } else { PromptTokens::default() },
-            interval_ms: REPORT_INTERVAL_MS_MIN
-                .max(REPORT_INTERVAL_MS_PER_ENGINE * table.engines.len() as u32),
+            interval_ms: REPORT_INTERVAL_MS_MIN.max(REPORT_INTERVAL_MS_PER_ENGINE * engine_count),
         })
     }
 
     /// Names the running engine of the default namespace that has this id and the rank of `worker`, if there is one.
     pub(crate) fn name_engine(&mut self, engine_id: &str, worker: &WorkerKey, now_ms: u64) {
         let Some(table) = self.0.get_mut(&NamespaceId::DEFAULT) else { return };
-        if let Some((process, engine)) = table.find_by_id(engine_id, worker.dp_rank(), now_ms)
-            && engine.worker.as_ref() != Some(worker)
-        {
-            table.give_name(&process.clone(), worker.clone());
+        let Some((process, engine)) = table.find_by_id(engine_id, worker.dp_rank(), now_ms) else { return };
+        if engine.worker.as_ref() != Some(worker) {
+            let process = process.clone();
+            table.give_name(&process, worker.clone());
         }
     }
 
@@ -148,7 +156,8 @@ impl EngineTable {
         dp_rank: u32,
         now_ms: u64,
     ) -> Option<Arc<ReportingEngine>> {
-        let (_, engine) = self.0.get(&NamespaceId::DEFAULT)?.find_by_id(engine_id, dp_rank, now_ms)?;
+        let table = self.0.get(&NamespaceId::DEFAULT)?;
+        let (_, engine) = table.find_by_id(engine_id, dp_rank, now_ms)?;
         Some(Arc::clone(engine))
     }
 
@@ -164,45 +173,52 @@ impl EngineTable {
 
     /// Removes the engines that have been silent for long, and returns those of the default namespace.
     pub(crate) fn expire(&mut self, now_ms: u64) -> Vec<Arc<ReportingEngine>> {
-        let is_expired = |engine: &ReportingEngine| engine.last_report_ms + REMEMBERED_MS <= now_ms;
         let expired =
-            self.engines(NamespaceId::DEFAULT).filter(|engine| is_expired(engine)).cloned().collect();
+            self.engines(NamespaceId::DEFAULT).filter(|engine| engine.is_expired(now_ms)).cloned().collect();
         for table in self.0.values_mut() {
-            table.engines.retain(|_, engine| !is_expired(engine));
+            table.engines.retain(|_, engine| !engine.is_expired(now_ms));
         }
         expired
     }
 }
 
 impl NamespaceEngines {
+    /// Makes space for one more engine. In a full table, it removes the stopped engine with the oldest report.
     fn make_space(&mut self, now_ms: u64) -> Result<(), ApiError> {
         if self.engines.len() < ENGINES_MAX {
             return Ok(());
         }
         let stopped = self.engines.iter().filter(|(_, engine)| !engine.is_running(now_ms));
-        let (process, _) =
-            stopped.min_by_key(|(_, engine)| engine.last_report_ms).ok_or(ApiError::TooManyEngines)?;
-        self.engines.remove(&process.clone());
+        let Some((oldest_process, _)) = stopped.min_by_key(|(_, engine)| engine.last_report_ms) else {
+            return Err(ApiError::TooManyEngines);
+        };
+        let oldest_process = oldest_process.clone();
+        self.engines.remove(&oldest_process);
         Ok(())
     }
 
-    /// An id that the operator has set is the same after a restart, so the newest process has it.
+    /// Adds tokens to the total of a model, unless the model is new and the limit of models is reached.
+    fn add_to_total(&mut self, model: &str, tokens: &PromptTokens) {
+        if self.totals.len() < MODELS_MAX || self.totals.contains_key(model) {
+            self.totals.entry(model.to_owned()).or_default().add(tokens);
+        }
+    }
+
+    /// Returns the running engine with this id and rank, and the name of its process.
     fn find_by_id(
         &self,
         engine_id: &str,
         dp_rank: u32,
         now_ms: u64,
     ) -> Option<(&String, &Arc<ReportingEngine>)> {
-        let is_match = |engine: &ReportingEngine| {
-            !engine_id.is_empty()
-                && engine.engine_id == engine_id
-                && engine.dp_rank == dp_rank
-                && engine.is_running(now_ms)
-        };
-        self.engines
-            .iter()
-            .filter(|(_, engine)| is_match(engine))
-            .max_by_key(|(_, engine)| engine.first_report_ms)
+        if engine_id.is_empty() {
+            return None;
+        }
+        let matching = self.engines.iter().filter(|(_, engine)| {
+            engine.engine_id == engine_id && engine.dp_rank == dp_rank && engine.is_running(now_ms)
+        });
+        // An id that the operator has set is the same after a restart, so the newest process has it.
+        matching.max_by_key(|(_, engine)| engine.first_report_ms)
     }
 
     /// Gives a name to a process, and takes it from its predecessors.
@@ -218,6 +234,7 @@ impl NamespaceEngines {
     }
 }
 
+/// Returns how much each count has grown. A count that has decreased gives 0.
 fn tokens_since(earlier: &PromptTokens, later: &PromptTokens) -> PromptTokens {
     PromptTokens {
         engine: later.engine.saturating_sub(earlier.engine),

@@ -21,7 +21,9 @@ use metrics::counter;
 
 pub(super) use self::address::{AddressError, PublisherAddress};
 pub(super) use self::engines::{EngineTable, REPORT_INTERVAL_MS_MIN, RegistrationId, ReportingEngine};
-pub(super) use self::registry::{REGISTER_TIMEOUT, Registration, Registry, WorkerView};
+pub(super) use self::registry::{
+    EngineKey, PublisherCounts, REGISTER_TIMEOUT, Registration, Registry, WorkerView,
+};
 
 /// Largest number of partition memberships of one publisher. For each data-parallel rank there is one for the
 /// model, and one for each adapter.
@@ -41,9 +43,8 @@ struct EngineFeed {
     publisher_id: u64,
     /// The first membership is the one that was registered.
     memberships: Vec<PartitionMembership>,
-    /// Whether each layer group of each rank uses full attention. Only the blocks of such a group represent a whole
-    /// prefix.
-    groups: BTreeMap<(u32, u32), bool>,
+    /// The attention type of each layer group that the engine has described.
+    groups: BTreeMap<LayerGroup, SpecKind>,
     /// The last block size that differed from the registered one.
     reported_block_size: Option<u32>,
     /// Remaining number of blocks to process before the task yields.
@@ -54,6 +55,16 @@ struct EngineFeed {
 const BLOCKS_PER_TURN: usize = 8_192;
 /// Minimum cost of an event, as a number of blocks.
 const EVENT_COST_BLOCKS: usize = 512;
+
+/// A layer group of one data-parallel rank.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LayerGroup {
+    rank: u32,
+    group: u32,
+}
+
+/// The reason why an event was not applied, as the label of `hearth_router_events_dropped_total`.
+type DropLabel = &'static str;
 
 /// Membership of a worker in a partition.
 struct PartitionMembership {
@@ -73,6 +84,7 @@ impl EngineFeed {
         publisher_id: u64,
         now_ms: u64,
     ) -> Result<Self, RegisterError> {
+        debug_assert_ne!(publisher_id, 0, "0 stands for the publisher that was registered for a worker");
         let partition = catalog.register(key, &worker, now_ms)?;
         let memberships = vec![PartitionMembership { partition, worker: worker.clone() }];
         Ok(Self {
@@ -93,7 +105,8 @@ impl EngineFeed {
     /// [`DecodeError`]. Nothing was applied, so the state of the worker is unknown, and the caller must
     /// [`Self::clear`] it.
     async fn apply(&mut self, payload: &[u8], now_ms: u64) -> Result<(), DecodeError> {
-        self.apply_batch(&decode(payload)?, now_ms).await;
+        let batch = decode(payload)?;
+        self.apply_batch(&batch, now_ms).await;
         Ok(())
     }
 
@@ -107,14 +120,16 @@ impl EngineFeed {
 
     /// Discards all blocks of the engine and records the reason.
     fn clear(&mut self, loss: StateLoss, now_ms: u64) {
-        self.memberships.iter().for_each(|membership| membership.clear(loss, now_ms));
+        for membership in &self.memberships {
+            membership.clear(loss, now_ms);
+        }
     }
 
     /// Returns the reported workers, each with its number of publishers.
     fn workers(&self) -> impl Iterator<Item = (WorkerRef, usize)> {
-        let memberships = self.memberships.iter();
-        memberships.map(|PartitionMembership { partition, worker }| {
-            (FamilyId::of(partition.key()).worker(worker), partition.publisher_count(worker))
+        self.memberships.iter().map(|PartitionMembership { partition, worker }| {
+            let family = FamilyId::of(partition.key());
+            (family.worker(worker), partition.publisher_count(worker))
         })
     }
 
@@ -123,24 +138,28 @@ impl EngineFeed {
         for PartitionMembership { partition, worker } in &self.memberships {
             self.catalog.unregister(partition.key(), worker);
         }
+
         let partitions = self.catalog.partitions();
-        let is_still_reported = |membership: &PartitionMembership, family| {
-            partitions.iter().any(|partition| {
-                FamilyId::of(partition.key()) == family && partition.publisher_count(&membership.worker) > 0
-            })
-        };
-        let removed_workers = self.memberships.iter().filter_map(|membership| {
-            let family = FamilyId::of(membership.partition.key());
-            (!is_still_reported(membership, family)).then(|| family.worker(&membership.worker))
-        });
-        removed_workers.collect()
+        let mut removed_workers = Vec::new();
+        for PartitionMembership { partition, worker } in &self.memberships {
+            let family = FamilyId::of(partition.key());
+            let is_still_reported = partitions
+                .iter()
+                .any(|other| FamilyId::of(other.key()) == family && other.publisher_count(worker) > 0);
+            if !is_still_reported {
+                removed_workers.push(family.worker(worker));
+            }
+        }
+        removed_workers
     }
 
+    /// Applies the events of a batch in their order, and counts the outcome of each.
     async fn apply_batch(&mut self, batch: &Batch, now_ms: u64) {
         for (reason, count) in batch.dropped.iter() {
             counter!("hearth_router_events_dropped_total", "reason" => reason.as_str())
                 .increment(u64::from(count));
         }
+
         let rank = batch.dp_rank.unwrap_or(self.worker.dp_rank());
         for event in &batch.events {
             self.yield_if_due(event).await;
@@ -149,15 +168,14 @@ impl EngineFeed {
                 Event::Removed(removed) => self.apply_removed(rank, removed, now_ms),
                 Event::Cleared { tier: Some(tier) } => self.clear_tier(rank, *tier, now_ms),
                 Event::Cleared { tier: None } => {
-                    self.memberships_of_rank(rank)
-                        .for_each(|membership| membership.clear(StateLoss::Cleared, now_ms));
+                    self.clear_rank(rank, StateLoss::Cleared, now_ms);
                     Ok(())
                 }
                 Event::UnknownRemoval => {
+                    // A removal that cannot be decoded may concern any block of the rank.
                     let reason = ClearReason::Forgotten.as_str();
                     counter!("hearth_router_workers_cleared_total", "reason" => reason).increment(1);
-                    self.memberships_of_rank(rank)
-                        .for_each(|membership| membership.clear(StateLoss::EventsLost, now_ms));
+                    self.clear_rank(rank, StateLoss::EventsLost, now_ms);
                     continue;
                 }
             };
@@ -177,21 +195,21 @@ impl EngineFeed {
             Event::Removed(removed) => removed.hashes.len(),
             Event::Cleared { .. } | Event::UnknownRemoval => 0,
         };
-        match self.blocks_until_yield.checked_sub(blocks.max(EVENT_COST_BLOCKS)) {
-            Some(blocks_until_yield) => self.blocks_until_yield = blocks_until_yield,
-            None => {
-                self.blocks_until_yield = BLOCKS_PER_TURN;
-                tokio::task::yield_now().await;
-            }
+        let cost_blocks = blocks.max(EVENT_COST_BLOCKS);
+        if cost_blocks <= self.blocks_until_yield {
+            self.blocks_until_yield -= cost_blocks;
+        } else {
+            self.blocks_until_yield = BLOCKS_PER_TURN;
+            tokio::task::yield_now().await;
         }
     }
 
-    fn apply_stored(&mut self, rank: u32, stored: &StoredEvent, now_ms: u64) -> Result<(), &'static str> {
-        if let (Some(group), Some(kind)) = (stored.group, stored.spec_kind) {
-            let is_known = self.groups.contains_key(&(rank, group));
-            if is_known || self.groups.len() < FEED_LAYER_GROUPS_MAX {
-                self.groups.insert((rank, group), kind == SpecKind::Full);
-            }
+    /// Adds the blocks of an event to the partition of their adapter, if they represent a whole prefix.
+    fn apply_stored(&mut self, rank: u32, stored: &StoredEvent, now_ms: u64) -> Result<(), DropLabel> {
+        if let Some(group) = stored.group
+            && let Some(kind) = stored.spec_kind
+        {
+            self.remember_group(LayerGroup { rank, group }, kind);
         }
         let is_full_attention = match stored.spec_kind {
             Some(kind) => kind == SpecKind::Full,
@@ -200,43 +218,29 @@ impl EngineFeed {
         if !is_full_attention {
             return Err("not_full_attention");
         }
+
         let block_size = self.memberships[0].partition.key().block_size();
         // Events for offloaded blocks have no size.
         if stored.block_tokens != 0 && stored.block_tokens != block_size {
             self.report_block_size(stored.block_tokens, block_size);
             return Err("block_size");
         }
-        let PartitionMembership { partition, worker } =
-            self.find_or_join_partition(rank, stored.lora_name.as_deref(), now_ms)?;
-        // Tokens identify a block only if nothing else went into its hash. Otherwise, use the engine's hash.
-        let tokens = if stored.tokens.is_bigram { &[][..] } else { &stored.tokens.ids };
-        let identified = match stored.first_with_other_keys {
-            _ if tokens.is_empty() => 0,
-            Some(first) => first.min(stored.hashes.len()),
-            None => stored.hashes.len(),
-        };
-        let (with_tokens, others) = stored.hashes.split_at(identified);
-        let salt = stored.salt.as_deref();
-        let add = |blocks| {
-            partition.add_blocks(worker, stored.tier, &blocks, now_ms).map(drop).map_err(ChangeError::as_str)
-        };
-        if !with_tokens.is_empty() {
-            let tokens = match others {
-                [] => tokens,
-                _ => tokens.get(..identified * block_size as usize).unwrap_or(tokens),
-            };
-            add(StoredBlocks { parent: stored.parent, hashes: with_tokens, tokens, salt })?;
+
+        let membership = self.find_or_join_partition(rank, stored.lora_name.as_deref(), now_ms)?;
+        membership.add_blocks(stored, now_ms).map_err(ChangeError::as_str)
+    }
+
+    /// Records the attention type of a layer group, unless the group is new and the limit of groups is reached.
+    fn remember_group(&mut self, group: LayerGroup, kind: SpecKind) {
+        if self.groups.len() < FEED_LAYER_GROUPS_MAX || self.groups.contains_key(&group) {
+            self.groups.insert(group, kind);
         }
-        if !others.is_empty() {
-            let parent = with_tokens.last().copied().or(stored.parent);
-            add(StoredBlocks { parent, hashes: others, tokens: &[], salt })?;
-        }
-        Ok(())
     }
 
     /// Logs once that an engine is registered with another block size.
     fn report_block_size(&mut self, published: u32, registered: u32) {
-        if self.reported_block_size.replace(published) != Some(published) {
+        if self.reported_block_size != Some(published) {
+            self.reported_block_size = Some(published);
             tracing::warn!(
                 instance = self.worker.instance(),
                 published,
@@ -247,7 +251,7 @@ impl EngineFeed {
         }
     }
 
-    fn apply_removed(&self, rank: u32, removed: &RemovedEvent, now_ms: u64) -> Result<(), &'static str> {
+    fn apply_removed(&self, rank: u32, removed: &RemovedEvent, now_ms: u64) -> Result<(), DropLabel> {
         if !self.is_full_attention(rank, removed.group) {
             return Err("not_full_attention");
         }
@@ -260,7 +264,14 @@ impl EngineFeed {
         Ok(())
     }
 
-    fn clear_tier(&self, rank: u32, tier: Tier, now_ms: u64) -> Result<(), &'static str> {
+    /// Discards all blocks of one rank and records the reason.
+    fn clear_rank(&self, rank: u32, loss: StateLoss, now_ms: u64) {
+        for membership in self.memberships_of_rank(rank) {
+            membership.clear(loss, now_ms);
+        }
+    }
+
+    fn clear_tier(&self, rank: u32, tier: Tier, now_ms: u64) -> Result<(), DropLabel> {
         for membership in self.memberships_of_rank(rank) {
             membership.partition.clear_tier(&membership.worker, tier, now_ms).map_err(ChangeError::as_str)?;
         }
@@ -271,7 +282,10 @@ impl EngineFeed {
     /// never described its groups, only the first one counts.
     fn is_full_attention(&self, rank: u32, group: Option<u32>) -> bool {
         let Some(group) = group else { return true };
-        self.groups.get(&(rank, group)).copied().unwrap_or(group == 0)
+        match self.groups.get(&LayerGroup { rank, group }) {
+            Some(kind) => *kind == SpecKind::Full,
+            None => group == 0,
+        }
     }
 
     fn memberships_of_rank(&self, rank: u32) -> impl Iterator<Item = &PartitionMembership> {
@@ -285,19 +299,20 @@ impl EngineFeed {
         rank: u32,
         lora: Option<&str>,
         now_ms: u64,
-    ) -> Result<&PartitionMembership, &'static str> {
-        let first = self.memberships[0].partition.key();
-        let lora = lora.or(first.lora());
-        let is_match = |membership: &PartitionMembership| {
+    ) -> Result<&PartitionMembership, DropLabel> {
+        let registered = self.memberships[0].partition.key();
+        let lora = lora.or(registered.lora());
+        let existing = self.memberships.iter().position(|membership| {
             membership.worker.dp_rank() == rank && membership.partition.key().lora() == lora
-        };
-        if let Some(at) = self.memberships.iter().position(is_match) {
-            return Ok(&self.memberships[at]);
+        });
+        if let Some(index) = existing {
+            return Ok(&self.memberships[index]);
         }
+
         if self.memberships.len() >= FEED_PARTITIONS_MAX {
             return Err("too_many_adapters");
         }
-        let key = PartitionKey::new(first.model(), first.tenant(), lora, first.block_size())
+        let key = PartitionKey::new(registered.model(), registered.tenant(), lora, registered.block_size())
             .map_err(|_| "invalid_adapter")?;
         let worker = WorkerKey::new(self.worker.instance(), rank)
             .map_err(|_| "invalid_rank")?
@@ -309,10 +324,46 @@ impl EngineFeed {
 }
 
 impl PartitionMembership {
+    /// Adds the blocks of an event: first those that their tokens identify, then those that only the engine's hash does.
+    fn add_blocks(&self, stored: &StoredEvent, now_ms: u64) -> Result<(), ChangeError> {
+        let (with_tokens, without_tokens) = stored.hashes.split_at(count_identified_by_tokens(stored));
+        let salt = stored.salt.as_deref();
+
+        if !with_tokens.is_empty() {
+            let mut tokens = &stored.tokens.ids[..];
+            if !without_tokens.is_empty() {
+                let token_count = with_tokens.len() * self.partition.key().block_size() as usize;
+                tokens = &tokens[..token_count.min(tokens.len())];
+            }
+            let blocks = StoredBlocks { parent: stored.parent, hashes: with_tokens, tokens, salt };
+            self.partition.add_blocks(&self.worker, stored.tier, &blocks, now_ms)?;
+        }
+
+        if !without_tokens.is_empty() {
+            let parent = with_tokens.last().copied().or(stored.parent);
+            let blocks = StoredBlocks { parent, hashes: without_tokens, tokens: &[], salt };
+            self.partition.add_blocks(&self.worker, stored.tier, &blocks, now_ms)?;
+        }
+        Ok(())
+    }
+
+    /// Discards all blocks of the worker in this partition and records the reason.
     fn clear(&self, loss: StateLoss, now_ms: u64) {
         // These calls fail if the worker is no longer registered. It then has no blocks.
         let _ = self.partition.record_state_loss(&self.worker, loss, now_ms);
         let _ = self.partition.clear_worker(&self.worker, now_ms);
+    }
+}
+
+/// Returns how many of the first blocks of an event their tokens identify. Tokens identify a block only if nothing else
+/// went into its hash.
+fn count_identified_by_tokens(stored: &StoredEvent) -> usize {
+    if stored.tokens.is_bigram || stored.tokens.ids.is_empty() {
+        return 0;
+    }
+    match stored.first_with_other_keys {
+        Some(first) => first.min(stored.hashes.len()),
+        None => stored.hashes.len(),
     }
 }
 

@@ -9,9 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
+use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
 use hearth_proto::v1;
 use hearth_router::catalog::{PartitionKey, WorkerKey};
 use hearth_router::workers::FamilyId;
+use hearth_service_common::zmtp::PUBLISHER_IDLE_MS;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -19,21 +21,35 @@ use tokio_util::sync::CancellationToken;
 use super::status::{SourceStatus, StatusView};
 use super::zmq_subscriber::ZmqSubscriber;
 use super::{EngineFeed, PublisherAddress};
-use crate::Routing;
 use crate::error::{FollowError, ROUTER_PUBLISHERS_MAX};
+use crate::{Routing, non_empty};
 
-/// Timeout of changing a registration in the metadata of the cluster.
+/// Timeout of changing a registration in the metadata of the cluster. The commit may have to wait for an election.
 pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which a node looks for changed registrations, and checks whether it is the router.
+/// Interval at which a node looks for changed registrations, and checks whether it is the router. A check that finds
+/// no change only reads the node's own copy of the control state.
 const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time without a connection to its publisher after which a registration may expire. The router has discarded the
 /// publisher's blocks long before, so a new registration loses nothing.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(30);
-/// Interval at which the router looks for such registrations.
+/// Interval at which the router looks for expired registrations. Each search locks the status of every publisher.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
+const _: () = assert!(
+    2 * (RAFT_ELECTION_MS_MAX as u128) < REGISTER_TIMEOUT.as_millis(),
+    "a registration must outlast the election of a new leader"
+);
+const _: () = assert!(
+    (PUBLISHER_IDLE_MS as u128) < UNREACHABLE_MAX.as_millis(),
+    "the blocks of an unreachable publisher are discarded before its registration expires"
+);
+
 /// Identifies a worker of a partition.
-pub(crate) type EngineKey = (PartitionKey, WorkerKey);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct EngineKey {
+    pub(crate) partition: PartitionKey,
+    pub(crate) worker: WorkerKey,
+}
 
 /// The registered engines.
 #[derive(Default)]
@@ -55,6 +71,7 @@ struct RegistryEntries {
     started_count: u64,
 }
 
+/// The outcome of this router's latest attempt to follow a registered engine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct AppliedRegistration {
     /// Number of the registration in the cluster.
@@ -101,11 +118,23 @@ pub(crate) struct WorkerView {
     pub(crate) status: StatusView,
 }
 
+/// Numbers of the followed publishers, by the state of their connections.
+pub(crate) struct PublisherCounts {
+    pub(crate) connected: usize,
+    pub(crate) disconnected: usize,
+}
+
+impl Registration {
+    fn key(&self) -> EngineKey {
+        EngineKey { partition: self.partition.clone(), worker: self.worker.clone() }
+    }
+}
+
 impl Routing {
     /// Waits until all sources have ended. The caller has cancelled the stop token.
     pub async fn close(&self) {
-        let followed = std::mem::take(&mut self.0.registry.entries.lock().await.followed);
-        for (_, followed) in followed {
+        let engines = std::mem::take(&mut self.0.registry.entries.lock().await.followed);
+        for followed in engines.into_values() {
             // A task that panicked has ended too.
             let _ = followed.task.await;
         }
@@ -131,23 +160,30 @@ impl Routing {
     /// *Cancel safety*: the registration continues if the future is dropped.
     pub(crate) async fn register(&self, registration: Registration) -> Result<(), FollowError> {
         let routing = self.clone();
-        run_to_completion(async move {
-            let key = (registration.partition.clone(), registration.worker.clone());
-            let deadline = Instant::now() + REGISTER_TIMEOUT;
-            let cluster = routing.cluster().ok_or(FollowError::Starting)?;
-            cluster.put_engine(encode_engine(&registration), deadline).await?;
-            let mut entries = routing.0.registry.entries.lock().await;
-            let failures = routing.apply_registrations(&mut entries).await;
-            match failures.into_iter().find(|(failed, _)| *failed == key) {
-                Some((_, error)) => Err(error),
-                // Another node has become the router, and follows the engine.
-                None if !routing.is_active() => Ok(()),
-                // Another task has applied the registration, and logged why the engine cannot be followed.
-                None if !entries.followed.contains_key(&key) => Err(FollowError::TooMany),
-                None => Ok(()),
-            }
-        })
-        .await
+        run_to_completion(async move { routing.register_now(registration).await }).await
+    }
+
+    /// Commits a registration, and follows its publisher if this node is still the router.
+    async fn register_now(&self, registration: Registration) -> Result<(), FollowError> {
+        let deadline = Instant::now() + REGISTER_TIMEOUT;
+        let cluster = self.cluster().ok_or(FollowError::Starting)?;
+        cluster.put_engine(encode_engine(&registration), deadline).await?;
+
+        let key = registration.key();
+        let mut entries = self.0.registry.entries.lock().await;
+        let failures = self.apply_registrations(&mut entries).await;
+        if let Some((_, error)) = failures.into_iter().find(|(failed_key, _)| *failed_key == key) {
+            return Err(error);
+        }
+        if !self.is_active() {
+            // Another node has become the router, and follows the engine.
+            return Ok(());
+        }
+        if !entries.followed.contains_key(&key) {
+            // Another task has applied the registration, and logged why the engine cannot be followed.
+            return Err(FollowError::TooMany);
+        }
+        Ok(())
     }
 
     /// Unregisters all matching workers from the cluster, and returns them.
@@ -155,26 +191,28 @@ impl Routing {
     /// *Cancel safety*: the removal continues if the future is dropped.
     pub(crate) async fn unregister(
         &self,
-        is_match: impl Fn(&PartitionKey, &WorkerKey) -> bool + Send + 'static,
+        is_match: impl Fn(&EngineKey) -> bool + Send + 'static,
     ) -> Result<Vec<EngineKey>, FollowError> {
         let routing = self.clone();
         run_to_completion(async move { routing.unregister_now(is_match).await }).await
     }
 
+    /// Commits the removal of each matching registration, and stops following its publisher.
     async fn unregister_now(
         &self,
-        is_match: impl Fn(&PartitionKey, &WorkerKey) -> bool,
+        is_match: impl Fn(&EngineKey) -> bool,
     ) -> Result<Vec<EngineKey>, FollowError> {
         let deadline = Instant::now() + REGISTER_TIMEOUT;
         let cluster = self.cluster().ok_or(FollowError::Starting)?;
         // A registration through the previous router may not have arrived here yet.
         cluster.refresh_control(deadline).await;
         let (_, engines) = cluster.engines(0).unwrap_or_default();
+
         let mut removed = Vec::new();
         for registration in engines.iter().filter_map(decode_engine) {
-            if is_match(&registration.partition, &registration.worker) {
-                let key = (registration.partition, registration.worker);
-                cluster.remove_engine(engine_of(&key), deadline).await?;
+            let key = registration.key();
+            if is_match(&key) {
+                cluster.remove_engine(encode_key(&key), deadline).await?;
                 removed.push(key);
             }
         }
@@ -185,33 +223,28 @@ impl Routing {
 
     /// Follows the registered publishers whenever this node is the router, until the node stops.
     pub(crate) async fn follow_registrations(&self) {
-        let follow = async {
-            loop {
-                self.refresh_registrations().await;
-                self.expire_engines();
-                tokio::time::sleep(REGISTRY_POLL_INTERVAL).await;
-            }
-        };
-        self.stop().run_until_cancelled(async { tokio::join!(follow, self.expire_registrations()) }).await;
+        let both_loops = async { tokio::join!(self.poll_registrations(), self.expire_registrations()) };
+        self.stop().run_until_cancelled(both_loops).await;
+    }
+
+    /// Applies changed registrations, and forgets silent engines, in an endless loop.
+    async fn poll_registrations(&self) {
+        loop {
+            self.refresh_registrations().await;
+            self.expire_engines();
+            tokio::time::sleep(REGISTRY_POLL_INTERVAL).await;
+        }
     }
 
     /// Removes the registrations of engines that have gone, also if their gateway has gone too (INV-LEAK).
     async fn expire_registrations(&self) {
         loop {
             tokio::time::sleep(EXPIRY_INTERVAL).await;
-            let mut expired = BTreeSet::new();
-            for (key, followed) in &self.0.registry.entries.lock().await.followed {
-                let disconnected_at = followed.status.view().disconnected_at;
-                if followed.expires && disconnected_at.is_some_and(|at| at.elapsed() >= UNREACHABLE_MAX) {
-                    expired.insert(key.clone());
-                }
-            }
+            let expired = self.find_expired_registrations().await;
             if expired.is_empty() {
                 continue;
             }
-            let removal = self
-                .unregister_now(|partition, worker| expired.contains(&(partition.clone(), worker.clone())));
-            match removal.await {
+            match self.unregister_now(|key| expired.contains(key)).await {
                 Ok(removed) => tracing::info!(
                     count = removed.len(),
                     "the registrations of unreachable publishers have expired"
@@ -221,9 +254,25 @@ impl Routing {
         }
     }
 
+    /// Returns the registrations that may expire, and whose publishers have been unreachable for `UNREACHABLE_MAX`.
+    async fn find_expired_registrations(&self) -> BTreeSet<EngineKey> {
+        let entries = self.0.registry.entries.lock().await;
+        let mut expired = BTreeSet::new();
+        for (key, followed) in &entries.followed {
+            let disconnected_at = followed.status.view().disconnected_at;
+            if followed.expires && disconnected_at.is_some_and(|at| at.elapsed() >= UNREACHABLE_MAX) {
+                expired.insert(key.clone());
+            }
+        }
+        expired
+    }
+
+    /// Applies the current registrations, and logs the new ones that cannot be followed.
     async fn refresh_registrations(&self) {
-        for (key, error) in self.apply_registrations(&mut *self.0.registry.entries.lock().await).await {
-            tracing::warn!(partition = %key.0, worker = %key.1, %error, "cannot follow a registered publisher");
+        let mut entries = self.0.registry.entries.lock().await;
+        let failures = self.apply_registrations(&mut entries).await;
+        for (EngineKey { partition, worker }, error) in failures {
+            tracing::warn!(%partition, %worker, %error, "cannot follow a registered publisher");
         }
     }
 
@@ -231,14 +280,17 @@ impl Routing {
     /// cannot be followed.
     async fn apply_registrations(&self, entries: &mut RegistryEntries) -> Vec<(EngineKey, FollowError)> {
         let Some(cluster) = self.cluster().filter(|cluster| cluster.is_router()) else {
-            if self.0.registry.is_active.swap(false, Ordering::AcqRel) {
+            let was_active = self.0.registry.is_active.swap(false, Ordering::AcqRel);
+            if was_active {
                 tracing::info!("this node is no longer the router; releasing its index");
                 self.release_engines(entries).await;
             }
             return Vec::new();
         };
+
         let failures = self.follow_changes(cluster, entries).await;
-        if !self.0.registry.is_active.swap(true, Ordering::AcqRel) {
+        let was_active = self.0.registry.is_active.swap(true, Ordering::AcqRel);
+        if !was_active {
             tracing::info!(publishers = entries.followed.len(), "this node is now the router");
         }
         failures
@@ -254,8 +306,9 @@ impl Routing {
         self.reset_placement();
     }
 
-    /// Follows the publishers that were registered since the last call, and no longer those that were unregistered.
-    /// Tries those again that could not be followed before. Returns the new ones that cannot be followed.
+    /// Starts following the publishers that were registered since the last call, and stops following those that were
+    /// unregistered. If anything has changed, it also retries the earlier failures. Returns the new publishers that cannot
+    /// be followed.
     async fn follow_changes(
         &self,
         cluster: &Cluster,
@@ -263,44 +316,52 @@ impl Routing {
     ) -> Vec<(EngineKey, FollowError)> {
         let Some((revision, engines)) = cluster.engines(entries.revision) else { return Vec::new() };
         entries.revision = revision;
-        // A newer router may accept registrations that this one cannot read.
-        let registrations =
-            engines.iter().filter_map(|engine| Some((decode_engine(engine)?, engine.revision)));
-        let registrations: Vec<(Registration, u64)> = registrations.collect();
-        let mut removed = std::mem::take(&mut entries.registered);
+
+        let mut previous = std::mem::take(&mut entries.registered);
         let mut failures = Vec::new();
-        for (registration, revision) in registrations {
-            let key = (registration.partition.clone(), registration.worker.clone());
-            let known = removed.remove(&key).filter(|known| known.revision == revision);
-            let mut is_followed = known.is_some_and(|known| known.is_followed);
-            if !is_followed {
-                match self.follow_publisher(entries, registration).await {
-                    Ok(()) => is_followed = true,
-                    // Later failures of the same registration have the same cause.
-                    Err(error) if known.is_none() => failures.push((key.clone(), error)),
-                    Err(_) => {}
-                }
+        for engine in &engines {
+            // A newer router may accept registrations that this one cannot read.
+            let Some(registration) = decode_engine(engine) else { continue };
+            let key = registration.key();
+            // Another revision means that the engine has registered again, so the earlier attempt does not count.
+            let earlier_attempt = previous.remove(&key).filter(|applied| applied.revision == engine.revision);
+            if let Some(applied) = earlier_attempt
+                && applied.is_followed
+            {
+                entries.registered.insert(key, applied);
+                continue;
             }
-            entries.registered.insert(key, AppliedRegistration { revision, is_followed });
+
+            let result = self.follow_publisher(entries, registration).await;
+            let applied = AppliedRegistration { revision: engine.revision, is_followed: result.is_ok() };
+            entries.registered.insert(key.clone(), applied);
+            // Later failures of the same registration have the same cause.
+            if let Err(error) = result
+                && earlier_attempt.is_none()
+            {
+                failures.push((key, error));
+            }
         }
-        for key in removed.into_keys() {
+
+        // The remaining engines are no longer registered.
+        for key in previous.into_keys() {
             self.stop_following(entries, &key).await;
         }
         failures
     }
 
     /// Returns the numbers of connected and of disconnected publishers. `None` while registrations change.
-    pub(crate) fn count_publishers(&self) -> Option<(usize, usize)> {
+    pub(crate) fn count_publishers(&self) -> Option<PublisherCounts> {
         let entries = self.0.registry.entries.try_lock().ok()?;
         let connected = entries.followed.values().filter(|engine| engine.status.view().is_connected).count();
-        Some((connected, entries.followed.len() - connected))
+        Some(PublisherCounts { connected, disconnected: entries.followed.len() - connected })
     }
 
     /// Returns all registered workers, sorted by name.
     pub(crate) async fn workers(&self) -> Vec<WorkerView> {
         let entries = self.0.registry.entries.lock().await;
         let mut views = Vec::new();
-        for ((partition, worker), followed) in &entries.followed {
+        for (EngineKey { partition, worker }, followed) in &entries.followed {
             views.push(WorkerView {
                 partition: partition.clone(),
                 worker: worker.clone(),
@@ -322,17 +383,20 @@ impl Routing {
         if self.0.stop.is_cancelled() {
             return Err(FollowError::Stopping);
         }
+        let key = registration.key();
         let Registration { partition, worker, has_numeric_name, endpoint, replay, expires, .. } =
             registration;
         tracing::info!(%partition, %worker, %endpoint, "following a publisher of KV events");
-        let key = (partition.clone(), worker.clone());
+
         if let Some(previous) = entries.followed.remove(&key) {
             previous.stop().await;
             // The worker has restarted, so its load and measurements are no longer valid.
-            self.fleet().reset_worker(FamilyId::of(&partition).worker(&worker).id);
+            let worker_id = FamilyId::of(&partition).worker(&worker).id;
+            self.fleet().reset_worker(worker_id);
         } else if entries.followed.len() >= ROUTER_PUBLISHERS_MAX {
             return Err(FollowError::TooMany);
         }
+
         entries.started_count += 1;
         let catalog = Arc::clone(self.catalog());
         let feed = EngineFeed::new(catalog, &partition, worker, entries.started_count, self.now_ms())?;
@@ -347,16 +411,17 @@ impl Routing {
         };
         let stop = self.0.stop.child_token();
         let task = self.threads().spawn(subscriber.run(stop.clone()));
-        entries
-            .followed
-            .insert(key, FollowedEngine { endpoint, replay, has_numeric_name, expires, status, stop, task });
+        let followed = FollowedEngine { endpoint, replay, has_numeric_name, expires, status, stop, task };
+        let replaced = entries.followed.insert(key, followed);
+        debug_assert!(replaced.is_none(), "the earlier task of this worker was stopped above (INV-LEAK)");
         Ok(())
     }
 
+    /// Ends the task that follows a publisher, if there is one, which removes its blocks from the catalog.
     async fn stop_following(&self, entries: &mut RegistryEntries, key: &EngineKey) {
         if let Some(followed) = entries.followed.remove(key) {
             followed.stop().await;
-            self.remove_unused_family(entries, &key.0);
+            self.remove_unused_family(entries, &key.partition);
         }
     }
 
@@ -365,20 +430,24 @@ impl Routing {
     pub(super) fn remove_feed(&self, feed: EngineFeed) {
         let removed = feed.unregister();
         let mut fleet = self.fleet();
-        removed.iter().for_each(|worker| fleet.remove_worker(worker.id));
+        for worker in removed {
+            fleet.remove_worker(worker.id);
+        }
     }
 
     /// Removes the shared measurements of a partition's family if it has no workers left.
     fn remove_unused_family(&self, entries: &RegistryEntries, partition: &PartitionKey) {
         let family = FamilyId::of(partition);
-        if entries.followed.keys().all(|(other, _)| FamilyId::of(other) != family) {
+        let has_workers = entries.followed.keys().any(|key| FamilyId::of(&key.partition) == family);
+        if !has_workers {
             self.fleet().remove_family(family);
         }
     }
 }
 
 /// Encodes the fields that identify a worker.
-fn engine_of((partition, worker): &EngineKey) -> v1::Engine {
+fn encode_key(key: &EngineKey) -> v1::Engine {
+    let EngineKey { partition, worker } = key;
     v1::Engine {
         model: partition.model().to_owned(),
         tenant: partition.tenant().to_owned(),
@@ -390,36 +459,46 @@ fn engine_of((partition, worker): &EngineKey) -> v1::Engine {
     }
 }
 
+/// Encodes a registration for the metadata of the cluster.
 fn encode_engine(registration: &Registration) -> v1::Engine {
     v1::Engine {
         endpoint: registration.endpoint.to_string(),
         replay_endpoint: registration.replay.as_ref().map(ToString::to_string).unwrap_or_default(),
         has_numeric_name: registration.has_numeric_name,
         expires: registration.expires,
-        ..engine_of(&(registration.partition.clone(), registration.worker.clone()))
+        ..encode_key(&registration.key())
     }
 }
 
+/// Decodes a registration from the metadata of the cluster. `None` if this build cannot read it.
 fn decode_engine(engine: &v1::Engine) -> Option<Registration> {
-    let replay = Some(engine.replay_endpoint.as_str()).filter(|replay| !replay.is_empty());
+    let partition =
+        PartitionKey::new(&engine.model, &engine.tenant, Some(&engine.lora), engine.block_size).ok()?;
+    let replay = match non_empty(&engine.replay_endpoint) {
+        Some(address) => Some(PublisherAddress::parse(address).ok()?),
+        None => None,
+    };
     Some(Registration {
-        partition: PartitionKey::new(&engine.model, &engine.tenant, Some(&engine.lora), engine.block_size)
-            .ok()?,
+        partition,
         worker: WorkerKey::new(&engine.instance, engine.dp_rank).ok()?,
         has_numeric_name: engine.has_numeric_name,
         uses_dynamo_format: false,
         endpoint: PublisherAddress::parse(&engine.endpoint).ok()?,
-        replay: replay.map(PublisherAddress::parse).transpose().ok()?,
+        replay,
         expires: engine.expires,
     })
 }
 
 /// Runs `work` to its end even if the caller is cancelled, because an HTTP client may disconnect at any time.
 async fn run_to_completion<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
-    tokio::spawn(work).await.unwrap_or_else(|broken| std::panic::resume_unwind(broken.into_panic()))
+    match tokio::spawn(work).await {
+        Ok(result) => result,
+        Err(join_error) => std::panic::resume_unwind(join_error.into_panic()),
+    }
 }
 
 impl FollowedEngine {
+    /// Cancels the task, and waits until it has ended.
     async fn stop(self) {
         self.stop.cancel();
         // A task that panicked has ended too.

@@ -24,32 +24,28 @@ pub(crate) struct StatusView {
 
 impl SourceStatus {
     pub(super) fn set_connected(&self) {
-        self.change(|view| {
-            view.is_connected = true;
-            view.disconnected_at = None;
-        });
+        let mut view = self.0.lock();
+        view.is_connected = true;
+        view.disconnected_at = None;
     }
 
     /// Records why the connection ended. Returns false if this reason was already recorded.
     pub(super) fn set_disconnected(&self, reason: &str) -> bool {
-        self.change(|view| {
-            let is_new = view.is_connected || view.last_error.as_deref() != Some(reason);
-            view.is_connected = false;
-            view.disconnected_at.get_or_insert_with(Instant::now);
-            view.last_error = Some(reason.to_owned());
-            is_new
-        })
+        let mut view = self.0.lock();
+        let is_new = view.is_connected || view.last_error.as_deref() != Some(reason);
+        view.is_connected = false;
+        view.disconnected_at.get_or_insert_with(Instant::now);
+        view.last_error = Some(reason.to_owned());
+        is_new
     }
 
     pub(super) fn update(&self, stats: StreamStats, is_behind: bool) {
-        self.change(|view| (view.stats, view.is_behind) = (stats, is_behind));
+        let mut view = self.0.lock();
+        view.stats = stats;
+        view.is_behind = is_behind;
     }
 
     pub(super) fn view(&self) -> StatusView {
         self.0.lock().clone()
-    }
-
-    fn change<T>(&self, change: impl FnOnce(&mut StatusView) -> T) -> T {
-        change(&mut self.0.lock())
     }
 }

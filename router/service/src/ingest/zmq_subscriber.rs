@@ -22,7 +22,8 @@ use super::status::SourceStatus;
 use super::{EngineFeed, PublisherAddress};
 use crate::{Clock, Routing};
 
-/// Pause between two attempts to connect.
+/// Pause between two attempts to connect to a publisher that was reachable recently. Its workers get no requests until an
+/// attempt succeeds.
 const PUBLISHER_RETRY: Duration = Duration::from_millis(500);
 /// Pause between two attempts to connect to a publisher that has not answered for a long time. A restarted engine needs
 /// a minute or more.
@@ -32,6 +33,11 @@ const PUBLISHER_RETRY_MAX: Duration = Duration::from_secs(8);
 const RETRY_SPACING: Duration = Duration::from_millis(5);
 /// Limit of the small batches of all publishers that wait for a replay to end.
 const WAITING_BATCHES_BYTES_MAX: usize = 64 << 20;
+
+const _: () = assert!(
+    PUBLISHER_RETRY.as_millis() < PUBLISHER_IDLE_MS as u128,
+    "a publisher must get another attempt before its blocks are discarded"
+);
 
 static RETRY_TURN: Semaphore = Semaphore::const_new(1);
 static WAITING_BATCHES: LazyLock<MemoryBudget> =
@@ -85,59 +91,82 @@ struct PublisherSockets {
 impl ZmqSubscriber {
     /// Runs until `stop` is cancelled, and then removes the worker from the catalog.
     pub(super) async fn run(mut self, stop: CancellationToken) {
-        let mut stream = EventStream::new(self.replay.is_some());
-        // `None` if the publisher was never reachable, or not since its blocks were discarded.
-        let mut last_seen = None;
-        let mut pause = PUBLISHER_RETRY;
-        let _ = stop
-            .run_until_cancelled(async {
-                loop {
-                    let started_at = Instant::now();
-                    let lost = self.follow_connection(&mut stream, &mut last_seen).await;
-                    let lost_at = Instant::now();
-                    // The engine may still have its blocks, but it must not receive new requests.
-                    self.set_offline(true);
-                    // The caller that registers an address must not learn which ports of other hosts are open, neither
-                    // from the reason nor from the time of the failure.
-                    if last_seen.is_none() {
-                        sleep_until((started_at + Duration::from_millis(PUBLISHER_CONNECT_MS)).into()).await;
-                    }
-                    let reason = match last_seen {
-                        Some(_) => lost.to_string(),
-                        None => "no publisher of KV events answers at this address; the log of the node has the cause".into(),
-                    };
-                    if self.status.set_disconnected(&reason) {
-                        tracing::info!(
-                            endpoint = %self.endpoint, reason = %lost,
-                            "lost the connection to a publisher of KV events"
-                        );
-                    }
-                    pause = if last_seen.is_some() { PUBLISHER_RETRY } else { (pause * 2).min(PUBLISHER_RETRY_MAX) };
-                    sleep_until((lost_at + pause).into()).await;
-                    wait_for_retry_turn().await;
-                    let offline_limit = Duration::from_millis(PUBLISHER_IDLE_MS);
-                    if last_seen.is_some_and(|last_seen: Instant| last_seen.elapsed() >= offline_limit) {
-                        // An engine that was unreachable for this long has probably restarted, so the blocks that it
-                        // reported are discarded.
-                        self.clear_worker(ClearReason::Restarted);
-                        stream = EventStream::new(self.replay.is_some());
-                        last_seen = None;
-                    }
-                }
-            })
-            .await;
+        stop.run_until_cancelled(self.follow_publisher()).await;
         self.routing.remove_feed(self.feed);
     }
 
-    /// Updates in the fleet whether the workers are offline. Workers that other publishers report
-    /// too stay online.
-    fn set_offline(&self, is_offline: bool) {
-        let workers = self.feed.workers().filter(|(_, publishers)| !is_offline || *publishers == 1);
-        let workers: Vec<_> = workers.collect();
-        let mut fleet = self.routing.fleet();
-        workers.into_iter().for_each(|(worker, _)| fleet.set_offline(worker, is_offline));
+    /// Applies the events of the publisher, and connects again after each failure. It never returns.
+    async fn follow_publisher(&mut self) {
+        let mut stream = EventStream::new(self.replay.is_some());
+        // `None` if the publisher was never reachable, or not since its blocks were discarded.
+        let mut last_seen: Option<Instant> = None;
+        let mut pause = PUBLISHER_RETRY;
+        loop {
+            let started_at = Instant::now();
+            let lost = self.follow_connection(&mut stream, &mut last_seen).await;
+            let lost_at = Instant::now();
+            // The engine may still have its blocks, but it must not receive new requests.
+            self.set_workers_offline();
+
+            if last_seen.is_some() {
+                self.report_disconnection(&lost.to_string(), &lost);
+                pause = PUBLISHER_RETRY;
+            } else {
+                // The caller that registers an address must not learn which ports of other hosts are open, neither
+                // from the reason nor from the time of the failure.
+                let connect_deadline = started_at + Duration::from_millis(PUBLISHER_CONNECT_MS);
+                sleep_until(connect_deadline.into()).await;
+                let reason =
+                    "no publisher of KV events answers at this address; the log of the node has the cause";
+                self.report_disconnection(reason, &lost);
+                pause = (pause * 2).min(PUBLISHER_RETRY_MAX);
+            }
+            sleep_until((lost_at + pause).into()).await;
+            wait_for_retry_turn().await;
+
+            if last_seen.is_some_and(|at| at.elapsed() >= Duration::from_millis(PUBLISHER_IDLE_MS)) {
+                // An engine that was unreachable for this long has probably restarted, so the blocks that it
+                // reported are discarded.
+                self.clear_worker(ClearReason::Restarted);
+                stream = EventStream::new(self.replay.is_some());
+                last_seen = None;
+            }
+        }
     }
 
+    /// Puts `public_reason` in the status that callers read. Logs the actual cause if the status has changed.
+    fn report_disconnection(&self, public_reason: &str, cause: &ConnectionLost) {
+        let has_changed = self.status.set_disconnected(public_reason);
+        if has_changed {
+            tracing::info!(
+                endpoint = %self.endpoint, reason = %cause,
+                "lost the connection to a publisher of KV events"
+            );
+        }
+    }
+
+    /// Marks the workers of this publisher as offline in the fleet, except those that other publishers report too.
+    fn set_workers_offline(&self) {
+        let workers: Vec<_> = self.feed.workers().collect();
+        let mut fleet = self.routing.fleet();
+        for (worker, publisher_count) in workers {
+            if publisher_count == 1 {
+                fleet.set_offline(worker, true);
+            }
+        }
+    }
+
+    /// Marks all workers of this publisher as online in the fleet.
+    fn set_workers_online(&self) {
+        let workers: Vec<_> = self.feed.workers().collect();
+        let mut fleet = self.routing.fleet();
+        for (worker, _) in workers {
+            fleet.set_offline(worker, false);
+        }
+    }
+
+    /// Connects to the publisher, and applies its events until the connection fails. Sets `last_seen` whenever the
+    /// publisher is known to be alive.
     async fn follow_connection(
         &mut self,
         stream: &mut EventStream<EventPayload>,
@@ -148,7 +177,8 @@ impl ZmqSubscriber {
             Err(error) => return error.into(),
         };
         self.status.set_connected();
-        self.set_offline(false);
+        self.set_workers_online();
+
         let mut sockets = PublisherSockets { live, replay: None };
         let mut actions = Vec::new();
         stream.start(self.clock.now_ms(), &mut actions);
@@ -162,6 +192,7 @@ impl ZmqSubscriber {
                 sockets.replay = None;
             }
             self.status.update(stream.stats(), stream.is_behind());
+
             if let Err(lost) = self.process_next(stream, &mut actions, &mut sockets).await {
                 // The connection is still open, so the process has not ended, and its blocks remain valid.
                 if matches!(lost, ConnectionLost::Unresponsive) {
@@ -229,34 +260,25 @@ impl ZmqSubscriber {
         sockets: &mut PublisherSockets,
     ) -> Result<(), ConnectionLost> {
         let PublisherSockets { live, replay } = sockets;
-        let deadline = stream.deadline_ms().map(|at_ms| self.clock.instant(at_ms).into());
-        let check_at = self.clock.instant(self.clock.now_ms() + PUBLISHER_IDLE_MS);
+        let stream_deadline = stream.deadline_ms().map(|at_ms| self.clock.instant(at_ms).into());
+        let idle_check_at = self.clock.instant(self.clock.now_ms() + PUBLISHER_IDLE_MS);
         tokio::select! {
             message = live.recv() => {
                 let parts = message?;
-                let mut memory = live.take_memory();
-                if memory.is_none() && stream.is_replaying() {
-                    memory = WAITING_BATCHES.try_acquire(parts.iter().map(Bytes::len).sum::<usize>().max(1));
-                    if memory.is_none() {
-                        // A later replay contains the batch.
-                        return Ok(());
-                    }
-                }
-                let payload = EventPayload::new(&parts, memory);
-                self.receive_live_message(stream, &parts, payload, actions);
+                self.receive_live_message(stream, &parts, live.take_memory(), actions);
             }
             message = next_replay_message(replay) => match message {
                 Ok(parts) => {
-                    let payload = EventPayload::new(&parts, replay.as_mut().and_then(ZmtpSocket::take_memory));
-                    self.receive_replayed_message(stream, &parts, payload, actions);
+                    let memory = replay.as_mut().and_then(ZmtpSocket::take_memory);
+                    self.receive_replayed_message(stream, &parts, memory, actions);
                 }
                 Err(error) => {
                     tracing::debug!(endpoint = %self.endpoint, %error, "a replay of KV events failed");
                     stream.fail_replay(self.clock.now_ms(), actions);
                 }
             },
-            () = sleep_until_deadline(deadline) => stream.tick(self.clock.now_ms(), actions),
-            () = sleep_until(check_at.into()) => {
+            () = sleep_until_deadline(stream_deadline) => stream.tick(self.clock.now_ms(), actions),
+            () = sleep_until(idle_check_at.into()) => {
                 if !is_reachable(&self.endpoint).await {
                     return Err(ConnectionLost::Unresponsive);
                 }
@@ -268,13 +290,25 @@ impl ZmqSubscriber {
         Ok(())
     }
 
+    /// Passes a message of the live socket to the stream. `memory` is what the socket has taken for it.
     fn receive_live_message(
         &self,
         stream: &mut EventStream<EventPayload>,
         parts: &[Bytes],
-        payload: EventPayload,
+        mut memory: Option<BudgetPermit>,
         actions: &mut Vec<StreamAction<EventPayload>>,
     ) {
+        // A small batch is in no budget yet. It needs one during a replay, because it waits until the replay ends.
+        if memory.is_none() && stream.is_replaying() {
+            let message_bytes: usize = parts.iter().map(Bytes::len).sum();
+            memory = WAITING_BATCHES.try_acquire(message_bytes.max(1));
+            if memory.is_none() {
+                // A later replay contains the batch.
+                return;
+            }
+        }
+
+        let payload = EventPayload::new(parts, memory);
         match EventMessage::from_live(parts) {
             Ok(EventMessage::Batch { seq, .. }) => {
                 stream.receive_live(self.clock.now_ms(), seq, payload, actions);
@@ -284,13 +318,15 @@ impl ZmqSubscriber {
         }
     }
 
+    /// Passes a message of a replay to the stream. `memory` is what the socket has taken for it.
     fn receive_replayed_message(
         &self,
         stream: &mut EventStream<EventPayload>,
         parts: &[Bytes],
-        payload: EventPayload,
+        memory: Option<BudgetPermit>,
         actions: &mut Vec<StreamAction<EventPayload>>,
     ) {
+        let payload = EventPayload::new(parts, memory);
         match EventMessage::from_replay(parts) {
             Ok(EventMessage::Batch { seq, .. }) => {
                 stream.receive_replayed(self.clock.now_ms(), seq, payload, actions);
@@ -308,6 +344,7 @@ impl ZmqSubscriber {
         counter!("hearth_router_invalid_messages_total").increment(1);
     }
 
+    /// Discards all blocks of the engine, and logs and counts the reason.
     fn clear_worker(&mut self, reason: ClearReason) {
         tracing::info!(
             endpoint = %self.endpoint, reason = reason.as_str(),
@@ -318,7 +355,7 @@ impl ZmqSubscriber {
     }
 }
 
-/// Converts the reason for the catalog.
+/// Converts the stream's reason for discarding blocks to the one that the catalog records.
 fn state_loss(reason: ClearReason) -> StateLoss {
     match reason {
         ClearReason::Restarted => StateLoss::Restarted,
@@ -326,6 +363,7 @@ fn state_loss(reason: ClearReason) -> StateLoss {
     }
 }
 
+/// Waits so that the retries of all subscribers are at least [`RETRY_SPACING`] apart.
 async fn wait_for_retry_turn() {
     let _turn = RETRY_TURN.acquire().await;
     sleep(RETRY_SPACING).await;
@@ -344,6 +382,7 @@ async fn next_replay_message(replay: &mut Option<ZmtpSocket>) -> Result<Vec<Byte
     }
 }
 
+/// Sleeps until the deadline. Without a deadline, it waits forever.
 async fn sleep_until_deadline(deadline: Option<tokio::time::Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
