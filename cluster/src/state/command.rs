@@ -8,7 +8,10 @@ use v1::command::Body;
 /// Largest command that a leader accepts into the log.
 pub(crate) const COMMAND_BYTES_MAX: usize = 1 << 20;
 
-const _: () = assert!(CHAIN_BLOCKS_MAX * 32 + 4_096 <= COMMAND_BYTES_MAX);
+const _: () = assert!(
+    CHAIN_BLOCKS_MAX * 32 + 4_096 <= COMMAND_BYTES_MAX,
+    "the keys of a chain must fit into a command"
+);
 
 /// The command version that every cluster allows.
 pub(crate) const FIRST_VERSION: u32 = 1;
@@ -29,7 +32,10 @@ pub(crate) fn new(body: Body) -> v1::Command {
 /// Splits concatenated block keys. Returns `None` if there are too many, or if the last one is incomplete.
 pub(crate) fn unpack_keys(bytes: &[u8]) -> Option<Vec<BlockKey>> {
     let (keys, rest) = bytes.as_chunks::<32>();
-    (rest.is_empty() && keys.len() <= CHAIN_BLOCKS_MAX).then(|| keys.iter().copied().map(BlockKey).collect())
+    if !rest.is_empty() || keys.len() > CHAIN_BLOCKS_MAX {
+        return None;
+    }
+    Some(keys.iter().copied().map(BlockKey).collect())
 }
 
 /// Concatenates block keys.

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use hearth_proto::{BlockDelta, Fingerprint, NamespaceId, Tier};
 
 /// Size of the header of a run.
-const RUN_BYTES: usize = 14;
+const RUN_HEADER_BYTES: usize = 14;
+/// Offset of the number of blocks in a header. It is the last field.
+const BLOCK_COUNT_OFFSET: usize = 10;
 
 /// A change of a node's replicas, as the directory applies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,42 +24,37 @@ pub(crate) struct FingerprintDelta {
 /// Packs deltas for the field `runs` of a block report, in the order given.
 pub fn pack_runs(deltas: impl ExactSizeIterator<Item = BlockDelta>) -> Bytes {
     // The capacity assumes few runs, which is usual. Even if each run has only one delta, the buffer grows only once.
-    let mut out: Vec<u8> = Vec::with_capacity(deltas.len() * Fingerprint::BYTES + 8 * RUN_BYTES);
-    let mut run: Option<(RunHeader, usize)> = None;
+    let mut out: Vec<u8> = Vec::with_capacity(deltas.len() * Fingerprint::BYTES + 8 * RUN_HEADER_BYTES);
+    let mut open_run: Option<OpenRun> = None;
     for delta in deltas {
         let header = RunHeader::of(&delta);
-        match &run {
-            Some((current, _)) if *current == header => {}
-            _ => {
-                finish_run(&mut out, run);
-                run = Some((header, out.len()));
-                out.extend_from_slice(&header.encode());
+        let continues_run = open_run.is_some_and(|run| run.header == header);
+        if !continues_run {
+            if let Some(run) = open_run {
+                run.finish(&mut out);
             }
+            open_run = Some(OpenRun { header, offset: out.len() });
+            out.extend_from_slice(&header.encode());
         }
         out.extend_from_slice(&Fingerprint::of(&delta.id).to_bytes());
     }
-    finish_run(&mut out, run);
+    if let Some(run) = open_run {
+        run.finish(&mut out);
+    }
     out.into()
 }
 
-/// Writes the number of blocks into the header of the run that ends here.
-fn finish_run(out: &mut [u8], run: Option<(RunHeader, usize)>) {
-    if let Some((_, from)) = run {
-        let count = (out.len() - from - RUN_BYTES) / Fingerprint::BYTES;
-        out[from + 10..from + RUN_BYTES].copy_from_slice(&(count as u32).to_le_bytes());
-    }
-}
-
 /// Returns the deltas of a report in their order, without copying the report. Returns `None` if they are malformed.
-pub(crate) fn unpack_runs(runs: &[u8]) -> Option<impl Iterator<Item = FingerprintDelta>> {
-    if Runs(runs).any(|run| run.is_none()) {
-        return None;
+pub(crate) fn unpack_runs(bytes: &[u8]) -> Option<impl Iterator<Item = FingerprintDelta>> {
+    // All runs are checked first, so that no part of a malformed report is applied.
+    let mut unchecked = bytes;
+    while !unchecked.is_empty() {
+        PackedRun::read(&mut unchecked)?;
     }
-    Some(Runs(runs).flatten().flat_map(|(header, fingerprints)| {
-        fingerprints
-            .iter()
-            .map(move |fingerprint| header.delta(Fingerprint::from_bytes(header.namespace, fingerprint)))
-    }))
+
+    let mut unread = bytes;
+    let runs = std::iter::from_fn(move || PackedRun::read(&mut unread));
+    Some(runs.flat_map(PackedRun::deltas))
 }
 
 /// The fields that the deltas of a run share.
@@ -76,17 +73,19 @@ impl RunHeader {
     }
 
     /// Encodes the header of a run that is still empty.
-    fn encode(self) -> [u8; RUN_BYTES] {
-        let mut head = [0; RUN_BYTES];
+    fn encode(self) -> [u8; RUN_HEADER_BYTES] {
+        let mut head = [0; RUN_HEADER_BYTES];
         head[..4].copy_from_slice(&self.namespace.0.to_le_bytes());
         head[4] = self.tier as u8;
         head[5] = u8::from(self.added);
-        head[6..10].copy_from_slice(&self.payload_len.to_le_bytes());
+        head[6..BLOCK_COUNT_OFFSET].copy_from_slice(&self.payload_len.to_le_bytes());
         head
     }
 
-    /// Decodes a header from the namespace and from tier, direction and payload length.
-    fn decode(namespace: [u8; 4], [tier, added, length @ ..]: [u8; 6]) -> Option<Self> {
+    /// Decodes the fields before the number of blocks. Returns `None` if the tier or the direction is invalid.
+    fn decode(bytes: &[u8; BLOCK_COUNT_OFFSET]) -> Option<Self> {
+        let namespace = *bytes.first_chunk::<4>()?;
+        let [_, _, _, _, tier, added, payload_len @ ..] = *bytes;
         let added = match added {
             0 => false,
             1 => true,
@@ -96,44 +95,61 @@ impl RunHeader {
             namespace: NamespaceId(u32::from_le_bytes(namespace)),
             tier: Tier::from_wire(tier)?,
             added,
-            payload_len: u32::from_le_bytes(length),
+            payload_len: u32::from_le_bytes(payload_len),
         })
     }
+}
 
-    fn delta(self, fingerprint: Fingerprint) -> FingerprintDelta {
-        FingerprintDelta { fingerprint, tier: self.tier, added: self.added, payload_len: self.payload_len }
+/// The run to which [`pack_runs`] appends fingerprints. Its header lacks the number of blocks.
+#[derive(Clone, Copy)]
+struct OpenRun {
+    header: RunHeader,
+    /// Where the header begins in the output.
+    offset: usize,
+}
+
+impl OpenRun {
+    /// Writes the number of blocks into the header. The run ends where `out` ends.
+    fn finish(self, out: &mut [u8]) {
+        let (header, fingerprints) = out[self.offset..].split_at_mut(RUN_HEADER_BYTES);
+        let block_count = (fingerprints.len() / Fingerprint::BYTES) as u32;
+        header[BLOCK_COUNT_OFFSET..].copy_from_slice(&block_count.to_le_bytes());
     }
 }
 
-/// The header of a run, and its fingerprints.
-type Run<'a> = (RunHeader, &'a [[u8; Fingerprint::BYTES]]);
+/// One run in the bytes of a report.
+struct PackedRun<'a> {
+    header: RunHeader,
+    fingerprints: &'a [[u8; Fingerprint::BYTES]],
+}
 
-/// Iterator over packed runs. Its last item is `None` if the bytes are malformed.
-struct Runs<'a>(&'a [u8]);
+impl<'a> PackedRun<'a> {
+    /// Reads the first run, and advances `bytes` past it. Returns `None` if there is none, or if it is malformed.
+    fn read(bytes: &mut &'a [u8]) -> Option<Self> {
+        let (fields, rest) = bytes.split_first_chunk::<BLOCK_COUNT_OFFSET>()?;
+        let header = RunHeader::decode(fields)?;
 
-impl<'a> Runs<'a> {
-    fn split(bytes: &'a [u8]) -> Option<(Run<'a>, &'a [u8])> {
-        let (namespace, rest) = bytes.split_first_chunk::<4>()?;
-        let (tail, rest) = rest.split_first_chunk::<6>()?;
-        let (count, rest) = rest.split_first_chunk::<4>()?;
-        let count = u32::from_le_bytes(*count) as usize;
-        let (fingerprints, rest) = rest.split_at_checked(count.checked_mul(Fingerprint::BYTES)?)?;
+        let (block_count, rest) = rest.split_first_chunk::<4>()?;
+        let block_count = u32::from_le_bytes(*block_count) as usize;
         // `pack_runs` never writes an empty run.
-        let header = RunHeader::decode(*namespace, *tail).filter(|_| count > 0)?;
-        Some(((header, fingerprints.as_chunks().0), rest))
-    }
-}
-
-impl<'a> Iterator for Runs<'a> {
-    type Item = Option<Run<'a>>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.0.is_empty() {
+        if block_count == 0 {
             return None;
         }
-        let split = Self::split(self.0);
-        self.0 = split.map_or(&[], |(_, rest)| rest);
-        Some(split.map(|(run, _)| run))
+
+        let fingerprints_len = block_count.checked_mul(Fingerprint::BYTES)?;
+        let (fingerprints, rest) = rest.split_at_checked(fingerprints_len)?;
+        *bytes = rest;
+        Some(Self { header, fingerprints: fingerprints.as_chunks().0 })
+    }
+
+    fn deltas(self) -> impl Iterator<Item = FingerprintDelta> {
+        let RunHeader { namespace, tier, added, payload_len } = self.header;
+        self.fingerprints.iter().map(move |bytes| FingerprintDelta {
+            fingerprint: Fingerprint::from_bytes(namespace, bytes),
+            tier,
+            added,
+            payload_len,
+        })
     }
 }
 
@@ -186,8 +202,8 @@ mod tests {
         let id = BlockId { namespace: NamespaceId(7), key: BlockKey([1; 32]) };
         let delta = BlockDelta { id, tier: Tier::Nvme, added: true, payload_len: 9 };
         let good = pack_runs([delta, delta].into_iter());
-        assert_eq!(good.len(), RUN_BYTES + 2 * Fingerprint::BYTES);
-        assert_eq!(good[..RUN_BYTES], [7, 0, 0, 0, 3, 1, 9, 0, 0, 0, 2, 0, 0, 0]);
+        assert_eq!(good.len(), RUN_HEADER_BYTES + 2 * Fingerprint::BYTES);
+        assert_eq!(good[..RUN_HEADER_BYTES], [7, 0, 0, 0, 3, 1, 9, 0, 0, 0, 2, 0, 0, 0]);
         let flip = |at: usize, value: u8| {
             let mut bad = good.to_vec();
             bad[at] = value;

@@ -17,10 +17,9 @@ mod tests;
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::{BlockId, GroupId, v1};
 use siphasher::sip::SipHasher13;
-
-use crate::planted_bugs::PlantedBug;
 
 pub(crate) use control::peer_commands::{PENDING_NODES_MAX, PeerCommand, ProcessAddress, is_pending};
 pub(crate) use control::{Control, is_retired, is_serving};
@@ -69,7 +68,9 @@ impl State {
         let Some(body) = &command.body else {
             return outcome::refused(v1::RefusalReason::Malformed, "the command has no body");
         };
+
         self.advance(command.stamp_ms);
+        // This command only marks a position in the log, at which the replicas compare their states.
         if let v1::command::Body::CheckState(_) = body {
             return outcome::done(false);
         }
@@ -136,15 +137,15 @@ impl State {
         &mut self,
         number: u64,
     ) -> (Vec<(RecordKey, Vec<u8>)>, Option<SnapshotCursor>) {
-        let (mut keys, cursor) = match self {
-            Self::Control(control) => (control.record_keys(), None),
-            Self::Directory(directory) => (directory.record_keys(), Some(directory.begin_snapshot(number))),
+        let mut keys = self.sorted_record_keys();
+        planted_bug!(SnapshotDropsPins => keys.retain(|key| !matches!(key, RecordKey::Pin(..))));
+        let records = keys.into_iter().map(|key| (key, self.record(&key))).collect();
+
+        let cursor = match self {
+            Self::Control(_) => None,
+            Self::Directory(directory) => Some(directory.begin_snapshot(number)),
         };
-        if PlantedBug::SnapshotDropsPins.is_on() {
-            keys.retain(|key| !matches!(key, RecordKey::Pin(..)));
-        }
-        keys.sort_unstable();
-        (keys.into_iter().map(|key| (key, self.record(&key))).collect(), cursor)
+        (records, cursor)
     }
 
     /// Appends the next part of the snapshot to `out`: the value of one record of [`RecordKey::Blocks`], from up to
@@ -173,6 +174,17 @@ impl State {
         }
     }
 
+    /// The keys of all records except those of blocks, in the order in which they are restored.
+    fn sorted_record_keys(&self) -> Vec<RecordKey> {
+        let mut keys = match self {
+            Self::Control(control) => control.record_keys(),
+            Self::Directory(directory) => directory.record_keys(),
+        };
+        keys.sort_unstable();
+        keys
+    }
+
+    /// Encodes the value of a record that [`Self::sorted_record_keys`] has listed.
     fn record(&self, key: &RecordKey) -> Vec<u8> {
         let mut value = Vec::new();
         let is_present = match self {
@@ -200,12 +212,8 @@ impl State {
 
     /// Returns the keys and values of all records except those of blocks, in the order in which they are restored.
     pub(crate) fn records(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let mut keys = match self {
-            Self::Control(control) => control.record_keys(),
-            Self::Directory(directory) => directory.record_keys(),
-        };
-        keys.sort_unstable();
-        keys.into_iter().map(|key| (key.encode(), self.record(&key))).collect()
+        let keys = self.sorted_record_keys();
+        keys.iter().map(|key| (key.encode(), self.record(key))).collect()
     }
 
     /// Returns every record: the canonical bytes of this state.

@@ -22,9 +22,16 @@ pub(super) fn future_version(version: u32) -> v1::Outcome {
     )
 }
 
-pub(super) fn share_exceeded(what: &str, fix: &str) -> v1::Outcome {
-    let detail = format!("this namespace has too many {what}, and others need the rest of the space; {fix}");
+/// Refuses a command because its namespace has used up its share of a common table. `entries` names what the table
+/// holds, and `fix` what the caller can do.
+pub(super) fn share_exceeded(entries: &str, fix: &str) -> v1::Outcome {
+    let detail =
+        format!("this namespace has too many {entries}, and others need the rest of the space; {fix}");
     refused(v1::RefusalReason::Limit, detail)
+}
+
+pub(super) fn not_bootstrapped() -> v1::Outcome {
+    refused(v1::RefusalReason::NotFounded, "the cluster is not bootstrapped yet")
 }
 
 pub(super) fn wrong_group() -> v1::Outcome {
@@ -47,6 +54,7 @@ pub(super) fn declared_down(changed: bool) -> v1::Outcome {
     outcome(Kind::DeclaredDown(v1::NodeDeclaredDown { changed }))
 }
 
+/// The command has succeeded. `changed` is false if the state was as requested already.
 pub(super) fn done(changed: bool) -> v1::Outcome {
     outcome(Kind::Done(v1::Done { changed }))
 }
@@ -59,15 +67,19 @@ pub(super) fn report_gap(next_sequence: u64) -> v1::Outcome {
     outcome(Kind::ReportGap(v1::ReportGap { next_sequence }))
 }
 
+/// A purge has dropped this number of replicas. `more` is true if the node has further ones.
 pub(super) fn purged(replicas: u64, more: bool) -> v1::Outcome {
     outcome(Kind::ReplicasPurged(v1::ReplicasPurged { replicas, more }))
 }
 
-/// `differing` has the differing ranges of each tier, by the tier's index.
-pub(super) fn resynced(next_sequence: u64, differing: Vec<Vec<u32>>, replicas: u64) -> v1::Outcome {
-    let tiers = Tier::ALL.into_iter().zip(differing).filter(|(_, ranges)| !ranges.is_empty());
-    let differing =
-        tiers.map(|(tier, ranges)| v1::TierRanges { tier: i32::from(tier as u8), ranges }).collect();
+/// A resync was applied. `parts_by_tier` has the parts that the node must report again, by the index of their tier.
+pub(super) fn resynced(next_sequence: u64, parts_by_tier: Vec<Vec<u32>>, replicas: u64) -> v1::Outcome {
+    let mut differing = Vec::new();
+    for (tier, parts) in Tier::ALL.into_iter().zip(parts_by_tier) {
+        if !parts.is_empty() {
+            differing.push(v1::TierRanges { tier: i32::from(tier as u8), ranges: parts });
+        }
+    }
     outcome(Kind::NodeResynced(v1::NodeResynced { next_sequence, differing, replicas }))
 }
 

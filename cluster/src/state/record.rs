@@ -1,7 +1,9 @@
 //! Keys of the records of a state. Their encodings sort like the keys.
 
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId};
+use prost::Message;
 
+// The first byte of an encoded key, which names the kind of the record.
 const CLUSTER: u8 = 1;
 const NODE: u8 = 2;
 const REPLICA_NODE: u8 = 3;
@@ -37,7 +39,7 @@ pub(crate) enum RecordKey {
     Pin(NamespaceId, PinId),
     /// Control: the engine with this registration number.
     Engine(u64),
-    /// Directory: the replicated time, and the last number that was issued.
+    /// Directory: the replicated time, and the last claim token that was issued.
     Clock,
     /// Directory: the claim on a missing block.
     Claim(BlockId),
@@ -45,7 +47,7 @@ pub(crate) enum RecordKey {
     Layout(NamespaceId, LayoutRecordId),
 }
 
-/// A record that cannot be what was written.
+/// A record that is damaged, or belongs to another kind of group. The text describes the defect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a state record is damaged: {0}")]
 pub(crate) struct RecordError(pub(crate) &'static str);
@@ -89,7 +91,11 @@ impl RecordKey {
                 out.extend_from_slice(layout);
             }
             Self::Clock => out.push(CLOCK),
-            Self::Claim(id) => encode_block(CLAIM, id, out),
+            Self::Claim(id) => {
+                out.push(CLAIM);
+                out.extend_from_slice(&id.namespace.0.to_be_bytes());
+                out.extend_from_slice(&id.key.0);
+            }
         }
     }
 
@@ -98,15 +104,15 @@ impl RecordKey {
         bytes.first() == Some(&OBSOLETE_RETENTION)
     }
 
+    /// Decodes a key that [`Self::encode`] wrote.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let (&kind, rest) = bytes.split_first().ok_or(RecordError("an empty key"))?;
-        let node = || {
-            let id = rest.try_into().map_err(|_| RecordError("a node id of the wrong length"))?;
-            Ok(NodeId(u64::from_be_bytes(id)))
-        };
         match kind {
             CLUSTER if rest.is_empty() => Ok(Self::Cluster),
-            NODE => node().map(Self::Node),
+            NODE => {
+                let id = rest.try_into().map_err(|_| RecordError("a node id of the wrong length"))?;
+                Ok(Self::Node(NodeId(u64::from_be_bytes(id))))
+            }
             REPLICA_NODE => {
                 let number = rest.try_into().map_err(|_| RecordError("a node number of the wrong length"))?;
                 Ok(Self::ReplicaNode(u16::from_be_bytes(number)))
@@ -137,12 +143,14 @@ impl RecordKey {
     }
 }
 
-fn encode_block(kind: u8, id: &BlockId, out: &mut Vec<u8>) {
-    out.push(kind);
-    out.extend_from_slice(&id.namespace.0.to_be_bytes());
-    out.extend_from_slice(&id.key.0);
+/// Appends a record that is a Protobuf message to `out`. Returns false if there is no record.
+pub(super) fn encode_if_present(record: Option<&impl Message>, out: &mut Vec<u8>) -> bool {
+    let Some(record) = record else { return false };
+    record.encode_raw(out);
+    true
 }
 
+/// Returns the namespace with which `bytes` begins, and the bytes after it.
 fn decode_namespace(bytes: &[u8]) -> Result<(NamespaceId, &[u8]), RecordError> {
     let (namespace, rest) = bytes.split_first_chunk::<4>().ok_or(RecordError("a key without a namespace"))?;
     Ok((NamespaceId(u32::from_be_bytes(*namespace)), rest))

@@ -23,12 +23,11 @@ impl NamespaceCounts {
     }
 
     pub(crate) fn subtract(&mut self, namespace: NamespaceId, count: usize) {
-        if let Some(known) = self.counts.get_mut(&namespace) {
-            *known -= count;
-            self.total -= count;
-            if *known == 0 {
-                self.counts.remove(&namespace);
-            }
+        let Some(namespace_count) = self.counts.get_mut(&namespace) else { return };
+        *namespace_count -= count;
+        self.total -= count;
+        if *namespace_count == 0 {
+            self.counts.remove(&namespace);
         }
     }
 
@@ -37,10 +36,11 @@ impl NamespaceCounts {
         self.counts.is_empty() && self.total == 0
     }
 
-    /// Whether a namespace may add `count` entries to a table of `max` entries.
-    pub(crate) fn may_add(&self, namespace: NamespaceId, count: usize, max: usize) -> bool {
-        let own = self.counts.get(&namespace).copied().unwrap_or(0);
-        own + count <= max.saturating_sub(self.total)
+    /// Whether a namespace may add `count` entries to a table with a capacity of `entries_max` entries.
+    pub(crate) fn may_add(&self, namespace: NamespaceId, count: usize, entries_max: usize) -> bool {
+        let namespace_entries = self.counts.get(&namespace).copied().unwrap_or(0);
+        let free_entries = entries_max.saturating_sub(self.total);
+        namespace_entries + count <= free_entries
     }
 }
 

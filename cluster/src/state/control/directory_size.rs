@@ -16,10 +16,13 @@ impl Control {
 
     /// The wanted number of directory nodes.
     pub(crate) fn wanted_directory_nodes(&self) -> u32 {
-        let chosen = self.cluster.as_ref().map_or(0, |cluster| cluster.directory_nodes);
-        if chosen == 0 { DIRECTORY_NODES_DEFAULT } else { chosen }
+        match &self.cluster {
+            Some(cluster) if cluster.directory_nodes != 0 => cluster.directory_nodes,
+            _ => DIRECTORY_NODES_DEFAULT,
+        }
     }
 
+    /// Sets the wanted number of directory nodes, if enough nodes are up that can hold the directory.
     pub(super) fn resize(&mut self, resize: &v1::ResizeDirectory) -> v1::Outcome {
         let wanted = resize.nodes;
         if !DIRECTORY_NODES.contains(&wanted) {
@@ -28,6 +31,7 @@ impl Control {
                 format!("each group has three voters: choose {min} to {max} directory nodes, not {wanted}");
             return refused(RefusalReason::Malformed, detail);
         }
+
         let suitable =
             self.nodes().filter(|node| node.state() == NodeState::Up && !node.storage_only).count();
         if wanted as usize > suitable {
@@ -36,6 +40,7 @@ impl Control {
             );
             return refused(RefusalReason::LastVoter, detail);
         }
+
         if wanted == self.wanted_directory_nodes() {
             return done(false);
         }

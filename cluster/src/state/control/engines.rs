@@ -7,9 +7,9 @@ use prost::Message;
 use v1::RefusalReason;
 
 use crate::state::outcome::{done, refused};
-use crate::state::record::{RecordError, RecordKey};
+use crate::state::record::{RecordError, RecordKey, encode_if_present};
 
-/// Largest number of registered engines in a cluster. The router follows as many.
+/// Largest number of registered engines in a cluster. The router can follow that number of engines.
 pub(in crate::state) const ENGINES_MAX: usize = 4_096;
 /// Largest size of the names and addresses in one registration.
 const ENGINE_BYTES_MAX: usize = 4_096;
@@ -24,28 +24,34 @@ impl Engines {
         self.0.values()
     }
 
-    /// Registers an engine. `last_revision` is the number of the last change of this table.
+    /// Registers an engine, in place of an earlier registration of its worker. `last_revision` is the number of the last
+    /// change of this table.
     pub(super) fn put(&mut self, put: &v1::PutEngine, last_revision: &mut u64) -> v1::Outcome {
-        let Some(engine) = put.engine.as_ref().filter(|engine| engine.encoded_len() <= ENGINE_BYTES_MAX)
-        else {
-            let detail = format!("an engine is missing, or has more than {ENGINE_BYTES_MAX} bytes");
-            return refused(RefusalReason::Malformed, detail);
+        let engine = match &put.engine {
+            Some(engine) if engine.encoded_len() <= ENGINE_BYTES_MAX => engine,
+            _ => {
+                let detail = format!("an engine is missing, or has more than {ENGINE_BYTES_MAX} bytes");
+                return refused(RefusalReason::Malformed, detail);
+            }
         };
-        let replaced = self.find(engine);
-        if replaced.is_none() && self.0.len() >= ENGINES_MAX {
+
+        if let Some(replaced_revision) = self.find(engine) {
+            self.0.remove(&replaced_revision);
+        } else if self.0.len() >= ENGINES_MAX {
             let detail = format!("{ENGINES_MAX} engines are registered, the maximum; unregister one");
             return refused(RefusalReason::Limit, detail);
         }
-        replaced.map(|revision| self.0.remove(&revision));
+
         *last_revision += 1;
-        self.0.insert(*last_revision, v1::Engine { revision: *last_revision, ..engine.clone() });
+        let revision = *last_revision;
+        self.0.insert(revision, v1::Engine { revision, ..engine.clone() });
         done(true)
     }
 
+    /// Removes the registration of an engine's worker. That counts as a change in `last_revision`.
     pub(super) fn remove(&mut self, remove: &v1::RemoveEngine, last_revision: &mut u64) -> v1::Outcome {
-        let Some(revision) = remove.engine.as_ref().and_then(|engine| self.find(engine)) else {
-            return done(false);
-        };
+        let Some(engine) = &remove.engine else { return done(false) };
+        let Some(revision) = self.find(engine) else { return done(false) };
         self.0.remove(&revision);
         *last_revision += 1;
         done(true)
@@ -53,12 +59,12 @@ impl Engines {
 
     /// Returns the number of an existing registration of the same worker.
     fn find(&self, engine: &v1::Engine) -> Option<u64> {
-        let is_same = |other: &v1::Engine| worker_of(other) == worker_of(engine);
-        self.0.iter().find(|(_, other)| is_same(other)).map(|(revision, _)| *revision)
+        let (revision, _) = self.0.iter().find(|(_, registered)| is_same_worker(registered, engine))?;
+        Some(*revision)
     }
 
     pub(super) fn read_record(&self, revision: u64, out: &mut Vec<u8>) -> bool {
-        self.0.get(&revision).map(|engine| engine.encode_raw(out)).is_some()
+        encode_if_present(self.0.get(&revision), out)
     }
 
     pub(super) fn restore(&mut self, revision: u64, value: &[u8]) -> Result<(), RecordError> {
@@ -72,10 +78,14 @@ impl Engines {
     }
 }
 
-/// The fields that identify the worker of an engine.
-fn worker_of(engine: &v1::Engine) -> impl Eq {
-    let v1::Engine { model, tenant, lora, block_size, instance, dp_rank, .. } = engine;
-    (model, tenant, lora, *block_size, instance, *dp_rank)
+/// Whether two registrations are for one worker. Its addresses may differ between them.
+fn is_same_worker(first: &v1::Engine, second: &v1::Engine) -> bool {
+    first.model == second.model
+        && first.tenant == second.tenant
+        && first.lora == second.lora
+        && first.block_size == second.block_size
+        && first.instance == second.instance
+        && first.dp_rank == second.dp_rank
 }
 
 #[cfg(test)]
@@ -114,7 +124,9 @@ mod tests {
         assert_eq!((registered(&state), as_control(&state).engine_revision()), (vec![(3, "a".into())], 4));
 
         let mut restored = State::new(GroupId::CONTROL);
-        state.encode().iter().for_each(|(key, value)| restored.restore(key, value).unwrap());
+        for (key, value) in &state.encode() {
+            restored.restore(key, value).unwrap();
+        }
         assert_eq!(restored.encode(), state.encode());
         put(&mut restored, engine(4, "d"));
         assert_eq!(registered(&restored), [(3, "a".into()), (5, "d".into())]);
@@ -123,7 +135,9 @@ mod tests {
     #[test]
     fn the_number_and_the_size_of_engines_are_bounded() {
         let mut state = control();
-        (0..ENGINES_MAX).for_each(|instance| drop(put(&mut state, engine(instance, "a"))));
+        for instance in 0..ENGINES_MAX {
+            put(&mut state, engine(instance, "a"));
+        }
         assert_eq!(refusal(&put(&mut state, engine(ENGINES_MAX, "a"))), RefusalReason::Limit);
         assert_eq!(put(&mut state, engine(0, "b")), Kind::Done(v1::Done { changed: true }));
         let long = engine(0, &"x".repeat(ENGINE_BYTES_MAX));

@@ -2,6 +2,7 @@
 //!
 //! A layout outlives its engines, because its blocks do: operators look them up and erase them by the served name.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use prost::Message;
 use v1::RefusalReason;
 
 use crate::state::outcome::{done, refused};
-use crate::state::record::{LayoutRecordId, RecordError, RecordKey};
+use crate::state::record::{LayoutRecordId, RecordError, RecordKey, encode_if_present};
 
 /// Time after its last registration at which a layout expires. A cache has long replaced its blocks by then.
 const LAYOUT_LIFETIME_MS: u64 = 90 * 86_400_000;
@@ -23,7 +24,7 @@ const DEFAULT_NAMESPACE_BYTES_MAX: usize = 4 << 20;
 /// Budget of each tenant.
 const TENANT_BYTES_MAX: usize = 256 << 10;
 
-const _: () = assert!(LAYOUT_BYTES_MAX <= TENANT_BYTES_MAX);
+const _: () = assert!(LAYOUT_BYTES_MAX <= TENANT_BYTES_MAX, "the largest record must fit into every budget");
 
 /// The registered layouts.
 #[derive(Debug, Default)]
@@ -48,29 +49,36 @@ impl Layouts {
         };
         let namespace = NamespaceId(record.namespace_id);
         let mut record = v1::LayoutRecord { used_at_ms: time_ms, ..record.clone() };
-        if let Some(known) = self.find(namespace, &id)
-            && record.traits.is_empty()
+        // A renewal without the settings of the engine keeps those of the registered layout.
+        if record.traits.is_empty()
+            && let Some(registered) = self.find(namespace, &id)
         {
-            record.traits.clone_from(&known.traits);
+            record.traits.clone_from(&registered.traits);
         }
         if record.models.is_empty() || record.encoded_len() > LAYOUT_BYTES_MAX {
             let detail = format!("a layout needs a served name, and may have {LAYOUT_BYTES_MAX} bytes");
             return refused(RefusalReason::Malformed, detail);
         }
 
+        // The previous version of the layout must not count against the budget.
         self.0.remove(&(namespace, id));
         self.0.retain(|_, other| time_ms < other.used_at_ms.saturating_add(LAYOUT_LIFETIME_MS));
-        let budget =
-            if namespace == NamespaceId::DEFAULT { DEFAULT_NAMESPACE_BYTES_MAX } else { TENANT_BYTES_MAX };
-        while self.used_bytes(namespace) + counted_bytes(&record) > budget
-            && let Some(oldest) = self.oldest_of_largest_model(namespace)
-        {
-            self.0.remove(&(namespace, oldest));
-        }
+        self.make_space(namespace, counted_bytes(&record));
         self.0.insert((namespace, id), Arc::new(record));
         done(true)
     }
 
+    /// Removes layouts of a namespace until its budget has `needed_bytes` free.
+    fn make_space(&mut self, namespace: NamespaceId, needed_bytes: usize) {
+        let budget_bytes =
+            if namespace == NamespaceId::DEFAULT { DEFAULT_NAMESPACE_BYTES_MAX } else { TENANT_BYTES_MAX };
+        while self.used_bytes(namespace) + needed_bytes > budget_bytes {
+            let Some(oldest) = self.oldest_of_largest_model(namespace) else { return };
+            self.0.remove(&(namespace, oldest));
+        }
+    }
+
+    /// The layouts of a namespace, with their ids.
     fn entries_of(
         &self,
         namespace: NamespaceId,
@@ -86,16 +94,21 @@ impl Layouts {
     /// Returns the least recently used layout of the model with the most layouts. A training run, which has a layout for
     /// each version of its weights, therefore displaces only its own.
     fn oldest_of_largest_model(&self, namespace: NamespaceId) -> Option<LayoutRecordId> {
-        let mut counts = BTreeMap::<Option<&String>, usize>::new();
+        // The first served name identifies the model.
+        let mut layouts_by_model = BTreeMap::<Option<&String>, usize>::new();
         for record in self.of_namespace(namespace) {
-            *counts.entry(record.models.first()).or_default() += 1;
+            *layouts_by_model.entry(record.models.first()).or_default() += 1;
         }
-        let rank = |record: &v1::LayoutRecord| (counts[&record.models.first()], u64::MAX - record.used_at_ms);
-        self.entries_of(namespace).max_by_key(|(_, record)| rank(record)).map(|(id, _)| id)
+
+        let (id, _) = self.entries_of(namespace).max_by_key(|(_, record)| {
+            let layout_count = layouts_by_model[&record.models.first()];
+            (layout_count, Reverse(record.used_at_ms))
+        })?;
+        Some(id)
     }
 
     pub(super) fn read_record(&self, namespace: NamespaceId, id: &LayoutRecordId, out: &mut Vec<u8>) -> bool {
-        self.find(namespace, id).map(|record| record.encode_raw(out)).is_some()
+        encode_if_present(self.find(namespace, id).map(Arc::as_ref), out)
     }
 
     pub(super) fn restore(
@@ -115,6 +128,7 @@ impl Layouts {
     }
 }
 
+/// The size with which a layout counts against the budget of its namespace.
 fn counted_bytes(record: &v1::LayoutRecord) -> usize {
     record.encoded_len().max(LAYOUT_BYTES_MIN)
 }

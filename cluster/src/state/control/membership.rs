@@ -1,10 +1,10 @@
 //! Commands of the control group for operators: draining and removing nodes, and finalizing command versions.
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::{NodeId, limits, v1};
 use v1::{NodeState, RefusalReason};
 
 use super::{Control, is_retired, is_serving};
-use crate::planted_bugs::PlantedBug;
 use crate::state::command;
 use crate::state::outcome::{self, refused};
 
@@ -30,9 +30,7 @@ impl Control {
     /// Drains a node, or ends that. A drained node stays drained while it is down and when it registers again.
     pub(super) fn drain(&mut self, stamp_ms: u64, drain: &v1::DrainNode) -> v1::Outcome {
         let id = NodeId(drain.node_id);
-        let members = || self.nodes.values().filter(|node| !is_retired(node));
-        let suitable = members().filter(|node| !node.storage_only && !node.draining).map(|node| node.node_id);
-        if !drain.undo && suitable.eq([id.0]) && members().any(|node| node.storage_only) {
+        if !drain.undo && self.is_last_for_directory(id) {
             let detail = format!(
                 "node {id} is the last one that can hold the directory; add a node without --storage-only first"
             );
@@ -40,33 +38,45 @@ impl Control {
         }
         let node = match self.find_member_mut(id) {
             Ok(node) => node,
-            Err(refused) => return refused,
+            Err(refusal) => return refusal,
         };
-        let wanted = !drain.undo;
-        if node.draining == wanted {
+
+        let should_drain = !drain.undo;
+        if node.draining == should_drain {
             return outcome::done(false);
         }
-        node.draining = wanted;
+        node.draining = should_drain;
         if is_serving(node) {
-            node.set_state(if wanted { NodeState::Draining } else { NodeState::Up });
+            node.set_state(if should_drain { NodeState::Draining } else { NodeState::Up });
             node.changed_at_ms = stamp_ms;
         }
         outcome::done(true)
     }
 
+    /// Whether the cluster has storage-only nodes, and this is the only node that can hold the directory for them.
+    fn is_last_for_directory(&self, id: NodeId) -> bool {
+        let members = self.nodes.values().filter(|node| !is_retired(node));
+        let has_storage_only_nodes = members.clone().any(|node| node.storage_only);
+        let suitable_nodes = members.filter(|node| !node.storage_only && !node.draining);
+        let is_only_suitable_node = suitable_nodes.map(|node| node.node_id).eq([id.0]);
+        has_storage_only_nodes && is_only_suitable_node
+    }
+
+    /// Removes a node permanently. Its record stays, so that the node cannot join or register again.
     pub(super) fn remove(&mut self, stamp_ms: u64, remove: &v1::RemoveNode) -> v1::Outcome {
         let id = NodeId(remove.node_id);
         if self.is_removed(id) {
             return outcome::done(false);
         }
-        // The remaining nodes must be able to elect a leader, so not even `force` removes the last possible voter.
-        let others =
+
+        let has_other_voter =
             self.nodes.values().any(|node| node.node_id != id.0 && is_serving(node) && !node.storage_only);
         let node = match self.find_member_mut(id) {
             Ok(node) => node,
-            Err(refused) => return refused,
+            Err(refusal) => return refusal,
         };
-        if !others {
+        // The remaining nodes must be able to elect a leader, so not even `force` removes the last possible voter.
+        if !has_other_voter {
             let detail = format!(
                 "node {id} is the last one that is up and may vote; add another node first, without --storage-only"
             );
@@ -79,6 +89,7 @@ impl Control {
             );
             return refused(RefusalReason::NotDrained, detail);
         }
+
         node.set_state(NodeState::Removed);
         node.changed_at_ms = stamp_ms;
         self.serving.remove(&id);
@@ -95,7 +106,8 @@ impl Control {
         stamp_ms: u64,
         admit: &v1::AdmitNode,
     ) -> Result<(), v1::Outcome> {
-        let mut absent = Vec::new();
+        planted_bug!(NamesakeKept => return Ok(()));
+        let mut absent_ids = Vec::new();
         for node in self.nodes_named(&admit.name).filter(|node| !is_retired(node)) {
             let is_starting =
                 node.incarnation == 0 && stamp_ms < node.changed_at_ms + limits::VOTER_LOST_AFTER_MS;
@@ -107,14 +119,13 @@ impl Control {
                 );
                 return Err(refused(RefusalReason::NameTaken, detail));
             }
-            absent.push(NodeId(node.node_id));
+            absent_ids.push(NodeId(node.node_id));
         }
-        for id in absent {
+
+        for id in absent_ids {
             let node = self.nodes.get_mut(&id).expect("the id is from the table");
             node.is_replaced = true;
-            if PlantedBug::NamesakeRemoved.is_on() {
-                node.set_state(NodeState::Removed);
-            }
+            planted_bug!(NamesakeRemoved => node.set_state(NodeState::Removed));
         }
         Ok(())
     }
@@ -128,9 +139,10 @@ impl Control {
     /// Removes all nodes except the one that continues the cluster after the loss of its majority.
     pub(super) fn recover(&mut self, stamp_ms: u64, recover: &v1::RecoverCluster) -> v1::Outcome {
         let survivor = NodeId(recover.node_id);
-        if let Err(refused) = self.find_member_mut(survivor) {
-            return refused;
+        if let Err(refusal) = self.find_member_mut(survivor) {
+            return refusal;
         }
+
         for (id, node) in &mut self.nodes {
             if *id != survivor && node.state() != NodeState::Removed {
                 node.set_state(NodeState::Removed);
@@ -138,6 +150,7 @@ impl Control {
                 self.serving.remove(id);
             }
         }
+
         if let Some(cluster) = &mut self.cluster {
             cluster.former_epochs.clone_from(&recover.former_epochs);
             // Lost entries may have created namespaces, whose blocks return with the other nodes (INV-TENANT).
@@ -149,7 +162,7 @@ impl Control {
     /// Raises the finalized version. The leader has checked that every node knows it, before it proposed the command.
     pub(super) fn finalize(&mut self, finalize: &v1::FinalizeVersion) -> v1::Outcome {
         let Some(cluster) = &mut self.cluster else {
-            return refused(RefusalReason::NotFounded, "the cluster is not bootstrapped yet");
+            return outcome::not_bootstrapped();
         };
         if finalize.version <= cluster.finalized_version {
             return outcome::done(false);
@@ -161,6 +174,7 @@ impl Control {
         outcome::done(true)
     }
 
+    /// Returns the record of a node, or the refusal of a command for a node that is unknown or removed.
     fn find_member_mut(&mut self, id: NodeId) -> Result<&mut v1::NodeRecord, v1::Outcome> {
         match self.nodes.get_mut(&id) {
             None => Err(refused(RefusalReason::UnknownNode, format!("there is no node {id}"))),
@@ -322,7 +336,9 @@ mod tests {
         assert_eq!(refusal(&register(&mut state, 2, 9)), RefusalReason::Version);
         let records = state.encode();
         let mut restored = State::new(GroupId::CONTROL);
-        records.iter().for_each(|(key, value)| restored.restore(key, value).unwrap());
+        for (key, value) in &records {
+            restored.restore(key, value).unwrap();
+        }
         assert_eq!(restored.encode(), records);
         assert_eq!(as_control(&restored).finalized_version(), 2);
     }

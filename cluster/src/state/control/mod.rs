@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::hash::Hasher;
 
 use bytes::Bytes;
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::{ClusterId, DirectoryGroups, Incarnation, NodeId, limits, v1};
 use prost::Message;
 use rustc_hash::FxHashMap;
@@ -26,11 +27,13 @@ use self::layouts::Layouts;
 use self::node_index::NodeIndex;
 use self::tenancy::Tenancy;
 use super::outcome::{self, refused};
-use super::record::{RecordError, RecordKey};
-use crate::planted_bugs::PlantedBug;
+use super::record::{RecordError, RecordKey, encode_if_present};
 
 /// Bytes of a node's uuid and of a boot id.
 const ID_BYTES: usize = 16;
+/// Longest list of a node's RDMA addresses. A node lists up to 16 devices, whose GIDs or IPv6 addresses need up to 48
+/// bytes each.
+const RDMA_ADDRESS_BYTES_MAX: usize = 4 * limits::NODE_TEXT_BYTES_MAX;
 /// Boot ids of replaced processes that are remembered for each node.
 const RETIRED_BOOT_IDS_MAX: usize = 16;
 
@@ -51,14 +54,14 @@ pub(crate) struct Control {
 impl Control {
     /// The identity of the cluster, once it is bootstrapped.
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
-        self.cluster.as_ref().and_then(|cluster| ClusterId::try_from(&cluster.cluster_id[..]).ok())
+        let cluster = self.cluster.as_ref()?;
+        ClusterId::try_from(&cluster.cluster_id[..]).ok()
     }
 
     /// Whether the cluster had this epoch before it was recovered from the loss of its majority.
     pub(crate) fn had_epoch(&self, epoch: &[u8]) -> bool {
-        self.cluster
-            .as_ref()
-            .is_some_and(|cluster| cluster.former_epochs.iter().any(|former| former == epoch))
+        let Some(cluster) = &self.cluster else { return false };
+        cluster.former_epochs.iter().any(|former| former == epoch)
     }
 
     /// The policy for all nodes. It has default values until an operator changes it.
@@ -91,10 +94,15 @@ impl Control {
         self.nodes.get(&id)
     }
 
+    fn nodes_not_removed(&self) -> impl Iterator<Item = &v1::NodeRecord> {
+        self.nodes().filter(|node| node.state() != NodeState::Removed)
+    }
+
     fn node_with_uuid(&self, uuid: &[u8]) -> Option<&v1::NodeRecord> {
         self.by_uuid.candidates(uuid).filter_map(|id| self.node(id)).find(|node| node.node_uuid == uuid)
     }
 
+    /// The nodes with this name, including removed ones, ordered by id.
     fn nodes_named(&self, name: &str) -> impl Iterator<Item = &v1::NodeRecord> {
         self.by_name
             .candidates(name.as_bytes())
@@ -102,6 +110,7 @@ impl Control {
             .filter(move |node| node.name == name)
     }
 
+    /// Adds a node to the table and to its indexes.
     fn insert_node(&mut self, record: v1::NodeRecord) {
         let id = NodeId(record.node_id);
         self.by_uuid.insert(&record.node_uuid, id);
@@ -114,9 +123,11 @@ impl Control {
         self.serving.get(&id).copied()
     }
 
+    /// Applies a command. [`Self::advance`] must have received its stamp.
     pub(super) fn apply(&mut self, stamp_ms: u64, body: &Body) -> v1::Outcome {
         match body {
             Body::BootstrapCluster(bootstrap) => self.bootstrap(stamp_ms, bootstrap),
+
             Body::AdmitNode(_)
             | Body::RegisterNode(_)
             | Body::NodeDown(_)
@@ -127,12 +138,20 @@ impl Control {
             | Body::ResizeDirectory(_)
                 if self.cluster.is_none() =>
             {
-                refused(RefusalReason::NotFounded, "the cluster is not bootstrapped yet")
+                outcome::not_bootstrapped()
             }
             Body::AdmitNode(admit) => self.admit(stamp_ms, admit),
             Body::RegisterNode(register) => self.register(stamp_ms, register),
             Body::NodeDown(down) => self.declare_down(stamp_ms, down),
             Body::DrainNode(drain) => self.drain(stamp_ms, drain),
+            Body::RemoveNode(remove) => self.remove(stamp_ms, remove),
+            Body::FinalizeVersion(finalize) => self.finalize(finalize),
+            Body::RecoverCluster(recover) => self.recover(stamp_ms, recover),
+            Body::ResizeDirectory(resize) => self.resize(resize),
+
+            Body::StartPurge(purge) => self.start_purge(purge),
+            Body::ReportPurges(report) => self.report_purges(report),
+
             Body::PutNamespace(_)
             | Body::DeleteNamespace(_)
             | Body::PinBlocks(_)
@@ -141,25 +160,24 @@ impl Control {
             | Body::PutEngine(_)
             | Body::RemoveEngine(_)
             | Body::PutLayout(_)
-            | Body::AdvanceTime(_) => match &mut self.cluster {
-                Some(cluster) => match body {
-                    Body::PutEngine(put) => self.engines.put(put, &mut cluster.engine_revision),
-                    Body::RemoveEngine(remove) => self.engines.remove(remove, &mut cluster.engine_revision),
-                    Body::PutLayout(record) => self.layouts.put(record, cluster.time_ms),
-                    _ => self.tenancy.apply(cluster, body),
-                },
-                None => refused(RefusalReason::NotFounded, "the cluster is not bootstrapped yet"),
-            },
-            Body::StartPurge(purge) => self.start_purge(purge),
-            Body::ReportPurges(report) => self.report_purges(report),
-            Body::RemoveNode(remove) => self.remove(stamp_ms, remove),
-            Body::FinalizeVersion(finalize) => self.finalize(finalize),
-            Body::RecoverCluster(recover) => self.recover(stamp_ms, recover),
-            Body::ResizeDirectory(resize) => self.resize(resize),
+            | Body::AdvanceTime(_) => self.apply_to_tables(body),
+
             _ => outcome::wrong_group(),
         }
     }
 
+    /// Passes a command to the table that it changes: the engines, the layouts or the tenancy.
+    fn apply_to_tables(&mut self, body: &Body) -> v1::Outcome {
+        let Some(cluster) = &mut self.cluster else { return outcome::not_bootstrapped() };
+        match body {
+            Body::PutEngine(put) => self.engines.put(put, &mut cluster.engine_revision),
+            Body::RemoveEngine(remove) => self.engines.remove(remove, &mut cluster.engine_revision),
+            Body::PutLayout(record) => self.layouts.put(record, cluster.time_ms),
+            _ => self.tenancy.apply(cluster, body),
+        }
+    }
+
+    /// Advances the replicated time, and removes expired pins. The time begins with the bootstrap.
     pub(super) fn advance(&mut self, stamp_ms: u64) {
         if let Some(cluster) = &mut self.cluster {
             self.tenancy.advance(cluster, stamp_ms);
@@ -200,22 +218,29 @@ impl Control {
         &mut self.tenancy
     }
 
+    /// Creates the cluster, and admits its first node.
     fn bootstrap(&mut self, stamp_ms: u64, bootstrap: &v1::BootstrapCluster) -> v1::Outcome {
-        let (Ok(cluster_id), Some(first)) =
-            (ClusterId::try_from(&bootstrap.cluster_id[..]), &bootstrap.first_node)
-        else {
-            return refused(RefusalReason::Malformed, "a cluster id or the first node is missing");
+        const INCOMPLETE: &str = "a cluster id or the first node is missing";
+        let Ok(cluster_id) = ClusterId::try_from(&bootstrap.cluster_id[..]) else {
+            return refused(RefusalReason::Malformed, INCOMPLETE);
+        };
+        let Some(first_node) = &bootstrap.first_node else {
+            return refused(RefusalReason::Malformed, INCOMPLETE);
         };
         if let Err(error) = DirectoryGroups::new(bootstrap.directory_groups) {
             return refused(RefusalReason::Malformed, error.to_string());
         }
+
         match self.cluster_id() {
-            Some(known) if known != cluster_id => {
-                return refused(RefusalReason::OtherCluster, format!("this is cluster {known} already"));
+            Some(existing_id) if existing_id != cluster_id => {
+                return refused(
+                    RefusalReason::OtherCluster,
+                    format!("this is cluster {existing_id} already"),
+                );
             }
             Some(_) => {}
             None => {
-                if first.node_uuid.len() != ID_BYTES {
+                if first_node.node_uuid.len() != ID_BYTES {
                     return refused(RefusalReason::Malformed, "a node uuid must be 16 bytes");
                 }
                 self.cluster = Some(v1::ClusterRecord {
@@ -227,67 +252,74 @@ impl Control {
                 });
             }
         }
+
         // The first node repeats the command until it finds its own registration in its state.
-        let is_first =
-            |node: &&v1::NodeRecord| node.node_uuid == first.node_uuid && node.state() != NodeState::Removed;
-        match self.nodes.values().find(is_first) {
-            Some(known) => outcome::admitted(NodeId(known.node_id)),
-            None => self.admit(stamp_ms, first),
+        let admitted = self.nodes_not_removed().find(|node| node.node_uuid == first_node.node_uuid);
+        match admitted {
+            Some(node) => outcome::admitted(NodeId(node.node_id)),
+            None => self.admit(stamp_ms, first_node),
         }
     }
 
+    /// Gives a node that asks to join its id. The node counts as down until it registers.
     fn admit(&mut self, stamp_ms: u64, admit: &v1::AdmitNode) -> v1::Outcome {
         let texts = [&admit.name, &admit.control_address, &admit.data_address, &admit.zone];
-        if let Some(refused) = check_texts(texts) {
-            return refused;
+        if let Err(refusal) = check_texts(texts) {
+            return refusal;
         }
         if admit.node_uuid.len() != ID_BYTES {
             return refused(RefusalReason::Malformed, "a node uuid must be 16 bytes");
         }
-        let known = self.node_with_uuid(&admit.node_uuid).filter(|_| !PlantedBug::AdmittedTwice.is_on());
-        if let Some(known) = known.map(|known| NodeId(known.node_id)).and_then(|id| self.nodes.get_mut(&id)) {
-            let id = NodeId(known.node_id);
-            if known.state() == NodeState::Removed {
-                let detail = format!(
-                    "node {id} was removed permanently; to join again, start it with an empty data folder"
-                );
-                return refused(RefusalReason::NodeRemoved, detail);
-            }
-            // A node that has registered asks to join again, so its folder is a copy from before it joined. That folder
-            // lacks the node's votes.
-            if known.incarnation > 0 {
-                let detail = format!("node {id} has registered since its data folder was in this state");
-                return refused(RefusalReason::OldFolder, detail);
-            }
-            // Until the node registers, it can only be reached at the address of its last request to join.
-            self.by_name.update(&mut known.name, &admit.name, id);
-            known.control_address = admit.control_address.clone();
-            known.data_address = admit.data_address.clone();
-            known.zone = admit.zone.clone();
-            known.storage_only = admit.storage_only;
-            return outcome::admitted(id);
+
+        let admitted = self.node_with_uuid(&admit.node_uuid);
+        planted_bug!(AdmittedTwice => let admitted = None);
+        match admitted {
+            Some(node) => self.admit_again(NodeId(node.node_id), admit),
+            None => self.admit_new(stamp_ms, admit),
         }
-        let namesake = self.nodes_named(&admit.name).next();
-        if let Some(namesake) = namesake.filter(|_| PlantedBug::IdentityReused.is_on()) {
-            return outcome::admitted(NodeId(namesake.node_id));
+    }
+
+    /// Answers a node that repeats its request to join with the id that it has (INV-IDEMPOTENT).
+    fn admit_again(&mut self, id: NodeId, admit: &v1::AdmitNode) -> v1::Outcome {
+        let node = self.nodes.get_mut(&id).expect("the id is from the table");
+        if node.state() == NodeState::Removed {
+            let detail = format!(
+                "node {id} was removed permanently; to join again, start it with an empty data folder"
+            );
+            return refused(RefusalReason::NodeRemoved, detail);
         }
-        if !PlantedBug::NamesakeKept.is_on()
-            && let Err(refused) = self.replace_namesakes(stamp_ms, admit)
-        {
-            return refused;
+        // A node that has registered asks to join again, so its folder is a copy from before it joined. That folder
+        // lacks the node's votes.
+        if node.incarnation > 0 {
+            let detail = format!("node {id} has registered since its data folder was in this state");
+            return refused(RefusalReason::OldFolder, detail);
         }
-        // Removed nodes stay in the table but do not count.
-        let members = self.nodes.values().filter(|node| node.state() != NodeState::Removed);
-        if self.nodes.len() >= limits::NODES_MAX && members.count() >= limits::NODES_MAX {
+
+        // Until the node registers, it can only be reached at the address of its last request to join.
+        self.by_name.update(&mut node.name, &admit.name, id);
+        node.control_address = admit.control_address.clone();
+        node.data_address = admit.data_address.clone();
+        node.zone = admit.zone.clone();
+        node.storage_only = admit.storage_only;
+        outcome::admitted(id)
+    }
+
+    /// Adds the record of a node with an unknown uuid, under the next id.
+    fn admit_new(&mut self, stamp_ms: u64, admit: &v1::AdmitNode) -> v1::Outcome {
+        planted_bug!(IdentityReused => if let Some(node) = self.nodes_named(&admit.name).next() { return outcome::admitted(NodeId(node.node_id)) });
+        if let Err(refusal) = self.replace_namesakes(stamp_ms, admit) {
+            return refusal;
+        }
+        // Removed nodes stay in the table but do not count. The first comparison saves the search of all nodes.
+        if self.nodes.len() >= limits::NODES_MAX && self.nodes_not_removed().count() >= limits::NODES_MAX {
             let detail = format!("a cluster has at most {} nodes", limits::NODES_MAX);
             return refused(RefusalReason::ClusterFull, detail);
         }
-        let Some(cluster) = &mut self.cluster else {
-            return refused(RefusalReason::NotFounded, "the cluster is not bootstrapped yet");
-        };
+
+        let Some(cluster) = &mut self.cluster else { return outcome::not_bootstrapped() };
         let id = NodeId(cluster.next_node_id);
         cluster.next_node_id += 1;
-        let record = v1::NodeRecord {
+        self.insert_node(v1::NodeRecord {
             node_id: id.0,
             node_uuid: admit.node_uuid.clone(),
             name: admit.name.clone(),
@@ -298,63 +330,30 @@ impl Control {
             state: NodeState::Down.into(),
             changed_at_ms: stamp_ms,
             ..Default::default()
-        };
-        self.insert_node(record);
+        });
         outcome::admitted(id)
     }
 
+    /// Makes a process the one that serves for its node, and records its addresses and capacities.
     fn register(&mut self, stamp_ms: u64, register: &v1::RegisterNode) -> v1::Outcome {
-        let v1::RegisterNode { name, control_address, data_address, rdma_address, zone, .. } = register;
-        if let Some(refused) = check_texts([name, control_address, data_address, zone]) {
-            return refused;
-        }
-        // A node lists up to 16 devices, whose GIDs or IPv6 addresses need up to 48 bytes each.
-        let rdma_limit = 4 * limits::NODE_TEXT_BYTES_MAX;
-        if rdma_address.len() > rdma_limit {
-            return refused(
-                RefusalReason::Malformed,
-                format!("the RDMA addresses are longer than {rdma_limit} bytes"),
-            );
-        }
-        if register.boot_id.len() != ID_BYTES {
-            return refused(RefusalReason::Malformed, "a boot id must be 16 bytes");
+        if let Err(refusal) = check_registration_fields(register) {
+            return refusal;
         }
         let id = NodeId(register.node_id);
-        let finalized = self.finalized_version();
+        let finalized_version = self.finalized_version();
         let Some(node) = self.nodes.get_mut(&id) else {
             return refused(RefusalReason::UnknownNode, format!("node {id} was never admitted"));
         };
-        if node.state() == NodeState::Removed {
-            return refused(RefusalReason::NodeRemoved, format!("node {id} was removed permanently"));
+        if let Err(refusal) = check_registering_process(node, register, finalized_version) {
+            return refusal;
         }
-        if register.command_version < finalized {
-            let known = register.command_version;
-            let detail = format!(
-                "the cluster is at version {finalized} and this build knows {known}: start a newer build"
-            );
-            return refused(RefusalReason::Version, detail);
+
+        // The process that serves keeps its incarnation when it repeats the command (INV-IDEMPOTENT).
+        let is_repeated = is_serving(node) && node.boot_id == register.boot_id;
+        if !is_repeated {
+            begin_incarnation(node, &register.boot_id, stamp_ms);
         }
-        // A replaced process cannot register again, even if its request was only delayed. It may use a copy of the data
-        // folder, and two processes must never serve with one identity (INV-FENCE).
-        if node.retired_boot_ids.contains(&register.boot_id) {
-            return outcome::superseded(Incarnation(node.incarnation));
-        }
-        if has_old_folder(node, &register.boot_id, register.start_count) {
-            let detail = format!(
-                "the data folder of node {id} is older than its last registration: it was restored or copied"
-            );
-            return refused(RefusalReason::OldFolder, detail);
-        }
-        let serving = is_serving(node);
-        if !(serving && node.boot_id == register.boot_id) {
-            let replaced = std::mem::replace(&mut node.boot_id, register.boot_id.clone());
-            if !replaced.is_empty() && replaced != register.boot_id {
-                add_retired_boot_id(&mut node.retired_boot_ids, replaced);
-            }
-            node.incarnation += u64::from(!PlantedBug::IncarnationKept.is_on() || node.incarnation == 0);
-            node.set_state(if node.draining { NodeState::Draining } else { NodeState::Up });
-            node.changed_at_ms = stamp_ms;
-        }
+
         node.is_replaced = false;
         self.by_name.update(&mut node.name, &register.name, id);
         node.control_address = register.control_address.clone();
@@ -366,9 +365,9 @@ impl Control {
         node.storage_only = register.storage_only;
         node.rdma_address = register.rdma_address.clone();
         node.start_count = register.start_count.max(node.start_count);
-        let incarnation = node.incarnation;
-        self.serving.insert(id, Incarnation(incarnation));
-        outcome::registered(incarnation)
+
+        self.serving.insert(id, Incarnation(node.incarnation));
+        outcome::registered(node.incarnation)
     }
 
     /// Whether the data folder of a process is older than the last registration of its node. `start_count` is zero for
@@ -377,6 +376,7 @@ impl Control {
         self.node(id).is_some_and(|node| has_old_folder(node, boot_id, start_count))
     }
 
+    /// Marks a node as down, which hides all its replicas. A command for another incarnation has no effect.
     fn declare_down(&mut self, stamp_ms: u64, down: &v1::NodeDown) -> v1::Outcome {
         let id = NodeId(down.node_id);
         let Some(node) = self.nodes.get_mut(&id) else {
@@ -391,44 +391,50 @@ impl Control {
         outcome::declared_down(true)
     }
 
+    /// Appends the value of a record to `out`. Returns false if there is no such record.
     pub(super) fn read_record(&self, key: &RecordKey, out: &mut Vec<u8>) -> bool {
         match key {
-            RecordKey::Cluster => self.cluster.as_ref().map(|cluster| cluster.encode_raw(out)).is_some(),
-            RecordKey::Node(id) => self.nodes.get(id).map(|node| node.encode_raw(out)).is_some(),
+            RecordKey::Cluster => encode_if_present(self.cluster.as_ref(), out),
+            RecordKey::Node(id) => encode_if_present(self.nodes.get(id), out),
             RecordKey::Engine(revision) => self.engines.read_record(*revision, out),
             RecordKey::Layout(namespace, id) => self.layouts.read_record(*namespace, id, out),
             _ => self.tenancy.read_record(key, out),
         }
     }
 
+    /// Restores one record of a snapshot.
     pub(super) fn restore(&mut self, key: RecordKey, value: &[u8]) -> Result<(), RecordError> {
         match key {
-            RecordKey::Cluster => {
-                let record = v1::ClusterRecord::decode(value)
-                    .map_err(|_| RecordError("the cluster record is unreadable"))?;
-                if record.cluster_id.len() != ID_BYTES {
-                    return Err(RecordError("the cluster id is not 16 bytes"));
-                }
-                if DirectoryGroups::new(record.directory_groups).is_err() {
-                    return Err(RecordError("the cluster has an invalid number of directory groups"));
-                }
-                self.cluster = Some(record);
-            }
-            RecordKey::Node(id) => {
-                let record =
-                    v1::NodeRecord::decode(value).map_err(|_| RecordError("a node record is unreadable"))?;
-                if record.node_id != id.0 {
-                    return Err(RecordError("a node record has another id than its key"));
-                }
-                if is_serving(&record) {
-                    self.serving.insert(id, Incarnation(record.incarnation));
-                }
-                self.insert_node(record);
-            }
-            RecordKey::Engine(revision) => self.engines.restore(revision, value)?,
-            RecordKey::Layout(namespace, id) => self.layouts.restore(namespace, id, value)?,
-            _ => self.tenancy.restore(key, value)?,
+            RecordKey::Cluster => self.restore_cluster(value),
+            RecordKey::Node(id) => self.restore_node(id, value),
+            RecordKey::Engine(revision) => self.engines.restore(revision, value),
+            RecordKey::Layout(namespace, id) => self.layouts.restore(namespace, id, value),
+            _ => self.tenancy.restore(key, value),
         }
+    }
+
+    fn restore_cluster(&mut self, value: &[u8]) -> Result<(), RecordError> {
+        let record =
+            v1::ClusterRecord::decode(value).map_err(|_| RecordError("the cluster record is unreadable"))?;
+        if record.cluster_id.len() != ID_BYTES {
+            return Err(RecordError("the cluster id is not 16 bytes"));
+        }
+        if DirectoryGroups::new(record.directory_groups).is_err() {
+            return Err(RecordError("the cluster has an invalid number of directory groups"));
+        }
+        self.cluster = Some(record);
+        Ok(())
+    }
+
+    fn restore_node(&mut self, id: NodeId, value: &[u8]) -> Result<(), RecordError> {
+        let record = v1::NodeRecord::decode(value).map_err(|_| RecordError("a node record is unreadable"))?;
+        if record.node_id != id.0 {
+            return Err(RecordError("a node record has another id than its key"));
+        }
+        if is_serving(&record) {
+            self.serving.insert(id, Incarnation(record.incarnation));
+        }
+        self.insert_node(record);
         Ok(())
     }
 
@@ -445,9 +451,11 @@ impl Control {
 
     /// The keys of all records.
     pub(super) fn record_keys(&self) -> Vec<RecordKey> {
-        let cluster = self.cluster.iter().map(|_| RecordKey::Cluster);
-        let nodes = self.nodes.keys().map(|id| RecordKey::Node(*id));
-        let mut keys: Vec<RecordKey> = cluster.chain(nodes).collect();
+        let mut keys = Vec::new();
+        if self.cluster.is_some() {
+            keys.push(RecordKey::Cluster);
+        }
+        keys.extend(self.nodes.keys().map(|id| RecordKey::Node(*id)));
         keys.extend(self.engines.record_keys());
         keys.extend(self.tenancy.record_keys());
         keys.extend(self.layouts.record_keys());
@@ -468,22 +476,77 @@ pub(crate) fn is_retired(node: &v1::NodeRecord) -> bool {
 /// Whether a process uses an old copy of its node's folder. The process that registered last has the start count of the
 /// record, and any later process with the same folder has a higher count.
 fn has_old_folder(node: &v1::NodeRecord, boot_id: &[u8], start_count: u64) -> bool {
-    let is_old = node.boot_id != boot_id && (1..=node.start_count).contains(&start_count);
-    is_old && !PlantedBug::OldFolderAccepted.is_on()
+    planted_bug!(OldFolderAccepted => return false);
+    node.boot_id != boot_id && (1..=node.start_count).contains(&start_count)
 }
 
 /// Limits the length of a node's texts, so that no node can fill the state of the cluster (INV-BOUND).
-fn check_texts<const N: usize>(texts: [&String; N]) -> Option<v1::Outcome> {
+fn check_texts(texts: [&String; 4]) -> Result<(), v1::Outcome> {
     let limit = limits::NODE_TEXT_BYTES_MAX;
-    let too_long = texts.iter().any(|text| text.len() > limit);
-    too_long.then(|| {
-        refused(RefusalReason::Malformed, format!("a name, zone or address is longer than {limit} bytes"))
-    })
+    if texts.iter().any(|text| text.len() > limit) {
+        let detail = format!("a name, zone or address is longer than {limit} bytes");
+        return Err(refused(RefusalReason::Malformed, detail));
+    }
+    Ok(())
 }
 
-fn add_retired_boot_id(retired: &mut Vec<Bytes>, boot_id: Bytes) {
-    if retired.len() >= RETIRED_BOOT_IDS_MAX {
-        retired.remove(0);
+/// Refuses a registration that is malformed, whatever the state.
+fn check_registration_fields(register: &v1::RegisterNode) -> Result<(), v1::Outcome> {
+    check_texts([&register.name, &register.control_address, &register.data_address, &register.zone])?;
+    if register.rdma_address.len() > RDMA_ADDRESS_BYTES_MAX {
+        let detail = format!("the RDMA addresses are longer than {RDMA_ADDRESS_BYTES_MAX} bytes");
+        return Err(refused(RefusalReason::Malformed, detail));
     }
-    retired.push(boot_id);
+    if register.boot_id.len() != ID_BYTES {
+        return Err(refused(RefusalReason::Malformed, "a boot id must be 16 bytes"));
+    }
+    Ok(())
+}
+
+/// Refuses a process that must not serve with the identity of `node`.
+fn check_registering_process(
+    node: &v1::NodeRecord,
+    register: &v1::RegisterNode,
+    finalized_version: u32,
+) -> Result<(), v1::Outcome> {
+    let id = NodeId(register.node_id);
+    if node.state() == NodeState::Removed {
+        return Err(refused(RefusalReason::NodeRemoved, format!("node {id} was removed permanently")));
+    }
+    if register.command_version < finalized_version {
+        let detail = format!(
+            "the cluster is at version {finalized_version} and this build knows {}: start a newer build",
+            register.command_version
+        );
+        return Err(refused(RefusalReason::Version, detail));
+    }
+    // A replaced process cannot register again, even if its request was only delayed. It may use a copy of the data
+    // folder, and two processes must never serve with one identity (INV-FENCE).
+    if node.retired_boot_ids.contains(&register.boot_id) {
+        return Err(outcome::superseded(Incarnation(node.incarnation)));
+    }
+    if has_old_folder(node, &register.boot_id, register.start_count) {
+        let detail = format!(
+            "the data folder of node {id} is older than its last registration: it was restored or copied"
+        );
+        return Err(refused(RefusalReason::OldFolder, detail));
+    }
+    Ok(())
+}
+
+/// Lets the process with `boot_id` serve under a new incarnation, which invalidates all earlier reports (INV-FENCE).
+fn begin_incarnation(node: &mut v1::NodeRecord, boot_id: &Bytes, stamp_ms: u64) {
+    let previous_boot_id = std::mem::replace(&mut node.boot_id, boot_id.clone());
+    let replaces_process = !previous_boot_id.is_empty() && previous_boot_id != *boot_id;
+    if replaces_process {
+        if node.retired_boot_ids.len() >= RETIRED_BOOT_IDS_MAX {
+            node.retired_boot_ids.remove(0);
+        }
+        node.retired_boot_ids.push(previous_boot_id);
+    }
+
+    node.incarnation += 1;
+    planted_bug!(IncarnationKept => node.incarnation = (node.incarnation - 1).max(1));
+    node.set_state(if node.draining { NodeState::Draining } else { NodeState::Up });
+    node.changed_at_ms = stamp_ms;
 }

@@ -7,7 +7,7 @@ use prost::Message;
 use v1::RefusalReason;
 
 use crate::state::outcome::{done, refused};
-use crate::state::record::{RecordError, RecordKey};
+use crate::state::record::{RecordError, RecordKey, encode_if_present};
 
 /// Largest number of namespaces in a cluster.
 pub(in crate::state) const NAMESPACES_MAX: usize = 1_024;
@@ -39,7 +39,10 @@ impl Default for Namespaces {
 impl Namespaces {
     /// The namespace with this id.
     pub(crate) fn find(&self, id: NamespaceId) -> Option<&v1::NamespaceSpec> {
-        self.by_id.get(&id).or_else(|| (id == NamespaceId::DEFAULT).then_some(&self.default_spec))
+        match self.by_id.get(&id) {
+            None if id == NamespaceId::DEFAULT => Some(&self.default_spec),
+            stored => stored,
+        }
     }
 
     /// The namespace with this name.
@@ -49,8 +52,10 @@ impl Namespaces {
 
     /// Every namespace, by id.
     pub(crate) fn all(&self) -> impl Iterator<Item = &v1::NamespaceSpec> {
-        let stored = self.by_id.contains_key(&NamespaceId::DEFAULT);
-        (!stored).then_some(&self.default_spec).into_iter().chain(self.by_id.values())
+        // The default namespace always exists, but the table has it only once an operator has changed it.
+        let is_default_stored = self.by_id.contains_key(&NamespaceId::DEFAULT);
+        let unstored_default = if is_default_stored { None } else { Some(&self.default_spec) };
+        unstored_default.into_iter().chain(self.by_id.values())
     }
 
     /// Creates or changes a namespace. `last_id` is the highest id that was ever issued. Ids are not reused, so that no
@@ -59,27 +64,14 @@ impl Namespaces {
         let Some(spec) = &put.spec else {
             return refused(RefusalReason::Malformed, "the namespace is missing");
         };
-        if let Err(detail) = check(spec) {
+        if let Err(detail) = check_spec(spec) {
             return refused(RefusalReason::Malformed, detail);
         }
-        let named = self.find_by_name(&spec.name).map(|spec| spec.namespace_id);
-        let id = match (spec.namespace_id, named) {
-            (0, Some(id)) => id,
-            (0, None) => match self.next_id(*last_id) {
-                Ok(id) => id,
-                Err(refusal) => return refusal,
-            },
-            (id, _) if self.find(NamespaceId(id)).is_none() => {
-                let detail = format!("there is no namespace {id}; omit the id to create a new one");
-                return refused(RefusalReason::UnknownNamespace, detail);
-            }
-            (id, Some(other)) if other != id => {
-                let detail =
-                    format!("namespace {other} has the name {:?} already; choose another one", spec.name);
-                return refused(RefusalReason::InUse, detail);
-            }
-            (id, _) => id,
+        let id = match self.resolve_id(spec, *last_id) {
+            Ok(id) => id,
+            Err(refusal) => return refusal,
         };
+
         let spec = v1::NamespaceSpec { namespace_id: id, ..spec.clone() };
         if self.find(NamespaceId(id)) == Some(&spec) {
             return done(false);
@@ -91,38 +83,66 @@ impl Namespaces {
         done(true)
     }
 
+    /// Returns the id of the namespace that `spec` changes or creates.
+    fn resolve_id(&self, spec: &v1::NamespaceSpec, last_id: u32) -> Result<u32, v1::Outcome> {
+        let id_with_name = self.find_by_name(&spec.name).map(|namesake| namesake.namespace_id);
+        let id = spec.namespace_id;
+        // Without an id, the name selects the namespace, and an unknown name creates one.
+        if id == 0 {
+            return match id_with_name {
+                Some(id) => Ok(id),
+                None => self.next_id(last_id),
+            };
+        }
+
+        if self.find(NamespaceId(id)).is_none() {
+            let detail = format!("there is no namespace {id}; omit the id to create a new one");
+            return Err(refused(RefusalReason::UnknownNamespace, detail));
+        }
+        if let Some(other_id) = id_with_name
+            && other_id != id
+        {
+            let detail =
+                format!("namespace {other_id} has the name {:?} already; choose another one", spec.name);
+            return Err(refused(RefusalReason::InUse, detail));
+        }
+        Ok(id)
+    }
+
     /// Deletes a namespace without pins.
-    pub(super) fn delete(&mut self, id: NamespaceId, pins: usize) -> v1::Outcome {
+    pub(super) fn delete(&mut self, id: NamespaceId, pin_count: usize) -> v1::Outcome {
         if id == NamespaceId::DEFAULT {
             return refused(RefusalReason::InUse, "the namespace \"default\" cannot be deleted");
         }
         let Some(spec) = self.by_id.get(&id) else { return done(false) };
-        if pins > 0 {
-            let detail = format!("namespace {:?} has {pins} pins; unpin them first", spec.name);
+        if pin_count > 0 {
+            let detail = format!("namespace {:?} has {pin_count} pins; unpin them first", spec.name);
             return refused(RefusalReason::InUse, detail);
         }
         self.by_id.remove(&id);
         done(true)
     }
 
+    /// Returns the id for a new namespace, or the refusal if the cluster can have no further one.
     fn next_id(&self, last_id: u32) -> Result<u32, v1::Outcome> {
-        let is_below_limit = self.all().count() < NAMESPACES_MAX;
-        last_id.checked_add(1).filter(|_| is_below_limit).ok_or_else(|| {
+        if self.all().count() >= NAMESPACES_MAX || last_id == u32::MAX {
             let detail = format!("a cluster has at most {NAMESPACES_MAX} namespaces; delete one");
-            refused(RefusalReason::Limit, detail)
-        })
+            return Err(refused(RefusalReason::Limit, detail));
+        }
+        Ok(last_id + 1)
     }
 
     pub(super) fn read_record(&self, id: NamespaceId, out: &mut Vec<u8>) -> bool {
-        self.by_id.get(&id).map(|spec| spec.encode_raw(out)).is_some()
+        encode_if_present(self.by_id.get(&id), out)
     }
 
     pub(super) fn restore(&mut self, id: NamespaceId, value: &[u8]) -> Result<(), RecordError> {
         let spec = v1::NamespaceSpec::decode(value)
             .map_err(|_| RecordError("the record of a namespace is unreadable"))?;
-        if spec.namespace_id != id.0 || self.by_id.insert(id, spec).is_some() {
+        if spec.namespace_id != id.0 || self.by_id.contains_key(&id) {
             return Err(RecordError("a namespace has another id than its key, or exists twice"));
         }
+        self.by_id.insert(id, spec);
         Ok(())
     }
 
@@ -131,10 +151,10 @@ impl Namespaces {
     }
 }
 
-fn check(spec: &v1::NamespaceSpec) -> Result<(), String> {
-    let limit = NAMESPACE_NAME_BYTES_MAX;
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    if !(1..=limit).contains(&spec.name.len()) || !spec.name.bytes().all(is_allowed) {
+/// Checks the name and the limits of a namespace. The error is the text of the refusal.
+fn check_spec(spec: &v1::NamespaceSpec) -> Result<(), String> {
+    if !is_valid_name(&spec.name) {
+        let limit = NAMESPACE_NAME_BYTES_MAX;
         return Err(format!("the name of a namespace is 1 to {limit} letters, digits, '-', '_' or '.'"));
     }
     if spec.name == NamespaceId::DEFAULT_NAME && spec.namespace_id != NamespaceId::DEFAULT.0 {
@@ -156,4 +176,9 @@ fn check(spec: &v1::NamespaceSpec) -> Result<(), String> {
         ));
     }
     Ok(())
+}
+
+fn is_valid_name(name: &str) -> bool {
+    let has_valid_length = (1..=NAMESPACE_NAME_BYTES_MAX).contains(&name.len());
+    has_valid_length && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }

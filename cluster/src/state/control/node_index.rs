@@ -16,16 +16,17 @@ impl NodeIndex {
         self.0.insert((FxBuildHasher.hash_one(value), node));
     }
 
-    /// Changes an indexed text of a node.
-    pub(super) fn update(&mut self, text: &mut String, new: &str, node: NodeId) {
-        if text != new {
-            self.0.remove(&(FxBuildHasher.hash_one(text.as_bytes()), node));
-            self.insert(new.as_bytes(), node);
-            new.clone_into(text);
+    /// Sets `text`, the indexed field of a node's record, to `new_text`, and moves the node in the index.
+    pub(super) fn update(&mut self, text: &mut String, new_text: &str, node: NodeId) {
+        if text == new_text {
+            return;
         }
+        self.0.remove(&(FxBuildHasher.hash_one(text.as_bytes()), node));
+        self.insert(new_text.as_bytes(), node);
+        new_text.clone_into(text);
     }
 
-    /// The nodes that may have this value, ordered by id.
+    /// The nodes that may have this value, ordered by id. The caller compares the values, because hashes can collide.
     pub(super) fn candidates(&self, value: &[u8]) -> impl Iterator<Item = NodeId> + use<'_> {
         let hash = FxBuildHasher.hash_one(value);
         self.0.range((hash, NodeId(0))..=(hash, NodeId(u64::MAX))).map(|(_, node)| *node)

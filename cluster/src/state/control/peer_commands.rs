@@ -83,12 +83,10 @@ impl Control {
             Some(Body::ResyncNode(resync)) => self.check_incarnation(resync.node_id, resync.incarnation),
             Some(Body::RegisterNode(register)) => self.check_registration(register),
             // The first node repeats the command if it restarts before it has applied its own registration.
-            Some(Body::BootstrapCluster(bootstrap)) => {
-                match bootstrap.first_node.as_ref().is_some_and(|first| self.was_admitted(first)) {
-                    true => PeerCommand::Plausible,
-                    false => PeerCommand::Implausible("only the first node bootstraps a cluster".into()),
-                }
-            }
+            Some(Body::BootstrapCluster(bootstrap)) => match &bootstrap.first_node {
+                Some(first_node) if self.was_admitted(first_node) => PeerCommand::Plausible,
+                _ => PeerCommand::Implausible("only the first node bootstraps a cluster".into()),
+            },
             // The leader checks these commands in the same way whether it proposes them itself or for another node.
             Some(
                 Body::AdmitNode(_)
@@ -118,47 +116,62 @@ impl Control {
         }
     }
 
+    /// Returns the processes that the leader must probe before it accepts a registration, if it has to probe any.
     fn check_registration(&self, register: &v1::RegisterNode) -> PeerCommand {
         let node = NodeId(register.node_id);
-        let known = self.node(node);
-        let serving = known.filter(|known| is_serving(known));
-        // A repeated registration must keep the start count. The node corrects other wrong properties by registering
-        // again, but it could not lower a start count that is too high.
-        let is_repeated = serving.is_some_and(|known| {
-            (&known.boot_id, &known.control_address) == (&register.boot_id, &register.control_address)
-                && register.start_count <= known.start_count
-        });
-        // A storage node without an address is harmless: no node connects to it, and it remains pending. Test tools
-        // register such nodes.
-        let is_without_address = known.is_some_and(|known| known.control_address.is_empty())
-            && register.storage_only
-            && register.control_address.is_empty()
-            && register.data_address.is_empty();
-        if is_repeated || is_without_address {
-            return PeerCommand::Plausible;
+        let mut replaced = None;
+        if let Some(record) = self.node(node) {
+            if is_repeated(register, record) || stays_without_address(register, record) {
+                return PeerCommand::Plausible;
+            }
+            if is_serving(record) && record.boot_id != register.boot_id {
+                replaced = Some(ProcessAddress {
+                    node,
+                    control_address: record.control_address.clone(),
+                    boot_id: record.boot_id.clone(),
+                    start_count: 0,
+                });
+            }
         }
-        let process = |control_address: &String, boot_id: &Bytes, start_count| ProcessAddress {
+
+        let new = ProcessAddress {
             node,
-            control_address: control_address.clone(),
-            boot_id: boot_id.clone(),
-            start_count,
+            control_address: register.control_address.clone(),
+            boot_id: register.boot_id.clone(),
+            start_count: register.start_count,
         };
-        PeerCommand::Registration {
-            new: process(&register.control_address, &register.boot_id, register.start_count),
-            replaced: serving
-                .filter(|known| known.boot_id != register.boot_id)
-                .map(|known| process(&known.control_address, &known.boot_id, 0)),
-        }
+        PeerCommand::Registration { new, replaced }
     }
 
-    fn check_incarnation(&self, node: u64, incarnation: u64) -> PeerCommand {
-        let known = self.node(NodeId(node)).map_or(0, |node| node.incarnation);
-        if incarnation <= known || SYNTHETIC_NODE_IDS.contains(&node) {
+    /// Refuses a report of an incarnation that was never issued, because it would fence the node's real reports.
+    fn check_incarnation(&self, node_id: u64, incarnation: u64) -> PeerCommand {
+        let last_incarnation = self.node(NodeId(node_id)).map_or(0, |node| node.incarnation);
+        if incarnation <= last_incarnation || SYNTHETIC_NODE_IDS.contains(&node_id) {
             return PeerCommand::Plausible;
         }
-        let (given, known) = (Incarnation(incarnation), Incarnation(known));
-        PeerCommand::Implausible(format!("node {node} has registered {known} times, not {given}"))
+        PeerCommand::Implausible(format!(
+            "node {node_id} has registered {last_incarnation} times, not {incarnation}"
+        ))
     }
+}
+
+/// Whether the process that serves for a node registers again, at the same address.
+fn is_repeated(register: &v1::RegisterNode, record: &v1::NodeRecord) -> bool {
+    // A repeated registration must keep the start count. The node corrects other wrong properties by registering
+    // again, but it could not lower a start count that is too high.
+    is_serving(record)
+        && register.boot_id == record.boot_id
+        && register.control_address == record.control_address
+        && register.start_count <= record.start_count
+}
+
+/// Whether a storage node has no address before and after a registration. Such a node is harmless: no node connects to
+/// it, and it remains pending. Test tools register such nodes.
+fn stays_without_address(register: &v1::RegisterNode, record: &v1::NodeRecord) -> bool {
+    register.storage_only
+        && record.control_address.is_empty()
+        && register.control_address.is_empty()
+        && register.data_address.is_empty()
 }
 
 #[cfg(test)]

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, limits, v1};
 use prost::Message;
 use smallvec::SmallVec;
 use v1::RefusalReason;
 
-use crate::planted_bugs::PlantedBug;
 use crate::state::command::{pack_keys, unpack_keys};
 use crate::state::expiry::ExpiryQueue;
 use crate::state::outcome::{done, pinned, refused, share_exceeded};
@@ -19,11 +19,13 @@ use crate::state::{BlockMap, NamespaceCounts};
 pub(in crate::state) const PINS_MAX: usize = 4_096;
 /// Largest number of blocks in all pins of a cluster.
 pub(in crate::state) const PINNED_BLOCKS_MAX: usize = 262_144;
-/// Longest duration of a pin that is not renewed.
+/// Longest duration of a pin that is not renewed: 30 days. A pin that its owner forgets thus frees its quota in the end.
 pub(in crate::state) const PIN_TTL_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
-const _: () =
-    assert!(limits::PIN_TTL_MS_MIN < PIN_TTL_MS_MAX && limits::CHAIN_BLOCKS_MAX <= PINNED_BLOCKS_MAX);
+const _: () = {
+    assert!(limits::PIN_TTL_MS_MIN < PIN_TTL_MS_MAX, "some duration of a pin must be valid");
+    assert!(limits::CHAIN_BLOCKS_MAX <= PINNED_BLOCKS_MAX, "the table must hold the blocks of one pin");
+};
 
 /// Blocks that are pinned together.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,9 +48,11 @@ pub(crate) struct PinUsage {
 pub(crate) struct Pins {
     by_id: BTreeMap<(NamespaceId, PinId), Pin>,
     expiry_queue: ExpiryQueue<(NamespaceId, PinId)>,
-    // The totals of each namespace, derived from the pins.
+    /// The totals of each namespace, derived from the pins.
     usage: BTreeMap<NamespaceId, PinUsage>,
-    counts: NamespaceCounts,
+    /// The blocks in the pins of each namespace. A block counts once for each of its pins.
+    block_counts: NamespaceCounts,
+    /// The pins that contain each block.
     pins_by_block: BlockMap<SmallVec<[PinId; 1]>>,
     /// Blocks whose pins changed since the last call of `take_changed`.
     changed_blocks: Vec<BlockId>,
@@ -68,8 +72,9 @@ impl Pins {
 
     /// When the last pin of a block expires; `None` if the block is not pinned.
     pub(crate) fn pinned_until(&self, id: &BlockId) -> Option<u64> {
-        let pins = self.pins_by_block.get(id)?.iter();
-        pins.filter_map(|pin| self.by_id.get(&(id.namespace, *pin))).map(|pin| pin.expires_at_ms).max()
+        let pin_ids = self.pins_by_block.get(id)?;
+        let pins = pin_ids.iter().filter_map(|pin_id| self.by_id.get(&(id.namespace, *pin_id)));
+        pins.map(|pin| pin.expires_at_ms).max()
     }
 
     /// Every pinned block.
@@ -82,66 +87,61 @@ impl Pins {
         self.expiry_queue.next_expiry_ms()
     }
 
+    /// Returns the blocks whose pins have changed since the last call.
     pub(in crate::state) fn take_changed(&mut self) -> Vec<BlockId> {
         std::mem::take(&mut self.changed_blocks)
     }
 
+    /// Removes the pins that have expired by `now_ms`.
     pub(super) fn expire(&mut self, now_ms: u64) {
         while let Some((namespace, id)) = self.expiry_queue.next_expired(now_ms) {
             self.remove(namespace, id);
         }
     }
 
+    /// Creates a pin, or replaces the one with the same id. A request without keys renews the pin with the blocks that it
+    /// has. `spec` describes the namespace of the request, if that exists.
     pub(super) fn pin(
         &mut self,
         now_ms: u64,
-        pin: &v1::PinBlocks,
-        namespace: Option<&v1::NamespaceSpec>,
+        request: &v1::PinBlocks,
+        spec: Option<&v1::NamespaceSpec>,
     ) -> v1::Outcome {
-        let (Ok(id), Some(mut keys)) = (PinId::try_from(&pin.pin_id[..]), unpack_keys(&pin.keys)) else {
-            let blocks = limits::CHAIN_BLOCKS_MAX;
-            let detail =
-                format!("a pin has an id of 16 bytes and names up to {blocks} blocks of 32 bytes each");
-            return refused(RefusalReason::Malformed, detail);
-        };
-        let (min, max) = (limits::PIN_TTL_MS_MIN, PIN_TTL_MS_MAX);
-        if !(min..=max).contains(&pin.ttl_ms) {
-            let detail = format!("a pin lasts {min} to {max} ms unless it is renewed, not {}", pin.ttl_ms);
-            return refused(RefusalReason::Malformed, detail);
+        let Ok(id) = PinId::try_from(&request.pin_id[..]) else { return malformed_pin() };
+        let Some(mut keys) = unpack_keys(&request.keys) else { return malformed_pin() };
+        if let Err(refusal) = check_ttl(request.ttl_ms) {
+            return refusal;
         }
-        let Some(spec) = namespace else {
-            let detail = format!("there is no namespace {}; create it first", pin.namespace_id);
+        let Some(spec) = spec else {
+            let detail = format!("there is no namespace {}; create it first", request.namespace_id);
             return refused(RefusalReason::UnknownNamespace, detail);
         };
-        let namespace = NamespaceId(pin.namespace_id);
-        let before = self.by_id.get(&(namespace, id));
-        let mut size_bytes = pin.size_bytes;
+
+        let namespace = NamespaceId(request.namespace_id);
+        let replaced = self.by_id.get(&(namespace, id));
+        let mut size_bytes = request.size_bytes;
         if keys.is_empty() {
-            let Some(before) = before else {
-                return refused(
-                    RefusalReason::UnknownPin,
-                    "the pin does not exist or has expired; pin the blocks again",
-                );
+            let Some(renewed) = replaced else {
+                let detail = "the pin does not exist or has expired; pin the blocks again";
+                return refused(RefusalReason::UnknownPin, detail);
             };
-            (keys, size_bytes) = (before.keys.clone(), before.size_bytes);
+            keys = renewed.keys.clone();
+            size_bytes = renewed.size_bytes;
         } else if size_bytes == 0 {
             return refused(RefusalReason::Malformed, "the size of a pin must not be zero");
         }
         keys.sort_unstable();
         keys.dedup();
-        if let Some(refusal) = self.limit_refusal(spec, before, size_bytes) {
+
+        let expires_at_ms = now_ms.saturating_add(request.ttl_ms);
+        let pin = Pin { keys, size_bytes, expires_at_ms };
+        if let Err(refusal) = self.check_limits(spec, &pin, replaced) {
             return refusal;
         }
-        let added = keys.len().saturating_sub(before.map_or(0, |before| before.keys.len()));
-        if added > 0 && !self.counts.may_add(namespace, added, PINNED_BLOCKS_MAX) {
-            return share_exceeded("pinned blocks", "unpin some");
-        }
-        if before.is_some() {
-            self.remove(namespace, id);
-        }
-        let expires_at_ms = now_ms.saturating_add(pin.ttl_ms);
-        self.changed_blocks.extend(keys.iter().map(|key| BlockId { namespace, key: *key }));
-        self.insert(namespace, id, Pin { keys, size_bytes, expires_at_ms });
+
+        self.remove(namespace, id);
+        self.changed_blocks.extend(pin.keys.iter().map(|key| BlockId { namespace, key: *key }));
+        self.insert(namespace, id, pin);
         pinned(expires_at_ms, self.usage(namespace).bytes)
     }
 
@@ -150,42 +150,56 @@ impl Pins {
             return refused(RefusalReason::Malformed, "the id of a pin is 16 bytes");
         };
         let namespace = NamespaceId(unpin.namespace_id);
-        if PlantedBug::UnpinIgnored.is_on() {
-            return done(self.by_id.contains_key(&(namespace, id)));
-        }
-        done(self.remove(namespace, id))
+        planted_bug!(UnpinIgnored => return done(self.by_id.contains_key(&(namespace, id))));
+        let has_existed = self.remove(namespace, id);
+        done(has_existed)
     }
 
     /// Refuses a pin that would exceed a quota or a limit. The pin that it replaces does not count.
-    fn limit_refusal(
+    fn check_limits(
         &self,
         spec: &v1::NamespaceSpec,
-        before: Option<&Pin>,
-        size_bytes: u64,
-    ) -> Option<v1::Outcome> {
-        let usage = self.usage(NamespaceId(spec.namespace_id));
-        let others = match PlantedBug::OtherPinsIgnored.is_on() {
-            true => 0,
-            false => usage.bytes - before.map_or(0, |before| before.size_bytes),
-        };
-        if others.checked_add(size_bytes).is_none_or(|bytes| bytes > spec.pin_quota_bytes) {
+        pin: &Pin,
+        replaced: Option<&Pin>,
+    ) -> Result<(), v1::Outcome> {
+        let namespace = NamespaceId(spec.namespace_id);
+        let usage = self.usage(namespace);
+
+        let replaced_bytes = replaced.map_or(0, |replaced| replaced.size_bytes);
+        let other_bytes = usage.bytes - replaced_bytes;
+        planted_bug!(OtherPinsIgnored => let other_bytes = 0);
+        let total_bytes = pin.size_bytes.checked_add(other_bytes);
+        if total_bytes.is_none_or(|bytes| bytes > spec.pin_quota_bytes) {
             let detail = format!(
-                "namespace {:?} may pin {} bytes, pins {others} and requests {size_bytes} more; unpin blocks \
+                "namespace {:?} may pin {} bytes, pins {other_bytes} and requests {} more; unpin blocks \
                  or raise its pin quota",
-                spec.name, spec.pin_quota_bytes
+                spec.name, spec.pin_quota_bytes, pin.size_bytes
             );
-            return Some(refused(RefusalReason::Quota, detail));
+            return Err(refused(RefusalReason::Quota, detail));
         }
-        (before.is_none() && usage.pins >= PINS_MAX).then(|| {
-            refused(RefusalReason::Limit, format!("a namespace has at most {PINS_MAX} pins; unpin one"))
-        })
+
+        if replaced.is_none() && usage.pins >= PINS_MAX {
+            let detail = format!("a namespace has at most {PINS_MAX} pins; unpin one");
+            return Err(refused(RefusalReason::Limit, detail));
+        }
+
+        // A pin that does not grow is accepted even if its namespace is beyond its share by now.
+        let replaced_blocks = replaced.map_or(0, |replaced| replaced.keys.len());
+        let added_blocks = pin.keys.len().saturating_sub(replaced_blocks);
+        if added_blocks > 0 && !self.block_counts.may_add(namespace, added_blocks, PINNED_BLOCKS_MAX) {
+            return Err(share_exceeded("pinned blocks", "unpin some"));
+        }
+        Ok(())
     }
 
+    /// Adds a pin to the table, the totals and the indexes.
     fn insert(&mut self, namespace: NamespaceId, id: PinId, pin: Pin) {
+        debug_assert!(!self.by_id.contains_key(&(namespace, id)), "a pin is charged once (INV-PIN)");
         let usage = self.usage.entry(namespace).or_default();
         usage.pins += 1;
         usage.bytes += pin.size_bytes;
-        self.counts.add(namespace, pin.keys.len());
+        self.block_counts.add(namespace, pin.keys.len());
+
         for key in &pin.keys {
             self.pins_by_block.entry(BlockId { namespace, key: *key }).or_default().push(id);
         }
@@ -193,10 +207,12 @@ impl Pins {
         self.by_id.insert((namespace, id), pin);
     }
 
+    /// Removes a pin, and records its blocks as changed. Returns false if there is no such pin.
     fn remove(&mut self, namespace: NamespaceId, id: PinId) -> bool {
         let Some(pin) = self.by_id.remove(&(namespace, id)) else { return false };
         self.expiry_queue.remove(pin.expires_at_ms, (namespace, id));
-        self.counts.subtract(namespace, pin.keys.len());
+        self.block_counts.subtract(namespace, pin.keys.len());
+
         if let Some(usage) = self.usage.get_mut(&namespace) {
             usage.pins -= 1;
             usage.bytes -= pin.size_bytes;
@@ -204,11 +220,12 @@ impl Pins {
                 self.usage.remove(&namespace);
             }
         }
+
         for key in &pin.keys {
             let block = BlockId { namespace, key: *key };
-            if let Some(pins) = self.pins_by_block.get_mut(&block) {
-                pins.retain(|pin| *pin != id);
-                if pins.is_empty() {
+            if let Some(pin_ids) = self.pins_by_block.get_mut(&block) {
+                pin_ids.retain(|other_id| *other_id != id);
+                if pin_ids.is_empty() {
                     self.pins_by_block.remove(&block);
                 }
             }
@@ -217,6 +234,7 @@ impl Pins {
         true
     }
 
+    /// Appends the record of a pin to `out`. Returns false if there is no such pin.
     pub(super) fn read_record(&self, namespace: NamespaceId, id: PinId, out: &mut Vec<u8>) -> bool {
         let Some(pin) = self.by_id.get(&(namespace, id)) else { return false };
         let record = v1::PinRecord {
@@ -238,13 +256,19 @@ impl Pins {
     ) -> Result<(), RecordError> {
         let record =
             v1::PinRecord::decode(value).map_err(|_| RecordError("the record of a pin is unreadable"))?;
-        let keys =
-            unpack_keys(&record.keys).filter(|keys| !keys.is_empty() && keys.is_sorted_by(|a, b| a < b));
-        let keys = keys.ok_or(RecordError("the record of a pin has invalid blocks"))?;
-        let fits = record.namespace_id == namespace.0 && record.pin_id[..] == id;
-        if !fits || self.by_id.contains_key(&(namespace, id)) {
+
+        const INVALID_BLOCKS: RecordError = RecordError("the record of a pin has invalid blocks");
+        let keys = unpack_keys(&record.keys).ok_or(INVALID_BLOCKS)?;
+        let is_sorted_and_unique = keys.is_sorted_by(|first, second| first < second);
+        if keys.is_empty() || !is_sorted_and_unique {
+            return Err(INVALID_BLOCKS);
+        }
+
+        let matches_key = record.namespace_id == namespace.0 && record.pin_id[..] == id;
+        if !matches_key || self.by_id.contains_key(&(namespace, id)) {
             return Err(RecordError("a pin has another id than its key, or exists twice"));
         }
+
         let pin = Pin { keys, size_bytes: record.size_bytes, expires_at_ms: record.expires_at_ms };
         self.insert(namespace, id, pin);
         Ok(())
@@ -253,4 +277,21 @@ impl Pins {
     pub(super) fn record_keys(&self) -> impl Iterator<Item = RecordKey> {
         self.by_id.keys().map(|(namespace, id)| RecordKey::Pin(*namespace, *id))
     }
+}
+
+fn malformed_pin() -> v1::Outcome {
+    let blocks_max = limits::CHAIN_BLOCKS_MAX;
+    let detail = format!("a pin has an id of 16 bytes and names up to {blocks_max} blocks of 32 bytes each");
+    refused(RefusalReason::Malformed, detail)
+}
+
+fn check_ttl(ttl_ms: u64) -> Result<(), v1::Outcome> {
+    if !(limits::PIN_TTL_MS_MIN..=PIN_TTL_MS_MAX).contains(&ttl_ms) {
+        let detail = format!(
+            "a pin lasts {} to {PIN_TTL_MS_MAX} ms unless it is renewed, not {ttl_ms}",
+            limits::PIN_TTL_MS_MIN
+        );
+        return Err(refused(RefusalReason::Malformed, detail));
+    }
+    Ok(())
 }

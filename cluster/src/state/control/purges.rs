@@ -2,10 +2,10 @@
 
 use hearth_proto::limits::NODE_TEXT_BYTES_MAX;
 use hearth_proto::{NodeId, v1};
-use v1::{NodeState, RefusalReason};
+use v1::RefusalReason;
 
 use super::Control;
-use crate::state::outcome::{done, refused};
+use crate::state::outcome::{done, not_bootstrapped, refused};
 
 /// Purges that are remembered. Beyond that, the oldest one is forgotten if all members have finished it.
 const PURGES_MAX: usize = 1_024;
@@ -18,39 +18,66 @@ impl Control {
 
     /// The members that have not finished a purge.
     pub(crate) fn nodes_before_purge(&self, id: u64) -> impl Iterator<Item = &v1::NodeRecord> {
-        self.nodes().filter(move |node| node.purge_id < id && node.state() != NodeState::Removed)
+        self.nodes_not_removed().filter(move |node| node.purge_id < id)
     }
 
+    /// Orders all nodes to erase the blocks of a model (a tag of 4 bytes) or of a layout (8 bytes).
     pub(super) fn start_purge(&mut self, purge: &v1::Purge) -> v1::Outcome {
         if ![4, 8].contains(&purge.tag.len()) || purge.subject.len() > NODE_TEXT_BYTES_MAX {
             let detail =
                 format!("a purge has a tag of 4 or 8 bytes, and a subject of at most {NODE_TEXT_BYTES_MAX}");
             return refused(RefusalReason::Malformed, detail);
         }
-        let oldest = self.purges().iter().find(|purge| !purge.tag.is_empty());
-        let forgotten = oldest.map(|purge| purge.id).filter(|_| self.purges().len() >= PURGES_MAX);
-        if let Some(node) = forgotten.and_then(|id| self.nodes_before_purge(id).next()) {
+
+        let forgotten_id = self.purge_to_forget();
+        if let Some(id) = forgotten_id
+            && let Some(node) = self.nodes_before_purge(id).next()
+        {
             let detail =
                 format!("node {} has {PURGES_MAX} unfinished purges; start or remove it first", node.name);
             return refused(RefusalReason::Limit, detail);
         }
-        let Some(cluster) = &mut self.cluster else {
-            return refused(RefusalReason::NotFounded, "the cluster is not bootstrapped yet");
-        };
-        cluster.purges.retain(|purge| Some(purge.id) != forgotten);
+
+        let Some(cluster) = &mut self.cluster else { return not_bootstrapped() };
+        if let Some(id) = forgotten_id {
+            cluster.purges.retain(|purge| purge.id != id);
+        }
         append(cluster, purge.clone());
         done(true)
     }
 
-    pub(super) fn report_purges(&mut self, report: &v1::ReportPurges) -> v1::Outcome {
-        let purge_id = report.purge_id.min(self.purges().last().map_or(0, |last| last.id));
-        let node = self.nodes.get_mut(&NodeId(report.node_id)).filter(|node| node.purge_id < purge_id);
-        let Some((node, cluster)) = node.zip(self.cluster.as_mut()) else { return done(false) };
-        for purge in cluster.purges.iter_mut().filter(|purge| purge.id > node.purge_id) {
-            let removed = report.removed.iter().take(PURGES_MAX + 1).find(|removed| removed.id == purge.id);
-            purge.blocks = purge.blocks.saturating_add(removed.map_or(0, |removed| removed.blocks));
+    /// The id of the purge that a new one displaces; `None` while the list is not full.
+    fn purge_to_forget(&self) -> Option<u64> {
+        if self.purges().len() < PURGES_MAX {
+            return None;
         }
-        node.purge_id = purge_id;
+        // The purge without a tag stands for all deleted namespaces, and is never forgotten.
+        let oldest = self.purges().iter().find(|purge| !purge.tag.is_empty())?;
+        Some(oldest.id)
+    }
+
+    /// Records that a node has finished purges, and adds the blocks that it has removed to their totals.
+    pub(super) fn report_purges(&mut self, report: &v1::ReportPurges) -> v1::Outcome {
+        let Some(cluster) = &mut self.cluster else { return done(false) };
+        let Some(node) = self.nodes.get_mut(&NodeId(report.node_id)) else { return done(false) };
+        // A higher id would mark future purges as finished.
+        let finished_id = report.purge_id.min(last_purge_id(cluster));
+        if finished_id <= node.purge_id {
+            return done(false);
+        }
+
+        // The list has at most `PURGES_MAX` purges with a tag and one without, which bounds the search (INV-BOUND).
+        let removals = &report.removed[..report.removed.len().min(PURGES_MAX + 1)];
+        for purge in &mut cluster.purges {
+            let was_reported_before = purge.id <= node.purge_id;
+            if was_reported_before {
+                continue;
+            }
+            if let Some(removal) = removals.iter().find(|removal| removal.id == purge.id) {
+                purge.blocks = purge.blocks.saturating_add(removal.blocks);
+            }
+        }
+        node.purge_id = finished_id;
         done(true)
     }
 }
@@ -58,7 +85,12 @@ impl Control {
 /// Adds a purge, which replaces an earlier one of its tag. Its id is a time, because a counter would repeat ids after a
 /// recovery that has lost entries, and nodes would skip those purges.
 pub(super) fn append(cluster: &mut v1::ClusterRecord, purge: v1::Purge) {
-    let id = cluster.purges.last().map_or(1, |last| last.id + 1).max(cluster.time_ms);
+    let id = cluster.time_ms.max(last_purge_id(cluster) + 1);
     cluster.purges.retain(|earlier| earlier.tag != purge.tag);
     cluster.purges.push(v1::Purge { id, blocks: 0, ..purge });
+}
+
+/// The id of the newest purge; zero if there is none.
+fn last_purge_id(cluster: &v1::ClusterRecord) -> u64 {
+    cluster.purges.last().map_or(0, |last| last.id)
 }

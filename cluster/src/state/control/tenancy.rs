@@ -10,7 +10,7 @@ use super::purges;
 use crate::state::outcome::{self, done, refused};
 use crate::state::record::{RecordError, RecordKey};
 
-/// Longest time over which a policy may ramp in a node.
+/// Longest time over which a policy may ramp in a node: one day. A policy with a longer time is refused.
 const RAMP_MS_MAX: u64 = 24 * 3_600_000;
 
 /// Namespaces and pins. The policy and the replicated time are in the cluster record.
@@ -44,26 +44,30 @@ impl Tenancy {
     pub(super) fn apply(&mut self, cluster: &mut v1::ClusterRecord, body: &Body) -> v1::Outcome {
         match body {
             Body::PutNamespace(put) => self.namespaces.put(put, &mut cluster.last_namespace_id),
-            Body::DeleteNamespace(delete) => {
-                let id = NamespaceId(delete.namespace_id);
-                let outcome = self.namespaces.delete(id, self.pins.usage(id).pins);
-                if outcome == done(true) {
-                    purges::append(
-                        cluster,
-                        v1::Purge { subject: "deleted namespaces".into(), ..Default::default() },
-                    );
-                }
-                outcome
-            }
+            Body::DeleteNamespace(delete) => self.delete_namespace(cluster, NamespaceId(delete.namespace_id)),
             Body::PinBlocks(pin) => {
-                let namespace = self.namespaces.find(NamespaceId(pin.namespace_id));
-                self.pins.pin(cluster.time_ms, pin, namespace)
+                let spec = self.namespaces.find(NamespaceId(pin.namespace_id));
+                self.pins.pin(cluster.time_ms, pin, spec)
             }
             Body::UnpinBlocks(unpin) => self.pins.unpin(unpin),
             Body::PutPolicy(put) => put_policy(cluster, put),
+            // The stamp of the command has advanced the time already.
             Body::AdvanceTime(_) => done(true),
             _ => outcome::wrong_group(),
         }
+    }
+
+    /// Deletes a namespace, and orders the nodes to erase its blocks.
+    fn delete_namespace(&mut self, cluster: &mut v1::ClusterRecord, id: NamespaceId) -> v1::Outcome {
+        let pin_count = self.pins.usage(id).pins;
+        let outcome = self.namespaces.delete(id, pin_count);
+        let is_deleted = outcome == done(true);
+        if is_deleted {
+            // A purge without a tag selects the blocks of all deleted namespaces.
+            let purge = v1::Purge { subject: "deleted namespaces".into(), ..Default::default() };
+            purges::append(cluster, purge);
+        }
+        outcome
     }
 
     pub(super) fn read_record(&self, key: &RecordKey, out: &mut Vec<u8>) -> bool {
@@ -87,18 +91,21 @@ impl Tenancy {
     }
 }
 
+/// Replaces the policy of the cluster as a whole.
 fn put_policy(cluster: &mut v1::ClusterRecord, put: &v1::PutPolicy) -> v1::Outcome {
     let Some(policy) = put.policy else {
         return refused(RefusalReason::Malformed, "the policy is missing");
     };
-    let (copies, ramp_ms) = (limits::REPLICAS_MAX, RAMP_MS_MAX);
-    if policy.replicas > copies || policy.ramp_ms > ramp_ms {
-        let detail = format!("a policy has at most {copies} replicas and a ramp of at most {ramp_ms} ms");
+    if policy.replicas > limits::REPLICAS_MAX || policy.ramp_ms > RAMP_MS_MAX {
+        let detail = format!(
+            "a policy has at most {} replicas and a ramp of at most {RAMP_MS_MAX} ms",
+            limits::REPLICAS_MAX
+        );
         return refused(RefusalReason::Malformed, detail);
     }
-    let changes = cluster.policy.unwrap_or_default() != policy;
-    if changes {
-        cluster.policy = Some(policy);
+    if policy == cluster.policy.unwrap_or_default() {
+        return done(false);
     }
-    done(changes)
+    cluster.policy = Some(policy);
+    done(true)
 }

@@ -17,6 +17,7 @@ use super::run_page::{PAGE_SLOTS, RunPage};
 
 /// Pages that are allocated together, one for each bit of a word of the node filter.
 const CHUNK_PAGES: usize = 64;
+/// Slots that are allocated together.
 pub(super) const CHUNK_SLOTS: usize = CHUNK_PAGES * PAGE_SLOTS;
 /// Bits of a page's node filter. Nodes whose numbers are equal modulo this share a bit.
 const FILTER_BITS: usize = 512;
@@ -28,14 +29,16 @@ const SLOTS_PER_FREE_SLOT: usize = 32;
 pub(super) struct BlockArray {
     chunks: Vec<BlockChunk>,
     /// Number of pages that have been used.
-    pages: usize,
-    blocks: usize,
+    page_count: usize,
+    block_count: usize,
     /// Bytes of all runs beyond the first of each page.
     run_bytes: isize,
     free: FreeSlots,
+    /// Present while a snapshot is being written.
     shadow: Option<ShadowCopy>,
 }
 
+/// The slots and pages that are allocated together.
 #[derive(Debug)]
 struct BlockChunk {
     /// The hash in a free slot has no meaning.
@@ -45,11 +48,19 @@ struct BlockChunk {
     node_filter: Box<[u64]>,
 }
 
+/// A run of blocks, as it lies in the array.
+pub(super) struct StoredRun<'a> {
+    pub(super) first_slot: u32,
+    /// The hash of each block, in the order of the slots.
+    pub(super) hashes: &'a [u64],
+    pub(super) run: &'a BlockRun,
+}
+
 /// The preserved blocks of a snapshot that is being written.
 #[derive(Debug)]
 pub(crate) struct ShadowCopy {
     /// Pages below this one have been written.
-    from: AtomicUsize,
+    next_page: AtomicUsize,
     /// For each page that existed when the snapshot began, its encoding at that time if it has changed since.
     saved: Vec<Option<Box<[u8]>>>,
 }
@@ -57,98 +68,119 @@ pub(crate) struct ShadowCopy {
 impl BlockArray {
     /// Number of blocks with at least one replica.
     pub(super) fn len(&self) -> usize {
-        self.blocks
+        self.block_count
+    }
+
+    /// Number of pages that are or were in use.
+    pub(super) fn page_count(&self) -> usize {
+        self.page_count
     }
 
     /// Number of slots that are or were in use.
     pub(super) fn slots(&self) -> usize {
-        self.pages * PAGE_SLOTS
+        self.page_count * PAGE_SLOTS
     }
 
     /// Bytes that the blocks occupy, without free slots.
     pub(super) fn memory_bytes(&self) -> usize {
-        let page_bytes = PAGE_SLOTS * 8 + size_of::<RunPage>() + size_of::<BlockRun>() + FILTER_BITS / 8;
-        self.blocks * page_bytes / PAGE_SLOTS + self.run_bytes as usize
+        let hash_bytes = PAGE_SLOTS * size_of::<u64>();
+        let filter_bytes = FILTER_BITS / 8;
+        let page_bytes = hash_bytes + size_of::<RunPage>() + size_of::<BlockRun>() + filter_bytes;
+        self.block_count * page_bytes / PAGE_SLOTS + self.run_bytes as usize
     }
 
     /// The hash in a slot, if the slot exists.
     #[inline]
     pub(super) fn get(&self, slot: u32) -> Option<&u64> {
-        self.chunks.get(slot as usize / CHUNK_SLOTS).map(|chunk| &chunk.hashes[slot as usize % CHUNK_SLOTS])
+        let chunk = self.chunks.get(slot as usize / CHUNK_SLOTS)?;
+        Some(&chunk.hashes[slot as usize % CHUNK_SLOTS])
     }
 
+    /// The hash in a slot, which must exist.
     #[inline]
     pub(super) fn hash(&self, slot: u32) -> u64 {
         self.chunks[slot as usize / CHUNK_SLOTS].hashes[slot as usize % CHUNK_SLOTS]
     }
 
+    /// The run of a slot, which must exist.
     #[inline]
     pub(super) fn run(&self, slot: u32) -> &BlockRun {
-        self.page(slot as usize / PAGE_SLOTS).run(slot as usize % PAGE_SLOTS)
+        self.page(page_of(slot)).run(offset_in_page(slot))
     }
 
     /// The slots that share the run of this slot.
     #[inline]
     pub(super) fn extent(&self, slot: u32) -> Range<usize> {
-        let at = slot as usize % PAGE_SLOTS;
-        let (first, extent) = (slot as usize - at, self.page(slot as usize / PAGE_SLOTS).extent(at));
-        first + extent.start..first + extent.end
+        let offsets = self.page(page_of(slot)).extent(offset_in_page(slot));
+        let page_start = page_of(slot) * PAGE_SLOTS;
+        page_start + offsets.start..page_start + offsets.end
     }
 
-    /// Prefetches the hash and the page of a slot.
+    /// Prefetches the hash in a slot, if the slot exists.
+    #[inline]
+    pub(super) fn prefetch_hash(&self, slot: u32) {
+        if let Some(hash) = self.get(slot) {
+            prefetch(hash);
+        }
+    }
+
+    /// Prefetches the hash and the page of a slot, which must exist.
     #[inline]
     pub(super) fn prefetch_slot(&self, slot: u32) {
-        self.get(slot).into_iter().for_each(prefetch);
-        prefetch(self.page(slot as usize / PAGE_SLOTS));
+        self.prefetch_hash(slot);
+        prefetch(self.page(page_of(slot)));
     }
 
     /// Prefetches the run of a slot. The slot should have been prefetched before.
     #[inline]
     pub(super) fn prefetch_run(&self, slot: u32) {
-        self.page(slot as usize / PAGE_SLOTS).prefetch_run(slot as usize % PAGE_SLOTS);
+        self.page(page_of(slot)).prefetch_run(offset_in_page(slot));
     }
 
-    /// Prefetches pages with their first runs.
+    /// Prefetches pages, and in each of them the runs of five evenly spaced slots.
     pub(super) fn prefetch_pages(&self, pages: &[usize]) {
-        pages.iter().for_each(|page| prefetch(self.page(*page)));
+        // The address of a run is read from its page, so all pages are requested first.
         for page in pages {
-            (0..PAGE_SLOTS).step_by(63).for_each(|at| self.page(*page).prefetch_run(at));
+            prefetch(self.page(*page));
+        }
+        for page in pages {
+            for offset in (0..PAGE_SLOTS).step_by(63) {
+                self.page(*page).prefetch_run(offset);
+            }
         }
     }
 
-    /// The runs of a page that are not free, each with its first slot and the hashes of its blocks.
-    pub(super) fn runs(&self, page: usize) -> impl Iterator<Item = (u32, &[u64], &BlockRun)> {
-        let hashes = &self.chunks[page / CHUNK_PAGES].hashes[page % CHUNK_PAGES * PAGE_SLOTS..];
-        let runs = self.page(page).runs().filter(|(_, run)| !run.is_free());
-        runs.map(move |(slots, run)| ((page * PAGE_SLOTS + slots.start) as u32, &hashes[slots], run))
+    /// The runs of a page that are not free.
+    pub(super) fn runs(&self, page: usize) -> impl Iterator<Item = StoredRun<'_>> {
+        let page_start = page * PAGE_SLOTS;
+        let page_hashes = &self.chunks[page / CHUNK_PAGES].hashes[page_start % CHUNK_SLOTS..];
+        let used_runs = self.page(page).runs().filter(|(_, run)| !run.is_free());
+        used_runs.map(move |(offsets, run)| StoredRun {
+            first_slot: (page_start + offsets.start) as u32,
+            hashes: &page_hashes[offsets],
+            run,
+        })
     }
 
     /// The pages that may have replicas of a node.
     pub(super) fn pages_of(&self, node_number: u16) -> impl Iterator<Item = usize> {
-        self.chunks.iter().enumerate().flat_map(move |(number, chunk)| {
-            let mut bits = chunk.node_filter[usize::from(node_number) % FILTER_BITS];
-            std::iter::from_fn(move || {
-                let page = (bits != 0).then(|| number * CHUNK_PAGES + bits.trailing_zeros() as usize)?;
-                bits &= bits - 1;
-                Some(page)
-            })
+        self.chunks.iter().enumerate().flat_map(move |(chunk_number, chunk)| {
+            let pages_in_chunk = set_bits(chunk.node_filter[filter_bit(node_number)]);
+            pages_in_chunk.map(move |page| chunk_number * CHUNK_PAGES + page)
         })
     }
 
     /// Stores a block, and returns its slot.
     pub(super) fn insert(&mut self, hash: u64, run: &BlockRun) -> u32 {
-        let slot = loop {
-            let uses_short_gaps = (self.slots() - self.blocks) * SLOTS_PER_FREE_SLOT > self.slots();
-            let page = |page: usize| &self.chunks[page / CHUNK_PAGES].pages[page % CHUNK_PAGES];
-            match self.free.take(uses_short_gaps, page) {
-                Some(slot) => break slot,
-                None => self.add_page(),
-            }
-        };
+        let slot = self.take_free_slot();
+        debug_assert!(self.run(slot).is_free(), "a new block must not overwrite another one");
+
         self.set_run(slot, run);
         self.chunks[slot as usize / CHUNK_SLOTS].hashes[slot as usize % CHUNK_SLOTS] = hash;
-        self.blocks += 1;
-        run.replicas().iter().for_each(|bits| self.add_to_filter(slot, bits.node_number()));
+        self.block_count += 1;
+        for bits in run.replicas() {
+            self.add_to_filter(slot, bits.node_number());
+        }
         slot
     }
 
@@ -156,24 +188,43 @@ impl BlockArray {
     pub(super) fn update(&mut self, slot: u32, run: &BlockRun, node_number: u16) {
         self.set_run(slot, run);
         if run.is_free() {
-            self.blocks -= 1;
-            self.free.add_gap(slot as usize / PAGE_SLOTS, self.extent(slot).len());
+            self.block_count -= 1;
+            let gap_slots = self.extent(slot).len();
+            self.free.add_gap(page_of(slot), gap_slots);
         } else {
             self.add_to_filter(slot, node_number);
         }
     }
 
+    /// Takes a slot from a gap, or from a new page if no gap is suitable.
+    #[inline]
+    fn take_free_slot(&mut self) -> u32 {
+        loop {
+            let free_slots = self.slots() - self.block_count;
+            let uses_short_gaps = free_slots * SLOTS_PER_FREE_SLOT > self.slots();
+            let chunks = &self.chunks;
+            match self
+                .free
+                .take(uses_short_gaps, |page| &chunks[page / CHUNK_PAGES].pages[page % CHUNK_PAGES])
+            {
+                Some(slot) => return slot,
+                None => self.add_page(),
+            }
+        }
+    }
+
+    /// Begins to use the next page, and allocates a chunk for it if necessary.
     fn add_page(&mut self) {
         assert!(self.slots() + PAGE_SLOTS < u32::MAX as usize, "a directory group holds under 2^32 blocks");
-        if self.pages == self.chunks.len() * CHUNK_PAGES {
+        if self.page_count == self.chunks.len() * CHUNK_PAGES {
             self.chunks.push(BlockChunk {
                 hashes: vec![0; CHUNK_SLOTS].into(),
                 pages: vec![RunPage::default(); CHUNK_PAGES].into(),
                 node_filter: vec![0; FILTER_BITS].into(),
             });
         }
-        self.free.add_gap(self.pages, PAGE_SLOTS);
-        self.pages += 1;
+        self.free.add_gap(self.page_count, PAGE_SLOTS);
+        self.page_count += 1;
     }
 
     #[inline]
@@ -181,40 +232,40 @@ impl BlockArray {
         &self.chunks[page / CHUNK_PAGES].pages[page % CHUNK_PAGES]
     }
 
+    /// Gives a slot another run. Every change of a block calls this first, so that a snapshot keeps the old content.
     #[inline]
     fn set_run(&mut self, slot: u32, run: &BlockRun) {
-        let page = slot as usize / PAGE_SLOTS;
+        let page_number = page_of(slot);
         if self.shadow.is_some() {
-            self.preserve(page);
+            self.preserve(page_number);
         }
-        let page = &mut self.chunks[page / CHUNK_PAGES].pages[page % CHUNK_PAGES];
-        self.run_bytes += page.set(slot as usize % PAGE_SLOTS, run);
+        let page = &mut self.chunks[page_number / CHUNK_PAGES].pages[page_number % CHUNK_PAGES];
+        self.run_bytes += page.set(offset_in_page(slot), run);
     }
 
+    /// Records in the node filter that the page of a slot may have a replica of a node.
     #[inline]
     fn add_to_filter(&mut self, slot: u32, node_number: u16) {
-        let (chunk, at) =
-            (&mut self.chunks[slot as usize / CHUNK_SLOTS], slot as usize % CHUNK_SLOTS / PAGE_SLOTS);
-        let (word, page) =
-            (&mut chunk.node_filter[usize::from(node_number) % FILTER_BITS], &mut chunk.pages[at]);
-        if *word & 1 << at != 0 {
+        let chunk = &mut self.chunks[slot as usize / CHUNK_SLOTS];
+        let page_in_chunk = page_of(slot) % CHUNK_PAGES;
+        let page_mask = 1 << page_in_chunk;
+        let pages_of_node = &mut chunk.node_filter[filter_bit(node_number)];
+        if *pages_of_node & page_mask != 0 {
             return;
         }
-        *word |= 1 << at;
-        page.filter_additions += 1;
+        *pages_of_node |= page_mask;
+
         // Removals leave their bits set. The filter is computed again before such bits can become the majority.
+        let page = &mut chunk.pages[page_in_chunk];
+        page.filter_additions += 1;
         if usize::from(page.filter_additions) > page.runs().len() + 4 {
-            page.filter_additions = 0;
-            chunk.node_filter.iter_mut().for_each(|word| *word &= !(1 << at));
-            for bits in page.runs().flat_map(|(_, run)| run.replicas()) {
-                chunk.node_filter[usize::from(bits.node_number()) % FILTER_BITS] |= 1 << at;
-            }
+            chunk.recompute_filter(page_in_chunk);
         }
     }
 
     /// Begins a snapshot of the current blocks.
     pub(super) fn begin_shadow_copy(&mut self) {
-        self.shadow = Some(ShadowCopy { from: AtomicUsize::new(0), saved: vec![None; self.pages] });
+        self.shadow = Some(ShadowCopy { next_page: AtomicUsize::new(0), saved: vec![None; self.page_count] });
     }
 
     /// Ends the snapshot, whether it was written or not.
@@ -226,26 +277,31 @@ impl BlockArray {
     /// more.
     pub(super) fn write_shadow_copy(&self, slots_max: u32, out: &mut Vec<u8>) -> bool {
         let Some(shadow) = &self.shadow else { return false };
-        let from = shadow.from.load(Ordering::Relaxed);
-        let to = shadow.saved.len().min(from + (slots_max as usize).div_ceil(PAGE_SLOTS));
-        for page in from..to {
+        let first_page = shadow.next_page.load(Ordering::Relaxed);
+        let pages_max = (slots_max as usize).div_ceil(PAGE_SLOTS);
+        let end_page = shadow.saved.len().min(first_page + pages_max);
+        for page in first_page..end_page {
             match &shadow.saved[page] {
                 Some(saved) => out.extend_from_slice(saved),
                 None => self.encode(page, out),
             }
         }
+
         // Relaxed ordering is sufficient: only `preserve` depends on the value, and it has exclusive access to the
         // array.
-        shadow.from.store(to, Ordering::Relaxed);
-        to < shadow.saved.len()
+        shadow.next_page.store(end_page, Ordering::Relaxed);
+        end_page < shadow.saved.len()
     }
 
     /// Preserves a page before it changes, if the snapshot has not reached it yet.
     fn preserve(&mut self, page: usize) {
         let Some(shadow) = &self.shadow else { return };
-        if page < shadow.from.load(Ordering::Relaxed) || shadow.saved.get(page) != Some(&None) {
+        let is_written = page < shadow.next_page.load(Ordering::Relaxed);
+        let is_newer_than_snapshot = page >= shadow.saved.len();
+        if is_written || is_newer_than_snapshot || shadow.saved[page].is_some() {
             return;
         }
+
         let mut bytes = Vec::with_capacity(PAGE_SLOTS * 10);
         self.encode(page, &mut bytes);
         if let Some(shadow) = &mut self.shadow {
@@ -253,7 +309,56 @@ impl BlockArray {
         }
     }
 
+    /// Appends the blocks of a page in the encoding of snapshots.
     fn encode(&self, page: usize, out: &mut Vec<u8>) {
-        self.runs(page).for_each(|(_, hashes, run)| run.encode(hashes, out));
+        for StoredRun { hashes, run, .. } in self.runs(page) {
+            run.encode(hashes, out);
+        }
     }
+}
+
+impl BlockChunk {
+    /// Sets the node filter of a page to exactly the nodes that have replicas in it.
+    fn recompute_filter(&mut self, page_in_chunk: usize) {
+        let page_mask = 1 << page_in_chunk;
+        for pages in &mut self.node_filter {
+            *pages &= !page_mask;
+        }
+
+        let page = &mut self.pages[page_in_chunk];
+        page.filter_additions = 0;
+        for (_, run) in page.runs() {
+            for bits in run.replicas() {
+                self.node_filter[filter_bit(bits.node_number())] |= page_mask;
+            }
+        }
+    }
+}
+
+#[inline]
+fn page_of(slot: u32) -> usize {
+    slot as usize / PAGE_SLOTS
+}
+
+#[inline]
+fn offset_in_page(slot: u32) -> usize {
+    slot as usize % PAGE_SLOTS
+}
+
+/// The bit of the node filter that stands for a node.
+#[inline]
+fn filter_bit(node_number: u16) -> usize {
+    usize::from(node_number) % FILTER_BITS
+}
+
+/// The numbers of the bits that are set in a word, in ascending order.
+fn set_bits(mut word: u64) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        if word == 0 {
+            return None;
+        }
+        let lowest_bit = word.trailing_zeros() as usize;
+        word &= !(1 << lowest_bit);
+        Some(lowest_bit)
+    })
 }

@@ -14,8 +14,11 @@ use crate::state::record::RecordError;
 pub(in crate::state) const REPLICA_NODES_MAX: u16 = 16_384;
 /// Replicas that need no allocation of their own.
 const INLINE_REPLICAS_MAX: usize = 4;
-/// Size of an encoded run without its replicas and hashes.
-const HEAD_BYTES: usize = 12;
+/// Size of an encoded replica.
+const REPLICA_BYTES: usize = 3;
+/// Estimated size of a shared list without its replicas: the `Arc`, the `Vec`, and the allocator's headers.
+const SHARED_LIST_OVERHEAD_BYTES: usize = 64;
+const TRUNCATED: RecordError = RecordError("a truncated run of blocks");
 
 /// Everything about a block except its hash. A run without replicas marks free slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,20 +36,21 @@ const _: () = assert!(size_of::<BlockRun>() == 24);
 enum ReplicaList {
     /// The number of replicas, and the replicas followed by zeros.
     Inline(u8, [ReplicaBits; INLINE_REPLICAS_MAX]),
-    /// A pointer to a slice would make every run larger.
+    /// More replicas than fit inline. An `Arc<[_]>` would make every run larger, because it includes the length.
     Shared(Arc<Vec<ReplicaBits>>),
 }
 
 /// The number of a node in the group, and the tiers on which it has a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ReplicaBits([u8; 3]);
+pub(super) struct ReplicaBits([u8; REPLICA_BYTES]);
 
 impl BlockRun {
+    /// The run of free slots.
     pub(super) const FREE: Self = Self::empty(NamespaceId(0), 0);
 
     /// A run that has no replicas yet.
     pub(super) const fn empty(namespace: NamespaceId, payload_len: u32) -> Self {
-        let replicas = ReplicaList::Inline(0, [ReplicaBits([0; 3]); INLINE_REPLICAS_MAX]);
+        let replicas = ReplicaList::Inline(0, [ReplicaBits::ZERO; INLINE_REPLICAS_MAX]);
         Self { namespace, payload_len, replicas }
     }
 
@@ -67,29 +71,44 @@ impl BlockRun {
     /// The tiers on which a node has the blocks.
     #[inline]
     pub(super) fn tiers_of(&self, node_number: u16) -> u8 {
-        self.position(node_number).map_or(0, |at| self.replicas()[at].tiers())
+        match self.position(node_number) {
+            Ok(position) => self.replicas()[position].tiers(),
+            Err(_) => 0,
+        }
     }
 
     /// A copy in which a node has these tiers. It is [`Self::FREE`] if no replica is left.
     pub(super) fn with_tiers(&self, node_number: u16, tiers: u8) -> Self {
-        let (before, after) = self.position(node_number).map_or_else(|at| (at, at), |at| (at, at + 1));
-        let (replicas, changed) = (self.replicas(), [ReplicaBits::new(node_number, tiers)]);
-        self.with_replicas([&replicas[..before], &changed[..usize::from(tiers != 0)], &replicas[after..]])
-    }
-
-    fn with_replicas(&self, parts: [&[ReplicaBits]; 3]) -> Self {
-        let replicas = match parts.iter().map(|part| part.len()).sum() {
-            0 => return Self::FREE,
-            count @ ..=INLINE_REPLICAS_MAX => {
-                let mut inline = [ReplicaBits([0; 3]); INLINE_REPLICAS_MAX];
-                parts.into_iter().flatten().enumerate().for_each(|(at, bits)| inline[at] = *bits);
-                ReplicaList::Inline(count as u8, inline)
-            }
-            _ => ReplicaList::Shared(Arc::new(parts.concat())),
+        // The replicas of the other nodes, with lower and with higher numbers.
+        let replicas = self.replicas();
+        let (lower, higher) = match self.position(node_number) {
+            Ok(position) => (&replicas[..position], &replicas[position + 1..]),
+            Err(position) => replicas.split_at(position),
         };
-        Self { replicas, ..*self }
+        if tiers == 0 {
+            return self.with_replicas(&[lower, higher]);
+        }
+        self.with_replicas(&[lower, &[ReplicaBits::new(node_number, tiers)], higher])
     }
 
+    /// A copy whose replicas are the concatenation of `parts`. It is [`Self::FREE`] if they are all empty.
+    fn with_replicas(&self, parts: &[&[ReplicaBits]]) -> Self {
+        let count: usize = parts.iter().map(|part| part.len()).sum();
+        if count == 0 {
+            return Self::FREE;
+        }
+        if count > INLINE_REPLICAS_MAX {
+            return Self { replicas: ReplicaList::Shared(Arc::new(parts.concat())), ..*self };
+        }
+
+        let mut inline = [ReplicaBits::ZERO; INLINE_REPLICAS_MAX];
+        for (position, bits) in parts.iter().copied().flatten().enumerate() {
+            inline[position] = *bits;
+        }
+        Self { replicas: ReplicaList::Inline(count as u8, inline), ..*self }
+    }
+
+    /// The position of a node's replica, or as the error the position at which it would be inserted.
     #[inline]
     fn position(&self, node_number: u16) -> Result<usize, usize> {
         self.replicas().binary_search_by_key(&node_number, |bits| bits.node_number())
@@ -99,7 +118,7 @@ impl BlockRun {
     pub(super) fn heap_bytes(&self) -> usize {
         match &self.replicas {
             ReplicaList::Inline(..) => 0,
-            ReplicaList::Shared(replicas) => 64 + size_of_val(replicas.as_slice()),
+            ReplicaList::Shared(replicas) => SHARED_LIST_OVERHEAD_BYTES + size_of_val(replicas.as_slice()),
         }
     }
 
@@ -115,22 +134,28 @@ impl BlockRun {
 
     /// Decodes the first run of `bytes` with its hashes, and advances `bytes` past it.
     pub(super) fn decode<'a>(bytes: &mut &'a [u8]) -> Result<(Self, &'a [[u8; 8]]), RecordError> {
-        let mut take = |len: usize| bytes.split_off(..len).ok_or(RecordError("a truncated run of blocks"));
-        let head = take(HEAD_BYTES)?;
-        let number = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-        let count = |at: usize| usize::from(u16::from_le_bytes([head[at], head[at + 1]]));
-        let replicas: Vec<_> = take(count(8) * 3)?.as_chunks().0.iter().copied().map(ReplicaBits).collect();
-        let hashes = take(count(10) * 8)?.as_chunks().0;
-        let is_valid = replicas.iter().all(|bits| (1..=ALL_TIERS).contains(&bits.tiers()))
-            && replicas.is_sorted_by(|low, high| low.node_number() < high.node_number());
-        if !is_valid || replicas.is_empty() || hashes.is_empty() {
+        let namespace = NamespaceId(u32::from_le_bytes(take_field(bytes)?));
+        let payload_len = u32::from_le_bytes(take_field(bytes)?);
+        let replica_count = u16::from_le_bytes(take_field(bytes)?);
+        let block_count = u16::from_le_bytes(take_field(bytes)?);
+        let encoded_replicas = take_list(bytes, replica_count)?;
+        let hashes = take_list(bytes, block_count)?;
+
+        let replicas: Vec<ReplicaBits> = encoded_replicas.iter().copied().map(ReplicaBits).collect();
+        let has_valid_tiers = replicas.iter().all(|bits| (1..=ALL_TIERS).contains(&bits.tiers()));
+        let is_sorted = replicas.is_sorted_by(|low, high| low.node_number() < high.node_number());
+        if replicas.is_empty() || hashes.is_empty() || !has_valid_tiers || !is_sorted {
             return Err(RecordError("a run without blocks or with invalid replicas"));
         }
-        Ok((Self::empty(NamespaceId(number(0)), number(4)).with_replicas([&replicas, &[], &[]]), hashes))
+        let run = Self::empty(namespace, payload_len).with_replicas(&[&replicas]);
+        Ok((run, hashes))
     }
 }
 
 impl ReplicaBits {
+    /// Fills the unused places of an inline list.
+    const ZERO: Self = Self([0; REPLICA_BYTES]);
+
     #[inline]
     pub(super) fn new(node_number: u16, tiers: u8) -> Self {
         let [low, high] = node_number.to_le_bytes();
@@ -147,4 +172,18 @@ impl ReplicaBits {
     pub(super) fn tiers(self) -> u8 {
         self.0[2]
     }
+}
+
+/// Reads a field of `N` bytes, and advances `bytes` past it.
+fn take_field<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], RecordError> {
+    let (field, rest) = bytes.split_first_chunk().ok_or(TRUNCATED)?;
+    *bytes = rest;
+    Ok(*field)
+}
+
+/// Reads `count` items of `N` bytes each, and advances `bytes` past them.
+fn take_list<'a, const N: usize>(bytes: &mut &'a [u8], count: u16) -> Result<&'a [[u8; N]], RecordError> {
+    let list = bytes.split_off(..usize::from(count) * N).ok_or(TRUNCATED)?;
+    let (items, _) = list.as_chunks();
+    Ok(items)
 }

@@ -7,7 +7,7 @@
 use hearth_proto::{Fingerprint, NamespaceId, prefetch};
 use smallvec::SmallVec;
 
-use super::block_array::BlockArray;
+use super::block_array::{BlockArray, StoredRun};
 use super::block_run::{BlockRun, ReplicaBits};
 use super::slot_index::{ENTRY_TENTHS_OF_BYTES, SlotIndex};
 use crate::state::record::RecordError;
@@ -18,6 +18,8 @@ pub(super) const RANGES: usize = 256;
 const CHAIN_CURSORS: usize = 32;
 /// Distance, in blocks of a chain, at which memory is prefetched.
 const PREFETCH_DISTANCE: i32 = 32;
+/// Hashes in one cache line of the array.
+const HASHES_PER_CACHE_LINE: usize = 8;
 /// Blocks whose memory is prefetched together.
 pub(super) const PREFETCH_BLOCKS: usize = 32;
 /// Reading a page takes about as long as reading this many blocks in the order of an index.
@@ -26,10 +28,28 @@ const PAGE_COST_BLOCKS: usize = 8;
 /// The blocks, and an index for each range.
 #[derive(Debug)]
 pub(super) struct BlockTable {
-    ranges: Box<[SlotIndex]>,
+    /// The index of each range.
+    indexes: Box<[SlotIndex]>,
     pub(super) blocks: BlockArray,
-    /// The last run that was changed, the change, and its result. The next block of a chain usually repeats it.
-    last_change: (BlockRun, ReplicaBits, BlockRun),
+    last_change: RunChangeCache,
+}
+
+/// The last change of a run, with its result. The next block of a chain usually repeats it.
+#[derive(Debug)]
+struct RunChangeCache {
+    run: BlockRun,
+    /// The node that was changed, with its new tiers.
+    replica: ReplicaBits,
+    result: BlockRun,
+}
+
+/// The replicas that one node has of the block in a slot.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SlotReplica {
+    pub(super) slot: u32,
+    pub(super) hash: u64,
+    /// A bit for each tier.
+    pub(super) tiers: u8,
 }
 
 /// A change of one node's replicas of a block: their tiers before and after it.
@@ -44,9 +64,13 @@ pub(super) struct TierChange {
 impl Default for BlockTable {
     fn default() -> Self {
         Self {
-            ranges: (0..=u8::MAX).map(SlotIndex::new).collect(),
+            indexes: (0..=u8::MAX).map(SlotIndex::new).collect(),
             blocks: BlockArray::default(),
-            last_change: (BlockRun::FREE, ReplicaBits::new(0, 0), BlockRun::FREE),
+            last_change: RunChangeCache {
+                run: BlockRun::FREE,
+                replica: ReplicaBits::new(0, 0),
+                result: BlockRun::FREE,
+            },
         }
     }
 }
@@ -54,7 +78,8 @@ impl Default for BlockTable {
 impl BlockTable {
     /// Bytes that the blocks and their index entries occupy.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.blocks.memory_bytes() + self.blocks.len() * ENTRY_TENTHS_OF_BYTES / 10
+        let index_bytes = self.blocks.len() * ENTRY_TENTHS_OF_BYTES / 10;
+        self.blocks.memory_bytes() + index_bytes
     }
 
     /// Calls `visit` for each fingerprint, in their order, with the range of the block and its replicas, ordered by
@@ -67,108 +92,120 @@ impl BlockTable {
     ) {
         let mut slots = SmallVec::<[Option<u32>; CHAIN_CURSORS]>::from_elem(None, fingerprints.len());
         self.find_slots(fingerprints, &mut slots);
-        for (fingerprint, run) in fingerprints.iter().zip(self.runs_of(&slots)) {
-            let found = match run {
-                Some(run) if !is_in(run, fingerprint.namespace) => self.run(fingerprint),
+        let probable_runs = self.runs_of(&slots);
+
+        for (fingerprint, probable_run) in fingerprints.iter().zip(probable_runs) {
+            let run = match probable_run {
+                // Only the hash was compared so far. The slot is free or of another namespace, so the index decides.
+                Some(run) if !is_in_namespace(run, fingerprint.namespace) => self.run(fingerprint),
                 run => run,
             };
-            visit(range_of(hash(fingerprint)), found.map_or(&[], BlockRun::replicas));
+            let replicas = run.map(BlockRun::replicas).unwrap_or_default();
+            visit(range_of(hash(fingerprint)), replicas);
         }
     }
 
-    /// Returns the run of each slot, and prefetches it. The extent of a run is only worth computing for adjacent slots.
+    /// Returns the run of each slot, and prefetches it.
     #[inline]
     fn runs_of(&self, slots: &[Option<u32>]) -> Vec<Option<&BlockRun>> {
-        let (mut extent, mut run, mut last) = (0..0, None, u32::MAX);
-        let mut run_of = |slot: u32| {
-            if !extent.contains(&(slot as usize)) {
-                run = Some(self.blocks.run(slot)).inspect(|run| prefetch(*run));
-                extent = if slot.abs_diff(last) == 1 { self.blocks.extent(slot) } else { 0..0 };
+        let mut runs = vec![None; slots.len()];
+        let mut current_run = None;
+        // Slots that are known to belong to the current run.
+        let mut current_extent = 0..0;
+        let mut previous_slot = u32::MAX;
+        for (slot, run_of_slot) in slots.iter().zip(&mut runs) {
+            let Some(slot) = *slot else { continue };
+            if !current_extent.contains(&(slot as usize)) {
+                let run = self.blocks.run(slot);
+                prefetch(run);
+                current_run = Some(run);
+                // The extent of a run is only worth computing for adjacent slots.
+                let is_adjacent = slot.abs_diff(previous_slot) == 1;
+                current_extent = if is_adjacent { self.blocks.extent(slot) } else { 0..0 };
             }
-            last = slot;
-            run
-        };
-        slots.iter().map(|slot| slot.and_then(&mut run_of)).collect()
+            *run_of_slot = current_run;
+            previous_slot = slot;
+        }
+        runs
     }
 
     /// Prefetches the runs of the slots that are not adjacent to their predecessors.
     #[inline]
     fn prefetch_runs(&self, slots: &[Option<u32>]) {
-        let mut last = u32::MAX;
+        let mut previous_slot = u32::MAX;
         for slot in slots.iter().flatten() {
-            if slot.abs_diff(last) > 1 {
+            if slot.abs_diff(previous_slot) > 1 {
                 self.blocks.prefetch_run(*slot);
             }
-            last = *slot;
+            previous_slot = *slot;
         }
     }
 
     /// Finds a slot with the hash of each block. It may be free, or belong to another namespace. Several cursors search
     /// parts of the chain in turn, so that the memory for one of them is fetched while the others advance.
     fn find_slots(&self, fingerprints: &[Fingerprint], slots: &mut [Option<u32>]) {
-        let part = fingerprints.len().div_ceil(CHAIN_CURSORS).max(1);
+        let blocks_per_cursor = fingerprints.len().div_ceil(CHAIN_CURSORS).max(1);
         let mut cursors: SmallVec<[ChainCursor<'_>; CHAIN_CURSORS]> = fingerprints
-            .chunks(part)
-            .zip(slots.chunks_mut(part))
+            .chunks(blocks_per_cursor)
+            .zip(slots.chunks_mut(blocks_per_cursor))
             .map(|(fingerprints, slots)| ChainCursor::new(fingerprints, slots))
             .collect();
+
         while !cursors.is_empty() {
-            cursors.retain(|cursor| self.advance(cursor));
+            for cursor in &mut cursors {
+                self.advance(cursor);
+            }
+            cursors.retain(|cursor| cursor.fingerprint().is_some());
         }
     }
 
-    /// Advances a cursor until it needs memory that was not prefetched. Returns false at the end of its part.
+    /// Advances a cursor until its part ends, or until it needs memory that was not prefetched. That memory is prefetched
+    /// for the next call.
     #[inline]
-    fn advance(&self, cursor: &mut ChainCursor<'_>) -> bool {
+    fn advance(&self, cursor: &mut ChainCursor<'_>) {
         while let Some(fingerprint) = cursor.fingerprint() {
+            let block_hash = hash(fingerprint);
             let slot = match cursor.stage {
                 LookupStage::ExpectedSlot => {
-                    match self.blocks.get(cursor.expected).filter(|stored| **stored == hash(fingerprint)) {
-                        Some(_) => Some(cursor.expected),
-                        None => {
-                            self.prefetch_index(hash(fingerprint));
-                            cursor.stage = LookupStage::Index;
-                            return true;
-                        }
+                    if self.blocks.get(cursor.expected_slot) != Some(&block_hash) {
+                        self.prefetch_index(block_hash);
+                        cursor.stage = LookupStage::Index;
+                        return;
                     }
+                    Some(cursor.expected_slot)
                 }
-                LookupStage::Index => match self.candidate(hash(fingerprint)) {
-                    Some(slot) => {
+                LookupStage::Index => {
+                    if let Some(slot) = self.candidate(block_hash) {
                         self.blocks.prefetch_slot(slot);
                         cursor.stage = LookupStage::Candidate(slot);
-                        return true;
+                        return;
                     }
-                    None => None,
-                },
-                LookupStage::Candidate(slot) if self.blocks.hash(slot) == hash(fingerprint) => Some(slot),
-                LookupStage::Candidate(_) => self.find(hash(fingerprint), fingerprint.namespace),
+                    None
+                }
+                LookupStage::Candidate(slot) if self.blocks.hash(slot) == block_hash => Some(slot),
+                // Another block has the same tag in the index.
+                LookupStage::Candidate(_) => self.find(block_hash, fingerprint.namespace),
             };
-            let was_expected = matches!(cursor.stage, LookupStage::ExpectedSlot);
-            match cursor.record_slot(slot) {
-                true if was_expected => self.prefetch_slot(cursor.slot_ahead(PREFETCH_DISTANCE)),
-                true => {
-                    (0..PREFETCH_DISTANCE)
-                        .step_by(8)
-                        .for_each(|blocks| self.prefetch_slot(cursor.slot_ahead(blocks)));
-                    return true;
-                }
-                // The slot of the next block cannot be predicted.
-                false => {
-                    cursor
-                        .fingerprint()
-                        .into_iter()
-                        .for_each(|fingerprint| self.prefetch_index(hash(fingerprint)));
-                    return true;
-                }
-            }
-        }
-        false
-    }
 
-    /// Prefetches a slot, if it exists.
-    #[inline]
-    fn prefetch_slot(&self, slot: u32) {
-        self.blocks.get(slot).into_iter().for_each(prefetch);
+            let was_expected = cursor.expects_slot();
+            cursor.record_slot(slot);
+
+            if !cursor.expects_slot() {
+                // The slot of the next block cannot be predicted, so the index is needed.
+                if let Some(next_fingerprint) = cursor.fingerprint() {
+                    self.prefetch_index(hash(next_fingerprint));
+                }
+                return;
+            }
+            if !was_expected {
+                // A series of adjacent slots begins, none of which is prefetched yet.
+                for distance in (0..PREFETCH_DISTANCE).step_by(HASHES_PER_CACHE_LINE) {
+                    self.blocks.prefetch_hash(cursor.slot_ahead(distance));
+                }
+                return;
+            }
+            self.blocks.prefetch_hash(cursor.slot_ahead(PREFETCH_DISTANCE));
+        }
     }
 
     #[inline]
@@ -179,19 +216,30 @@ impl BlockTable {
     /// Prefetches what changes of these blocks need, so that the accesses to memory overlap. Returns the probable slot
     /// of each block, for [`Self::change`].
     pub(super) fn prefetch(&self, hashes: &[u64]) -> SmallVec<[Option<u32>; PREFETCH_BLOCKS]> {
-        hashes.iter().for_each(|hash| self.prefetch_index(*hash));
-        let slot_of = |hash: &u64| self.candidate(*hash).inspect(|slot| self.blocks.prefetch_slot(*slot));
-        let slots: SmallVec<_> = hashes.iter().map(slot_of).collect();
+        // Each pass reads what the previous one has prefetched: the index leads to the slot, and the slot to the run.
+        for hash in hashes {
+            self.prefetch_index(*hash);
+        }
+        let mut slots = SmallVec::with_capacity(hashes.len());
+        for hash in hashes {
+            let candidate = self.candidate(*hash);
+            if let Some(slot) = candidate {
+                self.blocks.prefetch_slot(slot);
+            }
+            slots.push(candidate);
+        }
         self.prefetch_runs(&slots);
         slots
     }
 
     /// The run of a block, if the block is stored.
     pub(super) fn run(&self, fingerprint: &Fingerprint) -> Option<&BlockRun> {
-        self.find(hash(fingerprint), fingerprint.namespace).map(|slot| self.blocks.run(slot))
+        let slot = self.find(hash(fingerprint), fingerprint.namespace)?;
+        Some(self.blocks.run(slot))
     }
 
-    /// Changes the tiers of a node's replica. `tiers` receives the current tiers and returns the new ones.
+    /// Changes the tiers of a node's replica, and adds the block if it is new. `new_tiers` receives the current tiers and
+    /// returns the new ones. `probable_slot` is a hint from [`Self::prefetch`].
     #[inline]
     pub(super) fn change(
         &mut self,
@@ -199,87 +247,133 @@ impl BlockTable {
         probable_slot: Option<u32>,
         node_number: u16,
         payload_len: u32,
-        tiers: impl FnOnce(u8) -> u8,
+        new_tiers: impl FnOnce(u8) -> u8,
     ) -> TierChange {
-        let (hash, namespace) = (hash(fingerprint), fingerprint.namespace);
-        let slot = probable_slot.filter(|slot| self.holds(*slot, hash, namespace));
-        if let Some(slot) = slot.or_else(|| self.find(hash, namespace)) {
-            return self.change_at(slot, node_number, tiers);
+        let hash = hash(fingerprint);
+        let namespace = fingerprint.namespace;
+        let existing_slot = match probable_slot {
+            Some(slot) if self.holds(slot, hash, namespace) => Some(slot),
+            _ => self.find(hash, namespace),
+        };
+        if let Some(slot) = existing_slot {
+            return self.change_at(slot, node_number, new_tiers);
         }
-        let after = tiers(0);
+
+        let after = new_tiers(0);
         if after != 0 {
             let run =
-                changed(&mut self.last_change, &BlockRun::empty(namespace, payload_len), node_number, after);
+                self.last_change.with_tiers(&BlockRun::empty(namespace, payload_len), node_number, after);
             let slot = self.blocks.insert(hash, run);
-            self.ranges[range_of(hash)].insert(hash, slot, &self.blocks);
+            self.indexes[range_of(hash)].insert(hash, slot, &self.blocks);
         }
         TierChange { before: 0, after, payload_len }
     }
 
+    /// Changes the tiers of a node's replica of the block in a slot. A block that loses its last replica is removed.
     #[inline]
-    fn change_at(&mut self, slot: u32, node_number: u16, tiers: impl FnOnce(u8) -> u8) -> TierChange {
+    fn change_at(&mut self, slot: u32, node_number: u16, new_tiers: impl FnOnce(u8) -> u8) -> TierChange {
         let run = self.blocks.run(slot);
-        let (before, payload_len) = (run.tiers_of(node_number), run.payload_len);
-        let after = tiers(before);
-        if after != before {
-            let run = changed(&mut self.last_change, run, node_number, after);
-            if run.is_free() {
-                let hash = self.blocks.hash(slot);
-                self.ranges[range_of(hash)].remove(hash, slot);
-            }
-            self.blocks.update(slot, run, node_number);
+        let before = run.tiers_of(node_number);
+        let change = TierChange { before, after: new_tiers(before), payload_len: run.payload_len };
+        if change.after == change.before {
+            return change;
         }
-        TierChange { before, after, payload_len }
+
+        let new_run = self.last_change.with_tiers(run, node_number, change.after);
+        if new_run.is_free() {
+            let hash = self.blocks.hash(slot);
+            self.indexes[range_of(hash)].remove(hash, slot);
+        }
+        self.blocks.update(slot, new_run, node_number);
+        change
     }
 
-    /// Returns a node's replicas in arbitrary order, each with its slot, hash and tiers. `wanted` has the tiers of
-    /// interest for each range; the other tiers are left out.
+    /// Returns a node's replicas in arbitrary order. `tiers_by_range` has the bits of the tiers of interest for each
+    /// range; the other tiers are left out.
     ///
     /// It reads the pages of the node or the indexes of the ranges, whichever is faster.
-    pub(super) fn replicas_of(&self, node_number: u16, wanted: &[u8; RANGES]) -> Vec<(u32, u64, u8)> {
-        let ranges = (0..RANGES).filter(|range| wanted[*range] != 0);
-        let pages_max = (ranges.clone().count() * self.blocks.len()).div_ceil(RANGES * PAGE_COST_BLOCKS);
-        let pages: Vec<usize> = self.blocks.pages_of(node_number).take(pages_max).collect();
-        let mut replicas = Vec::new();
-        let mut add = |slot, hash, tiers: u8| {
-            let tiers = tiers & wanted[range_of(hash)];
-            if tiers != 0 {
-                replicas.push((slot, hash, tiers));
-            }
-        };
-        if pages.len() == pages_max {
-            for range in ranges {
-                self.for_each_in(range, |slot, hash, run| add(slot, hash, run.tiers_of(node_number)));
-            }
-            return replicas;
+    pub(super) fn replicas_of(&self, node_number: u16, tiers_by_range: &[u8; RANGES]) -> Vec<SlotReplica> {
+        // Reading this number of pages takes as long as reading all blocks of the ranges through their indexes.
+        let range_count = tiers_by_range.iter().filter(|tiers| **tiers != 0).count();
+        let break_even_pages = (range_count * self.blocks.len()).div_ceil(RANGES * PAGE_COST_BLOCKS);
+
+        let pages: Vec<usize> = self.blocks.pages_of(node_number).take(break_even_pages).collect();
+        if pages.len() < break_even_pages {
+            self.replicas_from_pages(&pages, node_number, tiers_by_range)
+        } else {
+            self.replicas_from_indexes(node_number, tiers_by_range)
         }
-        let all_wanted = wanted.iter().fold(0, |all, tiers| all | tiers);
+    }
+
+    /// Finds the replicas for [`Self::replicas_of`] among all blocks of the ranges of interest.
+    fn replicas_from_indexes(&self, node_number: u16, tiers_by_range: &[u8; RANGES]) -> Vec<SlotReplica> {
+        let mut replicas = Vec::new();
+        for (range, wanted_tiers) in tiers_by_range.iter().enumerate() {
+            if *wanted_tiers == 0 {
+                continue;
+            }
+            self.for_each_in(range, |slot, hash, run| {
+                let tiers = run.tiers_of(node_number) & wanted_tiers;
+                if tiers != 0 {
+                    replicas.push(SlotReplica { slot, hash, tiers });
+                }
+            });
+        }
+        replicas
+    }
+
+    /// Finds the replicas for [`Self::replicas_of`] in `pages`, which must include all pages with replicas of the node.
+    fn replicas_from_pages(
+        &self,
+        pages: &[usize],
+        node_number: u16,
+        tiers_by_range: &[u8; RANGES],
+    ) -> Vec<SlotReplica> {
+        let tiers_of_any_range = tiers_by_range.iter().fold(0, |all, tiers| all | tiers);
+        let mut replicas = Vec::new();
         for batch in pages.chunks(PREFETCH_BLOCKS) {
             self.blocks.prefetch_pages(batch);
-            for (first, hashes, run) in batch.iter().flat_map(|page| self.blocks.runs(*page)) {
-                let tiers = run.tiers_of(node_number);
-                if tiers & all_wanted != 0 {
-                    hashes.iter().zip(first..).for_each(|(hash, slot)| add(slot, *hash, tiers));
+            let runs = batch.iter().flat_map(|page| self.blocks.runs(*page));
+            for StoredRun { first_slot, hashes, run } in runs {
+                // A run without a replica of interest is skipped without reading its hashes.
+                let node_tiers = run.tiers_of(node_number);
+                if node_tiers & tiers_of_any_range == 0 {
+                    continue;
+                }
+                for (&hash, slot) in hashes.iter().zip(first_slot..) {
+                    let tiers = node_tiers & tiers_by_range[range_of(hash)];
+                    if tiers != 0 {
+                        replicas.push(SlotReplica { slot, hash, tiers });
+                    }
                 }
             }
         }
         replicas
     }
 
-    /// Drops tiers of a node's replicas, which [`Self::replicas_of`] has returned. Calls `dropped` with the hash of
-    /// each block.
+    /// Drops tiers of a node's replicas, which [`Self::replicas_of`] has returned. Calls `on_dropped` with the hash and
+    /// the change of each block.
     pub(super) fn drop_replicas(
         &mut self,
         node_number: u16,
-        replicas: &[(u32, u64, u8)],
-        mut dropped: impl FnMut(u64, TierChange),
+        replicas: &[SlotReplica],
+        mut on_dropped: impl FnMut(u64, TierChange),
     ) {
         for batch in replicas.chunks(PREFETCH_BLOCKS) {
-            batch.iter().for_each(|(slot, ..)| self.blocks.prefetch_slot(*slot));
-            batch.iter().for_each(|(_, hash, _)| self.prefetch_index(*hash));
-            batch.iter().for_each(|(slot, ..)| self.blocks.prefetch_run(*slot));
-            for (slot, hash, tiers) in batch {
-                dropped(*hash, self.change_at(*slot, node_number, |before| before & !tiers));
+            // The runs are prefetched last, because their addresses are read from the pages of the slots.
+            for replica in batch {
+                self.blocks.prefetch_slot(replica.slot);
+            }
+            for replica in batch {
+                self.prefetch_index(replica.hash);
+            }
+            for replica in batch {
+                self.blocks.prefetch_run(replica.slot);
+            }
+
+            for replica in batch {
+                let change = self.change_at(replica.slot, node_number, |before| before & !replica.tiers);
+                on_dropped(replica.hash, change);
             }
         }
     }
@@ -287,11 +381,17 @@ impl BlockTable {
     /// Calls `visit` for every block of a range, in arbitrary order, with its slot, hash and run.
     pub(super) fn for_each_in(&self, range: usize, mut visit: impl FnMut(u32, u64, &BlockRun)) {
         let mut slots = Vec::new();
-        self.ranges[range].append_slots(&mut slots);
+        self.indexes[range].append_slots(&mut slots);
         for batch in slots.chunks(PREFETCH_BLOCKS) {
-            batch.iter().for_each(|slot| self.blocks.prefetch_slot(*slot));
-            batch.iter().for_each(|slot| self.blocks.prefetch_run(*slot));
-            batch.iter().for_each(|slot| visit(*slot, self.blocks.hash(*slot), self.blocks.run(*slot)));
+            for slot in batch {
+                self.blocks.prefetch_slot(*slot);
+            }
+            for slot in batch {
+                self.blocks.prefetch_run(*slot);
+            }
+            for slot in batch {
+                visit(*slot, self.blocks.hash(*slot), self.blocks.run(*slot));
+            }
         }
     }
 
@@ -299,13 +399,15 @@ impl BlockTable {
     pub(super) fn restore(&mut self, run: &BlockRun, hashes: &[[u8; 8]]) -> Result<(), RecordError> {
         for batch in hashes.chunks(PREFETCH_BLOCKS) {
             let hashes = batch.iter().map(|hash| u64::from_le_bytes(*hash));
-            hashes.clone().for_each(|hash| self.prefetch_index(hash));
+            for hash in hashes.clone() {
+                self.prefetch_index(hash);
+            }
             for hash in hashes {
                 if self.find(hash, run.namespace).is_some() {
                     return Err(RecordError("a block that exists twice"));
                 }
                 let slot = self.blocks.insert(hash, run);
-                self.ranges[range_of(hash)].insert(hash, slot, &self.blocks);
+                self.indexes[range_of(hash)].insert(hash, slot, &self.blocks);
             }
         }
         Ok(())
@@ -315,9 +417,8 @@ impl BlockTable {
     #[cfg(any(test, feature = "sim"))]
     pub(super) fn canonical(&self) -> Vec<Vec<u8>> {
         let mut blocks = Vec::new();
-        for (_, hashes, run) in
-            (0..self.blocks.slots() / super::run_page::PAGE_SLOTS).flat_map(|page| self.blocks.runs(page))
-        {
+        let runs = (0..self.blocks.page_count()).flat_map(|page| self.blocks.runs(page));
+        for StoredRun { hashes, run, .. } in runs {
             for hash in hashes {
                 let mut encoded = Vec::new();
                 run.encode(&[*hash], &mut encoded);
@@ -328,6 +429,7 @@ impl BlockTable {
         blocks
     }
 
+    /// The slot of a block, if the block is stored.
     #[inline]
     fn find(&self, hash: u64, namespace: NamespaceId) -> Option<u32> {
         self.index_for(hash).find(hash, |slot| self.holds(slot, hash, namespace))
@@ -339,47 +441,47 @@ impl BlockTable {
         self.index_for(hash).find(hash, |_| true)
     }
 
+    /// Whether a slot holds this block.
     #[inline]
     fn holds(&self, slot: u32, hash: u64, namespace: NamespaceId) -> bool {
-        self.blocks.hash(slot) == hash && is_in(self.blocks.run(slot), namespace)
+        self.blocks.hash(slot) == hash && is_in_namespace(self.blocks.run(slot), namespace)
     }
 
     #[inline]
     fn index_for(&self, hash: u64) -> &SlotIndex {
-        &self.ranges[range_of(hash)]
+        &self.indexes[range_of(hash)]
     }
 }
 
 /// Whether a run has blocks of this namespace.
 #[inline]
-fn is_in(run: &BlockRun, namespace: NamespaceId) -> bool {
+fn is_in_namespace(run: &BlockRun, namespace: NamespaceId) -> bool {
     run.namespace == namespace && !run.is_free()
 }
 
-/// Returns `run` with other tiers of a node. It is computed only if the last change was a different one.
-#[inline]
-fn changed<'a>(
-    last: &'a mut (BlockRun, ReplicaBits, BlockRun),
-    run: &BlockRun,
-    node_number: u16,
-    tiers: u8,
-) -> &'a BlockRun {
-    let change = ReplicaBits::new(node_number, tiers);
-    if last.1 != change || last.0 != *run {
-        *last = (run.clone(), change, run.with_tiers(node_number, tiers));
+impl RunChangeCache {
+    /// Returns `run` with other tiers of a node. The result is computed only if the last change was a different one.
+    #[inline]
+    fn with_tiers(&mut self, run: &BlockRun, node_number: u16, tiers: u8) -> &BlockRun {
+        let replica = ReplicaBits::new(node_number, tiers);
+        if self.replica != replica || self.run != *run {
+            *self = Self { run: run.clone(), replica, result: run.with_tiers(node_number, tiers) };
+        }
+        &self.result
     }
-    &last.2
 }
 
 /// Search for consecutive blocks of a chain. It expects the next block in a neighbouring slot, after or before the last
 /// one, until that fails.
 struct ChainCursor<'a> {
     fingerprints: &'a [Fingerprint],
+    /// The result for each fingerprint.
     slots: &'a mut [Option<u32>],
-    at: usize,
+    /// The position of the block that is searched next.
+    position: usize,
     stage: LookupStage,
     /// The slot in which the next block is expected.
-    expected: u32,
+    expected_slot: u32,
     /// 1 if the chain has ascending slots, -1 if it has descending ones.
     step: i32,
 }
@@ -397,42 +499,57 @@ enum LookupStage {
 
 impl<'a> ChainCursor<'a> {
     fn new(fingerprints: &'a [Fingerprint], slots: &'a mut [Option<u32>]) -> Self {
-        Self { fingerprints, slots, at: 0, stage: LookupStage::ExpectedSlot, expected: u32::MAX, step: 1 }
+        // No slot has the highest number, so the search for the first block continues in the index.
+        Self {
+            fingerprints,
+            slots,
+            position: 0,
+            stage: LookupStage::ExpectedSlot,
+            expected_slot: u32::MAX,
+            step: 1,
+        }
     }
 
-    /// The block that is searched next.
+    /// The block that is searched next; `None` at the end of the part.
     #[inline]
     fn fingerprint(&self) -> Option<&'a Fingerprint> {
-        self.fingerprints.get(self.at)
+        self.fingerprints.get(self.position)
     }
 
     /// The slot that is expected for the block `blocks` positions after the next one.
     #[inline]
     fn slot_ahead(&self, blocks: i32) -> u32 {
-        self.expected.wrapping_add_signed(blocks * self.step)
+        self.expected_slot.wrapping_add_signed(blocks * self.step)
     }
 
-    /// Records the slot of the current block and continues with the next one. Returns whether that one is expected in a
-    /// neighbouring slot: after two adjacent blocks, or after the first block of the part. A block that is not stored
-    /// permits no prediction.
+    /// Whether the next block is expected in a particular slot.
     #[inline]
-    fn record_slot(&mut self, slot: Option<u32>) -> bool {
-        self.slots[self.at] = slot;
-        self.at += 1;
+    fn expects_slot(&self) -> bool {
+        matches!(self.stage, LookupStage::ExpectedSlot)
+    }
+
+    /// Records the slot of the current block and continues with the next one. That one is expected in a neighbouring slot
+    /// after two adjacent blocks, or after the first block of the part. A block that is not stored permits no prediction.
+    #[inline]
+    fn record_slot(&mut self, slot: Option<u32>) {
+        let is_first_block = self.position == 0;
+        self.slots[self.position] = slot;
+        self.position += 1;
         let Some(slot) = slot else {
             self.stage = LookupStage::Index;
-            return false;
+            return;
         };
-        let is_behind = slot == self.expected;
-        let is_before = slot == self.expected.wrapping_add_signed(-2 * self.step);
-        if is_before {
+
+        // The previous block is one step before the expected slot, so its other neighbour is two steps before it.
+        let keeps_direction = slot == self.expected_slot;
+        let reverses_direction = slot == self.expected_slot.wrapping_add_signed(-2 * self.step);
+        if reverses_direction {
             self.step = -self.step;
         }
-        self.expected = slot.wrapping_add_signed(self.step);
-        let is_first = self.at == 1;
-        self.stage =
-            if is_behind || is_before || is_first { LookupStage::ExpectedSlot } else { LookupStage::Index };
-        matches!(self.stage, LookupStage::ExpectedSlot)
+        self.expected_slot = slot.wrapping_add_signed(self.step);
+
+        let is_predictable = keeps_direction || reverses_direction || is_first_block;
+        self.stage = if is_predictable { LookupStage::ExpectedSlot } else { LookupStage::Index };
     }
 }
 
@@ -440,12 +557,18 @@ impl<'a> ChainCursor<'a> {
 /// the index. All nodes must compute the same value, so the function is part of the protocol.
 #[inline]
 pub(super) fn hash(fingerprint: &Fingerprint) -> u64 {
-    fingerprint.words[1] ^ u64::from(fingerprint.namespace.0).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    fingerprint.words[1] ^ namespace_mask(fingerprint.namespace)
 }
 
-/// The fingerprint of a stored block. Its first word is not stored, and zero.
-pub(super) fn stored_fingerprint(namespace: NamespaceId, stored: u64) -> Fingerprint {
-    Fingerprint { namespace, words: [0, hash(&Fingerprint { namespace, words: [0, stored] })] }
+/// The bits that [`hash`] inverts for the blocks of a namespace.
+#[inline]
+fn namespace_mask(namespace: NamespaceId) -> u64 {
+    u64::from(namespace.0).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+/// Returns the fingerprint of a stored block, by undoing [`hash`]. Its first word is not stored, and zero.
+pub(super) fn stored_fingerprint(namespace: NamespaceId, hash: u64) -> Fingerprint {
+    Fingerprint { namespace, words: [0, hash ^ namespace_mask(namespace)] }
 }
 
 /// The range of a block with this hash.
@@ -557,7 +680,9 @@ mod tests {
         apply(&mut table, &((0..8_192).collect(), 0, true));
         for round in 0..20 {
             let scattered: Vec<u16> = (round..8_192).step_by(20).collect();
-            [false, true].into_iter().for_each(|added| apply(&mut table, &(scattered.clone(), 0, added)));
+            for added in [false, true] {
+                apply(&mut table, &(scattered.clone(), 0, added));
+            }
         }
         assert!(table.blocks.slots() <= 8_192 + 512, "{} slots", table.blocks.slots());
     }
@@ -602,7 +727,9 @@ mod tests {
         #[test]
         fn snapshots_of_several_pages_exclude_later_changes(before in changes(), after in changes()) {
             let (mut table, mut copy, mut bytes) = (BlockTable::default(), BlockTable::default(), Vec::new());
-            before.iter().for_each(|change| apply(&mut table, change));
+            for change in &before {
+                apply(&mut table, change);
+            }
             let expected = table.canonical();
             table.blocks.begin_shadow_copy();
             for change in &after {
@@ -616,7 +743,9 @@ mod tests {
                 copy.restore(&run, hashes).unwrap();
             }
             prop_assert_eq!(copy.canonical(), expected);
-            after.iter().for_each(|change| apply(&mut copy, change));
+            for change in &after {
+                apply(&mut copy, change);
+            }
             prop_assert_eq!(copy.canonical(), table.canonical());
         }
     }

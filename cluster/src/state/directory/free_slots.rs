@@ -16,9 +16,9 @@ const LONG_GAP_CLASS: usize = 4;
 #[derive(Debug, Default)]
 pub(super) struct FreeSlots {
     /// For each class, the pages that may have such a gap. Every page that has one is listed, unless it is reserved.
-    pages: [VecDeque<u32>; GAP_CLASSES],
+    pages_by_class: [VecDeque<u32>; GAP_CLASSES],
     /// For each page, a bit for each class in which it is listed.
-    listed: Vec<u8>,
+    classes_by_page: Vec<u8>,
     /// The slots that are taken next, the last one first.
     reserved: Vec<u32>,
 }
@@ -26,38 +26,54 @@ pub(super) struct FreeSlots {
 impl FreeSlots {
     /// Records that a page has a gap of `slots` slots. Pages are added in the order of their numbers.
     pub(super) fn add_gap(&mut self, page: usize, slots: usize) {
-        if page == self.listed.len() {
-            self.listed.push(0);
+        if page == self.classes_by_page.len() {
+            self.classes_by_page.push(0);
         }
-        let classes = (2 << (slots.ilog2() as usize).min(GAP_CLASSES - 1)) - 1;
-        let missing = classes & !self.listed[page];
-        if missing != 0 {
-            self.listed[page] |= missing;
-            for class in (0..GAP_CLASSES).filter(|class| missing & 1 << class != 0) {
-                self.pages[class].push_back(page as u32);
+
+        // A gap also belongs to all classes below its highest one.
+        let highest_class = (slots.ilog2() as usize).min(GAP_CLASSES - 1);
+        let gap_classes = (1 << (highest_class + 1)) - 1;
+        let new_classes = gap_classes & !self.classes_by_page[page];
+        if new_classes == 0 {
+            return;
+        }
+        self.classes_by_page[page] |= new_classes;
+        for (class, pages) in self.pages_by_class.iter_mut().enumerate() {
+            if new_classes & (1 << class) != 0 {
+                pages.push_back(page as u32);
             }
         }
     }
 
-    /// Takes a free slot, which the caller must fill before the next call.
+    /// Takes a free slot, which the caller must fill before the next call. `page_at` returns the page with a number.
+    /// Returns `None` if no page has a suitable gap.
     #[inline]
     pub(super) fn take<'a>(
         &mut self,
         uses_short_gaps: bool,
-        page: impl Fn(usize) -> &'a RunPage,
+        page_at: impl Fn(usize) -> &'a RunPage,
     ) -> Option<u32> {
+        let lowest_class = if uses_short_gaps { 0 } else { LONG_GAP_CLASS };
+        // A listed page may have lost its gap since, and then no slot is reserved.
         while self.reserved.is_empty() {
-            let mut classes = (if uses_short_gaps { 0 } else { LONG_GAP_CLASS }..GAP_CLASSES).rev();
-            let (class, number) =
-                classes.find_map(|class| Some((class, self.pages[class].pop_front()? as usize)))?;
-            self.listed[number] &= !(1 << class);
-            for (slots, _) in
-                page(number).runs().filter(|(slots, run)| run.is_free() && slots.len() >> class > 0)
-            {
-                self.reserved.extend(slots.map(|at| (number * PAGE_SLOTS + at) as u32));
-            }
-            self.reserved.reverse();
+            let class = (lowest_class..GAP_CLASSES).rfind(|class| !self.pages_by_class[*class].is_empty())?;
+            let page_number = self.pages_by_class[class].pop_front()? as usize;
+            self.classes_by_page[page_number] &= !(1 << class);
+            self.reserve_gaps(page_number, page_at(page_number), class);
         }
         self.reserved.pop()
+    }
+
+    /// Reserves all gaps of a page that belong to `class`, so that their slots are taken in ascending order.
+    fn reserve_gaps(&mut self, page_number: usize, page: &RunPage, class: usize) {
+        debug_assert!(self.reserved.is_empty(), "a slot must not be reserved twice");
+        let first_slot = page_number * PAGE_SLOTS;
+        let gap_slots_min = 1 << class;
+        for (offsets, run) in page.runs() {
+            if run.is_free() && offsets.len() >= gap_slots_min {
+                self.reserved.extend(offsets.map(|offset| (first_slot + offset) as u32));
+            }
+        }
+        self.reserved.reverse();
     }
 }

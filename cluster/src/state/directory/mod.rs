@@ -22,6 +22,7 @@ mod slot_index;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::PURGE_RANGES;
 use hearth_proto::{BlockId, Fingerprint, Incarnation, NodeId, Tier, v1};
 use smallvec::SmallVec;
@@ -29,10 +30,11 @@ use v1::RefusalReason;
 use v1::command::Body;
 
 pub(crate) use self::block_array::ShadowCopy;
-use self::block_run::BlockRun;
+use self::block_array::StoredRun;
 pub(super) use self::block_run::REPLICA_NODES_MAX;
+use self::block_run::{BlockRun, ReplicaBits};
 use self::block_table::{
-    BlockTable, PREFETCH_BLOCKS, RANGES, TierChange, hash, range_of, stored_fingerprint,
+    BlockTable, PREFETCH_BLOCKS, RANGES, SlotReplica, TierChange, hash, range_of, stored_fingerprint,
 };
 #[cfg(test)]
 pub(super) use self::replica_node::{GROWTH_BLOCKS, SURPLUS_BLOCKS_MAX};
@@ -42,7 +44,6 @@ use super::deltas::{FingerprintDelta, unpack_runs};
 use super::expiry::{ExpiringState, block_id};
 use super::outcome::{self, refused};
 use super::record::{RecordError, RecordKey};
-use crate::planted_bugs::PlantedBug;
 
 /// The id of a free node number. No node has this id.
 const NO_NODE: NodeId = NodeId(0);
@@ -76,7 +77,7 @@ pub(crate) struct Directory {
     table: BlockTable,
     replica_nodes: ReplicaNodes,
     /// The number of the last snapshot that was begun.
-    snapshot: u64,
+    snapshot_number: u64,
     expiring: ExpiringState,
 }
 
@@ -88,6 +89,21 @@ struct ReplicaNodes {
     by_number: Vec<ReplicaNode>,
     /// Numbers of removed nodes, which are assigned again.
     free: BTreeSet<u16>,
+}
+
+/// How far the group has applied the reports of a node. All fields are zero for a node that has never reported.
+#[derive(Clone, Copy, Debug, Default)]
+struct ReportProgress {
+    incarnation: Incarnation,
+    next_sequence: u64,
+    synced_ranges: usize,
+}
+
+impl ReportProgress {
+    /// Whether the group has applied no report or resync of this incarnation yet.
+    fn is_new_incarnation(self, incarnation: Incarnation) -> bool {
+        incarnation > self.incarnation || self.next_sequence == 0
+    }
 }
 
 /// Counts of the added replicas in one report.
@@ -102,7 +118,7 @@ struct AdditionCounts {
 /// A snapshot that is being written.
 #[derive(Debug)]
 pub(crate) struct SnapshotCursor {
-    snapshot: u64,
+    snapshot_number: u64,
 }
 
 /// The snapshot cannot be continued, because another one was begun.
@@ -116,7 +132,27 @@ impl ReplicaNodes {
     }
 
     fn find(&self, node: NodeId) -> Option<&ReplicaNode> {
-        self.number(node).map(|number| &self.by_number[usize::from(number)])
+        self.number(node).map(|number| self.get(number))
+    }
+
+    fn progress(&self, node: NodeId) -> ReportProgress {
+        let Some(replica_node) = self.find(node) else { return ReportProgress::default() };
+        ReportProgress {
+            incarnation: replica_node.incarnation,
+            next_sequence: replica_node.next_sequence,
+            synced_ranges: usize::from(replica_node.synced_ranges),
+        }
+    }
+
+    /// Expands a stored replica of a block in `range`. Returns `None` if an earlier incarnation has reported it, and the
+    /// current one has not compared that range yet (INV-FENCE).
+    #[inline]
+    fn valid_replica(&self, bits: ReplicaBits, range: usize) -> Option<Replica> {
+        let replica_node = self.get(bits.node_number());
+        if range >= usize::from(replica_node.synced_ranges) {
+            return None;
+        }
+        Some(Replica { node: replica_node.node, incarnation: replica_node.incarnation, tiers: bits.tiers() })
     }
 
     /// Returns the number of a node, and assigns one if it has none. Returns `None` if no number is free.
@@ -129,7 +165,10 @@ impl ReplicaNodes {
             self.numbers.insert(node, number);
             return Some(number);
         }
-        let number = u16::try_from(self.by_number.len()).ok().filter(|number| *number < REPLICA_NODES_MAX)?;
+        if self.by_number.len() >= usize::from(REPLICA_NODES_MAX) {
+            return None;
+        }
+        let number = self.by_number.len() as u16;
         self.by_number.push(ReplicaNode::new(node));
         self.numbers.insert(node, number);
         Some(number)
@@ -138,9 +177,32 @@ impl ReplicaNodes {
     /// Frees the number of a node that has no replicas.
     fn remove(&mut self, node: NodeId) {
         if let Some(number) = self.numbers.remove(&node) {
+            debug_assert_eq!(self.get(number).replica_count(), 0, "the next node would inherit the replicas");
             *self.get_mut(number) = ReplicaNode::new(NO_NODE);
             self.free.insert(number);
         }
+    }
+
+    /// Restores the record of a node or of a free number. The records must arrive in the order of their numbers.
+    fn restore(&mut self, number: u16, value: &[u8]) -> Result<(), RecordError> {
+        let replica_node = ReplicaNode::read(value)?;
+        let is_next_number = usize::from(number) == self.by_number.len() && number < REPLICA_NODES_MAX;
+        if !is_next_number || self.numbers.contains_key(&replica_node.node) {
+            return Err(RecordError("a node out of order"));
+        }
+
+        if replica_node.node == NO_NODE {
+            self.free.insert(number);
+        } else {
+            self.numbers.insert(replica_node.node, number);
+        }
+        self.by_number.push(replica_node);
+        Ok(())
+    }
+
+    #[inline]
+    fn get(&self, number: u16) -> &ReplicaNode {
+        &self.by_number[usize::from(number)]
     }
 
     fn get_mut(&mut self, number: u16) -> &mut ReplicaNode {
@@ -156,11 +218,8 @@ impl Directory {
         let mut position = 0;
         self.table.find_each(fingerprints, |range, replicas| {
             for bits in replicas {
-                let replica_node = &self.replica_nodes.by_number[usize::from(bits.node_number())];
-                if range < usize::from(replica_node.synced_ranges) {
-                    let (node, incarnation, tiers) =
-                        (replica_node.node, replica_node.incarnation, bits.tiers());
-                    visit(position, Replica { node, incarnation, tiers });
+                if let Some(replica) = self.replica_nodes.valid_replica(*bits, range) {
+                    visit(position, replica);
                 }
             }
             position += 1;
@@ -182,15 +241,15 @@ impl Directory {
     /// Every node that has reported, with its current incarnation and its number of replicas, each on one tier.
     pub(crate) fn replica_nodes(&self) -> impl Iterator<Item = (NodeId, Incarnation, u64)> {
         self.replica_nodes.numbers.iter().map(|(node, number)| {
-            let replica_node = &self.replica_nodes.by_number[usize::from(*number)];
+            let replica_node = self.replica_nodes.get(*number);
             (*node, replica_node.incarnation, replica_node.replica_count())
         })
     }
 
     /// The sequence number that the next report of an incarnation must have; zero before its first report.
     pub(crate) fn next_sequence(&self, node: NodeId, incarnation: Incarnation) -> u64 {
-        let known = self.replica_nodes.find(node).filter(|known| known.incarnation == incarnation);
-        known.map_or(0, |known| known.next_sequence)
+        let progress = self.replica_nodes.progress(node);
+        if progress.incarnation == incarnation { progress.next_sequence } else { 0 }
     }
 
     /// Payload bytes of a node's replicas on a tier.
@@ -208,54 +267,49 @@ impl Directory {
     pub(crate) fn memory_bytes(&self) -> u64 {
         // A node usually has digests for two tiers.
         let node_bytes = size_of::<ReplicaNode>() + 2 * RANGES * size_of::<u64>();
-        (self.table.memory_bytes() + self.replica_nodes.numbers.len() * node_bytes) as u64
+        let node_count = self.replica_nodes.numbers.len();
+        (self.table.memory_bytes() + node_count * node_bytes) as u64
     }
 
     /// Number of pages, each with up to 256 blocks. Pages differ between the copies of a group.
     pub(crate) fn page_count(&self) -> usize {
-        self.table.blocks.slots() / run_page::PAGE_SLOTS
+        self.table.blocks.page_count()
     }
 
     /// The pages that may have replicas of a node.
     pub(crate) fn pages_of(&self, node: NodeId) -> Vec<usize> {
-        self.replica_nodes
-            .number(node)
-            .into_iter()
-            .flat_map(|number| self.table.blocks.pages_of(number))
-            .collect()
+        let Some(number) = self.replica_nodes.number(node) else { return Vec::new() };
+        self.table.blocks.pages_of(number).collect()
     }
 
     /// Calls `visit` for each run of blocks in a page. Replicas of an earlier incarnation are skipped.
     pub(crate) fn for_each_run(&self, page: usize, mut visit: impl FnMut(ListedRun)) {
-        for (_, hashes, run) in self.table.blocks.runs(page) {
-            let on_nodes = run
-                .replicas()
-                .iter()
-                .map(|bits| (&self.replica_nodes.by_number[usize::from(bits.node_number())], bits.tiers()));
-            // During a resync, the range of each block decides whether a replica is valid.
-            let is_uniform = on_nodes.clone().all(|(on, _)| usize::from(on.synced_ranges) == RANGES);
-            for hashes in hashes.chunks(if is_uniform { hashes.len() } else { 1 }) {
-                let valid =
-                    on_nodes.clone().filter(|(on, _)| range_of(hashes[0]) < usize::from(on.synced_ranges));
+        let nodes = &self.replica_nodes;
+        for StoredRun { hashes, run, .. } in self.table.blocks.runs(page) {
+            // During a resync, the range of each block decides whether a replica is valid, so each block is visited alone.
+            let are_nodes_synced =
+                run.replicas().iter().all(|bits| nodes.get(bits.node_number()).is_synced());
+            let blocks_per_visit = if are_nodes_synced { hashes.len() } else { 1 };
+
+            for hashes in hashes.chunks(blocks_per_visit) {
+                let range = range_of(hashes[0]);
+                let replicas = run.replicas().iter().filter_map(|bits| nodes.valid_replica(*bits, range));
                 visit(ListedRun {
                     first: stored_fingerprint(run.namespace, hashes[0]),
                     blocks: hashes.len() as u64,
                     payload_len: run.payload_len,
-                    replicas: valid
-                        .map(|(on, tiers)| Replica { node: on.node, incarnation: on.incarnation, tiers })
-                        .collect(),
+                    replicas: replicas.collect(),
                 });
             }
         }
     }
 
+    /// Applies a command. The replicated time must have advanced to its stamp.
     pub(super) fn apply(&mut self, body: &Body) -> v1::Outcome {
         match body {
             Body::BlockReport(report) => self.report(report),
             Body::ResyncNode(resync) => self.resync(resync),
-            Body::PurgeReplicas(purge) => {
-                self.purge(NodeId(purge.node_id), Incarnation(purge.incarnation), purge.forget_node)
-            }
+            Body::PurgeReplicas(purge) => self.purge(purge),
             _ => {
                 let has_live_replica = self.has_live_replica(body);
                 self.expiring.apply(body, has_live_replica)
@@ -272,23 +326,20 @@ impl Directory {
     fn has_live_replica(&self, body: &Body) -> bool {
         let Body::ClaimPrefill(claim) = body else { return false };
         let Some(id) = block_id(claim.namespace_id, &claim.key) else { return false };
-        self.replicas(&id).into_iter().any(|replica| {
-            let is_dead = |dead_node: &v1::NodeIncarnation| {
-                dead_node.node_id == replica.node.0 && dead_node.incarnation == replica.incarnation.0
-            };
-            !claim.dead_nodes.iter().any(is_dead)
-        })
+        self.replicas(&id).iter().any(|replica| !is_named_dead(replica, claim))
     }
 
     /// Adds the replicas, by the totals of each node, to a digest of the state.
     pub(super) fn hash_state(&self, hasher: &mut impl Hasher) {
         for (node, number) in &self.replica_nodes.numbers {
-            let replica_node = &self.replica_nodes.by_number[usize::from(*number)];
+            let replica_node = self.replica_nodes.get(*number);
             hasher.write_u64(node.0);
             hasher.write_u64(replica_node.incarnation.0);
             hasher.write_u64(replica_node.next_sequence);
             for tier in 0..TIER_COUNT {
-                (0..RANGES).for_each(|range| hasher.write_u64(replica_node.digest(tier, range)));
+                for range in 0..RANGES {
+                    hasher.write_u64(replica_node.digest(tier, range));
+                }
             }
         }
     }
@@ -302,63 +353,87 @@ impl Directory {
         &mut self.expiring
     }
 
+    /// Applies a block report, if it is the next one of its node.
     fn report(&mut self, report: &v1::BlockReport) -> v1::Outcome {
         let Some(deltas) = unpack_runs(&report.runs) else {
             return refused(RefusalReason::Malformed, "the deltas of the report are malformed");
         };
-        if let Some(refused) = check_sequence(report.node_id, report.sequence) {
-            return refused;
+        if let Err(refusal) = check_sequence(report.node_id, report.sequence) {
+            return refusal;
         }
-        let node = NodeId(report.node_id);
-        let incarnation = Incarnation(report.incarnation);
-        let known = self.replica_nodes.find(node);
-        let (current, next) = known.map_or_else(Default::default, |replica_node| {
-            (replica_node.incarnation, replica_node.next_sequence)
-        });
-        if incarnation < current && !PlantedBug::OldIncarnationAccepted.is_on() {
-            return outcome::superseded(current);
+        if let Some(answer) = self.answer_if_out_of_order(report) {
+            return answer;
         }
-        let unknown = incarnation > current || next == 0;
-        if !unknown && report.sequence < next && !PlantedBug::DuplicateReportApplied.is_on() {
-            return outcome::report_applied(v1::ReportApplied {
-                next_sequence: next,
-                // The group does not remember whether it has skipped blocks of this report.
-                skipped_added: report.is_directory_full,
-                surplus_blocks: known.map_or(0, ReplicaNode::surplus_blocks),
-                new_blocks: 0,
-            });
-        }
-        let is_synced = known.is_some_and(|replica_node| usize::from(replica_node.synced_ranges) == RANGES);
-        if !report.reset {
-            if unknown || !is_synced {
-                return outcome::report_gap(0);
-            }
-            if report.sequence > next && !PlantedBug::GapAccepted.is_on() {
-                return outcome::report_gap(next);
-            }
-        }
-        let Some(number) = self.replica_nodes.number_or_add(node) else { return too_many_nodes() };
+
+        let Some(number) = self.replica_nodes.number_or_add(NodeId(report.node_id)) else {
+            return too_many_nodes();
+        };
         if report.reset {
             self.drop_all_replicas(number);
         }
         let replica_node = self.replica_nodes.get_mut(number);
-        replica_node.incarnation = incarnation;
+        replica_node.incarnation = Incarnation(report.incarnation);
         replica_node.next_sequence = report.sequence + 1;
         replica_node.synced_ranges = RANGES as u16;
         replica_node.update_share(report.is_directory_full);
+
         let blocks_max = replica_node.blocks_max(report.is_inventory);
-        let additions = self.change_all(number, deltas, blocks_max);
+        let additions = self.apply_deltas(number, deltas, blocks_max);
+
+        // The node evicts old blocks only for new ones, and only while the directory is full.
         let replaces_blocks = report.is_directory_full && !report.is_inventory;
         outcome::report_applied(v1::ReportApplied {
             next_sequence: report.sequence + 1,
             skipped_added: additions.skipped > 0,
-            surplus_blocks: self.replica_nodes.get_mut(number).surplus_blocks(),
+            surplus_blocks: self.replica_nodes.get(number).surplus_blocks(),
             new_blocks: if replaces_blocks { additions.new } else { 0 },
         })
     }
 
+    /// Returns the answer to a report that must not be applied, because it is outdated, repeated or too early.
+    fn answer_if_out_of_order(&self, report: &v1::BlockReport) -> Option<v1::Outcome> {
+        let node = NodeId(report.node_id);
+        let incarnation = Incarnation(report.incarnation);
+        let progress = self.replica_nodes.progress(node);
+
+        // A later incarnation has reported, or this one was purged (INV-FENCE).
+        let is_superseded = incarnation < progress.incarnation;
+        planted_bug!(OldIncarnationAccepted => let is_superseded = false);
+        if is_superseded {
+            return Some(outcome::superseded(progress.incarnation));
+        }
+
+        // A node repeats a report whose answer it has not received (INV-IDEMPOTENT).
+        let is_new_incarnation = progress.is_new_incarnation(incarnation);
+        let is_repeated = !is_new_incarnation && report.sequence < progress.next_sequence;
+        planted_bug!(DuplicateReportApplied => let is_repeated = false);
+        if is_repeated {
+            return Some(outcome::report_applied(v1::ReportApplied {
+                next_sequence: progress.next_sequence,
+                // The group does not remember whether it has skipped blocks of this report.
+                skipped_added: report.is_directory_full,
+                surplus_blocks: self.replica_nodes.find(node).map_or(0, ReplicaNode::surplus_blocks),
+                new_blocks: 0,
+            }));
+        }
+
+        // A reset discards all earlier reports, so it depends on none of them.
+        if report.reset {
+            return None;
+        }
+        let needs_resync = is_new_incarnation || progress.synced_ranges != RANGES;
+        if needs_resync {
+            return Some(outcome::report_gap(0));
+        }
+        planted_bug!(GapAccepted => return None);
+        if report.sequence > progress.next_sequence {
+            return Some(outcome::report_gap(progress.next_sequence));
+        }
+        None
+    }
+
     /// Applies the changes of a node in their order. While the node has `blocks_max` blocks, further blocks are skipped.
-    fn change_all(
+    fn apply_deltas(
         &mut self,
         number: u16,
         mut deltas: impl Iterator<Item = FingerprintDelta>,
@@ -369,21 +444,32 @@ impl Directory {
         let mut batch = Vec::with_capacity(PREFETCH_BLOCKS);
         let mut hashes = Vec::with_capacity(PREFETCH_BLOCKS);
         loop {
+            // The memory for a whole batch is prefetched before its first change, so that the accesses overlap.
+            batch.clear();
             batch.extend(deltas.by_ref().take(PREFETCH_BLOCKS));
             if batch.is_empty() {
                 return additions;
             }
+            hashes.clear();
             hashes.extend(batch.iter().map(|delta| hash(&delta.fingerprint)));
-            let slots = self.table.prefetch(&hashes);
-            for ((delta, hash), slot) in batch.drain(..).zip(hashes.drain(..)).zip(&slots) {
+            let probable_slots = self.table.prefetch(&hashes);
+
+            for (index, delta) in batch.iter().enumerate() {
                 let is_at_limit = replica_node.block_count >= blocks_max;
-                let tiers = |before| tiers_after(before, &delta, is_at_limit);
-                let change = self.table.change(&delta.fingerprint, *slot, number, delta.payload_len, tiers);
-                replica_node.update_counts(hash, change);
+                let change = self.table.change(
+                    &delta.fingerprint,
+                    probable_slots[index],
+                    number,
+                    delta.payload_len,
+                    |before| tiers_after(before, delta, is_at_limit),
+                );
+                replica_node.update_counts(hashes[index], change);
+
                 if !delta.added {
                     continue;
                 }
-                if change.after == 0 {
+                let is_listed = change.after != 0;
+                if !is_listed {
                     additions.skipped += 1;
                     continue;
                 }
@@ -395,62 +481,80 @@ impl Directory {
         }
     }
 
-    /// Fences the reports of a node up to this incarnation, and drops a part of its replicas. With `forget_node`, the
+    /// Fences the reports of a node up to an incarnation, and drops a part of its replicas. With `forget_node`, the
     /// node's record is removed once all replicas are dropped. If a late report arrives after that, the node is purged
     /// again.
-    fn purge(&mut self, node: NodeId, incarnation: Incarnation, forget_node: bool) -> v1::Outcome {
-        let fence = Incarnation(incarnation.0.saturating_add(1));
+    fn purge(&mut self, purge: &v1::PurgeReplicas) -> v1::Outcome {
+        let node = NodeId(purge.node_id);
         let Some(number) = self.replica_nodes.number(node) else { return outcome::purged(0, false) };
         let replica_node = self.replica_nodes.get_mut(number);
-        if replica_node.incarnation > fence
-            || (replica_node.incarnation == fence && replica_node.next_sequence != 0)
-        {
+
+        // A purge leaves the next incarnation without a sequence number. With a number, that incarnation has reported.
+        let next_incarnation = Incarnation(purge.incarnation.saturating_add(1));
+        let has_next_reported =
+            replica_node.incarnation == next_incarnation && replica_node.next_sequence != 0;
+        let is_outdated = has_next_reported || replica_node.incarnation > next_incarnation;
+        if is_outdated {
             return outcome::purged(0, false);
         }
+
         // Reports of the purged incarnation that are still in flight must be refused.
-        replica_node.incarnation = fence;
+        replica_node.incarnation = next_incarnation;
         replica_node.next_sequence = 0;
         replica_node.synced_ranges = 0;
         replica_node.share_blocks = None;
-        let before = replica_node.replica_count();
-        let has_blocks = |replica_node: &ReplicaNode, range| {
-            (0..TIER_COUNT).any(|tier| replica_node.digest(tier, range) != 0)
-        };
-        let ranges: Vec<usize> =
-            (0..RANGES).filter(|range| has_blocks(replica_node, *range)).take(PURGE_RANGES).collect();
-        let mut wanted = [0; RANGES];
-        ranges.iter().for_each(|range| wanted[*range] = ALL_TIERS);
-        self.drop_replicas(number, &self.table.replicas_of(number, &wanted));
-        if ranges.len() < PURGE_RANGES && self.replica_nodes.get_mut(number).replica_count() > 0 {
-            // A range whose digests add up to zero by chance looks empty, so all blocks are visited once at the end.
-            self.drop_all_replicas(number);
-        }
-        let after = self.replica_nodes.get_mut(number).replica_count();
-        if forget_node && after == 0 {
+
+        let replicas_before = replica_node.replica_count();
+        self.drop_next_ranges(number);
+        let replicas_after = self.replica_nodes.get(number).replica_count();
+        let has_more = replicas_after > 0;
+        if purge.forget_node && !has_more {
             self.replica_nodes.remove(node);
         }
-        outcome::purged(before - after, after > 0)
+        outcome::purged(replicas_before - replicas_after, has_more)
     }
 
-    /// Drops tiers of a node's replicas, each given by its slot, hash and tiers.
-    fn drop_replicas(&mut self, number: u16, replicas: &[(u32, u64, u8)]) {
+    /// Drops the replicas of a node in the first [`PURGE_RANGES`] ranges in which it has any.
+    fn drop_next_ranges(&mut self, number: u16) {
+        let replica_node = self.replica_nodes.get(number);
+        let filled_ranges = (0..RANGES).filter(|range| replica_node.has_digest_in(*range));
+        let mut tiers_by_range = [0; RANGES];
+        let mut range_count = 0;
+        for range in filled_ranges.take(PURGE_RANGES) {
+            tiers_by_range[range] = ALL_TIERS;
+            range_count += 1;
+        }
+        let replicas = self.table.replicas_of(number, &tiers_by_range);
+        self.drop_replicas(number, &replicas);
+
+        // A range whose digests add up to zero by chance looks empty, so all blocks are visited once at the end.
+        let is_last_step = range_count < PURGE_RANGES;
+        if is_last_step {
+            self.drop_all_replicas(number);
+        }
+    }
+
+    /// Drops the given tiers of a node's replicas, and updates the totals of the node.
+    fn drop_replicas(&mut self, number: u16, replicas: &[SlotReplica]) {
         let replica_node = self.replica_nodes.get_mut(number);
         self.table.drop_replicas(number, replicas, |hash, change| replica_node.update_counts(hash, change));
     }
 
     /// Drops all replicas of a node.
     fn drop_all_replicas(&mut self, number: u16) {
-        if self.replica_nodes.get_mut(number).replica_count() > 0 {
-            self.drop_replicas(number, &self.table.replicas_of(number, &[ALL_TIERS; RANGES]));
+        if self.replica_nodes.get(number).replica_count() == 0 {
+            return;
         }
+        let replicas = self.table.replicas_of(number, &[ALL_TIERS; RANGES]);
+        self.drop_replicas(number, &replicas);
     }
 
     /// Begins a snapshot of the current blocks. `number` must be new. An earlier snapshot that is unfinished cannot be
     /// continued.
     pub(super) fn begin_snapshot(&mut self, number: u64) -> SnapshotCursor {
         self.table.blocks.begin_shadow_copy();
-        self.snapshot = number;
-        SnapshotCursor { snapshot: number }
+        self.snapshot_number = number;
+        SnapshotCursor { snapshot_number: number }
     }
 
     /// Appends the next blocks of the snapshot, from about `slots_max` slots. Returns false if there are no more.
@@ -460,7 +564,7 @@ impl Directory {
         slots_max: u32,
         out: &mut Vec<u8>,
     ) -> Result<bool, SnapshotSuperseded> {
-        if cursor.snapshot != self.snapshot {
+        if cursor.snapshot_number != self.snapshot_number {
             return Err(SnapshotSuperseded);
         }
         Ok(self.table.blocks.write_shadow_copy(slots_max, out))
@@ -469,7 +573,7 @@ impl Directory {
     /// Ends a snapshot, whether it was written or not, unless another one was begun. Returns the preserved blocks,
     /// because freeing them may take long.
     pub(super) fn end_snapshot(&mut self, cursor: &SnapshotCursor) -> Option<ShadowCopy> {
-        if cursor.snapshot != self.snapshot {
+        if cursor.snapshot_number != self.snapshot_number {
             return None;
         }
         self.table.blocks.end_shadow_copy()
@@ -480,11 +584,16 @@ impl Directory {
         while !bytes.is_empty() {
             let (run, hashes) = BlockRun::decode(&mut bytes)?;
             for bits in run.replicas() {
-                let replica_node = self.replica_nodes.by_number.get_mut(usize::from(bits.node_number()));
-                let replica_node = replica_node.filter(|replica_node| replica_node.node != NO_NODE);
-                let replica_node = replica_node.ok_or(RecordError("a replica of an unknown node"))?;
+                let replica_node = match self.replica_nodes.by_number.get_mut(usize::from(bits.node_number()))
+                {
+                    Some(replica_node) if replica_node.node != NO_NODE => replica_node,
+                    _ => return Err(RecordError("a replica of an unknown node")),
+                };
+                // The totals of a node are not in its record. They follow from its blocks.
                 let change = TierChange { before: 0, after: bits.tiers(), payload_len: run.payload_len };
-                hashes.iter().for_each(|hash| replica_node.update_counts(u64::from_le_bytes(*hash), change));
+                for hash in hashes {
+                    replica_node.update_counts(u64::from_le_bytes(*hash), change);
+                }
             }
             self.table.restore(&run, hashes)?;
         }
@@ -498,11 +607,15 @@ impl Directory {
         replica_nodes.chain(self.expiring.record_keys()).collect()
     }
 
+    /// Appends the value of a record to `out`. Returns false if there is no such record.
     pub(super) fn read_record(&self, key: &RecordKey, out: &mut Vec<u8>) -> bool {
         match key {
             RecordKey::ReplicaNode(number) => {
-                let replica_node = self.replica_nodes.by_number.get(usize::from(*number));
-                replica_node.map(|replica_node| replica_node.write(out)).is_some()
+                let Some(replica_node) = self.replica_nodes.by_number.get(usize::from(*number)) else {
+                    return false;
+                };
+                replica_node.write(out);
+                true
             }
             _ => self.expiring.read_record(key, out),
         }
@@ -511,20 +624,7 @@ impl Directory {
     pub(super) fn restore(&mut self, key: RecordKey, value: &[u8]) -> Result<(), RecordError> {
         match key {
             RecordKey::Blocks => self.restore_blocks(value),
-            RecordKey::ReplicaNode(number) => {
-                let replica_node = ReplicaNode::read(value)?;
-                let is_next =
-                    usize::from(number) == self.replica_nodes.by_number.len() && number < REPLICA_NODES_MAX;
-                let is_new = match replica_node.node {
-                    NO_NODE => self.replica_nodes.free.insert(number),
-                    node => self.replica_nodes.numbers.insert(node, number).is_none(),
-                };
-                if !is_next || !is_new {
-                    return Err(RecordError("a node out of order"));
-                }
-                self.replica_nodes.by_number.push(replica_node);
-                Ok(())
-            }
+            RecordKey::ReplicaNode(number) => self.replica_nodes.restore(number, value),
             _ => self.expiring.restore(key, value),
         }
     }
@@ -554,9 +654,24 @@ fn tiers_after(before: u8, delta: &FingerprintDelta, is_at_limit: bool) -> u8 {
     before | tier_bit(delta.tier)
 }
 
-fn check_sequence(node_id: u64, sequence: u64) -> Option<v1::Outcome> {
-    let is_bad = sequence == 0 || sequence == u64::MAX || node_id == 0;
-    is_bad.then(|| refused(RefusalReason::Malformed, "a report needs a node id and a sequence number from 1"))
+/// Whether the proposer of a claim has named the incarnation of this replica as dead.
+fn is_named_dead(replica: &Replica, claim: &v1::ClaimPrefill) -> bool {
+    claim
+        .dead_nodes
+        .iter()
+        .any(|dead| dead.node_id == replica.node.0 && dead.incarnation == replica.incarnation.0)
+}
+
+/// Refuses the numbers that a report must not have. Zero marks a free node number or an incarnation without reports, and
+/// the highest sequence number has no successor.
+fn check_sequence(node_id: u64, sequence: u64) -> Result<(), v1::Outcome> {
+    if node_id == NO_NODE.0 || sequence == 0 || sequence == u64::MAX {
+        return Err(refused(
+            RefusalReason::Malformed,
+            "a report needs a node id and a sequence number from 1",
+        ));
+    }
+    Ok(())
 }
 
 fn too_many_nodes() -> v1::Outcome {

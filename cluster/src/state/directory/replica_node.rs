@@ -7,8 +7,6 @@ use crate::state::record::RecordError;
 
 /// Number of tiers on which a replica can be.
 pub(super) const TIER_COUNT: usize = Tier::ALL.len();
-/// Size of a record without its optional last field, the share.
-const RECORD_BYTES: usize = 8 + 8 + 8 + 2;
 /// Blocks that a node may add to a full group without evicting others, so that a node without listed blocks can share some
 /// too. They take about 60 KiB.
 pub(in crate::state) const GROWTH_BLOCKS: u64 = 4_096;
@@ -59,7 +57,12 @@ impl ReplicaNode {
         self.tiers.iter().map(|tier| tier.blocks).sum()
     }
 
-    /// Updates the share before a report is applied.
+    /// Whether the current incarnation has compared or reported all ranges.
+    pub(super) fn is_synced(&self) -> bool {
+        usize::from(self.synced_ranges) == RANGES
+    }
+
+    /// Updates the share before a report is applied. The first report that finds the directory full sets it.
     pub(super) fn update_share(&mut self, is_directory_full: bool) {
         if !is_directory_full {
             self.share_blocks = None;
@@ -70,7 +73,7 @@ impl ReplicaNode {
         self.share_blocks = Some(share.min(self.block_count + SURPLUS_BLOCKS_MAX));
     }
 
-    /// Returns the number of blocks from which a report adds no further block.
+    /// Returns the number of listed blocks at which the group skips further blocks of a report.
     pub(super) fn blocks_max(&self, is_inventory: bool) -> u64 {
         match self.share_blocks {
             None => u64::MAX,
@@ -82,7 +85,8 @@ impl ReplicaNode {
 
     /// Returns the number of listed blocks beyond the share.
     pub(super) fn surplus_blocks(&self) -> u64 {
-        self.share_blocks.map_or(0, |share| self.block_count.saturating_sub(share))
+        let Some(share) = self.share_blocks else { return 0 };
+        self.block_count.saturating_sub(share)
     }
 
     /// Returns the payload bytes of the node's replicas on a tier.
@@ -95,33 +99,36 @@ impl ReplicaNode {
         self.tiers[tier].digests.as_ref().map_or(0, |digests| digests[range])
     }
 
+    /// Whether the digest of a range is not zero on some tier, which shows that the node has blocks there.
+    pub(super) fn has_digest_in(&self, range: usize) -> bool {
+        (0..TIER_COUNT).any(|tier| self.digest(tier, range) != 0)
+    }
+
     /// Updates the totals after a change of one block.
     #[inline]
-    pub(super) fn update_counts(&mut self, hash: u64, TierChange { before, after, payload_len }: TierChange) {
-        if before == 0 && after != 0 {
+    pub(super) fn update_counts(&mut self, hash: u64, change: TierChange) {
+        if change.before == 0 && change.after != 0 {
             self.block_count += 1;
-        } else if before != 0 && after == 0 {
+        } else if change.before != 0 && change.after == 0 {
             self.block_count -= 1;
         }
+
         let range = range_of(hash);
         let digest = digest(hash);
-        for (position, tier) in self.tiers.iter_mut().enumerate() {
-            let bit = 1 << position;
-            match (before & bit != 0, after & bit != 0) {
-                (false, true) => {
-                    tier.blocks += 1;
-                    tier.bytes += u64::from(payload_len);
-                    let digests = tier.digests.get_or_insert_with(|| Box::new([0; RANGES]));
-                    digests[range] = digests[range].wrapping_add(digest);
+        let added_tiers = change.after & !change.before;
+        let removed_tiers = change.before & !change.after;
+        for (tier, usage) in self.tiers.iter_mut().enumerate() {
+            if has_tier(added_tiers, tier) {
+                usage.blocks += 1;
+                usage.bytes += u64::from(change.payload_len);
+                let digests = usage.digests.get_or_insert_with(|| Box::new([0; RANGES]));
+                digests[range] = digests[range].wrapping_add(digest);
+            } else if has_tier(removed_tiers, tier) {
+                usage.blocks -= 1;
+                usage.bytes -= u64::from(change.payload_len);
+                if let Some(digests) = &mut usage.digests {
+                    digests[range] = digests[range].wrapping_sub(digest);
                 }
-                (true, false) => {
-                    tier.blocks -= 1;
-                    tier.bytes -= u64::from(payload_len);
-                    if let Some(digests) = &mut tier.digests {
-                        digests[range] = digests[range].wrapping_sub(digest);
-                    }
-                }
-                _ => {}
             }
         }
     }
@@ -140,23 +147,29 @@ impl ReplicaNode {
     /// Decodes a record that [`Self::write`] wrote.
     pub(super) fn read(bytes: &[u8]) -> Result<Self, RecordError> {
         const WRONG_LENGTH: RecordError = RecordError("a node record of the wrong length");
-        let (bytes, rest) = bytes.split_first_chunk::<RECORD_BYTES>().ok_or(WRONG_LENGTH)?;
-        let share_blocks = match rest.as_chunks::<8>() {
-            ([], []) => None,
-            ([share], []) => Some(u64::from_le_bytes(*share)),
-            _ => return Err(WRONG_LENGTH),
+        let (node, rest) = bytes.split_first_chunk::<8>().ok_or(WRONG_LENGTH)?;
+        let (incarnation, rest) = rest.split_first_chunk::<8>().ok_or(WRONG_LENGTH)?;
+        let (next_sequence, rest) = rest.split_first_chunk::<8>().ok_or(WRONG_LENGTH)?;
+        let (synced_ranges, rest) = rest.split_first_chunk::<2>().ok_or(WRONG_LENGTH)?;
+        // The last field is optional.
+        let share_blocks = if rest.is_empty() {
+            None
+        } else {
+            let share = rest.try_into().map_err(|_| WRONG_LENGTH)?;
+            Some(u64::from_le_bytes(share))
         };
-        let [node, incarnation, next_sequence] = [0, 8, 16].map(|at| {
-            let mut number = [0; 8];
-            number.copy_from_slice(&bytes[at..at + 8]);
-            u64::from_le_bytes(number)
-        });
-        let synced_ranges = u16::from_le_bytes([bytes[24], bytes[25]]);
+
+        let synced_ranges = u16::from_le_bytes(*synced_ranges);
         if usize::from(synced_ranges) > RANGES {
             return Err(RecordError("a node with more ranges than exist"));
         }
-        let incarnation = Incarnation(incarnation);
-        Ok(Self { incarnation, next_sequence, synced_ranges, share_blocks, ..Self::new(NodeId(node)) })
+        Ok(Self {
+            incarnation: Incarnation(u64::from_le_bytes(*incarnation)),
+            next_sequence: u64::from_le_bytes(*next_sequence),
+            synced_ranges,
+            share_blocks,
+            ..Self::new(NodeId(u64::from_le_bytes(*node)))
+        })
     }
 }
 
@@ -164,4 +177,10 @@ impl ReplicaNode {
 #[inline]
 pub(super) fn tier_index(tier: Tier) -> usize {
     tier as usize - 1
+}
+
+/// Whether the bits in `tiers` include that of the tier with this index.
+#[inline]
+pub(super) fn has_tier(tiers: u8, tier_index: usize) -> bool {
+    tiers & (1 << tier_index) != 0
 }

@@ -6,111 +6,106 @@
 
 use std::ops::Range;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::{BlockId, Fingerprint, Incarnation, NodeId, Tier, v1};
 use v1::RefusalReason;
 
-use super::block_table::{RANGES, digest, hash, range_of};
-use super::replica_node::{TIER_COUNT, tier_index};
+use super::block_table::{RANGES, SlotReplica, digest, hash, range_of};
+use super::replica_node::{ReplicaNode, TIER_COUNT, has_tier, tier_index};
 use super::{Directory, check_sequence, too_many_nodes};
-use crate::planted_bugs::PlantedBug;
 use crate::state::outcome::{self, refused};
 
 /// Smallest average number of blocks in a part, if a range has several parts.
 const PART_BLOCKS: u64 = 8;
 
 impl Directory {
-    /// Compares ranges with the digests of the node, and drops what differs. The first ranges begin the resync of an
-    /// incarnation.
+    /// Compares some ranges with the digests that a node has sent, drops the replicas in the parts that differ, and asks
+    /// the node to report those parts again. A command that starts with range zero begins the resync of an incarnation.
     pub(super) fn resync(&mut self, resync: &v1::ResyncNode) -> v1::Outcome {
-        if let Some(refused) = check_sequence(resync.node_id, resync.sequence) {
-            return refused;
+        if let Err(refusal) = check_sequence(resync.node_id, resync.sequence) {
+            return refusal;
         }
         let Some(reported) = NodeDigests::read(resync) else {
             return refused(RefusalReason::Malformed, "the digests of the resync are malformed");
         };
-        let (node, incarnation) = (NodeId(resync.node_id), Incarnation(resync.incarnation));
-        let (first, ranges) = (reported.ranges.start, reported.ranges.clone());
-        let known = self.replica_nodes.find(node);
-        let (current, next, synced_ranges) = known
-            .map_or((Incarnation::default(), 0, 0), |h| (h.incarnation, h.next_sequence, h.synced_ranges));
-        if incarnation < current {
-            return outcome::superseded(current);
+
+        let node = NodeId(resync.node_id);
+        let incarnation = Incarnation(resync.incarnation);
+        let progress = self.replica_nodes.progress(node);
+        if incarnation < progress.incarnation {
+            return outcome::superseded(progress.incarnation);
         }
-        let unknown = incarnation > current || next == 0;
-        let is_repeated = !unknown && resync.sequence < next;
-        if !is_repeated
-            && first > 0
-            && (unknown || resync.sequence > next || first != usize::from(synced_ranges))
-        {
+        let has_reported = !progress.is_new_incarnation(incarnation);
+        let is_repeated = has_reported && resync.sequence < progress.next_sequence;
+        let begins_resync = reported.ranges.start == 0;
+        let continues_resync = has_reported
+            && resync.sequence == progress.next_sequence
+            && reported.ranges.start == progress.synced_ranges;
+        if !(is_repeated || begins_resync || continues_resync) {
             return outcome::report_gap(0);
         }
+
         let Some(number) = self.replica_nodes.number_or_add(node) else { return too_many_nodes() };
-        let differing_tiers = self.compare(number, &reported, !is_repeated);
-        let mut differing = vec![Vec::new(); TIER_COUNT];
-        for (range, parts) in ranges.clone().zip(differing_tiers.chunks(reported.parts)) {
-            for (tier, differing) in differing.iter_mut().enumerate() {
-                // A part in which the node has no block is not requested, because the node has nothing to report there.
-                let is_wanted =
-                    |part: &usize| parts[*part] & 1 << tier != 0 && reported.digest(tier, range, *part) != 0;
-                let wanted = (0..parts.len()).filter(is_wanted);
-                differing.extend(wanted.map(|part| (range * reported.parts + part) as u32));
-            }
-        }
-        let replica_node = self.replica_nodes.get_mut(number);
-        let replicas = replica_node.replica_count();
+        let differences = self.compare(number, &reported);
+        let requested_parts = reported.parts_to_request(&differences.tiers_by_part);
+        // A repeated command is answered, but changes nothing (INV-IDEMPOTENT).
         if is_repeated {
-            return outcome::resynced(next, differing, replicas);
+            let replica_count = self.replica_nodes.get(number).replica_count();
+            return outcome::resynced(progress.next_sequence, requested_parts, replica_count);
         }
+
+        self.drop_differing_replicas(number, &reported, differences);
+        let replica_node = self.replica_nodes.get_mut(number);
         replica_node.incarnation = incarnation;
         replica_node.next_sequence = resync.sequence + 1;
-        replica_node.synced_ranges = ranges.end as u16;
-        if ranges.end == RANGES {
-            self.confirm_replicas_of(node);
+        replica_node.synced_ranges = reported.ranges.end as u16;
+        let replica_count = replica_node.replica_count();
+        if replica_node.is_synced() {
+            self.end_claims_on_blocks_of(node);
         }
-        outcome::resynced(resync.sequence + 1, differing, replicas)
+        outcome::resynced(resync.sequence + 1, requested_parts, replica_count)
     }
 
-    /// Returns, for each part of the reported ranges, the tiers on which the directory differs from the node. If the
-    /// sums of a whole range are equal, none of its parts differs. With `drops`, the differing replicas are dropped.
-    fn compare(&mut self, number: u16, reported: &NodeDigests, drops: bool) -> Vec<u8> {
-        let (replica_node, parts) = (&self.replica_nodes.by_number[usize::from(number)], reported.parts);
-        let mut wanted = [0; RANGES];
-        for range in reported.ranges.clone() {
-            let sum =
-                |tier| (0..parts).map(|part| reported.digest(tier, range, part)).fold(0, u64::wrapping_add);
-            wanted[range] = tiers_where(|tier| replica_node.digest(tier, range) != sum(tier));
-        }
-        let mut replicas = if replica_node.replica_count() > 0 {
-            self.table.replicas_of(number, &wanted)
+    /// Finds the parts in which the directory differs from the digests of a node.
+    fn compare(&self, number: u16, reported: &NodeDigests) -> ResyncDifferences {
+        // The directory keeps sums for whole ranges only. The sums of the parts are computed from the blocks, and only
+        // where a range differs.
+        let replica_node = self.replica_nodes.get(number);
+        let tiers_by_range = reported.compare_ranges(replica_node);
+        let replicas = if replica_node.replica_count() > 0 {
+            self.table.replicas_of(number, &tiers_by_range)
         } else {
             Vec::new()
         };
-        let position = |hash| (range_of(hash) - reported.ranges.start) * parts + part_of(hash, parts);
-        let mut sums = vec![[0u64; TIER_COUNT]; reported.ranges.len() * parts];
-        for (_, hash, tiers) in &replicas {
-            for (_, sum) in
-                sums[position(*hash)].iter_mut().enumerate().filter(|(tier, _)| tiers & 1 << tier != 0)
-            {
-                *sum = sum.wrapping_add(digest(*hash));
-            }
+        let listed_sums = reported.sums_by_part(&replicas);
+
+        let mut tiers_by_part = Vec::with_capacity(listed_sums.len());
+        for (position, sums) in listed_sums.iter().enumerate() {
+            let range = reported.ranges.start + position / reported.parts;
+            let differing_tiers = tiers_where(|tier| sums[tier] != reported.digest(tier, position));
+            tiers_by_part.push(differing_tiers & tiers_by_range[range]);
         }
-        let of_part = |(at, sums): (usize, &[u64; TIER_COUNT])| {
-            let range = reported.ranges.start + at / parts;
-            wanted[range] & tiers_where(|tier| sums[tier] != reported.digest(tier, range, at % parts))
-        };
-        let differing: Vec<u8> = sums.iter().enumerate().map(of_part).collect();
-        if drops && !PlantedBug::ResyncKeepsAll.is_on() {
-            replicas.retain_mut(|(_, hash, tiers)| {
-                *tiers &= differing[position(*hash)];
-                *tiers != 0
-            });
-            self.drop_replicas(number, &replicas);
-        }
-        differing
+        ResyncDifferences { tiers_by_part, replicas }
     }
 
-    /// Ends the claims on blocks that a returned node has.
-    fn confirm_replicas_of(&mut self, node: NodeId) {
+    /// Drops the replicas of a node from the tiers on which their parts differ.
+    fn drop_differing_replicas(
+        &mut self,
+        number: u16,
+        reported: &NodeDigests,
+        differences: ResyncDifferences,
+    ) {
+        planted_bug!(ResyncKeepsAll => return);
+        let ResyncDifferences { tiers_by_part, mut replicas } = differences;
+        for replica in &mut replicas {
+            replica.tiers &= tiers_by_part[reported.position_of(replica.hash)];
+        }
+        replicas.retain(|replica| replica.tiers != 0);
+        self.drop_replicas(number, &replicas);
+    }
+
+    /// Ends the claims on the blocks of a node that has finished its resync. The node does not report those blocks again.
+    fn end_claims_on_blocks_of(&mut self, node: NodeId) {
         let claimed: Vec<BlockId> = self.expiring.claims().blocks().copied().collect();
         for id in &claimed {
             if self.replicas(id).iter().any(|replica| replica.node == node) {
@@ -120,7 +115,15 @@ impl Directory {
     }
 }
 
-/// Digests that a node has sent for some ranges.
+/// The result of comparing the digests of a node with the directory.
+struct ResyncDifferences {
+    /// The bits of the tiers that differ, by the position of the part.
+    tiers_by_part: Vec<u8>,
+    /// The node's replicas in the ranges that differ, including those in equal parts.
+    replicas: Vec<SlotReplica>,
+}
+
+/// Digests that a node has sent for some ranges. The *position* of a part counts from the first of these ranges.
 struct NodeDigests {
     ranges: Range<usize>,
     /// Parts of each range.
@@ -130,43 +133,104 @@ struct NodeDigests {
 }
 
 impl NodeDigests {
+    /// Reads the digests of a command. Returns `None` if they are malformed.
     fn read(resync: &v1::ResyncNode) -> Option<Self> {
-        let (first, count) = (resync.first_range as usize, resync.ranges as usize);
-        let parts = resync.parts as usize;
-        if count == 0
-            || first.checked_add(count)? > RANGES
-            || !parts.is_power_of_two()
-            || parts > InventoryDigests::PARTS_MAX
-        {
+        let first_range = resync.first_range as usize;
+        let ranges = first_range..first_range.checked_add(resync.ranges as usize)?;
+        if ranges.is_empty() || ranges.end > RANGES {
             return None;
         }
+        let parts = resync.parts as usize;
+        if !parts.is_power_of_two() || parts > InventoryDigests::PARTS_MAX {
+            return None;
+        }
+
         let mut digests = [const { Vec::new() }; TIER_COUNT];
-        for tier in &resync.tiers {
-            let at = usize::try_from(tier.tier).ok()?.checked_sub(1).filter(|at| *at < TIER_COUNT)?;
-            let (words, rest) = tier.digests.as_chunks::<8>();
-            if !rest.is_empty() || words.len() != count * parts {
+        for tier_digests in &resync.tiers {
+            let tier_number = u8::try_from(tier_digests.tier).ok()?;
+            let tier = Tier::from_wire(tier_number)?;
+            let (words, rest) = tier_digests.digests.as_chunks::<8>();
+            if !rest.is_empty() || words.len() != ranges.len() * parts {
                 return None;
             }
-            digests[at] = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
+            digests[tier_index(tier)] = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
         }
-        Some(Self { ranges: first..first + count, parts, digests })
+        Some(Self { ranges, parts, digests })
     }
 
-    fn digest(&self, tier: usize, range: usize, part: usize) -> u64 {
-        let at = (range - self.ranges.start) * self.parts + part;
-        self.digests[tier].get(at).copied().unwrap_or(0)
+    /// The digest of the part at `position`, on the tier with this index; zero if the node has no blocks there.
+    fn digest(&self, tier: usize, position: usize) -> u64 {
+        self.digests[tier].get(position).copied().unwrap_or(0)
+    }
+
+    /// The sum of the digests of all parts of a range, on the tier with this index.
+    fn range_digest(&self, tier: usize, range: usize) -> u64 {
+        let first_position = (range - self.ranges.start) * self.parts;
+        let positions = first_position..first_position + self.parts;
+        positions.map(|position| self.digest(tier, position)).fold(0, u64::wrapping_add)
+    }
+
+    /// The position of the part to which a block belongs. The block must be in one of the ranges.
+    fn position_of(&self, hash: u64) -> usize {
+        (range_of(hash) - self.ranges.start) * self.parts + part_of(hash, self.parts)
+    }
+
+    /// Returns, for each range of the group, the bits of the tiers on which these digests differ from the directory's.
+    fn compare_ranges(&self, replica_node: &ReplicaNode) -> [u8; RANGES] {
+        let mut tiers_by_range = [0; RANGES];
+        for range in self.ranges.clone() {
+            tiers_by_range[range] =
+                tiers_where(|tier| replica_node.digest(tier, range) != self.range_digest(tier, range));
+        }
+        tiers_by_range
+    }
+
+    /// Adds up the digests of replicas, by the position of their part and the index of their tier.
+    fn sums_by_part(&self, replicas: &[SlotReplica]) -> Vec<[u64; TIER_COUNT]> {
+        let mut sums_by_part = vec![[0_u64; TIER_COUNT]; self.ranges.len() * self.parts];
+        for replica in replicas {
+            let sums = &mut sums_by_part[self.position_of(replica.hash)];
+            for (tier, sum) in sums.iter_mut().enumerate() {
+                if has_tier(replica.tiers, tier) {
+                    *sum = sum.wrapping_add(digest(replica.hash));
+                }
+            }
+        }
+        sums_by_part
+    }
+
+    /// Returns, for each tier, the parts that the node must report again, numbered across all ranges of the group.
+    fn parts_to_request(&self, differing_tiers_by_part: &[u8]) -> Vec<Vec<u32>> {
+        let first_part = self.ranges.start * self.parts;
+        let mut parts_by_tier = vec![Vec::new(); TIER_COUNT];
+        for (position, differing_tiers) in differing_tiers_by_part.iter().enumerate() {
+            for (tier, parts) in parts_by_tier.iter_mut().enumerate() {
+                // A part in which the node has no block is not requested, because the node has nothing to report there.
+                if has_tier(*differing_tiers, tier) && self.digest(tier, position) != 0 {
+                    parts.push((first_part + position) as u32);
+                }
+            }
+        }
+        parts_by_tier
     }
 }
 
 /// The bits of the tiers whose indexes `is_chosen` accepts.
 fn tiers_where(is_chosen: impl Fn(usize) -> bool) -> u8 {
-    (0..TIER_COUNT).fold(0, |tiers, tier| tiers | u8::from(is_chosen(tier)) << tier)
+    let mut tiers = 0;
+    for tier in 0..TIER_COUNT {
+        if is_chosen(tier) {
+            tiers |= 1 << tier;
+        }
+    }
+    tiers
 }
 
 /// The part of its range to which a block with this hash belongs. The first byte of the hash determines the range, the
 /// second one the part.
 fn part_of(hash: u64, parts: usize) -> usize {
-    (hash >> 48) as usize % InventoryDigests::PARTS_MAX * parts / InventoryDigests::PARTS_MAX
+    let second_byte = (hash >> 48) as usize % InventoryDigests::PARTS_MAX;
+    second_byte * parts / InventoryDigests::PARTS_MAX
 }
 
 /// Digests of a node's inventory, for each tier and each part of each range.
@@ -176,7 +240,8 @@ pub(crate) struct InventoryDigests {
     parts: usize,
     /// The digests of each tier; empty before the first block on that tier.
     tiers: [Vec<u64>; TIER_COUNT],
-    blocks: u64,
+    /// Number of replicas, each on one tier.
+    replica_count: u64,
 }
 
 impl InventoryDigests {
@@ -187,28 +252,35 @@ impl InventoryDigests {
 
     /// Creates the digests of an empty inventory, with `parts` parts of each range. `parts` must be a power of two.
     pub(crate) fn new(parts: usize) -> Self {
-        Self { parts: parts.clamp(1, Self::PARTS_MAX), tiers: [const { Vec::new() }; TIER_COUNT], blocks: 0 }
+        Self {
+            parts: parts.clamp(1, Self::PARTS_MAX),
+            tiers: [const { Vec::new() }; TIER_COUNT],
+            replica_count: 0,
+        }
     }
 
     /// Adds a block on a tier. Each combination may be added once.
     pub(crate) fn add(&mut self, id: &BlockId, tier: Tier) {
-        let (fingerprint, at) = (Fingerprint::of(id), self.part_index(id) as usize);
+        let block_digest = digest(hash(&Fingerprint::of(id)));
+        let part = self.part_index(id) as usize;
+
         let sums = &mut self.tiers[tier_index(tier)];
         if sums.is_empty() {
             sums.resize(RANGES * self.parts, 0);
         }
-        sums[at] = sums[at].wrapping_add(digest(hash(&fingerprint)));
-        self.blocks += 1;
+        sums[part] = sums[part].wrapping_add(block_digest);
+        self.replica_count += 1;
     }
 
     /// Reduces the number of parts until each has several blocks on average.
     pub(crate) fn coarsened(mut self) -> Self {
-        let wanted = self.blocks / (RANGES as u64 * PART_BLOCKS);
-        while self.parts > 1 && self.parts as u64 > wanted {
+        let parts_max = self.replica_count / (RANGES as u64 * PART_BLOCKS);
+        while self.parts > 1 && self.parts as u64 > parts_max {
+            // Each two neighbouring parts become one, whose digest is the sum of theirs.
             self.parts /= 2;
             for sums in &mut self.tiers {
-                let halves = sums.as_chunks::<2>().0;
-                *sums = halves.iter().map(|[low, high]| low.wrapping_add(*high)).collect();
+                let (pairs, _) = sums.as_chunks::<2>();
+                *sums = pairs.iter().map(|[low, high]| low.wrapping_add(*high)).collect();
             }
         }
         self
@@ -216,7 +288,7 @@ impl InventoryDigests {
 
     /// Number of replicas in the inventory, each on one tier.
     pub(crate) fn replica_count(&self) -> u64 {
-        self.blocks
+        self.replica_count
     }
 
     /// Parts of each range.
@@ -229,24 +301,25 @@ impl InventoryDigests {
         Self::part_index_in(id, self.parts)
     }
 
-    /// Like [`Self::part_index`], for ranges with `parts` parts.
+    /// The part to which a block belongs, numbered across all ranges, if each range has `parts` parts.
     pub(crate) fn part_index_in(id: &BlockId, parts: usize) -> u32 {
         let hash = hash(&Fingerprint::of(id));
         (range_of(hash) * parts + part_of(hash, parts)) as u32
     }
 
-    /// The digests of some ranges, as a command contains them.
+    /// The digests of some ranges, as a command contains them. Tiers without blocks in these ranges are left out.
     pub(crate) fn tiers(&self, ranges: Range<usize>) -> Vec<v1::TierDigests> {
-        let of_ranges = ranges.start * self.parts..ranges.end * self.parts;
-        let tiers = Tier::ALL.into_iter().zip(&self.tiers);
-        let tiers = tiers.filter_map(|(tier, sums)| Some((tier, sums.get(of_ranges.clone())?)));
-        let filled = tiers.filter(|(_, sums)| sums.iter().any(|sum| *sum != 0));
-        filled
-            .map(|(tier, sums)| v1::TierDigests {
-                tier: i32::from(tier as u8),
-                digests: sums.iter().flat_map(|sum| sum.to_le_bytes()).collect::<Vec<_>>().into(),
-            })
-            .collect()
+        let parts = ranges.start * self.parts..ranges.end * self.parts;
+        let mut tiers = Vec::new();
+        for (tier, all_sums) in Tier::ALL.into_iter().zip(&self.tiers) {
+            let Some(sums) = all_sums.get(parts.clone()) else { continue };
+            if sums.iter().all(|sum| *sum == 0) {
+                continue;
+            }
+            let digests: Vec<u8> = sums.iter().flat_map(|sum| sum.to_le_bytes()).collect();
+            tiers.push(v1::TierDigests { tier: i32::from(tier as u8), digests: digests.into() });
+        }
+        tiers
     }
 }
 
@@ -254,7 +327,9 @@ impl InventoryDigests {
 impl FromIterator<hearth_proto::BlockDelta> for InventoryDigests {
     fn from_iter<I: IntoIterator<Item = hearth_proto::BlockDelta>>(inventory: I) -> Self {
         let mut digests = Self::new(1);
-        inventory.into_iter().for_each(|delta| digests.add(&delta.id, delta.tier));
+        for delta in inventory {
+            digests.add(&delta.id, delta.tier);
+        }
         digests
     }
 }

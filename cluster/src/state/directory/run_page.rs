@@ -1,4 +1,6 @@
 //! The runs of 256 adjacent slots: a run-length encoding of everything about their blocks except the hashes.
+//!
+//! The *offset* of a slot counts from the beginning of its page. The *position* of a run counts the runs before it.
 
 use std::ops::Range;
 
@@ -6,6 +8,7 @@ use hearth_proto::prefetch;
 
 use super::block_run::BlockRun;
 
+/// Slots in a page.
 pub(super) const PAGE_SLOTS: usize = 256;
 
 /// The runs of a page. They cover all its slots, and adjacent runs differ.
@@ -22,6 +25,7 @@ pub(super) struct RunPage {
 }
 
 impl Default for RunPage {
+    /// A page with one run of free slots.
     fn default() -> Self {
         Self { starts: [1, 0, 0, 0], ranks: [0, 1, 1, 1], runs: vec![BlockRun::FREE], filter_additions: 0 }
     }
@@ -30,27 +34,22 @@ impl Default for RunPage {
 impl RunPage {
     /// The run of a slot.
     #[inline]
-    pub(super) fn run(&self, at: usize) -> &BlockRun {
-        &self.runs[self.position(at)]
+    pub(super) fn run(&self, offset: usize) -> &BlockRun {
+        &self.runs[self.position(offset)]
     }
 
     #[inline]
-    pub(super) fn prefetch_run(&self, at: usize) {
-        prefetch(self.run(at));
+    pub(super) fn prefetch_run(&self, offset: usize) {
+        prefetch(self.run(offset));
     }
 
-    /// The slots of the run to which a slot belongs.
+    /// The offsets of all slots of the run to which a slot belongs.
     #[inline]
-    pub(super) fn extent(&self, at: usize) -> Range<usize> {
-        let (mut word, mut bits) = (at / 64, self.starts[at / 64] & u64::MAX >> (63 - at % 64));
-        while bits == 0 {
-            word -= 1;
-            bits = self.starts[word];
-        }
-        word * 64 + bits.ilog2() as usize..self.end(at)
+    pub(super) fn extent(&self, offset: usize) -> Range<usize> {
+        self.start(offset)..self.end(offset)
     }
 
-    /// All runs with their slots, including the free ones.
+    /// All runs with the offsets of their slots, including the free ones.
     pub(super) fn runs(&self) -> impl ExactSizeIterator<Item = (Range<usize>, &BlockRun)> {
         let mut end = 0;
         self.runs.iter().map(move |run| {
@@ -61,79 +60,142 @@ impl RunPage {
     }
 
     /// Gives a slot a run that differs from its current one. Returns by how many bytes the page has grown.
-    pub(super) fn set(&mut self, at: usize, run: &BlockRun) -> isize {
-        let (position, next) = (self.position(at), at + 1);
-        let (is_first, is_last) = (self.is_start(at), next == PAGE_SLOTS || self.is_start(next));
-        let joins_left = is_first && at > 0 && self.runs[position - 1] == *run;
+    pub(super) fn set(&mut self, offset: usize, run: &BlockRun) -> isize {
+        let position = self.position(offset);
+        debug_assert_ne!(self.runs[position], *run, "adjacent runs must differ");
+
+        // A slot at an edge of its old run joins the neighbouring run, if that equals the new one.
+        let next_offset = offset + 1;
+        let is_first = self.is_start(offset);
+        let is_last = next_offset == PAGE_SLOTS || self.is_start(next_offset);
+        let joins_left = is_first && offset > 0 && self.runs[position - 1] == *run;
         let joins_right = is_last && self.runs.get(position + 1) == Some(run);
-        self.set_start(at, !joins_left);
-        if next < PAGE_SLOTS {
-            self.set_start(next, !joins_right);
+        self.set_start(offset, !joins_left);
+        if next_offset < PAGE_SLOTS {
+            self.set_start(next_offset, !joins_right);
         }
-        match (is_first, is_last) {
-            (true, true) if joins_left && joins_right => self.remove(position + 1) + self.remove(position),
-            (true, true) if joins_left || joins_right => self.remove(position),
-            (true, true) => {
-                let replaced = std::mem::replace(&mut self.runs[position], run.clone());
-                run.heap_bytes() as isize - replaced.heap_bytes() as isize
+
+        // The old run had only this slot, and disappears.
+        if is_first && is_last {
+            if joins_left && joins_right {
+                // The left run takes over the slots of the right one too.
+                let growth_bytes = self.remove(position + 1);
+                return growth_bytes + self.remove(position);
             }
-            _ if joins_left || joins_right => 0,
-            (true, false) => self.insert(position, run.clone()),
-            (false, true) => self.insert(position + 1, run.clone()),
-            (false, false) => {
-                self.insert(position + 1, self.runs[position].clone())
-                    + self.insert(position + 1, run.clone())
+            if joins_left || joins_right {
+                return self.remove(position);
             }
+            let replaced = std::mem::replace(&mut self.runs[position], run.clone());
+            return run.heap_bytes() as isize - replaced.heap_bytes() as isize;
         }
+
+        // The old run keeps its other slots.
+        if joins_left || joins_right {
+            return 0;
+        }
+        if is_first {
+            return self.insert(position, run.clone());
+        }
+        if is_last {
+            return self.insert(position + 1, run.clone());
+        }
+        // The slot splits the old run in two.
+        let second_half = self.runs[position].clone();
+        let growth_bytes = self.insert(position + 1, second_half);
+        growth_bytes + self.insert(position + 1, run.clone())
     }
 
+    /// Inserts a run into the list. Returns by how many bytes the page has grown.
     fn insert(&mut self, position: usize, run: BlockRun) -> isize {
-        let (capacity, heap_bytes) = (self.runs.capacity(), run.heap_bytes());
-        if self.runs.len() == capacity {
+        let old_capacity = self.runs.capacity();
+        if self.runs.len() == old_capacity {
             // Doubling would waste up to half of the memory.
-            self.runs.reserve_exact((capacity / 4 + 1).min(PAGE_SLOTS - capacity));
+            let additional_runs = (old_capacity / 4 + 1).min(PAGE_SLOTS - old_capacity);
+            self.runs.reserve_exact(additional_runs);
         }
+
+        let list_growth_bytes = (self.runs.capacity() - old_capacity) * size_of::<BlockRun>();
+        let growth_bytes = list_growth_bytes + run.heap_bytes();
         self.runs.insert(position, run);
-        ((self.runs.capacity() - capacity) * size_of::<BlockRun>() + heap_bytes) as isize
+        growth_bytes as isize
     }
 
+    /// Removes a run from the list. Returns by how many bytes the page has grown, which is zero or negative.
     fn remove(&mut self, position: usize) -> isize {
-        let (capacity, heap_bytes) = (self.runs.capacity(), self.runs.remove(position).heap_bytes());
-        if capacity > self.runs.len() + self.runs.len() / 3 + 2 {
+        let old_capacity = self.runs.capacity();
+        let removed = self.runs.remove(position);
+        // More spare capacity is tolerated than `insert` adds, so that alternating changes do not reallocate each time.
+        let capacity_max = self.runs.len() + self.runs.len() / 3 + 2;
+        if old_capacity > capacity_max {
             self.runs.shrink_to_fit();
         }
-        -(((capacity - self.runs.capacity()) * size_of::<BlockRun>() + heap_bytes) as isize)
+
+        let freed_list_bytes = (old_capacity - self.runs.capacity()) * size_of::<BlockRun>();
+        let freed_bytes = freed_list_bytes + removed.heap_bytes();
+        -(freed_bytes as isize)
     }
 
+    /// The position of the run to which a slot belongs: one less than the number of runs that begin up to that slot.
     #[inline]
-    fn position(&self, at: usize) -> usize {
-        usize::from(self.ranks[at / 64]) + (self.starts[at / 64] << (63 - at % 64)).count_ones() as usize - 1
+    fn position(&self, offset: usize) -> usize {
+        let word = offset / 64;
+        // The shift drops the bits of the later slots.
+        let starts_in_word = (self.starts[word] << (63 - offset % 64)).count_ones() as usize;
+        usize::from(self.ranks[word]) + starts_in_word - 1
     }
 
-    /// The slot after the run to which a slot belongs.
+    /// The offset at which the run of a slot begins.
     #[inline]
-    fn end(&self, at: usize) -> usize {
-        let (mut word, mut bits) = (at / 64, self.starts[at / 64] & (u64::MAX - 1) << (at % 64));
-        while bits == 0 && word + 1 < self.starts.len() {
+    fn start(&self, offset: usize) -> usize {
+        let mut word = offset / 64;
+        let up_to_slot = u64::MAX >> (63 - offset % 64);
+        let mut starts = self.starts[word] & up_to_slot;
+        // The search ends, because the first slot of a page always begins a run.
+        while starts == 0 {
+            word -= 1;
+            starts = self.starts[word];
+        }
+        word * 64 + starts.ilog2() as usize
+    }
+
+    /// The offset after the run to which a slot belongs.
+    #[inline]
+    fn end(&self, offset: usize) -> usize {
+        let mut word = offset / 64;
+        let after_slot = (u64::MAX - 1) << (offset % 64);
+        let mut starts = self.starts[word] & after_slot;
+        while starts == 0 && word + 1 < self.starts.len() {
             word += 1;
-            bits = self.starts[word];
+            starts = self.starts[word];
         }
-        word * 64 + bits.trailing_zeros() as usize
+        // If no further run begins, the last word has 64 trailing zeros, which gives the end of the page.
+        word * 64 + starts.trailing_zeros() as usize
     }
 
+    /// Whether a run begins with this slot.
     #[inline]
-    fn is_start(&self, at: usize) -> bool {
-        self.starts[at / 64] & 1 << (at % 64) != 0
+    fn is_start(&self, offset: usize) -> bool {
+        self.starts[offset / 64] & (1 << (offset % 64)) != 0
     }
 
+    /// Records whether a run begins with this slot, and updates the ranks.
     #[inline]
-    fn set_start(&mut self, at: usize, is_start: bool) {
-        if self.is_start(at) != is_start {
-            self.starts[at / 64] ^= 1 << (at % 64);
-            // One is added to or subtracted from all later ranks at once. No rank exceeds 192.
-            let (ranks, ones) = (u32::from_le_bytes(self.ranks), 0x0101_0100 << (at / 64 * 8));
-            self.ranks = if is_start { ranks + ones } else { ranks - ones }.to_le_bytes();
+    fn set_start(&mut self, offset: usize, is_start: bool) {
+        if self.is_start(offset) == is_start {
+            return;
         }
+        let word = offset / 64;
+        self.starts[word] ^= 1 << (offset % 64);
+
+        // The ranks of all later words change by one in a single operation. No rank exceeds 192, so none carries over.
+        let one_for_each_later_word = 0x0101_0100 << (word * 8);
+        let mut ranks = u32::from_le_bytes(self.ranks);
+        if is_start {
+            ranks += one_for_each_later_word;
+        } else {
+            ranks -= one_for_each_later_word;
+        }
+        self.ranks = ranks.to_le_bytes();
     }
 }
 

@@ -12,6 +12,7 @@ use super::block_array::BlockArray;
 
 /// Average size of an entry, including the free entries of a table.
 pub(super) const ENTRY_TENTHS_OF_BYTES: usize = 54;
+/// Percentage of used entries at which the table grows.
 const LOAD_MAX_PERCENT: usize = 95;
 /// Entries that one insertion moves at most.
 const MOVES_MAX: usize = 64;
@@ -21,22 +22,43 @@ const PREFETCH_ENTRIES: usize = 32;
 const LEN_OFFSET: usize = 14;
 /// Bits of a slot while the array is small enough. A bucket then has 14 entries instead of 12.
 const NARROW_SLOT_BITS: usize = 28;
+/// Bits of a slot in a larger array.
+const WIDE_SLOT_BITS: usize = 32;
+/// Size of the array from which a growth of the table widens the slots: two thirds of what narrow slots can address.
+/// Slots become wider ahead of need, so that this is part of a regular growth.
+const WIDEN_AT_SLOTS: usize = (2 << NARROW_SLOT_BITS) / 3;
 
 /// The hash table.
 #[derive(Debug)]
 pub(super) struct SlotIndex {
     buckets: Box<[IndexBucket]>,
-    /// Tags and slots that found no space in their buckets. It is empty unless hashes were chosen to collide.
-    overflow: Vec<(u8, u32)>,
+    /// Entries that found no space in their buckets. It is empty unless hashes were chosen to collide.
+    overflow: Vec<IndexEntry>,
     len: usize,
+    /// [`NARROW_SLOT_BITS`] or [`WIDE_SLOT_BITS`].
     slot_bits: usize,
     /// The number of buckets after the next growth, in 256ths.
     next_size: usize,
 }
 
+/// One cache line: the tags, the number of entries at [`LEN_OFFSET`], and the slots as packed bits.
 #[derive(Clone, Copy, Debug)]
 #[repr(align(64))]
 struct IndexBucket([u8; 64]);
+
+/// What the index stores for a block.
+#[derive(Clone, Copy, Debug)]
+struct IndexEntry {
+    tag: u8,
+    slot: u32,
+}
+
+/// Where an entry is in the buckets.
+#[derive(Clone, Copy, Debug)]
+struct EntryLocation {
+    bucket: usize,
+    position: usize,
+}
 
 impl SlotIndex {
     /// Creates the index of a range. Each range grows at other sizes, so that they do not all grow at once.
@@ -48,38 +70,39 @@ impl SlotIndex {
     /// Prefetches the buckets of a hash.
     #[inline]
     pub(super) fn prefetch(&self, hash: u64) {
-        self.buckets_of(hash).into_iter().filter_map(|at| self.buckets.get(at)).for_each(prefetch);
+        for number in self.buckets_of(hash) {
+            // A new index has no buckets.
+            if let Some(bucket) = self.buckets.get(number) {
+                prefetch(bucket);
+            }
+        }
     }
 
     /// Returns the first slot that has the tag of this hash and that `is_wanted` accepts.
     #[inline]
-    pub(super) fn find(&self, hash: u64, mut is_wanted: impl FnMut(u32) -> bool) -> Option<u32> {
-        if let Some((at, entry)) = self.find_entry(hash, &mut is_wanted) {
-            return Some(self.buckets[at].slot(entry, self.slot_bits));
+    pub(super) fn find(&self, hash: u64, is_wanted: impl Fn(u32) -> bool) -> Option<u32> {
+        if let Some(location) = self.find_in_buckets(hash, &is_wanted) {
+            return Some(self.slot_at(location));
         }
-        self.overflow
-            .iter()
-            .find(|(tag, slot)| *tag == tag_of(hash) && is_wanted(*slot))
-            .map(|(_, slot)| *slot)
+        let entry = self.overflow.iter().find(|entry| entry.tag == tag_of(hash) && is_wanted(entry.slot))?;
+        Some(entry.slot)
     }
 
     /// Appends all slots.
     pub(super) fn append_slots(&self, out: &mut Vec<u32>) {
         out.reserve(self.len);
         for bucket in &self.buckets {
-            out.extend((0..bucket.len()).map(|entry| bucket.slot(entry, self.slot_bits)));
+            out.extend((0..bucket.len()).map(|position| bucket.slot(position, self.slot_bits)));
         }
-        out.extend(self.overflow.iter().map(|(_, slot)| slot));
+        out.extend(self.overflow.iter().map(|entry| entry.slot));
     }
 
     /// Adds a block, which must not be in the index.
     pub(super) fn insert(&mut self, hash: u64, slot: u32, blocks: &BlockArray) {
-        while self.len * 100 >= self.buckets.len() * self.bucket_entries() * LOAD_MAX_PERCENT
-            || u64::from(slot) >> self.slot_bits != 0
-        {
-            // Slots become wider ahead of need, so that this is part of a regular growth.
-            let is_narrow = blocks.slots().max(slot as usize) < (2 << NARROW_SLOT_BITS) / 3;
-            self.grow(if is_narrow { NARROW_SLOT_BITS } else { 32 }, blocks);
+        while self.is_full() || !self.can_store(slot) {
+            let array_slots = blocks.slots().max(slot as usize);
+            let slot_bits = if array_slots < WIDEN_AT_SLOTS { NARROW_SLOT_BITS } else { WIDE_SLOT_BITS };
+            self.grow(slot_bits, blocks);
         }
         self.len += 1;
         self.place(hash, slot);
@@ -88,27 +111,36 @@ impl SlotIndex {
     /// Removes a block, which must be in the index.
     pub(super) fn remove(&mut self, hash: u64, slot: u32) {
         self.len -= 1;
-        let Some((at, entry)) = self.find_entry(hash, |found| found == slot) else {
-            return self.overflow.retain(|(_, found)| *found != slot);
-        };
-        let bucket = &mut self.buckets[at];
-        let last = bucket.len() - 1;
-        bucket.set(entry, bucket.0[last], bucket.slot(last, self.slot_bits), self.slot_bits);
-        bucket.0[LEN_OFFSET] -= 1;
+        match self.find_in_buckets(hash, |candidate| candidate == slot) {
+            Some(location) => self.buckets[location.bucket].swap_remove(location.position, self.slot_bits),
+            None => {
+                debug_assert!(
+                    self.overflow.iter().any(|entry| entry.slot == slot),
+                    "the block is not indexed"
+                );
+                self.overflow.retain(|entry| entry.slot != slot);
+            }
+        }
     }
 
+    /// Searches the two buckets of a hash for an entry with its tag, whose slot `is_wanted` accepts.
     #[inline]
-    fn find_entry(&self, hash: u64, mut is_wanted: impl FnMut(u32) -> bool) -> Option<(usize, usize)> {
+    fn find_in_buckets(&self, hash: u64, is_wanted: impl Fn(u32) -> bool) -> Option<EntryLocation> {
         let [first, second] = self.buckets_of(hash);
+        let tag = tag_of(hash);
         // Both buckets are compared before the first branch, because either is equally likely.
-        let mut matches =
-            self.buckets.get(first)?.matches(tag_of(hash)) | self.buckets[second].matches(tag_of(hash)) << 16;
+        let matches_in_first = self.buckets.get(first)?.matches(tag);
+        let matches_in_second = self.buckets[second].matches(tag);
+        let mut matches = matches_in_first | (matches_in_second << 16);
+
         while matches != 0 {
             let bit = matches.trailing_zeros() as usize;
-            let (at, entry) = ([first, second][bit / 16], bit % 16);
-            if is_wanted(self.buckets[at].slot(entry, self.slot_bits)) {
-                return Some((at, entry));
+            let bucket = if bit < 16 { first } else { second };
+            let location = EntryLocation { bucket, position: bit % 16 };
+            if is_wanted(self.slot_at(location)) {
+                return Some(location);
             }
+            // This clears the lowest bit.
             matches &= matches - 1;
         }
         None
@@ -116,64 +148,94 @@ impl SlotIndex {
 
     /// Puts an entry into the emptier of its buckets. If both are full, other entries move to their second bucket.
     #[inline]
-    fn place(&mut self, hash: u64, mut slot: u32) {
-        let ([first, second], mut tag, entries) =
-            (self.buckets_of(hash), tag_of(hash), self.bucket_entries());
-        let mut at = [first, second][usize::from(self.buckets[second].len() < self.buckets[first].len())];
+    fn place(&mut self, hash: u64, slot: u32) {
+        let capacity = self.bucket_capacity();
+        let [first, second] = self.buckets_of(hash);
+        let mut bucket = if self.buckets[second].len() < self.buckets[first].len() { second } else { first };
+        let mut entry = IndexEntry { tag: tag_of(hash), slot };
+
         for moves in 0..MOVES_MAX {
-            let bucket = &mut self.buckets[at];
-            if bucket.len() < entries {
-                bucket.set(bucket.len(), tag, slot, self.slot_bits);
-                bucket.0[LEN_OFFSET] += 1;
+            if self.buckets[bucket].len() < capacity {
+                self.buckets[bucket].push(entry, self.slot_bits);
                 return;
             }
-            let tags = &self.buckets[at].0[..entries];
-            let has_space = |tag: &u8| self.buckets[self.other_bucket(at, *tag)].len() < entries;
-            let entry = tags.iter().position(has_space).unwrap_or((slot as usize + moves) % entries);
-            let moved = (tags[entry], self.buckets[at].slot(entry, self.slot_bits));
-            self.buckets[at].set(entry, tag, slot, self.slot_bits);
-            (tag, slot) = moved;
-            at = self.other_bucket(at, tag);
+
+            // The entry displaces one whose other bucket has space. Without such an entry the choice varies, so that the
+            // moves do not repeat a cycle.
+            let tags = self.buckets[bucket].tags();
+            let movable =
+                tags.iter().position(|tag| self.buckets[self.other_bucket(bucket, *tag)].len() < capacity);
+            let position = movable.unwrap_or((entry.slot as usize + moves) % capacity);
+            let displaced = self.buckets[bucket].entry(position, self.slot_bits);
+            self.buckets[bucket].set(position, entry.tag, entry.slot, self.slot_bits);
+
+            entry = displaced;
+            bucket = self.other_bucket(bucket, entry.tag);
         }
-        self.overflow.push((tag, slot));
+        self.overflow.push(entry);
     }
 
-    /// Grows the table by a quarter.
+    /// Grows the table by a quarter, and places all entries again with slots of `slot_bits` bits.
     #[cold]
     fn grow(&mut self, slot_bits: usize, blocks: &BlockArray) {
         let mut slots = Vec::new();
         self.append_slots(&mut slots);
+
         // The old table is freed first, so that the allocator can reuse its memory.
-        (self.buckets, self.overflow, self.slot_bits) = (Box::default(), Vec::new(), slot_bits);
+        self.buckets = Box::default();
+        self.overflow = Vec::new();
+        self.slot_bits = slot_bits;
         self.buckets = vec![IndexBucket([0; 64]); self.next_size / 256].into();
         self.next_size += self.next_size / 4;
-        for (position, slot) in slots.iter().enumerate() {
-            slots
-                .get(position + PREFETCH_ENTRIES)
-                .and_then(|slot| blocks.get(*slot))
-                .into_iter()
-                .for_each(prefetch);
+
+        for (index, slot) in slots.iter().enumerate() {
+            if let Some(later_slot) = slots.get(index + PREFETCH_ENTRIES) {
+                blocks.prefetch_hash(*later_slot);
+            }
             self.place(blocks.hash(*slot), *slot);
         }
     }
 
+    /// Whether the table has reached its highest load. A table without buckets is full.
     #[inline]
-    fn bucket_entries(&self) -> usize {
+    fn is_full(&self) -> bool {
+        let capacity = self.buckets.len() * self.bucket_capacity();
+        self.len * 100 >= capacity * LOAD_MAX_PERCENT
+    }
+
+    /// Whether the entries are wide enough for this slot.
+    #[inline]
+    fn can_store(&self, slot: u32) -> bool {
+        u64::from(slot) >> self.slot_bits == 0
+    }
+
+    #[inline]
+    fn slot_at(&self, location: EntryLocation) -> u32 {
+        self.buckets[location.bucket].slot(location.position, self.slot_bits)
+    }
+
+    /// Number of entries that fit into a bucket.
+    #[inline]
+    fn bucket_capacity(&self) -> usize {
         if self.slot_bits == NARROW_SLOT_BITS { 14 } else { 12 }
     }
 
+    /// The two buckets in which the entry of a block can be.
     #[inline]
     fn buckets_of(&self, hash: u64) -> [usize; 2] {
         let first = self.scale(hash as u32);
         [first, self.other_bucket(first, tag_of(hash))]
     }
 
-    /// The two buckets of an entry add up to a number that depends only on the tag, modulo the number of buckets.
+    /// Returns the second bucket of an entry that is in `bucket`. The two buckets add up to a number that depends only on
+    /// the tag, modulo the number of buckets, so the function leads from either one to the other.
     #[inline]
-    fn other_bucket(&self, at: usize, tag: u8) -> usize {
-        let mixed = (u32::from(tag) + 1).wrapping_mul(0x9e37_79b9);
-        let sum = self.scale((mixed ^ mixed >> 15).wrapping_mul(0x85eb_ca6b));
-        sum + usize::from(sum < at) * self.buckets.len() - at
+    fn other_bucket(&self, bucket: usize, tag: u8) -> usize {
+        let spread_tag = (u32::from(tag) + 1).wrapping_mul(0x9e37_79b9);
+        let tag_hash = (spread_tag ^ (spread_tag >> 15)).wrapping_mul(0x85eb_ca6b);
+        let sum = self.scale(tag_hash);
+        let wrap_around = if sum < bucket { self.buckets.len() } else { 0 };
+        sum + wrap_around - bucket
     }
 
     /// Maps 32 random bits to a bucket.
@@ -189,47 +251,89 @@ impl IndexBucket {
         usize::from(self.0[LEN_OFFSET])
     }
 
+    /// The tag of each entry.
+    #[inline]
+    fn tags(&self) -> &[u8] {
+        &self.0[..self.len()]
+    }
+
     /// A bit for each entry with this tag.
     #[inline]
     fn matches(&self, tag: u8) -> u32 {
-        const LOW: u64 = 0x7f7f_7f7f_7f7f_7f7f;
-        let of_word = |offset: usize| {
-            let differences = self.word(offset) ^ u64::from_le_bytes([tag; 8]);
-            let zero_bytes = !(((differences & LOW) + LOW) | differences | LOW);
-            // The product collects the highest bit of each byte in its highest byte.
-            (zero_bytes.wrapping_mul(0x0002_0408_1020_4081) >> 56) as u32
-        };
-        (of_word(0) | of_word(8) << 8) & ((1 << self.len()) - 1)
+        let first_eight = equal_bytes(self.word(0), tag);
+        let second_eight = equal_bytes(self.word(8), tag);
+        let used_entries = (1 << self.len()) - 1;
+        (first_eight | (second_eight << 8)) & used_entries
     }
 
     #[inline]
-    fn slot(&self, entry: usize, slot_bits: usize) -> u32 {
-        let (offset, shift) = Self::slot_position(entry, slot_bits);
-        (self.word(offset) >> shift & ((1 << slot_bits) - 1)) as u32
+    fn entry(&self, position: usize, slot_bits: usize) -> IndexEntry {
+        IndexEntry { tag: self.0[position], slot: self.slot(position, slot_bits) }
     }
 
     #[inline]
-    fn set(&mut self, entry: usize, tag: u8, slot: u32, slot_bits: usize) {
-        let (offset, shift) = Self::slot_position(entry, slot_bits);
-        let word = self.word(offset) & !(((1 << slot_bits) - 1) << shift) | u64::from(slot) << shift;
+    fn slot(&self, position: usize, slot_bits: usize) -> u32 {
+        let (offset, shift) = Self::slot_field(position, slot_bits);
+        let slot_mask = (1 << slot_bits) - 1;
+        ((self.word(offset) >> shift) & slot_mask) as u32
+    }
+
+    /// Appends an entry. The bucket must not be full.
+    #[inline]
+    fn push(&mut self, entry: IndexEntry, slot_bits: usize) {
+        self.set(self.len(), entry.tag, entry.slot, slot_bits);
+        self.0[LEN_OFFSET] += 1;
+    }
+
+    /// Removes an entry. The last one takes its position.
+    #[inline]
+    fn swap_remove(&mut self, position: usize, slot_bits: usize) {
+        let last = self.entry(self.len() - 1, slot_bits);
+        self.set(position, last.tag, last.slot, slot_bits);
+        self.0[LEN_OFFSET] -= 1;
+    }
+
+    /// Overwrites the entry at a position.
+    #[inline]
+    fn set(&mut self, position: usize, tag: u8, slot: u32, slot_bits: usize) {
+        let (offset, shift) = Self::slot_field(position, slot_bits);
+        let slot_mask = (1 << slot_bits) - 1;
+        let other_bits = self.word(offset) & !(slot_mask << shift);
+        let word = other_bits | (u64::from(slot) << shift);
         self.0[offset..offset + 8].copy_from_slice(&word.to_le_bytes());
-        self.0[entry] = tag;
+        self.0[position] = tag;
     }
 
-    /// The offset of a word that contains the slot of an entry, and the position of the slot in it.
+    /// Returns the byte offset of a word that contains the slot of an entry, and the bit at which the slot begins in it.
     #[inline]
-    fn slot_position(entry: usize, slot_bits: usize) -> (usize, usize) {
-        let bit = (LEN_OFFSET + 1) * 8 + entry * slot_bits;
-        let offset = (bit / 8).min(56);
-        (offset, bit - offset * 8)
+    fn slot_field(position: usize, slot_bits: usize) -> (usize, usize) {
+        // The word must end within the bucket.
+        const LAST_WORD_OFFSET: usize = size_of::<IndexBucket>() - 8;
+        let first_bit = (LEN_OFFSET + 1) * 8 + position * slot_bits;
+        let offset = (first_bit / 8).min(LAST_WORD_OFFSET);
+        (offset, first_bit - offset * 8)
     }
 
+    /// The eight bytes from an offset on, little-endian.
     #[inline]
     fn word(&self, offset: usize) -> u64 {
         self.0[offset..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word))
     }
 }
 
+/// Compares all eight bytes of a word with `byte` at once. Bit `n` of the result is set if byte `n` is equal.
+#[inline]
+fn equal_bytes(word: u64, byte: u8) -> u32 {
+    const LOW_BITS: u64 = 0x7f7f_7f7f_7f7f_7f7f;
+    let differences = word ^ u64::from_le_bytes([byte; 8]);
+    // The addition carries into the highest bit of a byte if any of its lower bits differs.
+    let unequal_in_high_bits = ((differences & LOW_BITS) + LOW_BITS) | differences;
+    let equal_in_high_bits = !(unequal_in_high_bits | LOW_BITS);
+    // The product collects the highest bit of each byte in its highest byte.
+    (equal_in_high_bits.wrapping_mul(0x0002_0408_1020_4081) >> 56) as u32
+}
+
+/// The tag of a block. Its bits are neither those that choose the first bucket nor those that choose the range.
 #[inline]
 fn tag_of(hash: u64) -> u8 {
     (hash >> 32) as u8
@@ -274,7 +378,9 @@ mod tests {
             for (slot_bits, count) in [(NARROW_SLOT_BITS, 14), (32, 12)] {
                 let (mut bucket, shift) = (IndexBucket([0xff; 64]), 32 - slot_bits);
                 bucket.0[LEN_OFFSET] = count as u8;
-                (0..count).rev().for_each(|at| bucket.set(at, entries[at].0, entries[at].1 >> shift, slot_bits));
+                for (at, (tag, slot)) in entries[..count].iter().enumerate().rev() {
+                    bucket.set(at, *tag, slot >> shift, slot_bits);
+                }
                 for (at, (tag, slot)) in entries[..count].iter().enumerate() {
                     let same = (0..count).filter(|at| entries[*at].0 == *tag).map(|at| 1 << at).sum::<u32>();
                     prop_assert_eq!((bucket.slot(at, slot_bits), bucket.matches(*tag)), (slot >> shift, same));

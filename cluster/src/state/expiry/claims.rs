@@ -3,13 +3,13 @@
 use std::collections::hash_map::Entry;
 
 use bytes::Bytes;
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::{BlockId, Fingerprint, limits, v1};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use v1::RefusalReason;
 
 use super::ExpiryQueue;
-use crate::planted_bugs::PlantedBug;
 use crate::state::outcome::{self, claim_ended, claim_granted, claim_held, done, refused};
 use crate::state::record::{RecordError, RecordKey};
 use crate::state::{BlockMap, NamespaceCounts};
@@ -19,10 +19,7 @@ pub(in crate::state) const CLAIMS_MAX: usize = 65_536;
 /// Longest duration of a claim that is not renewed. No other worker computes the block meanwhile.
 const CLAIM_TTL_MS_MAX: u64 = 600_000;
 
-const _: () = assert!(limits::CLAIM_TTL_MS_MIN < CLAIM_TTL_MS_MAX);
-
-/// Size of a claim's record without the claimant: token and expiry.
-const HEAD_BYTES: usize = 16;
+const _: () = assert!(limits::CLAIM_TTL_MS_MIN < CLAIM_TTL_MS_MAX, "some duration of a claim must be valid");
 
 /// The right to compute a block, until the claim expires.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,11 +58,14 @@ impl Claims {
         self.expiry_queue.next_expiry_ms()
     }
 
+    /// Returns the blocks whose claims have ended since the last call.
     pub(in crate::state) fn take_ended(&mut self) -> Vec<BlockId> {
         std::mem::take(&mut self.ended_blocks)
     }
 
+    /// Ends the claims that have expired by `now_ms`.
     pub(super) fn expire(&mut self, now_ms: u64) {
+        planted_bug!(ExpiredClaimKept => let now_ms = now_ms.saturating_sub(200));
         while let Some(id) = self.expiry_queue.next_expired(now_ms) {
             self.end(&id);
         }
@@ -75,18 +75,18 @@ impl Claims {
     pub(super) fn end_by_fingerprint(&mut self, fingerprint: &Fingerprint) {
         // The test for an empty table saves a hash: this function runs for every stored block, and few blocks are
         // claimed.
-        if !self.by_fingerprint.is_empty()
-            && let Some(ids) = self.by_fingerprint.remove(fingerprint)
-        {
-            ids.iter().for_each(|id| {
-                self.end(id);
-            });
+        if self.by_fingerprint.is_empty() {
+            return;
+        }
+        let Some(ids) = self.by_fingerprint.remove(fingerprint) else { return };
+        for id in &ids {
+            self.end(id);
         }
     }
 
     /// Ends the claim on a block, if there is one.
-    fn end(&mut self, id: &BlockId) -> bool {
-        let Some(claim) = self.by_block.remove(id) else { return false };
+    fn end(&mut self, id: &BlockId) {
+        let Some(claim) = self.by_block.remove(id) else { return };
         if let Entry::Occupied(mut ids) = self.by_fingerprint.entry(Fingerprint::of(id)) {
             ids.get_mut().retain(|other| other != id);
             if ids.get().is_empty() {
@@ -96,66 +96,75 @@ impl Claims {
         self.expiry_queue.remove(claim.expires_at_ms, *id);
         self.counts.subtract(id.namespace, 1);
         self.ended_blocks.push(*id);
-        true
     }
 
     /// Grants a claim on a block, or returns why that is impossible. `has_live_replica` is true if the block has a
-    /// valid replica. `next_token` is called for a new claim only.
+    /// valid replica. `last_token` is the last token that the group has issued; a new claim takes the next one.
     pub(super) fn claim(
         &mut self,
         now_ms: u64,
         id: BlockId,
-        claim: &v1::ClaimPrefill,
+        request: &v1::ClaimPrefill,
         has_live_replica: bool,
-        next_token: impl FnOnce() -> u64,
+        last_token: &mut u64,
     ) -> v1::Outcome {
-        if !(1..=limits::CLAIMANT_BYTES_MAX).contains(&claim.claimant.len()) {
+        if !is_valid_claimant(&request.claimant) {
             let detail = format!("the name of a claimant is 1 to {} bytes", limits::CLAIMANT_BYTES_MAX);
             return refused(RefusalReason::Malformed, detail);
         }
-        if let Some(refusal) = ttl_refusal(claim.ttl_ms) {
+        if let Err(refusal) = check_ttl(request.ttl_ms) {
             return refusal;
         }
         if has_live_replica {
             return outcome::block_present();
         }
-        let token = match self.by_block.get(&id) {
-            Some(held) if held.claimant != claim.claimant => {
-                return claim_held(held.claimant.clone(), held.expires_at_ms);
-            }
-            Some(own) => own.token,
-            None if !self.counts.may_add(id.namespace, 1, CLAIMS_MAX) => {
-                return outcome::share_exceeded("claims", "compute without a claim");
-            }
-            None => {
-                let token = next_token();
-                // The new claim expires now. `extend` then moves its expiry, as for every other claim.
-                let new_claim = Claim { claimant: claim.claimant.clone(), token, expires_at_ms: now_ms };
-                self.insert(id, new_claim);
-                token
-            }
-        };
-        self.extend(now_ms, &id, token, claim.ttl_ms)
-    }
 
-    pub(super) fn renew(&mut self, now_ms: u64, id: BlockId, renew: &v1::RenewClaim) -> v1::Outcome {
-        match ttl_refusal(renew.ttl_ms) {
-            Some(refusal) => refusal,
-            None => self.extend(now_ms, &id, renew.token, renew.ttl_ms),
+        if let Some(existing) = self.by_block.get(&id) {
+            if existing.claimant != request.claimant {
+                return claim_held(existing.claimant.clone(), existing.expires_at_ms);
+            }
+            // A claimant that repeats its request keeps its token (INV-IDEMPOTENT).
+            return self.extend(now_ms, &id, existing.token, request.ttl_ms);
         }
+
+        if !self.counts.may_add(id.namespace, 1, CLAIMS_MAX) {
+            return outcome::share_exceeded("claims", "compute without a claim");
+        }
+        *last_token += 1;
+        let token = *last_token;
+        // The new claim expires now. `extend` then moves its expiry, as for every other claim.
+        self.insert(id, Claim { claimant: request.claimant.clone(), token, expires_at_ms: now_ms });
+        self.extend(now_ms, &id, token, request.ttl_ms)
     }
 
+    /// Extends the claim on a block, if it still has the token of the request.
+    pub(super) fn renew(&mut self, now_ms: u64, id: BlockId, renew: &v1::RenewClaim) -> v1::Outcome {
+        if let Err(refusal) = check_ttl(renew.ttl_ms) {
+            return refusal;
+        }
+        self.extend(now_ms, &id, renew.token, renew.ttl_ms)
+    }
+
+    /// Ends the claim on a block, if it has this token.
     pub(super) fn release(&mut self, id: BlockId, token: u64) -> v1::Outcome {
         let is_held = self.by_block.get(&id).is_some_and(|claim| claim.token == token);
-        done(is_held && self.end(&id))
+        if !is_held {
+            return done(false);
+        }
+        self.end(&id);
+        done(true)
     }
 
-    /// Extends a claim. Its expiry never moves back, so that a delayed request has no effect.
+    /// Extends the claim with this token. Its expiry never moves back, so that a delayed request has no effect.
     fn extend(&mut self, now_ms: u64, id: &BlockId, token: u64, ttl_ms: u64) -> v1::Outcome {
-        let is_own = |claim: &Claim| claim.token == token || PlantedBug::ExpiredClaimRenewed.is_on();
-        let Some(claim) = self.by_block.get_mut(id).filter(|claim| is_own(claim)) else {
+        let Some(claim) = self.by_block.get_mut(id) else { return claim_ended() };
+        // With another token, the caller's claim has ended, and the block was claimed again (INV-LINEAR).
+        let is_same_claim = claim.token == token;
+        planted_bug!(ExpiredClaimRenewed => let is_same_claim = true);
+        if !is_same_claim {
             return claim_ended();
-        };
+        }
+
         self.expiry_queue.remove(claim.expires_at_ms, *id);
         claim.expires_at_ms = claim.expires_at_ms.max(now_ms.saturating_add(ttl_ms));
         self.expiry_queue.insert(claim.expires_at_ms, *id);
@@ -163,12 +172,14 @@ impl Claims {
     }
 
     fn insert(&mut self, id: BlockId, claim: Claim) {
+        debug_assert!(!self.by_block.contains_key(&id), "a block has one claim at most (INV-LINEAR)");
         self.expiry_queue.insert(claim.expires_at_ms, id);
         self.by_fingerprint.entry(Fingerprint::of(&id)).or_default().push(id);
         self.counts.add(id.namespace, 1);
         self.by_block.insert(id, claim);
     }
 
+    /// Appends the record of the claim on a block to `out`. Returns false if there is no claim.
     pub(super) fn read_record(&self, id: &BlockId, out: &mut Vec<u8>) -> bool {
         let Some(claim) = self.by_block.get(id) else { return false };
         out.extend_from_slice(&claim.token.to_le_bytes());
@@ -177,17 +188,19 @@ impl Claims {
         true
     }
 
+    /// Restores a claim from the record that [`Self::read_record`] wrote.
     pub(super) fn restore(&mut self, id: BlockId, value: &[u8]) -> Result<(), RecordError> {
-        let damaged = RecordError("the record of a claim is truncated or exists twice");
-        let (head, claimant) = value.split_at_checked(HEAD_BYTES).ok_or(damaged.clone())?;
-        let ([token, expires_at], []) = head.as_chunks::<8>() else { return Err(damaged) };
-        if !(1..=limits::CLAIMANT_BYTES_MAX).contains(&claimant.len()) || self.by_block.contains_key(&id) {
-            return Err(damaged);
+        const DAMAGED: RecordError = RecordError("the record of a claim is truncated or exists twice");
+        let (token, rest) = value.split_first_chunk::<8>().ok_or(DAMAGED)?;
+        let (expires_at_ms, claimant) = rest.split_first_chunk::<8>().ok_or(DAMAGED)?;
+        if !is_valid_claimant(claimant) || self.by_block.contains_key(&id) {
+            return Err(DAMAGED);
         }
+
         let claim = Claim {
             claimant: Bytes::copy_from_slice(claimant),
             token: u64::from_le_bytes(*token),
-            expires_at_ms: u64::from_le_bytes(*expires_at),
+            expires_at_ms: u64::from_le_bytes(*expires_at_ms),
         };
         self.insert(id, claim);
         Ok(())
@@ -200,10 +213,17 @@ impl Claims {
 
 /// Refuses a duration that is too long for the other clients, which wait for the block, or too short for a renewal in
 /// time.
-fn ttl_refusal(ttl_ms: u64) -> Option<v1::Outcome> {
-    let (min, max) = (limits::CLAIM_TTL_MS_MIN, CLAIM_TTL_MS_MAX);
-    (!(min..=max).contains(&ttl_ms)).then(|| {
-        let detail = format!("a claim lasts {min} to {max} ms unless it is renewed, not {ttl_ms}");
-        refused(RefusalReason::Malformed, detail)
-    })
+fn check_ttl(ttl_ms: u64) -> Result<(), v1::Outcome> {
+    if !(limits::CLAIM_TTL_MS_MIN..=CLAIM_TTL_MS_MAX).contains(&ttl_ms) {
+        let detail = format!(
+            "a claim lasts {} to {CLAIM_TTL_MS_MAX} ms unless it is renewed, not {ttl_ms}",
+            limits::CLAIM_TTL_MS_MIN
+        );
+        return Err(refused(RefusalReason::Malformed, detail));
+    }
+    Ok(())
+}
+
+fn is_valid_claimant(claimant: &[u8]) -> bool {
+    (1..=limits::CLAIMANT_BYTES_MAX).contains(&claimant.len())
 }

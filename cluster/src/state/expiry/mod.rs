@@ -8,6 +8,7 @@ pub(super) mod claims;
 
 use std::collections::BTreeSet;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::{BlockId, BlockKey, Fingerprint, NamespaceId, limits, v1};
 use v1::RefusalReason;
 use v1::command::Body;
@@ -15,7 +16,6 @@ use v1::command::Body;
 use self::claims::Claims;
 use super::outcome::{self, done, refused};
 use super::record::{RecordError, RecordKey};
-use crate::planted_bugs::PlantedBug;
 
 /// The replicated time of a group, and the entries that expire by it.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ pub(crate) struct ExpiringState {
     /// The replicated time: the latest stamp that was applied.
     time_ms: u64,
     /// The last claim token that was issued. The next one is greater.
-    last_number: u64,
+    last_token: u64,
     claims: Claims,
 }
 
@@ -48,10 +48,9 @@ impl ExpiringState {
 
     /// Advances the replicated time, never back, and removes expired entries.
     pub(super) fn advance(&mut self, stamp_ms: u64) {
-        let latest_ms = if PlantedBug::TimeGoesBack.is_on() { stamp_ms } else { self.time_ms.max(stamp_ms) };
-        self.time_ms = latest_ms;
-        let late_ms = if PlantedBug::ExpiredClaimKept.is_on() { 200 } else { 0 };
-        self.claims.expire(self.time_ms.saturating_sub(late_ms));
+        self.time_ms = self.time_ms.max(stamp_ms);
+        planted_bug!(TimeGoesBack => self.time_ms = stamp_ms);
+        self.claims.expire(self.time_ms);
     }
 
     /// Ends the claims on a block that a node has stored.
@@ -61,13 +60,6 @@ impl ExpiringState {
 
     /// Applies a command. `has_live_replica` is true if the command claims a block that a serving node has.
     pub(super) fn apply(&mut self, body: &Body, has_live_replica: bool) -> v1::Outcome {
-        let now_ms = self.time_ms;
-        let last = &mut self.last_number;
-        let next_number = || {
-            *last += 1;
-            *last
-        };
-        let malformed_key = || refused(RefusalReason::Malformed, "the key of a block is 32 bytes");
         match body {
             Body::ClaimPrefill(claim) => {
                 let Some(id) = block_id(claim.namespace_id, &claim.key) else { return malformed_key() };
@@ -77,27 +69,30 @@ impl ExpiringState {
                         "a claim names more dead nodes than a cluster can have",
                     );
                 }
-                self.claims.claim(now_ms, id, claim, has_live_replica, next_number)
+                self.claims.claim(self.time_ms, id, claim, has_live_replica, &mut self.last_token)
             }
-            Body::RenewClaim(renew) => match block_id(renew.namespace_id, &renew.key) {
-                Some(id) => self.claims.renew(now_ms, id, renew),
-                None => malformed_key(),
-            },
-            Body::ReleaseClaim(release) => match block_id(release.namespace_id, &release.key) {
-                Some(id) => self.claims.release(id, release.token),
-                None => malformed_key(),
-            },
+            Body::RenewClaim(renew) => {
+                let Some(id) = block_id(renew.namespace_id, &renew.key) else { return malformed_key() };
+                self.claims.renew(self.time_ms, id, renew)
+            }
+            Body::ReleaseClaim(release) => {
+                let Some(id) = block_id(release.namespace_id, &release.key) else { return malformed_key() };
+                self.claims.release(id, release.token)
+            }
+            // The stamp of the command has advanced the time already.
             Body::AdvanceTime(_) => done(true),
             _ => outcome::wrong_group(),
         }
     }
 
+    /// Appends the value of a record to `out`. Returns false if there is no such record.
     pub(super) fn read_record(&self, key: &RecordKey, out: &mut Vec<u8>) -> bool {
         match key {
             RecordKey::Clock => {
-                out.extend_from_slice(&self.time_ms.to_le_bytes());
-                let is_reissued = PlantedBug::TokenReissued.is_on();
-                out.extend_from_slice(&(if is_reissued { 0 } else { self.last_number }).to_le_bytes());
+                let Self { time_ms, last_token, .. } = *self;
+                planted_bug!(TokenReissued => let last_token = 0);
+                out.extend_from_slice(&time_ms.to_le_bytes());
+                out.extend_from_slice(&last_token.to_le_bytes());
                 self.has_clock()
             }
             RecordKey::Claim(id) => self.claims.read_record(id, out),
@@ -108,11 +103,11 @@ impl ExpiringState {
     pub(super) fn restore(&mut self, key: RecordKey, value: &[u8]) -> Result<(), RecordError> {
         match key {
             RecordKey::Clock => {
-                let ([time_ms, last_number], []) = value.as_chunks::<8>() else {
+                let ([time_ms, last_token], []) = value.as_chunks::<8>() else {
                     return Err(RecordError("the record of the clock has the wrong length"));
                 };
                 self.time_ms = u64::from_le_bytes(*time_ms);
-                self.last_number = u64::from_le_bytes(*last_number);
+                self.last_token = u64::from_le_bytes(*last_token);
                 Ok(())
             }
             RecordKey::Claim(id) => self.claims.restore(id, value),
@@ -120,8 +115,9 @@ impl ExpiringState {
         }
     }
 
+    /// Whether the state has a record for the clock. The initial state has no records at all.
     fn has_clock(&self) -> bool {
-        self.time_ms != 0 || self.last_number != 0
+        self.time_ms != 0 || self.last_token != 0
     }
 
     pub(super) fn record_keys(&self) -> impl Iterator<Item = RecordKey> {
@@ -130,9 +126,14 @@ impl ExpiringState {
     }
 }
 
+/// The block that a command names; `None` if the key has the wrong length.
 pub(super) fn block_id(namespace: u32, key: &[u8]) -> Option<BlockId> {
     let key = BlockKey::try_from(key).ok()?;
     Some(BlockId { namespace: NamespaceId(namespace), key })
+}
+
+fn malformed_key() -> v1::Outcome {
+    refused(RefusalReason::Malformed, "the key of a block is 32 bytes")
 }
 
 /// Keys, ordered by the time in milliseconds at which they expire.
@@ -161,6 +162,7 @@ impl<K: Ord + Copy> ExpiryQueue<K> {
 
     /// The first key, if it has expired by `now_ms`.
     pub(super) fn next_expired(&self, now_ms: u64) -> Option<K> {
-        self.0.first().filter(|(at_ms, _)| *at_ms <= now_ms).map(|(_, key)| *key)
+        let (expires_at_ms, key) = *self.0.first()?;
+        if expires_at_ms <= now_ms { Some(key) } else { None }
     }
 }

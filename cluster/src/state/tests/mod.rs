@@ -347,7 +347,9 @@ pub(super) fn resync(
     held: &[BlockDelta],
 ) -> Body {
     let mut digests = InventoryDigests::new(parts_of(node));
-    held.iter().for_each(|delta| digests.add(&delta.id, delta.tier));
+    for delta in held {
+        digests.add(&delta.id, delta.tier);
+    }
     Body::ResyncNode(v1::ResyncNode {
         node_id: node,
         incarnation,
@@ -438,7 +440,9 @@ fn one_differing_block_causes_few_repeated_reports() {
     let held: Vec<BlockDelta> = (0..100_000).map(delta).collect();
     for (parts_max, reported_max) in [(1, 500), (256, 30)] {
         let mut digests = InventoryDigests::new(parts_max);
-        held.iter().chain([&delta(100_000)]).for_each(|delta| digests.add(&delta.id, delta.tier));
+        for delta in held.iter().chain([&delta(100_000)]) {
+            digests.add(&delta.id, delta.tier);
+        }
         let digests = digests.coarsened();
         let resync = v1::ResyncNode {
             node_id: 1,
