@@ -27,7 +27,8 @@ use crate::roles::{AnnouncedReplica, Roles};
 const ANNOUNCE_BLOCKS_MAX: usize = 8_192;
 /// Largest number of blocks that wait to be announced. Further blocks appear when the directory has them.
 const ANNOUNCE_QUEUE_MAX: usize = 65_536;
-/// Time during which a node that did not answer receives no announcements.
+/// Time during which a node that did not answer receives no announcements, so that it does not delay every put
+/// (INV-HARMLESS).
 const PEER_PAUSE: Duration = Duration::from_secs(1);
 /// Announcements that all nodes together may send to a directory node per second.
 const ANNOUNCEMENTS_PER_SECOND: u32 = 20_000;
@@ -47,15 +48,25 @@ pub(crate) struct Announcer {
     registration: Arc<Registration>,
     roles: Arc<Roles>,
     sender: mpsc::Sender<Announcement>,
+    /// Locked by [`Self::send_queued`] for as long as it runs.
     queue: tokio::sync::Mutex<mpsc::Receiver<Announcement>>,
     pacer: AnnouncePacer,
 }
 
+/// A block that waits to be announced.
 #[derive(Debug)]
 struct Announcement {
     block: BlockId,
+    /// How long the put of the block waits at most.
     timeout: Duration,
+    /// Notifies the put when the announcement has been answered or has timed out.
     ack: oneshot::Sender<()>,
+}
+
+/// The nodes that need an announcement, according to the control state.
+struct AnnounceAudience {
+    serving_directory_nodes: Vec<NodeId>,
+    has_storage_nodes: bool,
 }
 
 /// A token bucket for announcements. It contains the earliest time of the next one.
@@ -83,11 +94,12 @@ impl Announcer {
         if self.control.read().node_count() <= 1 {
             return;
         }
+
         let (ack, acked) = oneshot::channel();
         // A put does not wait for the end of a long pause, which would limit the rate of puts (INV-HARMLESS).
-        let waits = !self.pacer.is_paused_for(timeout / 4);
+        let should_wait = !self.pacer.is_paused_for(timeout / 4);
         let is_queued = self.sender.try_send(Announcement { block, timeout, ack }).is_ok();
-        if is_queued && waits {
+        if is_queued && should_wait {
             // After a timeout, the directory nodes receive the block from the log.
             let _ = tokio::time::timeout(timeout, acked).await;
         }
@@ -101,13 +113,16 @@ impl Announcer {
         while queue.recv_many(&mut batch, ANNOUNCE_BLOCKS_MAX).await > 0 {
             let interval = self.control.paced_interval(ANNOUNCEMENTS_PER_SECOND).min(ANNOUNCE_PAUSE_MAX);
             let next_at = self.pacer.schedule_next(interval);
+
             self.send(&batch, &mut paused_until).await;
             for announcement in batch.drain(..) {
                 // The receiver is gone if the caller's timeout has passed.
                 announcement.ack.send(()).ok();
             }
+
             // A timer would extend a shorter pause to a millisecond.
-            if next_at.saturating_duration_since(Instant::now()).as_millis() > 0 {
+            let pause = next_at.saturating_duration_since(Instant::now());
+            if pause.as_millis() > 0 {
                 tokio::time::sleep_until(next_at.into()).await;
             }
         }
@@ -124,48 +139,45 @@ impl Announcer {
                 "an announcement must have 1 to {ANNOUNCE_BLOCKS_MAX} blocks of {BLOCK_BYTES} bytes"
             )));
         }
+
         let replica =
             AnnouncedReplica { node: NodeId(request.node_id), incarnation: Incarnation(request.incarnation) };
         if let Some(node) = self.roles.directory_node() {
-            node.record_announcement(replica, blocks.iter().map(block_of));
+            node.record_announcement(replica, blocks.iter().map(decode_block));
         }
         Ok(())
     }
 
+    /// Announces a batch to the directory nodes that are up, and waits for their answers. `paused_until` has the nodes that
+    /// have not answered recently and are skipped.
     async fn send(&self, batch: &[Announcement], paused_until: &mut FxHashMap<NodeId, Instant>) {
         let Some(incarnation) = self.registration.incarnation() else { return };
-        let own = self.control.node_id();
+        let own_id = self.control.node_id();
         let now = Instant::now();
         paused_until.retain(|_, until| *until > now);
-        let (mut targets, has_storage_nodes) = {
-            let control = self.control.read();
-            let members = control.members();
-            let serving: Vec<NodeId> =
-                members.all().filter(|node| control.serving_incarnation(*node).is_some()).collect();
-            (serving, control.node_count() > members.all().count())
-        };
+
+        let AnnounceAudience { serving_directory_nodes, has_storage_nodes } = self.audience();
         // Storage nodes ask this node for its own blocks too.
         if has_storage_nodes
-            && targets.contains(&own)
+            && serving_directory_nodes.contains(&own_id)
             && let Some(node) = self.roles.directory_node()
         {
-            let replica = AnnouncedReplica { node: own, incarnation };
+            let replica = AnnouncedReplica { node: own_id, incarnation };
             node.record_announcement(replica, batch.iter().map(|announcement| announcement.block));
         }
-        targets.retain(|node| *node != own && !paused_until.contains_key(node));
-        let mut blocks = Vec::with_capacity(batch.len() * BLOCK_BYTES);
-        for Announcement { block, .. } in batch {
-            blocks.extend_from_slice(&block.namespace.0.to_le_bytes());
-            blocks.extend_from_slice(&block.key.0);
-        }
+
+        let mut targets = serving_directory_nodes;
+        targets.retain(|node| *node != own_id && !paused_until.contains_key(node));
         let request = v1::AnnounceBlocksRequest {
             cluster_id: self.cluster_id.0.to_vec().into(),
-            node_id: own.0,
+            node_id: own_id.0,
             incarnation: incarnation.0,
-            blocks: blocks.into(),
+            blocks: encode_blocks(batch).into(),
         };
         let timeout = batch.iter().map(|announcement| announcement.timeout).max().unwrap_or_default();
-        let answers = join_all(targets.iter().map(|node| self.send_to(*node, &request, timeout))).await;
+        let calls = targets.iter().map(|node| self.send_to(*node, &request, timeout));
+        let answers = join_all(calls).await;
+
         for (node, has_answered) in targets.into_iter().zip(answers) {
             if !has_answered {
                 paused_until.insert(node, Instant::now() + PEER_PAUSE);
@@ -173,10 +185,21 @@ impl Announcer {
         }
     }
 
+    fn audience(&self) -> AnnounceAudience {
+        let control = self.control.read();
+        let directory_nodes = control.members();
+        let serving = directory_nodes.all().filter(|node| control.serving_incarnation(*node).is_some());
+        AnnounceAudience {
+            serving_directory_nodes: serving.collect(),
+            has_storage_nodes: control.node_count() > directory_nodes.all().count(),
+        }
+    }
+
     /// Returns whether the node has confirmed the announcement in time.
     async fn send_to(&self, node: NodeId, request: &v1::AnnounceBlocksRequest, timeout: Duration) -> bool {
         let Ok(mut client) = self.peers.announce_client(node) else { return false };
-        matches!(tokio::time::timeout(timeout, client.announce_blocks(request.clone())).await, Ok(Ok(_)))
+        let answer = tokio::time::timeout(timeout, client.announce_blocks(request.clone())).await;
+        matches!(answer, Ok(Ok(_)))
     }
 }
 
@@ -185,16 +208,35 @@ impl AnnouncePacer {
     fn schedule_next(&self, interval: Duration) -> Instant {
         let now = Instant::now();
         let mut next_at = self.0.lock();
-        let earliest = now.checked_sub(interval * ANNOUNCE_BURST).max(*next_at).unwrap_or(now);
-        *next_at.insert(earliest + interval)
+
+        // After a quiet time the schedule lags behind the clock, by at most one burst. `None` is less than any time.
+        let burst_start = now.checked_sub(interval * ANNOUNCE_BURST);
+        let scheduled_at = burst_start.max(*next_at).unwrap_or(now);
+
+        let following_at = scheduled_at + interval;
+        *next_at = Some(following_at);
+        following_at
     }
 
+    /// Whether the next announcement is more than `duration` away.
     fn is_paused_for(&self, duration: Duration) -> bool {
-        *self.0.lock() > Some(Instant::now() + duration)
+        let Some(next_at) = *self.0.lock() else { return false };
+        next_at > Instant::now() + duration
     }
 }
 
-fn block_of(bytes: &[u8; BLOCK_BYTES]) -> BlockId {
+/// Concatenates the namespace and the key of each block.
+fn encode_blocks(batch: &[Announcement]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(batch.len() * BLOCK_BYTES);
+    for Announcement { block, .. } in batch {
+        bytes.extend_from_slice(&block.namespace.0.to_le_bytes());
+        bytes.extend_from_slice(&block.key.0);
+    }
+    bytes
+}
+
+/// Decodes one block of what [`encode_blocks`] wrote.
+fn decode_block(bytes: &[u8; BLOCK_BYTES]) -> BlockId {
     let (namespace, key) = bytes.split_at(4);
     BlockId {
         namespace: NamespaceId(u32::from_le_bytes(namespace.try_into().expect("4 of 36 bytes"))),

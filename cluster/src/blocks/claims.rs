@@ -80,6 +80,7 @@ impl ClaimCalls {
         Self { control: parts.control.clone(), proposer: parts.proposer.clone(), roles }
     }
 
+    /// Claims the right to compute a block for `ttl_ms`, unless the block is stored or another client has that right.
     pub(crate) async fn claim(
         &self,
         namespace: NamespaceId,
@@ -94,10 +95,12 @@ impl ClaimCalls {
             key: key.0.to_vec().into(),
             claimant,
             ttl_ms,
+            // A directory node fills this in, because it knows the replicas of the block.
             dead_nodes: Vec::new(),
         };
         let ClaimOutcome { group, log_index, kind } =
             self.roles.current().claim(key, claim, deadline).await?;
+
         let state = match kind {
             Kind::ClaimGranted(granted) => ClaimState::Granted(claim_grant(&granted)),
             Kind::ClaimHeld(held) => {
@@ -109,6 +112,7 @@ impl ClaimCalls {
         Ok(ClaimResult { state, group, log_index })
     }
 
+    /// Extends the claim with this token. Returns `None` if that claim has ended.
     pub(crate) async fn renew(
         &self,
         namespace: NamespaceId,
@@ -125,6 +129,7 @@ impl ClaimCalls {
         }
     }
 
+    /// Ends the claim with this token. Returns false if that claim had ended already.
     pub(crate) async fn release(
         &self,
         namespace: NamespaceId,
@@ -139,6 +144,7 @@ impl ClaimCalls {
         }
     }
 
+    /// Waits until a block is stored, its claim ends, or the deadline passes. `is_stored_here` asks this node's store.
     pub(crate) async fn watch(
         &self,
         id: BlockId,
@@ -150,6 +156,7 @@ impl ClaimCalls {
         }
         match self.roles.current().watch_claim(id, deadline, &is_stored_here).await? {
             Kind::BlockPresent(_) => Ok(WatchResult::Present),
+            // The directory may not list the block yet, although this node has it.
             Kind::ClaimEnded(_) | Kind::ClaimHeld(_) if is_stored_here() => Ok(WatchResult::Present),
             Kind::ClaimEnded(_) => Ok(WatchResult::Free),
             Kind::ClaimHeld(held) => {

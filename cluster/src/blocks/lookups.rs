@@ -15,9 +15,11 @@ use crate::node::replicas::{
 use crate::node::{ControlState, Freshness};
 use crate::roles::Roles;
 
-/// Longest time that a lookup of any age waits for a directory node.
+/// Longest time that a lookup with [`Freshness::Any`] waits for a directory node. A slow directory must be a miss for the
+/// engine, and no long delay (INV-HARMLESS).
 const REMOTE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a storage node waits for the answer to a request for hints.
+/// How long a storage node waits for the answer to a request for hints. Requests are sent one at a time, so one
+/// without an answer delays all later hints by this time.
 const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Finds the replicas of blocks.
@@ -32,7 +34,7 @@ impl Lookups {
         Self { control, roles }
     }
 
-    /// Searches this node's copy of the directory, if it has one.
+    /// Searches this node's copy of the directory. On a node without a copy, all blocks are unknown.
     pub(crate) fn in_local_copy(&self, namespace: NamespaceId, keys: &[BlockKey]) -> LookupResult {
         match self.roles.directory_node() {
             Some(node) => node.lookup(&fingerprints_of(namespace, keys), None),
@@ -56,7 +58,7 @@ impl Lookups {
         self.roles.current().find_replicas(query, deadline).await
     }
 
-    /// Searches a copy of any age, without announced blocks.
+    /// Searches a copy of any age, without announced blocks. Without an answer in time, all blocks are unknown.
     pub(crate) async fn listed_or_miss(
         &self,
         namespace: NamespaceId,
@@ -74,24 +76,28 @@ impl Lookups {
         ids: &[BlockId],
         deadline: Instant,
     ) -> Result<Vec<Vec<NodeReplica>>, ReadError> {
-        // Each call to a directory node is for one namespace.
+        // Each call to a directory node is for one namespace, and for at most the blocks of one chain.
         let mut positions: Vec<usize> = (0..ids.len()).collect();
-        positions.sort_by_key(|at| ids[*at].namespace);
+        positions.sort_by_key(|position| ids[*position].namespace);
         let mut batches = Vec::new();
-        for of_namespace in positions.chunk_by(|a, b| ids[*a].namespace == ids[*b].namespace) {
+        for of_namespace in
+            positions.chunk_by(|first, second| ids[*first].namespace == ids[*second].namespace)
+        {
             batches.extend(of_namespace.chunks(CHAIN_BLOCKS_MAX));
         }
+
         let mut copies = vec![Vec::new(); ids.len()];
         for batch in batches {
-            let fingerprints: Vec<Fingerprint> = batch.iter().map(|at| Fingerprint::of(&ids[*at])).collect();
+            let fingerprints: Vec<Fingerprint> =
+                batch.iter().map(|position| Fingerprint::of(&ids[*position])).collect();
             let query = ReplicaQuery {
                 fingerprints: &fingerprints,
                 freshness: &Freshness::Any,
                 announced_except: None,
             };
-            let found = self.roles.current().find_replicas(query, deadline).await?;
-            for (at, replicas) in batch.iter().zip(found.replicas.iter()) {
-                copies[*at] = copies_by_node(replicas);
+            let result = self.roles.current().find_replicas(query, deadline).await?;
+            for (position, replicas) in batch.iter().zip(result.replicas.iter()) {
+                copies[*position] = copies_by_node(replicas);
             }
         }
         Ok(copies)
@@ -109,47 +115,57 @@ impl Lookups {
         if !has_down_node || self.roles.is_cut_off() {
             return Vec::new();
         }
-        let details =
-            self.roles.current().block_details(namespace, &[key], deadline).await.unwrap_or_default();
+        let Ok(details) = self.roles.current().block_details(namespace, &[key], deadline).await else {
+            return Vec::new();
+        };
+
         let control = self.control.read();
         let mut offline = Vec::new();
-        for replica in details.iter().flat_map(|block| &block.offline).filter_map(ReplicaLocation::from_wire)
-        {
-            if let Some(record) = control.node(replica.node) {
-                offline.push(OfflineReplica {
-                    node: replica.node,
-                    tier: replica.tier,
-                    since_ms: record.changed_at_ms,
-                });
-            }
+        for location in details.iter().flat_map(|block| &block.offline) {
+            let Some(replica) = ReplicaLocation::from_wire(location) else { continue };
+            let Some(record) = control.node(replica.node) else { continue };
+            offline.push(OfflineReplica {
+                node: replica.node,
+                tier: replica.tier,
+                since_ms: record.changed_at_ms,
+            });
         }
         offline
     }
 
-    /// Asks the directory for the hints that callers have missed while this node was a storage node. Never returns.
+    /// Fetches the hints that callers have requested on a storage node: whether a block is durable on another node, and how
+    /// many bytes each node uses. Never returns.
     pub(crate) async fn fetch_hints(&self) {
         let storage_node = self.roles.storage_node();
         let hints = storage_node.hints();
         loop {
             let (ids, wants_usage) = hints.take_requests().await;
             let deadline = Instant::now() + HINT_TIMEOUT;
+
             // Without an answer, no block counts as durable elsewhere.
-            let found = self.block_copies(&ids, deadline).await.unwrap_or_default();
-            for (at, id) in ids.iter().enumerate() {
-                let is_durable = found.get(at).is_some_and(|copies| has_durable_copy(&self.control, copies));
+            let copies_by_block = self.block_copies(&ids, deadline).await.unwrap_or_default();
+            for (position, id) in ids.iter().enumerate() {
+                let copies = copies_by_block.get(position);
+                let is_durable = copies.is_some_and(|copies| has_durable_copy(&self.control, copies));
                 hints.set_durable_elsewhere(id, is_durable);
             }
+
             if wants_usage && let Ok(used_bytes) = storage_node.used_bytes(deadline).await {
                 hints.set_used_bytes(used_bytes);
             }
         }
     }
 
+    /// Runs a query within half of the time until `deadline`. If it fails, all blocks are unknown.
     async fn find_or_miss(&self, query: ReplicaQuery<'_>, deadline: Instant) -> LookupResult {
         // The caller needs the rest of its time to answer with the blocks of this node (INV-HARMLESS).
         let now = Instant::now();
-        let deadline = now + (deadline.saturating_duration_since(now) / 2).min(REMOTE_LOOKUP_TIMEOUT);
-        let found = self.roles.current().find_replicas(query, deadline).await;
-        found.unwrap_or_else(|_| LookupResult::unknown(query.fingerprints.len()))
+        let half_of_remaining = deadline.saturating_duration_since(now) / 2;
+        let query_deadline = now + half_of_remaining.min(REMOTE_LOOKUP_TIMEOUT);
+
+        match self.roles.current().find_replicas(query, query_deadline).await {
+            Ok(result) => result,
+            Err(_) => LookupResult::unknown(query.fingerprints.len()),
+        }
     }
 }

@@ -7,12 +7,14 @@ use std::time::Duration;
 use hearth_proto::BlockId;
 use tokio::sync::Notify;
 
+use super::tenancy::pin_quota_bytes;
 use crate::environment::spawn_blocking;
 use crate::node::ControlState;
 use crate::raft::PinChanges;
 use crate::state::Control;
 
-/// Time in which a node that has started receives the pins that it has missed.
+/// Time between the first pins and the reduction of the store to its configured size. In this time a node that has
+/// started receives the pins that it has missed, whose blocks must survive the reduction.
 const CAPACITY_DELAY: Duration = Duration::from_secs(2);
 /// Pause before the store tries again to reach its configured size. It is long, because each attempt visits all blocks
 /// of the store.
@@ -58,7 +60,7 @@ impl PinSync {
         tokio::join!(self.sync_pins(target, &pins_known), apply_capacity(target, &pins_known));
     }
 
-    /// Queues the pins of new blocks.
+    /// Queues the pins of new blocks, because the store has ignored those pins while it lacked the blocks.
     pub(crate) fn blocks_stored(&self, blocks: &[BlockId]) {
         let control = self.control.read();
         let pins = control.tenancy().pins();
@@ -67,22 +69,14 @@ impl PinSync {
         self.control.events().pin_queue.push(pinned);
     }
 
+    /// Sends each change of the pins to the store, and notifies `pins_known` afterwards. Never returns.
     async fn sync_pins(&self, target: &Arc<dyn PinTarget>, pins_known: &Notify) {
         // A new node has no pins until it has the control state, although its blocks may be pinned.
         self.control.wait_for_partitioning().await;
         loop {
             let blocks = match self.control.events().pin_queue.take().await {
                 PinChanges::Blocks(blocks) => blocks,
-                PinChanges::All => {
-                    let current: BTreeSet<BlockId> =
-                        self.control.read().tenancy().pins().blocks().copied().collect();
-                    // Blocks that are pinned in the store but no longer in the cluster are released first, which frees
-                    // quota.
-                    let mut blocks = target.pinned_blocks();
-                    blocks.retain(|id| !current.contains(id));
-                    blocks.extend(current);
-                    blocks
-                }
+                PinChanges::All => self.all_pinned_blocks(&**target),
             };
             for chunk in blocks.chunks(UPDATES_MAX) {
                 let updates = pin_updates(&self.control.read(), chunk);
@@ -91,8 +85,20 @@ impl PinSync {
             pins_known.notify_one();
         }
     }
+
+    /// Returns the blocks that are pinned in the store or in the cluster, in the order in which they are updated.
+    fn all_pinned_blocks(&self, target: &dyn PinTarget) -> Vec<BlockId> {
+        let pinned_in_cluster: BTreeSet<BlockId> =
+            self.control.read().tenancy().pins().blocks().copied().collect();
+        // Blocks that are pinned in the store but no longer in the cluster are released first, which frees quota.
+        let mut blocks = target.pinned_blocks();
+        blocks.retain(|id| !pinned_in_cluster.contains(id));
+        blocks.extend(pinned_in_cluster);
+        blocks
+    }
 }
 
+/// Passes pins to the store, and waits until it has applied them.
 async fn apply_updates(updates: Vec<PinUpdate>, target: &Arc<dyn PinTarget>) {
     let target = Arc::clone(target);
     // The store takes locks that puts hold, which must not block an async thread.
@@ -106,12 +112,14 @@ async fn apply_updates(updates: Vec<PinUpdate>, target: &Arc<dyn PinTarget>) {
     }
 }
 
+/// Reduces the store to its configured size once it knows the pins, and retries until that succeeds.
 async fn apply_capacity(target: &Arc<dyn PinTarget>, pins_known: &Notify) {
     pins_known.notified().await;
     tokio::time::sleep(CAPACITY_DELAY).await;
     loop {
         let target = Arc::clone(target);
-        if spawn_blocking(move || target.apply_capacity()).await.is_ok_and(|is_applied| is_applied) {
+        let is_applied = spawn_blocking(move || target.apply_capacity()).await.unwrap_or(false);
+        if is_applied {
             return;
         }
         tokio::time::sleep(CAPACITY_RETRY_INTERVAL).await;
@@ -124,12 +132,11 @@ fn pin_updates(control: &Control, blocks: &[BlockId]) -> Vec<PinUpdate> {
     let pins = control.tenancy().pins();
     let mut updates = Vec::with_capacity(blocks.len());
     for id in blocks {
-        let duration =
-            pins.pinned_until(id).map(|until_ms| Duration::from_millis(until_ms.saturating_sub(now_ms)));
-        let quota_bytes =
-            control.tenancy().namespaces().find(id.namespace).map_or(0, |spec| spec.pin_quota_bytes);
+        let pinned_until_ms = pins.pinned_until(id);
+        let duration = pinned_until_ms.map(|until_ms| Duration::from_millis(until_ms.saturating_sub(now_ms)));
         // Pins that were granted before the quota was lowered stay valid (INV-PIN).
-        let quota_bytes = quota_bytes.max(pins.usage(id.namespace).bytes);
+        let granted_bytes = pins.usage(id.namespace).bytes;
+        let quota_bytes = pin_quota_bytes(control, id.namespace).max(granted_bytes);
         updates.push(PinUpdate { id: *id, duration, quota_bytes });
     }
     updates

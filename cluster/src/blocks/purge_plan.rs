@@ -13,23 +13,30 @@ use crate::node::{ControlState, Leaders, NodeParts};
 pub struct PurgePlan {
     /// The purges, oldest first.
     pub purges: Vec<v1::Purge>,
-    namespaces: BTreeSet<u32>,
-    last_namespace: u32,
+    /// The ids of the namespaces that exist.
+    namespace_ids: BTreeSet<u32>,
+    /// The highest id that a namespace has ever had.
+    last_namespace_id: u32,
 }
 
 impl PurgePlan {
     /// The position of the latest purge that selects a block.
     pub fn position_of(&self, id: &BlockId) -> Option<usize> {
-        let selects = |purge: &v1::Purge| match purge.tag.is_empty() {
-            true => self.is_namespace_deleted(id),
-            false => id.key.tag().starts_with(&purge.tag),
-        };
-        self.purges.iter().rposition(selects)
+        self.purges.iter().rposition(|purge| self.selects(purge, id))
+    }
+
+    /// Whether a purge erases a block. A purge without a tag erases the blocks of all deleted namespaces.
+    fn selects(&self, purge: &v1::Purge, id: &BlockId) -> bool {
+        if purge.tag.is_empty() {
+            return self.is_namespace_deleted(id);
+        }
+        id.key.tag().starts_with(&purge.tag)
     }
 
     /// Whether the namespace of a block has existed, and no longer does. Its id is never used again.
     pub fn is_namespace_deleted(&self, id: &BlockId) -> bool {
-        (1..=self.last_namespace).contains(&id.namespace.0) && !self.namespaces.contains(&id.namespace.0)
+        let was_created = (1..=self.last_namespace_id).contains(&id.namespace.0);
+        was_created && !self.namespace_ids.contains(&id.namespace.0)
     }
 }
 
@@ -54,30 +61,34 @@ impl Purges {
     /// The purges after this id; `None` if there are none.
     pub(crate) fn plan(&self, after_id: u64) -> Option<PurgePlan> {
         let control = self.control.read();
-        let first = control.purges().partition_point(|purge| purge.id <= after_id);
-        let purges = &control.purges()[first..];
+        let first_position = control.purges().partition_point(|purge| purge.id <= after_id);
+        let purges = &control.purges()[first_position..];
         if purges.is_empty() {
             return None;
         }
         Some(PurgePlan {
             purges: purges.to_vec(),
-            namespaces: control.tenancy().namespaces().all().map(|spec| spec.namespace_id).collect(),
-            last_namespace: control.cluster_record().map_or(0, |cluster| cluster.last_namespace_id),
+            namespace_ids: control.tenancy().namespaces().all().map(|spec| spec.namespace_id).collect(),
+            last_namespace_id: control.cluster_record().map_or(0, |cluster| cluster.last_namespace_id),
         })
     }
 
+    /// Records that the blocks of all purges up to this one have left this node's store.
     pub(crate) fn record_removal(&self, purge_id: u64) {
         self.removed_purge_id.store(purge_id, Ordering::Relaxed);
     }
 
+    /// Whether this node may send a block to another node, without bringing back a purged block.
     pub(crate) fn may_copy(&self, id: &BlockId) -> bool {
         // With a leader, the control state is some seconds old at most. Receivers refuse the blocks of a newer purge.
         self.leaders.has_leader(GroupId::CONTROL) && !self.awaits_removal(id)
     }
 
+    /// Whether a purge selects a block, and this node's store has not executed that purge yet.
     pub(crate) fn awaits_removal(&self, id: &BlockId) -> bool {
-        let plan = self.plan(self.removed_purge_id.load(Ordering::Relaxed));
-        plan.is_some_and(|plan| plan.position_of(id).is_some())
+        let removed_purge_id = self.removed_purge_id.load(Ordering::Relaxed);
+        let Some(plan) = self.plan(removed_purge_id) else { return false };
+        plan.position_of(id).is_some()
     }
 
     /// All purges, and the nodes that have not finished them.

@@ -34,7 +34,7 @@ struct PinCharge {
     absent_blocks: usize,
 }
 
-/// The namespaces of the cluster, and what each of them keeps.
+/// Reads and changes the namespaces and pins of the cluster, for the clients of this node.
 #[derive(Debug)]
 pub(crate) struct TenancyCalls {
     control: Arc<ControlState>,
@@ -60,27 +60,27 @@ impl TenancyCalls {
         control.tenancy().namespaces().find_by_name(name).map(|spec| NamespaceId(spec.namespace_id))
     }
 
+    /// The retention that a namespace gives to blocks for which the client names none.
     pub(crate) fn default_retention(&self, namespace: NamespaceId) -> Retention {
         let control = self.control.read();
         let Some(spec) = control.tenancy().namespaces().find(namespace) else { return Retention::default() };
         retention_from_wire(spec.default_priority, spec.default_duration_ms).unwrap_or_default()
     }
 
+    /// Deletes the namespace with this name. Returns false if there is none.
     pub(crate) async fn delete_namespace(&self, name: &str, deadline: Instant) -> Result<bool, CommandError> {
         // Without a leader this node may not know a new namespace yet, and would report that it does not exist.
         if self.reads.refresh_control(deadline).await.is_err() {
-            let group = GroupId::CONTROL;
-            return Err(ProposeError::NoLeader {
-                group,
-                unreachable: self.leaders.unreachable_voters(group),
-            }
-            .into());
+            let unreachable = self.leaders.unreachable_voters(GroupId::CONTROL);
+            return Err(ProposeError::NoLeader { group: GroupId::CONTROL, unreachable }.into());
         }
+
         let Some(namespace) = self.find_namespace(name) else { return Ok(false) };
         let delete = v1::DeleteNamespace { namespace_id: namespace.0 };
         self.proposer.change_control(Body::DeleteNamespace(delete), deadline).await
     }
 
+    /// Every namespace, with the bytes that it pins.
     pub(crate) fn namespaces(&self) -> Vec<v1::NamespaceUse> {
         let control = self.control.read();
         let tenancy = control.tenancy();
@@ -92,6 +92,8 @@ impl TenancyCalls {
         namespaces
     }
 
+    /// Pins blocks for `ttl_ms`. Without keys, the pin with this id is renewed. `local_len` returns the length of a block's
+    /// payload, if this node has the block.
     pub(crate) async fn pin(
         &self,
         namespace: NamespaceId,
@@ -101,6 +103,7 @@ impl TenancyCalls {
         local_len: impl Fn(&BlockId) -> Option<u32>,
         deadline: Instant,
     ) -> Result<PinResult, CommandError> {
+        // A renewal keeps the size of the pin.
         let charge = if keys.is_empty() {
             PinCharge::default()
         } else {
@@ -113,9 +116,11 @@ impl TenancyCalls {
             size_bytes: charge.size_bytes,
             ttl_ms,
         };
-        let (log_index, kind) =
-            self.proposer.commit(GroupId::CONTROL, command::new(Body::PinBlocks(pin)), deadline).await?;
+
+        let command = command::new(Body::PinBlocks(pin));
+        let (log_index, kind) = self.proposer.commit(GroupId::CONTROL, command, deadline).await?;
         let Kind::Pinned(pinned) = kind else { return Err(CommandError::unexpected(&kind)) };
+
         // The pin is committed, even if this node has not applied it in time.
         self.reads.wait_applied(GroupId::CONTROL, log_index, deadline).await.ok();
         Ok(PinResult {
@@ -126,6 +131,7 @@ impl TenancyCalls {
         })
     }
 
+    /// The pins of a namespace, with its usage and its quota.
     pub(crate) fn pins(&self, namespace: NamespaceId) -> v1::ListPinsResponse {
         let control = self.control.read();
         let pins = control.tenancy().pins();
@@ -154,20 +160,24 @@ impl TenancyCalls {
         deadline: Instant,
     ) -> Result<PinCharge, CommandError> {
         let ids: BTreeSet<BlockId> = keys.iter().map(|key| BlockId { namespace, key: *key }).collect();
-        let elsewhere: Vec<BlockKey> =
+        let remote_keys: Vec<BlockKey> =
             ids.iter().filter(|id| local_len(id).is_none()).map(|id| id.key).collect();
-        let details = if elsewhere.is_empty() {
+        let remote_blocks = if remote_keys.is_empty() {
             Vec::new()
         } else {
-            self.roles.current().block_details(namespace, &elsewhere, deadline).await?
+            self.roles.current().block_details(namespace, &remote_keys, deadline).await?
         };
-        let lens =
-            ids.iter().filter_map(local_len).chain(details.iter().filter_map(|block| block.payload_len));
-        let lens: Vec<u64> =
-            lens.take(ids.len()).map(|len| u64::from(len).max(SECTOR_BYTES as u64)).collect();
-        let largest = lens.iter().max().ok_or(CommandError::NothingHeld)?;
-        let absent_blocks = ids.len() - lens.len();
-        let size_bytes = lens.iter().sum::<u64>() + largest * absent_blocks as u64;
+
+        let local_lens = ids.iter().filter_map(local_len);
+        let remote_lens = remote_blocks.iter().filter_map(|block| block.payload_len);
+        // A block that has arrived here during the call may be in both lists, so their total length is limited.
+        let stored_lens = local_lens.chain(remote_lens).take(ids.len());
+        let stored_sizes: Vec<u64> = stored_lens.map(|len| u64::from(len).max(SECTOR_BYTES as u64)).collect();
+
+        let largest_bytes = stored_sizes.iter().max().ok_or(CommandError::NothingHeld)?;
+        let stored_bytes: u64 = stored_sizes.iter().sum();
+        let absent_blocks = ids.len() - stored_sizes.len();
+        let size_bytes = stored_bytes + largest_bytes * absent_blocks as u64;
         Ok(PinCharge { size_bytes, absent_blocks })
     }
 }
@@ -180,12 +190,16 @@ pub(super) fn check_namespace(control: &Control, namespace: NamespaceId) -> Resu
     }
 }
 
-/// Returns `None` if the priority is out of range. A duration of zero stands for no end.
+/// Converts the default retention of a namespace. Returns `None` if the priority is out of range.
 fn retention_from_wire(priority: u32, duration_ms: u64) -> Option<Retention> {
-    let priority = Priority::new(u8::try_from(priority).ok()?).ok()?;
-    Some(Retention { priority, duration_ms: (duration_ms > 0).then_some(duration_ms) })
+    let priority = u8::try_from(priority).ok()?;
+    let priority = Priority::new(priority).ok()?;
+    // A duration of zero stands for no end.
+    let duration_ms = if duration_ms == 0 { None } else { Some(duration_ms) };
+    Some(Retention { priority, duration_ms })
 }
 
-fn pin_quota_bytes(control: &Control, namespace: NamespaceId) -> u64 {
+/// Bytes that a namespace may pin; zero if it does not exist.
+pub(super) fn pin_quota_bytes(control: &Control, namespace: NamespaceId) -> u64 {
     control.tenancy().namespaces().find(namespace).map_or(0, |spec| spec.pin_quota_bytes)
 }

@@ -1,7 +1,7 @@
 //! Sends the block reports of one incarnation to one directory group.
 
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -28,13 +28,19 @@ use crate::state::{InventoryDigests, State, command};
 /// Shortest interval between two reports to a directory group, unless the second one is full. Under load, the fixed
 /// cost of a log entry exceeds the cost of the changes in it.
 const REPORT_LINGER_MIN: Duration = Duration::from_millis(5);
-/// Longest such interval. Announcements make new blocks visible for longer than this.
+/// Longest interval for which changes wait to fill a report. An announcement keeps a new block visible for longer than
+/// this, so the block does not disappear before it is reported.
 const REPORT_LINGER_MAX: Duration = Duration::from_secs(1);
 /// Reports that are not full, which all nodes together may send to all groups per second.
 const REPORTS_PER_SECOND: u32 = 10_000;
-/// Pauses before a node offers a full directory its unlisted blocks again. Each pause is twice as long as the previous one.
+/// First pause before a node offers a full directory its unlisted blocks again. Each further pause is twice as long,
+/// so that a directory that stays full receives few offers.
 const RELIST_PAUSE_MIN: Duration = Duration::from_secs(5);
+/// Longest pause between two offers of unlisted blocks. It bounds the time until a directory with free space lists them.
 const RELIST_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// How long the leader may take to answer a report or a resync, before the node sends it again. Every other proposal
+/// has the same timeout.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
 /// Blocks in one call of [`BlockSource::evict_lowest`], so that the store holds its locks only briefly.
 const EVICTION_BATCH_BLOCKS: usize = 1_024;
 /// Ranges in the first command of a resync, when the node does not know yet how many replicas the group lists for it.
@@ -42,8 +48,26 @@ const RESYNC_RANGES_MIN: usize = 4;
 /// Replicas that each further command compares. Lookups wait while a command drops replicas, at worst all of these.
 const RESYNC_REPLICAS: u64 = 65_536;
 
+const _: () = {
+    assert!(
+        REPORT_LINGER_MIN.as_millis() <= REPORT_LINGER_MAX.as_millis(),
+        "the interval is clamped to this range"
+    );
+    assert!(RELIST_PAUSE_MIN.as_millis() < RELIST_PAUSE_MAX.as_millis(), "the pauses must grow");
+};
+
+/// What a series of reports contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReportContent {
+    /// Changes from the queue. Changes that arrive meanwhile are reported too.
+    Changes,
+    /// One batch of the inventory, and nothing else.
+    Inventory,
+}
+
 /// The directory's answer to a report.
 pub(super) enum ReportOutcome {
+    /// The directory has the report.
     Applied,
     /// An earlier report is missing, or another node has reported in the name of this one, so the inventory has to be compared.
     Gap,
@@ -64,8 +88,8 @@ pub(super) struct GroupReporter<'a> {
     /// Sequence number of the last report to the group, without the skipped ones.
     sequence: &'a AtomicU64,
     /// When to report the inventory again, because a full directory has not listed some blocks.
-    pub(super) relist_at: Option<Instant>,
-    /// Pause before the next such report.
+    relist_at: Option<Instant>,
+    /// Pause between the next answer that skips blocks and the report of the inventory that follows it.
     relist_pause: Duration,
     /// The blocks that this node has to evict, because the directory is full.
     surplus: Surplus,
@@ -73,8 +97,41 @@ pub(super) struct GroupReporter<'a> {
     skipped_count: u64,
     /// When the last report was sent.
     last_sent: Option<Instant>,
-    /// The stream to the leader, with the leader's id, while it is open.
-    stream: Option<(ProposalStream, Option<NodeId>)>,
+    /// The stream to the leader, while it is open.
+    stream: Option<LeaderStream>,
+}
+
+/// An open stream of proposals to the leader of the group.
+struct LeaderStream {
+    proposals: ProposalStream,
+    /// The leader that this node knew when it opened the stream.
+    leader: Option<NodeId>,
+}
+
+/// The work that remains in one call of [`GroupReporter::report`].
+struct PendingReports {
+    /// Changes that are in no report yet.
+    unsent: VecDeque<BlockDelta>,
+    /// Reports without an answer, oldest first. They are sent again, in their order, whenever the stream to the leader
+    /// ends. Their sequence numbers make that safe (INV-IDEMPOTENT).
+    unanswered: VecDeque<Bytes>,
+    /// When the wait for the next answer began.
+    waiting_since: Instant,
+}
+
+impl PendingReports {
+    /// Whether the unsent changes fill a report.
+    fn has_full_report(&self) -> bool {
+        self.unsent.len() >= REPORT_DELTAS_MAX
+    }
+
+    /// Whether another report may be sent now. Only a full report is sent before the earlier ones are answered.
+    fn may_send(&self) -> bool {
+        if self.unanswered.is_empty() {
+            return !self.unsent.is_empty();
+        }
+        self.has_full_report() && self.unanswered.len() < PROPOSALS_IN_FLIGHT_MAX
+    }
 }
 
 impl<'a> GroupReporter<'a> {
@@ -110,12 +167,14 @@ impl<'a> GroupReporter<'a> {
         digests: InventoryDigests,
         source: &Arc<dyn BlockSource>,
     ) -> Result<ReportOutcome, MemberError> {
-        self.relist_at = None;
+        self.cancel_relist();
         self.surplus = Surplus::default();
         let digests = digests.coarsened();
         let parts = digests.parts();
-        let mut differing = FxHashSet::default();
         let _permit = self.reporter.proposer.await_resync_permit(self.group).await;
+
+        // The tier and the number of each part that the group requests.
+        let mut differing_parts = FxHashSet::default();
         let mut ranges = 0..RESYNC_RANGES_MIN;
         while !ranges.is_empty() {
             let resync = v1::ResyncNode {
@@ -127,39 +186,45 @@ impl<'a> GroupReporter<'a> {
                 tiers: digests.tiers(ranges.clone()),
                 parts: parts as u32,
             };
-            match self.propose(command::new(Body::ResyncNode(resync))).await? {
-                Kind::NodeResynced(resynced) => {
-                    if let ReportOutcome::Gap = self.continue_from(resynced.next_sequence) {
-                        return Ok(ReportOutcome::Gap);
-                    }
-                    let replicas = resynced.replicas.max(digests.replica_count()).max(RESYNC_REPLICAS);
-                    let count = (InventoryDigests::RANGES as u64 * RESYNC_REPLICAS / replicas) as usize;
-                    ranges =
-                        ranges.end..(ranges.end + count.max(RESYNC_RANGES_MIN)).min(InventoryDigests::RANGES);
-                    let tiers = resynced.differing.into_iter();
-                    differing
-                        .extend(tiers.flat_map(|tier| tier.ranges.into_iter().map(move |r| (tier.tier, r))));
-                }
-                other => return self.report_outcome(other),
+            let resynced = match self.propose(command::new(Body::ResyncNode(resync))).await? {
+                Kind::NodeResynced(resynced) => resynced,
+                other => return self.record_answer(other),
+            };
+            if let ReportOutcome::Gap = self.continue_from(resynced.next_sequence) {
+                return Ok(ReportOutcome::Gap);
             }
+
+            for tier_parts in resynced.differing {
+                for part in tier_parts.ranges {
+                    differing_parts.insert((tier_parts.tier, part));
+                }
+            }
+            let replica_count = resynced.replicas.max(digests.replica_count());
+            ranges = next_resync_ranges(ranges.end, replica_count);
         }
-        tracing::debug!(position = self.position, differing = differing.len(), "the inventory was compared");
-        if differing.is_empty() {
+
+        tracing::debug!(
+            position = self.position,
+            differing = differing_parts.len(),
+            "the inventory was compared"
+        );
+        if differing_parts.is_empty() {
             return Ok(ReportOutcome::Applied);
         }
-        let differs = move |delta: &BlockDelta| {
-            differing
-                .contains(&(i32::from(delta.tier as u8), InventoryDigests::part_index_in(&delta.id, parts)))
+        let is_in_differing_part = move |delta: &BlockDelta| {
+            let tier = i32::from(delta.tier as u8);
+            let part = InventoryDigests::part_index_in(&delta.id, parts);
+            differing_parts.contains(&(tier, part))
         };
-        self.report_inventory(source, differs).await
+        self.report_inventory(source, is_in_differing_part).await
     }
 
     /// Evicts the lowest-ranked blocks, if a full group lists more blocks of this node than its share.
     pub(super) async fn evict_surplus(&mut self, source: &Arc<dyn BlockSource>) {
-        let mut remaining = self.surplus.take_evictions(Instant::now());
-        while remaining > 0 {
-            let count = remaining.min(EVICTION_BATCH_BLOCKS);
-            remaining -= count;
+        let mut remaining_blocks = self.surplus.take_evictions(Instant::now());
+        while remaining_blocks > 0 {
+            let count = remaining_blocks.min(EVICTION_BATCH_BLOCKS);
+            remaining_blocks -= count;
             let source = Arc::clone(source);
             if let Err(error) = spawn_blocking(move || source.evict_lowest(count)).await {
                 tracing::error!(%error, "the store did not evict blocks for the full directory");
@@ -168,8 +233,14 @@ impl<'a> GroupReporter<'a> {
         }
     }
 
+    /// Whether it is time to offer the blocks again that a full directory has skipped.
     pub(super) fn is_relist_due(&self) -> bool {
         self.relist_at.is_some_and(|at| at <= Instant::now())
+    }
+
+    /// Forgets that blocks were skipped, because the whole inventory is compared or reported next.
+    pub(super) fn cancel_relist(&mut self) {
+        self.relist_at = None;
     }
 
     /// Reports all blocks, after a full directory has skipped some. A resync would drop the listed blocks that share a
@@ -179,7 +250,7 @@ impl<'a> GroupReporter<'a> {
         source: &Arc<dyn BlockSource>,
     ) -> Result<ReportOutcome, MemberError> {
         let _permit = self.reporter.proposer.await_resync_permit(self.group).await;
-        self.relist_at = None;
+        self.cancel_relist();
         self.report_inventory(source, |_| true).await
     }
 
@@ -191,23 +262,26 @@ impl<'a> GroupReporter<'a> {
     ) -> Result<ReportOutcome, MemberError> {
         let (sender, mut batches) = mpsc::channel(1);
         let source = Arc::clone(source);
-        let groups = self.partitioning;
+        let partitioning = self.partitioning;
         let position = self.position;
-        let is_wanted =
-            move |delta: &BlockDelta| groups.position_of(&delta.id.key) == position && is_selected(delta);
-        let visit = spawn_blocking(move || send_inventory(&*source, is_wanted, &sender));
+        let is_wanted = move |delta: &BlockDelta| {
+            partitioning.position_of(&delta.id.key) == position && is_selected(delta)
+        };
+        let reading = spawn_blocking(move || send_inventory(&*source, is_wanted, &sender));
+
         while let Some(mut batch) = batches.recv().await {
             // The store lists its blocks by hash. Sorted ones share runs in the directory, which saves most of its memory.
             batch.sort_by_key(|delta| (delta.id.namespace, delta.tier, delta.payload_len));
             // New changes are not included, because a later batch of the inventory may be older than a change and would
             // then undo it.
-            match self.report(batch, false).await? {
-                ReportOutcome::Applied if self.relist_at.is_some() => return Ok(ReportOutcome::Applied),
-                ReportOutcome::Applied => {}
-                other => return Ok(other),
+            let outcome = self.report(batch, ReportContent::Inventory).await?;
+            let has_skipped_blocks = self.relist_at.is_some();
+            if has_skipped_blocks || !matches!(outcome, ReportOutcome::Applied) {
+                return Ok(outcome);
             }
         }
-        match visit.await {
+
+        match reading.await {
             Ok(()) => Ok(ReportOutcome::Applied),
             Err(error) => {
                 Err(MemberError::Stopped { detail: format!("the inventory cannot be read: {error}") })
@@ -215,165 +289,211 @@ impl<'a> GroupReporter<'a> {
         }
     }
 
-    /// Reports these changes, and with `include_new` also the changes that arrive meanwhile. Full reports are sent
-    /// without waiting for answers. A report that is not full waits until the earlier reports are answered, and
-    /// collects more changes meanwhile.
+    /// Reports these changes, and waits for all answers. Full reports are sent without waiting for answers. A report that
+    /// is not full waits until the earlier reports are answered, and collects more changes meanwhile.
     pub(super) async fn report(
         &mut self,
         deltas: Vec<BlockDelta>,
-        include_new: bool,
+        content: ReportContent,
     ) -> Result<ReportOutcome, MemberError> {
-        let group = self.group;
-        let BlockReporter { control, groups, leaders, proposer, .. } = self.reporter;
-        let linger = control.paced_interval(REPORTS_PER_SECOND) * self.partitioning.count();
-        let linger = linger.clamp(REPORT_LINGER_MIN, REPORT_LINGER_MAX);
-        let mut deltas = VecDeque::from(deltas);
-        // Unanswered reports are sent again, in their order, whenever the stream to the leader ends. Their sequence
-        // numbers make that safe (INV-IDEMPOTENT).
-        let mut unanswered: VecDeque<Bytes> = VecDeque::new();
-        let mut last_response = Instant::now();
-        let is_inventory = !include_new;
+        let leaders = &self.reporter.leaders;
+        let linger = self.linger();
+        let mut pending = PendingReports {
+            unsent: VecDeque::from(deltas),
+            unanswered: VecDeque::new(),
+            waiting_since: Instant::now(),
+        };
         loop {
-            // Otherwise a steady stream of changes would postpone the evictions and the unlisted blocks forever.
+            // A steady stream of changes must not postpone the evictions and the unlisted blocks forever.
             let has_other_work = self.is_relist_due() || self.surplus.is_eviction_due(Instant::now());
-            let include_new = include_new && !has_other_work;
-            let due = self.last_sent.map_or_else(Instant::now, |last_sent| last_sent + linger);
-            if include_new
-                && unanswered.is_empty()
-                && deltas.len() < REPORT_DELTAS_MAX
-                && due > Instant::now()
-            {
+            let takes_new_changes = content == ReportContent::Changes && !has_other_work;
+
+            if takes_new_changes && let Some(send_at) = self.lingers_until(&pending, linger) {
                 tokio::select! {
-                    () = tokio::time::sleep_until(due.into()) => {}
-                    more = self.queue.next_changes() => deltas.extend(more),
+                    () = tokio::time::sleep_until(send_at.into()) => {}
+                    changes = self.queue.next_changes() => pending.unsent.extend(changes),
                 }
                 continue;
             }
-            while !deltas.is_empty()
-                && (unanswered.is_empty()
-                    || deltas.len() >= REPORT_DELTAS_MAX && unanswered.len() < PROPOSALS_IN_FLIGHT_MAX)
-            {
-                let report = self.encode(&mut deltas, is_inventory);
-                if let Some((stream, _)) = &mut self.stream {
-                    stream.send(report.clone()).await;
-                }
-                if unanswered.is_empty() {
-                    last_response = Instant::now();
-                }
-                unanswered.push_back(report);
-                self.last_sent = Some(Instant::now());
-            }
-            if unanswered.is_empty() {
+
+            self.send_reports(&mut pending, content).await;
+            if pending.unanswered.is_empty() {
                 return Ok(ReportOutcome::Applied);
             }
-            let timeout = Duration::from_millis(PROPOSE_ATTEMPT_MS);
-            let Some((stream, leader)) = &mut self.stream else {
-                if let Some(reason) = groups.failure_of(group) {
-                    return Err(MemberError::Stopped { detail: reason });
-                }
-                let leader = leaders.leader(group);
-                match proposer.open_stream(group).await {
-                    None => leaders.back_off(group, leader).await,
-                    Some(mut stream) => {
-                        for report in &unanswered {
-                            stream.send(report.clone()).await;
-                        }
-                        last_response = Instant::now();
-                        self.stream = Some((stream, leader));
-                    }
-                }
+            let Some(stream) = &mut self.stream else {
+                self.open_stream(&mut pending).await?;
                 continue;
             };
-            let leader = *leader;
-            tokio::select! {
+
+            let leader = stream.leader;
+            let answer_deadline = pending.waiting_since + ANSWER_TIMEOUT;
+            let answer = tokio::select! {
                 biased;
-                answer = tokio::time::timeout_at((last_response + timeout).into(), stream.next()) => match answer {
-                    Ok(Some(ProposalResult::Applied(_, outcome))) => {
-                        unanswered.pop_front();
-                        last_response = Instant::now();
-                        self.queue.record_progress();
-                        let kind = self.accepted_kind(outcome)?;
-                        match self.report_outcome(kind)? {
-                            ReportOutcome::Applied => {}
-                            other => {
-                                // The stream is closed, because answers to reports that are still in flight would be
-                                // mistaken for answers to later reports.
-                                self.stream = None;
-                                return Ok(other);
-                            }
-                        }
-                    }
-                    // A stream also ends with a group that this node has left. The next pass finds out whether the group
-                    // has failed.
-                    Ok(Some(ProposalResult::Stopped(_) | ProposalResult::NotLeader(_) | ProposalResult::Unknown) | None)
-                    | Err(_) => {
-                        self.stream = None;
-                        leaders.back_off(group, leader).await;
-                    }
-                },
+                answer = tokio::time::timeout_at(answer_deadline.into(), stream.proposals.next()) => answer,
                 // A stopped leader does not answer, but its connection stays open.
-                () = leaders.leader_changed(group, leader) => self.stream = None,
-                more = self.queue.next_changes(), if include_new && deltas.len() < REPORT_DELTAS_MAX => {
-                    deltas.extend(more);
+                () = leaders.leader_changed(self.group, leader) => {
+                    self.stream = None;
+                    continue;
                 }
+                changes = self.queue.next_changes(), if takes_new_changes && !pending.has_full_report() => {
+                    pending.unsent.extend(changes);
+                    continue;
+                }
+            };
+            let Ok(Some(ProposalResult::Applied(_, outcome))) = answer else {
+                // The stream has ended or timed out, or its node no longer leads. A stream also ends with a group that
+                // this node has left, so only `open_stream` decides whether the group has failed.
+                self.stream = None;
+                leaders.back_off(self.group, leader).await;
+                continue;
+            };
+
+            pending.unanswered.pop_front();
+            pending.waiting_since = Instant::now();
+            self.queue.record_progress();
+            let kind = self.accepted_kind(outcome)?;
+            let outcome = self.record_answer(kind)?;
+            if !matches!(outcome, ReportOutcome::Applied) {
+                // The stream is closed, because answers to reports that are still in flight would be mistaken for answers
+                // to later reports.
+                self.stream = None;
+                return Ok(outcome);
             }
         }
     }
 
-    /// Encodes the next report of these changes.
-    fn encode(&self, deltas: &mut VecDeque<BlockDelta>, is_inventory: bool) -> Bytes {
-        let groups = &self.reporter.groups;
+    /// The interval between two reports that are not full. It grows with the numbers of nodes and of groups.
+    fn linger(&self) -> Duration {
+        let interval_for_all_groups = self.reporter.control.paced_interval(REPORTS_PER_SECOND);
+        let interval = interval_for_all_groups * self.partitioning.count();
+        interval.clamp(REPORT_LINGER_MIN, REPORT_LINGER_MAX)
+    }
+
+    /// Returns the time until which the next report collects more changes; `None` if it does not wait for a time.
+    fn lingers_until(&self, pending: &PendingReports, linger: Duration) -> Option<Instant> {
+        if !pending.unanswered.is_empty() || pending.has_full_report() {
+            return None;
+        }
+        let send_at = self.last_sent? + linger;
+        if send_at > Instant::now() { Some(send_at) } else { None }
+    }
+
+    /// Encodes and sends as many reports as may be in flight. Without a stream, they are sent when one is opened.
+    async fn send_reports(&mut self, pending: &mut PendingReports, content: ReportContent) {
+        while pending.may_send() {
+            let report = self.encode(&mut pending.unsent, content);
+            if let Some(stream) = &mut self.stream {
+                stream.proposals.send(report.clone()).await;
+            }
+            if pending.unanswered.is_empty() {
+                pending.waiting_since = Instant::now();
+            }
+            pending.unanswered.push_back(report);
+            self.last_sent = Some(Instant::now());
+        }
+    }
+
+    /// Tries once to open a stream to the leader, and sends the unanswered reports on it. If no leader can be reached, it
+    /// pauses and leaves the stream closed.
+    ///
+    /// # Errors
+    /// [`MemberError::Stopped`] if the group has failed on this node.
+    async fn open_stream(&mut self, pending: &mut PendingReports) -> Result<(), MemberError> {
+        let BlockReporter { groups, leaders, proposer, .. } = self.reporter;
+        if let Some(reason) = groups.failure_of(self.group) {
+            return Err(MemberError::Stopped { detail: reason });
+        }
+
+        let leader = leaders.leader(self.group);
+        let Some(mut proposals) = proposer.open_stream(self.group).await else {
+            leaders.back_off(self.group, leader).await;
+            return Ok(());
+        };
+
+        for report in &pending.unanswered {
+            proposals.send(report.clone()).await;
+        }
+        pending.waiting_since = Instant::now();
+        self.stream = Some(LeaderStream { proposals, leader });
+        Ok(())
+    }
+
+    /// Removes the changes for one report from the front of `deltas`, and encodes that report.
+    fn encode(&self, deltas: &mut VecDeque<BlockDelta>, content: ReportContent) -> Bytes {
         let count = deltas.len().min(REPORT_DELTAS_MAX);
         let report = v1::BlockReport {
             node_id: self.node.0,
             incarnation: self.incarnation.0,
             sequence: self.next_sequence(),
             reset: false,
-            // Another leader sets the field when it receives the report.
-            is_directory_full: groups.is_directory_full()
-                && groups.find(self.group).is_some_and(|local| local.leading_term().is_some()),
-            is_inventory,
+            // If another node leads, it sets the field when it receives the report.
+            is_directory_full: self.reporter.groups.is_directory_full() && self.leads_group(),
+            is_inventory: content == ReportContent::Inventory,
             runs: pack_runs(deltas.drain(..count)),
         };
         command::new(Body::BlockReport(report)).encode_to_vec().into()
     }
 
+    /// Whether this node is the leader of the group.
+    fn leads_group(&self) -> bool {
+        let Some(local_group) = self.reporter.groups.find(self.group) else { return false };
+        local_group.leading_term().is_some()
+    }
+
+    /// Takes the sequence number for the next report or resync.
     fn next_sequence(&self) -> u64 {
-        self.sequence.fetch_add(1, Ordering::Relaxed) + 1 + self.skipped_count
+        let previous_sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
+        previous_sequence + 1 + self.skipped_count
     }
 
     /// Checks whether this node's copy of the directory contains reports that the node has not sent.
     pub(super) fn check_directory(&mut self) -> ReportOutcome {
-        let Some(local) = self.reporter.groups.find(self.group) else { return ReportOutcome::Applied };
-        let next = match &local.replicated().state {
+        let Some(local_group) = self.reporter.groups.find(self.group) else { return ReportOutcome::Applied };
+        let expected_sequence = match &local_group.replicated().state {
             State::Directory(directory) => directory.next_sequence(self.node, self.incarnation),
             State::Control(_) => 0,
         };
-        self.continue_from(next)
+        self.continue_from(expected_sequence)
     }
 
-    /// Skips the sequence numbers below the one that the directory expects, which would ignore reports with them.
-    fn continue_from(&mut self, next: u64) -> ReportOutcome {
-        let last = self.sequence.load(Ordering::Relaxed) + self.skipped_count;
+    /// Compares the sequence number that the directory expects with the last one that this node has used.
+    ///
+    /// If the directory is ahead, another node has reported in the name of this one, and the result is a gap. The numbers
+    /// in between are skipped, because the directory would take reports with them for repetitions.
+    fn continue_from(&mut self, expected_sequence: u64) -> ReportOutcome {
+        let last_sequence = self.sequence.load(Ordering::Relaxed) + self.skipped_count;
+        let is_directory_ahead = expected_sequence > last_sequence + 1;
         // No leader accepts numbers near the end of the range, so only a wrong answer contains them.
-        if next <= last + 1 || next > u64::MAX / 2 {
+        let is_plausible = expected_sequence <= u64::MAX / 2;
+        if !is_directory_ahead || !is_plausible {
             return ReportOutcome::Applied;
         }
-        tracing::warn!(next, last, "the directory has reports that this node has not sent");
-        self.skipped_count += next - 1 - last;
+
+        tracing::warn!(
+            next = expected_sequence,
+            last = last_sequence,
+            "the directory has reports that this node has not sent"
+        );
+        self.skipped_count += expected_sequence - 1 - last_sequence;
         ReportOutcome::Gap
     }
 
+    /// Returns the content of an outcome, or an error if the command was refused or the outcome is unknown to this build.
     fn accepted_kind(&self, outcome: v1::Outcome) -> Result<Kind, MemberError> {
-        let refused = |detail| MemberError::Refused { node: self.node, detail };
         match outcome.kind {
-            Some(Kind::Refused(reason)) => Err(refused(reason.detail)),
+            Some(Kind::Refused(refusal)) => {
+                Err(MemberError::Refused { node: self.node, detail: refusal.detail })
+            }
             Some(kind) => Ok(kind),
-            None => Err(refused("the leader returned an outcome of a newer version".into())),
+            None => {
+                let detail = "the leader returned an outcome of a newer version".into();
+                Err(MemberError::Refused { node: self.node, detail })
+            }
         }
     }
 
-    fn report_outcome(&mut self, kind: Kind) -> Result<ReportOutcome, MemberError> {
+    /// Records what the answer to a report says about a full directory, and returns how the reports continue.
+    fn record_answer(&mut self, kind: Kind) -> Result<ReportOutcome, MemberError> {
         match kind {
             Kind::ReportApplied(applied) => {
                 self.surplus.record_answer(&applied);
@@ -395,7 +515,7 @@ impl<'a> GroupReporter<'a> {
     /// Proposes a command until its outcome is known.
     async fn propose(&mut self, command: v1::Command) -> Result<Kind, MemberError> {
         loop {
-            let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
+            let deadline = Instant::now() + ANSWER_TIMEOUT;
             match self.reporter.proposer.propose(self.group, command.clone(), deadline).await {
                 Ok((_, kind)) => {
                     self.queue.record_progress();
@@ -413,6 +533,15 @@ impl<'a> GroupReporter<'a> {
     }
 }
 
+/// Returns the ranges for the next command of a resync, from `first_range` on; none after the last range. They contain
+/// about [`RESYNC_REPLICAS`] replicas, if the node has `replica_count` in the whole group.
+fn next_resync_ranges(first_range: usize, replica_count: u64) -> Range<usize> {
+    let all_ranges = InventoryDigests::RANGES as u64;
+    let range_count = (all_ranges * RESYNC_REPLICAS / replica_count.max(RESYNC_REPLICAS)) as usize;
+    let end = first_range + range_count.max(RESYNC_RANGES_MIN);
+    first_range..end.min(InventoryDigests::RANGES)
+}
+
 /// Sends the selected blocks of the inventory in batches of several reports, until the receiver is dropped.
 fn send_inventory(
     source: &dyn BlockSource,
@@ -420,7 +549,7 @@ fn send_inventory(
     sender: &mpsc::Sender<Vec<BlockDelta>>,
 ) {
     let mut batch = Vec::new();
-    let broken = source.for_each_replica(&mut |delta| {
+    let visit_result = source.for_each_replica(&mut |delta| {
         if is_selected(&delta) {
             batch.push(delta);
         }
@@ -432,7 +561,8 @@ fn send_inventory(
             Err(_) => ControlFlow::Break(()),
         }
     });
-    if broken.is_continue() && !batch.is_empty() {
+
+    if visit_result.is_continue() && !batch.is_empty() {
         // If the receiver was dropped, the last batch is not needed.
         blocking_send(sender, batch).ok();
     }

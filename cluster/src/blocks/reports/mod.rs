@@ -17,7 +17,7 @@ use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
 use hearth_proto::{BlockDelta, DirectoryGroups, Incarnation};
 use tokio::sync::Notify;
 
-use self::group_reporter::{GroupReporter, ReportOutcome};
+use self::group_reporter::{GroupReporter, ReportContent, ReportOutcome};
 use self::report_queue::{NextReport, ReportQueue};
 pub use self::source::{BlockSource, DeltaStatus};
 use crate::environment::spawn_blocking;
@@ -33,13 +33,17 @@ const REPORT_DELTAS_MAX: usize = 8_192;
 const REPORT_QUEUE_MAX: usize = 1 << 18;
 /// How long a directory group that accepts nothing may delay the others. Its queue is then dropped, and its inventory
 /// is compared once it accepts reports again. Longer than an election.
-const REPORT_STALL_MS: u64 = 1_500;
-/// How often a node without changes checks that no other node has reported in its name.
+const REPORT_STALL_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How often a node without changes checks that no other node has reported in its name. The check reads only the
+/// local copy of the directory, so it is cheap.
 const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 const _: () = {
-    assert!(REPORT_DELTAS_MAX * 64 <= COMMAND_BYTES_MAX);
-    assert!(RAFT_ELECTION_MS_MAX * 2 < REPORT_STALL_MS);
+    assert!(REPORT_DELTAS_MAX * 64 <= COMMAND_BYTES_MAX, "a full report must fit into a command");
+    assert!(
+        RAFT_ELECTION_MS_MAX as u128 * 2 < REPORT_STALL_TIMEOUT.as_millis(),
+        "an election must not cause a comparison of the inventory"
+    );
 };
 
 /// Reports the blocks of this node to the directory groups.
@@ -58,36 +62,43 @@ pub(crate) struct BlockReporter {
 struct ReportTarget {
     partitioning: DirectoryGroups,
     queues: Vec<ReportQueue>,
+    /// Notified when a queue needs the inventory.
     inventory_missing: Notify,
 }
 
 impl ReportTarget {
     fn new(partitioning: DirectoryGroups) -> Self {
-        let count = partitioning.count() as usize;
-        let deltas_max = (REPORT_QUEUE_MAX / count).max(REPORT_DELTAS_MAX);
-        let queues = (0..count)
-            .map(|_| ReportQueue::new(deltas_max, Duration::from_millis(REPORT_STALL_MS)))
-            .collect();
+        let group_count = partitioning.count() as usize;
+        // The queues share one limit, but each of them holds at least a full report.
+        let deltas_max = (REPORT_QUEUE_MAX / group_count).max(REPORT_DELTAS_MAX);
+        let queues = (0..group_count).map(|_| ReportQueue::new(deltas_max, REPORT_STALL_TIMEOUT)).collect();
+
+        // Every new queue begins with the inventory.
         let inventory_missing = Notify::new();
         inventory_missing.notify_one();
         Self { partitioning, queues, inventory_missing }
     }
 
+    /// Drops the changes in a queue, and has the inventory read for it.
     fn require_inventory(&self, queue: &ReportQueue) {
         queue.require_inventory();
         self.inventory_missing.notify_one();
     }
 
+    /// Adds each change to the queue of its block's group.
     fn push(&self, deltas: &[BlockDelta]) {
-        if let [queue] = &self.queues[..] {
-            return queue.push(deltas.iter().copied());
+        if let [only_queue] = &self.queues[..] {
+            only_queue.push(deltas.iter().copied());
+            return;
         }
-        let mut shares = vec![Vec::new(); self.queues.len()];
+
+        let mut deltas_by_group = vec![Vec::new(); self.queues.len()];
         for delta in deltas {
-            shares[self.partitioning.position_of(&delta.id.key)].push(*delta);
+            let position = self.partitioning.position_of(&delta.id.key);
+            deltas_by_group[position].push(*delta);
         }
-        for (queue, share) in self.queues.iter().zip(shares) {
-            queue.push(share.into_iter());
+        for (queue, group_deltas) in self.queues.iter().zip(deltas_by_group) {
+            queue.push(group_deltas.into_iter());
         }
     }
 }
@@ -113,6 +124,7 @@ impl BlockReporter {
             let report = async {
                 match incarnation {
                     Some(incarnation) => self.report_incarnation(incarnation, source).await,
+                    // A node reports nothing until it has registered.
                     None => std::future::pending().await,
                 }
             };
@@ -126,12 +138,14 @@ impl BlockReporter {
         }
     }
 
+    /// Runs all tasks that report for one incarnation, until one of them fails.
     async fn report_incarnation(
         &self,
         incarnation: Incarnation,
         source: &Arc<dyn BlockSource>,
     ) -> MemberError {
-        let target = ReportTarget::new(self.control.wait_for_partitioning().await);
+        let partitioning = self.control.wait_for_partitioning().await;
+        let target = ReportTarget::new(partitioning);
         let reporters = (0..target.queues.len())
             .map(|position| Box::pin(self.report_to_group(incarnation, position, &target, source)));
         tokio::select! {
@@ -141,43 +155,40 @@ impl BlockReporter {
         }
     }
 
-    /// Reads the inventory whenever groups need it, once for all of them. Never returns.
+    /// Reads the inventory whenever groups need it, once for all of them. Returns only if it cannot be read.
     async fn distribute_inventory(
         &self,
         source: &Arc<dyn BlockSource>,
         target: &ReportTarget,
     ) -> MemberError {
-        let groups = target.partitioning;
-        let queues = &target.queues;
+        let partitioning = target.partitioning;
         loop {
             target.inventory_missing.notified().await;
-            let missing: Vec<bool> = queues.iter().map(ReportQueue::start_inventory).collect();
-            if !missing.contains(&true) {
+            let mut waiting_positions = Vec::new();
+            for (position, queue) in target.queues.iter().enumerate() {
+                let needs_inventory = queue.start_inventory();
+                if needs_inventory {
+                    waiting_positions.push(position);
+                }
+            }
+            if waiting_positions.is_empty() {
                 continue;
             }
-            let source = Arc::clone(source);
+
             // The inventory is read on another thread, because the store may have millions of blocks and heartbeats
             // must continue meanwhile.
-            let taken = spawn_blocking(move || {
-                // With more groups, each group has fewer blocks and needs fewer digests, so the total stays bounded.
-                let parts = (InventoryDigests::PARTS_MAX / groups.count() as usize).max(1);
-                let parts = parts.next_power_of_two();
-                let mut digests = vec![InventoryDigests::new(parts); groups.count() as usize];
-                let _ = source.for_each_replica(&mut |delta| {
-                    digests[groups.position_of(&delta.id.key)].add(&delta.id, delta.tier);
-                    ControlFlow::Continue(())
-                });
-                digests
-            });
-            let digests = match taken.await {
-                Ok(digests) => digests,
+            let source = Arc::clone(source);
+            let reading = spawn_blocking(move || digest_inventory(&*source, partitioning));
+            let digests_by_group = match reading.await {
+                Ok(digests_by_group) => digests_by_group,
                 Err(error) => {
                     return MemberError::Stopped { detail: format!("the inventory cannot be read: {error}") };
                 }
             };
-            for (position, digests) in digests.into_iter().enumerate() {
-                if missing[position] {
-                    queues[position].set_inventory(digests);
+
+            for (position, digests) in digests_by_group.into_iter().enumerate() {
+                if waiting_positions.contains(&position) {
+                    target.queues[position].set_inventory(digests);
                 }
             }
         }
@@ -189,18 +200,23 @@ impl BlockReporter {
         loop {
             source.ready().await;
             for queue in &target.queues {
-                if !queue.wait_for_capacity().await {
+                let has_capacity = queue.wait_for_capacity().await;
+                // A stalled group must not delay the others any longer.
+                if !has_capacity {
                     target.require_inventory(queue);
                 }
             }
+
             deltas.clear();
-            if source.take_deltas(REPORT_DELTAS_MAX, &mut deltas) == DeltaStatus::Overflowed {
+            let status = source.take_deltas(REPORT_DELTAS_MAX, &mut deltas);
+            if status == DeltaStatus::Overflowed {
                 for queue in &target.queues {
                     target.require_inventory(queue);
                 }
             } else {
                 target.push(&deltas);
             }
+
             // The task yields, because a store that always has changes would otherwise keep the reports from being
             // sent.
             tokio::task::yield_now().await;
@@ -221,23 +237,26 @@ impl BlockReporter {
         let mut reporter =
             GroupReporter::new(self, incarnation, target.partitioning, position, queue, &sequences[position]);
         loop {
-            let next = tokio::time::timeout(DIRECTORY_CHECK_INTERVAL, queue.next()).await;
-            let mut outcome = match next {
+            let next_report = tokio::time::timeout(DIRECTORY_CHECK_INTERVAL, queue.next()).await;
+            let mut outcome = match next_report {
                 Ok(NextReport::Inventory(digests)) => reporter.resync(digests, source).await,
-                Ok(NextReport::Changes(deltas)) => reporter.report(deltas, true).await,
-                Err(_) => Ok(reporter.check_directory()),
+                Ok(NextReport::Changes(deltas)) => reporter.report(deltas, ReportContent::Changes).await,
+                Err(_idle) => Ok(reporter.check_directory()),
             };
+
+            // A full directory needs further work: evicting for new blocks, and offering the skipped ones again.
             if matches!(outcome, Ok(ReportOutcome::Applied)) {
                 reporter.evict_surplus(source).await;
                 if reporter.is_relist_due() {
                     outcome = reporter.relist(source).await;
                 }
             }
+
             match outcome {
                 Ok(ReportOutcome::Applied) => {}
                 Ok(ReportOutcome::Gap) => {
                     tracing::info!(%incarnation, position, "the directory needs the inventory");
-                    reporter.relist_at = None;
+                    reporter.cancel_relist();
                     target.require_inventory(queue);
                 }
                 // The heartbeats detect the newer incarnation too, and then this future is dropped.
@@ -246,4 +265,20 @@ impl BlockReporter {
             }
         }
     }
+}
+
+/// Reads the whole inventory, and returns its digests for each directory group. Blocks the thread.
+fn digest_inventory(source: &dyn BlockSource, partitioning: DirectoryGroups) -> Vec<InventoryDigests> {
+    // With more groups, each group has fewer blocks and needs fewer digests, so the total stays bounded.
+    let group_count = partitioning.count() as usize;
+    let parts = (InventoryDigests::PARTS_MAX / group_count).max(1).next_power_of_two();
+
+    let mut digests_by_group = vec![InventoryDigests::new(parts); group_count];
+    // The visitor never breaks, so the result carries no information.
+    let _ = source.for_each_replica(&mut |delta| {
+        let position = partitioning.position_of(&delta.id.key);
+        digests_by_group[position].add(&delta.id, delta.tier);
+        ControlFlow::Continue(())
+    });
+    digests_by_group
 }

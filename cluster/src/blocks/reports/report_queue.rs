@@ -14,7 +14,9 @@ use crate::state::InventoryDigests;
 /// time, it is skipped, and its inventory is compared later.
 pub(super) struct ReportQueue {
     state: Mutex<QueueState>,
+    /// Notified when there is something to report.
     filled: Notify,
+    /// Notified when the changes were taken or dropped.
     emptied: Notify,
     /// Number of changes at which the queue is full.
     deltas_max: usize,
@@ -26,19 +28,21 @@ struct QueueState {
     /// Changes since the read of the inventory began.
     deltas: Vec<BlockDelta>,
     inventory: InventoryState,
-    /// When the group last accepted a report.
-    progress: Instant,
+    /// When the group last made progress: it accepted a report, took changes, or received the inventory.
+    progress_at: Instant,
 }
 
 /// Whether the group needs the whole inventory.
 #[derive(Default)]
 enum InventoryState {
+    /// The group needs only the changes.
     #[default]
     Synced,
     /// The group has missed changes.
     Missing,
     /// The inventory is being read. Changes from here on are reported after it.
     InProgress,
+    /// The inventory was read, and is reported next.
     Ready(InventoryDigests),
 }
 
@@ -51,8 +55,11 @@ pub(super) enum NextReport {
 impl ReportQueue {
     /// Creates a queue that begins with the inventory.
     pub(super) fn new(deltas_max: usize, stall_timeout: Duration) -> Self {
-        let state =
-            QueueState { deltas: Vec::new(), inventory: InventoryState::Missing, progress: Instant::now() };
+        let state = QueueState {
+            deltas: Vec::new(),
+            inventory: InventoryState::Missing,
+            progress_at: Instant::now(),
+        };
         Self {
             state: Mutex::new(state),
             filled: Notify::new(),
@@ -66,23 +73,26 @@ impl ReportQueue {
     /// inventory has to be compared.
     pub(super) async fn wait_for_capacity(&self) -> bool {
         loop {
-            let until = {
+            let check_again_at = {
                 let state = self.state.lock();
                 if state.deltas.len() < self.deltas_max {
                     return true;
                 }
-                let until = state.progress + self.stall_timeout;
+
                 // A group that waits for the inventory is not stalled, because reading the inventory always ends,
                 // however long it takes.
-                let is_stalled =
-                    until <= Instant::now() && !matches!(state.inventory, InventoryState::InProgress);
-                if is_stalled {
+                let stalls_at = state.progress_at + self.stall_timeout;
+                let awaits_inventory = matches!(state.inventory, InventoryState::InProgress);
+                if stalls_at <= Instant::now() && !awaits_inventory {
                     return false;
                 }
-                until.max(Instant::now() + self.stall_timeout / 10)
+
+                // For such a group `stalls_at` may have passed, and the loop must not spin.
+                let pause_min = self.stall_timeout / 10;
+                stalls_at.max(Instant::now() + pause_min)
             };
             // The result is ignored, because the loop checks the state again after both a notification and a timeout.
-            let _ = tokio::time::timeout_at(until.into(), self.emptied.notified()).await;
+            let _ = tokio::time::timeout_at(check_again_at.into(), self.emptied.notified()).await;
         }
     }
 
@@ -102,9 +112,10 @@ impl ReportQueue {
 
     /// Records that the group has accepted a report.
     pub(super) fn record_progress(&self) {
-        self.state.lock().progress = Instant::now();
+        self.state.lock().progress_at = Instant::now();
     }
 
+    /// Drops the queued changes, and records that the group needs the whole inventory instead.
     pub(super) fn require_inventory(&self) {
         let mut state = self.state.lock();
         state.deltas = Vec::new();
@@ -130,7 +141,7 @@ impl ReportQueue {
         let mut state = self.state.lock();
         if matches!(state.inventory, InventoryState::InProgress) {
             state.inventory = InventoryState::Ready(inventory);
-            state.progress = Instant::now();
+            state.progress_at = Instant::now();
             drop(state);
             self.filled.notify_one();
         }
@@ -141,10 +152,11 @@ impl ReportQueue {
         loop {
             {
                 let mut state = self.state.lock();
+                // Taking a ready inventory leaves the queue synced. Every other state is put back.
                 match std::mem::take(&mut state.inventory) {
                     InventoryState::Ready(inventory) => return NextReport::Inventory(inventory),
                     InventoryState::Synced if !state.deltas.is_empty() => {
-                        return NextReport::Changes(self.take(state));
+                        return NextReport::Changes(self.take_changes(state));
                     }
                     other => state.inventory = other,
                 }
@@ -153,22 +165,23 @@ impl ReportQueue {
         }
     }
 
-    /// Waits for changes, as long as the inventory need not be reported first.
+    /// Waits for changes. While the inventory has to be reported first, no changes are returned.
     pub(super) async fn next_changes(&self) -> Vec<BlockDelta> {
         loop {
             {
                 let state = self.state.lock();
                 if matches!(state.inventory, InventoryState::Synced) && !state.deltas.is_empty() {
-                    return self.take(state);
+                    return self.take_changes(state);
                 }
             }
             self.filled.notified().await;
         }
     }
 
-    fn take(&self, mut state: MutexGuard<'_, QueueState>) -> Vec<BlockDelta> {
+    /// Empties the queue, releases its lock, and wakes the task that waits for capacity.
+    fn take_changes(&self, mut state: MutexGuard<'_, QueueState>) -> Vec<BlockDelta> {
         let deltas = std::mem::take(&mut state.deltas);
-        state.progress = Instant::now();
+        state.progress_at = Instant::now();
         drop(state);
         self.emptied.notify_one();
         deltas

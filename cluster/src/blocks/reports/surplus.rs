@@ -19,6 +19,7 @@ pub(super) struct Surplus {
     blocks: u64,
     /// Evictions that the new blocks may still cause.
     allowed_evictions: u64,
+    /// The end of the pause after the last eviction.
     paused_until: Option<Instant>,
 }
 
@@ -26,7 +27,8 @@ impl Surplus {
     /// Records the group's answer to a report.
     pub(super) fn record_answer(&mut self, answer: &v1::ReportApplied) {
         self.blocks = answer.surplus_blocks.min(EVICTIONS_MAX);
-        self.allowed_evictions += answer.new_blocks.min(EVICTIONS_MAX) * EVICTIONS_PER_BLOCK_MAX;
+        let new_blocks = answer.new_blocks.min(EVICTIONS_MAX);
+        self.allowed_evictions += new_blocks * EVICTIONS_PER_BLOCK_MAX;
         // New blocks that are no longer part of the surplus cause no further evictions.
         self.allowed_evictions = self.allowed_evictions.min(self.blocks * EVICTIONS_PER_BLOCK_MAX);
     }
