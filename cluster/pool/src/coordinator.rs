@@ -8,14 +8,16 @@ use std::time::Duration;
 
 use hearth_proto::v1::{self, NodeSpace};
 
-use crate::member::{has_free_space, target_order};
+use crate::member::{REPORT_INTERVAL, has_free_space, target_order};
 use crate::shares::{NamespaceUsage, divide_quota};
 
-/// Time after which a node without a further report is left out.
-const REPORT_LIFETIME: Duration = Duration::from_secs(5);
-/// Up to this number of nodes, the ranking and the shares of namespaces are computed for each report. Each further node
-/// lets them become older by [`VIEW_AGE_PER_NODE`], so that the work per second does not grow with the cluster.
+/// Time after which a node without a further report is left out. It spans many reports, so that a few lost ones do not
+/// remove the node.
+const REPORT_LIFETIME: Duration = REPORT_INTERVAL.saturating_mul(10);
+/// Up to this number of nodes, the ranking and the shares of namespaces are computed for each report.
 const SMALL_CLUSTER_NODES: usize = 16;
+/// Time by which each node beyond [`SMALL_CLUSTER_NODES`] lets the ranking and the shares become older, so that the work
+/// per second does not grow with the cluster.
 const VIEW_AGE_PER_NODE: Duration = Duration::from_millis(1);
 /// Number of nodes that an answer considers from each source: the best ones, the caller's zone, and the better half.
 const CANDIDATES_MAX: usize = 32;
@@ -36,11 +38,12 @@ pub struct PoolCoordinator {
     computed_at: Duration,
 }
 
+/// What one node has reported.
 #[derive(Debug)]
 struct SpaceReport {
     space: NodeSpace,
     namespaces: BTreeMap<u32, NamespaceUsage>,
-    at: Duration,
+    received_at: Duration,
 }
 
 impl PoolCoordinator {
@@ -58,52 +61,74 @@ impl PoolCoordinator {
             .into_iter()
             .map(|space| (space.namespace_id, NamespaceUsage::new(space)))
             .collect();
-        let is_new = self.reports.insert(node_id, SpaceReport { space, namespaces, at: now }).is_none();
-        let age_max = VIEW_AGE_PER_NODE * self.reports.len().saturating_sub(SMALL_CLUSTER_NODES) as u32;
-        let is_due = now.saturating_sub(self.computed_at) >= age_max;
-        if is_due {
-            self.reports.retain(|_, report| now.saturating_sub(report.at) < REPORT_LIFETIME);
+        let previous_report =
+            self.reports.insert(node_id, SpaceReport { space, namespaces, received_at: now });
+
+        if self.is_view_outdated(now) {
+            self.reports.retain(|_, report| now.saturating_sub(report.received_at) < REPORT_LIFETIME);
             self.divide_quotas(quotas);
+            self.rank_nodes();
             self.computed_at = now;
-        }
-        if is_due || is_new {
+        } else if previous_report.is_none() {
+            // A new node becomes a target at once.
             self.rank_nodes();
         }
-        let targets = self.targets(&self.reports[&node_id].space, &request.unreachable_node_ids, now);
-        v1::ReportSpaceResponse { targets, shares: self.answer_shares(node_id) }
+
+        let caller = TargetRequest {
+            space: &self.reports[&node_id].space,
+            unreachable_ids: &request.unreachable_node_ids,
+            now,
+        };
+        let targets = self.targets(&caller);
+        let shares = self.answer_shares(node_id);
+        v1::ReportSpaceResponse { targets, shares }
+    }
+
+    /// Whether the ranking and the shares have to be computed again.
+    fn is_view_outdated(&self, now: Duration) -> bool {
+        let further_nodes = self.reports.len().saturating_sub(SMALL_CLUSTER_NODES);
+        let age_max = VIEW_AGE_PER_NODE * further_nodes as u32;
+        now.saturating_sub(self.computed_at) >= age_max
     }
 
     /// Returns the shares for the answer to a node, and records the evictions that they cause.
     fn answer_shares(&mut self, node_id: u64) -> Vec<v1::NamespaceShare> {
         let shares = self.shares.get(&node_id).cloned().unwrap_or_default();
+        let Some(report) = self.reports.get_mut(&node_id) else { return shares };
         for share in &shares {
-            let report = self.reports.get_mut(&node_id);
-            if let Some(usage) = report.and_then(|report| report.namespaces.get_mut(&share.namespace_id)) {
+            if let Some(usage) = report.namespaces.get_mut(&share.namespace_id) {
                 usage.record_answer(share);
             }
         }
         shares
     }
 
+    /// Computes the share of each node in each quota.
     fn divide_quotas(&mut self, quotas: &[v1::NamespaceSpec]) {
         self.shares.clear();
         for spec in quotas {
-            // A node that does not know the quota yet gets no share, because its usage is unknown.
-            let usage_of = |report: &SpaceReport| report.namespaces.get(&spec.namespace_id).copied();
-            let nodes =
-                self.reports.iter().filter_map(|(id, report)| Some((*id, usage_of(report)?))).collect();
+            let mut nodes = Vec::new();
+            for (id, report) in &self.reports {
+                // A node that does not know the quota yet gets no share, because its usage is unknown.
+                if let Some(usage) = report.namespaces.get(&spec.namespace_id) {
+                    nodes.push((*id, *usage));
+                }
+            }
             for (id, share) in divide_quota(spec, nodes) {
                 self.shares.entry(id).or_default().push(share);
             }
         }
     }
 
+    /// Sorts the nodes that accept blocks, the best target first, and lists the better half by zone.
     fn rank_nodes(&mut self) {
         let spaces = self.reports.values().map(|report| &report.space);
         let mut nodes: Vec<&NodeSpace> = spaces.filter(|node| node.capacity_bytes > 0).collect();
-        // The zone is left out here, or a large zone would hide the space of the others.
+        // Each node is compared with its own zone, so zones have no effect. Otherwise a large zone would hide the space of
+        // the others.
         nodes.sort_by_cached_key(|node| target_order(node, &node.zone));
         self.ranking = nodes.iter().map(|node| node.node_id).collect();
+
         self.zones.clear();
         for node in &nodes[..nodes.len() / 2] {
             self.zones.entry(node.zone.clone()).or_default().push(node.node_id);
@@ -112,35 +137,74 @@ impl PoolCoordinator {
 
     /// Draws the targets for a node from the better half of the others. If all nodes received the very best ones, they
     /// would overload those.
-    fn targets(&self, caller: &NodeSpace, unreachable: &[u64], now: Duration) -> Vec<NodeSpace> {
-        let accepts = |node: &&NodeSpace| {
-            node.node_id != caller.node_id && node.capacity_bytes > 0 && !unreachable.contains(&node.node_id)
-        };
-        let space_of = |id: &u64| Some(&self.reports[id].space).filter(accepts);
-        let draw = |node_id: u64| {
-            BuildHasherDefault::<DefaultHasher>::new().hash_one((caller.node_id, node_id, now.as_secs()))
-        };
-        let better_half = &self.ranking[..self.ranking.len().saturating_sub(1) / 2];
-        let best = better_half.len().clamp(TARGETS_MAX, CANDIDATES_MAX);
-        let mut nodes: Vec<&NodeSpace> = self.ranking.iter().filter_map(space_of).take(best).collect();
+    fn targets(&self, caller: &TargetRequest<'_>) -> Vec<NodeSpace> {
+        let other_node_count = self.ranking.len().saturating_sub(1);
+        let better_half = &self.ranking[..other_node_count / 2];
+        let best_count = better_half.len().clamp(TARGETS_MAX, CANDIDATES_MAX);
+        let usable_nodes = self.ranking.iter().filter_map(|id| self.usable_target(*id, caller));
+        let mut candidates: Vec<&NodeSpace> = usable_nodes.take(best_count).collect();
+
+        // In a large cluster the best nodes are only a small part of the better half.
         if better_half.len() > CANDIDATES_MAX {
-            for source in [self.zones.get(&caller.zone).map_or(&[][..], Vec::as_slice), better_half] {
-                let stride = source.len().div_ceil(CANDIDATES_MAX).max(1);
-                for node in source.iter().skip(draw(0) as usize % stride).step_by(stride).filter_map(space_of)
-                {
-                    if nodes.iter().all(|known| known.node_id != node.node_id) {
-                        nodes.push(node);
-                    }
-                }
+            if let Some(in_zone) = self.zones.get(&caller.space.zone) {
+                self.add_sample(in_zone, caller, &mut candidates);
             }
+            self.add_sample(better_half, caller, &mut candidates);
         }
-        if nodes.len() > TARGETS_MAX {
+
+        if candidates.len() > TARGETS_MAX {
             // The best node is always included, so that a single node with old blocks is found.
-            nodes[1..].sort_by_cached_key(|node| {
-                (!has_free_space(node), node.zone != caller.zone, draw(node.node_id))
+            candidates[1..].sort_by_cached_key(|node| {
+                let is_full = !has_free_space(node);
+                let is_in_other_zone = node.zone != caller.space.zone;
+                (is_full, is_in_other_zone, caller.draw(node.node_id))
             });
         }
-        nodes.into_iter().take(TARGETS_MAX).cloned().collect()
+        candidates.into_iter().take(TARGETS_MAX).cloned().collect()
+    }
+
+    /// Adds up to [`CANDIDATES_MAX`] evenly spaced nodes of `node_ids` to the candidates, from a drawn offset.
+    fn add_sample<'a>(
+        &'a self,
+        node_ids: &[u64],
+        caller: &TargetRequest<'_>,
+        candidates: &mut Vec<&'a NodeSpace>,
+    ) {
+        let stride = node_ids.len().div_ceil(CANDIDATES_MAX).max(1);
+        let offset = caller.draw(0) as usize % stride;
+        for id in node_ids.iter().skip(offset).step_by(stride) {
+            let Some(node) = self.usable_target(*id, caller) else { continue };
+            let is_candidate = candidates.iter().any(|candidate| candidate.node_id == node.node_id);
+            if !is_candidate {
+                candidates.push(node);
+            }
+        }
+    }
+
+    /// Returns the latest space of a ranked node, if the caller can send blocks to it.
+    fn usable_target(&self, node_id: u64, caller: &TargetRequest<'_>) -> Option<&NodeSpace> {
+        let node = &self.reports[&node_id].space;
+        // The node may have reported again since the ranking was computed.
+        let accepts_blocks = node.capacity_bytes > 0;
+        if !accepts_blocks || node_id == caller.space.node_id || caller.unreachable_ids.contains(&node_id) {
+            return None;
+        }
+        Some(node)
+    }
+}
+
+/// The node for which targets are drawn.
+struct TargetRequest<'a> {
+    space: &'a NodeSpace,
+    /// The nodes that it could not reach.
+    unreachable_ids: &'a [u64],
+    now: Duration,
+}
+
+impl TargetRequest<'_> {
+    /// Returns a pseudo-random number for `key`. It differs between the calling nodes, and changes every second.
+    fn draw(&self, key: u64) -> u64 {
+        BuildHasherDefault::<DefaultHasher>::new().hash_one((self.space.node_id, key, self.now.as_secs()))
     }
 }
 
@@ -149,7 +213,6 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::member::REPORT_INTERVAL;
     use crate::member::tests::node;
     use crate::rank::tests::idle;
 
@@ -211,8 +274,12 @@ mod tests {
             for (percent, was_reported) in [10, 50, 90].into_iter().flat_map(|it| [(it, true), (it, false)]) {
                 let mut nodes = ReportingNodes::new(count);
                 let quota_bytes = nodes.total_bytes() * percent / 100;
-                (0..3).for_each(|_| nodes.run_round(u64::MAX, was_reported));
-                (0..10).for_each(|_| nodes.run_round(quota_bytes, true));
+                for _ in 0..3 {
+                    nodes.run_round(u64::MAX, was_reported);
+                }
+                for _ in 0..10 {
+                    nodes.run_round(quota_bytes, true);
+                }
                 let case = format!("{count} nodes, {percent}%, reported before: {was_reported}");
                 assert_eq!(nodes.total_bytes() * 100 / quota_bytes, 96, "{case}");
                 assert!(!nodes.used_bytes.contains(&0), "a node has lost all blocks: {case}");

@@ -6,23 +6,32 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug)]
 pub struct DecayingSum {
     half_life: Duration,
+    /// The value at `updated_at`.
     sum: f64,
-    at: Duration,
+    updated_at: Duration,
 }
 
 impl DecayingSum {
     /// An empty sum.
     pub const fn new(half_life: Duration) -> Self {
-        Self { half_life, sum: 0.0, at: Duration::ZERO }
+        Self { half_life, sum: 0.0, updated_at: Duration::ZERO }
     }
 
     /// Adds a term.
     pub fn add(&mut self, term: u64, now: Duration) {
-        (self.sum, self.at) = (self.value(now) + term as f64, self.at.max(now));
+        self.sum = self.value(now) + term as f64;
+        self.updated_at = self.updated_at.max(now);
     }
 
     /// The sum at a time.
     pub fn value(&self, now: Duration) -> f64 {
-        self.sum * (-now.saturating_sub(self.at).div_duration_f64(self.half_life)).exp2()
+        let elapsed = now.saturating_sub(self.updated_at);
+        self.sum * remaining_weight(elapsed, self.half_life)
     }
+}
+
+/// The weight, between 0 and 1, that a term still has after `elapsed`.
+pub(crate) fn remaining_weight(elapsed: Duration, half_life: Duration) -> f64 {
+    let half_lives = elapsed.div_duration_f64(half_life);
+    (-half_lives).exp2()
 }

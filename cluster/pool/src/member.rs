@@ -3,22 +3,26 @@
 //! *Invariant*: a node moves no more bytes than were put on it. Blocks therefore cannot move in circles, and a cluster
 //! without puts moves nothing.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hearth_proto::NamespaceId;
 use hearth_proto::v1::{self, BlockRank, NodeSpace, PutOverflow};
 
-use crate::decaying_sum::DecayingSum;
-use crate::rank::{eviction_order, is_clearly_below, is_outranked};
+use crate::decaying_sum::{DecayingSum, remaining_weight};
+use crate::rank::{EvictionOrder, eviction_order, is_clearly_below, is_outranked};
 
-/// Interval at which each node reports.
+/// Interval at which each node reports its space to the coordinator. A node's view of its targets is about this old.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// A node with writers keeps up to 1/N of its capacity free, where N is this value.
 const HEADROOM_DIVISOR: u64 = 32;
 /// Limit of that headroom: the blocks of a prompt of 128,000 tokens of a large model.
 const HEADROOM_BYTES_MAX: u64 = 64 << 30;
-/// The headroom is no larger than the recent puts, so a node without writers offers all of its space.
+/// Limit of the bytes that a node may move because of earlier puts.
+const MOVABLE_BYTES_MAX: u64 = 4 * HEADROOM_BYTES_MAX;
+/// Half-life of the recent puts. The headroom is no larger than those, so a node without writers soon offers all of its
+/// space.
 const PUT_HALF_LIFE: Duration = Duration::from_secs(30);
 /// Half-life of a sum that is about the puts during one short move.
 const BURST_HALF_LIFE: Duration = Duration::from_millis(350);
@@ -47,14 +51,17 @@ pub struct TierSpace {
 #[derive(Debug)]
 pub struct PoolMember {
     zone: String,
+    /// The recent puts, which limit the headroom.
     recent_put_bytes: DecayingSum,
+    /// The puts during about one short move.
     burst_bytes: DecayingSum,
     /// The puts of a longer time, including those that have overflowed to other nodes.
     long_term_put_bytes: DecayingSum,
-    /// Those puts, divided by the capacity.
+    /// The long-term puts, divided by the capacity.
     turnover: f64,
     /// Bytes that were put and not yet matched by moves.
     movable_bytes: u64,
+    /// The nodes that the coordinator has named last, less the space that moves have taken since.
     targets: Vec<NodeSpace>,
     /// What has overflowed to each target since its space is known. Each namespace has its own count, because a lookup
     /// only claims a put, and must not take the targets from others (INV-TENANT).
@@ -83,14 +90,16 @@ impl PoolMember {
 
     /// Records new blocks of clients and new replicas, but not those that were moved here.
     pub fn record_puts(&mut self, bytes: u64, space: TierSpace, now: Duration) {
-        self.long_term_put_bytes.add(bytes, now);
-        // The sum covers less time on a node that has just started, which must not appear less busy for that.
-        let covered_share = 1.0 - (-now.max(REPORT_INTERVAL).div_duration_f64(TURNOVER_HALF_LIFE)).exp2();
-        self.turnover =
-            self.long_term_put_bytes.value(now) / covered_share / space.capacity_bytes.max(1) as f64;
         self.recent_put_bytes.add(bytes, now);
         self.burst_bytes.add(bytes, now);
-        self.movable_bytes = self.movable_bytes.saturating_add(bytes).min(4 * HEADROOM_BYTES_MAX);
+        self.long_term_put_bytes.add(bytes, now);
+        self.movable_bytes = self.movable_bytes.saturating_add(bytes).min(MOVABLE_BYTES_MAX);
+
+        // The sum covers less time on a node that has just started, which must not appear less busy for that.
+        let uptime = now.max(REPORT_INTERVAL);
+        let covered_share = 1.0 - remaining_weight(uptime, TURNOVER_HALF_LIFE);
+        let extrapolated_put_bytes = self.long_term_put_bytes.value(now) / covered_share;
+        self.turnover = extrapolated_put_bytes / space.capacity_bytes.max(1) as f64;
     }
 
     /// Records that a block is about to be moved to a target.
@@ -135,16 +144,23 @@ impl PoolMember {
     /// The payload bytes that the next move should have; zero if the node has enough space or no target.
     pub fn bytes_to_move(&self, space: TierSpace, now: Duration) -> u64 {
         let mut headroom_bytes = self.headroom_bytes(space, now);
-        // A small node needs more to outlast a move. That costs no capacity while a less busy node has free space.
-        if self.targets.iter().any(|target| has_free_space(target) && self.is_busier_than(target)) {
-            headroom_bytes =
-                headroom_bytes.max((self.burst_bytes.value(now) as u64).min(space.capacity_bytes / 4));
+        // A small node needs more headroom to outlast a move. That costs no capacity while a less busy node has free
+        // space.
+        let has_idle_target =
+            self.targets.iter().any(|target| has_free_space(target) && self.is_busier_than(target));
+        if has_idle_target {
+            let burst_bytes = self.burst_bytes.value(now) as u64;
+            let burst_headroom_bytes = burst_bytes.min(space.capacity_bytes / 4);
+            headroom_bytes = headroom_bytes.max(burst_headroom_bytes);
         }
         if space.free_bytes >= headroom_bytes || self.targets.is_empty() {
             return 0;
         }
+
         // Half of the headroom is added, so that moves are long and rare.
-        (headroom_bytes * 3 / 2 - space.free_bytes).min(self.movable_bytes)
+        let wanted_free_bytes = headroom_bytes * 3 / 2;
+        let missing_bytes = wanted_free_bytes - space.free_bytes;
+        missing_bytes.min(self.movable_bytes)
     }
 
     /// The best node for blocks from this rank on, among those for which `is_allowed` is true.
@@ -160,7 +176,8 @@ impl PoolMember {
 
     /// The bytes of new blocks that this node takes without an overflow. `lowest` is the rank of its next victim.
     pub fn put_space_bytes(&self, space: TierSpace, lowest: &BlockRank, now: Duration) -> u64 {
-        if self.targets.iter().all(|target| self.usable_bytes(target, lowest) == 0) {
+        let has_usable_target = self.targets.iter().any(|target| self.usable_bytes(target, lowest) > 0);
+        if !has_usable_target {
             // The blocks here are the right ones to evict.
             return u64::MAX;
         }
@@ -178,10 +195,38 @@ impl PoolMember {
         lowest: &BlockRank,
         now: Duration,
     ) -> Vec<PutOverflow> {
-        let mut left_bytes = put_bytes.saturating_sub(self.put_space_bytes(space, lowest, now));
-        if left_bytes == 0 {
+        let local_bytes = self.put_space_bytes(space, lowest, now);
+        let mut unassigned_bytes = put_bytes.saturating_sub(local_bytes);
+        if unassigned_bytes == 0 {
             return Vec::new();
         }
+        let targets = self.overflow_targets(namespace, lowest);
+
+        // A put takes half of each target's free space, because moves and other puts use that space too. A larger put is
+        // divided among the targets in proportion to their free space.
+        let with_space = targets.iter().filter(|target| has_free_space(target));
+        let total_free_bytes: f64 = with_space.map(|target| target.free_bytes as f64).sum();
+        let share_of_free_space = (unassigned_bytes as f64 / total_free_bytes).clamp(0.5, 1.0);
+
+        let mut parts = Vec::new();
+        for target in targets {
+            let share = if has_free_space(&target) { share_of_free_space } else { 1.0 };
+            let usable_bytes = self.usable_bytes(&target, lowest);
+            let offered_bytes = (usable_bytes as f64 * share).ceil() as u64;
+            let bytes = offered_bytes.min(unassigned_bytes);
+            parts.push(PutOverflow { node_id: target.node_id, bytes });
+            unassigned_bytes -= bytes;
+
+            *self.overflow_bytes.entry((namespace, target.node_id)).or_default() += bytes;
+            // The target counts these puts too. This node must stay the busier one, or the overflow would end.
+            self.long_term_put_bytes.add(bytes, now);
+        }
+        parts
+    }
+
+    /// Returns the targets that can take blocks in place of a victim with the rank `lowest`, the best first. Their free
+    /// space excludes what earlier puts of the namespace were assigned.
+    fn overflow_targets(&self, namespace: NamespaceId, lowest: &BlockRank) -> Vec<NodeSpace> {
         let mut targets = self.targets.clone();
         for target in &mut targets {
             let assigned_bytes = self.overflow_bytes.get(&(namespace, target.node_id)).copied().unwrap_or(0);
@@ -189,80 +234,91 @@ impl PoolMember {
         }
         targets.retain(|target| self.usable_bytes(target, lowest) > 0);
         targets.sort_by_cached_key(|target| target_order(target, &self.zone));
-        // A put that would fill half of a node is divided by free space, because moves and other puts use that too.
-        let with_space = targets.iter().filter(|target| has_free_space(target));
-        let free_bytes: f64 = with_space.map(|target| target.free_bytes as f64).sum();
-        let filled_share = (left_bytes as f64 / free_bytes).clamp(0.5, 1.0);
-        let mut parts = Vec::new();
-        for target in targets {
-            let share = if has_free_space(&target) { filled_share } else { 1.0 };
-            let offered_bytes = (self.usable_bytes(&target, lowest) as f64 * share).ceil() as u64;
-            let bytes = offered_bytes.min(left_bytes);
-            *self.overflow_bytes.entry((namespace, target.node_id)).or_default() += bytes;
-            // The target counts these puts too. This node must stay the busier one, or the overflow would end.
-            self.long_term_put_bytes.add(bytes, now);
-            parts.push(PutOverflow { node_id: target.node_id, bytes });
-            left_bytes -= bytes;
-        }
-        parts
+        targets
     }
 
     /// Estimates how many bytes of blocks with this rank a target can take. Free space is used up first, because other nodes
     /// may have some too. Of a full node only the next victim is known, and the blocks after it are assumed to be similar.
     pub fn usable_bytes(&self, target: &NodeSpace, rank: &BlockRank) -> u64 {
-        let factor = if self.is_busier_than(target) { 1 } else { EQUAL_LOAD_AGE_FACTOR };
-        let rank = BlockRank { idle_ms: rank.idle_ms.saturating_mul(factor), ..*rank };
-        match target.lowest {
-            _ if target.is_over_budget => 0,
-            _ if has_free_space(target) => target.free_bytes,
-            Some(lowest) if is_clearly_below(&lowest, &rank) => target.capacity_bytes / DISPLACED_DIVISOR,
-            _ => 0,
+        if target.is_over_budget {
+            return 0;
         }
+        if has_free_space(target) {
+            return target.free_bytes;
+        }
+
+        let Some(victim) = &target.lowest else { return 0 };
+        let age_factor = if self.is_busier_than(target) { 1 } else { EQUAL_LOAD_AGE_FACTOR };
+        let aged_rank = BlockRank { idle_ms: rank.idle_ms.saturating_mul(age_factor), ..*rank };
+        if is_clearly_below(victim, &aged_rank) { target.capacity_bytes / DISPLACED_DIVISOR } else { 0 }
     }
 
     fn is_busier_than(&self, target: &NodeSpace) -> bool {
         self.turnover > BUSIER_FACTOR * target.turnover
     }
 
+    /// The space that this node keeps free for the puts of its own clients.
     fn headroom_bytes(&self, space: TierSpace, now: Duration) -> u64 {
-        (space.capacity_bytes / HEADROOM_DIVISOR)
-            .min(HEADROOM_BYTES_MAX)
-            .min(self.recent_put_bytes.value(now) as u64)
+        let limit_bytes = (space.capacity_bytes / HEADROOM_DIVISOR).min(HEADROOM_BYTES_MAX);
+        let recent_put_bytes = self.recent_put_bytes.value(now) as u64;
+        recent_put_bytes.min(limit_bytes)
     }
 }
 
 /// Whether a node would take a replica with this rank, according to its last report.
 pub fn would_accept(node: &NodeSpace, rank: &BlockRank) -> bool {
-    has_free_space(node) || node.lowest.is_none_or(|victim| !is_outranked(rank, &victim))
+    if has_free_space(node) {
+        return true;
+    }
+    match &node.lowest {
+        Some(victim) => !is_outranked(rank, victim),
+        None => true,
+    }
 }
 
 /// Whether a node has more free space than the gaps between its records.
 pub(crate) fn has_free_space(node: &NodeSpace) -> bool {
-    node.free_bytes > (node.capacity_bytes / 64).min(HEADROOM_BYTES_MAX / 64)
+    let gap_bytes = node.capacity_bytes.min(HEADROOM_BYTES_MAX) / 64;
+    node.free_bytes > gap_bytes
 }
 
-/// Sorts targets, the best first: those within their write budget; those with free space, disks before memory; then those
-/// in `zone`, then the least valuable blocks.
-pub(crate) fn target_order(target: &NodeSpace, zone: &str) -> impl Ord + use<> {
+/// The key that sorts targets, the best first. The fields are compared in their order, and `false` is better than `true`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TargetOrder {
+    is_over_budget: bool,
+    is_full: bool,
+    /// Free space on disks is used before free memory.
+    has_only_free_memory: bool,
+    is_in_other_zone: bool,
+    /// The block that a full target evicts next. The least valuable one is best.
+    victim: Option<EvictionOrder>,
+    free_bytes: Reverse<u64>,
+}
+
+/// Returns the key by which a node in `zone` sorts a target.
+pub(crate) fn target_order(target: &NodeSpace, zone: &str) -> TargetOrder {
     let is_full = !has_free_space(target);
-    let victim = target.lowest.as_ref().filter(|_| is_full).map(eviction_order);
-    (
-        target.is_over_budget,
+    let victim = if is_full { target.lowest.as_ref().map(eviction_order) } else { None };
+    TargetOrder {
+        is_over_budget: target.is_over_budget,
         is_full,
-        !is_full && !target.is_durable,
-        target.zone != zone,
+        has_only_free_memory: !is_full && !target.is_durable,
+        is_in_other_zone: target.zone != zone,
         victim,
-        std::cmp::Reverse(target.free_bytes),
-    )
+        free_bytes: Reverse(target.free_bytes),
+    }
 }
 
 /// Whether a node exists only to vote: it has no disk, and its memory is tiny beside the largest node, whose memory and
 /// disks have `largest_bytes`. Clients and other nodes avoid storing blocks there.
 pub fn is_only_voter(node: &v1::Node, largest_bytes: u64) -> bool {
-    let bytes = node.host_capacity_bytes;
-    let is_tiny =
-        bytes < VOTER_BYTES && bytes < largest_bytes || bytes < 4 * VOTER_BYTES && bytes < largest_bytes / 16;
-    node.nvme_capacity_bytes == 0 && is_tiny
+    if node.nvme_capacity_bytes > 0 {
+        return false;
+    }
+    let memory_bytes = node.host_capacity_bytes;
+    let is_tiny_and_not_largest = memory_bytes < VOTER_BYTES && memory_bytes < largest_bytes;
+    let is_small_and_far_below_largest = memory_bytes < 4 * VOTER_BYTES && memory_bytes < largest_bytes / 16;
+    is_tiny_and_not_largest || is_small_and_far_below_largest
 }
 
 #[cfg(test)]

@@ -19,8 +19,10 @@ pub fn is_clearly_below(victim: &BlockRank, block: &BlockRank) -> bool {
     if class(victim) != class(block) {
         return class(victim) < class(block);
     }
+
     let margin_ms = (block.idle_ms / 100 * OLDER_PERCENT).max(OLDER_MS_MIN);
     match (victim.queue(), block.queue()) {
+        // The classes are equal, so both blocks are demoted.
         (EvictionQueue::Demoted, _) => false,
         (EvictionQueue::Probation, EvictionQueue::Protected) => true,
         _ => victim.idle_ms > block.idle_ms.saturating_add(margin_ms),
@@ -37,14 +39,26 @@ pub fn is_outranked(block: &BlockRank, victim: &BlockRank) -> bool {
     eviction_order(block) < eviction_order(victim)
 }
 
-/// Sorts the next victims of several nodes, the least valuable first.
-pub(crate) fn eviction_order(rank: &BlockRank) -> impl Ord + use<> {
-    (class(rank), Reverse(rank.idle_ms))
+/// The key that sorts the next victims of several nodes, the least valuable first. The fields are compared in their order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct EvictionOrder {
+    class: RankClass,
+    idle_ms: Reverse<u64>,
 }
 
-/// The parts of a rank that take precedence over any age.
-fn class(rank: &BlockRank) -> (u32, bool) {
-    (rank.priority, rank.queue() != EvictionQueue::Demoted)
+/// The parts of a rank that take precedence over any age. A block of a lower class is evicted first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RankClass {
+    priority: u32,
+    is_above_demoted: bool,
+}
+
+pub(crate) fn eviction_order(rank: &BlockRank) -> EvictionOrder {
+    EvictionOrder { class: class(rank), idle_ms: Reverse(rank.idle_ms) }
+}
+
+fn class(rank: &BlockRank) -> RankClass {
+    RankClass { priority: rank.priority, is_above_demoted: rank.queue() != EvictionQueue::Demoted }
 }
 
 #[cfg(test)]

@@ -52,26 +52,30 @@ pub enum ReleaseReason {
 ///
 /// After a move, the directory must list the successor, so that every lookup finds the block. Otherwise enough other
 /// copies must remain. Of equally durable replicas only those on nodes with lower ids count, because two nodes could
-/// otherwise each rely on the replica of the other. No node relies on a draining one, so that needs no such order.
+/// otherwise each rely on the replica of the other. No node relies on a draining one, so a drain needs no such order.
 pub fn may_release(own: &OwnCopy, others: &[OtherCopy], replicas: usize, reason: ReleaseReason) -> bool {
     if own.is_pinned {
         return false;
     }
     let staying = others.iter().filter(|other| other.is_staying);
-    match reason {
-        ReleaseReason::Moved(successor) => {
-            let listed = others.iter().find(|other| other.node == successor.node);
-            listed.is_some_and(|listed| listed.is_durable || !successor.is_durable)
-        }
-        _ if own.has_just_arrived => false,
-        ReleaseReason::Surplus => staying.filter(|other| takes_precedence(other, own)).count() >= replicas,
-        ReleaseReason::Additional => staying.count() >= replicas,
-        ReleaseReason::Drained => {
-            staying.filter(|other| other.is_durable || !own.is_durable).count() >= replicas
-        }
-    }
+    let reliable_copies = match reason {
+        ReleaseReason::Moved(successor) => return is_listed(successor, others),
+        // One of the listed copies may be that of the source, which is about to release it.
+        _ if own.has_just_arrived => return false,
+        ReleaseReason::Surplus => staying.filter(|other| takes_precedence(other, own)).count(),
+        ReleaseReason::Additional => staying.count(),
+        ReleaseReason::Drained => staying.filter(|other| other.is_durable || !own.is_durable).count(),
+    };
+    reliable_copies >= replicas
 }
 
+/// Whether the directory lists the copy of a successor, and lists it on a disk if it was to be written to one.
+fn is_listed(successor: Successor, others: &[OtherCopy]) -> bool {
+    let Some(listed) = others.iter().find(|other| other.node == successor.node) else { return false };
+    listed.is_durable || !successor.is_durable
+}
+
+/// Whether `other` is the one to keep of two replicas: the one on a disk, or else the one on the node with the lower id.
 fn takes_precedence(other: &OtherCopy, own: &OwnCopy) -> bool {
     if other.is_durable == own.is_durable {
         return other.node < own.node;

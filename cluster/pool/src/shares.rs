@@ -40,10 +40,12 @@ impl NamespaceUsage {
         self.reported.used_bytes.saturating_sub(self.reported.incoming_bytes)
     }
 
+    /// The settled bytes that the node has not been asked to evict yet.
     fn evictable_bytes(&self) -> u64 {
         self.settled_bytes().saturating_sub(self.evicted_bytes)
     }
 
+    /// The bytes that the node has after the evictions that it was asked for.
     fn kept_bytes(&self) -> u64 {
         self.reported.used_bytes - self.evicted_bytes
     }
@@ -54,36 +56,51 @@ pub(crate) fn divide_quota(
     spec: &NamespaceSpec,
     mut nodes: Vec<(u64, NamespaceUsage)>,
 ) -> Vec<(u64, NamespaceShare)> {
-    let sum = |bytes: fn(&NamespaceUsage) -> u64| {
-        nodes.iter().map(|(_, usage)| bytes(usage)).fold(0, u64::saturating_add)
-    };
-    let (settled_bytes, total_bytes) = (sum(NamespaceUsage::settled_bytes), sum(NamespaceUsage::kept_bytes));
+    let total_settled_bytes = total(&nodes, NamespaceUsage::settled_bytes);
+    let total_evictable_bytes = total(&nodes, NamespaceUsage::evictable_bytes);
+    let total_kept_bytes = total(&nodes, NamespaceUsage::kept_bytes);
+    let free_bytes = spec.quota_bytes.saturating_sub(total_kept_bytes);
+
     let unused_bytes = if nodes.len() > 1 { spec.quota_bytes / UNUSED_DIVISOR } else { 0 };
-    let excess = |bytes: u64| bytes.saturating_sub(spec.quota_bytes - unused_bytes);
-    let mut left_bytes = excess(sum(NamespaceUsage::evictable_bytes));
+    let target_bytes = spec.quota_bytes - unused_bytes;
+    // The excess according to the reports, and the part of it that no node has been asked to evict yet.
+    let reported_excess_bytes = total_settled_bytes.saturating_sub(target_bytes);
+    let mut unassigned_excess_bytes = total_evictable_bytes.saturating_sub(target_bytes);
+
+    // The nodes with the least valuable blocks are asked first.
     nodes.sort_by_cached_key(|(_, usage)| usage.reported.lowest.as_ref().map(eviction_order));
     let mut shares = Vec::with_capacity(nodes.len());
     for (id, usage) in nodes {
         // The step follows from the reports alone, so that it does not depend on which nodes were answered first.
-        let own_bytes = usage.settled_bytes();
-        let proportional_bytes = part(excess(settled_bytes), own_bytes, settled_bytes).saturating_add(1);
-        let step_bytes = proportional_bytes.clamp(own_bytes / STEP_DIVISOR, own_bytes);
-        let further_bytes = step_bytes.saturating_sub(usage.evicted_bytes).min(left_bytes);
-        let kept_bytes = usage.kept_bytes();
-        let quota_bytes = if further_bytes > 0 && usage.reported.lowest.is_some() {
-            left_bytes -= further_bytes;
-            kept_bytes - further_bytes
+        let step_bytes =
+            eviction_step_bytes(usage.settled_bytes(), total_settled_bytes, reported_excess_bytes);
+        let bytes_to_evict = step_bytes.saturating_sub(usage.evicted_bytes).min(unassigned_excess_bytes);
+        let can_evict = usage.reported.lowest.is_some();
+
+        let mut quota_bytes = usage.kept_bytes();
+        if bytes_to_evict > 0 && can_evict {
+            quota_bytes -= bytes_to_evict;
+            unassigned_excess_bytes -= bytes_to_evict;
         } else {
-            kept_bytes + spec.quota_bytes.saturating_sub(total_bytes)
-        };
+            quota_bytes += free_bytes;
+        }
         shares.push((id, NamespaceShare { namespace_id: spec.namespace_id, quota_bytes }));
     }
     shares
 }
 
-/// The part of `bytes` for a node that has `own_bytes` of `total_bytes`.
-fn part(bytes: u64, own_bytes: u64, total_bytes: u64) -> u64 {
-    (u128::from(bytes) * u128::from(own_bytes) / u128::from(total_bytes.max(1))) as u64
+/// Adds up one figure of all nodes.
+fn total(nodes: &[(u64, NamespaceUsage)], bytes_of: fn(&NamespaceUsage) -> u64) -> u64 {
+    nodes.iter().map(|(_, usage)| bytes_of(usage)).fold(0, u64::saturating_add)
+}
+
+/// Returns the most bytes that a node with `node_bytes` of `total_bytes` evicts before the next node is asked. That is at
+/// least its proportional part of the excess, so that the steps of all nodes together cover the excess.
+fn eviction_step_bytes(node_bytes: u64, total_bytes: u64, excess_bytes: u64) -> u64 {
+    let proportional_bytes =
+        u128::from(excess_bytes) * u128::from(node_bytes) / u128::from(total_bytes.max(1));
+    let rounded_up_bytes = (proportional_bytes as u64).saturating_add(1);
+    rounded_up_bytes.clamp(node_bytes / STEP_DIVISOR, node_bytes)
 }
 
 #[cfg(test)]

@@ -29,23 +29,27 @@ pub struct PoolSummary {
 impl PoolSummary {
     /// Adds up the statuses of nodes.
     pub fn of<'a>(statuses: impl IntoIterator<Item = &'a PoolStatus>) -> Self {
-        let statuses: Vec<&PoolStatus> = statuses.into_iter().collect();
-        let sum = |of: fn(&PoolStatus) -> u64| {
-            statuses.iter().fold(0, |sum: u64, status| sum.saturating_add(of(status)))
-        };
-        let recent = |of: fn(&PoolStatus) -> f64| statuses.iter().map(|status| of(status)).sum::<f64>();
-        // Below half a block, the figures describe a time that is long past.
-        let ratio = |part: f64, whole: f64| (whole >= 0.5).then(|| part / whole);
-        Self {
-            nodes: statuses.len(),
-            capacity_bytes: sum(|status| status.capacity_bytes),
-            used_bytes: sum(|status| status.used_bytes),
-            eviction_age_s: ratio(recent(|s| s.recent_evicted_idle_ms) / 1e3, recent(|s| s.recent_evictions)),
-            moved_bytes: sum(|status| status.moved_bytes),
-            avoidable_evictions: sum(|status| status.avoidable_evictions),
-            popular_copy_bytes: sum(|status| status.popular_copy_bytes),
-            slow_node_ids: statuses.iter().flat_map(|status| &status.slow_node_ids).copied().collect(),
+        let mut summary = Self::default();
+        let mut recent_evictions = 0.0;
+        let mut recent_evicted_idle_ms = 0.0;
+        for status in statuses {
+            summary.nodes += 1;
+            summary.capacity_bytes = summary.capacity_bytes.saturating_add(status.capacity_bytes);
+            summary.used_bytes = summary.used_bytes.saturating_add(status.used_bytes);
+            summary.moved_bytes = summary.moved_bytes.saturating_add(status.moved_bytes);
+            summary.avoidable_evictions =
+                summary.avoidable_evictions.saturating_add(status.avoidable_evictions);
+            summary.popular_copy_bytes = summary.popular_copy_bytes.saturating_add(status.popular_copy_bytes);
+            summary.slow_node_ids.extend(&status.slow_node_ids);
+            recent_evictions += status.recent_evictions;
+            recent_evicted_idle_ms += status.recent_evicted_idle_ms;
         }
+
+        // The recent figures decay. Below half a block, they describe a time that is long past.
+        if recent_evictions >= 0.5 {
+            summary.eviction_age_s = Some(recent_evicted_idle_ms / 1e3 / recent_evictions);
+        }
+        summary
     }
 }
 
