@@ -236,7 +236,13 @@ impl Drop for SharedMemory {
 /// Drops the devices that were removed from the host, and closes them.
 fn release_removed(devices: &mut Vec<Arc<RegisteredDevice>>) {
     let count_before = devices.len();
-    devices.retain(|device| !device.domain().take_removal());
+    for device in std::mem::take(devices) {
+        let was_removed = device.domain().take_removal();
+        if !was_removed {
+            devices.push(device);
+        }
+    }
+
     if devices.len() < count_before {
         close_removed_devices();
     }

@@ -15,8 +15,7 @@ pub(in crate::connection) struct UnreadWindow {
     /// No block is started once `unread_bytes` has reached this limit; a block that was started is sent whole. `None`
     /// once the server reads no more reports.
     unread_bytes_max: Option<u64>,
-    /// Start of the stall timeout: when the window was last found open, a block was written, or the client reported
-    /// bytes.
+    /// Start of the stall timeout: when a block was last admitted or written, or the client reported bytes.
     progress_at: Instant,
     /// Whether some of the sent bytes may not be written yet.
     is_writing: bool,
@@ -33,13 +32,14 @@ impl UnreadWindow {
         }
     }
 
-    /// Whether another block may be sent. If so, the stall timeout restarts.
-    pub(in crate::connection) fn is_open(&mut self, now: Instant) -> bool {
-        let is_open = self.unread_bytes_max.is_none_or(|max| self.unread_bytes < max);
-        if is_open {
-            self.progress_at = now;
-        }
-        is_open
+    /// Whether another block may be sent.
+    pub(in crate::connection) fn is_open(&self) -> bool {
+        self.unread_bytes_max.is_none_or(|max| self.unread_bytes < max)
+    }
+
+    /// Records that the open window has admitted a block, which restarts the stall timeout.
+    pub(in crate::connection) fn record_admitted(&mut self, now: Instant) {
+        self.progress_at = now;
     }
 
     /// Records that an answer with a payload of `bytes` was queued for writing.
@@ -108,27 +108,29 @@ mod tests {
         let now = Instant::now();
         let mut window = UnreadWindow::new();
         window.record_sent(CONNECTION_UNREAD_BYTES_MAX as usize - 1);
-        assert!(window.is_open(now));
+        assert!(window.is_open());
+        window.record_admitted(now);
         window.record_sent(1 << 20);
-        assert!(!window.is_open(now + Duration::from_secs(1)));
+        assert!(!window.is_open());
         assert_eq!(window.stall_deadline(Duration::from_secs(9)), now + Duration::from_secs(9));
         window.record_read(1 << 20, now + Duration::from_secs(2));
-        assert!(window.is_open(now + Duration::from_secs(2)));
+        assert!(window.is_open());
         // Reporting more bytes than were sent gains nothing.
         window.record_read(u64::MAX, now);
         window.record_sent(CONNECTION_UNREAD_BYTES_MAX as usize);
-        assert!(!window.is_open(now));
+        assert!(!window.is_open());
     }
 
     #[test]
     fn the_stall_timeout_restarts_after_a_long_write() {
         let (begun, stall) = (Instant::now(), Duration::from_secs(10));
         let mut window = UnreadWindow::new();
-        assert!(window.is_open(begun));
+        assert!(window.is_open());
+        window.record_admitted(begun);
         window.record_sent(64 << 20);
         let written_at = begun + Duration::from_secs(13);
         window.record_written(written_at);
-        assert!(!window.is_open(written_at));
+        assert!(!window.is_open());
         assert_eq!(window.stall_deadline(stall), written_at + stall);
         // Answers without a payload do not extend the timeout.
         window.record_sent(0);
@@ -155,6 +157,6 @@ mod tests {
         let mut window = UnreadWindow::new();
         window.remove_limit();
         window.record_sent(usize::MAX);
-        assert!(window.is_open(Instant::now()) && !window.is_behind() && window.unread_blocks() == 0);
+        assert!(window.is_open() && !window.is_behind() && window.unread_blocks() == 0);
     }
 }

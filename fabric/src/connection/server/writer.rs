@@ -452,9 +452,12 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             // A late or cancelled block does not wait for the window, because its payload is not sent.
             let is_wanted =
                 block.requested.deadline > now && self.unanswered.contains(block.requested.request_id);
-            if is_wanted && !self.window.is_open(now) {
-                self.found_blocks.push_front(block);
-                break;
+            if is_wanted {
+                if !self.window.is_open() {
+                    self.found_blocks.push_front(block);
+                    break;
+                }
+                self.window.record_admitted(now);
             }
             self.push_block(block, incarnation, now);
         }
