@@ -24,10 +24,12 @@ impl ProcessCounters {
     }
 }
 
+/// Adds `len` bytes to [`ProcessCounters::cpu_bytes`].
 pub(crate) fn count_cpu_bytes(len: usize) {
     CPU_BYTES.fetch_add(len as u64, Ordering::Relaxed);
 }
 
+/// Adds one call to [`ProcessCounters::registrations`].
 pub(super) fn count_registration() {
     REGISTRATIONS.fetch_add(1, Ordering::Relaxed);
 }

@@ -1,6 +1,7 @@
 //! Allocation of ranges within memory that is registered with a device once.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -8,13 +9,14 @@ use hearth_proto::limits::SECTOR_BYTES;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Start and end of the free ranges. Adjacent ranges are merged.
+/// The end of each free range, by its start. Adjacent ranges are merged.
 type FreeRanges = BTreeMap<usize, usize>;
 
 /// Offsets within some memory, allocated by first fit, so that few pages are used. Ranges are aligned to 4 KiB.
 pub(crate) struct RangePool {
     len: usize,
     free: Mutex<FreeRanges>,
+    /// Notified whenever a range becomes free.
     released: Notify,
     /// Serves waiting callers in their order, so that short ranges do not starve a long one.
     turn: tokio::sync::Mutex<()>,
@@ -28,6 +30,7 @@ pub(crate) struct PoolRange {
 }
 
 impl RangePool {
+    /// Creates a pool of `len` free bytes.
     pub(crate) fn new(len: usize) -> Arc<Self> {
         let free = Mutex::new(FreeRanges::from([(0, len)]));
         Arc::new(Self { len, free, released: Notify::new(), turn: tokio::sync::Mutex::new(()) })
@@ -43,14 +46,15 @@ impl RangePool {
         self.len
     }
 
+    /// Returns the length of all free ranges together.
     pub(crate) fn free_bytes(&self) -> usize {
         self.free.lock().iter().map(|(start, end)| end - start).sum()
     }
 
     /// Allocates `len` bytes; `None` if no free range is long enough.
     pub(crate) fn try_take(self: &Arc<Self>, len: usize) -> Option<PoolRange> {
-        let (start, end) = take_from(&mut self.free.lock(), len)?;
-        Some(PoolRange { pool: Arc::clone(self), start, end })
+        let offsets = take_first_fit(&mut self.free.lock(), len)?;
+        Some(PoolRange::new(self, offsets))
     }
 
     /// Waits until ranges of all these lengths are free, and allocates them together. Callers hold none of them
@@ -58,11 +62,14 @@ impl RangePool {
     ///
     /// *Cancel safety*: nothing is allocated before the future completes.
     pub(crate) async fn take_all(self: &Arc<Self>, lens: &[usize]) -> Option<Vec<PoolRange>> {
-        if lens.iter().map(|len| Self::occupied_bytes(*len)).fold(0, usize::saturating_add) > self.len {
+        let total_bytes = lens.iter().map(|len| Self::occupied_bytes(*len)).fold(0, usize::saturating_add);
+        if total_bytes > self.len {
             return None;
         }
+
         let _turn = self.turn.lock().await;
         loop {
+            // The notification is enabled first, so that a release right after the attempt is not missed.
             let mut released = pin!(self.released.notified());
             released.as_mut().enable();
             if let Some(ranges) = self.try_take_all(lens) {
@@ -77,32 +84,46 @@ impl RangePool {
         self.take_all(&[len]).await?.pop()
     }
 
+    /// Allocates ranges of all these lengths, or none of them.
     fn try_take_all(self: &Arc<Self>, lens: &[usize]) -> Option<Vec<PoolRange>> {
         let mut free = self.free.lock();
-        let mut left = free.clone();
-        let taken: Vec<_> = lens.iter().map(|len| take_from(&mut left, *len)).collect::<Option<_>>()?;
-        *free = left;
-        Some(taken.into_iter().map(|(start, end)| PoolRange { pool: Arc::clone(self), start, end }).collect())
+
+        // The ranges are taken from a copy, so that the pool is unchanged if one of them does not fit.
+        let mut remaining = free.clone();
+        let mut taken = Vec::with_capacity(lens.len());
+        for len in lens {
+            taken.push(take_first_fit(&mut remaining, *len)?);
+        }
+        *free = remaining;
+
+        Some(taken.into_iter().map(|offsets| PoolRange::new(self, offsets)).collect())
     }
 }
 
-fn take_from(free: &mut FreeRanges, len: usize) -> Option<(usize, usize)> {
-    let wanted = RangePool::occupied_bytes(len);
-    let (&start, &end) = free.iter().find(|(start, end)| *end - *start >= wanted)?;
+/// Cuts the space for `len` bytes from the first free range that is long enough, and returns its offsets.
+fn take_first_fit(free: &mut FreeRanges, len: usize) -> Option<Range<usize>> {
+    let wanted_bytes = RangePool::occupied_bytes(len);
+    let (&start, &free_end) = free.iter().find(|(start, end)| *end - *start >= wanted_bytes)?;
+    let taken_end = start + wanted_bytes;
+
     free.remove(&start);
-    if start + wanted < end {
-        free.insert(start + wanted, end);
+    if taken_end < free_end {
+        free.insert(taken_end, free_end);
     }
-    Some((start, start + wanted))
+    Some(start..taken_end)
 }
 
 impl PoolRange {
-    /// Returns its offset in bytes.
+    fn new(pool: &Arc<RangePool>, offsets: Range<usize>) -> Self {
+        Self { pool: Arc::clone(pool), start: offsets.start, end: offsets.end }
+    }
+
+    /// Returns the offset of the range's first byte.
     pub(crate) fn start(&self) -> usize {
         self.start
     }
 
-    /// Returns the offset of the byte after it.
+    /// Returns the offset of the byte after the range.
     pub(crate) fn end(&self) -> usize {
         self.end
     }
@@ -111,11 +132,19 @@ impl PoolRange {
 impl Drop for PoolRange {
     fn drop(&mut self) {
         let mut free = self.pool.free.lock();
-        let before = free.range(..self.start).next_back().filter(|(_, end)| **end == self.start);
-        let start = before.map_or(self.start, |(start, _)| *start);
+
+        // The range is merged with the free ranges that it touches on either side.
+        let mut start = self.start;
+        if let Some((&previous_start, &previous_end)) = free.range(..self.start).next_back() {
+            debug_assert!(previous_end <= self.start, "an allocated range is not free");
+            if previous_end == self.start {
+                start = previous_start;
+            }
+        }
         let end = free.remove(&self.end).unwrap_or(self.end);
         free.insert(start, end);
         drop(free);
+
         self.pool.released.notify_waiters();
     }
 }

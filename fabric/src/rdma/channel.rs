@@ -9,7 +9,7 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_proto::limits::{CONNECTION_BLOCKS_IN_FLIGHT_MAX, RDMA_MESSAGES};
+use hearth_proto::limits::{CONNECTION_BLOCKS_IN_FLIGHT_MAX, RDMA_MESSAGE_BYTES, RDMA_MESSAGES};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -20,8 +20,9 @@ use crate::drivers::verbs::{
     WorkCompletion, WorkError, WorkRequest,
 };
 
-/// How long the peer may take to receive the last messages of a connection that closes.
-const CLOSE_MS_MAX: u64 = 1_000;
+/// How long the peer may take to receive the last messages of a connection that closes, and the device to return its
+/// work afterwards. The limit keeps a peer that does not answer from delaying the end of the connection's task.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Work requests that a connection may have at a time: its messages and signals, and one transfer for each block in
 /// progress, of a get or of a put.
@@ -38,7 +39,7 @@ pub(super) enum ChannelError {
     Work(WorkError),
     /// The peer violated the protocol of messages and credits.
     #[error("the peer violated the protocol of messages and credits")]
-    Rules,
+    ProtocolViolation,
     /// The device was removed.
     #[error("the device was removed")]
     DeviceRemoved,
@@ -57,18 +58,35 @@ impl From<ChannelError> for io::Error {
 struct ChannelState {
     credit: SendCredits,
     /// Messages that are free for sending.
-    free: Vec<Message>,
-    /// Messages that arrived and were not completely read.
-    unread: VecDeque<Message>,
-    /// Bytes of the first of them that were read.
-    read: usize,
+    free_messages: Vec<Message>,
+    /// Messages that arrived and were not completely read. None of them is empty.
+    unread_messages: VecDeque<Message>,
+    /// Bytes of the first unread message that were read.
+    read_offset: usize,
     /// The peer sends nothing more.
-    ended: bool,
+    has_input_ended: bool,
     /// Nothing can be sent any more.
-    closed: bool,
+    is_closed: bool,
     /// Halves that were not dropped.
-    halves: u8,
+    open_halves: u8,
+    /// The first failure.
     failure: Option<ChannelError>,
+}
+
+/// What a failed work request means for the wait for the remaining ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnWorkError {
+    /// The connection has broken, so the wait ends.
+    Stop,
+    /// The connection was ended, so failures are expected.
+    Continue,
+}
+
+/// A queue pair that is ready to receive messages, and is not connected yet.
+pub(super) struct PreparedChannel {
+    pub(super) pair: QueuePair,
+    /// The messages for sending.
+    free_messages: Vec<Message>,
 }
 
 /// One end of an RDMA connection.
@@ -90,29 +108,29 @@ impl RdmaChannel {
     pub(super) fn prepare(
         id: Arc<CmId>,
         domain: Arc<ProtectionDomain>,
-    ) -> Result<(QueuePair, Vec<Message>), VerbsError> {
+    ) -> Result<PreparedChannel, VerbsError> {
         let pair = QueuePair::new(id, Arc::clone(&domain), DEPTHS)?;
-        let mut messages = Message::allocate(
-            &domain,
-            DEPTHS.receive + RDMA_MESSAGES,
-            hearth_proto::limits::RDMA_MESSAGE_BYTES,
-        )?;
-        for message in messages.split_off(RDMA_MESSAGES) {
+
+        let mut free_messages =
+            Message::allocate(&domain, RDMA_MESSAGES + DEPTHS.receive, RDMA_MESSAGE_BYTES)?;
+        let receive_messages = free_messages.split_off(RDMA_MESSAGES);
+        for message in receive_messages {
             pair.receive(message)?;
         }
-        Ok((pair, messages))
+        Ok(PreparedChannel { pair, free_messages })
     }
 
     /// Creates the channel of an established connection, after the handshake with `peer`.
-    pub(super) fn new((pair, free): (QueuePair, Vec<Message>), peer: Handshake) -> Arc<Self> {
+    pub(super) fn new(prepared: PreparedChannel, peer: Handshake) -> Arc<Self> {
+        let PreparedChannel { pair, free_messages } = prepared;
         let state = ChannelState {
             credit: SendCredits::new(peer.messages, RDMA_MESSAGES as u16),
-            free,
-            unread: VecDeque::new(),
-            read: 0,
-            ended: false,
-            closed: false,
-            halves: 2,
+            free_messages,
+            unread_messages: VecDeque::new(),
+            read_offset: 0,
+            has_input_ended: false,
+            is_closed: false,
+            open_halves: 2,
             failure: None,
         };
         Arc::new(Self {
@@ -131,35 +149,40 @@ impl RdmaChannel {
     }
 
     /// Starts a transfer. If the driver refuses it, the connection has failed.
+    ///
+    /// *Errors*: that of `transfer`, which returns memory that the device cannot register.
     pub(super) fn start_transfer<T>(
         &self,
         transfer: impl FnOnce(&QueuePair) -> Result<PostOutcome, T>,
     ) -> Result<(), T> {
-        if transfer(&self.pair)?.0.is_err() {
-            self.state.lock().failure.get_or_insert(ChannelError::Driver);
+        let outcome = transfer(&self.pair)?;
+        if outcome.is_refused() {
+            self.state.lock().record_failure(ChannelError::Driver);
         }
         Ok(())
     }
 
     /// Serves the halves until either end has closed the connection and the device has released all memory.
     pub(crate) async fn run(self: Arc<Self>) {
-        let ended = self.serve().await;
-        self.close(ended.err());
+        let served = self.serve().await;
+        self.close(served.err());
         self.pair.disconnect();
         self.readable.notify_one();
         self.writable.notify_one();
+
         // The device returns its remaining work now. Memory that it does not return is kept until the queue pair was
         // destroyed.
-        self.finish_sending(true).await;
+        self.finish_sending(OnWorkError::Continue).await;
     }
 
     /// Makes both halves return the end of the stream, or the failure.
     fn close(&self, failure: Option<ChannelError>) {
         let mut state = self.state.lock();
-        (state.ended, state.closed) = (true, true);
+        state.has_input_ended = true;
+        state.is_closed = true;
         if let Some(failure) = failure {
             tracing::debug!(error = &failure as &dyn std::error::Error, "fabric: an RDMA connection failed");
-            state.failure.get_or_insert(failure);
+            state.record_failure(failure);
         }
     }
 
@@ -168,18 +191,28 @@ impl RdmaChannel {
     async fn serve(&self) -> Result<(), ChannelError> {
         let events = self.pair.id().events();
         loop {
-            while self.take_completions()? {
+            loop {
+                let completion_count = self.take_completions()?;
+                if completion_count == 0 {
+                    break;
+                }
+                // A busy connection never waits below, so it has to yield to the other tasks here.
                 tokio::task::coop::consume_budget().await;
             }
-            if self.state.lock().halves == 0 {
-                self.finish_sending(false).await;
+
+            if self.state.lock().open_halves == 0 {
+                self.finish_sending(OnWorkError::Stop).await;
                 return Ok(());
             }
+
             tokio::select! {
                 ready = self.pair.wait() => ready.map_err(|_| ChannelError::Driver)?,
                 event = events.next() => match event {
-                    // Messages that arrived before are still in the queue.
-                    Ok(CmEvent::Disconnected) => return self.take_completions().map(|_| ()),
+                    Ok(CmEvent::Disconnected) => {
+                        // Messages that arrived before are still in the queue.
+                        self.take_completions()?;
+                        return Ok(());
+                    }
                     Ok(CmEvent::DeviceRemoved(_)) => return Err(ChannelError::DeviceRemoved),
                     Ok(_) => {}
                     Err(_) => return Err(ChannelError::Driver),
@@ -189,44 +222,51 @@ impl RdmaChannel {
         }
     }
 
-    /// Waits for a limited time until the device has finished all work requests other than receives. With `is_failing`,
-    /// failures are expected.
-    async fn finish_sending(&self, is_failing: bool) {
+    /// Waits for up to [`CLOSE_TIMEOUT`] until the device has finished all work requests other than receives.
+    async fn finish_sending(&self, on_error: OnWorkError) {
         let finished = async {
             while self.pair.is_sending() {
                 match self.take_completions() {
-                    Ok(true) => continue,
-                    Ok(false) => {}
-                    Err(ChannelError::Work(_)) if is_failing => continue,
+                    Ok(0) => {
+                        let Ok(()) = self.pair.wait().await else { return };
+                    }
+                    Ok(_) => {}
+                    Err(ChannelError::Work(_)) if on_error == OnWorkError::Continue => {}
                     Err(_) => return,
-                }
-                if self.pair.wait().await.is_err() {
-                    return;
                 }
             }
         };
-        let _in_time = tokio::time::timeout(Duration::from_millis(CLOSE_MS_MAX), finished).await;
+        let _in_time = tokio::time::timeout(CLOSE_TIMEOUT, finished).await;
     }
 
-    /// Handles all available completions, and returns whether there were any.
-    fn take_completions(&self) -> Result<bool, ChannelError> {
+    /// Handles all available completions, and returns their number.
+    fn take_completions(&self) -> Result<usize, ChannelError> {
         let mut completions = Vec::new();
-        let any = self.pair.poll_completions(&mut completions).map_err(|_| ChannelError::Driver)?;
-        let mut result = Ok(any);
+        let count = self.pair.poll_completions(&mut completions).map_err(|_| ChannelError::Driver)?;
+
+        // The completions after a failure are handled too, because they return memory. The first failure is the cause of
+        // the others.
+        let mut first_failure = None;
         for completion in completions {
-            if let Err(failure) = self.handle_completion(completion) {
-                // The first failure is the cause of the others.
-                result = result.and(Err(failure));
+            let handled = self.handle_completion(completion);
+            if first_failure.is_none() {
+                first_failure = handled.err();
             }
         }
-        result
+        match first_failure {
+            Some(failure) => Err(failure),
+            None => Ok(count),
+        }
     }
 
-    fn handle_completion(&self, WorkCompletion { work, result }: WorkCompletion) -> Result<(), ChannelError> {
+    /// Passes on the memory of a work request that has ended, and returns its failure if it has one.
+    fn handle_completion(&self, completion: WorkCompletion) -> Result<(), ChannelError> {
+        let WorkCompletion { work, result } = completion;
+        let outcome = result.map(|_immediate| ());
         match work {
-            WorkRequest::Transfer(transfer) => transfer.end(result.map(|_| ())),
+            WorkRequest::Transfer(transfer) => transfer.end(outcome),
             WorkRequest::Send(message) => {
-                self.state.lock().free.push(message);
+                self.state.lock().free_messages.push(message);
                 self.writable.notify_one();
             }
             WorkRequest::Receive(message) => {
@@ -236,70 +276,100 @@ impl RdmaChannel {
             }
             WorkRequest::Signal => {}
         }
-        result.map(|_| ()).map_err(ChannelError::Work)
+        outcome.map_err(ChannelError::Work)
     }
 
+    /// Takes the credits that came with a message or a signal, and queues a message for the reading half.
     fn handle_message(&self, message: Message, immediate: u32) -> Result<(), ChannelError> {
         let mut state = self.state.lock();
-        state.ended |= state.credit.receive(immediate).map_err(|_| ChannelError::Rules)?;
-        if message.as_slice().is_empty() {
+        let is_end_of_stream =
+            state.credit.receive(immediate).map_err(|_| ChannelError::ProtocolViolation)?;
+        if is_end_of_stream {
+            state.has_input_ended = true;
+        }
+
+        let is_signal = message.as_slice().is_empty();
+        if is_signal {
+            // There is nothing to read, so the buffer can receive again at once.
             self.pair.receive(message).map_err(|_| ChannelError::Driver)?;
-        } else if state.unread.len() < RDMA_MESSAGES {
-            state.unread.push_back(message);
+        } else if state.unread_messages.len() < RDMA_MESSAGES {
+            state.unread_messages.push_back(message);
         } else {
-            return Err(ChannelError::Rules);
+            // The peer has sent a message without a credit.
+            return Err(ChannelError::ProtocolViolation);
         }
         drop(state);
+
         self.readable.notify_one();
+        // Returned credits allow more messages.
         self.writable.notify_one();
         Ok(())
     }
 
+    /// Copies received bytes to `buffers` without waiting, and returns their number, which is zero at the end of the stream.
+    ///
+    /// *Errors*: `WouldBlock` if no bytes have arrived. A failure is reported after all bytes that arrived before it.
     pub(crate) fn try_read_vectored(&self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
         let mut state = self.state.lock();
-        let mut count = 0;
-        for piece in buffers {
-            let mut filled = 0;
-            while filled < piece.len()
-                && let Some(message) = state.unread.front()
-            {
-                let bytes = &message.as_slice()[state.read..];
-                let taken = bytes.len().min(piece.len() - filled);
-                piece[filled..filled + taken].copy_from_slice(&bytes[..taken]);
-                let whole = taken == bytes.len();
-                filled += taken;
-                state.read += taken;
-                if whole {
-                    self.release_first_message(&mut state);
-                }
+        let mut read_bytes = 0;
+        for buffer in buffers {
+            read_bytes += self.read_messages(&mut state, buffer);
+        }
+
+        if read_bytes > 0 {
+            return Ok(read_bytes);
+        }
+        if let Some(failure) = state.failure {
+            return Err(failure.into());
+        }
+        if state.has_input_ended { Ok(0) } else { Err(io::ErrorKind::WouldBlock.into()) }
+    }
+
+    /// Fills `buffer` from the unread messages as far as they reach, and returns the number of bytes.
+    fn read_messages(&self, state: &mut ChannelState, buffer: &mut [u8]) -> usize {
+        let mut filled_bytes = 0;
+        while filled_bytes < buffer.len() {
+            let Some(message) = state.unread_messages.front() else { break };
+            let unread = &message.as_slice()[state.read_offset..];
+            debug_assert!(!unread.is_empty(), "a message is released with its last byte");
+
+            let free_space = &mut buffer[filled_bytes..];
+            let copied_bytes = unread.len().min(free_space.len());
+            free_space[..copied_bytes].copy_from_slice(&unread[..copied_bytes]);
+            filled_bytes += copied_bytes;
+
+            if copied_bytes == unread.len() {
+                self.release_first_message(state);
+            } else {
+                state.read_offset += copied_bytes;
             }
-            count += filled;
         }
-        match (count, state.failure) {
-            (0, Some(failure)) => Err(failure.into()),
-            (0, None) if !state.ended => Err(io::ErrorKind::WouldBlock.into()),
-            _ => Ok(count),
-        }
+        filled_bytes
     }
 
     /// Returns the first message to the device, which receives another one into it.
     fn release_first_message(&self, state: &mut ChannelState) {
-        state.read = 0;
-        let Some(message) = state.unread.pop_front() else { return };
-        if state.closed {
+        state.read_offset = 0;
+        let Some(message) = state.unread_messages.pop_front() else { return };
+        if state.is_closed {
             return;
         }
+
         state.credit.record_read();
-        let signal = state.credit.take_signal();
-        let posted = self
-            .pair
-            .receive(message)
-            .and_then(|()| signal.map_or(Ok(()), |signal| self.pair.signal(signal)));
+        let credit_signal = state.credit.take_signal();
+        // The buffer is posted before the signal, which allows the peer to send into it.
+        let mut posted = self.pair.receive(message);
+        if posted.is_ok()
+            && let Some(immediate) = credit_signal
+        {
+            posted = self.pair.signal(immediate);
+        }
         if posted.is_err() {
-            state.failure.get_or_insert(ChannelError::Driver);
+            state.record_failure(ChannelError::Driver);
         }
     }
 
+    /// Waits until a read returns bytes, the end of the stream, or a failure.
     pub(crate) async fn readable(&self) -> io::Result<()> {
         while !self.state.lock().is_readable() {
             self.readable.notified().await;
@@ -307,24 +377,34 @@ impl RdmaChannel {
         Ok(())
     }
 
-    pub(crate) fn try_write_vectored(&self, bytes: &[IoSlice<'_>]) -> io::Result<usize> {
+    /// Sends as many bytes as the credits and the free messages allow, without waiting, and returns their number.
+    ///
+    /// *Errors*: `WouldBlock` if that number is zero; the failure of the channel; `BrokenPipe` after it was closed.
+    pub(crate) fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut state = self.state.lock();
-        match state.failure {
-            Some(failure) => return Err(failure.into()),
-            None if state.closed => return Err(io::ErrorKind::BrokenPipe.into()),
-            None => {}
+        if let Some(failure) = state.failure {
+            return Err(failure.into());
         }
-        let len: usize = bytes.iter().map(|piece| piece.len()).sum();
-        let mut written = 0;
-        while written < len && state.credit.is_available() {
-            let Some(mut message) = state.free.pop() else { break };
+        if state.is_closed {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+
+        let total_bytes: usize = slices.iter().map(|slice| slice.len()).sum();
+        let mut written_bytes = 0;
+        while written_bytes < total_bytes && state.credit.is_available() {
+            let Some(mut message) = state.free_messages.pop() else { break };
             let Some(immediate) = state.credit.spend() else { break };
-            written += message.fill(bytes, written, self.peer_message_bytes);
+            written_bytes += message.fill(slices, written_bytes, self.peer_message_bytes);
             self.pair.send(message, immediate)?;
         }
-        if written == 0 && len > 0 { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(written) }
+
+        if written_bytes == 0 && total_bytes > 0 {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        Ok(written_bytes)
     }
 
+    /// Waits until a write sends bytes or fails.
     pub(crate) async fn writable(&self) -> io::Result<()> {
         while !self.state.lock().is_writable() {
             self.writable.notified().await;
@@ -335,7 +415,7 @@ impl RdmaChannel {
     /// Notifies the peer of the end of the stream, and records that the writing half was dropped.
     pub(crate) fn end_output(&self) {
         let mut state = self.state.lock();
-        if !state.closed && state.failure.is_none() {
+        if !state.is_closed && state.failure.is_none() {
             let end = state.credit.end();
             // If the signal cannot be sent, the peer detects the end of the connection instead.
             let _not_notified = self.pair.signal(end);
@@ -346,17 +426,23 @@ impl RdmaChannel {
 
     /// Records that a half was dropped.
     pub(crate) fn end_half(&self) {
-        self.state.lock().halves -= 1;
+        self.state.lock().open_halves -= 1;
         self.half_dropped.notify_one();
     }
 }
 
 impl ChannelState {
+    /// Records a failure, unless there was an earlier one.
+    fn record_failure(&mut self, failure: ChannelError) {
+        self.failure.get_or_insert(failure);
+    }
+
     fn is_readable(&self) -> bool {
-        !self.unread.is_empty() || self.ended || self.failure.is_some()
+        !self.unread_messages.is_empty() || self.has_input_ended || self.failure.is_some()
     }
 
     fn is_writable(&self) -> bool {
-        (self.credit.is_available() && !self.free.is_empty()) || self.closed || self.failure.is_some()
+        let can_send = self.credit.is_available() && !self.free_messages.is_empty();
+        can_send || self.is_closed || self.failure.is_some()
     }
 }

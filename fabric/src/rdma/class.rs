@@ -31,9 +31,11 @@ impl Default for RdmaClass {
 fn read_number(variables: [&str; 2], limit: u8) -> Option<u8> {
     for variable in variables {
         let Ok(text) = std::env::var(variable) else { continue };
+        if text.trim() == "-1" {
+            return None;
+        }
         match text.trim().parse::<u8>() {
             Ok(number) if number <= limit => return Some(number),
-            _ if text.trim() == "-1" => return None,
             _ => tracing::warn!("ignored {variable}={text}: set it to a decimal number from 0 to {limit}"),
         }
     }

@@ -23,11 +23,11 @@ use crate::drivers::verbs::{
 
 /// Maximum number of RDMA connections that wait to be accepted.
 const RDMA_BACKLOG: i32 = 128;
-/// Pause before a node checks whether a removed RDMA device is back.
-const RDMA_LISTEN_PAUSE_MS: u64 = 1_000;
+/// Pause before a node checks whether a removed RDMA device is back. No event reports that, and clients use TCP meanwhile.
+const LISTEN_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Exponent of the acknowledgement timeout, about a quarter of a second. After seven attempts a peer counts as
 /// unreachable, two seconds after its cable has failed. That is enough for a switch to find another route.
-const ACK_TIMEOUT: u8 = 16;
+const ACK_TIMEOUT_EXPONENT: u8 = 16;
 
 /// Why no RDMA connection was established.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +58,12 @@ pub(crate) async fn resolve(
     let id = resolve_address(address, source).await?;
     let port = id.local_address().and_then(|local| RdmaPort::with_address(local.ip()));
     let is_infiniband = port.as_ref().is_some_and(|port| port.gid().is_some());
-    let device = port.map_or_else(|| "the RDMA device".to_owned(), |port| port.device_name);
+    let device = match port {
+        Some(port) => port.device_name,
+        None => "the RDMA device".to_owned(),
+    };
+
+    // RoCE takes its traffic class before the route is resolved.
     if !is_infiniband
         && let Some(traffic_class) = class.traffic_class
         && id.set_traffic_class(traffic_class).is_err()
@@ -75,7 +80,8 @@ pub(crate) async fn resolve(
     }
     let Some(service_level) = class.service_level else { return Ok(id) };
 
-    // The subnet manager has chosen the service level, and the route of an id cannot be changed.
+    // On InfiniBand the subnet manager has chosen the service level. The route of an id cannot be changed, so a second id
+    // gets a copy of the route with the wanted level.
     let with_level = resolve_address(address, source).await?;
     if with_level.copy_route(&id, service_level).is_err() {
         warn_once(format!(
@@ -96,7 +102,7 @@ async fn resolve_address(
     let id = Arc::new(CmId::new(&CmEventChannel::open()?)?);
     id.resolve_address(source, address, RDMA_RESOLVE_MS_MAX as i32)?;
     wait_for_event(id.events(), |event| matches!(event, CmEvent::AddressResolved)).await?;
-    id.set_ack_timeout(ACK_TIMEOUT);
+    id.set_ack_timeout(ACK_TIMEOUT_EXPONENT);
     Ok(id)
 }
 
@@ -109,27 +115,30 @@ pub(crate) async fn connect(
     cluster: ClusterId,
 ) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
     let events = Arc::clone(id.events());
-    let ready = RdmaChannel::prepare(id, Arc::clone(domain))?;
-    ready.0.connect(&Handshake::new(cluster).encode())?;
+    let prepared = RdmaChannel::prepare(id, Arc::clone(domain))?;
+    prepared.pair.connect(&Handshake::new(cluster).encode())?;
+
     let established = wait_for_event(&events, |event| matches!(event, CmEvent::Established(_))).await?;
     let CmEvent::Established(private_data) = established else { unreachable!("the event matches") };
     let peer = Handshake::decode(&private_data).map_err(RdmaConnectError::NotHearth)?;
-    Ok(RdmaChannel::new(ready, peer))
+    Ok(RdmaChannel::new(prepared, peer))
 }
 
-/// Waits for an event. Other events that end the attempt become errors.
+/// Waits for an event for which `is_wanted` is true. Events that end the attempt become errors, and the rest are skipped.
 async fn wait_for_event(
     events: &Arc<CmEventChannel>,
-    wanted: impl Fn(&CmEvent) -> bool,
+    is_wanted: impl Fn(&CmEvent) -> bool,
 ) -> Result<CmEvent, RdmaConnectError> {
     loop {
         match events.next().await? {
-            event if wanted(&event) => return Ok(event),
+            event if is_wanted(&event) => return Ok(event),
             CmEvent::Failed(error) => return Err(RdmaConnectError::Unreachable(error)),
             CmEvent::Rejected(private_data) => {
-                // A rejection without a reason comes from the kernel: no process listens there.
-                let no_listener = || RdmaConnectError::Unreachable(io::ErrorKind::ConnectionRefused.into());
-                return Err(decode_refusal(&private_data).map_or_else(no_listener, RdmaConnectError::Refused));
+                return match decode_refusal(&private_data) {
+                    Some(reason) => Err(RdmaConnectError::Refused(reason)),
+                    // A rejection without a reason comes from the kernel: no process listens there.
+                    None => Err(RdmaConnectError::Unreachable(io::ErrorKind::ConnectionRefused.into())),
+                };
             }
             CmEvent::Disconnected | CmEvent::DeviceRemoved(_) => {
                 return Err(RdmaConnectError::Unreachable(io::ErrorKind::ConnectionReset.into()));
@@ -148,13 +157,19 @@ pub struct RdmaListener {
 
 #[derive(Default)]
 struct ListenerState {
-    /// The addresses, and the ids that listen there. An id is missing while its device is removed.
-    listeners: Vec<(SocketAddr, Option<CmId>)>,
+    endpoints: Vec<ListenEndpoint>,
     /// When to check for removed devices, if there are any.
     retry_at: Option<Instant>,
     /// One for each device through which peers have connected. All connections of a device share it, because the node
     /// opens no memory to its peers.
     domains: Vec<Arc<ProtectionDomain>>,
+}
+
+/// One address of a listener.
+struct ListenEndpoint {
+    address: SocketAddr,
+    /// The id that listens at the address; `None` while its device is removed.
+    id: Option<CmId>,
 }
 
 impl RdmaListener {
@@ -175,13 +190,13 @@ impl RdmaListener {
     /// As for [`RdmaListener::bind`]. It continues to listen at its other addresses.
     pub fn add(&mut self, address: SocketAddr) -> Result<(), VerbsError> {
         let id = self.listen(address)?;
-        self.state.lock().listeners.push((address, Some(id)));
+        self.state.lock().endpoints.push(ListenEndpoint { address, id: Some(id) });
         Ok(())
     }
 
     /// Stops listening at one of its addresses.
     pub fn remove(&mut self, address: SocketAddr) {
-        self.state.lock().listeners.retain(|(own, _)| *own != address);
+        self.state.lock().endpoints.retain(|endpoint| endpoint.address != address);
     }
 
     /// Registers the arena of the service with the device that has a local address, so that no transfer has to. The call
@@ -191,17 +206,20 @@ impl RdmaListener {
     /// [`VerbsError`]: no device has the address, or it cannot register the arena.
     pub fn register_arena(&self, address: SocketAddr, arena: Range<usize>) -> Result<(), VerbsError> {
         let domain = ProtectionDomain::at(address)?;
-        if !self.state.lock().domains.iter().any(|known| known.has_device_of(&domain)) {
-            domain.set_arena(arena, Access::Write);
-            domain.register_arena()?;
-            self.state.lock().domains.push(domain);
+        let is_registered = self.state.lock().domains.iter().any(|other| other.has_device_of(&domain));
+        if is_registered {
+            return Ok(());
         }
+
+        domain.set_arena(arena, Access::Write);
+        domain.register_arena()?;
+        self.state.lock().domains.push(domain);
         Ok(())
     }
 
-    /// Returns the addresses where it listens, or will listen again.
+    /// Returns the addresses where the listener listens, or will listen again.
     pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        let addresses: Vec<_> = self.state.lock().listeners.iter().map(|(address, _)| *address).collect();
+        let addresses: Vec<_> = self.state.lock().endpoints.iter().map(|endpoint| endpoint.address).collect();
         addresses.into_iter()
     }
 
@@ -211,6 +229,7 @@ impl RdmaListener {
     pub(crate) async fn next(&self) -> Result<ConnectionRequest, VerbsError> {
         loop {
             let retry_at = self.state.lock().retry_at;
+            // Without a removed device, this future returns `None`, which disables its branch.
             let retry = OptionFuture::from(retry_at.map(|moment| tokio::time::sleep_until(moment.into())));
             tokio::select! {
                 event = self.events.next() => match event? {
@@ -239,6 +258,7 @@ impl RdmaListener {
         Ok(domain)
     }
 
+    /// Returns a new id that listens at `address`, and reports to the event channel of this listener.
     fn listen(&self, address: SocketAddr) -> Result<CmId, VerbsError> {
         let id = CmId::new(&self.events)?;
         id.listen(address, RDMA_BACKLOG)?;
@@ -248,12 +268,12 @@ impl RdmaListener {
     /// Releases a removed device, by the id that listened there. Connections release it themselves.
     fn remove_device(&self, removed: CmIdKey) {
         let mut state = self.state.lock();
-        let lost = state.listeners.iter_mut().find_map(|(address, id)| {
-            let id = id.take_if(|id| id.key() == removed)?;
-            Some((*address, id))
-        });
+        let endpoint = state.endpoints.iter_mut().find(|endpoint| endpoint.has_id(removed));
         // The event is also reported for peers that were not accepted yet.
-        let Some((address, id)) = lost else { return };
+        let Some(endpoint) = endpoint else { return };
+        let address = endpoint.address;
+        let id = endpoint.id.take().expect("the endpoint was found by its id");
+
         tracing::warn!(%address, "fabric: the RDMA device was removed, clients use TCP until it is back");
         state.domains.retain(|domain| !domain.is_of(&id));
         state.retry_at = Some(next_retry());
@@ -263,11 +283,12 @@ impl RdmaListener {
     fn retry_listening(&self) {
         close_removed_devices();
         let mut state = self.state.lock();
-        for (address, id) in state.listeners.iter_mut().filter(|(_, id)| id.is_none()) {
-            match self.listen(*address) {
+        for endpoint in state.endpoints.iter_mut().filter(|endpoint| endpoint.id.is_none()) {
+            let address = endpoint.address;
+            match self.listen(address) {
                 Ok(listening) => {
                     tracing::info!(%address, "fabric: the RDMA device is back");
-                    *id = Some(listening);
+                    endpoint.id = Some(listening);
                 }
                 Err(error) => tracing::debug!(
                     error = &error as &dyn std::error::Error, %address,
@@ -275,13 +296,21 @@ impl RdmaListener {
                 ),
             }
         }
-        let is_device_missing = state.listeners.iter().any(|(_, id)| id.is_none());
-        state.retry_at = is_device_missing.then(next_retry);
+
+        let is_device_missing = state.endpoints.iter().any(|endpoint| endpoint.id.is_none());
+        state.retry_at = if is_device_missing { Some(next_retry()) } else { None };
     }
 }
 
+impl ListenEndpoint {
+    fn has_id(&self, key: CmIdKey) -> bool {
+        self.id.as_ref().is_some_and(|id| id.key() == key)
+    }
+}
+
+/// Returns when to check next whether removed devices are back.
 fn next_retry() -> Instant {
-    Instant::now() + Duration::from_millis(RDMA_LISTEN_PAUSE_MS)
+    Instant::now() + LISTEN_RETRY_PAUSE
 }
 
 /// A peer that requests a connection.
@@ -322,24 +351,27 @@ impl ConnectionRequest {
         domain: impl FnOnce(&Arc<CmId>) -> Result<Arc<ProtectionDomain>, VerbsError>,
     ) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
         let handshake = match Handshake::decode(&self.private_data) {
-            Ok(handshake) if handshake.cluster.0 != [0; 16] && handshake.cluster != cluster => {
-                self.refuse(GoodbyeReason::WrongCluster);
-                return Err(RdmaConnectError::Refused(GoodbyeReason::WrongCluster));
-            }
             Ok(handshake) => handshake,
             Err(goodbye) => {
                 self.refuse(goodbye.reason);
                 return Err(RdmaConnectError::NotHearth(goodbye));
             }
         };
+        if !handshake.accepts_cluster(cluster) {
+            self.refuse(GoodbyeReason::WrongCluster);
+            return Err(RdmaConnectError::Refused(GoodbyeReason::WrongCluster));
+        }
+
+        // The id has reported to the listener so far. From now on, the connection receives its events itself.
         let events = CmEventChannel::open()?;
         self.id.migrate(&events)?;
-        self.id.set_ack_timeout(ACK_TIMEOUT);
+        self.id.set_ack_timeout(ACK_TIMEOUT_EXPONENT);
+
         let id = Arc::new(self.id);
         let domain = domain(&id)?;
-        let ready = RdmaChannel::prepare(id, domain)?;
-        ready.0.accept(&Handshake::new(cluster).encode())?;
+        let prepared = RdmaChannel::prepare(id, domain)?;
+        prepared.pair.accept(&Handshake::new(cluster).encode())?;
         wait_for_event(&events, |event| matches!(event, CmEvent::Established(_))).await?;
-        Ok(RdmaChannel::new(ready, handshake))
+        Ok(RdmaChannel::new(prepared, handshake))
     }
 }

@@ -38,8 +38,8 @@ impl SendCredits {
     /// number.
     pub(super) fn new(peer_messages: u16, own_messages: u16) -> Self {
         assert!(own_messages > 0 && own_messages.is_multiple_of(2), "the number of buffers is even");
-        let (available, own) = (u32::from(peer_messages), u32::from(own_messages));
-        Self { available, available_max: available, owed: 0, owed_max: own }
+        let available = u32::from(peer_messages);
+        Self { available, available_max: available, owed: 0, owed_max: u32::from(own_messages) }
     }
 
     /// Whether a message may be sent.
@@ -47,7 +47,8 @@ impl SendCredits {
         self.available > 0
     }
 
-    /// Uses the credit for a message, and returns the number to send with it.
+    /// Uses the credit for a message, and returns the number to send with it: the credits that this end owes. `None` if
+    /// no credit is available.
     pub(super) fn spend(&mut self) -> Option<u32> {
         self.available = self.available.checked_sub(1)?;
         Some(std::mem::take(&mut self.owed))
@@ -59,9 +60,12 @@ impl SendCredits {
         assert!(self.owed <= self.owed_max, "a message is read once");
     }
 
-    /// Returns the signal that has to be sent now, if there is one.
+    /// Returns the signal with the owed credits, once they are half of this end's buffers.
     pub(super) fn take_signal(&mut self) -> Option<u32> {
-        (self.owed * 2 >= self.owed_max).then(|| std::mem::take(&mut self.owed))
+        if self.owed * 2 < self.owed_max {
+            return None;
+        }
+        Some(std::mem::take(&mut self.owed))
     }
 
     /// Returns the signal that ends the stream.
@@ -71,11 +75,12 @@ impl SendCredits {
 
     /// Takes the number that came with a message or in a signal. Returns whether it ends the stream.
     pub(super) fn receive(&mut self, immediate: u32) -> Result<bool, TooManyCredits> {
-        let available = self.available + (immediate & !END).min(self.available_max + 1);
-        if available > self.available_max {
+        let returned = immediate & !END;
+        let in_use = self.available_max - self.available;
+        if returned > in_use {
             return Err(TooManyCredits);
         }
-        self.available = available;
+        self.available += returned;
         Ok(immediate & END != 0)
     }
 }

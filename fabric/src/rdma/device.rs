@@ -14,12 +14,25 @@ use crate::drivers::verbs::{Access, MemoryRegion, ProtectionDomain, RegionPieces
 use crate::gpu::{Gpu, Ring, RingSlot};
 use crate::shm::StagingMemory;
 
-/// A device, and the memory that nodes may access through it. Each region precedes its memory, so that it is dropped first.
+/// A device, and the memory that nodes may access through it.
 pub(crate) struct RegisteredDevice {
     domain: Arc<ProtectionDomain>,
+    /// `None` on a node, which exposes its arena instead.
+    staging: Option<RegisteredStaging>,
+    rings: RwLock<Vec<RegisteredRing>>,
+}
+
+/// Staging memory with its regions. The regions are the first field, so that they are dropped before the memory.
+struct RegisteredStaging {
     /// One region for each of the [`RegionPieces`].
-    staging: Option<(Vec<MemoryRegion>, Arc<StagingMemory>)>,
-    rings: RwLock<Vec<(MemoryRegion, Arc<Ring>)>>,
+    regions: Vec<MemoryRegion>,
+    memory: Arc<StagingMemory>,
+}
+
+/// The ring of a GPU with its region. The region is the first field, so that it is dropped before the ring.
+struct RegisteredRing {
+    region: MemoryRegion,
+    ring: Arc<Ring>,
 }
 
 impl RegisteredDevice {
@@ -44,9 +57,10 @@ impl RegisteredDevice {
             let piece = NonNull::slice_from_raw_parts(start, offsets.len());
             // SAFETY: `register` needs valid memory, which is kept with the region. A node accesses only the buffers that
             // a request names, and their bytes count only with a checksum that was computed after they were copied.
-            regions.push(unsafe { MemoryRegion::register(&self.domain, piece, Access::PeerReadsAndWrites) }?);
+            let region = unsafe { MemoryRegion::register(&self.domain, piece, Access::PeerReadsAndWrites) }?;
+            regions.push(region);
         }
-        self.staging = Some((regions, staging));
+        self.staging = Some(RegisteredStaging { regions, memory: staging });
         Ok(())
     }
 
@@ -61,19 +75,24 @@ impl RegisteredDevice {
     pub(crate) fn add_gpu(&self, gpu: &Gpu) {
         let ring = Arc::clone(gpu.remote_ring());
         let dmabuf = ring.region.dmabuf();
-        let (address, len, fd) =
-            (ring.region.address, ring.region.len, dmabuf.as_ref().ok().map(AsFd::as_fd));
+        let fd = dmabuf.as_ref().ok().map(AsFd::as_fd);
         // SAFETY: `register_gpu` needs allocated memory, which is kept with the region. The descriptor refers to it.
-        match unsafe { MemoryRegion::register_gpu(&self.domain, address, len, fd) } {
+        let registered =
+            unsafe { MemoryRegion::register_gpu(&self.domain, ring.region.address, ring.region.len, fd) };
+
+        match registered {
             Ok(region) => {
                 gpu.paths().record_ring_registration();
-                self.rings.write().push((region, ring));
+                self.rings.write().push(RegisteredRing { region, ring });
             }
             Err(error) => {
                 let device = self.domain.device_name();
-                let export = dmabuf.err().map_or_else(String::new, |error| format!(", and {error}"));
+                let export_problem = match dmabuf {
+                    Ok(_) => String::new(),
+                    Err(export_error) => format!(", and {export_error}"),
+                };
                 gpu.paths().record_ring_refusal(format!(
-                    "{device} cannot register memory of the GPU ({error}){export}; use a NIC on the GPU's PCI \
+                    "{device} cannot register memory of the GPU ({error}){export_problem}; use a NIC on the GPU's PCI \
                      switch, and install NVIDIA's open kernel modules with Linux 5.12 and rdma-core 34 or newer, \
                      or run `modprobe nvidia-peermem`"
                 ));
@@ -82,27 +101,29 @@ impl RegisteredDevice {
     }
 
     pub(super) fn staging(&self) -> Option<&Arc<StagingMemory>> {
-        self.staging.as_ref().map(|(_, staging)| staging)
+        self.staging.as_ref().map(|staging| &staging.memory)
     }
 
     /// Returns the ring of a GPU if nodes are to write there.
     pub(super) fn ring_of<'a>(&self, gpu: &'a Gpu) -> Option<&'a Arc<Ring>> {
         let ring = gpu.remote_ring();
         let rings = self.rings.read();
-        let is_registered = rings.iter().any(|(_, known)| Arc::ptr_eq(known, ring));
-        (is_registered && gpu.paths().allows_gpudirect()).then_some(ring)
+        let is_registered = rings.iter().any(|registered| Arc::ptr_eq(&registered.ring, ring));
+        if is_registered && gpu.paths().allows_gpudirect() { Some(ring) } else { None }
     }
 
     /// Returns what a node needs to access bytes in the staging memory or the arena; `None` if they lie elsewhere.
     pub(super) fn remote_bytes(&self, bytes: &[u8]) -> Option<RemoteMemory> {
-        let Some((regions, staging)) = &self.staging else { return self.domain.arena_remote(bytes) };
-        let region = regions.get(RegionPieces::index_of(staging.offset_of(bytes)?))?;
+        let Some(staging) = &self.staging else { return self.domain.arena_remote(bytes) };
+        let offset = staging.memory.offset_of(bytes)?;
+        let region = staging.regions.get(RegionPieces::index_of(offset))?;
         Some(region.remote(bytes.as_ptr().addr() as u64))
     }
 
     /// Returns what a node needs to write to a slot of a ring.
     pub(super) fn remote_slot(&self, slot: &RingSlot) -> Option<RemoteMemory> {
         let rings = self.rings.read();
-        rings.iter().find(|(_, ring)| slot.is_in(ring)).map(|(region, _)| region.remote(slot.address()))
+        let registered = rings.iter().find(|registered| slot.is_in(&registered.ring))?;
+        Some(registered.region.remote(slot.address()))
     }
 }

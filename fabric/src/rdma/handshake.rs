@@ -17,16 +17,20 @@ const MAGIC: [u8; 4] = *b"HRDM";
 /// separately.
 const VERSION: u16 = 1;
 /// Length of a handshake in bytes.
-const BYTES: usize = 28;
+const HANDSHAKE_BYTES: usize = 28;
+/// Length of a refusal in bytes.
+const REFUSAL_BYTES: usize = 7;
+/// The cluster in the handshake of an end that connects to any cluster.
+const ANY_CLUSTER: ClusterId = ClusterId([0; 16]);
 
 /// Properties of one end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Handshake {
-    /// Messages for which it has buffers.
+    /// Messages for which the end has buffers.
     pub(super) messages: u16,
-    /// Length of the longest message that it accepts, in bytes.
+    /// Length of the longest message that the end accepts, in bytes.
     pub(super) message_bytes: u32,
-    /// The cluster that it belongs to or expects; zeros for any.
+    /// The cluster that the end belongs to or expects, or [`ANY_CLUSTER`].
     pub(super) cluster: ClusterId,
 }
 
@@ -36,8 +40,13 @@ impl Handshake {
         Self { messages: RDMA_MESSAGES as u16, message_bytes: RDMA_MESSAGE_BYTES as u32, cluster }
     }
 
-    pub(super) fn encode(&self) -> [u8; BYTES] {
-        let mut bytes = [0; BYTES];
+    /// Whether the end wants to connect to a node of `cluster`.
+    pub(super) fn accepts_cluster(&self, cluster: ClusterId) -> bool {
+        self.cluster == ANY_CLUSTER || self.cluster == cluster
+    }
+
+    pub(super) fn encode(&self) -> [u8; HANDSHAKE_BYTES] {
+        let mut bytes = [0; HANDSHAKE_BYTES];
         bytes[..4].copy_from_slice(&MAGIC);
         bytes[4..6].copy_from_slice(&VERSION.to_le_bytes());
         bytes[6..8].copy_from_slice(&self.messages.to_le_bytes());
@@ -50,36 +59,41 @@ impl Handshake {
     ///
     /// *Errors*: the answer for the peer.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Goodbye> {
-        let refuse = |reason, text| Err(Goodbye::new(reason, text));
-        let Some(bytes) = bytes.first_chunk::<BYTES>() else {
-            return refuse(GoodbyeReason::ProtocolError, "the handshake is too short");
+        let Some(bytes) = bytes.first_chunk::<HANDSHAKE_BYTES>() else {
+            return Err(Goodbye::new(GoodbyeReason::ProtocolError, "the handshake is too short"));
         };
-        let u16_at = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
         if bytes[..4] != MAGIC {
-            return refuse(GoodbyeReason::ProtocolError, "the private data is not a handshake");
+            return Err(Goodbye::new(GoodbyeReason::ProtocolError, "the private data is not a handshake"));
         }
-        if u16_at(4) != VERSION {
-            return refuse(GoodbyeReason::WrongVersion, "no common version of RDMA connections");
+        let version = u16::from_le_bytes([bytes[4], bytes[5]]);
+        if version != VERSION {
+            return Err(Goodbye::new(GoodbyeReason::WrongVersion, "no common version of RDMA connections"));
         }
+
+        let messages = u16::from_le_bytes([bytes[6], bytes[7]]);
+        let message_bytes = u32::from_le_bytes([bytes[8], bytes[9], bytes[10], bytes[11]]);
+        if messages == 0 || message_bytes == 0 {
+            return Err(Goodbye::new(GoodbyeReason::ProtocolError, "the peer has no buffers for messages"));
+        }
+
         let mut cluster = ClusterId([0; 16]);
         cluster.0.copy_from_slice(&bytes[12..]);
-        let message_bytes = u32::from_le_bytes([bytes[8], bytes[9], bytes[10], bytes[11]]);
-        if u16_at(6) == 0 || message_bytes == 0 {
-            return refuse(GoodbyeReason::ProtocolError, "the peer has no buffers for messages");
-        }
-        Ok(Self { messages: u16_at(6), message_bytes, cluster })
+        Ok(Self { messages, message_bytes, cluster })
     }
 }
 
 /// Encodes why a connection is refused.
-pub(super) fn encode_refusal(reason: GoodbyeReason) -> [u8; 7] {
-    let [low, high] = VERSION.to_le_bytes();
-    [MAGIC[0], MAGIC[1], MAGIC[2], MAGIC[3], low, high, reason as u8]
+pub(super) fn encode_refusal(reason: GoodbyeReason) -> [u8; REFUSAL_BYTES] {
+    let mut bytes = [0; REFUSAL_BYTES];
+    bytes[..4].copy_from_slice(&MAGIC);
+    bytes[4..6].copy_from_slice(&VERSION.to_le_bytes());
+    bytes[6] = reason as u8;
+    bytes
 }
 
 /// Decodes why a peer refused the connection; `None` if the refusal does not come from a node.
 pub(super) fn decode_refusal(bytes: &[u8]) -> Option<GoodbyeReason> {
-    let message = bytes.first_chunk::<7>()?;
+    let message = bytes.first_chunk::<REFUSAL_BYTES>()?;
     if message[..4] == MAGIC { GoodbyeReason::from_wire(message[6]) } else { None }
 }
 

@@ -11,7 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crate::drivers::verbs::RdmaPort;
-use crate::topology::Locality;
+use crate::topology::{Locality, Proximity};
 
 /// Maximum number of devices of one node that are used.
 pub(super) const RAILS_MAX: usize = 16;
@@ -62,11 +62,26 @@ pub(super) struct NicAddress {
 /// A NIC, and the devices of a node that suit it best.
 struct Pairing<'a> {
     nic: &'a LocalNic,
+    /// The address of the NIC from which it reaches the targets.
     from: IpAddr,
     /// The targets in the NIC's subnet, or else those with the longest common prefix. In a routed network these are usually
     /// on the NIC's rail.
     targets: Vec<SocketAddr>,
     is_in_subnet: bool,
+}
+
+/// A NIC of this host at which a node on this host listens.
+struct LoopbackNic<'a> {
+    nic: &'a LocalNic,
+    target: SocketAddr,
+}
+
+/// The NICs that are nearest to a GPU.
+#[derive(PartialEq, Eq)]
+struct NearestNics {
+    /// `None` if there are no NICs.
+    proximity: Option<Proximity>,
+    positions: Vec<usize>,
 }
 
 /// Returns the routes from `nics` to the `targets` of a node, for some of the `host_gpus`. Without a GPU whose place is
@@ -82,46 +97,86 @@ pub(super) fn plan_routes(
     if pairings.is_empty() {
         return RdmaRoutes::default();
     }
-    // That a router connects the fast NICs is only a guess, so a slow NIC in a subnet of the node stays as a spare.
-    let in_subnet = (0..pairings.len()).filter(|nic| pairings[*nic].is_in_subnet);
-    let mut unrouted =
-        in_subnet.max_by_key(|nic| pairings[*nic].nic.rate_gbit_per_s).map(|nic| route_of(&pairings, nic, 0));
-    retain_fast(&mut pairings, |pairing| pairing.nic.rate_gbit_per_s);
-    if pairings.iter().any(|pairing| pairing.is_in_subnet) {
-        unrouted = None;
-    }
-    let places: Vec<Locality> = pairings.iter().map(|pairing| pairing.nic.locality).collect();
-    let mut in_use: Vec<usize> = gpus.iter().flat_map(|gpu| nics_of_gpu(&places, *gpu, host_gpus)).collect();
-    in_use.sort_unstable();
-    in_use.dedup();
-    let count = pairings.len();
-    if in_use.is_empty() {
-        // NICs that are far apart on the bus are on different NUMA nodes.
-        let wanted = NICS_IN_USE_MAX.min(count);
-        in_use = (0..wanted).map(|turn| (spread % count + turn * count / wanted) % count).collect();
-    }
-    // A NIC in a subnet of the node needs no router, so it is the surest spare. Of equally near NICs the next one is first,
-    // so that each GPU has another spare.
-    let mut spares: Vec<usize> =
-        (0..count).map(|step| (in_use[0] + step) % count).filter(|nic| !in_use.contains(nic)).collect();
-    spares.sort_by_key(|nic| {
-        let proximity = gpus.iter().map(|gpu| gpu.proximity(places[*nic])).max();
-        Reverse((pairings[*nic].is_in_subnet, proximity))
-    });
-    spares.truncate(SPARE_NICS_MAX);
 
-    let mut ordered: Vec<RdmaRoute> = in_use.iter().map(|nic| route_of(&pairings, *nic, 0)).collect();
+    // That a router connects the fast NICs is only a guess. If none of them is in a subnet of the node, a slow NIC that is
+    // stays as a spare.
+    let fastest_in_subnet = fastest_route_in_subnet(&pairings);
+    retain_fast(&mut pairings, |pairing| pairing.nic.rate_gbit_per_s);
+    let has_fast_nic_in_subnet = pairings.iter().any(|pairing| pairing.is_in_subnet);
+    let slow_spare = if has_fast_nic_in_subnet { None } else { fastest_in_subnet };
+
+    let in_use = choose_nics_in_use(&pairings, gpus, host_gpus, spread);
+    let spares = choose_spare_nics(&pairings, &in_use, gpus);
+
+    let mut ordered = Vec::new();
+    for &position in &in_use {
+        ordered.push(route_of(&pairings, position, 0));
+    }
     // If the node's device fails, a GPU keeps its own NIC.
-    let with_second_target = in_use.iter().filter(|nic| pairings[**nic].targets.len() > 1);
-    ordered.extend(with_second_target.map(|nic| route_of(&pairings, *nic, 1)));
-    ordered.extend(unrouted);
-    ordered.extend(spares.iter().map(|nic| route_of(&pairings, *nic, 0)));
+    for &position in &in_use {
+        if pairings[position].targets.len() > 1 {
+            ordered.push(route_of(&pairings, position, 1));
+        }
+    }
+    ordered.extend(slow_spare);
+    for position in spares {
+        ordered.push(route_of(&pairings, position, 0));
+    }
     // Separate InfiniBand fabrics usually have the same prefix, so only an attempt shows which device a NIC reaches.
-    for nic in &in_use {
-        let further_attempts = 2..pairings[*nic].targets.len();
-        ordered.extend(further_attempts.map(|attempt| route_of(&pairings, *nic, attempt)));
+    for &position in &in_use {
+        for attempt in 2..pairings[position].targets.len() {
+            ordered.push(route_of(&pairings, position, attempt));
+        }
     }
     RdmaRoutes { ordered, wanted: in_use.len() }
+}
+
+/// Returns the first route of the fastest NIC that is in a subnet of the node.
+fn fastest_route_in_subnet(pairings: &[Pairing<'_>]) -> Option<RdmaRoute> {
+    let in_subnet = (0..pairings.len()).filter(|position| pairings[*position].is_in_subnet);
+    let fastest = in_subnet.max_by_key(|position| pairings[*position].nic.rate_gbit_per_s)?;
+    Some(route_of(pairings, fastest, 0))
+}
+
+/// Returns the positions of the NICs whose routes are connected: those of the `gpus`, or else some that `spread` selects.
+/// There must be a pairing, and the result is not empty.
+fn choose_nics_in_use(
+    pairings: &[Pairing<'_>],
+    gpus: &[Locality],
+    host_gpus: &[Locality],
+    spread: usize,
+) -> Vec<usize> {
+    let places: Vec<Locality> = pairings.iter().map(|pairing| pairing.nic.locality).collect();
+    let mut of_gpus: Vec<usize> = gpus.iter().flat_map(|gpu| nics_of_gpu(&places, *gpu, host_gpus)).collect();
+    of_gpus.sort_unstable();
+    of_gpus.dedup();
+    if !of_gpus.is_empty() {
+        return of_gpus;
+    }
+
+    // The NICs are spaced evenly, because NICs that are far apart on the bus are on different NUMA nodes.
+    let nic_count = pairings.len();
+    let wanted_count = NICS_IN_USE_MAX.min(nic_count);
+    let first = spread % nic_count;
+    (0..wanted_count).map(|turn| (first + turn * nic_count / wanted_count) % nic_count).collect()
+}
+
+/// Returns the positions of the NICs that replace those `in_use` if they fail, the best first.
+fn choose_spare_nics(pairings: &[Pairing<'_>], in_use: &[usize], gpus: &[Locality]) -> Vec<usize> {
+    // The list begins after the first NIC in use, and the sort is stable. Each GPU thus has another one of the equally near
+    // NICs as its spare.
+    let nic_count = pairings.len();
+    let from_first_in_use = (0..nic_count).map(|step| (in_use[0] + step) % nic_count);
+    let mut spares: Vec<usize> = from_first_in_use.filter(|position| !in_use.contains(position)).collect();
+
+    // A NIC in a subnet of the node needs no router, so it is the surest spare.
+    spares.sort_by_key(|position| {
+        let pairing = &pairings[*position];
+        let proximity = gpus.iter().map(|gpu| gpu.proximity(pairing.nic.locality)).max();
+        Reverse((pairing.is_in_subnet, proximity))
+    });
+    spares.truncate(SPARE_NICS_MAX);
+    spares
 }
 
 /// Returns the routes to a node on this host. Each begins and ends at the same NIC, on the switch of one of the `gpus`.
@@ -134,30 +189,33 @@ pub(super) fn plan_loopback_routes(
     gpus: &[Locality],
     host_gpus: &[Locality],
 ) -> RdmaRoutes {
-    let mut listening: Vec<(&LocalNic, SocketAddr)> = Vec::new();
+    let mut listening = Vec::new();
     for nic in nics {
-        let is_own = |target: &&SocketAddr| nic.addresses.iter().any(|address| address.ip == target.ip());
-        if let Some(target) = targets.iter().find(is_own) {
-            listening.push((nic, *target));
+        if let Some(&target) = targets.iter().find(|target| nic.has_address(target.ip())) {
+            listening.push(LoopbackNic { nic, target });
         }
     }
-    let places: Vec<Locality> = listening.iter().map(|(nic, _)| nic.locality).collect();
-    let users: Vec<usize> =
+    let places: Vec<Locality> = listening.iter().map(|loopback| loopback.nic.locality).collect();
+    // The position of a NIC is listed once for each GPU of the host that uses it.
+    let all_uses: Vec<usize> =
         host_gpus.iter().flat_map(|gpu| nics_on_switch(&places, *gpu, host_gpus)).collect();
+
     let mut ordered = Vec::new();
     for gpu in gpus {
         let positions = nics_on_switch(&places, *gpu, host_gpus);
-        let mut gbit_per_s = 0;
-        for position in &positions {
-            let user_count = users.iter().filter(|used| *used == position).count();
+        let mut share_gbit_per_s = 0;
+        for &position in &positions {
+            let user_count = all_uses.iter().filter(|used| **used == position).count();
             assert!(user_count > 0, "a GPU that has NICs is among those of the host");
-            gbit_per_s += listening[*position].0.rate_gbit_per_s.unwrap_or(0) as usize / user_count;
+            let rate_gbit_per_s = listening[position].nic.rate_gbit_per_s.unwrap_or(0);
+            share_gbit_per_s += rate_gbit_per_s as usize / user_count;
         }
-        if gbit_per_s < LOOPBACK_GBIT_PER_S_MIN {
+        if share_gbit_per_s < LOOPBACK_GBIT_PER_S_MIN {
             continue;
         }
+
         for position in positions {
-            let (_, target) = listening[position];
+            let target = listening[position].target;
             let route = RdmaRoute { from: Some(target.ip()), to: target.to_string().into() };
             if !ordered.contains(&route) {
                 ordered.push(route);
@@ -177,12 +235,18 @@ fn nics_on_switch(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> V
 /// Removes the devices that have at most half the rate of the host's rails. The rails are the devices of one rate that
 /// together have the most bandwidth, so neither a faster NIC for storage nor several NICs for management count as such.
 pub(super) fn retain_fast<T>(devices: &mut Vec<T>, rate_of: impl Fn(&T) -> Option<u32>) {
-    let mut totals: BTreeMap<u32, u32> = BTreeMap::new();
+    let mut bandwidth_by_rate: BTreeMap<u32, u32> = BTreeMap::new();
     for rate in devices.iter().filter_map(&rate_of) {
-        *totals.entry(rate).or_default() += rate;
+        *bandwidth_by_rate.entry(rate).or_default() += rate;
     }
-    let Some((rail_rate, _)) = totals.into_iter().max_by_key(|(_, total)| *total) else { return };
-    devices.retain(|device| rate_of(device).is_none_or(|rate| rate == rail_rate || rate > rail_rate / 2));
+    let rails = bandwidth_by_rate.into_iter().max_by_key(|(_, bandwidth)| *bandwidth);
+    let Some((rail_rate, _)) = rails else { return };
+
+    devices.retain(|device| match rate_of(device) {
+        // The first condition keeps rails that report a rate of zero.
+        Some(rate) => rate == rail_rate || rate > rail_rate / 2,
+        None => true,
+    });
 }
 
 /// Returns the NICs that may reach a node, each with its targets.
@@ -192,79 +256,99 @@ fn pair_nics<'a>(nics: &'a [LocalNic], targets: &[SocketAddr]) -> Vec<Pairing<'a
     for pairing in nics.iter().filter_map(|nic| pair_in_subnet(nic, targets)) {
         routed_targets.retain(|target| !pairing.targets.contains(target));
     }
+
     let mut pairings = Vec::new();
     for nic in nics {
-        let mut routed =
-            nic.addresses.iter().filter_map(|address| pair_address(nic, *address, &routed_targets));
-        pairings.extend(pair_in_subnet(nic, targets).or_else(|| routed.next()));
+        if let Some(in_subnet) = pair_in_subnet(nic, targets) {
+            pairings.push(in_subnet);
+            continue;
+        }
+        let routed = nic.addresses.iter().find_map(|address| pair_address(nic, *address, &routed_targets));
+        pairings.extend(routed);
     }
     pairings
 }
 
+/// Pairs the first address of a NIC that has targets in its subnet with these targets.
 fn pair_in_subnet<'a>(nic: &'a LocalNic, targets: &[SocketAddr]) -> Option<Pairing<'a>> {
     let mut pairings = nic.addresses.iter().filter_map(|address| pair_address(nic, *address, targets));
     pairings.find(|pairing| pairing.is_in_subnet)
 }
 
+/// Pairs one address of a NIC with the targets that match it best; `None` if it can reach none. A GID reaches only its subnet.
 fn pair_address<'a>(nic: &'a LocalNic, address: NicAddress, targets: &[SocketAddr]) -> Option<Pairing<'a>> {
-    let prefix_bits = u32::from(address.prefix_bits);
-    let matching_bits = |target: &SocketAddr| Some(common_bits(address, target.ip())?.min(prefix_bits));
-    let longest = targets.iter().filter_map(matching_bits).max()?;
-    let is_in_subnet = longest == prefix_bits;
+    let best_bits = targets.iter().filter_map(|target| matching_bits(address, target.ip())).max()?;
+    let is_in_subnet = best_bits == u32::from(address.prefix_bits);
     if address.is_gid && !is_in_subnet {
         return None;
     }
-    let targets = targets.iter().filter(|target| matching_bits(target) == Some(longest)).copied().collect();
-    Some(Pairing { nic, from: address.ip, targets, is_in_subnet })
+    let best_targets = targets.iter().filter(|target| matching_bits(address, target.ip()) == Some(best_bits));
+    Some(Pairing { nic, from: address.ip, targets: best_targets.copied().collect(), is_in_subnet })
 }
 
-/// Returns the length of the common prefix in bits; `None` if the target is of another kind. A link-local target is a GID.
-fn common_bits(address: NicAddress, target: IpAddr) -> Option<u32> {
-    match (address.ip, target) {
-        (IpAddr::V4(own), IpAddr::V4(target)) => Some((own.to_bits() ^ target.to_bits()).leading_zeros()),
+/// Returns how many leading bits of the address's subnet prefix a target has too; `None` if the target is of another kind. A
+/// link-local target is a GID.
+fn matching_bits(address: NicAddress, target: IpAddr) -> Option<u32> {
+    let common_bits = match (address.ip, target) {
+        (IpAddr::V4(own), IpAddr::V4(target)) => (own.to_bits() ^ target.to_bits()).leading_zeros(),
         (IpAddr::V6(own), IpAddr::V6(target)) if address.is_gid || !target.is_unicast_link_local() => {
-            Some((own.to_bits() ^ target.to_bits()).leading_zeros())
+            (own.to_bits() ^ target.to_bits()).leading_zeros()
         }
-        _ => None,
-    }
+        _ => return None,
+    };
+    Some(common_bits.min(u32::from(address.prefix_bits)))
 }
 
-/// Returns the route from the NIC at a position to its first or a later target.
-///
-/// NICs with the same targets take them in order, which keeps the traffic of two equal hosts on its rails.
+/// Returns the route from the NIC at a position to one of its targets. Attempt 0 has its first choice, and each later
+/// attempt has the next target.
 fn route_of(pairings: &[Pairing<'_>], position: usize, attempt: usize) -> RdmaRoute {
     let Pairing { from, targets, .. } = &pairings[position];
-    let rivals: Vec<IpAddr> =
-        pairings.iter().filter(|pairing| pairing.targets == *targets).map(|pairing| pairing.from).collect();
-    let mut turn =
-        attempt + pairings[..position].iter().filter(|pairing| pairing.targets == *targets).count();
+
+    // NICs with the same targets take them in order, which keeps the traffic of two equal hosts on its rails.
+    let rivals: Vec<usize> =
+        (0..pairings.len()).filter(|other| pairings[*other].targets == *targets).collect();
+    let mut first_choice = rivals.iter().filter(|other| **other < position).count();
     if rivals.len() != targets.len() {
-        // Otherwise all pods with two NICs would use the first two devices of the node.
-        turn += BuildHasherDefault::<DefaultHasher>::default().hash_one(rivals[0]) as usize % targets.len();
+        // The hosts differ. Without an offset, all pods with two NICs would use the first two devices of the node.
+        let first_address = pairings[rivals[0]].from;
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(first_address);
+        first_choice += hash as usize % targets.len();
     }
-    RdmaRoute { from: Some(*from), to: targets[turn % targets.len()].to_string().into() }
+
+    let target = targets[(first_choice + attempt) % targets.len()];
+    RdmaRoute { from: Some(*from), to: target.to_string().into() }
 }
 
 /// Returns the positions of the NICs of a GPU; none if it is not among the `host_gpus`.
 ///
 /// GPUs that are equally near to the same NICs take turns at them, in the order of the bus.
 fn nics_of_gpu(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> Vec<usize> {
-    let nearest_nics = |gpu: Locality| {
-        let proximity = nics.iter().map(|nic| nic.proximity(gpu)).max();
-        let positions: Vec<usize> =
-            (0..nics.len()).filter(|nic| Some(nics[*nic].proximity(gpu)) == proximity).collect();
-        (proximity, positions)
-    };
-    let nearest = nearest_nics(gpu);
-    let rivals: Vec<Locality> =
-        host_gpus.iter().copied().filter(|other| nearest_nics(*other) == nearest).collect();
-    let Some(turn) = rivals.iter().position(|rival| *rival == gpu) else { return Vec::new() };
-    let (_, positions) = nearest;
-    if positions.is_empty() {
-        return positions;
+    let nearest = NearestNics::to(gpu, nics);
+    if nearest.positions.is_empty() {
+        return Vec::new();
     }
-    let shares = rivals.len().min(positions.len());
-    positions.into_iter().skip(turn % shares).step_by(shares).take(NICS_IN_USE_MAX).collect()
+    let rivals: Vec<Locality> =
+        host_gpus.iter().copied().filter(|other| NearestNics::to(*other, nics) == nearest).collect();
+    let Some(turn) = rivals.iter().position(|rival| *rival == gpu) else { return Vec::new() };
+
+    // The NICs are dealt out one by one. If there are more GPUs than NICs, several GPUs get the same share.
+    let share_count = rivals.len().min(nearest.positions.len());
+    let share = nearest.positions.into_iter().skip(turn % share_count).step_by(share_count);
+    share.take(NICS_IN_USE_MAX).collect()
+}
+
+impl NearestNics {
+    fn to(gpu: Locality, nics: &[Locality]) -> Self {
+        let proximity = nics.iter().map(|nic| nic.proximity(gpu)).max();
+        let positions = (0..nics.len()).filter(|position| Some(nics[*position].proximity(gpu)) == proximity);
+        Self { proximity, positions: positions.collect() }
+    }
+}
+
+impl LocalNic {
+    fn has_address(&self, ip: IpAddr) -> bool {
+        self.addresses.iter().any(|address| address.ip == ip)
+    }
 }
 
 impl RdmaRoute {

@@ -36,10 +36,28 @@ pub enum RdmaDevices {
 /// Names of RDMA devices to use or to leave out, such as `mlx5_0,mlx5_1:1` or `^mlx5_8`. A number after a colon is a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceNames {
-    names: Vec<(String, Option<u32>)>,
+    names: Vec<PortName>,
+    /// The named devices are left out, and all others are used.
     is_exclusion: bool,
     /// A name also selects the devices whose names begin with it.
     is_prefix: bool,
+}
+
+/// One entry of [`DeviceNames`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct PortName {
+    device: String,
+    /// `None` names all ports of the device.
+    port_number: Option<u32>,
+}
+
+/// Which devices the names in a list select.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NameMatching {
+    /// Only the device with the whole name.
+    Exact,
+    /// As for NCCL: all devices whose names begin with the name, unless `=` precedes the list.
+    AsNccl,
 }
 
 /// The error for a text that selects no [`RdmaDevices`].
@@ -56,8 +74,12 @@ impl RdmaDevices {
                 Err(error) => warn_once(format!("ignored {RDMA_VARIABLE}={text}: {error}")),
             }
         }
-        let of_nccl = std::env::var(NCCL_VARIABLE).ok().and_then(|text| DeviceNames::parse(&text, true));
-        of_nccl.map_or(Self::Auto, Self::Names)
+        if let Ok(text) = std::env::var(NCCL_VARIABLE)
+            && let Some(names) = DeviceNames::parse(&text, NameMatching::AsNccl)
+        {
+            return Self::Names(names);
+        }
+        Self::Auto
     }
 
     /// Returns the routes to a node whose devices have these comma-separated `addresses`.
@@ -69,12 +91,14 @@ impl RdmaDevices {
         if *self == Self::Off || addresses.is_empty() {
             return RdmaRoutes::default();
         }
+
         let targets: Vec<SocketAddr> = addresses.iter().filter_map(|address| address.parse().ok()).collect();
         let host_gpus = if gpus.is_empty() { &[][..] } else { Locality::of_all_gpus() };
         let routes = plan_routes(&self.nics(), &targets, gpus, host_gpus, spread);
         if !routes.ordered.is_empty() {
             return routes;
         }
+
         if *self != Self::Auto {
             warn_once(format!(
                 "blocks use TCP: none of the selected RDMA devices has an address in a network like that of a node; \
@@ -103,29 +127,40 @@ impl RdmaDevices {
     /// Returns one address of each device, in place of an unspecified address: the GID of an InfiniBand port, or else an IP
     /// address, preferably of the same family.
     pub fn listen_addresses(&self, wildcard: SocketAddr) -> Vec<SocketAddr> {
-        let is_preferred =
-            |address: &NicAddress| address.is_gid || address.ip.is_ipv4() == wildcard.is_ipv4();
+        // Each NIC is represented by its first address, so the preferred ones move to the front.
         let mut nics = self.nics();
         nics.retain(|nic| !nic.addresses.is_empty());
         for nic in &mut nics {
-            nic.addresses.sort_by_key(|address| !is_preferred(address));
+            nic.addresses.sort_by_key(|address| !is_preferred(address, wildcard));
         }
-        let preferred = nics.iter().filter(|nic| is_preferred(&nic.addresses[0]));
-        let fastest_preferred = preferred.max_by_key(|nic| nic.rate_gbit_per_s).map(|nic| nic.addresses[0]);
+        let preferred_nics = nics.iter().filter(|nic| is_preferred(&nic.addresses[0], wildcard));
+        let fastest_preferred =
+            preferred_nics.max_by_key(|nic| nic.rate_gbit_per_s).map(|nic| nic.addresses[0]);
+
         retain_fast(&mut nics, |nic| nic.rate_gbit_per_s);
         let mut addresses: Vec<NicAddress> = nics.iter().map(|nic| nic.addresses[0]).collect();
-        // Some clients may have only the family that the operator has written.
-        if !addresses.iter().any(is_preferred) {
+        // Some clients may have only the family that the operator has written, so a slow NIC with that family is added if
+        // no fast one has it.
+        if !addresses.iter().any(|address| is_preferred(address, wildcard)) {
             addresses.extend(fastest_preferred);
         }
-        addresses.iter().take(RAILS_MAX).map(|address| SocketAddr::new(address.ip, wildcard.port())).collect()
+
+        addresses.truncate(RAILS_MAX);
+        addresses.iter().map(|address| SocketAddr::new(address.ip, wildcard.port())).collect()
     }
 
+    /// Returns the NICs of this host that are selected.
     fn nics(&self) -> Vec<LocalNic> {
         let ports = RdmaPort::all();
         match self {
             Self::Off => Vec::new(),
-            Self::Auto => ports.iter().filter_map(usable_nic).collect(),
+            Self::Auto => {
+                let mut nics = Vec::new();
+                for port in ports.iter() {
+                    nics.extend(usable_nic(port));
+                }
+                nics
+            }
             Self::Addresses(addresses) => {
                 addresses.iter().map(|address| nic_with_address(*address)).collect()
             }
@@ -142,51 +177,54 @@ impl FromStr for RdmaDevices {
 
     /// Parses `off`, `auto`, comma-separated addresses, or [`DeviceNames`].
     fn from_str(text: &str) -> Result<Self, ParseDevicesError> {
-        match text {
-            "off" => Ok(Self::Off),
-            "auto" => Ok(Self::Auto),
-            list => match list.split(',').map(|address| address.trim().parse()).collect() {
-                Ok(addresses) => Ok(Self::Addresses(addresses)),
-                Err(_) => DeviceNames::parse(list, false).map(Self::Names).ok_or(ParseDevicesError),
-            },
+        if text == "off" {
+            return Ok(Self::Off);
         }
+        if text == "auto" {
+            return Ok(Self::Auto);
+        }
+        let addresses: Result<Vec<IpAddr>, _> =
+            text.split(',').map(|address| address.trim().parse()).collect();
+        if let Ok(addresses) = addresses {
+            return Ok(Self::Addresses(addresses));
+        }
+        let names = DeviceNames::parse(text, NameMatching::Exact).ok_or(ParseDevicesError)?;
+        Ok(Self::Names(names))
     }
 }
 
 impl DeviceNames {
-    /// Parses a list in the syntax of `NCCL_IB_HCA`. With `allows_prefixes`, the names are prefixes unless `=` precedes the
-    /// list, as for NCCL.
-    fn parse(text: &str, allows_prefixes: bool) -> Option<Self> {
+    /// Parses a list in the syntax of `NCCL_IB_HCA`: an optional `^`, an optional `=`, and names with commas.
+    fn parse(text: &str, matching: NameMatching) -> Option<Self> {
+        let is_exclusion = text.starts_with('^');
         let after_caret = text.strip_prefix('^').unwrap_or(text);
+        let is_prefix = matching == NameMatching::AsNccl && !after_caret.starts_with('=');
         let list = after_caret.strip_prefix('=').unwrap_or(after_caret);
+
         let mut names = Vec::new();
-        for entry in list.split(',').map(str::trim) {
-            let (name, port) = match entry.split_once(':') {
-                Some((name, port)) => (name, Some(port.parse().ok()?)),
-                None => (entry, None),
-            };
-            if !name.starts_with(|letter: char| letter.is_ascii_alphabetic()) {
-                return None;
-            }
-            names.push((name.to_owned(), port));
+        for entry in list.split(',') {
+            names.push(PortName::parse(entry.trim())?);
         }
-        let is_prefix = allows_prefixes && !after_caret.starts_with('=');
-        Some(Self { names, is_exclusion: text.starts_with('^'), is_prefix })
+        Some(Self { names, is_exclusion, is_prefix })
     }
 
     /// Returns the NICs of the selected ports. A device that is listed with its whole name is used even if it is slow.
     fn select_nics(&self, ports: &[RdmaPort]) -> Vec<LocalNic> {
         let selected = self.select(ports);
-        let mut fast = selected.clone();
-        retain_fast(&mut fast, |port| port.rate_gbit_per_s);
+        let mut fast_ports = selected.clone();
+        retain_fast(&mut fast_ports, |port| port.rate_gbit_per_s);
+
         let mut nics = Vec::new();
         for port in selected {
-            let Some(nic) = usable_nic(port) else { continue };
+            let Some(mut nic) = usable_nic(port) else { continue };
             let is_listed =
-                !self.is_exclusion && self.names.iter().any(|(name, _)| *name == port.device_name);
+                !self.is_exclusion && self.names.iter().any(|name| name.device == port.device_name);
+            let is_fast = fast_ports.iter().any(|fast_port| std::ptr::eq(*fast_port, port));
             if is_listed {
-                nics.push(LocalNic { rate_gbit_per_s: None, ..nic });
-            } else if fast.iter().any(|other| std::ptr::eq(*other, port)) {
+                // Without a rate, the NIC is not left out as slow later either.
+                nic.rate_gbit_per_s = None;
+            }
+            if is_listed || is_fast {
                 nics.push(nic);
             }
         }
@@ -195,26 +233,64 @@ impl DeviceNames {
 
     /// Returns the selected ports, and warns of each name that selects none.
     fn select<'a>(&self, ports: &'a [RdmaPort]) -> Vec<&'a RdmaPort> {
-        for entry in &self.names {
-            let is_known = ports.iter().any(|port| self.matches(entry, port));
-            if !is_known && !self.is_exclusion && !ports.is_empty() {
-                let known: Vec<&str> = ports.iter().map(|port| port.device_name.as_str()).collect();
-                warn_once(format!(
-                    "this host has no RDMA device {}, so others are used; choose among {} in {RDMA_VARIABLE}, \
-                     {NCCL_VARIABLE} or --rdma-devices",
-                    entry.0,
-                    known.join(", ")
-                ));
-            }
+        if self.is_exclusion {
+            return ports.iter().filter(|port| !self.contains(port)).collect();
         }
-        let is_named = |port: &RdmaPort| self.names.iter().any(|entry| self.matches(entry, port));
-        ports.iter().filter(|port| is_named(port) != self.is_exclusion).collect()
+        self.warn_of_unknown_names(ports);
+        ports.iter().filter(|port| self.contains(port)).collect()
     }
 
-    fn matches(&self, (name, number): &(String, Option<u32>), port: &RdmaPort) -> bool {
-        let has_name = port.device_name == *name || self.is_prefix && port.device_name.starts_with(name);
-        has_name && number.is_none_or(|number| number == port.number)
+    /// Warns of each name that matches none of the ports, unless the host has no ports at all.
+    fn warn_of_unknown_names(&self, ports: &[RdmaPort]) {
+        if ports.is_empty() {
+            return;
+        }
+        for name in &self.names {
+            if ports.iter().any(|port| self.matches(name, port)) {
+                continue;
+            }
+            let host_devices: Vec<&str> = ports.iter().map(|port| port.device_name.as_str()).collect();
+            warn_once(format!(
+                "this host has no RDMA device {}, so others are used; choose among {} in {RDMA_VARIABLE}, \
+                 {NCCL_VARIABLE} or --rdma-devices",
+                name.device,
+                host_devices.join(", ")
+            ));
+        }
     }
+
+    /// Whether any of the names matches a port.
+    fn contains(&self, port: &RdmaPort) -> bool {
+        self.names.iter().any(|name| self.matches(name, port))
+    }
+
+    fn matches(&self, name: &PortName, port: &RdmaPort) -> bool {
+        let has_device = if self.is_prefix {
+            port.device_name.starts_with(&name.device)
+        } else {
+            port.device_name == name.device
+        };
+        has_device && name.port_number.is_none_or(|number| number == port.number)
+    }
+}
+
+impl PortName {
+    /// Parses `mlx5_0` or `mlx5_0:1`. The name of a device begins with a letter.
+    fn parse(text: &str) -> Option<Self> {
+        if !text.starts_with(|letter: char| letter.is_ascii_alphabetic()) {
+            return None;
+        }
+        let Some((device, port_number)) = text.split_once(':') else {
+            return Some(Self { device: text.to_owned(), port_number: None });
+        };
+        let port_number = port_number.parse().ok()?;
+        Some(Self { device: device.to_owned(), port_number: Some(port_number) })
+    }
+}
+
+/// Whether a node prefers to listen at an address in place of `wildcard`: it is a GID, or has the wildcard's family.
+fn is_preferred(address: &NicAddress, wildcard: SocketAddr) -> bool {
+    address.is_gid || address.ip.is_ipv4() == wildcard.is_ipv4()
 }
 
 /// Splits the comma-separated RDMA addresses that a node reports, and returns as many as a client uses.
@@ -240,7 +316,9 @@ fn usable_nic(port: &RdmaPort) -> Option<LocalNic> {
         return None;
     }
     // An Ethernet port with an address is meant to work, and is tried again. Many InfiniBand ports never get a cable.
-    if port.gid().is_some() && port.rate_gbit_per_s.is_none() {
+    let is_infiniband = port.gid().is_some();
+    let is_down = port.rate_gbit_per_s.is_none();
+    if is_infiniband && is_down {
         warn_once(format!(
             "the InfiniBand link of {name} is down, so the device is not used; check its cable, or leave it out with \
              ^{name} in {RDMA_VARIABLE} or --rdma-devices"
@@ -250,23 +328,27 @@ fn usable_nic(port: &RdmaPort) -> Option<LocalNic> {
     Some(nic_of(port))
 }
 
+/// Returns the NIC of a port, with the GID before the IP addresses.
 fn nic_of(port: &RdmaPort) -> LocalNic {
-    let gid = port.gid().map(|ip| NicAddress { ip, prefix_bits: GID_PREFIX_BITS, is_gid: true });
-    let ips =
-        port.ip_addresses.iter().map(|&(ip, prefix_bits)| NicAddress { ip, prefix_bits, is_gid: false });
-    LocalNic {
-        addresses: gid.into_iter().chain(ips).collect(),
-        locality: port.locality,
-        rate_gbit_per_s: port.rate_gbit_per_s,
+    let mut addresses = Vec::new();
+    if let Some(gid) = port.gid() {
+        addresses.push(NicAddress { ip: gid, prefix_bits: GID_PREFIX_BITS, is_gid: true });
     }
+    for address in &port.ip_addresses {
+        addresses.push(NicAddress { ip: address.ip, prefix_bits: address.prefix_bits, is_gid: false });
+    }
+    LocalNic { addresses, locality: port.locality, rate_gbit_per_s: port.rate_gbit_per_s }
 }
 
 /// Returns the NIC with an address that the operator has chosen, also if sysfs does not show it.
 fn nic_with_address(ip: IpAddr) -> LocalNic {
     let Some(port) = RdmaPort::with_address(ip) else {
+        // The subnet is unknown. With this prefix no target is in it, and the longest common prefix decides.
         let address = NicAddress { ip, prefix_bits: u8::MAX, is_gid: false };
         return LocalNic { addresses: vec![address], locality: Locality::default(), rate_gbit_per_s: None };
     };
+
+    // Without a rate, the NIC is not left out as slow.
     let mut nic = LocalNic { rate_gbit_per_s: None, ..nic_of(&port) };
     // On InfiniBand, nodes advertise their GIDs.
     nic.addresses.retain(|address| address.ip == ip || address.is_gid);
@@ -305,15 +387,15 @@ mod tests {
             rate_gbit_per_s: None,
             ip_addresses: Vec::new(),
         });
-        for (text, is_for_nccl, expected) in [
-            ("mlx5_1", false, "mlx5_1"),
-            ("mlx5_1", true, "mlx5_1 mlx5_10"),
-            ("=mlx5_1", true, "mlx5_1"),
-            ("^mlx5_1", true, "mlx5_2"),
-            ("^=mlx5_1", true, "mlx5_10 mlx5_2"),
-            ("mlx5_1:2,mlx5_2:1", false, "mlx5_2"),
+        for (text, matching, expected) in [
+            ("mlx5_1", NameMatching::Exact, "mlx5_1"),
+            ("mlx5_1", NameMatching::AsNccl, "mlx5_1 mlx5_10"),
+            ("=mlx5_1", NameMatching::AsNccl, "mlx5_1"),
+            ("^mlx5_1", NameMatching::AsNccl, "mlx5_2"),
+            ("^=mlx5_1", NameMatching::AsNccl, "mlx5_10 mlx5_2"),
+            ("mlx5_1:2,mlx5_2:1", NameMatching::Exact, "mlx5_2"),
         ] {
-            let names = DeviceNames::parse(text, is_for_nccl).expect("the list is valid");
+            let names = DeviceNames::parse(text, matching).expect("the list is valid");
             let selected: Vec<_> =
                 names.select(&ports).iter().map(|port| port.device_name.as_str()).collect();
             assert_eq!(selected.join(" "), expected, "{text}");

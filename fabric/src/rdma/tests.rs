@@ -83,7 +83,9 @@ async fn channels(listener: &RdmaListener) -> [Arc<RdmaChannel>; 2] {
     };
     let (client, server) = tokio::join!(connect_client(server()), accept);
     let channels = [client.expect("the server is there"), server];
-    channels.iter().for_each(|channel| drop(tokio::spawn(Arc::clone(channel).run())));
+    for channel in &channels {
+        tokio::spawn(Arc::clone(channel).run());
+    }
     channels
 }
 
@@ -278,7 +280,9 @@ async fn a_slot_is_withheld_while_its_node_can_write_there() {
     let halves = [&client, &node].map(split);
     let mut buffer = BlockBuf::with_capacity(LEN);
     exposed_memory(&client).place(&mut buffer).expect("staging memory is free");
-    buffer.transit().iter_mut().for_each(|slot| slot.expose());
+    if let Some(slot) = buffer.transit() {
+        slot.expose();
+    }
     drop(buffer);
     assert!(MEMORY.free_staging_bytes() <= STAGING_BYTES - LEN);
     drop((halves, client, node));

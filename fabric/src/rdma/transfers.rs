@@ -30,16 +30,25 @@ pub(crate) struct ExposedMemory {
     withheld: WithheldMemory,
     /// See [`crate::ConnectionOptions::is_loopback`].
     pub(crate) is_loopback: bool,
-    /// The paths of the GPU whose ring the node was asked to write to, and the bytes that GPUDirect had loaded until then.
-    gpu_paths: OnceLock<(Arc<GpuPaths>, u64)>,
+    /// Set when the node is first asked to write to the ring of a GPU by GPUDirect.
+    first_gpudirect_use: OnceLock<GpuDirectUse>,
+}
+
+/// The state of a GPU's paths when a connection began to use GPUDirect.
+struct GpuDirectUse {
+    paths: Arc<GpuPaths>,
+    /// The bytes that GPUDirect had loaded until then, over all connections.
+    loaded_bytes_before: u64,
 }
 
 impl Drop for ExposedMemory {
-    /// A NIC that cannot reach the GPU ends each connection at its first write.
+    /// Counts the connection as a failure of GPUDirect if no block has arrived by it since the first attempt. A NIC that
+    /// cannot reach the GPU ends each connection at its first write.
     fn drop(&mut self) {
-        if let Some((paths, loaded_before)) = self.gpu_paths.get()
-            && paths.loaded_bytes(GpuPath::GpuDirect) == *loaded_before
-        {
+        let Some(GpuDirectUse { paths, loaded_bytes_before }) = self.first_gpudirect_use.get() else {
+            return;
+        };
+        if paths.loaded_bytes(GpuPath::GpuDirect) == *loaded_bytes_before {
             paths.record_failed_connection();
         }
     }
@@ -47,7 +56,12 @@ impl Drop for ExposedMemory {
 
 impl ExposedMemory {
     pub(crate) fn new(channel: &RdmaChannel, device: Arc<RegisteredDevice>, is_loopback: bool) -> Self {
-        Self { device, withheld: channel.pair().withheld_memory(), is_loopback, gpu_paths: OnceLock::new() }
+        Self {
+            device,
+            withheld: channel.pair().withheld_memory(),
+            is_loopback,
+            first_gpudirect_use: OnceLock::new(),
+        }
     }
 
     /// Whether the node may write into the ring of a GPU.
@@ -58,85 +72,138 @@ impl ExposedMemory {
     /// Waits for slots for the blocks of a get, as far as they fit into their memory together. All slots are in the same
     /// memory, so that the call holds nothing while it waits.
     pub(crate) async fn reserve(&self, items: &mut [GetItem]) {
+        // The first block decides between the ring of its GPU and the staging memory.
         let ring = items.first().and_then(|item| self.ring_for(&item.buffer)).cloned();
-        let staging = self.device.staging();
-        let Some(pool) = ring.as_ref().map(|ring| &ring.pool).or(staging.map(|staging| staging.pool()))
-        else {
-            return;
+        let pool_bytes = match (&ring, self.device.staging()) {
+            (Some(ring), _) => ring.pool.len(),
+            (None, Some(staging)) => staging.pool().len(),
+            (None, None) => return,
         };
-        let mut free_bytes = pool.len();
-        let buffers: Vec<&mut BlockBuf> = items
-            .iter_mut()
-            .map(|item| &mut item.buffer)
-            .filter(|buffer| {
-                needs_slot(buffer) && self.ring_for(buffer).map(Arc::as_ptr) == ring.as_ref().map(Arc::as_ptr)
-            })
-            .take_while(|buffer| {
-                let left = free_bytes.checked_sub(RangePool::occupied_bytes(buffer.capacity()));
-                left.map(|left| free_bytes = left).is_some()
-            })
-            .collect();
-        let lens: Vec<usize> = buffers.iter().map(|buffer| buffer.capacity()).collect();
-        if lens.is_empty() {
+        let buffers = self.buffers_to_reserve(items, ring.as_ref(), pool_bytes);
+        if buffers.is_empty() {
             return;
         }
-        let in_ring = async {
-            let ring = ring.as_ref()?;
-            let ranges = ring.pool.take_all(&lens).await?;
-            Some(ranges.into_iter().map(|range| TransitMemory::InRing(ring.slot(range))).collect())
+
+        let lens: Vec<usize> = buffers.iter().map(|buffer| buffer.capacity()).collect();
+        let slots = match &ring {
+            Some(ring) => self.wait_for_ring_or_staging(ring, &lens).await,
+            None => self.wait_for_staging(&lens).await,
         };
-        let staged = async {
-            if ring.is_some() {
-                tokio::time::sleep(RING_WAIT).await;
-            }
-            Some(staging?.allocate_all(&lens).await?.into_iter().map(TransitMemory::Staged).collect())
-        };
-        let slots: Vec<TransitMemory> = tokio::select! {
-            biased;
-            Some(slots) = in_ring => slots,
-            Some(slots) = staged => slots,
-            else => return,
-        };
+        let Some(slots) = slots else { return };
         for (buffer, memory) in buffers.into_iter().zip(slots) {
             *buffer.transit() = Some(TransitSlot::new(memory, self.withheld.clone()));
         }
     }
 
+    /// Returns the buffers that need a slot in `ring`, or in the staging memory if that is `None`. The list ends before the
+    /// first slot that exceeds `pool_bytes` together with the earlier ones.
+    fn buffers_to_reserve<'a>(
+        &self,
+        items: &'a mut [GetItem],
+        ring: Option<&Arc<Ring>>,
+        pool_bytes: usize,
+    ) -> Vec<&'a mut BlockBuf> {
+        let mut buffers = Vec::new();
+        let mut free_bytes = pool_bytes;
+        for GetItem { buffer, .. } in items {
+            if !needs_slot(buffer) {
+                continue;
+            }
+            let uses_same_memory = self.ring_for(buffer).map(Arc::as_ptr) == ring.map(Arc::as_ptr);
+            if !uses_same_memory {
+                continue;
+            }
+
+            let slot_bytes = RangePool::occupied_bytes(buffer.capacity());
+            if slot_bytes > free_bytes {
+                break;
+            }
+            free_bytes -= slot_bytes;
+            buffers.push(buffer);
+        }
+        buffers
+    }
+
+    /// Waits for slots of these lengths in a ring. After [`RING_WAIT`] it also accepts slots in the staging memory.
+    async fn wait_for_ring_or_staging(&self, ring: &Arc<Ring>, lens: &[usize]) -> Option<Vec<TransitMemory>> {
+        let staging_after_wait = async {
+            tokio::time::sleep(RING_WAIT).await;
+            self.wait_for_staging(lens).await
+        };
+        tokio::select! {
+            biased;
+            Some(ranges) = ring.pool.take_all(lens) => {
+                Some(ranges.into_iter().map(|range| TransitMemory::InRing(ring.slot(range))).collect())
+            }
+            Some(slots) = staging_after_wait => Some(slots),
+            else => None,
+        }
+    }
+
+    /// Waits for slots of these lengths in the staging memory; `None` if there is no such memory, or if it is too small.
+    async fn wait_for_staging(&self, lens: &[usize]) -> Option<Vec<TransitMemory>> {
+        let staging = self.device.staging()?;
+        let buffers = staging.allocate_all(lens).await?;
+        Some(buffers.into_iter().map(TransitMemory::Staged).collect())
+    }
+
     /// Returns where the node is to write each block of a get, and takes free slots for blocks without one. A block without
     /// a place is sent as messages. The result is empty if all are.
     pub(crate) fn places(&self, items: &mut [GetItem]) -> Vec<Option<RemoteMemory>> {
-        let places: Vec<_> = items.iter_mut().map(|item| self.place(&mut item.buffer)).collect();
+        let mut places = Vec::with_capacity(items.len());
+        for item in items {
+            places.push(self.place(&mut item.buffer));
+        }
         if places.iter().any(Option::is_some) { places } else { Vec::new() }
     }
 
+    /// Returns where the node is to write one block, and leaves that slot in the buffer; `None` if the block gets no slot.
     pub(super) fn place(&self, buffer: &mut BlockBuf) -> Option<RemoteMemory> {
         let memory = match buffer.transit().take() {
             Some(reserved) => reserved.into_memory(),
-            None if !needs_slot(buffer) => return None,
-            None => match self.ring_for(buffer) {
-                Some(ring) => TransitMemory::InRing(ring.try_allocate(buffer.capacity())?),
-                None => TransitMemory::Staged(self.device.staging()?.try_allocate(buffer.capacity())?),
-            },
+            None => self.try_allocate_slot(buffer)?,
         };
         let place = match &memory {
-            TransitMemory::Staged(staged) => self.device.remote_bytes(staged.as_ref()),
-            // A failure within this host is no reason to give up GPUDirect for other hosts.
-            TransitMemory::InRing(slot) if self.is_loopback => self.device.remote_slot(slot),
+            TransitMemory::Staged(staged) => self.device.remote_bytes(staged.as_ref())?,
             TransitMemory::InRing(slot) => {
-                let paths = buffer.gpu()?.paths();
-                self.gpu_paths.get_or_init(|| (Arc::clone(paths), paths.loaded_bytes(GpuPath::GpuDirect)));
-                self.device.remote_slot(slot)
+                // A failure within this host is no reason to give up GPUDirect for other hosts.
+                if !self.is_loopback {
+                    self.record_gpudirect_use(buffer.gpu()?);
+                }
+                self.device.remote_slot(slot)?
             }
-        }?;
+        };
         *buffer.transit() = Some(TransitSlot::new(memory, self.withheld.clone()));
         Some(place)
+    }
+
+    /// Allocates the slot for a block without waiting; `None` if the block needs none, or if none is free.
+    fn try_allocate_slot(&self, buffer: &BlockBuf) -> Option<TransitMemory> {
+        if !needs_slot(buffer) {
+            return None;
+        }
+        match self.ring_for(buffer) {
+            Some(ring) => ring.try_allocate(buffer.capacity()).map(TransitMemory::InRing),
+            None => self.device.staging()?.try_allocate(buffer.capacity()).map(TransitMemory::Staged),
+        }
+    }
+
+    /// Records that the node is asked to write to the ring of `gpu`, unless it was asked to write to a ring before.
+    fn record_gpudirect_use(&self, gpu: &Gpu) {
+        let paths = gpu.paths();
+        self.first_gpudirect_use.get_or_init(|| GpuDirectUse {
+            paths: Arc::clone(paths),
+            loaded_bytes_before: paths.loaded_bytes(GpuPath::GpuDirect),
+        });
     }
 
     /// Returns the staging memory to which a payload has to be copied; `None` if the node can read it where it is, or if it
     /// is sent as messages.
     pub(crate) fn staging_for(&self, payload: &[u8]) -> Option<&Arc<StagingMemory>> {
-        let is_needed = payload.len() >= RDMA_TRANSFER_BYTES_MIN && self.remote_payload(payload).is_none();
-        self.device.staging().filter(|_| is_needed)
+        if payload.len() < RDMA_TRANSFER_BYTES_MIN || self.remote_payload(payload).is_some() {
+            return None;
+        }
+        self.device.staging()
     }
 
     /// Returns where the node can read a payload; `None` if it is not in registered memory.
@@ -144,6 +211,7 @@ impl ExposedMemory {
         self.device.remote_bytes(payload)
     }
 
+    /// Returns the ring into which the node is to write a block; `None` if the block passes through the host.
     fn ring_for<'a>(&self, buffer: &'a BlockBuf) -> Option<&'a Arc<Ring>> {
         if buffer.avoids_gpudirect() {
             return None;
@@ -159,11 +227,13 @@ fn needs_slot(buffer: &BlockBuf) -> bool {
 
 /// Transfers between the node's device and the memory of one client.
 #[derive(Clone)]
-pub(crate) struct RdmaTransfers(Arc<RdmaChannel>);
+pub(crate) struct RdmaTransfers {
+    channel: Arc<RdmaChannel>,
+}
 
 impl RdmaTransfers {
     pub(crate) fn new(channel: &Arc<RdmaChannel>) -> Self {
-        Self(Arc::clone(channel))
+        Self { channel: Arc::clone(channel) }
     }
 
     /// Writes `payload` to the client's memory, and then drops it. Frames that are written later arrive later. Returns
@@ -173,8 +243,8 @@ impl RdmaTransfers {
         payload: P,
         to: RemoteMemory,
     ) -> Result<(), P> {
-        let payload_written = Arc::clone(&self.0.payload_written);
-        self.0.start_transfer(|pair| {
+        let payload_written = Arc::clone(&self.channel.payload_written);
+        self.channel.start_transfer(|pair| {
             pair.write(payload, to, move |payload| {
                 drop(payload);
                 payload_written.notify_one();
@@ -186,7 +256,7 @@ impl RdmaTransfers {
     ///
     /// *Cancel safety*: no notification is lost.
     pub(crate) async fn wait_for_write(&self) {
-        self.0.payload_written.notified().await;
+        self.channel.payload_written.notified().await;
     }
 
     /// Fills a slot from the client's memory.
@@ -199,16 +269,21 @@ impl RdmaTransfers {
         slot: S,
         from: RemoteMemory,
     ) -> impl Future<Output = Result<S, BlockStatus>> + Send + use<S> {
-        let (filled, slot_filled) = oneshot::channel();
-        let started = self.0.start_transfer(|pair| {
+        let (on_filled, filled) = oneshot::channel();
+        let started = self.channel.start_transfer(|pair| {
             pair.read(slot, from, move |slot, result| {
-                let _receiver_dropped = filled.send(result.is_ok().then_some(slot));
+                let filled_slot = result.map(|()| slot);
+                let _receiver_dropped = on_filled.send(filled_slot);
             })
         });
         async move {
             // A slot that the device cannot register is as useless as none.
             started.map_err(|_| BlockStatus::Full)?;
-            slot_filled.await.ok().flatten().ok_or(BlockStatus::Disconnected)
+            match filled.await {
+                Ok(Ok(slot)) => Ok(slot),
+                // The read has failed, or was dropped without a completion.
+                Ok(Err(_)) | Err(_) => Err(BlockStatus::Disconnected),
+            }
         }
     }
 }

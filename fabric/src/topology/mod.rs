@@ -67,9 +67,9 @@ impl Locality {
     /// those that it may not use.
     pub(crate) fn of_all_gpus() -> &'static [Self] {
         static GPUS: LazyLock<Vec<Locality>> = LazyLock::new(|| {
-            let devices = read_dir("/sys/bus/pci/devices").into_iter().flatten().flatten();
-            let mut gpus: Vec<PathBuf> =
-                devices.map(|device| device.path()).filter(|path| is_gpu(path)).collect();
+            let Ok(devices) = read_dir("/sys/bus/pci/devices") else { return Vec::new() };
+            let paths = devices.flatten().map(|device| device.path());
+            let mut gpus: Vec<PathBuf> = paths.filter(|path| is_gpu(path)).collect();
             gpus.sort();
             gpus.iter().map(|gpu| Locality::of_sysfs_device(gpu)).collect()
         });
@@ -80,24 +80,25 @@ impl Locality {
     ///
     /// *Source*: `Documentation/ABI/stable/sysfs-bus-pci` of the kernel, `numa_node`.
     fn of_sysfs_device(sysfs_link: &Path) -> Self {
-        let number =
-            read_to_string(sysfs_link.join("numa_node")).ok().and_then(|text| text.trim().parse().ok());
-        Self::at_path(&canonicalize(sysfs_link).unwrap_or_default(), number.and_then(NumaNode::new))
+        let numa_text = read_to_string(sysfs_link.join("numa_node")).unwrap_or_default();
+        let numa_node = numa_text.trim().parse().ok().and_then(NumaNode::new);
+        let device = canonicalize(sysfs_link).unwrap_or_default();
+        Self::at_path(&device, numa_node)
     }
 
     /// Returns the location of a device, given by its path in sysfs.
     fn at_path(device: &Path, numa_node: Option<NumaNode>) -> Self {
-        let mut functions = device.iter().filter_map(|part| parse_pci_function(part.to_str()?));
-        Self {
-            numa_node,
-            pcie_root: PciRoot::above(device),
-            pci_path: std::array::from_fn(|_| functions.next()),
+        let functions = device.iter().filter_map(|part| parse_pci_function(part.to_str()?));
+        let mut pci_path = [None; PCI_DEPTH_MAX];
+        for (step, function) in pci_path.iter_mut().zip(functions) {
+            *step = Some(function);
         }
+        Self { numa_node, pcie_root: PciRoot::above(device), pci_path }
     }
 
     /// Returns the system's number of the NUMA node, if it is known.
     pub(crate) fn numa_node_number(self) -> Option<u32> {
-        self.numa_node.map(|node| node.0)
+        self.numa_node.map(NumaNode::number)
     }
 
     /// Whether both locations are devices below the same switch of PCI Express.
@@ -107,39 +108,55 @@ impl Locality {
 
     /// Returns what the two locations are known to have in common.
     pub fn proximity(self, other: Self) -> Proximity {
-        // A virtual machine may show the devices of all its NUMA nodes below one root complex.
-        if self.numa_node.zip(other.numa_node).is_some_and(|(own, other)| own != other) {
-            Proximity::Machine
-        } else if self.pcie_root.is_some() && self.pcie_root == other.pcie_root {
-            let steps = self.pci_path.iter().zip(other.pci_path);
-            match steps.take_while(|(own, other)| own.is_some() && *own == other).count() {
+        // NUMA nodes are compared first, because a virtual machine may show the devices of all its NUMA nodes below one
+        // root complex.
+        let are_nodes_known = self.numa_node.is_some() && other.numa_node.is_some();
+        if are_nodes_known && self.numa_node != other.numa_node {
+            return Proximity::Machine;
+        }
+
+        if self.pcie_root.is_some() && self.pcie_root == other.pcie_root {
+            return match self.common_bridge_count(other) {
                 0 => Proximity::PcieRoot,
                 count => Proximity::PcieBridges(count),
-            }
-        } else if self.numa_node.is_some() && self.numa_node == other.numa_node {
-            Proximity::NumaNode
-        } else {
-            Proximity::Machine
+            };
         }
+        if are_nodes_known { Proximity::NumaNode } else { Proximity::Machine }
+    }
+
+    /// Returns the number of steps with which the PCI paths of both locations begin alike.
+    fn common_bridge_count(self, other: Self) -> usize {
+        let steps = self.pci_path.into_iter().zip(other.pci_path);
+        steps.take_while(|(own, other)| own.is_some() && own == other).count()
     }
 }
 
 impl PciRoot {
     /// Returns the root complex above a device, given by its path in sysfs.
     fn above(device: &Path) -> Option<Self> {
-        device.components().find_map(|part| {
-            let (domain, bus) = part.as_os_str().to_str()?.strip_prefix("pci")?.split_once(':')?;
-            let number = |digits| u32::from_str_radix(digits, 16).ok();
-            Some(Self { domain: number(domain)?, bus: number(bus)? })
-        })
+        device.iter().find_map(|part| Self::parse(part.to_str()?))
+    }
+
+    /// Parses the name of a root complex in sysfs, such as `pci0000:3a`.
+    fn parse(name: &str) -> Option<Self> {
+        let (domain, bus) = name.strip_prefix("pci")?.split_once(':')?;
+        let domain = u32::from_str_radix(domain, 16).ok()?;
+        let bus = u32::from_str_radix(bus, 16).ok()?;
+        Some(Self { domain, bus })
     }
 }
 
 /// Whether a PCI device is a display or 3D controller of NVIDIA.
 fn is_gpu(device: &Path) -> bool {
-    let starts_with =
-        |file, prefix| read_to_string(device.join(file)).is_ok_and(|text| text.starts_with(prefix));
-    starts_with("vendor", "0x10de") && starts_with("class", "0x03")
+    const NVIDIA_VENDOR: &str = "0x10de";
+    const DISPLAY_CLASSES: &str = "0x03";
+
+    let vendor = read_to_string(device.join("vendor")).unwrap_or_default();
+    if !vendor.starts_with(NVIDIA_VENDOR) {
+        return false;
+    }
+    let class = read_to_string(device.join("class")).unwrap_or_default();
+    class.starts_with(DISPLAY_CLASSES)
 }
 
 /// Parses an address such as `0000:3b:00.0`, and returns its bus, slot and function as one number.
@@ -147,8 +164,11 @@ fn parse_pci_function(address: &str) -> Option<u16> {
     let (_domain, rest) = address.split_once(':')?;
     let (bus, rest) = rest.split_once(':')?;
     let (slot, function) = rest.split_once('.')?;
-    let number = |digits| u8::from_str_radix(digits, 16).ok().map(u16::from);
-    Some(number(bus)? << 8 | number(slot)? << 3 | number(function)?)
+
+    let bus = u8::from_str_radix(bus, 16).ok()?;
+    let slot = u8::from_str_radix(slot, 16).ok()?;
+    let function = u8::from_str_radix(function, 16).ok()?;
+    Some(u16::from(bus) << 8 | u16::from(slot) << 3 | u16::from(function))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 /// A NUMA node, by the system's number: memory, and the devices that are close to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct NumaNode(pub(super) u32);
+pub(crate) struct NumaNode(u32);
 
 impl NumaNode {
     /// Returns the node with this number of the system; negative numbers mean none.
@@ -17,7 +17,15 @@ impl NumaNode {
 
     /// Returns the system's number of the node that runs this thread; `None` if the host has only one node.
     pub(crate) fn current_number() -> Option<u32> {
-        has_multiple_nodes().then(node_of_current_thread).flatten().map(|node| node.0)
+        if !has_multiple_nodes() {
+            return None;
+        }
+        node_of_current_thread().map(Self::number)
+    }
+
+    /// Returns the system's number of the node.
+    pub(super) fn number(self) -> u32 {
+        self.0
     }
 
     /// Returns the node of some memory. If the memory was never touched, this is the node of the current thread, where
@@ -33,16 +41,20 @@ impl NumaNode {
 /// Whether the host has more than one node.
 fn has_multiple_nodes() -> bool {
     static HAS_MULTIPLE: OnceLock<bool> = OnceLock::new();
-    let nodes = || read_to_string("/sys/devices/system/node/online").unwrap_or_default();
-    // `0` for one, `0-1` or `0,2` for more.
-    *HAS_MULTIPLE.get_or_init(|| nodes().contains(['-', ',']))
+    *HAS_MULTIPLE.get_or_init(|| {
+        // The file has `0` for one node, and a list such as `0-1` or `0,2` for more.
+        let online_nodes = read_to_string("/sys/devices/system/node/online").unwrap_or_default();
+        online_nodes.contains(['-', ','])
+    })
 }
 
 /// Returns the node of the page at `address`; `None` if the page has no memory yet.
 ///
 /// *Source*: move_pages(2).
 fn node_of_page(address: *const u8) -> Option<NumaNode> {
-    let (pages, mut status) = ([address], -1_i32);
+    let pages = [address];
+    // The status becomes the number of the node, or a negative error.
+    let mut status = -1_i32;
     // SAFETY: `move_pages` moves nothing without a list of nodes. It reads one address, which need not be mapped, and
     // writes one status.
     let result = unsafe {
@@ -58,7 +70,7 @@ fn node_of_current_thread() -> Option<NumaNode> {
     // pointer is null.
     let result =
         unsafe { libc::syscall(libc::SYS_getcpu, null::<u32>(), &raw mut node, null::<libc::c_void>()) };
-    (result == 0).then_some(NumaNode(node))
+    if result == 0 { Some(NumaNode(node)) } else { None }
 }
 
 #[cfg(test)]

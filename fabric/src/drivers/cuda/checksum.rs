@@ -12,22 +12,37 @@ const VECTOR_BYTES: usize = 16;
 /// Bytes that a group handles at a time.
 pub(super) const ROW_BYTES: usize = GROUP_THREADS * VECTOR_BYTES;
 
+/// The generator polynomial of crc32, without its term x^32.
 const GENERATOR: u32 = 0xedb8_8320;
+/// The polynomial 1.
 const ONE: u32 = 1 << 31;
+/// The polynomial x.
+const X: u32 = ONE >> 1;
 /// The generator is primitive, so that x has this order. A negative exponent is therefore a large positive one.
 const ORDER: i64 = u32::MAX as i64;
 
 /// Returns the tables that the kernel reads.
 ///
-/// *Shapes*: little-endian words. For each of a thread's 16 bytes there are 256, which advance a value of that byte to the
-/// same thread's position in the next row. One for each thread follows, which moves its position to the start of the row.
+/// *Shapes*: little-endian words. First comes a table of 256 words for each of a thread's 16 bytes, and then one word for
+/// each thread.
 pub(super) fn kernel_tables() -> Vec<u8> {
-    let slices = (0..VECTOR_BYTES).flat_map(|position| {
+    let mut tables = Vec::new();
+
+    // These words advance each value of a byte to the same thread's position in the next row.
+    for position in 0..VECTOR_BYTES {
         let factor = shift_factor((ROW_BYTES - position) as i64);
-        (0..=u32::from(u8::MAX)).map(move |byte| multiply(factor, byte))
-    });
-    let factors = (0..GROUP_THREADS).map(|thread| shift_factor(-((thread * VECTOR_BYTES) as i64)));
-    slices.chain(factors).flat_map(u32::to_le_bytes).collect()
+        for byte in 0..=u8::MAX {
+            let advanced = multiply(factor, u32::from(byte));
+            tables.extend(advanced.to_le_bytes());
+        }
+    }
+
+    // These factors move the CRC of each thread from its position back to the start of the row.
+    for thread in 0..GROUP_THREADS {
+        let offset_in_row = (thread * VECTOR_BYTES) as i64;
+        tables.extend(shift_factor(-offset_in_row).to_le_bytes());
+    }
+    tables
 }
 
 /// Returns the value to which the kernel adds the CRCs of all chunks, so that the result is the crc32 of `len` bytes.
@@ -36,34 +51,49 @@ pub(super) fn initial_sum(len: usize) -> u32 {
     !multiply(shift_factor(len as i64), u32::MAX)
 }
 
-/// Writes a factor for each chunk of a block of `len` bytes. It moves the chunk's CRC to the end of the block. The last
-/// chunk is padded with zeros, so its CRC moves back.
+/// Writes a factor for each chunk of a block of `len` bytes. The factor moves the chunk's CRC to the end of the block.
 pub(super) fn write_chunk_factors(factors: &mut [u32], chunk_bytes: usize, len: usize) {
+    // The last chunk is padded with zeros, so its CRC moves back.
+    let padded_len = factors.len() * chunk_bytes;
+    let mut factor = shift_factor(len as i64 - padded_len as i64);
+
+    // Each earlier chunk ends one chunk further from the end of the block.
     let one_chunk = shift_factor(chunk_bytes as i64);
-    let mut factor = shift_factor(len as i64 - (factors.len() * chunk_bytes) as i64);
     for place in factors.iter_mut().rev() {
         *place = factor;
         factor = multiply(one_chunk, factor);
     }
 }
 
-/// Returns x^(8 * `bytes`).
+/// Returns x^(8 * `bytes`), the factor that advances a CRC by that many zero bytes. It is computed by repeated squaring.
 fn shift_factor(bytes: i64) -> u32 {
-    let (mut exponent, mut square, mut power) = ((8 * bytes).rem_euclid(ORDER), ONE >> 1, ONE);
+    let mut exponent = (8 * bytes).rem_euclid(ORDER);
+    let mut square = X;
+    let mut power = ONE;
     while exponent > 0 {
         if exponent & 1 == 1 {
             power = multiply(power, square);
         }
-        (exponent, square) = (exponent >> 1, multiply(square, square));
+        square = multiply(square, square);
+        exponent >>= 1;
     }
     power
 }
 
+/// Multiplies two polynomials modulo the generator.
 fn multiply(factor: u32, mut value: u32) -> u32 {
     let mut product = 0;
-    for bit in (0..u32::BITS).rev() {
-        product ^= value & ((factor >> bit) & 1).wrapping_neg();
-        value = (value >> 1) ^ (GENERATOR & (value & 1).wrapping_neg());
+    for degree in 0..u32::BITS {
+        if factor & (ONE >> degree) != 0 {
+            product ^= value;
+        }
+
+        // The shift multiplies the value by x. A term x^32 is replaced by the other terms of the generator.
+        let reaches_degree_32 = value & 1 == 1;
+        value >>= 1;
+        if reaches_degree_32 {
+            value ^= GENERATOR;
+        }
     }
     product
 }

@@ -26,24 +26,20 @@ unsafe impl Sync for Context {}
 pub(crate) struct CurrentContext<'a> {
     _context: &'a Context,
     /// The capture mode that this thread had before.
-    captures: sys::CUstreamCaptureMode,
+    previous_capture_mode: sys::CUstreamCaptureMode,
     /// Dropping this restores the previous context of the thread, so it must not move to another one.
     _thread: PhantomData<*mut ()>,
 }
 
 impl Context {
+    /// Loads and starts the driver if necessary, and retains the primary context of the GPU with this number.
     pub(crate) fn open(ordinal: u32) -> Result<Arc<Self>, GpuError> {
         sys::load()?;
-        let missing = |error| match error {
+        let device = find_device(ordinal).map_err(|error| match error {
             GpuError::Call { code, .. } => GpuError::NoDevice { ordinal, code },
             other => other,
-        };
-        // SAFETY: `cuInit` needs zero flags, which it gets. It may be called at any time, and repeatedly.
-        check("cuInit", unsafe { sys::cuInit(0) }).map_err(missing)?;
-        let mut device = 0;
-        let wanted = i32::try_from(ordinal).unwrap_or(i32::MAX);
-        // SAFETY: `cuDeviceGet` needs an initialised driver, and writes a number to `device`.
-        check("cuDeviceGet", unsafe { sys::cuDeviceGet(&raw mut device, wanted) }).map_err(missing)?;
+        })?;
+
         let mut raw = ptr::null_mut();
         // SAFETY: `cuDevicePrimaryCtxRetain` needs a valid device, which `cuDeviceGet` returned, and writes a pointer
         // to `raw`.
@@ -62,8 +58,9 @@ impl Context {
         // SAFETY: `cuCtxPushCurrent` needs a context of the driver, which `self` has retained. The driver refuses a
         // context that the engine has destroyed.
         check("cuCtxPushCurrent", unsafe { sys::cuCtxPushCurrent_v2(self.raw) })?;
-        let captures = exchange_capture_mode(sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED);
-        Ok(CurrentContext { _context: self, captures, _thread: PhantomData })
+        let previous_capture_mode =
+            exchange_capture_mode(sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED);
+        Ok(CurrentContext { _context: self, previous_capture_mode, _thread: PhantomData })
     }
 
     /// Verifies that this process was not forked from the one that opened the context.
@@ -91,13 +88,17 @@ impl Context {
     /// *Source*: the CUDA Driver API reference, `cuFlushGPUDirectRDMAWrites`.
     pub(crate) fn needs_flush_of_peer_writes(&self) -> bool {
         use sys::CUdevice_attribute as Attribute;
-        let ordering = self.attribute(Attribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING);
-        let is_ordered =
-            ordering >= sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as i32;
-        let options = self.attribute(Attribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_FLUSH_WRITES_OPTIONS);
-        let by_host =
+        const ORDERED_FOR_OWNER: i32 =
+            sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as i32;
+        const FLUSH_BY_HOST: i32 =
             sys::CUflushGPUDirectRDMAWritesOptions::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_OPTION_HOST as i32;
-        !is_ordered && options & by_host != 0
+
+        let ordering = self.attribute(Attribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING);
+        let flush_options =
+            self.attribute(Attribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_FLUSH_WRITES_OPTIONS);
+        let is_ordered = ordering >= ORDERED_FOR_OWNER;
+        let can_flush = flush_options & FLUSH_BY_HOST != 0;
+        !is_ordered && can_flush
     }
 
     /// Waits until kernels see all completed writes of RDMA devices.
@@ -112,17 +113,30 @@ impl Context {
 
     /// Returns the name that the manufacturer gave the GPU.
     pub(crate) fn name(&self) -> String {
-        // SAFETY: `cuDeviceGetName` needs a buffer of `len` bytes, which `text` passes, and ends the name with a zero.
-        let name = text(|buffer, len| unsafe { sys::cuDeviceGetName(buffer, len, self.device) });
+        // SAFETY: `cuDeviceGetName` needs a buffer of `len` bytes, which `read_text` passes, and ends the name with a zero.
+        let name = read_text(|buffer, len| unsafe { sys::cuDeviceGetName(buffer, len, self.device) });
         name.unwrap_or_else(|| "a GPU without a name".to_owned())
     }
 
-    /// Returns its address on the PCI bus, such as `0000:3B:00.0`; empty if the driver reports none.
+    /// Returns the GPU's address on the PCI bus, such as `0000:3B:00.0`; empty if the driver reports none.
     pub(crate) fn pci_address(&self) -> String {
-        // SAFETY: `cuDeviceGetPCIBusId` needs a buffer of `len` bytes, which `text` passes, and ends the address with a
-        // zero.
-        text(|buffer, len| unsafe { sys::cuDeviceGetPCIBusId(buffer, len, self.device) }).unwrap_or_default()
+        // SAFETY: `cuDeviceGetPCIBusId` needs a buffer of `len` bytes, which `read_text` passes, and ends the address with
+        // a zero.
+        let address = read_text(|buffer, len| unsafe { sys::cuDeviceGetPCIBusId(buffer, len, self.device) });
+        address.unwrap_or_default()
     }
+}
+
+/// Starts the driver if necessary, and returns its handle of the GPU with this number.
+fn find_device(ordinal: u32) -> Result<sys::CUdevice, GpuError> {
+    // SAFETY: `cuInit` needs zero flags, which it gets. It may be called at any time, and repeatedly.
+    check("cuInit", unsafe { sys::cuInit(0) })?;
+
+    let ordinal = i32::try_from(ordinal).unwrap_or(i32::MAX);
+    let mut device = 0;
+    // SAFETY: `cuDeviceGet` needs an initialised driver, and writes a number to `device`.
+    check("cuDeviceGet", unsafe { sys::cuDeviceGet(&raw mut device, ordinal) })?;
+    Ok(device)
 }
 
 /// Sets how graph captures of other threads affect this thread, and returns the previous mode.
@@ -135,12 +149,15 @@ fn exchange_capture_mode(mut mode: sys::CUstreamCaptureMode) -> sys::CUstreamCap
     mode
 }
 
-/// Returns a text that the driver writes to a buffer of the given length.
-fn text(write: impl FnOnce(*mut c_char, i32) -> sys::CUresult) -> Option<String> {
+/// Passes a buffer and its length to a driver function, and returns the text that it writes; `None` if it fails.
+fn read_text(write: impl FnOnce(*mut c_char, i32) -> sys::CUresult) -> Option<String> {
     let mut buffer = [0_u8; 128];
     let answer = write(buffer.as_mut_ptr().cast(), buffer.len() as i32);
-    let text = CStr::from_bytes_until_nul(&buffer).ok().filter(|_| answer == sys::CUresult::CUDA_SUCCESS);
-    text.map(|text| text.to_string_lossy().into_owned())
+    if answer != sys::CUresult::CUDA_SUCCESS {
+        return None;
+    }
+    let text = CStr::from_bytes_until_nul(&buffer).ok()?;
+    Some(text.to_string_lossy().into_owned())
 }
 
 impl PartialEq for Context {
@@ -165,7 +182,7 @@ impl Drop for Context {
 
 impl Drop for CurrentContext<'_> {
     fn drop(&mut self) {
-        exchange_capture_mode(self.captures);
+        exchange_capture_mode(self.previous_capture_mode);
         let mut popped = ptr::null_mut();
         // SAFETY: `cuCtxPopCurrent` needs a context on the stack of this thread. `enter` pushed one, and all later ones
         // were popped.

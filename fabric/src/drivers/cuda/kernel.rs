@@ -40,13 +40,28 @@ pub(crate) enum Direction {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Piece {
-    /// Zero for a part that is not written, and is read as zeros.
+    /// The address of the part's first byte, or [`Piece::NO_ADDRESS`].
     pub(crate) address: u64,
+    /// Offset of the part's first byte in the block.
     pub(crate) start: u32,
+    /// Offset of the byte after the part in the block.
     pub(crate) end: u32,
 }
 
-/// The argument of the kernel.
+impl Piece {
+    /// The address of a part that is not written, and is read as zeros.
+    pub(crate) const NO_ADDRESS: u64 = 0;
+}
+
+/// A [`Direction`] as the kernel takes it: `Mode` in `move_block.cu`.
+#[repr(u32)]
+enum KernelMode {
+    Scatter = 0,
+    Gather = 1,
+    ScatterVerified = 2,
+}
+
+/// The argument of the kernel. `move_block.cu` describes the fields.
 #[repr(C)]
 struct Parameters {
     block: u64,
@@ -56,7 +71,7 @@ struct Parameters {
     piece_count: u32,
     len: u32,
     chunk_bytes: u32,
-    mode: u32,
+    mode: KernelMode,
     expected_crc32: u32,
 }
 
@@ -83,13 +98,15 @@ unsafe impl Send for Kernel {}
 unsafe impl Sync for Kernel {}
 
 impl Kernel {
-    /// Has the driver compile the kernel.
+    /// Copies the checksum tables to the GPU, and has the driver compile the kernel.
     pub(crate) fn load(context: &Arc<Context>) -> Result<Self, GpuError> {
         const PROGRAM: &str = concat!(include_str!("move_block.ptx"), "\0");
         let _entered = context.enter()?;
-        let content = kernel_tables();
-        let tables = DeviceRegion::allocate(context, content.len())?;
-        tables.write(0, &content)?;
+
+        let table_bytes = kernel_tables();
+        let tables = DeviceRegion::allocate(context, table_bytes.len())?;
+        tables.write(0, &table_bytes)?;
+
         let mut module = ptr::null_mut();
         // SAFETY: `cuModuleLoadData` needs a text that ends with a zero, which `PROGRAM` does, and writes a pointer to
         // `module`.
@@ -98,6 +115,8 @@ impl Kernel {
             GpuError::Call { code, .. } => GpuError::NoKernel { code },
             other => other,
         })?;
+
+        // The kernel is built before its function is known, so that a failure below unloads the module.
         let mut kernel = Self { module, function: ptr::null_mut(), tables };
         // SAFETY: `cuModuleGetFunction` needs a loaded module and a name that ends with a zero. Both are given, and it
         // writes a pointer.
@@ -121,15 +140,15 @@ impl Kernel {
         direction: Direction,
     ) -> Result<(), GpuError> {
         let (mode, expected_crc32) = match direction {
-            Direction::Scatter => (0, 0),
-            Direction::Gather => (1, 0),
-            Direction::ScatterVerified { crc32 } => (2, crc32),
+            Direction::Scatter => (KernelMode::Scatter, 0),
+            Direction::Gather => (KernelMode::Gather, 0),
+            Direction::ScatterVerified { crc32 } => (KernelMode::ScatterVerified, crc32),
         };
         let mut parameters = Parameters {
             block,
             launch: launch.device_address(),
             tables: self.tables.address,
-            result: launch.host().addr() as u64,
+            result: launch.host_header().addr() as u64,
             piece_count: launch.piece_count as u32,
             len: launch.len as u32,
             chunk_bytes: launch.chunk_bytes() as u32,
@@ -137,12 +156,14 @@ impl Kernel {
             expected_crc32,
         };
         let mut arguments = [ptr::from_mut(&mut parameters).cast::<c_void>()];
+
+        // The groups and their threads have one dimension each, and need no dynamic shared memory.
         // SAFETY: `cuLaunchKernel` needs the parameters that the kernel declares, and reads them before it returns. The
         // caller guarantees that the memory to which they refer is valid.
         let answer = unsafe {
             sys::cuLaunchKernel(
                 self.function,
-                launch.groups() as u32,
+                launch.group_count() as u32,
                 1,
                 1,
                 GROUP_THREADS as u32,
@@ -181,6 +202,7 @@ pub(crate) struct LaunchMemory {
 }
 
 impl LaunchMemory {
+    /// Allocates the memory on the host and on the GPU.
     pub(crate) fn new(context: &Arc<Context>) -> Result<Arc<Self>, GpuError> {
         Ok(Arc::new(Self {
             host: PinnedAllocation::new(context, LAUNCH_MEMORY_BYTES)?,
@@ -189,32 +211,41 @@ impl LaunchMemory {
         }))
     }
 
-    /// Prepares the launch for a block of `len` bytes, at least one, which `pieces` cover. `take` reserves bytes of a
-    /// pool; the result is `None` if it does not.
+    /// Prepares the launch for a block of `len` bytes, at least one, which `pieces` cover: writes its header and its
+    /// pieces to the host's memory.
+    ///
+    /// `take` allocates a number of bytes from a pool, with or without waiting. The result is `None` if that fails.
     pub(crate) fn prepare(
         self: &Arc<Self>,
         pieces: &[Piece],
         len: usize,
         take: impl FnOnce(&Arc<RangePool>, usize) -> Option<PoolRange>,
     ) -> Option<Launch> {
-        let is_covered = pieces.last().is_some_and(|last| (1..=last.end as usize).contains(&len));
-        assert!(is_covered, "the pieces cover the block, so that the kernel stays within them");
+        let covered_bytes = pieces.last().map_or(0, |last| last.end as usize);
+        assert!(
+            (1..=covered_bytes).contains(&len),
+            "the pieces cover the block, so that the kernel stays within them"
+        );
+
         let range = take(&self.pool, size_of::<LaunchHeader>() + size_of_val(pieces))?;
         let launch = Launch { memory: Arc::clone(self), range, piece_count: pieces.len(), len };
+
         let mut header = LaunchHeader {
             sum: initial_sum(len),
             finished_groups: 0,
             padding: [0; 2],
             chunk_factors: [0; GROUPS_MAX],
         };
-        write_chunk_factors(&mut header.chunk_factors[..launch.groups()], launch.chunk_bytes(), len);
+        let used_factors = &mut header.chunk_factors[..launch.group_count()];
+        write_chunk_factors(used_factors, launch.chunk_bytes(), len);
         // SAFETY: `write` needs an aligned destination without other users. The range belongs to this launch, has space
         // for the header, and starts at a multiple of the page size.
-        unsafe { launch.host().write(header) };
-        let table = launch.host().wrapping_add(1).cast::<Piece>();
+        unsafe { launch.host_header().write(header) };
+
+        let after_header = launch.host_header().wrapping_add(1).cast::<Piece>();
         // SAFETY: `copy_from_nonoverlapping` needs an aligned destination without other users. The range belongs to this
         // launch, has space for the pieces, and starts at a multiple of the page size.
-        unsafe { table.copy_from_nonoverlapping(pieces.as_ptr(), pieces.len()) };
+        unsafe { after_header.copy_from_nonoverlapping(pieces.as_ptr(), pieces.len()) };
         Some(launch)
     }
 }
@@ -236,27 +267,33 @@ impl Launch {
     pub(crate) unsafe fn upload(&self, stream: &Stream) -> Result<(), GpuError> {
         let len = size_of::<LaunchHeader>() + self.piece_count * size_of::<Piece>();
         // SAFETY: `upload` needs memory that stays valid during the copy. Both ranges belong to the launch.
-        unsafe { stream.upload(self.device_address(), self.host().cast(), len) }
+        unsafe { stream.upload(self.device_address(), self.host_header().cast(), len) }
     }
 
     /// Returns the crc32 of the block. It is arbitrary until the kernel has completed.
     pub(crate) fn crc32(&self) -> u32 {
         // SAFETY: `read_volatile` needs a valid and aligned address. The range starts with the header's sum.
-        unsafe { self.host().cast::<u32>().read_volatile() }
+        unsafe { self.host_header().cast::<u32>().read_volatile() }
     }
 
+    /// Returns the bytes that each group of threads handles, which are whole rows.
     fn chunk_bytes(&self) -> usize {
-        self.len.div_ceil(GROUPS_MAX).max(CHUNK_BYTES_MIN).min(self.len).next_multiple_of(ROW_BYTES)
+        let even_share_bytes = self.len.div_ceil(GROUPS_MAX);
+        let wanted_bytes = even_share_bytes.max(CHUNK_BYTES_MIN);
+        wanted_bytes.min(self.len).next_multiple_of(ROW_BYTES)
     }
 
-    fn groups(&self) -> usize {
+    /// Returns the number of groups of threads, which is at most [`GROUPS_MAX`].
+    fn group_count(&self) -> usize {
         self.len.div_ceil(self.chunk_bytes())
     }
 
-    fn host(&self) -> *mut LaunchHeader {
+    /// Returns the start of the launch's memory on the host.
+    fn host_header(&self) -> *mut LaunchHeader {
         self.memory.host.start().wrapping_add(self.range.start()).cast()
     }
 
+    /// Returns the start of the launch's memory on the GPU.
     fn device_address(&self) -> u64 {
         self.memory.device.address + self.range.start() as u64
     }

@@ -28,6 +28,7 @@ fn check(call: &'static str, answer: sys::CUresult) -> Result<(), GpuError> {
     if answer == sys::CUresult::CUDA_SUCCESS { Ok(()) } else { Err(failure(call, answer)) }
 }
 
+/// Returns the error for a result other than success.
 fn failure(call: &'static str, answer: sys::CUresult) -> GpuError {
     use sys::CUresult as Code;
     let code = format!("{answer:?}");

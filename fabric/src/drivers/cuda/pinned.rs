@@ -23,8 +23,10 @@ unsafe impl Send for PinnedAllocation {}
 unsafe impl Sync for PinnedAllocation {}
 
 impl PinnedAllocation {
+    /// Allocates and pins `len` bytes.
     pub(crate) fn new(context: &Arc<Context>, len: usize) -> Result<Self, GpuError> {
-        let (_entered, mut start) = (context.enter()?, ptr::null_mut());
+        let _entered = context.enter()?;
+        let mut start = ptr::null_mut();
         // SAFETY: `cuMemHostAlloc` needs a current context, which was entered above, and writes an address.
         let answer = unsafe { sys::cuMemHostAlloc(&raw mut start, len, sys::CU_MEMHOSTALLOC_DEVICEMAP) };
         check_pinning("cuMemHostAlloc", answer)?;

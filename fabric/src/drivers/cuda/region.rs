@@ -21,7 +21,7 @@ pub(crate) struct DeviceRegion {
 }
 
 impl DeviceRegion {
-    /// Allocates memory.
+    /// Allocates `len` bytes, which are freed when the region is dropped.
     pub(crate) fn allocate(context: &Arc<Context>, len: usize) -> Result<Self, GpuError> {
         let _entered = context.enter()?;
         let mut address = 0;
@@ -48,22 +48,27 @@ impl DeviceRegion {
         if !is_on_device(context, address) {
             return Err(GpuError::NotDeviceMemory);
         }
-        let mut available = Allocation::of(address)?.len_from(address);
-        while available < len {
-            // PyTorch can place several allocations behind each other and use them as one.
-            let next = address + available as u64;
-            let next_len = Allocation::of(next).map_or(0, |allocation| allocation.len_from(next));
-            if next_len == 0 {
-                return Err(GpuError::TooSmall { wanted: len, len: available });
+
+        // PyTorch can place several allocations behind each other and use them as one.
+        let mut allocated_bytes = Allocation::of(address)?.len_from(address);
+        while allocated_bytes < len {
+            let next_address = address + allocated_bytes as u64;
+            let next_bytes = match Allocation::of(next_address) {
+                Ok(allocation) => allocation.len_from(next_address),
+                Err(_) => 0,
+            };
+            if next_bytes == 0 {
+                return Err(GpuError::TooSmall { wanted: len, len: allocated_bytes });
             }
-            available += next_len;
+            allocated_bytes += next_bytes;
         }
         Ok(Self { context: Arc::clone(context), address, len, owner: Some(owner) })
     }
 
     /// Copies bytes to the region and waits for the copy. The range must lie in the region.
     pub(crate) fn write(&self, offset: usize, bytes: &[u8]) -> Result<(), GpuError> {
-        let (_entered, stream) = (self.context.enter()?, Stream::new(&self.context)?);
+        let _entered = self.context.enter()?;
+        let stream = Stream::new(&self.context)?;
         let address = self.address_of(offset, bytes.len());
         // SAFETY: `upload` needs memory that is valid during the copy, which ends before this function does.
         unsafe { stream.upload(address, bytes.as_ptr(), bytes.len()) }?;
@@ -72,13 +77,15 @@ impl DeviceRegion {
 
     /// Copies bytes from the region and waits for the copy. The range must lie in the region.
     pub(crate) fn read(&self, offset: usize, bytes: &mut [u8]) -> Result<(), GpuError> {
-        let (_entered, stream) = (self.context.enter()?, Stream::new(&self.context)?);
+        let _entered = self.context.enter()?;
+        let stream = Stream::new(&self.context)?;
         let address = self.address_of(offset, bytes.len());
         // SAFETY: `download` needs memory without other users during the copy, which ends before this function does.
         unsafe { stream.download(bytes.as_mut_ptr(), address, bytes.len()) }?;
         stream.synchronize()
     }
 
+    /// Returns the address of `len` bytes at `offset`, which must lie in the region.
     fn address_of(&self, offset: usize, len: usize) -> u64 {
         assert!(offset + len <= self.len, "the range lies in the region");
         self.address + offset as u64
@@ -91,12 +98,14 @@ impl DeviceRegion {
         if self.context.attribute(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED) == 0 {
             return Err(GpuError::NoDmabuf { code: "the GPU does not support dma-buf".to_owned() });
         }
-        let (mut fd, address, len): (libc::c_int, _, _) = (-1, self.address, self.len);
+
+        let mut fd: libc::c_int = -1;
         let kind = sys::CUmemRangeHandleType::CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD;
         // SAFETY: `cuMemGetHandleForAddressRange` needs space for a handle of this kind, which is a file descriptor. It
         // verifies the range.
-        let answer =
-            unsafe { sys::cuMemGetHandleForAddressRange((&raw mut fd).cast(), address, len, kind, 0) };
+        let answer = unsafe {
+            sys::cuMemGetHandleForAddressRange((&raw mut fd).cast(), self.address, self.len, kind, 0)
+        };
         if answer != sys::CUresult::CUDA_SUCCESS {
             return Err(GpuError::NoDmabuf { code: format!("{answer:?}") });
         }
@@ -107,21 +116,24 @@ impl DeviceRegion {
 
 /// Whether an address is in memory of the context's GPU that the host cannot access. The context must be current.
 fn is_on_device(context: &Context, address: u64) -> bool {
-    use Attribute::{CU_POINTER_ATTRIBUTE_IS_MANAGED, CU_POINTER_ATTRIBUTE_MEMORY_TYPE};
-    attribute(CU_POINTER_ATTRIBUTE_MEMORY_TYPE, address)
-        == Some(sys::CUmemorytype::CU_MEMORYTYPE_DEVICE as u32)
-        && attribute(CU_POINTER_ATTRIBUTE_IS_MANAGED, address) == Some(0)
-        && attribute(ORDINAL, address) == u32::try_from(context.device()).ok()
+    let memory_type = attribute(Attribute::CU_POINTER_ATTRIBUTE_MEMORY_TYPE, address);
+    if memory_type != Some(sys::CUmemorytype::CU_MEMORYTYPE_DEVICE as u32) {
+        return false;
+    }
+    let managed_flag = attribute(Attribute::CU_POINTER_ATTRIBUTE_IS_MANAGED, address);
+    if managed_flag != Some(0) {
+        return false;
+    }
+    let ordinal = attribute(Attribute::CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL, address);
+    ordinal == u32::try_from(context.device()).ok()
 }
 
 /// Returns the number of the GPU on which an engine in this process has the memory at `address`. The thread that
 /// allocated the memory must call this, because it has a current context.
 pub(crate) fn ordinal_of(address: u64) -> Result<u32, GpuError> {
     sys::load()?;
-    attribute(ORDINAL, address).ok_or(GpuError::NotDeviceMemory)
+    attribute(Attribute::CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL, address).ok_or(GpuError::NotDeviceMemory)
 }
-
-const ORDINAL: Attribute = Attribute::CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL;
 
 /// Returns an attribute of an address; `None` if the driver does not know the address.
 fn attribute(attribute: Attribute, address: u64) -> Option<u32> {
@@ -129,7 +141,7 @@ fn attribute(attribute: Attribute, address: u64) -> Option<u32> {
     // SAFETY: `cuPointerGetAttribute` accepts any address, and needs space for the attribute. The attributes used here
     // have at most 32 bits.
     let answer = unsafe { sys::cuPointerGetAttribute((&raw mut value).cast(), attribute, address) };
-    (answer == sys::CUresult::CUDA_SUCCESS).then_some(value)
+    if answer == sys::CUresult::CUDA_SUCCESS { Some(value) } else { None }
 }
 
 /// Memory that the driver has allocated in one piece.
@@ -141,24 +153,29 @@ struct Allocation {
 impl Allocation {
     /// Returns the allocation that contains an address. The context must be current.
     fn of(address: u64) -> Result<Self, GpuError> {
-        let (mut start, mut len) = (0, 0);
+        let mut start = 0;
+        let mut len = 0;
         // SAFETY: `cuMemGetAddressRange` accepts any address, and writes two numbers.
         match unsafe { sys::cuMemGetAddressRange_v2(&raw mut start, &raw mut len, address) } {
             sys::CUresult::CUDA_ERROR_INVALID_VALUE | sys::CUresult::CUDA_ERROR_NOT_FOUND => {
-                Err(GpuError::NotDeviceMemory)
+                return Err(GpuError::NotDeviceMemory);
             }
-            answer => check("cuMemGetAddressRange", answer).map(|()| Self { start, len }),
+            answer => check("cuMemGetAddressRange", answer)?,
         }
+        Ok(Self { start, len })
     }
 
     /// Returns the number of bytes from an address in the allocation to its end.
     fn len_from(&self, address: u64) -> usize {
-        self.len - usize::try_from(address - self.start).expect("an allocation fits into the address space")
+        let offset =
+            usize::try_from(address - self.start).expect("an allocation fits into the address space");
+        self.len - offset
     }
 }
 
 impl Drop for DeviceRegion {
     fn drop(&mut self) {
+        // The engine frees its own memory.
         if self.owner.is_some() {
             return;
         }

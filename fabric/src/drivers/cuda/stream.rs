@@ -8,8 +8,11 @@ use super::context::Context;
 use super::error::GpuError;
 use super::{check, sys};
 
-/// Pause between two attempts to wait for an event, while the driver refuses because of a graph capture.
+/// Pause between two attempts to wait for an event, while the driver refuses because of a graph capture. It is short,
+/// because the work that the event completes is delayed by up to this time.
 const CAPTURE_RETRY_PAUSE: Duration = Duration::from_millis(1);
+/// Lower numbers are higher priorities. The driver replaces this one by the highest priority of the device.
+const HIGHEST_PRIORITY: i32 = -100;
 
 /// A queue of the device. Its methods need a current context.
 pub(crate) struct Stream {
@@ -32,7 +35,7 @@ impl Stream {
         let flags = sys::CUstream_flags::CU_STREAM_NON_BLOCKING as u32;
         // SAFETY: `cuStreamCreateWithPriority` refuses a thread without a context, limits the priority to the device's range,
         // and writes the stream.
-        let answer = unsafe { sys::cuStreamCreateWithPriority(&raw mut raw, flags, -100) };
+        let answer = unsafe { sys::cuStreamCreateWithPriority(&raw mut raw, flags, HIGHEST_PRIORITY) };
         check("cuStreamCreateWithPriority", answer)?;
         Ok(Self { context: Arc::clone(context), raw, is_own: true })
     }
@@ -92,6 +95,7 @@ impl Stream {
         let mut raw = ptr::null_mut();
         // SAFETY: `cuEventCreate` refuses a thread without a context, and writes the event.
         check("cuEventCreate", unsafe { sys::cuEventCreate(&raw mut raw, flags) })?;
+
         let event = CudaEvent { context: Arc::clone(&self.context), raw };
         // SAFETY: `cuEventRecord` needs an event and a stream of the same context. Both exist in this one.
         check("cuEventRecord", unsafe { sys::cuEventRecord(raw, self.raw) })?;
@@ -110,12 +114,12 @@ impl Drop for Stream {
         if !self.is_own {
             return;
         }
-        let ended = self.context.enter().and_then(|_entered| {
+        let destroyed = self.context.enter().and_then(|_entered| {
             self.synchronize()?;
             // SAFETY: `cuStreamDestroy` needs an existing stream. It is destroyed only here.
             check("cuStreamDestroy", unsafe { sys::cuStreamDestroy_v2(self.raw) })
         });
-        if let Err(error) = ended {
+        if let Err(error) = destroyed {
             tracing::debug!(%error, "gpu: the stream could not be destroyed");
         }
     }

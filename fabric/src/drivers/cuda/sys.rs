@@ -31,6 +31,8 @@ static FUNCTIONS: OnceLock<DriverFunctions> = OnceLock::new();
 pub(super) fn load() -> Result<(), GpuError> {
     // SAFETY: `Library::new` runs the initialisation code of the library, which the driver permits at any time.
     let library = unsafe { Library::new(LIBRARY_NAME) }.map_err(|_| GpuError::NoDriver)?;
+
+    // The version is checked first, so that an old driver is reported as such and not by a function that it lacks.
     // SAFETY: `find` needs the type of the function, which `cuda.h` declares in this way.
     let read_version: unsafe extern "C" fn(*mut c_int) -> CUresult =
         unsafe { find(&library, "cuDriverGetVersion") }?;
@@ -40,6 +42,7 @@ pub(super) fn load() -> Result<(), GpuError> {
     if version < VERSION_MIN {
         return Err(GpuError::OldDriver { version });
     }
+
     if FUNCTIONS.get().is_none() {
         let functions = DriverFunctions::find_all(library)?;
         FUNCTIONS.get_or_init(|| functions);
@@ -53,8 +56,10 @@ pub(super) fn load() -> Result<(), GpuError> {
 /// `F` is the type of the function, and the result is not called after the library was dropped.
 unsafe fn find<F: Copy>(library: &Library, function: &'static str) -> Result<F, GpuError> {
     // SAFETY: `get` needs the type of the function, which the caller guarantees.
-    let symbol = unsafe { library.get::<F>(function) };
-    symbol.map(|symbol| *symbol).map_err(|_| GpuError::IncompleteDriver { function })
+    match unsafe { library.get::<F>(function) } {
+        Ok(symbol) => Ok(*symbol),
+        Err(_) => Err(GpuError::IncompleteDriver { function }),
+    }
 }
 
 /// Defines `DriverFunctions` with the address of each function, and a function of the same name that calls it.

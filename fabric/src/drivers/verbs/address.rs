@@ -34,10 +34,12 @@ pub(super) struct GidAddress {
 impl CmAddress {
     /// Converts an address of either end of a connection whose local end has the address `local`.
     pub(super) fn new(address: SocketAddr, local: Option<SocketAddr>) -> Self {
-        let partition_key = local.and_then(|local| partition_key_of(local.ip()));
-        let (Some(partition_key), IpAddr::V6(gid)) = (partition_key, address.ip()) else {
+        // Only a connection from a GID has a partition key.
+        let Some(partition_key) = local.and_then(|local| partition_key_of(local.ip())) else {
             return Self::Ip(address.into());
         };
+        let IpAddr::V6(gid) = address.ip() else { return Self::Ip(address.into()) };
+
         let service_id = u64::from(sys::rdma_port_space::RDMA_PS_TCP) << 16 | u64::from(address.port());
         Self::Gid(GidAddress {
             family: AF_IB,
@@ -65,11 +67,15 @@ pub(super) fn socket_address(storage: libc::sockaddr_storage) -> Option<SocketAd
         // SAFETY: `read` needs an aligned and initialised value. The storage is aligned for an address of any family, and
         // has one of this family.
         let address = unsafe { (&raw const storage).cast::<GidAddress>().read() };
-        return Some((Ipv6Addr::from(address.gid), u64::from_be(address.service_id) as u16).into());
+        let gid = Ipv6Addr::from(address.gid);
+        let port = u64::from_be(address.service_id) as u16;
+        return Some(SocketAddr::new(gid.into(), port));
     }
+
     let mut address_storage = SockAddrStorage::zeroed();
     // SAFETY: `view_as` needs a type of the same layout. Both are the system's storage for an address of any family.
-    *unsafe { address_storage.view_as::<libc::sockaddr_storage>() } = storage;
+    let system_storage = unsafe { address_storage.view_as::<libc::sockaddr_storage>() };
+    *system_storage = storage;
     let len = address_storage.size_of();
     // SAFETY: `SockAddr::new` needs an address in the first `len` bytes of the storage, which is all of it.
     unsafe { SockAddr::new(address_storage, len) }.as_socket()

@@ -12,7 +12,7 @@ use super::memory::ProtectionDomain;
 use super::{VerbsError, check_code, check_errno, check_pointer, set_nonblocking};
 
 /// Maximum number of completions that one poll takes from the completion queue.
-const BATCH: usize = 32;
+const POLL_COMPLETIONS_MAX: usize = 32;
 
 struct RawCompletionChannel(NonNull<sys::ibv_comp_channel>);
 
@@ -65,10 +65,12 @@ impl CompletionQueue {
         let raw = unsafe { sys::ibv_create_comp_channel(domain.device()) };
         let channel = RawCompletionChannel(check_pointer("ibv_create_comp_channel", raw)?);
         set_nonblocking(channel.as_raw_fd())?;
+
         let count = i32::try_from(count).expect("the limits of a connection are small");
         // SAFETY: `ibv_create_cq` needs an open device and an existing channel. Both outlive the queue.
         let raw = unsafe { sys::ibv_create_cq(domain.device(), count, null_mut(), channel.0.as_ptr(), 0) };
         let queue = RawCompletionQueue(check_pointer("ibv_create_cq", raw)?);
+
         let channel =
             AsyncFd::new(channel).map_err(|source| VerbsError::Call { call: "epoll_ctl", source })?;
         Ok(Self { queue, channel })
@@ -85,19 +87,27 @@ impl CompletionQueue {
         check_code("ibv_req_notify_cq", unsafe { sys::ibv_req_notify_cq(self.raw(), 0) })
     }
 
-    /// Passes all available completions to `take`, and returns whether there were any.
-    pub(super) fn poll(&self, mut take: impl FnMut(&sys::ibv_wc)) -> Result<bool, VerbsError> {
+    /// Passes all available completions to `take`, and returns their number.
+    pub(super) fn poll(&self, mut take: impl FnMut(&sys::ibv_wc)) -> Result<usize, VerbsError> {
         // SAFETY: `zeroed` needs a type for which all zeros are valid. This structure consists of numbers.
-        let mut batch: [sys::ibv_wc; BATCH] = unsafe { zeroed() };
-        let mut any = false;
+        let mut batch: [sys::ibv_wc; POLL_COMPLETIONS_MAX] = unsafe { zeroed() };
+        let mut total_count = 0;
         loop {
-            // SAFETY: `ibv_poll_cq` needs an existing queue and space for `BATCH` completions, which `batch` has.
-            let count = unsafe { sys::ibv_poll_cq(self.raw(), BATCH as i32, batch.as_mut_ptr()) };
-            let Ok(count) = usize::try_from(count) else { return Err(VerbsError::last("ibv_poll_cq")) };
-            batch[..count].iter().for_each(&mut take);
-            any |= count > 0;
-            if count < BATCH {
-                return Ok(any);
+            // SAFETY: `ibv_poll_cq` needs an existing queue and space for the given number of completions, which `batch` has.
+            let answer =
+                unsafe { sys::ibv_poll_cq(self.raw(), POLL_COMPLETIONS_MAX as i32, batch.as_mut_ptr()) };
+            let Ok(count) = usize::try_from(answer) else {
+                return Err(VerbsError::from_errno("ibv_poll_cq"));
+            };
+
+            for completion in &batch[..count] {
+                take(completion);
+            }
+            total_count += count;
+
+            // A batch that is not full has emptied the queue.
+            if count < POLL_COMPLETIONS_MAX {
+                return Ok(total_count);
             }
         }
     }
@@ -118,13 +128,15 @@ impl CompletionQueue {
         }
     }
 
+    /// Takes and acknowledges one notification. It fails with `WouldBlock` if there is none.
     fn take_notification(&self) -> Result<(), VerbsError> {
-        let (mut queue, mut context) = (null_mut(), null_mut());
         let channel = self.channel.get_ref().0.as_ptr();
+        let mut queue = null_mut();
+        let mut context = null_mut();
         // SAFETY: `ibv_get_cq_event` needs an existing channel, which `self` owns, and writes two pointers.
-        check_errno("ibv_get_cq_event", unsafe {
-            sys::ibv_get_cq_event(channel, &raw mut queue, &raw mut context)
-        })?;
+        let answer = unsafe { sys::ibv_get_cq_event(channel, &raw mut queue, &raw mut context) };
+        check_errno("ibv_get_cq_event", answer)?;
+
         // SAFETY: `ibv_ack_cq_events` needs an existing queue, and acknowledges each event once. The channel has only
         // this queue.
         unsafe { sys::ibv_ack_cq_events(self.raw(), 1) };

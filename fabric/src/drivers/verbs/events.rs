@@ -14,14 +14,23 @@ use tokio::io::unix::AsyncFd;
 use super::address::{AF_IB, CmAddress, socket_address};
 use super::{VerbsError, check_errno, check_pointer, set_nonblocking};
 
-/// Options of an id, each with its level and its name. The binding lacks these numbers of rdma_cma.h.
-const OPTION_TYPE_OF_SERVICE: (libc::c_int, libc::c_int) = (0, 0);
-const OPTION_ACK_TIMEOUT: (libc::c_int, libc::c_int) = (0, 3);
-const OPTION_PATH: (libc::c_int, libc::c_int) = (1, 1);
+/// An option of an id, as `rdma_set_option` names it. The binding lacks these numbers of rdma_cma.h.
+#[derive(Clone, Copy)]
+struct CmOption {
+    level: libc::c_int,
+    name: libc::c_int,
+}
+
+const OPTION_TYPE_OF_SERVICE: CmOption = CmOption { level: 0, name: 0 };
+const OPTION_ACK_TIMEOUT: CmOption = CmOption { level: 0, name: 3 };
+const OPTION_PATH: CmOption = CmOption { level: 1, name: 1 };
+
 /// `IBV_PATH_FLAG_GMP`, `_PRIMARY` and `_BIDIRECTIONAL` of sa.h. The kernel accepts only a path with exactly these flags.
 const PATH_FLAGS: u32 = 0b10_1011;
 /// The bits of a path's MTU, rate and lifetime which state that the value is exact.
 const PATH_EXACTLY: u8 = 2 << 6;
+/// The bit of a path record which states that the path also leads back.
+const PATH_REVERSIBLE: u8 = 1 << 7;
 /// Zeros before the private data of a request to a GID. The kernels of both ends treat these bytes as their header for IP
 /// addresses: one overwrites its version, and the other drops a request that seems to name an IP address.
 ///
@@ -89,8 +98,13 @@ impl CmEventChannel {
         })?;
         let channel = RawEventChannel(channel);
         set_nonblocking(channel.as_raw_fd())?;
-        let events = AsyncFd::new(channel);
-        Ok(Arc::new(Self(events.map_err(|source| VerbsError::Call { call: "epoll_ctl", source })?)))
+        let channel =
+            AsyncFd::new(channel).map_err(|source| VerbsError::Call { call: "epoll_ctl", source })?;
+        Ok(Arc::new(Self(channel)))
+    }
+
+    fn raw(&self) -> *mut sys::rdma_event_channel {
+        self.0.get_ref().0.as_ptr()
     }
 
     /// Waits for the next event.
@@ -109,17 +123,24 @@ impl CmEventChannel {
         }
     }
 
-    /// Takes all events without waiting, and returns whether one of them reports the removal of a device.
+    /// Discards the waiting events up to the first that reports the removal of a device, and returns whether there was one.
     pub(super) fn take_removal(self: &Arc<Self>) -> bool {
-        std::iter::from_fn(|| self.take_event().ok()).any(|event| matches!(event, CmEvent::DeviceRemoved(_)))
+        while let Ok(event) = self.take_event() {
+            if matches!(event, CmEvent::DeviceRemoved(_)) {
+                return true;
+            }
+        }
+        false
     }
 
+    /// Takes and acknowledges the next event. It fails with `WouldBlock` if there is none.
     fn take_event(self: &Arc<Self>) -> Result<CmEvent, VerbsError> {
         let mut raw = null_mut();
         // SAFETY: `rdma_get_cm_event` needs an existing channel, which `self` owns, and writes a pointer to `raw`.
-        let answer = unsafe { sys::rdma_get_cm_event(self.0.get_ref().0.as_ptr(), &raw mut raw) };
+        let answer = unsafe { sys::rdma_get_cm_event(self.raw(), &raw mut raw) };
         check_errno("rdma_get_cm_event", answer)?;
         let raw = check_pointer("rdma_get_cm_event", raw)?;
+
         // SAFETY: `as_ref` needs a valid pointer. The library returned this event, which exists until it is
         // acknowledged below.
         let event = self.convert_event(unsafe { raw.as_ref() });
@@ -129,19 +150,17 @@ impl CmEventChannel {
         Ok(event)
     }
 
+    /// Copies an event of the library. The result owns the new id of a connection request.
     fn convert_event(self: &Arc<Self>, event: &sys::rdma_cm_event) -> CmEvent {
         match event.event {
             kind::RDMA_CM_EVENT_ADDR_RESOLVED => CmEvent::AddressResolved,
             kind::RDMA_CM_EVENT_ROUTE_RESOLVED => CmEvent::RouteResolved,
-            kind::RDMA_CM_EVENT_CONNECT_REQUEST => match NonNull::new(event.id) {
-                Some(raw) => {
-                    let id = CmId { raw, events: Arc::clone(self) };
-                    let after_header =
-                        private_data(event).into_iter().skip(id.request_header_bytes()).collect();
-                    CmEvent::ConnectionRequest(id, after_header)
-                }
-                None => CmEvent::Other,
-            },
+            kind::RDMA_CM_EVENT_CONNECT_REQUEST => {
+                let Some(raw) = NonNull::new(event.id) else { return CmEvent::Other };
+                let id = CmId { raw, events: Arc::clone(self) };
+                let after_header = private_data(event).into_iter().skip(id.request_header_bytes()).collect();
+                CmEvent::ConnectionRequest(id, after_header)
+            }
             kind::RDMA_CM_EVENT_ESTABLISHED => CmEvent::Established(private_data(event)),
             kind::RDMA_CM_EVENT_REJECTED => CmEvent::Rejected(private_data(event)),
             kind::RDMA_CM_EVENT_DISCONNECTED => CmEvent::Disconnected,
@@ -150,10 +169,9 @@ impl CmEventChannel {
             | kind::RDMA_CM_EVENT_ROUTE_ERROR
             | kind::RDMA_CM_EVENT_CONNECT_ERROR
             | kind::RDMA_CM_EVENT_UNREACHABLE => {
-                CmEvent::Failed(io::Error::from_raw_os_error(match event.status {
-                    0 => libc::EHOSTUNREACH,
-                    status => status.saturating_abs(),
-                }))
+                let errno =
+                    if event.status == 0 { libc::EHOSTUNREACH } else { event.status.saturating_abs() };
+                CmEvent::Failed(io::Error::from_raw_os_error(errno))
             }
             _ => CmEvent::Other,
         }
@@ -206,7 +224,7 @@ impl CmId {
     /// Creates an id without an address.
     pub(crate) fn new(events: &Arc<CmEventChannel>) -> Result<Self, VerbsError> {
         let mut raw = null_mut();
-        let channel = events.0.get_ref().0.as_ptr();
+        let channel = events.raw();
         // SAFETY: `rdma_create_id` needs an existing channel, which the new id keeps, and writes a pointer to `raw`.
         let answer = unsafe {
             sys::rdma_create_id(channel, &raw mut raw, null_mut(), sys::rdma_port_space::RDMA_PS_TCP)
@@ -227,7 +245,7 @@ impl CmId {
 
     /// Moves the id to another event channel. All earlier events must have been taken.
     pub(crate) fn migrate(&mut self, events: &Arc<CmEventChannel>) -> Result<(), VerbsError> {
-        let channel = events.0.get_ref().0.as_ptr();
+        let channel = events.raw();
         // SAFETY: `rdma_migrate_id` needs an existing id and an existing channel. The id keeps the new channel from
         // here on.
         check_errno("rdma_migrate_id", unsafe { sys::rdma_migrate_id(self.raw.as_ptr(), channel) })?;
@@ -259,11 +277,12 @@ impl CmId {
     ) -> Result<(), VerbsError> {
         let address = CmAddress::new(address, source);
         let source = source.map(|source| CmAddress::new(source, Some(source)));
-        let source = source.as_ref().map_or(null_mut(), CmAddress::as_ptr);
+        let source_pointer = source.as_ref().map_or(null_mut(), CmAddress::as_ptr);
         // SAFETY: `rdma_resolve_addr` needs an existing id and complete addresses, which it only reads. The source may
         // be null.
-        let answer =
-            unsafe { sys::rdma_resolve_addr(self.raw.as_ptr(), source, address.as_ptr(), timeout_ms) };
+        let answer = unsafe {
+            sys::rdma_resolve_addr(self.raw.as_ptr(), source_pointer, address.as_ptr(), timeout_ms)
+        };
         check_errno("rdma_resolve_addr", answer)
     }
 
@@ -299,31 +318,18 @@ impl CmId {
         };
         // SAFETY: `as_ref` needs a valid pointer. The library keeps the route until the id is destroyed.
         let route = unsafe { route.as_ref() };
-        let path = sys::ibv_path_record {
-            service_id: 0,
-            dgid: route.dgid,
-            sgid: route.sgid,
-            dlid: route.dlid,
-            slid: route.slid,
-            flowlabel_hoplimit: (u32::from_be(route.flow_label) << 8 | u32::from(route.hop_limit)).to_be(),
-            tclass: route.traffic_class,
-            reversible_numpath: u8::from(route.reversible != 0) << 7 | 1,
-            pkey: route.pkey,
-            qosclass_sl: u16::from(service_level).to_be(),
-            mtu: PATH_EXACTLY | route.mtu,
-            rate: PATH_EXACTLY | route.rate,
-            packetlifetime: PATH_EXACTLY | route.packet_life_time,
-            preference: 0,
-            reserved: [0; 6],
-        };
+
+        let path = path_record(route, service_level);
         self.set_option(OPTION_PATH, &sys::ibv_path_data { flags: PATH_FLAGS, reserved: 0, path })
     }
 
-    fn set_option<T>(&self, (level, name): (libc::c_int, libc::c_int), value: &T) -> Result<(), VerbsError> {
+    fn set_option<T>(&self, option: CmOption, value: &T) -> Result<(), VerbsError> {
         let value = std::ptr::from_ref(value).cast_mut().cast();
         // SAFETY: `rdma_set_option` needs an existing id and a value of the stated length, which it only reads. The kernel
         // verifies the length for the option.
-        let answer = unsafe { sys::rdma_set_option(self.raw.as_ptr(), level, name, value, size_of::<T>()) };
+        let answer = unsafe {
+            sys::rdma_set_option(self.raw.as_ptr(), option.level, option.name, value, size_of::<T>())
+        };
         check_errno("rdma_set_option", answer)
     }
 
@@ -331,11 +337,11 @@ impl CmId {
     pub(crate) fn reject(&self, private_data: &[u8]) -> Result<(), VerbsError> {
         let len = u8::try_from(private_data.len()).expect("private data is shorter than 256 bytes");
         // SAFETY: `rdma_reject` needs an existing id and `len` valid bytes, which it reads before it returns.
-        check_errno("rdma_reject", unsafe {
-            sys::rdma_reject(self.raw.as_ptr(), private_data.as_ptr().cast(), len)
-        })
+        let answer = unsafe { sys::rdma_reject(self.raw.as_ptr(), private_data.as_ptr().cast(), len) };
+        check_errno("rdma_reject", answer)
     }
 
+    /// Returns the address of the other end; `None` if the id has none yet.
     pub(crate) fn peer_address(&self) -> Option<SocketAddr> {
         // SAFETY: `as_ref` needs a valid pointer. The id exists as long as `self`.
         let id = unsafe { self.raw.as_ref() };
@@ -361,10 +367,12 @@ impl CmId {
         storage.ss_family == AF_IB
     }
 
+    /// Returns the number of zeros before the private data of this id's connection request.
     fn request_header_bytes(&self) -> usize {
         if self.uses_gids() { GID_REQUEST_HEADER_BYTES } else { 0 }
     }
 
+    /// Requests the connection from the peer, with this private data.
     pub(super) fn connect(&self, private_data: &[u8]) -> Result<(), VerbsError> {
         let mut with_header = vec![0; self.request_header_bytes()];
         with_header.extend(private_data);
@@ -374,6 +382,7 @@ impl CmId {
         check_errno("rdma_connect", unsafe { sys::rdma_connect(self.raw.as_ptr(), &raw mut param) })
     }
 
+    /// Accepts the connection that the peer requested, with this private data.
     pub(super) fn accept(&self, private_data: &[u8]) -> Result<(), VerbsError> {
         let mut param = connection_parameters(private_data);
         // SAFETY: `rdma_accept` needs an existing id and valid parameters. It reads them, and the private data, before
@@ -388,19 +397,45 @@ impl CmId {
     }
 }
 
-/// Returns the parameters of a connection for both ends: as many concurrent reads as the devices support, and seven
-/// attempts to send a message. With a `retry_count` of 7 some devices would retry for ever. With an `rnr_retry_count`
-/// of 7 all of them do so while the peer has no space for a message.
+/// Converts a route of the library to the record that the kernel accepts, with another service level.
+fn path_record(route: &sys::ibv_sa_path_rec, service_level: u8) -> sys::ibv_path_record {
+    let flow_label_and_hop_limit = u32::from_be(route.flow_label) << 8 | u32::from(route.hop_limit);
+    let reversible_bit = if route.reversible == 0 { 0 } else { PATH_REVERSIBLE };
+    let path_count = 1;
+    sys::ibv_path_record {
+        service_id: 0,
+        dgid: route.dgid,
+        sgid: route.sgid,
+        dlid: route.dlid,
+        slid: route.slid,
+        flowlabel_hoplimit: flow_label_and_hop_limit.to_be(),
+        tclass: route.traffic_class,
+        reversible_numpath: reversible_bit | path_count,
+        pkey: route.pkey,
+        qosclass_sl: u16::from(service_level).to_be(),
+        mtu: PATH_EXACTLY | route.mtu,
+        rate: PATH_EXACTLY | route.rate,
+        packetlifetime: PATH_EXACTLY | route.packet_life_time,
+        preference: 0,
+        reserved: [0; 6],
+    }
+}
+
+/// Returns the parameters of a connection for either end. They point to `private_data`.
 fn connection_parameters(private_data: &[u8]) -> sys::rdma_conn_param {
     // SAFETY: `zeroed` needs a type for which all zeros are valid. This structure consists of numbers and a pointer.
     let mut param: sys::rdma_conn_param = unsafe { zeroed() };
     param.private_data = private_data.as_ptr().cast();
     param.private_data_len =
         u8::try_from(private_data.len()).expect("private data is shorter than 256 bytes");
-    // `RDMA_MAX_RESP_RES` and `RDMA_MAX_INIT_DEPTH`.
+
+    // `RDMA_MAX_RESP_RES` and `RDMA_MAX_INIT_DEPTH`: as many concurrent reads as the devices support.
     param.responder_resources = u8::MAX;
     param.initiator_depth = u8::MAX;
+
+    // A message is sent up to seven times. With the value 7, some devices would retry for ever.
     param.retry_count = 6;
+    // With the value 7, all devices retry for as long as the peer has no space for a message.
     param.rnr_retry_count = 7;
     param
 }

@@ -17,10 +17,10 @@ use super::events::{CmEventChannel, CmId};
 use super::{VerbsError, check_pointer};
 use crate::drivers::counters::count_registration;
 
-/// Maximum number of attempts to deregister memory from an RDMA device.
+/// Maximum number of attempts to deregister memory that an RDMA device may write to. The process aborts after the last.
 const DEREGISTER_ATTEMPTS_MAX: u32 = 20;
-/// Pause between two attempts to deregister memory from an RDMA device.
-const DEREGISTER_PAUSE_MS: u64 = 50;
+/// Pause between two attempts to deregister memory. All pauses together give a failed device one second to be reset.
+const DEREGISTER_PAUSE: Duration = Duration::from_millis(50);
 
 /// The division of memory into the regions in which it is registered. Some NICs register no region of more than 2 GiB.
 ///
@@ -31,8 +31,10 @@ pub(crate) struct RegionPieces {
 }
 
 impl RegionPieces {
+    /// The distance between the starts of two pieces.
     const DISTANCE_BYTES: usize = (2 << 30) - BLOCK_BYTES_MAX;
 
+    /// Returns the number of pieces.
     pub(crate) fn count(self) -> usize {
         self.len_bytes.div_ceil(Self::DISTANCE_BYTES)
     }
@@ -40,7 +42,9 @@ impl RegionPieces {
     /// Returns the offsets of a piece in the memory.
     pub(crate) fn range(self, index: usize) -> Range<usize> {
         let start = index * Self::DISTANCE_BYTES;
-        start..self.len_bytes.min(start + Self::DISTANCE_BYTES + BLOCK_BYTES_MAX)
+        let next_start = start + Self::DISTANCE_BYTES;
+        let end = self.len_bytes.min(next_start + BLOCK_BYTES_MAX);
+        start..end
     }
 
     /// Returns the index of the piece for a block that begins at an offset.
@@ -65,7 +69,7 @@ pub(crate) struct ProtectionDomain {
 struct RegisteredArena {
     addresses: Range<usize>,
     access: Access,
-    /// The system's error inside if the device cannot register the piece.
+    /// For each of the [`RegionPieces`], the result of the only attempt to register it.
     pieces: Vec<OnceLock<Result<Registration, io::ErrorKind>>>,
 }
 
@@ -92,29 +96,32 @@ impl ProtectionDomain {
         Self::new(&Arc::new(id))
     }
 
-    /// Whether the device was removed since the last call, for a domain of [`ProtectionDomain::at`].
+    /// Consumes the events of a domain that [`ProtectionDomain::at`] has created, and returns whether they report the
+    /// removal of its device. A removal is reported only once.
     pub(crate) fn take_removal(&self) -> bool {
         self.id.events().take_removal()
     }
 
-    /// Whether both belong to the same device.
+    /// Whether both domains belong to the same device.
     pub(crate) fn has_device_of(&self, other: &Self) -> bool {
         self.device() == other.device()
     }
 
-    /// Whether it belongs to the device that `id` was resolved to.
+    /// Whether the domain belongs to the device that `id` was resolved to.
     pub(crate) fn is_of(&self, id: &CmId) -> bool {
         self.device() == device_of(id)
     }
 
+    /// Returns the name of the device, such as `mlx5_0`.
     pub(crate) fn device_name(&self) -> String {
         // SAFETY: the pointer must be valid. The domain keeps the device open.
         let description = unsafe { (*self.device()).device };
         // SAFETY: the pointer must be valid. The description exists as long as the device is open.
         let device = unsafe { &*description };
         // `c_char` is signed on x86-64, and unsigned on arm64.
-        let name = device.name.iter().map(|letter| letter.to_ne_bytes()[0]).take_while(|letter| *letter != 0);
-        String::from_utf8_lossy(&name.collect::<Vec<u8>>()).into_owned()
+        let bytes = device.name.iter().map(|letter| letter.to_ne_bytes()[0]);
+        let name: Vec<u8> = bytes.take_while(|byte| *byte != 0).collect();
+        String::from_utf8_lossy(&name).into_owned()
     }
 
     /// Records the memory that most transfers use. It must stay mapped as long as the domain is used.
@@ -131,35 +138,56 @@ impl ProtectionDomain {
     /// Registers all of the arena, with a thread for each processor.
     pub(crate) fn register_arena(&self) -> Result<(), VerbsError> {
         let Some(arena) = self.arena.get() else { return Ok(()) };
-        let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let register_from = |first| {
-            (first..arena.pieces.len())
-                .step_by(threads)
-                .try_for_each(|index| self.piece(arena, index).map(drop))
-        };
-        std::thread::scope(|scope| {
-            for first in 1..threads.min(arena.pieces.len()) {
-                // The loop below registers the pieces of a thread that does not start.
-                let _started = std::thread::Builder::new().spawn_scoped(scope, move || register_from(first));
+        let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
+
+        let registered: Result<(), io::ErrorKind> = std::thread::scope(|scope| {
+            for share in 1..thread_count.min(arena.pieces.len()) {
+                let _started = std::thread::Builder::new()
+                    .spawn_scoped(scope, move || self.register_share(arena, share, thread_count));
             }
-            (0..threads).try_for_each(register_from)
-        })
-        .map_err(|kind| VerbsError::Registration { len: arena.addresses.len(), source: kind.into() })
+            // This thread registers the first share, and that of any thread that has not started. For the other shares
+            // it finds the results of their threads.
+            for share in 0..thread_count {
+                self.register_share(arena, share, thread_count)?;
+            }
+            Ok(())
+        });
+        registered
+            .map_err(|kind| VerbsError::Registration { len: arena.addresses.len(), source: kind.into() })
     }
 
-    fn piece<'a>(&self, arena: &'a RegisteredArena, index: usize) -> Result<&'a Registration, io::ErrorKind> {
+    /// Registers one of `share_count` shares of the arena: every `share_count`th piece, from the index `share` on.
+    fn register_share(
+        &self,
+        arena: &RegisteredArena,
+        share: usize,
+        share_count: usize,
+    ) -> Result<(), io::ErrorKind> {
+        for index in (share..arena.pieces.len()).step_by(share_count) {
+            self.register_piece(arena, index)?;
+        }
+        Ok(())
+    }
+
+    /// Registers a piece of the arena at the first call, and returns the result of that attempt at every call.
+    fn register_piece<'a>(
+        &self,
+        arena: &'a RegisteredArena,
+        index: usize,
+    ) -> Result<&'a Registration, io::ErrorKind> {
         let piece = arena.pieces[index].get_or_init(|| {
             let offsets = RegionPieces { len_bytes: arena.addresses.len() }.range(index);
             let start = arena.addresses.start + offsets.start;
             // SAFETY: `Registration::new` needs valid memory that nothing else accesses while the device uses it. Only
             // transfers use the key, and their callers guarantee that for the part that they use. The domain drops its
             // arena before itself.
-            unsafe { Registration::new(self, start as u64, offsets.len(), arena.access) }
-                .map_err(|error| error.kind())
+            let registration = unsafe { Registration::new(self, start as u64, offsets.len(), arena.access) };
+            registration.map_err(|error| error.kind())
         });
         piece.as_ref().map_err(|kind| *kind)
     }
 
+    /// Returns the region for a block in the arena; `None` if the block lies elsewhere, or its piece cannot be registered.
     fn arena_region(&self, memory: NonNull<[u8]>) -> Option<&sys::ibv_mr> {
         let arena = self.arena.get()?;
         let start = memory.addr().get();
@@ -167,7 +195,8 @@ impl ProtectionDomain {
             return None;
         }
         let index = RegionPieces::index_of(start - arena.addresses.start);
-        self.piece(arena, index).ok().map(Registration::region)
+        let registration = self.register_piece(arena, index).ok()?;
+        Some(registration.region())
     }
 
     /// Returns the device's key for a block in the arena.
@@ -233,6 +262,8 @@ unsafe impl Send for Registration {}
 unsafe impl Sync for Registration {}
 
 impl Registration {
+    /// Registers `len` bytes by their address.
+    ///
     /// # Safety
     /// As for [`MemoryRegion::register`]; and the domain outlives it.
     unsafe fn new(domain: &ProtectionDomain, address: u64, len: usize, access: Access) -> io::Result<Self> {
@@ -243,8 +274,24 @@ impl Registration {
         })
     }
 
-    /// Registers memory with relaxed ordering, without which a device reaches a fraction of the bandwidth of many PCI
-    /// Express hierarchies. Completions stay ordered after the data. Libraries before rdma-core 28 refuse the flag.
+    /// Lets peers write to `len` bytes of a GPU at `address`, which `dmabuf` refers to.
+    ///
+    /// # Safety
+    /// As for [`MemoryRegion::register_gpu`]; and the domain outlives the registration.
+    unsafe fn of_dmabuf(
+        domain: &ProtectionDomain,
+        address: u64,
+        len: usize,
+        dmabuf: BorrowedFd<'_>,
+    ) -> io::Result<Self> {
+        let fd = dmabuf.as_raw_fd();
+        Self::with_flags(Access::PeerWrites, |allowed| {
+            // SAFETY: `ibv_reg_dmabuf_mr` needs an existing domain, and verifies the descriptor and the range.
+            unsafe { sys::ibv_reg_dmabuf_mr(domain.raw(), 0, len, address, fd, allowed.cast_signed()) }
+        })
+    }
+
+    /// Calls `register` with the library's flags for `access`.
     fn with_flags(access: Access, register: impl Fn(u32) -> *mut sys::ibv_mr) -> io::Result<Self> {
         let peer_writes = flags::IBV_ACCESS_LOCAL_WRITE | flags::IBV_ACCESS_REMOTE_WRITE;
         let allowed = match access {
@@ -255,9 +302,19 @@ impl Registration {
             Access::PeerReadsAndWrites => peer_writes | flags::IBV_ACCESS_REMOTE_READ,
         };
         count_registration();
-        let region = NonNull::new(register((allowed | flags::IBV_ACCESS_RELAXED_ORDERING).0))
-            .or_else(|| NonNull::new(register(allowed.0)));
-        region.map(|region| Self { region, access }).ok_or_else(io::Error::last_os_error)
+
+        // Without relaxed ordering, a device reaches a fraction of the bandwidth of many PCI Express hierarchies.
+        // Completions stay ordered after the data.
+        let with_relaxed_ordering = allowed | flags::IBV_ACCESS_RELAXED_ORDERING;
+        let mut region = register(with_relaxed_ordering.0);
+        if region.is_null() {
+            // Libraries before rdma-core 28 refuse that flag.
+            region = register(allowed.0);
+        }
+        match NonNull::new(region) {
+            Some(region) => Ok(Self { region, access }),
+            None => Err(io::Error::last_os_error()),
+        }
     }
 
     fn region(&self) -> &sys::ibv_mr {
@@ -285,7 +342,7 @@ impl Drop for Registration {
                 return;
             }
             // A device that has failed may be reset meanwhile.
-            std::thread::sleep(Duration::from_millis(DEREGISTER_PAUSE_MS));
+            std::thread::sleep(DEREGISTER_PAUSE);
         }
         // The memory is about to be reused, and a device could still write there.
         std::process::abort();
@@ -309,7 +366,8 @@ impl MemoryRegion {
         memory: NonNull<[u8]>,
         access: Access,
     ) -> Result<Self, VerbsError> {
-        let (address, len) = (memory.addr().get() as u64, memory.len());
+        let address = memory.addr().get() as u64;
+        let len = memory.len();
         // SAFETY: `Registration::new` needs valid memory, which the caller guarantees, and a domain that outlives it,
         // which the region keeps.
         let registration = unsafe { Registration::new(domain, address, len, access) };
@@ -320,7 +378,7 @@ impl MemoryRegion {
     /// Lets peers write to memory of a GPU: through its dma-buf, or else by its address, which needs the kernel module
     /// nvidia-peermem.
     ///
-    /// *Errors*: the system's error for the address.
+    /// *Errors*: the system's error for the attempt by address.
     ///
     /// # Safety
     /// The memory stays allocated as long as the region exists. `dmabuf` refers to exactly this memory.
@@ -330,18 +388,19 @@ impl MemoryRegion {
         len: usize,
         dmabuf: Option<BorrowedFd<'_>>,
     ) -> io::Result<Self> {
-        let by_dmabuf = dmabuf.and_then(|dmabuf| {
-            let register = |allowed: u32| {
-                let (fd, allowed) = (dmabuf.as_raw_fd(), allowed.cast_signed());
-                // SAFETY: `ibv_reg_dmabuf_mr` needs an existing domain, and verifies the descriptor and the range.
-                unsafe { sys::ibv_reg_dmabuf_mr(domain.raw(), 0, len, address, fd, allowed) }
-            };
-            Registration::with_flags(Access::PeerWrites, register).ok()
-        });
+        if let Some(dmabuf) = dmabuf {
+            // SAFETY: `of_dmabuf` needs allocated memory with its descriptor, which the caller guarantees, and a domain
+            // that outlives it, which the region keeps.
+            let by_dmabuf = unsafe { Registration::of_dmabuf(domain, address, len, dmabuf) };
+            if let Ok(registration) = by_dmabuf {
+                return Ok(Self { registration, _domain: Arc::clone(domain) });
+            }
+        }
+
         // SAFETY: `Registration::new` needs valid memory, which the caller guarantees, and a domain that outlives it,
         // which the region keeps.
-        let by_address = || unsafe { Registration::new(domain, address, len, Access::PeerWrites) };
-        Ok(Self { registration: by_dmabuf.map_or_else(by_address, Ok)?, _domain: Arc::clone(domain) })
+        let registration = unsafe { Registration::new(domain, address, len, Access::PeerWrites) }?;
+        Ok(Self { registration, _domain: Arc::clone(domain) })
     }
 
     /// Returns the key for the local device.

@@ -24,7 +24,9 @@ unsafe impl Sync for MessageMemory {}
 /// Memory for one message. Only its owner accesses it; while the device uses it, that is the queue pair.
 pub(crate) struct Message {
     shared: Arc<MessageMemory>,
+    /// Position of this message among those in the shared memory.
     index: usize,
+    /// Length of the content in bytes.
     len: usize,
 }
 
@@ -40,6 +42,7 @@ impl Message {
         // SAFETY: `register` needs valid memory that nothing else accesses while the device writes. The vector is never
         // resized and outlives the region, and each part is accessed by its owner only.
         let region = unsafe { MemoryRegion::register(domain, whole, Access::Write) }?;
+
         let shared = Arc::new(MessageMemory { region, start: whole.cast(), message_bytes, _memory: memory });
         Ok((0..count).map(|index| Self { shared: Arc::clone(&shared), index, len: 0 }).collect())
     }
@@ -51,24 +54,34 @@ impl Message {
         unsafe { std::slice::from_raw_parts(self.start().as_ptr(), self.len) }
     }
 
-    /// Replaces the content by `bytes` without their first `skip`, as far as they fit into `limit`. Returns the number
-    /// of copied bytes.
-    pub(crate) fn fill(&mut self, bytes: &[IoSlice<'_>], mut skip: usize, limit: usize) -> usize {
-        let limit = limit.min(self.capacity());
-        // SAFETY: `from_raw_parts_mut` needs `limit` initialised bytes without another reference. The message has at
+    /// Replaces the content by the bytes of `slices` after the first `skip_bytes`. It copies at most `limit_bytes`, and at
+    /// most its capacity. Returns the number of copied bytes.
+    pub(crate) fn fill(
+        &mut self,
+        slices: &[IoSlice<'_>],
+        mut skip_bytes: usize,
+        limit_bytes: usize,
+    ) -> usize {
+        let limit_bytes = limit_bytes.min(self.capacity());
+        // SAFETY: `from_raw_parts_mut` needs `limit_bytes` initialised bytes without another reference. The message has at
         // least as many, all of it is initialised, and `self` is its only owner.
-        let target = unsafe { std::slice::from_raw_parts_mut(self.start().as_ptr(), limit) };
+        let target = unsafe { std::slice::from_raw_parts_mut(self.start().as_ptr(), limit_bytes) };
+
         self.len = 0;
-        for piece in bytes {
-            let skipped = skip.min(piece.len());
-            skip -= skipped;
-            let taken = (piece.len() - skipped).min(target.len() - self.len);
-            target[self.len..self.len + taken].copy_from_slice(&piece[skipped..skipped + taken]);
-            self.len += taken;
+        for slice in slices {
+            let skipped_bytes = skip_bytes.min(slice.len());
+            skip_bytes -= skipped_bytes;
+
+            let source = &slice[skipped_bytes..];
+            let free_space = &mut target[self.len..];
+            let copied_bytes = source.len().min(free_space.len());
+            free_space[..copied_bytes].copy_from_slice(&source[..copied_bytes]);
+            self.len += copied_bytes;
         }
         self.len
     }
 
+    /// Returns the length of the longest content in bytes.
     pub(super) fn capacity(&self) -> usize {
         self.shared.message_bytes
     }
@@ -78,11 +91,13 @@ impl Message {
         self.len = len.min(self.capacity());
     }
 
+    /// Returns the address of the message's first byte.
     pub(super) fn start(&self) -> NonNull<u8> {
         // SAFETY: `add` needs an offset within the allocation. The index is below the number of messages in it.
         unsafe { self.shared.start.add(self.index * self.shared.message_bytes) }
     }
 
+    /// Returns the key with which the local device accesses the message.
     pub(super) fn local_key(&self) -> u32 {
         self.shared.region.local_key()
     }

@@ -69,13 +69,15 @@ impl VerbsError {
         !matches!(self, Self::Call { .. } | Self::Registration { .. })
     }
 
-    fn last(call: &'static str) -> Self {
+    /// Returns the error of a function that has just failed and set `errno`.
+    fn from_errno(call: &'static str) -> Self {
         Self::of(call, io::Error::last_os_error())
     }
 
-    /// Every function of the binding fails with `EOPNOTSUPP` if the library was not found.
+    /// Returns the error of a function that has failed with the system's error `source`.
     fn of(call: &'static str, source: io::Error) -> Self {
         match source.raw_os_error() {
+            // Every function of the binding fails in this way if the library was not found.
             Some(libc::EOPNOTSUPP) => Self::NotInstalled,
             _ => Self::Call { call, source },
         }
@@ -86,8 +88,13 @@ impl VerbsError {
 ///
 /// *Source*: `Documentation/ABI/stable/sysfs-class-infiniband` of the kernel.
 pub(crate) fn find_device() -> Result<(), VerbsError> {
-    let devices = std::fs::read_dir("/sys/class/infiniband");
-    if devices.is_ok_and(|mut devices| devices.next().is_some()) { Ok(()) } else { Err(VerbsError::NoDevice) }
+    let Ok(mut devices) = std::fs::read_dir("/sys/class/infiniband") else {
+        return Err(VerbsError::NoDevice);
+    };
+    match devices.next() {
+        Some(_) => Ok(()),
+        None => Err(VerbsError::NoDevice),
+    }
 }
 
 /// Makes the library close each removed device as soon as it has no ids, because some drivers wait for that. The
@@ -111,12 +118,12 @@ impl From<VerbsError> for io::Error {
 
 /// Converts the result of a function that returns an object, or null and sets `errno`.
 fn check_pointer<T>(call: &'static str, object: *mut T) -> Result<NonNull<T>, VerbsError> {
-    NonNull::new(object).ok_or_else(|| VerbsError::last(call))
+    NonNull::new(object).ok_or_else(|| VerbsError::from_errno(call))
 }
 
 /// Converts the result of a function that returns -1 and sets `errno`.
 fn check_errno(call: &'static str, answer: libc::c_int) -> Result<(), VerbsError> {
-    if answer == 0 { Ok(()) } else { Err(VerbsError::last(call)) }
+    if answer == 0 { Ok(()) } else { Err(VerbsError::from_errno(call)) }
 }
 
 /// Converts the result of a function that returns the error itself.

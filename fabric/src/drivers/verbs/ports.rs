@@ -34,8 +34,22 @@ pub(crate) struct RdmaPort {
     pub(crate) link_layer: LinkLayer,
     /// `None` while the link is down.
     pub(crate) rate_gbit_per_s: Option<u32>,
-    /// The addresses of its network interfaces, without link-local ones, each with the length of its subnet's prefix.
-    pub(crate) ip_addresses: Vec<(IpAddr, u8)>,
+    /// The addresses of the port's network interfaces, without link-local ones.
+    pub(crate) ip_addresses: Vec<InterfaceAddress>,
+}
+
+/// An IP address of a network interface.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct InterfaceAddress {
+    pub(crate) ip: IpAddr,
+    /// The length of the subnet's prefix.
+    pub(crate) prefix_bits: u8,
+}
+
+/// The ports of this host, as they were read last.
+struct CachedPorts {
+    read_at: Instant,
+    ports: Arc<[RdmaPort]>,
 }
 
 /// The kind of network at a port.
@@ -52,20 +66,27 @@ pub(crate) enum LinkLayer {
 impl RdmaPort {
     /// Returns the ports of this host in the order of the PCI bus. Hosts of one model thus list their rails in one order.
     pub(crate) fn all() -> Arc<[Self]> {
-        static LAST_READ: Mutex<Option<(Instant, Arc<[RdmaPort]>)>> = Mutex::new(None);
-        let mut last_read = LAST_READ.lock();
-        match &*last_read {
-            Some((read_at, ports)) if read_at.elapsed() < PORTS_AGE_MAX => Arc::clone(ports),
-            _ => Arc::clone(&last_read.insert((Instant::now(), read_ports().into())).1),
+        static CACHE: Mutex<Option<CachedPorts>> = Mutex::new(None);
+        let mut cache = CACHE.lock();
+        if let Some(cached) = &*cache
+            && cached.read_at.elapsed() < PORTS_AGE_MAX
+        {
+            return Arc::clone(&cached.ports);
         }
+
+        let read_at = Instant::now();
+        let ports: Arc<[Self]> = read_ports().into();
+        *cache = Some(CachedPorts { read_at, ports: Arc::clone(&ports) });
+        ports
     }
 
     /// Returns the port that has an IP address or a GID.
     pub(crate) fn with_address(address: IpAddr) -> Option<Self> {
-        let has_address = |port: &&Self| {
-            port.gid() == Some(address) || port.ip_addresses.iter().any(|(own, _)| *own == address)
-        };
-        Self::all().iter().find(has_address).cloned()
+        Self::all().iter().find(|port| port.has_address(address)).cloned()
+    }
+
+    fn has_address(&self, address: IpAddr) -> bool {
+        self.gid() == Some(address) || self.ip_addresses.iter().any(|own| own.ip == address)
     }
 
     /// Returns the GID of an InfiniBand port.
@@ -77,16 +98,14 @@ impl RdmaPort {
     }
 }
 
+/// Reads the ports of all usable devices from sysfs.
 fn read_ports() -> Vec<RdmaPort> {
-    let mut devices = entries(Path::new("/sys/class/infiniband"));
-    let forbidden_names = find_forbidden_devices();
-    // If all are forbidden, an attempt to connect reports the cause.
-    if forbidden_names.len() < devices.len() {
-        devices.retain(|device| !forbidden_names.contains(&name_of(device)));
+    let devices = find_usable_devices();
+    if devices.is_empty() {
+        return Vec::new();
     }
-    devices.sort_by_cached_key(|device| canonicalize(device.join("device")).map(|path| name_of(&path)).ok());
-    let interfaces =
-        if devices.is_empty() { Vec::new() } else { if_addrs::get_if_addrs().unwrap_or_default() };
+
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let mut ports = Vec::new();
     for device in devices {
         let device_name = name_of(&device);
@@ -104,22 +123,39 @@ fn read_ports() -> Vec<RdmaPort> {
     ports
 }
 
+/// Returns the sysfs folders of the devices that this process may open, in the order of the PCI bus.
+fn find_usable_devices() -> Vec<PathBuf> {
+    let mut devices = entries(Path::new("/sys/class/infiniband"));
+    let forbidden_names = find_forbidden_devices();
+    // If all are forbidden, they are kept, so that an attempt to connect reports the cause.
+    if forbidden_names.len() < devices.len() {
+        devices.retain(|device| !forbidden_names.contains(&name_of(device)));
+    }
+    devices.sort_by_cached_key(|device| pci_address_of(device));
+    devices
+}
+
+/// Returns the address of a device on the PCI bus, such as `0000:3b:00.0`.
+fn pci_address_of(device: &Path) -> Option<String> {
+    let pci_folder = canonicalize(device.join("device")).ok()?;
+    Some(name_of(&pci_folder))
+}
+
 /// Returns the names of the devices that this process may not open. A pod sees all devices of its host in sysfs, and may
 /// have been given only some.
 fn find_forbidden_devices() -> Vec<String> {
     let mut names = Vec::new();
     for entry in entries(Path::new("/sys/class/infiniband_verbs")) {
         let device_file = Path::new("/dev/infiniband").join(name_of(&entry));
-        let opened = File::options().read(true).write(true).open(device_file);
-        if opened
-            .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied))
-        {
+        let Err(error) = File::options().read(true).write(true).open(device_file) else { continue };
+        if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) {
             names.push(read_line(&entry.join("ibdev")));
         }
     }
     names
 }
 
+/// Reads the kind of network at a port. An InfiniBand port without a readable GID or partition key counts as Ethernet.
 fn read_link_layer(device: &Path, port: &Path) -> LinkLayer {
     if canonicalize(device.join("device/driver")).is_ok_and(|driver| driver.ends_with("efa")) {
         return LinkLayer::Efa;
@@ -133,16 +169,25 @@ fn read_link_layer(device: &Path, port: &Path) -> LinkLayer {
     LinkLayer::Ethernet
 }
 
-/// Returns the key of the first partition in which a port is a full member, or else its first key. In a cloud, a port is
-/// often a limited member of the default partition, and a full member of its tenant's.
+/// Returns the key of the partition that the connections of an InfiniBand port use.
 fn choose_partition_key(port: &Path) -> Option<u16> {
-    let chosen_index = std::env::var(PARTITION_VARIABLE).ok().and_then(|text| text.parse().ok());
-    if let Some(key) = chosen_index.and_then(|index| read_partition_key(port, index)) {
+    if let Ok(text) = std::env::var(PARTITION_VARIABLE)
+        && let Ok(chosen_index) = text.parse()
+        && let Some(key) = read_partition_key(port, chosen_index)
+    {
         return Some(key);
     }
-    let mut keys = (0..PARTITION_KEYS_MAX).map_while(|index| read_partition_key(port, index));
-    // An unused entry is 0x0000 or 0x8000.
-    keys.find(|key| *key > FULL_MEMBERSHIP).or_else(|| read_partition_key(port, 0))
+
+    // In a cloud, a port is often a limited member of the default partition, and a full member of its tenant's.
+    for index in 0..PARTITION_KEYS_MAX {
+        let Some(key) = read_partition_key(port, index) else { break };
+        // An unused entry is 0x0000 or 0x8000, so the bit alone is not enough.
+        let is_full_member = key > FULL_MEMBERSHIP;
+        if is_full_member {
+            return Some(key);
+        }
+    }
+    read_partition_key(port, 0)
 }
 
 fn read_partition_key(port: &Path, index: usize) -> Option<u16> {
@@ -150,42 +195,57 @@ fn read_partition_key(port: &Path, index: usize) -> Option<u16> {
     u16::from_str_radix(line.trim_start_matches("0x"), 16).ok()
 }
 
-/// Parses a line such as `400 Gb/sec (4X NDR)`. A port that waits for its subnet manager is not down.
+/// Returns the rate of a port in whole Gbit/s; `None` if its link is down. A port that waits for its subnet manager is not
+/// down.
 fn read_rate(port: &Path) -> Option<u32> {
     if read_line(&port.join("state")).ends_with("DOWN") {
         return None;
     }
-    read_line(&port.join("rate")).split([' ', '.']).next()?.parse().ok()
+    // The line is, for example, `400 Gb/sec (4X NDR)` or `2.5 Gb/sec (1X SDR)`.
+    let line = read_line(&port.join("rate"));
+    let whole_number = line.split([' ', '.']).next()?;
+    whole_number.parse().ok()
 }
 
 /// Returns the addresses of the network interfaces of a port: those of its PCI function, as with IPoIB, and those that its
 /// RoCE addresses belong to, which may be VLANs or bonds.
-fn ip_addresses_of(device: &Path, port: &Path, interfaces: &[Interface]) -> Vec<(IpAddr, u8)> {
-    let mut names: Vec<String> =
-        entries(&device.join("device/net")).iter().map(|path| name_of(path)).collect();
-    names.extend((0..GIDS_MAX).map(|index| read_line(&port.join(format!("gid_attrs/ndevs/{index}")))));
-    let own =
-        interfaces.iter().filter(|interface| names.contains(&interface.name) && !interface.is_link_local());
-    own.map(|interface| match &interface.addr {
-        IfAddr::V4(address) => (interface.ip(), address.prefixlen),
-        IfAddr::V6(address) => (interface.ip(), address.prefixlen),
-    })
-    .collect()
+fn ip_addresses_of(device: &Path, port: &Path, interfaces: &[Interface]) -> Vec<InterfaceAddress> {
+    let mut interface_names = Vec::new();
+    for folder in entries(&device.join("device/net")) {
+        interface_names.push(name_of(&folder));
+    }
+    for index in 0..GIDS_MAX {
+        interface_names.push(read_line(&port.join(format!("gid_attrs/ndevs/{index}"))));
+    }
+
+    let mut addresses = Vec::new();
+    for interface in interfaces {
+        if !interface_names.contains(&interface.name) || interface.is_link_local() {
+            continue;
+        }
+        let prefix_bits = match &interface.addr {
+            IfAddr::V4(address) => address.prefixlen,
+            IfAddr::V6(address) => address.prefixlen,
+        };
+        addresses.push(InterfaceAddress { ip: interface.ip(), prefix_bits });
+    }
+    addresses
 }
 
-/// Returns the entries of a folder in the order of their names.
+/// Returns the readable entries of a folder in the order of their names.
 fn entries(folder: &Path) -> Vec<PathBuf> {
-    let mut paths: Vec<_> =
-        read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+    let Ok(listing) = read_dir(folder) else { return Vec::new() };
+    let mut paths: Vec<PathBuf> = listing.flatten().map(|entry| entry.path()).collect();
     paths.sort();
     paths
 }
 
+/// Returns the last part of a path.
 fn name_of(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Returns an empty text for a file that is missing or has no value.
+/// Returns the trimmed text of a file. It is empty for a file that is missing or has no value.
 fn read_line(path: &Path) -> String {
     read_to_string(path).unwrap_or_default().trim().to_owned()
 }

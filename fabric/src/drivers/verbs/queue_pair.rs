@@ -7,7 +7,7 @@ use std::ptr::{NonNull, null_mut};
 use std::sync::{Arc, Weak};
 
 use hearth_proto::frame::RemoteMemory;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rdma_mummy_sys as sys;
 use sys::{
     ibv_send_flags as flags, ibv_wc_flags as wc_flags, ibv_wc_status as wc_status, ibv_wr_opcode as opcode,
@@ -36,19 +36,19 @@ pub(crate) enum WorkError {
     Other(u32),
 }
 
-/// A transfer to or from the peer's memory. If it has a region of its own, this is dropped before the memory, which
-/// `done` owns. `done` is called with the result.
+/// A transfer to or from the peer's memory.
 pub(crate) struct Transfer {
-    _region: Option<MemoryRegion>,
-    done: Box<dyn FnOnce(Result<(), WorkError>) + Send>,
+    /// A region that was registered for this transfer alone. It is the first field, so that it is dropped before the memory.
+    region: Option<MemoryRegion>,
+    /// Takes the result. It owns the memory of the transfer.
+    on_done: Box<dyn FnOnce(Result<(), WorkError>) + Send>,
 }
 
 impl Transfer {
     /// Releases the memory and reports the result.
     pub(crate) fn end(self, result: Result<(), WorkError>) {
-        let Self { _region: region, done } = self;
-        drop(region);
-        done(result);
+        drop(self.region);
+        (self.on_done)(result);
     }
 }
 
@@ -66,7 +66,13 @@ pub(crate) enum WorkRequest {
 
 /// Whether the driver accepted a transfer. If it did not, the connection is unusable.
 #[must_use]
-pub(crate) struct PostOutcome(pub(crate) Result<(), VerbsError>);
+pub(crate) struct PostOutcome(Result<(), VerbsError>);
+
+impl PostOutcome {
+    pub(crate) fn is_refused(&self) -> bool {
+        self.0.is_err()
+    }
+}
 
 /// The end of a work request.
 pub(crate) struct WorkCompletion {
@@ -79,8 +85,8 @@ pub(crate) struct WorkCompletion {
 /// Work requests that the device has, by their ids.
 #[derive(Default)]
 struct PostedRequests {
-    next: u64,
-    works: HashMap<u64, WorkRequest>,
+    next_id: u64,
+    by_id: HashMap<u64, WorkRequest>,
 }
 
 /// Limits for the work requests of a queue pair.
@@ -146,6 +152,7 @@ impl QueuePair {
         Ok(Self { posted: Mutex::default(), withheld: Arc::default(), completions, domain, id })
     }
 
+    /// Returns the list of memory that is kept until this queue pair was destroyed.
     pub(crate) fn withheld_memory(&self) -> WithheldMemory {
         WithheldMemory(Arc::downgrade(&self.withheld))
     }
@@ -173,66 +180,56 @@ impl QueuePair {
         self.id.disconnect();
     }
 
-    fn posted(&self) -> MutexGuard<'_, PostedRequests> {
-        // No other thread can leave the table in an invalid state by a panic.
-        self.posted.lock()
-    }
-
     /// Whether the device has work requests other than receives.
     pub(crate) fn is_sending(&self) -> bool {
-        self.posted().works.values().any(|work| !matches!(work, WorkRequest::Receive(_)))
+        self.posted.lock().by_id.values().any(|work| !matches!(work, WorkRequest::Receive(_)))
     }
 
-    /// Keeps `work` until its completion, and passes its id to `post`.
+    /// Keeps `work` until its completion. `post` passes the request to the driver, under the id that it is given.
     fn post(
         &self,
         work: WorkRequest,
         post: impl FnOnce(u64) -> Result<(), VerbsError>,
     ) -> Result<(), VerbsError> {
-        let mut posted = self.posted();
-        let number = posted.next;
-        posted.next += 1;
-        posted.works.insert(number, work);
+        // The work is recorded first, because another thread may take its completion before `post` has returned.
+        let mut posted = self.posted.lock();
+        let request_id = posted.next_id;
+        posted.next_id += 1;
+        posted.by_id.insert(request_id, work);
         drop(posted);
-        // A request that was not posted is dropped outside the lock.
-        post(number).inspect_err(|_| drop(self.posted().works.remove(&number)))
+
+        let result = post(request_id);
+        if result.is_err() {
+            // A refused request gets no completion.
+            self.posted.lock().by_id.remove(&request_id);
+        }
+        result
     }
 
     /// Receives the next message into `message`.
     pub(crate) fn receive(&self, message: Message) -> Result<(), VerbsError> {
-        let mut piece = piece(message.start(), message.capacity(), message.local_key());
-        self.post(WorkRequest::Receive(message), |number| {
+        let mut local = local_memory(message.start(), message.capacity(), message.local_key());
+        self.post(WorkRequest::Receive(message), |request_id| {
             let mut request =
-                sys::ibv_recv_wr { wr_id: number, next: null_mut(), sg_list: &raw mut piece, num_sge: 1 };
-            let mut failed = null_mut();
-            let pair = self.raw();
+                sys::ibv_recv_wr { wr_id: request_id, next: null_mut(), sg_list: &raw mut local, num_sge: 1 };
+            let mut refused_request = null_mut();
             // SAFETY: `ibv_post_recv` needs an existing queue pair and memory that is valid until the completion.
             // `posted` keeps the message until then. The request itself is read before the call returns.
-            check_code("ibv_post_recv", unsafe {
-                sys::ibv_post_recv(pair, &raw mut request, &raw mut failed)
-            })
+            let answer =
+                unsafe { sys::ibv_post_recv(self.raw(), &raw mut request, &raw mut refused_request) };
+            check_code("ibv_post_recv", answer)
         })
     }
 
-    /// Sends a message with a number.
+    /// Sends a message with a number, which the verbs call immediate data.
     pub(crate) fn send(&self, message: Message, immediate: u32) -> Result<(), VerbsError> {
-        let piece = piece(message.start(), message.as_slice().len(), message.local_key());
-        self.post_send(
-            WorkRequest::Send(message),
-            opcode::IBV_WR_SEND_WITH_IMM,
-            Some(piece),
-            SendArgument::Immediate(immediate),
-        )
+        let local = local_memory(message.start(), message.as_slice().len(), message.local_key());
+        self.post_send(WorkRequest::Send(message), Some(local), SendOperation::Send { immediate })
     }
 
     /// Sends a number without a message.
-    pub(crate) fn signal(&self, number: u32) -> Result<(), VerbsError> {
-        self.post_send(
-            WorkRequest::Signal,
-            opcode::IBV_WR_SEND_WITH_IMM,
-            None,
-            SendArgument::Immediate(number),
-        )
+    pub(crate) fn signal(&self, immediate: u32) -> Result<(), VerbsError> {
+        self.post_send(WorkRequest::Signal, None, SendOperation::Send { immediate })
     }
 
     /// Writes `payload` to the peer's memory. Messages that are sent later arrive later. `on_done` receives the payload
@@ -245,22 +242,19 @@ impl QueuePair {
         remote: RemoteMemory,
         on_done: impl FnOnce(P) + Send + 'static,
     ) -> Result<PostOutcome, P> {
+        // The box keeps the bytes at their address while the payload is moved.
         let payload = Box::new(payload);
         let memory = NonNull::from((*payload).as_ref());
         // SAFETY: `register_memory` needs valid memory that does not change during the transfer. The payload stays in
         // its box until the region was dropped.
-        let Ok((region, key)) = (unsafe { self.register_memory(memory, Access::Read) }) else {
-            return Err(*payload);
-        };
-        let piece = piece(memory.cast(), memory.len(), key);
-        let work =
-            WorkRequest::Transfer(Transfer { _region: region, done: Box::new(move |_| on_done(*payload)) });
-        Ok(PostOutcome(self.post_send(
-            work,
-            opcode::IBV_WR_RDMA_WRITE,
-            Some(piece),
-            SendArgument::Remote(remote),
-        )))
+        let registered = unsafe { self.register_memory(memory, Access::Read) };
+        let Ok(LocalAccess { key, region }) = registered else { return Err(*payload) };
+
+        let local = local_memory(memory.cast(), memory.len(), key);
+        let transfer = Transfer { region, on_done: Box::new(move |_| on_done(*payload)) };
+        let posted =
+            self.post_send(WorkRequest::Transfer(transfer), Some(local), SendOperation::Write(remote));
+        Ok(PostOutcome(posted))
     }
 
     /// Fills `slot` from the peer's memory and passes it to `on_done`.
@@ -272,22 +266,19 @@ impl QueuePair {
         remote: RemoteMemory,
         on_done: impl FnOnce(S, Result<(), WorkError>) + Send + 'static,
     ) -> Result<PostOutcome, S> {
+        // The box keeps the bytes at their address while the slot is moved.
         let mut slot = Box::new(slot);
         let memory = NonNull::from((*slot).as_mut());
         // SAFETY: `register_memory` needs valid memory that nothing else accesses during the transfer. The slot stays
         // in its box until the region was dropped.
-        let Ok((region, key)) = (unsafe { self.register_memory(memory, Access::Write) }) else {
-            return Err(*slot);
-        };
-        let piece = piece(memory.cast(), memory.len(), key);
-        let done = Box::new(move |result| on_done(*slot, result));
-        let work = WorkRequest::Transfer(Transfer { _region: region, done });
-        Ok(PostOutcome(self.post_send(
-            work,
-            opcode::IBV_WR_RDMA_READ,
-            Some(piece),
-            SendArgument::Remote(remote),
-        )))
+        let registered = unsafe { self.register_memory(memory, Access::Write) };
+        let Ok(LocalAccess { key, region }) = registered else { return Err(*slot) };
+
+        let local = local_memory(memory.cast(), memory.len(), key);
+        let transfer = Transfer { region, on_done: Box::new(move |result| on_done(*slot, result)) };
+        let posted =
+            self.post_send(WorkRequest::Transfer(transfer), Some(local), SendOperation::Read(remote));
+        Ok(PostOutcome(posted))
     }
 
     /// Returns the device's key for the memory of one transfer: either the arena's key, or the key of a region
@@ -299,47 +290,52 @@ impl QueuePair {
         &self,
         memory: NonNull<[u8]>,
         access: Access,
-    ) -> Result<(Option<MemoryRegion>, u32), VerbsError> {
+    ) -> Result<LocalAccess, VerbsError> {
         if let Some(key) = self.domain.arena_key(memory) {
-            return Ok((None, key));
+            return Ok(LocalAccess { key, region: None });
         }
         // SAFETY: the caller guarantees the conditions of `register`.
         let region = unsafe { MemoryRegion::register(&self.domain, memory, access) }?;
-        let key = region.local_key();
-        Ok((Some(region), key))
+        Ok(LocalAccess { key: region.local_key(), region: Some(region) })
     }
 
+    /// Posts a request to the send queue. `local` is the memory that `work` owns, if it has any.
     fn post_send(
         &self,
         work: WorkRequest,
-        opcode: opcode::Type,
-        mut piece: Option<sys::ibv_sge>,
-        argument: SendArgument,
+        mut local: Option<sys::ibv_sge>,
+        operation: SendOperation,
     ) -> Result<(), VerbsError> {
         // SAFETY: `zeroed` needs a type for which all zeros are valid. This structure consists of numbers and pointers.
         let mut request: sys::ibv_send_wr = unsafe { zeroed() };
-        request.opcode = opcode;
         request.send_flags = flags::IBV_SEND_SIGNALED.0;
-        if let Some(piece) = &mut piece {
-            (request.sg_list, request.num_sge) = (piece, 1);
+        if let Some(local) = &mut local {
+            request.sg_list = local;
+            request.num_sge = 1;
         }
-        match argument {
-            SendArgument::Immediate(number) => {
-                request.imm_data_invalidated_rkey_union.imm_data = number.to_be();
+        match operation {
+            SendOperation::Send { immediate } => {
+                request.opcode = opcode::IBV_WR_SEND_WITH_IMM;
+                request.imm_data_invalidated_rkey_union.imm_data = immediate.to_be();
             }
-            SendArgument::Remote(RemoteMemory { address, key }) => {
-                request.wr.rdma = sys::rdma_t { remote_addr: address, rkey: key };
+            SendOperation::Write(remote) => {
+                request.opcode = opcode::IBV_WR_RDMA_WRITE;
+                request.wr.rdma = sys::rdma_t { remote_addr: remote.address, rkey: remote.key };
+            }
+            SendOperation::Read(remote) => {
+                request.opcode = opcode::IBV_WR_RDMA_READ;
+                request.wr.rdma = sys::rdma_t { remote_addr: remote.address, rkey: remote.key };
             }
         }
-        self.post(work, |number| {
-            request.wr_id = number;
-            let mut failed = null_mut();
-            let pair = self.raw();
+
+        self.post(work, |request_id| {
+            request.wr_id = request_id;
+            let mut refused_request = null_mut();
             // SAFETY: `ibv_post_send` needs an existing queue pair and memory that is valid until the completion.
             // `posted` keeps the memory until then. The request itself is read before the call returns.
-            check_code("ibv_post_send", unsafe {
-                sys::ibv_post_send(pair, &raw mut request, &raw mut failed)
-            })
+            let answer =
+                unsafe { sys::ibv_post_send(self.raw(), &raw mut request, &raw mut refused_request) };
+            check_code("ibv_post_send", answer)
         })
     }
 
@@ -348,11 +344,12 @@ impl QueuePair {
         unsafe { self.id.raw.as_ref() }.qp
     }
 
-    /// Takes all available completions and requests a notification for the next one. Returns whether there were any.
-    pub(crate) fn poll_completions(&self, into: &mut Vec<WorkCompletion>) -> Result<bool, VerbsError> {
+    /// Takes all available completions and requests a notification for the next one. Returns their number.
+    pub(crate) fn poll_completions(&self, into: &mut Vec<WorkCompletion>) -> Result<usize, VerbsError> {
+        // The notification is requested first, so that a completion right after the poll is not missed.
         self.completions.request_notification()?;
         self.completions.poll(|completion| {
-            let Some(mut work) = self.posted().works.remove(&completion.wr_id) else { return };
+            let Some(mut work) = self.posted.lock().by_id.remove(&completion.wr_id) else { return };
             if let WorkRequest::Receive(message) = &mut work {
                 message.set_len(completion.byte_len as usize);
             }
@@ -366,17 +363,30 @@ impl QueuePair {
     }
 }
 
-/// Argument of a send request in addition to its memory.
-enum SendArgument {
-    Immediate(u32),
-    Remote(RemoteMemory),
+/// The key with which the local device accesses the memory of one transfer.
+struct LocalAccess {
+    key: u32,
+    /// The region that has the key; `None` for memory in the arena.
+    region: Option<MemoryRegion>,
 }
 
-fn piece(start: NonNull<u8>, len: usize, key: u32) -> sys::ibv_sge {
+/// What a request of the send queue does with its local memory.
+enum SendOperation {
+    /// Sends it as a message, with a number.
+    Send { immediate: u32 },
+    /// Writes it to the peer's memory.
+    Write(RemoteMemory),
+    /// Fills it from the peer's memory.
+    Read(RemoteMemory),
+}
+
+/// Describes `len` bytes of registered memory for a work request.
+fn local_memory(start: NonNull<u8>, len: usize, key: u32) -> sys::ibv_sge {
     let length = u32::try_from(len).expect("a payload is at most BLOCK_BYTES_MAX");
     sys::ibv_sge { addr: start.as_ptr() as u64, length, lkey: key }
 }
 
+/// Returns the number that came with a message, zero for other successful work, or the error.
 fn completion_result(completion: &sys::ibv_wc) -> Result<u32, WorkError> {
     match completion.status {
         wc_status::IBV_WC_SUCCESS if completion.wc_flags & wc_flags::IBV_WC_WITH_IMM.0 != 0 => {
