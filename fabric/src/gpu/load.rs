@@ -14,28 +14,29 @@
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 
 use super::memory::ScatterList;
-use super::planted_bugs::PlantedBug;
 use super::revocation::{InFlightCopy, WritePermission};
 use super::ring::{Ring, RingSlot};
 use super::upload_buffer::UploadBuffer;
-use super::waiter::{Waiter, spawn};
+use super::waiter::{EndEvent, Waiter, spawn};
 use crate::drivers::cuda::{Context, Direction, GpuError, Kernel, Launch, LaunchMemory, Stream};
 use crate::drivers::range_pool::{PoolRange, RangePool};
 use crate::shm::{LeasedBytes, StagingBuf};
 
 /// Maximum number of queued blocks for one GPU. It allows all blocks of two chains of maximum length.
 const QUEUED_BLOCKS_MAX: usize = 2 * CHAIN_BLOCKS_MAX;
-/// Queued blocks share the event of their end until they fill 1/N of the ring, where N is this value. Each event wakes three
-/// threads here and one in the node. Two batches fit into the ring, and take the bus 0.6 ms each by default.
+/// A batch is submitted when its blocks fill the ring's length divided by this value. Its blocks share one event, because each
+/// event wakes three threads here and one in the node. Two batches fit into the ring, and take the bus 0.6 ms each by default.
 const BATCH_DIVISOR: usize = 3;
 
 /// The memory in which a block has arrived. The block is at its start.
 pub(crate) enum ArrivedBlock {
     /// The arena of a node on this host.
     Leased(LeasedBytes),
+    /// The staging memory of the client.
     Staged(StagingBuf),
     /// The ring of the GPU, into which a node's RDMA device has written.
     InRing(RingSlot),
@@ -43,9 +44,12 @@ pub(crate) enum ArrivedBlock {
     Plain(Vec<u8>),
 }
 
-/// Takes the crc32 of the bytes that were placed. It is `None` if nothing was placed, because the engine has revoked its
-/// memory or the lease of the block has ended.
-pub(super) type OnPlaced = Box<dyn FnOnce(Result<Option<u32>, GpuError>) + Send>;
+/// The crc32 of the bytes that were placed. It is `None` if nothing was placed, because the engine has revoked its memory or
+/// the lease of the block has ended.
+pub(super) type PlaceResult = Result<Option<u32>, GpuError>;
+
+/// Takes the result of a job.
+pub(super) type OnPlaced = Box<dyn FnOnce(PlaceResult) + Send>;
 
 /// A block to place.
 pub(crate) struct LoadJob {
@@ -77,8 +81,10 @@ impl LoadJob {
     }
 }
 
-/// The queue of the thread, which ends after this was dropped and all jobs are done.
-pub(super) struct LoadQueue(SyncSender<LoadJob>);
+/// The queue of the thread that submits loads. The thread ends after this was dropped and all jobs are done.
+pub(super) struct LoadQueue {
+    jobs: SyncSender<LoadJob>,
+}
 
 impl LoadQueue {
     /// Starts the threads. `ring_bytes` are allocated for blocks that arrive on the host. The context must be current.
@@ -96,24 +102,28 @@ impl LoadQueue {
             upload_buffer: UploadBuffer::new(&ring, ordinal)?,
             ring,
             launch_memory: LaunchMemory::new(context)?,
-            waiter: Waiter::start(format!("gpu{ordinal}-loaded"), PlantedBug::LoadEndsBeforeKernel)?,
+            waiter: Waiter::start(format!("gpu{ordinal}-loaded"))?,
             needs_flush: context.needs_flush_of_peer_writes(),
             batch: Vec::new(),
             batch_bytes: 0,
         };
-        let ((queue, queued), context) = (sync_channel(QUEUED_BLOCKS_MAX), Arc::clone(context));
+
+        let (jobs, queued) = sync_channel(QUEUED_BLOCKS_MAX);
+        let context = Arc::clone(context);
         spawn(format!("gpu{ordinal}-load"), move || loader.run(&context, &queued))?;
-        Ok(Self(queue))
+        Ok(Self { jobs })
     }
 
     /// Queues a job behind all earlier ones, or returns it if too many are waiting.
     pub(super) fn push(&self, job: LoadJob) -> Option<LoadJob> {
-        let (TrySendError::Full(job) | TrySendError::Disconnected(job)) = self.0.try_send(job).err()?;
-        Some(job)
+        match self.jobs.try_send(job) {
+            Ok(()) => None,
+            Err(TrySendError::Full(job) | TrySendError::Disconnected(job)) => Some(job),
+        }
     }
 }
 
-/// The state of the thread. The streams are first, because dropping them waits for their work.
+/// The state of the thread that submits loads. The streams are first, because dropping them waits for their work.
 struct Loader {
     uploads: Stream,
     /// Apart from the uploads, so that the bus is busy while a kernel runs.
@@ -141,7 +151,15 @@ struct ReservedLoad {
     in_flight: Option<InFlightCopy>,
 }
 
+/// A job whose memory was released, and whose result is not reported yet.
+struct EndedLoad {
+    on_placed: OnPlaced,
+    /// `None` unless a kernel was launched.
+    crc32: Option<u32>,
+}
+
 impl Loader {
+    /// Submits the queued jobs in batches, until the queue is dropped.
     fn run(mut self, context: &Context, queued: &Receiver<LoadJob>) {
         for first in queued {
             let _entered = match context.enter() {
@@ -151,6 +169,8 @@ impl Loader {
                     continue;
                 }
             };
+
+            // A batch takes only the jobs that are queued already, so that no block waits for a later one.
             for job in std::iter::once(first).chain(queued.try_iter()) {
                 let load = self.reserve(job);
                 self.batch_bytes += load.job.len;
@@ -163,25 +183,31 @@ impl Loader {
         }
     }
 
-    /// Allocates the memory of a job. Only earlier jobs hold such memory, and all of them are submitted before the wait for
-    /// it, so that wait ends with their kernels.
+    /// Allocates the memory of a job, and waits for it if necessary.
     fn reserve(&mut self, job: LoadJob) -> ReservedLoad {
-        let (ring, launch_memory) = (Arc::clone(&self.ring), Arc::clone(&self.launch_memory));
-        let mut take = |pool: &Arc<RangePool>, len: usize| -> Option<PoolRange> {
-            pool.try_take(len).or_else(|| {
-                self.submit_batch();
-                futures::executor::block_on(pool.take(len))
-            })
+        let slot = if matches!(job.block, ArrivedBlock::InRing(_)) {
+            None
+        } else {
+            let ring = Arc::clone(&self.ring);
+            let range = self.take_range(&ring.pool, job.len).expect("a block fits into the ring");
+            Some(ring.slot(range))
         };
-        let slot = (!matches!(job.block, ArrivedBlock::InRing(_)))
-            .then(|| ring.slot(take(&ring.pool, job.len).expect("a block fits into the ring")));
-        let launch = launch_memory.prepare(job.scatter_list.pieces(), job.len, take);
-        ReservedLoad {
-            job,
-            launch: launch.expect("the pieces of a block are limited"),
-            slot,
-            in_flight: None,
+
+        let launch_memory = Arc::clone(&self.launch_memory);
+        let launch = launch_memory
+            .prepare(job.scatter_list.pieces(), job.len, |pool, len| self.take_range(pool, len))
+            .expect("the pieces of a block are limited");
+        ReservedLoad { job, launch, slot, in_flight: None }
+    }
+
+    /// Allocates `len` bytes of a pool, and waits for them if necessary; `None` if the pool is shorter.
+    fn take_range(&mut self, pool: &Arc<RangePool>, len: usize) -> Option<PoolRange> {
+        if let Some(range) = pool.try_take(len) {
+            return Some(range);
         }
+        // Only earlier jobs hold this memory. Once all of them are submitted, the wait ends with their kernels.
+        self.submit_batch();
+        futures::executor::block_on(pool.take(len))
     }
 
     /// Copies and submits the blocks of the batch, and passes them to the waiter.
@@ -191,52 +217,76 @@ impl Loader {
         }
         let mut batch = std::mem::take(&mut self.batch);
         self.batch_bytes = 0;
-        let unpinned: Vec<_> =
-            batch.iter().filter_map(|load| load.slot.as_ref().zip(load.job.unpinned_bytes())).collect();
+
+        let mut unpinned = Vec::new();
+        for load in &batch {
+            if let Some(slot) = &load.slot
+                && let Some(bytes) = load.job.unpinned_bytes()
+            {
+                unpinned.push((slot, bytes));
+            }
+        }
         // SAFETY: `fill` needs distinct slots without an upload in flight. Each load has a slot of its own, which its
         // previous owner has kept until its upload was complete.
         unsafe { self.upload_buffer.fill(&unpinned) };
-        let submitted = batch.iter_mut().try_for_each(|load| self.submit(load));
-        self.complete(batch, submitted);
+
+        // The waiter gets the batch after an error too, because the GPU may use the memory of the loads before the error.
+        let submitted = self.submit_all(&mut batch);
+        self.waiter
+            .push(&[&self.uploads, &self.kernels], submitted, |end_event| finish_loads(batch, end_event));
     }
 
-    /// Submits the uploads and the kernel. The caller passes `load` to the waiter afterwards, also after an error.
+    /// Submits the loads in their order, up to the first error.
+    fn submit_all(&self, batch: &mut [ReservedLoad]) -> Result<(), GpuError> {
+        for load in batch {
+            self.submit(load)?;
+        }
+        Ok(())
+    }
+
+    /// Submits the uploads and the kernel of a load. The caller passes `load` to the waiter afterwards, also after an error.
     fn submit(&self, load: &mut ReservedLoad) -> Result<(), GpuError> {
-        let ReservedLoad { job, launch, slot, in_flight } = load;
         // The node may have reused the memory during the copy, and the get has ended anyway (INV-FENCE).
-        if matches!(&job.block, ArrivedBlock::Leased(leased) if !leased.is_current()) {
+        if let ArrivedBlock::Leased(leased) = &load.job.block
+            && !leased.is_current()
+        {
             return Ok(());
         }
-        // SAFETY: `upload` needs a launch that outlives the copy. The waiter keeps the load until then.
-        unsafe { launch.upload(&self.uploads) }?;
-        let address = match (&job.block, slot) {
-            (ArrivedBlock::InRing(slot), _) => {
-                if self.needs_flush {
-                    self.ring.region.context.flush_peer_writes()?;
-                }
-                slot.address()
-            }
-            (_, slot) => {
-                let slot = slot.as_ref().expect("a block on the host has a slot");
-                self.upload(job, slot)?;
-                slot.address()
-            }
-        };
-        if !PlantedBug::KernelBeforeUpload.is_on() {
-            self.kernels.wait_for(&self.uploads)?;
-        }
-        *in_flight = job.permission.begin_copy();
-        if in_flight.is_none() {
-            return Ok(());
-        }
+
+        let address = self.prepare_kernel_input(load)?;
+        // The engine may have revoked its memory.
+        let Some(copy) = load.job.permission.begin_copy() else { return Ok(()) };
+        load.in_flight = Some(copy);
+
         // The kernel clears a damaged block itself. A later launch for that could overwrite the block of a later get.
-        let direction = match job.expected_crc32 {
+        let direction = match load.job.expected_crc32 {
             Some(crc32) => Direction::ScatterVerified { crc32 },
             None => Direction::Scatter,
         };
         // SAFETY: `launch` needs valid memory, and a stream that waits for the upload of the pieces. The waiter keeps the
         // load with its slot and its scatter list, and this loader waits for its streams before it drops the kernel.
-        unsafe { self.kernel.launch(&self.kernels, launch, address, direction) }
+        unsafe { self.kernel.launch(&self.kernels, &load.launch, address, direction) }
+    }
+
+    /// Brings the pieces and the block of a load to the GPU before the next kernel runs. Returns the block's address there.
+    fn prepare_kernel_input(&self, load: &ReservedLoad) -> Result<u64, GpuError> {
+        // SAFETY: `upload` needs a launch that outlives the copy. The waiter keeps the load until then.
+        unsafe { load.launch.upload(&self.uploads) }?;
+
+        let address = if let ArrivedBlock::InRing(slot) = &load.job.block {
+            if self.needs_flush {
+                self.ring.region.context.flush_peer_writes()?;
+            }
+            slot.address()
+        } else {
+            let slot = load.slot.as_ref().expect("a block on the host has a slot");
+            self.upload(&load.job, slot)?;
+            slot.address()
+        };
+
+        planted_bug!(KernelBeforeUpload => return Ok(address));
+        self.kernels.wait_for(&self.uploads)?;
+        Ok(address)
     }
 
     /// Uploads a block to its slot: from its own memory if that is pinned, and else from the upload buffer.
@@ -249,18 +299,32 @@ impl Loader {
         // loader waits for its streams before it drops the upload buffer.
         unsafe { self.uploads.upload(slot.address(), from, job.len) }
     }
+}
 
-    /// Completes the jobs of a batch when the GPU has finished the work so far.
-    fn complete(&self, batch: Vec<ReservedLoad>, submitted: Result<(), GpuError>) {
-        self.waiter.complete_after(&[&self.uploads, &self.kernels], submitted, |completed| {
-            // All memory is released first, because a callback may wait for a thread that revokes a later block.
-            let placed: Vec<_> = batch
-                .into_iter()
-                .map(|load| (load.job.on_placed, load.in_flight.map(|_| load.launch.crc32())))
-                .collect();
-            for (on_placed, crc32) in placed {
-                on_placed(completed.clone().map(|()| crc32));
-            }
-        });
+impl ReservedLoad {
+    /// Reads the result of the kernel, and releases all memory of the load. The GPU must have finished with it.
+    fn into_ended(self) -> EndedLoad {
+        let crc32 = if self.in_flight.is_some() { Some(self.launch.crc32()) } else { None };
+        drop(self.in_flight);
+        EndedLoad { on_placed: self.job.on_placed, crc32 }
+    }
+}
+
+/// Waits until the GPU has finished a batch, and completes its jobs. This runs in the waiter's thread.
+fn finish_loads(batch: Vec<ReservedLoad>, end_event: EndEvent) {
+    planted_bug!(LoadEndsBeforeKernel => return report_loads(batch, end_event.map(drop)));
+    let completed = end_event.and_then(|event| event.wait());
+    report_loads(batch, completed);
+}
+
+/// Releases the memory of a batch that has ended with the result `completed`, and calls the callbacks of its jobs.
+fn report_loads(batch: Vec<ReservedLoad>, completed: Result<(), GpuError>) {
+    // All memory is released first, because a callback may wait for a thread that revokes a later block.
+    let ended: Vec<EndedLoad> = batch.into_iter().map(ReservedLoad::into_ended).collect();
+    for EndedLoad { on_placed, crc32 } in ended {
+        match &completed {
+            Ok(()) => on_placed(Ok(crc32)),
+            Err(error) => on_placed(Err(error.clone())),
+        }
     }
 }

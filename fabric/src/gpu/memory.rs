@@ -30,26 +30,27 @@ impl DeviceMemory {
         self.len
     }
 
-    /// Whether it has no bytes.
+    /// Whether the memory has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Returns its address on the GPU.
+    /// Returns the address of the first byte on the GPU.
     pub fn address(&self) -> u64 {
         self.region.address + self.offset as u64
     }
 
-    /// Returns a part of it, given in bytes from its start.
+    /// Returns a part of the memory, given in bytes from its start.
     ///
     /// # Errors
-    /// `TooSmall` if the range exceeds it.
+    /// `TooSmall` if the range exceeds the memory.
     pub fn slice(&self, range: Range<usize>) -> Result<Self, GpuError> {
+        // The start is checked too, because an empty range may start after its end.
         self.check_len(range.end.max(range.start))?;
         Ok(Self { region: Arc::clone(&self.region), offset: self.offset + range.start, len: range.len() })
     }
 
-    /// Copies `bytes` to its start as `cudaMemcpy` does: without a kernel, and the thread waits for the copy.
+    /// Copies `bytes` to the start of the memory as `cudaMemcpy` does: without a kernel, and the thread waits for the copy.
     ///
     /// # Errors
     /// `TooSmall`, and any error of the driver.
@@ -58,7 +59,7 @@ impl DeviceMemory {
         self.region.write(self.offset, bytes)
     }
 
-    /// Copies its first bytes to `bytes`, in the same way as [`DeviceMemory::write`].
+    /// Copies the first bytes of the memory to `bytes`, in the same way as [`DeviceMemory::write`].
     ///
     /// # Errors
     /// `TooSmall`, and any error of the driver.
@@ -67,6 +68,7 @@ impl DeviceMemory {
         self.region.read(self.offset, bytes)
     }
 
+    /// Verifies that the memory has at least `wanted` bytes.
     fn check_len(&self, wanted: usize) -> Result<(), GpuError> {
         if wanted <= self.len { Ok(()) } else { Err(GpuError::TooSmall { wanted, len: self.len }) }
     }
@@ -117,9 +119,9 @@ impl PagedCache {
         null_page: Option<u32>,
     ) -> Result<Self, GpuError> {
         check_one_gpu(&allocations)?;
-        if runs.is_empty()
-            || runs.iter().any(|run| run.allocation >= allocations.len() || run.column >= column_count)
-        {
+        let are_runs_valid =
+            runs.iter().all(|run| run.allocation < allocations.len() && run.column < column_count);
+        if runs.is_empty() || !are_runs_valid {
             return Err(GpuError::NotDeviceMemory);
         }
         Ok(Self { allocations: allocations.into(), runs, column_count, null_page })
@@ -140,16 +142,27 @@ impl PagedCache {
     pub fn block(&self, pages: &[u32]) -> Result<ScatterList, GpuError> {
         assert!(pages.len().is_multiple_of(self.column_count), "each block has a number for each column");
         let mut pieces = PieceList::default();
-        for numbers in pages.chunks_exact(self.column_count) {
+        for engine_block in pages.chunks_exact(self.column_count) {
             for run in &self.runs {
-                let (page, memory) = (numbers[run.column], &self.allocations[run.allocation]);
-                let start = run.offset.saturating_add(run.stride.saturating_mul(page as usize));
-                memory.check_len(start.saturating_add(run.len))?;
-                let is_null = Some(page) == self.null_page;
-                pieces.push(if is_null { 0 } else { memory.address() + start as u64 }, run.len);
+                let address = self.run_address(run, engine_block[run.column])?;
+                pieces.push(address, run.len);
             }
         }
         pieces.finish(Arc::clone(&self.allocations))
+    }
+
+    /// Returns the address of a run in a page, or [`Piece::NO_ADDRESS`] for the null page.
+    fn run_address(&self, run: &PageRun, page: u32) -> Result<u64, GpuError> {
+        let memory = &self.allocations[run.allocation];
+        // The numbers come from the engine. Saturation turns an overflow into a length that the check refuses.
+        let page_offset = run.stride.saturating_mul(page as usize);
+        let start = run.offset.saturating_add(page_offset);
+        memory.check_len(start.saturating_add(run.len))?;
+
+        if Some(page) == self.null_page {
+            return Ok(Piece::NO_ADDRESS);
+        }
+        Ok(memory.address() + start as u64)
     }
 }
 
@@ -172,16 +185,19 @@ impl ScatterList {
     pub fn new(memories: Vec<DeviceMemory>) -> Result<Self, GpuError> {
         check_one_gpu(&memories)?;
         let mut pieces = PieceList::default();
-        memories.iter().for_each(|memory| pieces.push(memory.address(), memory.len));
+        for memory in &memories {
+            pieces.push(memory.address(), memory.len);
+        }
         pieces.finish(memories.into())
     }
 
-    /// Returns the length of the longest block that they hold, in bytes. It is not zero.
+    /// Returns the length of the longest block that the pieces hold, in bytes. It is not zero.
     #[expect(clippy::len_without_is_empty, reason = "it is never empty")]
     pub fn len(&self) -> usize {
         self.len
     }
 
+    /// Returns the context of the GPU on which all pieces lie.
     pub(super) fn context(&self) -> &Context {
         &self.memories[0].region.context
     }
@@ -197,13 +213,13 @@ impl fmt::Debug for ScatterList {
     }
 }
 
+/// Verifies that there is some memory, and that all of it is on the same GPU.
 fn check_one_gpu(memories: &[DeviceMemory]) -> Result<(), GpuError> {
-    let is_of_first = |memory: &DeviceMemory| memory.region.context == memories[0].region.context;
-    if !memories.is_empty() && memories.iter().all(is_of_first) {
-        Ok(())
-    } else {
-        Err(GpuError::NotDeviceMemory)
+    let Some(first) = memories.first() else { return Err(GpuError::NotDeviceMemory) };
+    if memories.iter().any(|memory| memory.region.context != first.region.context) {
+        return Err(GpuError::NotDeviceMemory);
     }
+    Ok(())
 }
 
 /// The pieces of a scatter list that is being built. Adjacent ones are merged.
@@ -214,31 +230,43 @@ struct PieceList {
 }
 
 impl PieceList {
+    /// Appends `len` bytes at an address to the block.
     fn push(&mut self, address: u64, len: usize) {
         // The offsets are wrong in a list that is too long, which `finish` refuses.
         let start = self.len as u32;
         self.len = self.len.saturating_add(len);
-        let follows = |last: &Piece| match last.address {
-            0 => address == 0,
-            first => first + u64::from(start.wrapping_sub(last.start)) == address,
-        };
-        match self.pieces.last_mut() {
-            Some(last) if follows(last) => last.end = self.len as u32,
-            _ if len > 0 => self.pieces.push(Piece { address, start, end: self.len as u32 }),
-            _ => {}
+        let end = self.len as u32;
+
+        if let Some(last) = self.pieces.last_mut()
+            && address_after(last) == address
+        {
+            last.end = end;
+        } else if len > 0 {
+            self.pieces.push(Piece { address, start, end });
         }
     }
 
+    /// Returns the list of these pieces, which lie in `memories`, unless it exceeds a limit.
     fn finish(self, memories: Arc<[DeviceMemory]>) -> Result<ScatterList, GpuError> {
         let Self { pieces, len } = self;
         if len > BLOCK_BYTES_MAX {
-            Err(GpuError::TooLong { len, limit: BLOCK_BYTES_MAX })
-        } else if !(1..=PIECES_MAX).contains(&pieces.len()) {
-            Err(GpuError::PieceCount { count: pieces.len(), limit: PIECES_MAX })
-        } else {
-            Ok(ScatterList { pieces: pieces.into(), memories, len })
+            return Err(GpuError::TooLong { len, limit: BLOCK_BYTES_MAX });
         }
+        if pieces.is_empty() || pieces.len() > PIECES_MAX {
+            return Err(GpuError::PieceCount { count: pieces.len(), limit: PIECES_MAX });
+        }
+        Ok(ScatterList { pieces: pieces.into(), memories, len })
     }
+}
+
+/// Returns the address of the bytes that would extend a piece. A piece without an address is extended by bytes without one.
+fn address_after(piece: &Piece) -> u64 {
+    if piece.address == Piece::NO_ADDRESS {
+        return Piece::NO_ADDRESS;
+    }
+    // The offsets may have wrapped around in a list that is too long.
+    let len = piece.end.wrapping_sub(piece.start);
+    piece.address + u64::from(len)
 }
 
 #[cfg(test)]

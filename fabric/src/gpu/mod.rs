@@ -30,13 +30,14 @@ use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::BLOCK_BYTES_MAX;
 use tokio::sync::oneshot;
 
 use crate::drivers::cuda::{Context, DeviceRegion, Kernel, Stream, ordinal_of};
 use crate::shm::StagingBuf;
 use crate::topology::Locality;
-use load::{LoadJob, LoadQueue};
+use load::{LoadJob, LoadQueue, PlaceResult};
 use revocation::WritePermission;
 use save::Saver;
 
@@ -74,6 +75,16 @@ struct GpuInner {
     paths: Arc<GpuPaths>,
 }
 
+impl GpuInner {
+    /// Blocks the thread until the stream `engine_sync` has completed everything that it waits for.
+    fn block_on_engine(&self) -> Result<(), GpuError> {
+        let _entered = self.context.enter()?;
+        let event = self.engine_sync.record_event()?;
+        planted_bug!(EngineEventIgnored => return Ok(()));
+        event.wait()
+    }
+}
+
 impl Gpu {
     /// Opens the GPU with this number of the driver, in the context that the CUDA runtime uses as well. It allocates a ring
     /// of `ring_bytes`, rounded up to 8 MiB, and 16 MiB for launches. A block may take a quarter of the ring. On the
@@ -96,6 +107,7 @@ impl Gpu {
     pub fn open_for_steps(ordinal: u32, ring_bytes: usize, step_bytes: usize) -> Result<Self, GpuError> {
         let context = Context::open(ordinal)?;
         let _entered = context.enter()?;
+
         let quarter_bytes = (ring_bytes / 4).max(1).next_multiple_of(RING_PAGE_BYTES);
         let kernel = Arc::new(Kernel::load(&context)?);
         let inner = GpuInner {
@@ -120,22 +132,22 @@ impl Gpu {
         ordinal_of(address)
     }
 
-    /// Returns its number of the driver.
+    /// Returns the number by which the driver knows the GPU.
     pub fn ordinal(&self) -> u32 {
         self.inner.ordinal
     }
 
-    /// Returns the name that the manufacturer gave it.
+    /// Returns the name that the manufacturer gave the GPU.
     pub fn name(&self) -> String {
         self.inner.context.name()
     }
 
-    /// Returns its location in the host.
+    /// Returns the GPU's location in the host.
     pub fn locality(&self) -> Locality {
         self.inner.locality
     }
 
-    /// Returns the use of its paths.
+    /// Returns the counters and the health of the paths on which blocks reach the GPU.
     pub fn paths(&self) -> &Arc<GpuPaths> {
         &self.inner.paths
     }
@@ -165,8 +177,8 @@ impl Gpu {
     ) -> Result<DeviceMemory, GpuError> {
         // SAFETY: `DeviceRegion::adopt` needs memory that stays allocated until `owner` is dropped, which the caller
         // guarantees.
-        unsafe { DeviceRegion::adopt(&self.inner.context, address, len, Box::new(owner)) }
-            .map(DeviceMemory::new)
+        let region = unsafe { DeviceRegion::adopt(&self.inner.context, address, len, Box::new(owner)) }?;
+        Ok(DeviceMemory::new(region))
     }
 
     /// Verifies that this process was not forked from the one that opened the GPU.
@@ -183,11 +195,25 @@ impl Gpu {
     /// `NotDeviceMemory` if the memory is on another GPU; `TooLong` if the ring is too small; `Forked`.
     pub fn check(&self, scatter_list: &ScatterList) -> Result<(), GpuError> {
         self.check_process()?;
-        let (len, limit) = (scatter_list.len(), self.inner.remote_ring.pool.len() / 2);
         if *scatter_list.context() != *self.inner.context {
             return Err(GpuError::NotDeviceMemory);
         }
-        if len > limit { Err(GpuError::TooLong { len, limit }) } else { Ok(()) }
+
+        // A block must fit into the smallest part of the ring, which is half as long as the part for nodes.
+        let limit = self.inner.remote_ring.pool.len() / 2;
+        let len = scatter_list.len();
+        if len > limit {
+            return Err(GpuError::TooLong { len, limit });
+        }
+        Ok(())
+    }
+
+    /// Verifies the memory of each block of a snapshot, as [`Gpu::check`] does.
+    fn check_all(&self, blocks: &[(ScatterList, StagingBuf)]) -> Result<(), GpuError> {
+        for (scatter_list, _) in blocks {
+            self.check(scatter_list)?;
+        }
+        Ok(())
     }
 
     /// Places bytes of the host in some memory, as a load does, and returns the crc32 that the kernel has computed. The
@@ -200,21 +226,36 @@ impl Gpu {
         bytes: Vec<u8>,
         scatter_list: ScatterList,
     ) -> impl Future<Output = Result<u32, GpuError>> + Send + use<> {
-        let (on_placed, placed) = oneshot::channel();
-        let submitted = GpuTarget::new(self, scatter_list).and_then(|target| {
-            let len = bytes.len();
-            if !(1..=target.capacity()).contains(&len) {
-                return Err(GpuError::TooSmall { wanted: len, len: target.capacity() });
-            }
-            let refused =
-                target.place(ArrivedBlock::Plain(bytes), len, None, |result| drop(on_placed.send(result)));
-            refused.map_or(Ok(()), |_| Err(GpuError::Busy))
-        });
+        let queued = self.queue_bytes(bytes, scatter_list);
         async move {
-            submitted?;
+            let placed = queued?;
             // Every queued job completes, unless its thread has panicked.
-            placed.await.unwrap_or(Ok(None))?.ok_or(GpuError::Busy)
+            let Ok(result) = placed.await else { return Err(GpuError::Busy) };
+            let crc32 = result?;
+            crc32.ok_or(GpuError::Busy)
         }
+    }
+
+    /// Queues the load for [`Gpu::place`], and returns the receiver of its result.
+    fn queue_bytes(
+        &self,
+        bytes: Vec<u8>,
+        scatter_list: ScatterList,
+    ) -> Result<oneshot::Receiver<PlaceResult>, GpuError> {
+        let target = GpuTarget::new(self, scatter_list)?;
+        let len = bytes.len();
+        if len == 0 || len > target.capacity() {
+            return Err(GpuError::TooSmall { wanted: len, len: target.capacity() });
+        }
+
+        let (on_placed, placed) = oneshot::channel();
+        let refused_job = target.place(ArrivedBlock::Plain(bytes), len, None, |result| {
+            let _caller_left = on_placed.send(result);
+        });
+        if refused_job.is_some() {
+            return Err(GpuError::Busy);
+        }
+        Ok(placed)
     }
 
     /// Starts to copy blocks to staging memory, each to a buffer of its length. The engine must have written the bytes
@@ -230,8 +271,8 @@ impl Gpu {
     /// If a buffer has another length than its block.
     pub fn snapshot(&self, blocks: Vec<(ScatterList, StagingBuf)>) -> Result<Vec<Snapshot>, GpuError> {
         let _entered = self.inner.context.enter()?;
-        blocks.iter().try_for_each(|(scatter_list, _)| self.check(scatter_list))?;
-        Ok(self.inner.saver.snapshot(blocks.into_iter(), None))
+        self.check_all(&blocks)?;
+        Ok(self.inner.saver.snapshot(blocks, None))
     }
 
     /// As [`Gpu::snapshot`], but reads the blocks in a stream of the engine. They have the results of the earlier work in
@@ -250,10 +291,10 @@ impl Gpu {
         stream: u64,
     ) -> Result<Vec<Snapshot>, GpuError> {
         let _entered = self.inner.context.enter()?;
-        blocks.iter().try_for_each(|(scatter_list, _)| self.check(scatter_list))?;
+        self.check_all(&blocks)?;
         // SAFETY: `of_engine` needs an existing stream, which the caller guarantees.
         let stream = unsafe { Stream::of_engine(&self.inner.context, stream) }?;
-        Ok(self.inner.saver.snapshot(blocks.into_iter(), Some(&stream)))
+        Ok(self.inner.saver.snapshot(blocks, Some(&stream)))
     }
 
     /// Returns the number of the stream that an engine makes wait for its own stream when it exports memory: `stream`
@@ -275,11 +316,8 @@ impl Gpu {
         let _entered = self.inner.context.enter()?;
         // SAFETY: `of_engine` needs an existing stream, which the caller guarantees.
         let stream = unsafe { Stream::of_engine(&self.inner.context, stream) }?;
-        if PlantedBug::EngineStreamIgnored.is_on() {
-            Ok(())
-        } else {
-            self.inner.engine_sync.wait_for(&stream)
-        }
+        planted_bug!(EngineStreamIgnored => return Ok(()));
+        self.inner.engine_sync.wait_for(&stream)
     }
 
     /// Waits until the GPU has completed everything that [`Gpu::stream`] waits for. The engine's writes are then
@@ -289,12 +327,8 @@ impl Gpu {
     /// Any error of the driver.
     pub async fn wait_for_engine(&self) -> Result<(), GpuError> {
         let inner = Arc::clone(&self.inner);
-        let wait = move || {
-            let _entered = inner.context.enter()?;
-            let event = inner.engine_sync.record_event()?;
-            if PlantedBug::EngineEventIgnored.is_on() { Ok(()) } else { event.wait() }
-        };
-        tokio::task::spawn_blocking(wait).await.unwrap_or(Err(GpuError::Busy))
+        let waited = tokio::task::spawn_blocking(move || inner.block_on_engine()).await;
+        waited.unwrap_or(Err(GpuError::Busy))
     }
 
     pub(crate) fn context(&self) -> &Arc<Context> {
@@ -329,6 +363,7 @@ pub(crate) struct GpuTarget {
 }
 
 impl GpuTarget {
+    /// Creates the target for some memory, after the checks of [`Gpu::check`].
     pub(crate) fn new(gpu: &Gpu, scatter_list: ScatterList) -> Result<Self, GpuError> {
         gpu.check(&scatter_list)?;
         Ok(Self { gpu: gpu.clone(), scatter_list, permission: WritePermission::new() })
@@ -356,11 +391,12 @@ impl GpuTarget {
         block: ArrivedBlock,
         len: usize,
         expected_crc32: Option<u32>,
-        on_placed: impl FnOnce(Result<Option<u32>, GpuError>) + Send + 'static,
+        on_placed: impl FnOnce(PlaceResult) + Send + 'static,
     ) -> Option<LoadJob> {
         let Self { gpu, scatter_list, permission } = self;
         let on_placed = Box::new(on_placed);
-        gpu.inner.loads.push(LoadJob { block, len, expected_crc32, scatter_list, permission, on_placed })
+        let job = LoadJob { block, len, expected_crc32, scatter_list, permission, on_placed };
+        gpu.inner.loads.push(job)
     }
 }
 

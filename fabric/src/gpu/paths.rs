@@ -9,12 +9,15 @@ use parking_lot::Mutex;
 /// The first pause of GPUDirect after a failure. It outlasts the pause of an RDMA device after the same failures, so that
 /// the next connection uses host memory.
 const PAUSE_MIN: Duration = Duration::from_secs(4);
+/// The factor by which the pause grows if GPUDirect fails again within [`PAUSE_MAX`] after the last pause.
 const PAUSE_FACTOR: u32 = 4;
-/// Each new attempt may cost a load half of its time, and host memory is almost as fast.
-const PAUSE_MAX: Duration = Duration::from_secs(256);
+/// The longest pause of GPUDirect, which the fourth failure in a row reaches. It is long, because each new attempt may cost
+/// a load half of its time, and host memory is almost as fast.
+const PAUSE_MAX: Duration = PAUSE_MIN.saturating_mul(PAUSE_FACTOR.pow(3));
 /// Consecutive connections that must end without a block in the ring before GPUDirect is paused. A single one may be the
 /// failure of a node.
 const FAILED_CONNECTIONS_MAX: u32 = 2;
+/// The problem that is reported while GPUDirect fails.
 const FAILURE_TEXT: &str = "blocks that the RDMA device writes to the GPU do not arrive intact; GPUDirect is tried again \
                             later; if this lasts, turn off ACS and set iommu=pt between the NIC and the GPU";
 
@@ -83,10 +86,16 @@ impl GpuPaths {
     /// Returns why GPUDirect is not used, and how to fix that; `None` if nothing is known against it. A failure is reported
     /// until a block arrives intact again.
     pub fn gpudirect_problem(&self) -> Option<&str> {
-        if let Some(reason) = self.disabled_reason.get().map(String::as_str).or(self.ring_problem()) {
+        if let Some(reason) = self.disabled_reason.get() {
             return Some(reason);
         }
-        self.direct_health.lock().is_failing.then_some(FAILURE_TEXT)
+        if let Some(refusal) = self.ring_problem() {
+            return Some(refusal);
+        }
+        if self.direct_health.lock().is_failing {
+            return Some(FAILURE_TEXT);
+        }
+        None
     }
 
     /// Whether RDMA devices may write into the ring now.
@@ -125,10 +134,14 @@ impl GpuPaths {
         if is_intact {
             self.loaded_bytes[path as usize].fetch_add(len as u64, Ordering::Relaxed);
         }
-        match (path, is_intact) {
-            (GpuPath::GpuDirect, true) => self.update_health(DirectHealth::record_intact_block),
-            (GpuPath::GpuDirect, false) => self.update_health(DirectHealth::pause),
-            _ => {}
+
+        if path != GpuPath::GpuDirect {
+            return;
+        }
+        if is_intact {
+            self.update_health(DirectHealth::record_intact_block);
+        } else {
+            self.update_health(DirectHealth::pause);
         }
     }
 
@@ -142,10 +155,14 @@ impl GpuPaths {
         let mut health = self.direct_health.lock();
         let was_failing = health.is_failing;
         event(&mut health, Instant::now());
-        match (was_failing, health.is_failing) {
-            (false, true) => tracing::warn!("gpu: RDMA passes through host memory: {FAILURE_TEXT}"),
-            (true, false) => tracing::info!("gpu: GPUDirect works again"),
-            _ => {}
+
+        if health.is_failing == was_failing {
+            return;
+        }
+        if health.is_failing {
+            tracing::warn!("gpu: RDMA passes through host memory: {FAILURE_TEXT}");
+        } else {
+            tracing::info!("gpu: GPUDirect works again");
         }
     }
 }
@@ -183,11 +200,13 @@ impl DirectHealth {
         }
     }
 
+    /// Starts a pause after a failure. It is longer than the last one if that has ended recently.
     fn pause(&mut self, now: Instant) {
         // The blocks in flight fail together.
         if self.is_paused(now) {
             return;
         }
+
         let has_failed_recently = self.paused_until.is_some_and(|until| now < until + PAUSE_MAX);
         self.pause = if has_failed_recently { PAUSE_MAX.min(self.pause * PAUSE_FACTOR) } else { PAUSE_MIN };
         self.paused_until = Some(now + self.pause);

@@ -2,32 +2,34 @@
 
 use std::sync::Arc;
 
+use hearth_planted_bugs::planted_bug;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
-
-use super::planted_bugs::PlantedBug;
 
 /// Whether copies to the memory may be submitted, and how many are in flight.
 pub(super) struct WritePermission {
     /// The process that created this. In a forked child the GPU does nothing, and the lock may be held for ever.
     process_id: u32,
     state: Mutex<PermissionState>,
-    done: Condvar,
+    /// Notified at the end of each copy.
+    copy_ended: Condvar,
 }
 
 #[derive(Default)]
 struct PermissionState {
     is_revoked: bool,
-    in_flight: usize,
+    copies_in_flight: usize,
 }
 
 /// A copy that was submitted to the GPU. When this is dropped, the copy has ended or will never begin.
-pub(super) struct InFlightCopy(Arc<WritePermission>);
+pub(super) struct InFlightCopy {
+    permission: Arc<WritePermission>,
+}
 
 impl WritePermission {
     pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { process_id: std::process::id(), state: Mutex::default(), done: Condvar::new() })
+        Arc::new(Self { process_id: std::process::id(), state: Mutex::default(), copy_ended: Condvar::new() })
     }
 
     /// Admits a copy; `None` if the permission was revoked.
@@ -36,32 +38,45 @@ impl WritePermission {
         if state.is_revoked {
             return None;
         }
-        state.in_flight += 1;
-        Some(InFlightCopy(Arc::clone(self)))
+        state.copies_in_flight += 1;
+        Some(InFlightCopy { permission: Arc::clone(self) })
     }
 
     /// Revokes the permission, and waits for copies in flight, because they cannot be cancelled.
     pub(super) fn revoke(&self) {
-        if self.process_id != std::process::id() {
+        let is_forked_child = self.process_id != std::process::id();
+        if is_forked_child {
             return;
         }
+
         let mut state = self.state.lock();
         state.is_revoked = true;
-        if state.in_flight == 0 || PlantedBug::RevocationBeforeKernel.is_on() {
+        planted_bug!(RevocationBeforeKernel => return);
+        if state.copies_in_flight == 0 {
             return;
         }
         drop(state);
-        let wait = || self.done.wait_while(&mut self.state.lock(), |state| state.in_flight > 0);
-        // On a runtime with several threads, the other tasks of this thread continue meanwhile.
-        let has_others =
+
+        let is_in_multi_thread_runtime =
             Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
-        if has_others { block_in_place(wait) } else { wait() }
+        if is_in_multi_thread_runtime {
+            // The other tasks of this thread continue on another one meanwhile.
+            block_in_place(|| self.wait_for_copies());
+        } else {
+            self.wait_for_copies();
+        }
+    }
+
+    /// Blocks the thread until no copy is in flight.
+    fn wait_for_copies(&self) {
+        let mut state = self.state.lock();
+        self.copy_ended.wait_while(&mut state, |state| state.copies_in_flight > 0);
     }
 }
 
 impl Drop for InFlightCopy {
     fn drop(&mut self) {
-        self.0.state.lock().in_flight -= 1;
-        self.0.done.notify_all();
+        self.permission.state.lock().copies_in_flight -= 1;
+        self.permission.copy_ended.notify_all();
     }
 }

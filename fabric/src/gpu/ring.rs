@@ -19,8 +19,10 @@ pub(crate) struct RingSlot {
 }
 
 impl Ring {
+    /// Allocates `len` bytes on the GPU.
     pub(super) fn new(context: &Arc<Context>, len: usize) -> Result<Arc<Self>, GpuError> {
-        Ok(Arc::new(Self { region: DeviceRegion::allocate(context, len)?, pool: RangePool::new(len) }))
+        let region = DeviceRegion::allocate(context, len)?;
+        Ok(Arc::new(Self { region, pool: RangePool::new(len) }))
     }
 
     /// Returns the slot for a range of this ring's pool.
@@ -39,12 +41,12 @@ impl RingSlot {
         Arc::ptr_eq(&self.ring, ring)
     }
 
-    /// Returns the offsets of its bytes in the ring.
+    /// Returns the offsets of the slot's bytes in the ring.
     pub(super) fn range(&self) -> Range<usize> {
         self.range.start()..self.range.end()
     }
 
-    /// Returns its address on the GPU.
+    /// Returns the slot's address on the GPU.
     pub(crate) fn address(&self) -> u64 {
         self.ring.region.address + self.range.start() as u64
     }

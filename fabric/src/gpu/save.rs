@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hearth_planted_bugs::planted_bug;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::memory::ScatterList;
-use super::planted_bugs::PlantedBug;
 use super::ring::{Ring, RingSlot};
-use super::waiter::Waiter;
+use super::waiter::{EndEvent, Waiter};
 use crate::drivers::counters::count_cpu_bytes;
 use crate::drivers::cuda::{Context, Direction, GpuError, Kernel, Launch, LaunchMemory, Stream};
 use crate::drivers::range_pool::RangePool;
@@ -20,7 +20,15 @@ use crate::shm::StagingBuf;
 #[derive(Debug)]
 pub struct Snapshot {
     len: usize,
-    copied: oneshot::Receiver<Result<(StagingBuf, u32), GpuError>>,
+    copied: oneshot::Receiver<Result<CopiedBlock, GpuError>>,
+}
+
+/// A block that has arrived on the host.
+#[derive(Debug)]
+struct CopiedBlock {
+    staged: StagingBuf,
+    /// The checksum that the kernel has computed.
+    crc32: u32,
 }
 
 impl Snapshot {
@@ -35,8 +43,9 @@ impl Snapshot {
     /// Any error of the driver.
     pub async fn into_payload(self) -> Result<(Bytes, u32), GpuError> {
         // Every snapshot completes, unless its thread has panicked.
-        let (staged, crc32) = self.copied.await.unwrap_or(Err(GpuError::Busy))?;
-        Ok((Bytes::from_owner(staged), crc32))
+        let Ok(result) = self.copied.await else { return Err(GpuError::Busy) };
+        let block = result?;
+        Ok((Bytes::from_owner(block.staged), block.crc32))
     }
 }
 
@@ -44,6 +53,7 @@ impl Snapshot {
 pub(super) struct Saver {
     /// Copies the pieces of launches, so that the engine's stream does not wait behind blocks on the bus.
     uploads: Stream,
+    /// Copies blocks from the ring to the host. It also runs the kernels if the engine names no stream.
     downloads: Stream,
     kernel: Arc<Kernel>,
     ring: Arc<Ring>,
@@ -61,18 +71,18 @@ struct SubmittedSave {
     slot: Option<RingSlot>,
     /// The address to which the kernel writes.
     address: u64,
-    copied: oneshot::Sender<Result<(StagingBuf, u32), GpuError>>,
+    copied: oneshot::Sender<Result<CopiedBlock, GpuError>>,
 }
 
 impl Saver {
-    /// The context must be current.
+    /// Starts the waiter's thread, and allocates a ring of `ring_bytes`. The context must be current.
     pub(super) fn start(
         context: &Arc<Context>,
         kernel: &Arc<Kernel>,
         ordinal: u32,
         ring_bytes: usize,
     ) -> Result<Self, GpuError> {
-        let waiter = Waiter::start(format!("gpu{ordinal}-saved"), PlantedBug::SnapshotEndsBeforeDownload)?;
+        let waiter = Waiter::start(format!("gpu{ordinal}-saved"))?;
         Ok(Self {
             uploads: Stream::new(context)?,
             downloads: Stream::new(context)?,
@@ -87,65 +97,105 @@ impl Saver {
     /// memory is free. Each buffer has the length of its scatter list. The context must be current.
     pub(super) fn snapshot(
         &self,
-        blocks: impl Iterator<Item = (ScatterList, StagingBuf)>,
+        blocks: Vec<(ScatterList, StagingBuf)>,
         engine_stream: Option<&Stream>,
     ) -> Vec<Snapshot> {
-        let (mut saves, snapshots): (Vec<_>, Vec<_>) =
-            blocks.map_while(|(scatter_list, staged)| self.reserve(scatter_list, staged)).unzip();
+        let mut saves = Vec::new();
+        let mut snapshots = Vec::new();
+        for (scatter_list, staged) in blocks {
+            let Some((save, snapshot)) = self.reserve(scatter_list, staged) else { break };
+            saves.push(save);
+            snapshots.push(snapshot);
+        }
         if saves.is_empty() {
             return snapshots;
         }
-        let stream = engine_stream.unwrap_or(&self.downloads);
+
+        let kernel_stream = engine_stream.unwrap_or(&self.downloads);
         let waiter = self.waiter.lock();
-        let submitted = self.submit(&mut saves, stream);
-        waiter.complete_after(&[&self.uploads, stream, &self.downloads], submitted, |completed| {
-            for SubmittedSave { staged, launch, slot, copied, .. } in saves {
-                let crc32 = launch.crc32();
-                drop((launch, slot));
-                let _caller_left = copied.send(completed.clone().map(|()| (staged, crc32)));
-            }
-        });
+        let submitted = self.submit(&mut saves, kernel_stream);
+        let streams = [&self.uploads, kernel_stream, &self.downloads];
+        waiter.push(&streams, submitted, |end_event| finish_saves(saves, end_event));
         snapshots
     }
 
+    /// Allocates the memory of a save without waiting; `None` if none is free.
     fn reserve(&self, scatter_list: ScatterList, staged: StagingBuf) -> Option<(SubmittedSave, Snapshot)> {
         let len = scatter_list.len();
         assert_eq!(staged.as_ref().len(), len, "the buffer has the length of the block");
         let launch = self.launch_memory.prepare(scatter_list.pieces(), len, RangePool::try_take)?;
-        // With a full ring the kernel writes across the bus. That takes no longer than waiting for a slot would.
+
         let slot = self.ring.try_allocate(len);
-        let address = slot.as_ref().map(RingSlot::address).or_else(|| staged.device_address())?;
+        let address = match &slot {
+            Some(slot) => slot.address(),
+            // With a full ring the kernel writes across the bus. That takes no longer than waiting for a slot would.
+            None => staged.device_address()?,
+        };
+
         let (copied, receiver) = oneshot::channel();
         let save = SubmittedSave { scatter_list, staged, launch, slot, address, copied };
         Some((save, Snapshot { len, copied: receiver }))
     }
 
     /// Submits the kernels and the copies. The caller passes `saves` to the waiter afterwards, also after an error.
-    fn submit(&self, saves: &mut [SubmittedSave], stream: &Stream) -> Result<(), GpuError> {
-        for save in &*saves {
+    fn submit(&self, saves: &mut [SubmittedSave], kernel_stream: &Stream) -> Result<(), GpuError> {
+        self.upload_pieces(saves, kernel_stream)?;
+        self.gather(saves, kernel_stream)?;
+        self.download(saves)
+    }
+
+    /// Copies the pieces of all saves to the GPU, and makes the stream of the kernels wait for that.
+    fn upload_pieces(&self, saves: &[SubmittedSave], kernel_stream: &Stream) -> Result<(), GpuError> {
+        for save in saves {
             // SAFETY: `upload` needs a launch that outlives the copy. The waiter keeps the save until then.
             unsafe { save.launch.upload(&self.uploads) }?;
         }
-        if !PlantedBug::GatherBeforePieces.is_on() {
-            stream.wait_for(&self.uploads)?;
-        }
-        for save in &*saves {
+        planted_bug!(GatherBeforePieces => return Ok(()));
+        kernel_stream.wait_for(&self.uploads)
+    }
+
+    /// Launches the kernels of all saves after [`Saver::upload_pieces`], and makes the downloads wait for them.
+    fn gather(&self, saves: &[SubmittedSave], kernel_stream: &Stream) -> Result<(), GpuError> {
+        for save in saves {
             // SAFETY: `launch` needs valid memory, and a stream that waits for the upload of the pieces. The waiter keeps
             // the save with all of its memory, and this saver waits for its streams before it drops the kernel.
-            unsafe { self.kernel.launch(stream, &save.launch, save.address, Direction::Gather) }?;
+            unsafe { self.kernel.launch(kernel_stream, &save.launch, save.address, Direction::Gather) }?;
         }
-        if !PlantedBug::DownloadBeforeGather.is_on() {
-            self.downloads.wait_for(stream)?;
-        }
+        planted_bug!(DownloadBeforeGather => return Ok(()));
+        self.downloads.wait_for(kernel_stream)
+    }
+
+    /// Copies the blocks that have a slot from the ring to their staging memory.
+    fn download(&self, saves: &mut [SubmittedSave]) -> Result<(), GpuError> {
         for save in saves.iter_mut().filter(|save| save.slot.is_some()) {
             let len = save.scatter_list.len();
             if !save.staged.is_pinned() {
                 // The driver copies the bytes through pinned memory of its own.
                 count_cpu_bytes(len);
             }
+            let to = save.staged.as_mut().as_mut_ptr();
             // SAFETY: `download` needs memory without other users during the copy. The waiter keeps the buffer and the slot.
-            unsafe { self.downloads.download(save.staged.as_mut().as_mut_ptr(), save.address, len) }?;
+            unsafe { self.downloads.download(to, save.address, len) }?;
         }
         Ok(())
+    }
+}
+
+/// Waits until the GPU has finished some saves, and completes their snapshots. This runs in the waiter's thread.
+fn finish_saves(saves: Vec<SubmittedSave>, end_event: EndEvent) {
+    planted_bug!(SnapshotEndsBeforeDownload => return report_saves(saves, end_event.map(drop)));
+    let completed = end_event.and_then(|event| event.wait());
+    report_saves(saves, completed);
+}
+
+/// Releases the GPU memory of saves that have ended with the result `completed`, and passes each block to its snapshot.
+fn report_saves(saves: Vec<SubmittedSave>, completed: Result<(), GpuError>) {
+    for SubmittedSave { staged, launch, slot, copied, .. } in saves {
+        let crc32 = launch.crc32();
+        drop(launch);
+        drop(slot);
+
+        let result = completed.clone().map(|()| CopiedBlock { staged, crc32 });
+        let _caller_left = copied.send(result);
     }
 }

@@ -65,12 +65,14 @@ impl UploadBuffer {
             total_bytes += block.len();
         }
         count_cpu_bytes(total_bytes);
+
+        // Waking the threads pays off only for more than one chunk of bytes.
         if total_bytes > COPY_CHUNK_BYTES {
             self.threads.install(|| chunks.into_par_iter().for_each(|(to, from)| to.copy_from_slice(from)));
-            return;
-        }
-        for (to, from) in chunks {
-            to.copy_from_slice(from);
+        } else {
+            for (to, from) in chunks {
+                to.copy_from_slice(from);
+            }
         }
     }
 }

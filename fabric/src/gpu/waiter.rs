@@ -3,50 +3,71 @@
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
 
-use super::planted_bugs::PlantedBug;
 use crate::drivers::cuda::{CudaEvent, GpuError, Stream};
 
-/// Takes the result of some work on the GPU. It owns all memory that the work uses.
-type OnComplete = Box<dyn FnOnce(Result<(), GpuError>) + Send>;
+/// The event after some work on the GPU, or the error with which that work has already ended.
+pub(super) type EndEvent = Result<CudaEvent, GpuError>;
 
-/// Completes work in the order of its submission. The thread ends after this was dropped and all work is complete.
-///
-/// The queue is bounded by the memory for launches, of which each entry holds a part.
-pub(super) struct Waiter(Sender<(Result<CudaEvent, GpuError>, OnComplete)>);
+/// Work that was submitted to the GPU.
+struct SubmittedWork {
+    end_event: EndEvent,
+    /// Waits for the event, and reports the result. It owns all memory that the work uses.
+    finish: Box<dyn FnOnce(EndEvent) + Send>,
+}
+
+/// Finishes work in the order of its submission. The thread ends after this was dropped and all work is complete.
+pub(super) struct Waiter {
+    /// Bounded by the memory for launches, of which each entry holds a part.
+    queue: Sender<SubmittedWork>,
+}
 
 impl Waiter {
-    /// Starts the thread. `bug` makes it skip its waits.
-    pub(super) fn start(name: String, bug: PlantedBug) -> Result<Self, GpuError> {
-        let (waiter, submitted) = channel::<(Result<CudaEvent, GpuError>, OnComplete)>();
+    /// Starts the thread, with this name.
+    pub(super) fn start(name: String) -> Result<Self, GpuError> {
+        let (queue, queued) = channel::<SubmittedWork>();
         spawn(name, move || {
-            for (event, on_complete) in submitted {
-                on_complete(event.and_then(|event| if bug.is_on() { Ok(()) } else { event.wait() }));
+            for work in queued {
+                (work.finish)(work.end_event);
             }
         })?;
-        Ok(Self(waiter))
+        Ok(Self { queue })
     }
 
-    /// Calls `on_complete` when the last of the streams has finished its work so far, which must be ordered after that of
-    /// the others. That order is unknown if `submitted` is an error, so the call then waits for all streams itself. The
-    /// context must be current.
-    pub(super) fn complete_after(
+    /// Has the thread call `finish` with an event after the work of the streams so far. `finish` must wait for that event
+    /// before it releases the memory of the work.
+    ///
+    /// `submitted` is the result of submitting the work. Unless it is an error, the last stream must be ordered after the
+    /// others. The context must be current.
+    pub(super) fn push(
         &self,
         streams: &[&Stream],
         submitted: Result<(), GpuError>,
-        on_complete: impl FnOnce(Result<(), GpuError>) + Send + 'static,
+        finish: impl FnOnce(EndEvent) + Send + 'static,
     ) {
-        let event = submitted.and_then(|()| streams[streams.len() - 1].record_event());
-        if event.is_err() {
-            streams.iter().for_each(|stream| drop(stream.synchronize()));
+        let last_stream = streams.last().expect("work has a stream");
+        let end_event = match submitted {
+            Ok(()) => last_stream.record_event(),
+            Err(error) => Err(error),
+        };
+        if end_event.is_err() {
+            // No event marks the end of the work that was submitted before the error, so this thread waits for it.
+            for stream in streams {
+                let _context_failed = stream.synchronize();
+            }
         }
-        if let Err(refused) = self.0.send((event, Box::new(on_complete))) {
+
+        let work = SubmittedWork { end_event, finish: Box::new(finish) };
+        if let Err(refused) = self.queue.send(work) {
             // Only a panic ends the thread early. The device may still use the memory.
             std::mem::forget(refused);
         }
     }
 }
 
+/// Starts a detached thread with a name.
 pub(super) fn spawn(name: String, run: impl FnOnce() + Send + 'static) -> Result<(), GpuError> {
-    let spawned = thread::Builder::new().name(name).spawn(run);
-    spawned.map(drop).map_err(|error| GpuError::Call { call: "pthread_create", code: error.to_string() })
+    match thread::Builder::new().name(name).spawn(run) {
+        Ok(_detached) => Ok(()),
+        Err(error) => Err(GpuError::Call { call: "pthread_create", code: error.to_string() }),
+    }
 }
