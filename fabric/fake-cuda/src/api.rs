@@ -10,7 +10,7 @@
 )]
 
 use std::ffi::{CStr, CString, c_char, c_int, c_uint, c_void};
-use std::os::fd::{IntoRawFd, OwnedFd};
+use std::os::fd::IntoRawFd;
 use std::ptr;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +24,7 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::device::{
     CAPTURE_MODE, CONTEXT_IS_DESTROYED, CONTEXT_STACK, Clock, DEVICE_BYTES, DEVICE_COUNT, Driver,
     GROUP_THREADS, INVALID_DEVICE, INVALID_VALUE, KERNEL_NAME, Memory, MemoryKind, NOT_SUPPORTED,
-    OUT_OF_MEMORY, Object, OperationKind, Parameters, STREAM_CAPTURE_UNSUPPORTED,
+    OUT_OF_MEMORY, Object, OperationKind, Parameters, PeerWrite, STREAM_CAPTURE_UNSUPPORTED, SUCCESS,
 };
 use crate::{BlockedTime, DriverFault};
 
@@ -34,7 +34,9 @@ const FIRST_CONTEXT: usize = 0xc0de;
 const RELAXED: u32 = 2;
 /// Size of the largest allocation.
 const BYTES_MAX: usize = 1 << 30;
+const PAGE_BYTES: usize = 4_096;
 
+/// The CPU time that all threads have spent in functions that need a context.
 static CPU_NANOSECONDS: AtomicU64 = AtomicU64::new(0);
 /// The described host of this process. Without one, the devices are on no bus.
 static HOST: LazyLock<Option<FakeHost>> = LazyLock::new(FakeHost::of_process);
@@ -43,7 +45,8 @@ static HOST: LazyLock<Option<FakeHost>> = LazyLock::new(FakeHost::of_process);
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hearth_fake_cuda_control(name: *const c_char, argument: u64) -> u64 {
     let mut driver = Driver::lock();
-    match unsafe { CStr::from_ptr(name) }.to_str().expect("a name is text") {
+    let name = unsafe { CStr::from_ptr(name) }.to_str().expect("a name is text");
+    match name {
         "Reset" => {
             driver.faults.clear();
             driver.unflushed_writes.clear();
@@ -62,7 +65,8 @@ pub unsafe extern "C" fn hearth_fake_cuda_control(name: *const c_char, argument:
         "TakeBlockedNanoseconds" => return std::mem::take(&mut driver.blocked.total).as_nanos() as u64,
         "TakeLongestNanoseconds" => return std::mem::take(&mut driver.blocked.longest).as_nanos() as u64,
         "LeaveFreeBytes" => {
-            driver.device_bytes = driver.device_bytes - driver.free_bytes(0) + argument as usize;
+            let used_bytes = driver.device_bytes - driver.free_bytes(0);
+            driver.device_bytes = used_bytes + argument as usize;
         }
         "Pause" => driver.is_paused = true,
         "Resume" => driver.resume(),
@@ -73,8 +77,11 @@ pub unsafe extern "C" fn hearth_fake_cuda_control(name: *const c_char, argument:
                 }
             }
         }
-        fault => drop(driver.faults.insert(fault.to_owned())),
+        fault => {
+            driver.faults.insert(fault.to_owned());
+        }
     }
+    // A command has no result.
     0
 }
 
@@ -88,7 +95,9 @@ pub extern "C" fn hearth_fake_cuda_adopt(device: usize, address: u64, len: usize
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hearth_fake_cuda_write(to: u64, from: *const u8, len: usize) {
     let bytes = unsafe { std::slice::from_raw_parts(from, len) }.to_vec();
-    Driver::lock().push(0, 0, OperationKind::Write { to, bytes });
+    let device = 0;
+    let default_stream = 0;
+    Driver::lock().push(device, default_stream, OperationKind::Write { to, bytes });
 }
 
 /// Writes to the memory of a device as an RDMA device does.
@@ -96,7 +105,7 @@ pub unsafe extern "C" fn hearth_fake_cuda_write(to: u64, from: *const u8, len: u
 pub unsafe extern "C" fn hearth_fake_cuda_peer_write(to: u64, from: *const u8, len: usize) {
     let bytes = unsafe { std::slice::from_raw_parts(from, len) }.to_vec();
     let mut driver = Driver::lock();
-    driver.unflushed_writes.push((to, bytes));
+    driver.unflushed_writes.push(PeerWrite { to, bytes });
     if !driver.has(DriverFault::UnorderedPeerWrites) {
         driver.flush_peer_writes();
     }
@@ -109,68 +118,88 @@ pub extern "C" fn hearth_fake_cuda_try_pinning(address: u64, len: usize, is_writ
     if let Err(result) = driver.register(0, address, len, is_writable) {
         return result;
     }
-    driver.memories.0.remove(&address);
-    0
+    driver.memories.remove(address);
+    SUCCESS
 }
 
 /// Executes a function that needs a context in its thread, with the number of its device. An error is the driver's result.
 fn in_context(call: impl FnOnce(&mut Driver, usize) -> Result<(), u32>) -> u32 {
-    let thread_time =
-        || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("a time is positive");
-    let began = thread_time();
+    let began = thread_cpu_time();
     let device =
         CONTEXT_STACK.with_borrow(|stack| *stack.last().expect("a call needs a context in its thread"));
+
     let mut driver = Driver::lock();
-    let result = match driver.failures[device] {
-        Some(failure) => failure,
-        None if driver.has(DriverFault::Capturing) && CAPTURE_MODE.get() != RELAXED => {
-            STREAM_CAPTURE_UNSUPPORTED
-        }
-        None => call(&mut driver, device).err().unwrap_or(0),
+    let result = if let Some(failure) = driver.failures[device] {
+        Err(failure)
+    } else if driver.has(DriverFault::Capturing) && CAPTURE_MODE.get() != RELAXED {
+        Err(STREAM_CAPTURE_UNSUPPORTED)
+    } else {
+        call(&mut driver, device)
     };
     drop(driver);
-    CPU_NANOSECONDS.fetch_add((thread_time() - began).as_nanos() as u64, Ordering::Relaxed);
-    result
+
+    let spent = thread_cpu_time() - began;
+    CPU_NANOSECONDS.fetch_add(spent.as_nanos() as u64, Ordering::Relaxed);
+    match result {
+        Ok(()) => SUCCESS,
+        Err(failure) => failure,
+    }
+}
+
+fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("a time is positive")
+}
+
+/// Where the memory of an allocation is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Side {
+    Device,
+    Host,
 }
 
 /// Maps new shared memory, and returns its address.
-fn allocate(
-    driver: &mut Driver,
-    device: usize,
-    len: usize,
-    kind: fn(OwnedFd) -> MemoryKind,
-) -> Result<u64, u32> {
-    if len == 0 || len > BYTES_MAX || driver.has(DriverFault::NoMemory) {
-        return Err(if len == 0 { INVALID_VALUE } else { OUT_OF_MEMORY });
+fn allocate(driver: &mut Driver, device: usize, len: usize, side: Side) -> Result<u64, u32> {
+    if len == 0 {
+        return Err(INVALID_VALUE);
     }
+    if len > BYTES_MAX || driver.has(DriverFault::NoMemory) {
+        return Err(OUT_OF_MEMORY);
+    }
+
     let file = memfd_create("fake-cuda", MemfdFlags::CLOEXEC).expect("there is memory");
     ftruncate(&file, len as u64).expect("there is memory");
     // The page behind the memory keeps it apart from the next allocation.
+    let mapped_bytes = len + PAGE_BYTES;
     let protection = ProtFlags::READ | ProtFlags::WRITE;
-    let start = unsafe { mmap(ptr::null_mut(), len + 4_096, protection, MapFlags::SHARED, &file, 0) };
+    let start = unsafe { mmap(ptr::null_mut(), mapped_bytes, protection, MapFlags::SHARED, &file, 0) };
     let address = start.expect("there is memory").expose_provenance() as u64;
-    driver.memories.insert(address, Memory { device, len, kind: kind(file) });
+
+    let kind = match side {
+        Side::Device => MemoryKind::Device(file),
+        Side::Host => MemoryKind::Allocated { _file: file },
+    };
+    driver.memories.insert(address, Memory { device, len, kind });
     Ok(address)
 }
 
-fn free(address: u64, is_on_device: bool) -> u32 {
+/// Unmaps an allocation, which must be of the current device and on this side.
+fn free(address: u64, side: Side) -> u32 {
     in_context(|driver, device| {
-        let memory = driver.memories.0.remove(&address).expect("memory is freed that is not allocated");
-        assert!(
-            memory.device == device && memory.is_on_device() == is_on_device,
-            "the memory is of another kind"
-        );
+        let memory = driver.memories.remove(address).expect("memory is freed that is not allocated");
+        let actual_side = if memory.is_on_device() { Side::Device } else { Side::Host };
+        assert!(memory.device == device && actual_side == side, "the memory is of another kind");
+
         let start = ptr::with_exposed_provenance_mut(address as usize);
-        unsafe { munmap(start, memory.len + 4_096) }.map_err(|_| INVALID_VALUE)
+        unsafe { munmap(start, memory.len + PAGE_BYTES) }.map_err(|_| INVALID_VALUE)
     })
 }
 
+/// Destroys a stream, an event or a module of the current context.
 fn destroy(handle: usize) -> u32 {
     in_context(|driver, device| {
         if matches!(driver.object(device, handle), Object::Stream) {
             // The real driver completes the work of the stream.
-            let point = driver.streams.clock(handle);
-            driver.run_until(device, &point)?;
+            driver.synchronize(device, handle)?;
             driver.streams.destroy(handle);
         }
         driver.objects.remove(&handle);
@@ -178,6 +207,7 @@ fn destroy(handle: usize) -> u32 {
     })
 }
 
+/// Returns the point that an event has recorded.
 fn event_clock(driver: &mut Driver, device: usize, event: usize) -> &mut Clock {
     let Object::Event(clock) = driver.object(device, event) else { panic!("the handle is no event") };
     clock
@@ -189,8 +219,12 @@ fn check_module(driver: &mut Driver, device: usize, module: usize) {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuDriverGetVersion(version: *mut c_int) -> u32 {
-    unsafe { version.write(if Driver::lock().has(DriverFault::OldVersion) { 10_020 } else { 13_000 }) };
-    0
+    const CUDA_10_2: c_int = 10_020;
+    const CUDA_13_0: c_int = 13_000;
+    let is_old = Driver::lock().has(DriverFault::OldVersion);
+    let answer = if is_old { CUDA_10_2 } else { CUDA_13_0 };
+    unsafe { version.write(answer) };
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
@@ -198,21 +232,24 @@ pub extern "C" fn cuInit(_: c_uint) -> u32 {
     if let Some(host) = &*HOST {
         Driver::lock().faults.extend(host.description.driver_faults.clone());
     }
-    0
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuDeviceGet(device: *mut c_int, ordinal: c_int) -> u32 {
     unsafe { device.write(ordinal) };
-    let count = HOST.as_ref().map_or(DEVICE_COUNT, |host| host.description.visible_gpus.len());
-    if (0..count as c_int).contains(&ordinal) { 0 } else { INVALID_DEVICE }
+    let count = match &*HOST {
+        Some(host) => host.description.visible_gpus.len(),
+        None => DEVICE_COUNT,
+    };
+    if (0..count as c_int).contains(&ordinal) { SUCCESS } else { INVALID_DEVICE }
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuDeviceGetName(name: *mut c_char, _: c_int, _: c_int) -> u32 {
-    let own = c"fake-cuda";
-    unsafe { name.copy_from_nonoverlapping(own.as_ptr(), own.count_bytes() + 1) };
-    0
+    let text = c"fake-cuda";
+    unsafe { name.copy_from_nonoverlapping(text.as_ptr(), text.count_bytes() + 1) };
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
@@ -221,9 +258,9 @@ pub unsafe extern "C" fn cuDeviceGetPCIBusId(address: *mut c_char, _: c_int, dev
         return INVALID_VALUE;
     };
     // Unlike sysfs, the driver writes capital letters.
-    let own = CString::new(gpu.address().to_uppercase()).expect("an address has no zero");
-    unsafe { address.copy_from_nonoverlapping(own.as_ptr(), own.count_bytes() + 1) };
-    0
+    let text = CString::new(gpu.address().to_uppercase()).expect("an address has no zero");
+    unsafe { address.copy_from_nonoverlapping(text.as_ptr(), text.count_bytes() + 1) };
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
@@ -236,47 +273,51 @@ pub unsafe extern "C" fn cuDeviceGetAttribute(value: *mut c_int, attribute: c_in
         READ_ONLY_HOST_REGISTER_SUPPORTED => c_int::from(!driver.has(DriverFault::NoReadOnlyPins)),
         GPU_DIRECT_RDMA_WRITES_ORDERING if driver.has(DriverFault::UnorderedPeerWrites) => 0,
         GPU_DIRECT_RDMA_WRITES_ORDERING => ORDERED_FOR_OWNER,
+        // The devices have every other feature.
         _ => 1,
     };
     unsafe { value.write(answer) };
-    0
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuDevicePrimaryCtxRetain(context: *mut usize, device: c_int) -> u32 {
     Driver::lock().context_references[device as usize] += 1;
     unsafe { context.write(FIRST_CONTEXT + device as usize) };
-    0
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuDevicePrimaryCtxRelease_v2(device: c_int) -> u32 {
     Driver::lock().release(device as usize);
-    0
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuCtxPushCurrent_v2(context: usize) -> u32 {
-    let (driver, device) = (Driver::lock(), context - FIRST_CONTEXT);
+    let driver = Driver::lock();
+    let device = context - FIRST_CONTEXT;
     assert!(driver.context_references[device] > 0, "a released context is entered");
-    driver.failures[device].unwrap_or_else(|| {
-        CONTEXT_STACK.with_borrow_mut(|stack| stack.push(device));
-        0
-    })
+    if let Some(failure) = driver.failures[device] {
+        return failure;
+    }
+    CONTEXT_STACK.with_borrow_mut(|stack| stack.push(device));
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuCtxPopCurrent_v2(context: *mut usize) -> u32 {
     let device = CONTEXT_STACK.with_borrow_mut(Vec::pop).expect("the thread has a context");
     unsafe { context.write(FIRST_CONTEXT + device) };
-    0
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuThreadExchangeStreamCaptureMode(mode: *mut c_uint) -> u32 {
     let wanted = unsafe { mode.read() };
-    unsafe { mode.write(CAPTURE_MODE.replace(wanted)) };
-    0
+    let previous = CAPTURE_MODE.replace(wanted);
+    unsafe { mode.write(previous) };
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
@@ -293,34 +334,39 @@ pub unsafe extern "C" fn cuMemAlloc_v2(address: *mut u64, len: usize) -> u32 {
         if len > driver.free_bytes(device) {
             return Err(OUT_OF_MEMORY);
         }
-        allocate(driver, device, len, MemoryKind::Device).map(|start| unsafe { address.write(start) })
+        let start = allocate(driver, device, len, Side::Device)?;
+        unsafe { address.write(start) };
+        Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemFree_v2(address: u64) -> u32 {
-    free(address, true)
+    free(address, Side::Device)
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuMemHostAlloc(address: *mut u64, len: usize, _: c_uint) -> u32 {
     in_context(|driver, device| {
         driver.pay_for_pinning(device, len)?;
-        let allocated = allocate(driver, device, len, |file| MemoryKind::Allocated { _file: file });
-        allocated.map(|start| unsafe { address.write(start) })
+        let start = allocate(driver, device, len, Side::Host)?;
+        unsafe { address.write(start) };
+        Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemFreeHost(address: u64) -> u32 {
-    free(address, false)
+    free(address, Side::Host)
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuMemGetAddressRange_v2(start: *mut u64, len: *mut usize, address: u64) -> u32 {
     in_context(|driver, _| {
-        let (addresses, memory) =
-            driver.memories.find(address).filter(|(_, memory)| memory.is_on_device()).ok_or(INVALID_VALUE)?;
+        let (addresses, memory) = driver.memories.find(address).ok_or(INVALID_VALUE)?;
+        if !memory.is_on_device() {
+            return Err(INVALID_VALUE);
+        }
         unsafe { start.write(addresses.start) };
         unsafe { len.write(memory.len) };
         Ok(())
@@ -331,15 +377,18 @@ pub unsafe extern "C" fn cuMemGetAddressRange_v2(start: *mut u64, len: *mut usiz
 pub unsafe extern "C" fn cuPointerGetAttribute(value: *mut u32, attribute: c_int, address: u64) -> u32 {
     const MEMORY_TYPE: c_int = 2;
     const DEVICE_ORDINAL: c_int = 9;
+    const ON_HOST: u32 = 1;
+    const ON_DEVICE: u32 = 2;
     let driver = Driver::lock();
     let Some((_, memory)) = driver.memories.find(address) else { return INVALID_VALUE };
     let answer = match attribute {
-        MEMORY_TYPE => 1 + u32::from(memory.is_on_device()),
+        MEMORY_TYPE if memory.is_on_device() => ON_DEVICE,
+        MEMORY_TYPE => ON_HOST,
         DEVICE_ORDINAL => memory.device as u32,
         _ => 0,
     };
     unsafe { value.write(answer) };
-    0
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
@@ -351,17 +400,17 @@ pub unsafe extern "C" fn cuMemGetHandleForAddressRange(
     _: u64,
 ) -> u32 {
     in_context(|driver, _| {
-        assert!(address.is_multiple_of(4_096) && len.is_multiple_of(4_096), "parts of pages are exported");
-        match driver.memories.find(address) {
-            Some((_, Memory { kind: MemoryKind::Device(file), .. }))
-                if !driver.has(DriverFault::NoDmabufs) =>
-            {
-                let exported = file.try_clone().map_err(|_| INVALID_VALUE)?;
-                unsafe { fd.write(exported.into_raw_fd()) };
-                Ok(())
-            }
-            _ => Err(NOT_SUPPORTED),
+        let is_whole_pages = address.is_multiple_of(PAGE_BYTES as u64) && len.is_multiple_of(PAGE_BYTES);
+        assert!(is_whole_pages, "parts of pages are exported");
+        if driver.has(DriverFault::NoDmabufs) {
+            return Err(NOT_SUPPORTED);
         }
+        let Some((_, memory)) = driver.memories.find(address) else { return Err(NOT_SUPPORTED) };
+        let MemoryKind::Device(file) = &memory.kind else { return Err(NOT_SUPPORTED) };
+
+        let exported = file.try_clone().map_err(|_| INVALID_VALUE)?;
+        unsafe { fd.write(exported.into_raw_fd()) };
+        Ok(())
     })
 }
 
@@ -376,13 +425,14 @@ pub extern "C" fn cuFlushGPUDirectRDMAWrites(_: c_uint, _: c_uint) -> u32 {
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemHostRegister_v2(address: u64, len: usize, flags: c_uint) -> u32 {
     const READ_ONLY: c_uint = 8;
-    in_context(|driver, device| driver.register(device, address, len, flags & READ_ONLY == 0))
+    let is_writable = flags & READ_ONLY == 0;
+    in_context(|driver, device| driver.register(device, address, len, is_writable))
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemHostUnregister(address: u64) -> u32 {
     in_context(|driver, _| {
-        assert!(driver.memories.0.remove(&address).is_some(), "memory is unpinned that was not pinned");
+        driver.memories.remove(address).expect("memory is unpinned that was not pinned");
         Ok(())
     })
 }
@@ -400,11 +450,10 @@ pub unsafe extern "C" fn cuMemHostGetDevicePointer_v2(to: *mut u64, address: u64
 pub unsafe extern "C" fn cuModuleLoadData(module: *mut usize, text: *const c_char) -> u32 {
     in_context(|driver, device| {
         let text = unsafe { CStr::from_ptr(text) }.to_str().expect("a program is text");
-        assert!(
-            text.contains(&format!(".entry {}(", KERNEL_NAME.to_string_lossy())),
-            "the program has the kernel"
-        );
-        unsafe { module.write(driver.add_object(device, Object::Module)) };
+        let entry = format!(".entry {}(", KERNEL_NAME.to_string_lossy());
+        assert!(text.contains(&entry), "the program has the kernel");
+        let handle = driver.add_object(device, Object::Module);
+        unsafe { module.write(handle) };
         Ok(())
     })
 }
@@ -414,6 +463,7 @@ pub unsafe extern "C" fn cuModuleGetFunction(to: *mut usize, module: usize, name
     in_context(|driver, device| {
         check_module(driver, device, module);
         assert_eq!(unsafe { CStr::from_ptr(name) }, KERNEL_NAME);
+        // A module has one function, so they share a handle.
         unsafe { to.write(module) };
         Ok(())
     })
@@ -435,14 +485,14 @@ pub unsafe extern "C" fn cuLaunchKernel(
     _: c_uint,
     _: c_uint,
     stream: usize,
-    given: *const *const Parameters,
+    arguments: *const *const Parameters,
     _: *const c_void,
 ) -> u32 {
     in_context(|driver, device| {
         check_module(driver, device, function);
         assert_eq!(threads, GROUP_THREADS);
-        let first = unsafe { given.read() };
-        let parameters = unsafe { first.read() };
+        let first_argument = unsafe { arguments.read() };
+        let parameters = unsafe { first_argument.read() };
         driver.launch_count += 1;
         driver.push(device, stream, OperationKind::Run { groups, parameters });
         Ok(())
@@ -453,7 +503,8 @@ pub unsafe extern "C" fn cuLaunchKernel(
 pub unsafe extern "C" fn cuStreamCreate(stream: *mut usize, _: c_uint) -> u32 {
     in_context(|driver, device| {
         let handle = driver.add_object(device, Object::Stream);
-        unsafe { stream.write(driver.stream(device, handle)) };
+        let number = driver.stream(device, handle);
+        unsafe { stream.write(number) };
         Ok(())
     })
 }
@@ -465,17 +516,14 @@ pub unsafe extern "C" fn cuStreamCreateWithPriority(stream: *mut usize, flags: c
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuStreamSynchronize(stream: usize) -> u32 {
-    in_context(|driver, device| {
-        let stream = driver.stream(device, stream);
-        let point = driver.streams.clock(stream);
-        driver.run_until(device, &point)
-    })
+    in_context(|driver, device| driver.synchronize(device, stream))
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuStreamWaitEvent(stream: usize, event: usize, _: c_uint) -> u32 {
     in_context(|driver, device| {
-        let (stream, point) = (driver.stream(device, stream), event_clock(driver, device, event).clone());
+        let stream = driver.stream(device, stream);
+        let point = event_clock(driver, device, event).clone();
         driver.streams.wait(stream, &point);
         Ok(())
     })
@@ -494,7 +542,8 @@ pub unsafe extern "C" fn cuMemcpyHtoDAsync_v2(to: u64, from: *const u8, len: usi
             OperationKind::Copy { to, from: address, len }
         } else {
             driver.pay_for_pageable_copy(len);
-            OperationKind::Write { to, bytes: unsafe { std::slice::from_raw_parts(from, len) }.to_vec() }
+            let bytes = unsafe { std::slice::from_raw_parts(from, len) }.to_vec();
+            OperationKind::Write { to, bytes }
         };
         driver.push(device, stream, kind);
         Ok(())
@@ -512,16 +561,15 @@ pub unsafe extern "C" fn cuMemcpyDtoHAsync_v2(to: *mut u8, from: u64, len: usize
         // The driver waits for copies to memory that is not pinned.
         driver.pay_for_pageable_copy(len);
         driver.push(device, stream, OperationKind::Read { to, from, len });
-        let stream = driver.stream(device, stream);
-        let point = driver.streams.clock(stream);
-        driver.run_until(device, &point)
+        driver.synchronize(device, stream)
     })
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuEventCreate(event: *mut usize, _: c_uint) -> u32 {
     in_context(|driver, device| {
-        unsafe { event.write(driver.add_object(device, Object::Event(Clock::new()))) };
+        let handle = driver.add_object(device, Object::Event(Clock::new()));
+        unsafe { event.write(handle) };
         Ok(())
     })
 }
@@ -530,7 +578,8 @@ pub unsafe extern "C" fn cuEventCreate(event: *mut usize, _: c_uint) -> u32 {
 pub extern "C" fn cuEventRecord(event: usize, stream: usize) -> u32 {
     in_context(|driver, device| {
         let stream = driver.stream(device, stream);
-        *event_clock(driver, device, event) = driver.streams.clock(stream);
+        let point = driver.streams.clock(stream);
+        *event_clock(driver, device, event) = point;
         Ok(())
     })
 }

@@ -77,8 +77,8 @@ impl FakeCuda {
     /// If the library is not in the folder of this program.
     pub fn install() -> Self {
         let program = std::env::current_exe().expect("a program has a file");
-        Self::install_from(&program.with_file_name("libhearth_fake_cuda.so"))
-            .expect("it is built with the tests")
+        let library = program.with_file_name("libhearth_fake_cuda.so");
+        Self::install_from(&library).expect("it is built with the tests")
     }
 
     /// Installs the library of this crate from a path.
@@ -185,6 +185,7 @@ impl FakeCuda {
         self.write("hearth_fake_cuda_peer_write", address, bytes);
     }
 
+    /// Calls one of the library's functions that write bytes to an address.
     fn write(&self, function: &str, address: u64, bytes: &[u8]) {
         type Write = unsafe extern "C" fn(u64, *const u8, usize);
         // SAFETY: `get` needs the type of the function, which `api` declares in this way.
@@ -193,6 +194,7 @@ impl FakeCuda {
         unsafe { function(address, bytes.as_ptr(), bytes.len()) }
     }
 
+    /// Passes a command, a query or the name of a fault to the library, and returns the result of a query.
     fn control(&self, name: &str, argument: u64) -> u64 {
         type Control = unsafe extern "C" fn(*const c_char, u64) -> u64;
         // SAFETY: `get` needs the type of the function, which `api` declares in this way.

@@ -129,7 +129,8 @@ impl Nic {
     pub fn has_route_to(&self, target: IpAddr) -> bool {
         match (self.link, target) {
             (Link::Roce { address, prefix_bits }, IpAddr::V4(target)) => {
-                (address.to_bits() ^ target.to_bits()).leading_zeros() >= prefix_bits.into()
+                let common_bits = (address.to_bits() ^ target.to_bits()).leading_zeros();
+                common_bits >= u32::from(prefix_bits)
             }
             (Link::InfiniBand { .. }, IpAddr::V6(_)) => true,
             _ => false,

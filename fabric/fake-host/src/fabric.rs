@@ -87,13 +87,15 @@ impl FakeFabric {
     pub fn add_host(&self, name: &str, description: HostDescription) -> FakeHost {
         let host = FakeHost { folder: self.folder.path().join("hosts").join(name), description };
         sysfs::write_host(&host.sysfs(), &host.description);
+
         let program = std::env::current_exe().expect("a program has a file");
         let library = program.with_file_name("libhearth_fake_verbs.so");
         assert!(library.exists(), "{} is built with the tests", library.display());
-        for name in ["libibverbs.so.1", "librdmacm.so.1"] {
-            sysfs::link(&host.folder.join("lib").join(name), &library);
+        for library_name in ["libibverbs.so.1", "librdmacm.so.1"] {
+            sysfs::link(&host.folder.join("lib").join(library_name), &library);
         }
-        // Running processes of other hosts must not read a part of the file.
+
+        // The file is renamed into place, because running processes of other hosts must not read a part of it.
         let draft = host.folder.join("draft");
         let text = serde_json::to_vec(&host.description).expect("a description is valid JSON");
         fs::write(&draft, text).expect("the temporary folder is writable");
@@ -104,6 +106,7 @@ impl FakeFabric {
     /// Returns the events of all NICs so far, the oldest first.
     pub fn events(&self) -> Vec<NicEvent> {
         let text = fs::read_to_string(self.folder.path().join(EVENTS_FILE)).unwrap_or_default();
+        // A process may be writing the last line.
         let whole_lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
         whole_lines.map(|line| serde_json::from_str(line).expect("a line is an event")).collect()
     }
@@ -139,7 +142,12 @@ impl FakeHost {
     /// Connects or disconnects the cable of a NIC, also while processes use it.
     pub fn set_link(&self, nic_name: &str, is_up: bool) {
         let nic = self.description.nics.iter().find(|nic| nic.name == nic_name);
-        sysfs::write_link(&self.sysfs(), nic.expect("the host has the NIC"), is_up);
+        let nic = nic.expect("the host has the NIC");
+        if is_up {
+            sysfs::write_link_up(&self.sysfs(), nic);
+        } else {
+            sysfs::write_link_down(&self.sysfs(), nic);
+        }
     }
 
     /// Whether the cable of a NIC is connected.
@@ -155,7 +163,9 @@ impl FakeHost {
 
     /// Returns the current fault of the NICs.
     pub fn write_fault(&self) -> Option<WriteFault> {
-        serde_json::from_slice(&fs::read(self.folder.join(WRITE_FAULT_FILE)).ok()?).ok()?
+        let text = fs::read(self.folder.join(WRITE_FAULT_FILE)).ok()?;
+        // The file is empty while a test replaces it.
+        serde_json::from_slice(&text).unwrap_or(None)
     }
 
     /// Returns the folder that stands for `/`, for the files in `/sys` and `/dev` that the host has.
@@ -175,8 +185,8 @@ impl FakeHost {
 
     /// Returns all hosts of the fabric, including this one.
     pub fn all_hosts(&self) -> Vec<Self> {
-        let folders = fs::read_dir(self.fabric_folder().join("hosts")).into_iter().flatten().flatten();
-        folders.filter_map(|folder| Self::read(folder.path())).collect()
+        let Ok(folders) = fs::read_dir(self.fabric_folder().join("hosts")) else { return Vec::new() };
+        folders.flatten().filter_map(|folder| Self::read(folder.path())).collect()
     }
 
     /// Records an operation of a NIC for this process.
@@ -184,19 +194,21 @@ impl FakeHost {
         let event =
             NicEvent { host: self.name(), process_id: std::process::id(), nic: nic.name.clone(), activity };
         let line = serde_json::to_string(&event).expect("an event is valid JSON") + "\n";
-        // A process may outlive its fabric by a moment.
+
+        // The files may be missing, because a process may outlive its fabric by a moment.
         if let NicActivity::Received { bytes, .. } = activity {
             let _is_deleted = sysfs::count_received(&self.sysfs(), nic, bytes);
         }
-        if let Ok(mut file) =
-            File::options().create(true).append(true).open(self.fabric_folder().join(EVENTS_FILE))
-        {
+        let events_path = self.fabric_folder().join(EVENTS_FILE);
+        if let Ok(mut file) = File::options().create(true).append(true).open(events_path) {
             file.write_all(line.as_bytes()).expect("the temporary folder is writable");
         }
     }
 
+    /// Reads the host in a folder; `None` if its description is not written yet.
     fn read(folder: PathBuf) -> Option<Self> {
         let text = fs::read(folder.join(DESCRIPTION_FILE)).ok()?;
-        Some(Self { description: serde_json::from_slice(&text).expect("the file is a description"), folder })
+        let description = serde_json::from_slice(&text).expect("the file is a description");
+        Some(Self { folder, description })
     }
 }

@@ -24,18 +24,24 @@ pub enum HostKind {
     Gb200,
 }
 
+/// The `member` of [`HostKind::place`] for a GPU.
+const GPU: u8 = 0;
+/// The `member` of [`HostKind::place`] for the NIC of a GPU.
+const NIC: u8 = 1;
+
 impl HostKind {
     /// Describes a host of this kind. `number` distinguishes its addresses from those of other hosts, and is not 0.
     pub fn describe(self, number: u8) -> HostDescription {
         let count = if self == Self::Gb200 { 4 } else { 8 };
         let mut host = HostDescription {
-            gpus: (0..count).map(|position| self.gpu_place(position)).collect(),
+            gpus: (0..count).map(|position| self.place(position, GPU)).collect(),
             visible_gpus: (0..count.into()).collect(),
             nics: (0..count).map(|position| self.nic(number, position)).collect(),
             driver_faults: Vec::new(),
             pinned_bytes_per_second: HostDescription::PINNED_BYTES_PER_SECOND,
         };
         host.nics.push(management_nic(number));
+
         match self {
             Self::Pod => {
                 host.visible_gpus = vec![4, 5];
@@ -52,44 +58,48 @@ impl HostKind {
         host
     }
 
-    fn gpu_place(self, position: u8) -> PciDevice {
-        self.place(position, 0)
-    }
-
-    fn nic_place(self, position: u8) -> PciDevice {
-        self.place(position, 1)
-    }
-
-    /// Returns the place of the first or the second device of the pair of a GPU and its NIC.
+    /// Returns the place of the [`GPU`] at a position, or of its [`NIC`].
     fn place(self, position: u8, member: u8) -> PciDevice {
         let numa_node = i32::from(position / 4);
+        // Several kinds have their GPUs in groups of two.
+        let group = position / 2;
+        let in_group = position % 2;
         match self {
             Self::H100InfiniBand | Self::B300 => {
-                PciDevice { path: below_switch(position, 0, member), numa_node }
+                let slot = SwitchSlot { root: position, port: 0, slot: member };
+                PciDevice { path: slot.path(), numa_node }
             }
             Self::RoceRails => {
-                PciDevice { path: below_switch(position / 2, position % 2, member), numa_node }
+                let slot = SwitchSlot { root: group, port: in_group, slot: member };
+                PciDevice { path: slot.path(), numa_node }
             }
             Self::RoceOneSubnet | Self::Pod => {
-                PciDevice { path: below_switch(position / 2, 0, 2 * member + position % 2), numa_node }
+                // The two GPUs have the first slots, and their NICs the next.
+                let slot = SwitchSlot { root: group, port: 0, slot: 2 * member + in_group };
+                PciDevice { path: slot.path(), numa_node }
             }
             Self::FlatVm => {
-                let slot = 4 + 8 * member + position;
+                let first_slot = if member == GPU { 4 } else { 12 };
+                let slot = first_slot + position;
                 PciDevice { path: format!("pci0000:00/0000:00:{slot:02x}.0"), numa_node: -1 }
             }
             Self::Gb200 => {
-                let domain = format!("{:04x}", 1 + 16 * (position / 2) + 8 * (1 - member) + position % 2);
+                // Each group has 16 domains, in which the NICs precede the GPUs.
+                let first_domain = if member == NIC { 1 } else { 9 };
+                let domain = format!("{:04x}", 16 * group + first_domain + in_group);
                 let path = format!("pci{domain}:00/{domain}:00:00.0/{domain}:01:00.0");
-                PciDevice { path, numa_node: i32::from(position / 2) }
+                PciDevice { path, numa_node: i32::from(group) }
             }
         }
     }
 
+    /// Describes the NIC at a position of the host with this number.
     fn nic(self, number: u8, position: u8) -> Nic {
         let link = match self {
             Self::H100InfiniBand | Self::Gb200 => {
                 // The identifiers of real ports follow neither the order of the bus nor have short forms.
-                let (host, port) = (0x1000 + u16::from(number), 0xf000 - u16::from(position));
+                let host = 0x1000 + u16::from(number);
+                let port = 0xf000 - u16::from(position);
                 Link::InfiniBand { gid: Ipv6Addr::new(0xfe80, 0, 0, 0, 0xa088, 0xc203, host, port) }
             }
             Self::RoceRails => {
@@ -99,7 +109,7 @@ impl HostKind {
         };
         Nic {
             name: format!("mlx5_{position}"),
-            pci: self.nic_place(position),
+            pci: self.place(position, NIC),
             link,
             rate_gbit_per_s: if self == Self::B300 { 800 } else { 400 },
             gpu_rate_mb_per_s: None,
@@ -110,6 +120,7 @@ impl HostKind {
     }
 }
 
+/// Describes the slow NIC for management of the host with this number.
 fn management_nic(number: u8) -> Nic {
     Nic {
         name: "mlx5_8".into(),
@@ -122,14 +133,24 @@ fn management_nic(number: u8) -> Nic {
     }
 }
 
-/// Returns the path of the device in a slot of the switch at a port of a root complex.
-fn below_switch(root: u8, port: u8, slot: u8) -> String {
-    let root_bus = 0x10 + 0x18 * root;
-    let upstream_bus = root_bus + 1 + 8 * port;
-    let downstream_bus = upstream_bus + 1;
-    let device_bus = downstream_bus + 1 + slot;
-    format!(
-        "pci0000:{root_bus:02x}/0000:{root_bus:02x}:{port:02x}.0/0000:{upstream_bus:02x}:00.0/\
-         0000:{downstream_bus:02x}:{slot:02x}.0/0000:{device_bus:02x}:00.0"
-    )
+/// A slot of the switch at a port of a root complex.
+struct SwitchSlot {
+    root: u8,
+    port: u8,
+    slot: u8,
+}
+
+impl SwitchSlot {
+    /// Returns the path of the device in the slot.
+    fn path(self) -> String {
+        let Self { root, port, slot } = self;
+        let root_bus = 0x10 + 0x18 * root;
+        let upstream_bus = root_bus + 1 + 8 * port;
+        let downstream_bus = upstream_bus + 1;
+        let device_bus = downstream_bus + 1 + slot;
+        format!(
+            "pci0000:{root_bus:02x}/0000:{root_bus:02x}:{port:02x}.0/0000:{upstream_bus:02x}:00.0/\
+             0000:{downstream_bus:02x}:{slot:02x}.0/0000:{device_bus:02x}:00.0"
+        )
+    }
 }

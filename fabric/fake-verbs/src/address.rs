@@ -8,6 +8,7 @@ use hearth_fake_host::Nic;
 use rdma_mummy_sys as sys;
 
 const AF_IB: libc::sa_family_t = 27;
+const AF_INET: libc::sa_family_t = libc::AF_INET as libc::sa_family_t;
 
 /// `struct sockaddr_ib` of infiniband/ib.h. Its numbers are big-endian.
 #[repr(C)]
@@ -31,23 +32,26 @@ pub(crate) unsafe fn decode(address: *const libc::sockaddr) -> Result<SocketAddr
             if !is_in_port_space || u16::from_be(address.partition_key) != Nic::PARTITION_KEY {
                 return Err(libc::EINVAL);
             }
-            Ok((Ipv6Addr::from(address.gid), service_id as u16).into())
+            let port = service_id as u16;
+            Ok(SocketAddr::new(Ipv6Addr::from(address.gid).into(), port))
         }
-        family if c_int::from(family) == libc::AF_INET => {
+        AF_INET => {
             let address = unsafe { address.cast::<libc::sockaddr_in>().read_unaligned() };
-            Ok((Ipv4Addr::from(u32::from_be(address.sin_addr.s_addr)), u16::from_be(address.sin_port)).into())
+            let ip = Ipv4Addr::from(u32::from_be(address.sin_addr.s_addr));
+            Ok(SocketAddr::new(ip.into(), u16::from_be(address.sin_port)))
         }
-        // No interface has an IPv6 address. A GID is none.
+        // No interface has an IPv6 address, and a GID is not accepted as one.
         _ => Err(libc::EADDRNOTAVAIL),
     }
 }
 
+/// Converts an address to the form of C. An IPv6 address stands for a GID.
 pub(crate) fn encode(address: SocketAddr) -> libc::sockaddr_storage {
     let mut storage: libc::sockaddr_storage = unsafe { zeroed() };
     match address {
         SocketAddr::V4(address) => {
             let encoded = libc::sockaddr_in {
-                sin_family: libc::AF_INET as libc::sa_family_t,
+                sin_family: AF_INET,
                 sin_port: address.port().to_be(),
                 sin_addr: libc::in_addr { s_addr: address.ip().to_bits().to_be() },
                 sin_zero: [0; 8],

@@ -17,7 +17,7 @@ use crate::packet::{ConnectionRequest, Outgoing, Packet};
 use crate::state::{Handle, Id, Library, Notifier, Phase, QueuePair};
 use crate::verbs::context_of;
 use crate::wire::{self, Cable};
-use crate::{HOST, address, allocate, fail, nic_at};
+use crate::{HOST, address, allocate, fail, fail_with_null, nic_at, nic_with_address};
 
 /// The lengths to which the kernel pads private data. A request to an IP address loses 36 bytes to the kernel's header.
 const IP_REQUEST_BYTES: usize = 56;
@@ -27,7 +27,7 @@ const REJECT_BYTES: usize = 148;
 /// The local identifier of every port in a route that the subnet manager has returned.
 const LOCAL_IDENTIFIER: u16 = 7;
 
-/// An event, and the private data that it points to.
+/// An event, and the private data that it points to. The event is the first field, so both have the same address.
 #[repr(C)]
 struct OwnedEvent {
     raw: sys::rdma_cm_event,
@@ -37,8 +37,7 @@ struct OwnedEvent {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn rdma_create_event_channel() -> *mut sys::rdma_event_channel {
     if HOST.description.nics.iter().any(|nic| nic.refusals.contains(&Refusal::ConnectionManager)) {
-        fail(libc::ENODEV);
-        return null_mut();
+        return fail_with_null(libc::ENODEV);
     }
     let Some(notifier) = Notifier::open() else { return null_mut() };
     let channel = unsafe { allocate::<sys::rdma_event_channel>() };
@@ -65,6 +64,7 @@ pub extern "C" fn rdma_destroy_event_channel(channel: Handle) {
 pub unsafe extern "C" fn rdma_get_cm_event(channel: Handle, into: *mut *mut sys::rdma_cm_event) -> c_int {
     let next = Library::lock().event_channels.get_mut(&channel).expect("the event channel exists").pop();
     let Some(next) = next else { return fail(libc::EAGAIN) };
+
     let mut owned = Box::new(OwnedEvent { raw: unsafe { zeroed() }, private_data: next.private_data });
     owned.raw.id = ptr::with_exposed_provenance_mut(next.id);
     owned.raw.event = next.kind;
@@ -93,7 +93,8 @@ pub unsafe extern "C" fn rdma_create_id(
     space: u32,
 ) -> c_int {
     assert_eq!(space, sys::rdma_port_space::RDMA_PS_TCP, "the fake has only reliable connections");
-    unsafe { into.write(add_id(&mut Library::lock(), Id { channel, ..Id::default() })) };
+    let handle = add_id(&mut Library::lock(), Id { channel, ..Id::default() });
+    unsafe { into.write(handle) };
     0
 }
 
@@ -114,10 +115,12 @@ pub extern "C" fn rdma_destroy_id(handle: Handle) -> c_int {
 pub extern "C" fn rdma_migrate_id(handle: Handle, channel: Handle) -> c_int {
     let mut library = Library::lock();
     let previous = std::mem::replace(&mut library.id(handle).channel, channel);
-    let events = &mut library.event_channels.get_mut(&previous).expect("the channel of an id exists").items;
-    let (moved, kept): (VecDeque<_>, _) =
-        std::mem::take(events).into_iter().partition(|event| event.id == handle);
-    *events = kept;
+
+    // The events that the caller has not taken move to the new channel with their id.
+    let previous_channel = library.event_channels.get_mut(&previous).expect("the channel of an id exists");
+    let events = std::mem::take(&mut previous_channel.items);
+    let (moved, kept): (VecDeque<_>, _) = events.into_iter().partition(|event| event.id == handle);
+    previous_channel.items = kept;
     for event in moved {
         library.report(handle, event.kind, event.status, event.private_data);
     }
@@ -127,17 +130,22 @@ pub extern "C" fn rdma_migrate_id(handle: Handle, channel: Handle) -> c_int {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn rdma_bind_addr(handle: Handle, address: *const libc::sockaddr) -> c_int {
     let bound = unsafe { address::decode(address) }.and_then(|address| bind(handle, address));
-    bound.map_or_else(fail, |()| 0)
+    match bound {
+        Ok(()) => 0,
+        Err(errno) => fail(errno),
+    }
 }
 
+/// Binds an id to a local address, and to the NIC that has it. The error is an `errno`.
 fn bind(handle: Handle, address: SocketAddr) -> Result<(), c_int> {
-    let nic = HOST.description.nics.iter().position(|nic| nic.address() == Some(address.ip()));
+    let nic = nic_with_address(address.ip());
     if nic.is_none() && !address.ip().is_unspecified() {
         return Err(libc::ENODEV);
     }
     if nic.is_some_and(|nic| nic_at(nic).refusals.contains(&Refusal::Open)) {
         return Err(libc::ENODEV);
     }
+
     let mut library = Library::lock();
     let id = library.id(handle);
     if id.local.is_some() {
@@ -168,9 +176,14 @@ pub unsafe extern "C" fn rdma_resolve_addr(
     target: *const libc::sockaddr,
     _: c_int,
 ) -> c_int {
-    unsafe { resolve_address(handle, source, target) }.map_or_else(fail, |()| 0)
+    match unsafe { resolve_address(handle, source, target) } {
+        Ok(()) => 0,
+        Err(errno) => fail(errno),
+    }
 }
 
+/// Binds an id for a connection to `target`, and reports by an event whether the target was found. `source` may be null. The
+/// error is an `errno`.
 unsafe fn resolve_address(
     handle: Handle,
     source: *const libc::sockaddr,
@@ -180,7 +193,8 @@ unsafe fn resolve_address(
     let source = if source.is_null() {
         // The system's routes select the first NIC in the subnet.
         let nic = HOST.description.nics.iter().find(|nic| nic.has_route_to(target.ip()));
-        SocketAddr::new(nic.and_then(|nic| nic.address()).ok_or(libc::ENODEV)?, 0)
+        let ip = nic.and_then(|nic| nic.address()).ok_or(libc::ENODEV)?;
+        SocketAddr::new(ip, 0)
     } else {
         unsafe { address::decode(source) }?
     };
@@ -188,10 +202,12 @@ unsafe fn resolve_address(
         return Err(libc::EINVAL);
     }
     bind(handle, source)?;
+
     let mut library = Library::lock();
     let id = library.id(handle);
     id.peer = Some(target);
     publish_addresses(handle, id);
+
     // Only an IP address needs an answer of the peer.
     if target.is_ipv4() && Cable::working(id).is_none() {
         library.report(handle, event::RDMA_CM_EVENT_ADDR_ERROR, -libc::ETIMEDOUT, Vec::new());
@@ -213,9 +229,12 @@ pub extern "C" fn rdma_resolve_route(handle: Handle, _: c_int) -> c_int {
         library.report(handle, event::RDMA_CM_EVENT_ROUTE_ERROR, -libc::ETIMEDOUT, Vec::new());
         return 0;
     }
+
     id.phase = Phase::RouteResolved;
     let path = unsafe { allocate::<sys::ibv_sa_path_rec>() };
-    if let (Some(SocketAddr::V6(local)), Some(SocketAddr::V6(peer))) = (id.local, id.peer) {
+    if let Some(SocketAddr::V6(local)) = id.local
+        && let Some(SocketAddr::V6(peer)) = id.peer
+    {
         path.sgid.raw = local.ip().octets();
         path.dgid.raw = peer.ip().octets();
         path.dlid = LOCAL_IDENTIFIER.to_be();
@@ -247,10 +266,10 @@ pub unsafe extern "C" fn rdma_set_option(
             if id.nic.is_some_and(|nic| nic_at(nic).refusals.contains(&Refusal::TrafficClass)) {
                 return fail(libc::EINVAL);
             }
-            // The route has the class. A later change has no effect, and neither has one for a GID.
-            if matches!(id.phase, Phase::Idle | Phase::AddressResolved)
-                && id.local.is_none_or(|own| own.is_ipv4())
-            {
+            // The class is a part of the route, so a later change has no effect. Neither has one for a GID.
+            let has_no_route = matches!(id.phase, Phase::Idle | Phase::AddressResolved);
+            let uses_gids = id.local.is_some_and(|local| local.is_ipv6());
+            if has_no_route && !uses_gids {
                 id.class.traffic_class = *class;
             }
         }
@@ -269,13 +288,23 @@ pub unsafe extern "C" fn rdma_set_option(
 fn service_level_of(path: &[u8], id: &Id) -> Option<u8> {
     /// The primary path in both directions, also for management packets.
     const FLAGS: u32 = 0b10_1011;
-    let (SocketAddr::V6(local), SocketAddr::V6(peer)) = (id.local?, id.peer?) else { return None };
-    let is_valid = path.len() == 72
-        && path[..4] == FLAGS.to_ne_bytes()
-        && path[16..32] == peer.ip().octets()
-        && path[32..48] == local.ip().octets()
-        && path[48..50] == LOCAL_IDENTIFIER.to_be_bytes();
-    is_valid.then(|| path[61] & 0xf)
+    const PATH_DATA_BYTES: usize = 72;
+    let SocketAddr::V6(local) = id.local? else { return None };
+    let SocketAddr::V6(peer) = id.peer? else { return None };
+    if path.len() != PATH_DATA_BYTES {
+        return None;
+    }
+
+    let flags = &path[..4];
+    let destination_gid = &path[16..32];
+    let source_gid = &path[32..48];
+    let destination_identifier = &path[48..50];
+    let service_level = path[61] & 0xf;
+    let is_route_of_id = flags == FLAGS.to_ne_bytes()
+        && destination_gid == peer.ip().octets()
+        && source_gid == local.ip().octets()
+        && destination_identifier == LOCAL_IDENTIFIER.to_be_bytes();
+    if is_route_of_id { Some(service_level) } else { None }
 }
 
 #[unsafe(no_mangle)]
@@ -291,6 +320,7 @@ pub unsafe extern "C" fn rdma_create_qp(
     if id.nic != Some(nic) || id.pair.is_some() || wanted.qp_type != sys::ibv_qp_type::IBV_QPT_RC {
         return fail(libc::EINVAL);
     }
+
     id.pair = Some(QueuePair {
         domain,
         send_queue: wanted.send_cq.addr(),
@@ -301,6 +331,7 @@ pub unsafe extern "C" fn rdma_create_qp(
         receives: VecDeque::new(),
         has_failed: false,
     });
+
     let raw = unsafe { allocate::<sys::ibv_qp>() };
     raw.context = context_of(nic);
     raw.qp_context = raw_id(handle).cast();
@@ -320,20 +351,21 @@ pub extern "C" fn rdma_destroy_qp(handle: Handle) {
 pub unsafe extern "C" fn rdma_connect(handle: Handle, parameters: *const sys::rdma_conn_param) -> c_int {
     let mut library = Library::lock();
     let id = library.id(handle);
-    let (Phase::RouteResolved, Some(from), Some(to)) = (id.phase, id.local, id.peer) else {
+    if id.phase != Phase::RouteResolved {
         return fail(libc::EINVAL);
-    };
+    }
+    let Some(from) = id.local else { return fail(libc::EINVAL) };
+    let Some(to) = id.peer else { return fail(libc::EINVAL) };
+
     let limit = if to.is_ipv4() { IP_REQUEST_BYTES } else { INFINIBAND_REQUEST_BYTES };
     let parameters = unsafe { &*parameters };
-    let Some(mut private_data) =
-        (unsafe { padded(parameters.private_data, parameters.private_data_len, limit) })
-    else {
-        return fail(libc::EINVAL);
-    };
+    let private_data = unsafe { padded(parameters.private_data, parameters.private_data_len, limit) };
+    let Some(mut private_data) = private_data else { return fail(libc::EINVAL) };
     if to.is_ipv6() {
         // The kernel writes the version of its header, although a request to a GID has no such header.
         private_data[0] = 0;
     }
+
     id.phase = Phase::Connecting;
     let Some(cable) = Cable::working(id) else {
         library.report(handle, event::RDMA_CM_EVENT_UNREACHABLE, -libc::ETIMEDOUT, Vec::new());
@@ -353,20 +385,25 @@ pub unsafe extern "C" fn rdma_connect(handle: Handle, parameters: *const sys::rd
 pub unsafe extern "C" fn rdma_accept(handle: Handle, parameters: *const sys::rdma_conn_param) -> c_int {
     let parameters = unsafe { &*parameters };
     let private_data = unsafe { padded(parameters.private_data, parameters.private_data_len, ACCEPT_BYTES) };
-    answer_request(handle, private_data.map(Packet::Accept))
+    let Some(private_data) = private_data else { return fail(libc::EINVAL) };
+    answer_request(handle, Packet::Accept(private_data))
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn rdma_reject(handle: Handle, private_data: *const c_void, len: u8) -> c_int {
-    answer_request(handle, unsafe { padded(private_data, len, REJECT_BYTES) }.map(Packet::Reject))
+    let private_data = unsafe { padded(private_data, len, REJECT_BYTES) };
+    let Some(private_data) = private_data else { return fail(libc::EINVAL) };
+    answer_request(handle, Packet::Reject(private_data))
 }
 
-fn answer_request(handle: Handle, answer: Option<Packet>) -> c_int {
+/// Sends the answer to the peer that has requested the connection of an id.
+fn answer_request(handle: Handle, answer: Packet) -> c_int {
     let mut library = Library::lock();
     let id = library.id(handle);
-    let (Phase::Requested, Some(outgoing), Some(answer)) = (id.phase, &id.outgoing, answer) else {
+    if id.phase != Phase::Requested {
         return fail(libc::EINVAL);
-    };
+    }
+    let Some(outgoing) = &id.outgoing else { return fail(libc::EINVAL) };
     let _has_ended = outgoing.send(Outgoing::Packet(answer));
     0
 }
@@ -381,10 +418,15 @@ pub extern "C" fn rdma_disconnect(handle: Handle) -> c_int {
 
 /// Returns private data with zeros up to `limit`; `None` if it is longer.
 unsafe fn padded(start: *const c_void, len: u8, limit: usize) -> Option<Vec<u8>> {
+    let len = usize::from(len);
+    if len > limit {
+        return None;
+    }
     let mut bytes = vec![0; limit];
+    // The pointer of empty data may be null.
     if len > 0 {
-        let given = unsafe { std::slice::from_raw_parts(start.cast(), len.into()) };
-        bytes.get_mut(..given.len())?.copy_from_slice(given);
+        let given = unsafe { std::slice::from_raw_parts(start.cast(), len) };
+        bytes[..len].copy_from_slice(given);
     }
     Some(bytes)
 }

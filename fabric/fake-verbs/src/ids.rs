@@ -8,8 +8,10 @@ use crate::state::{Handle, Id, Library};
 use crate::verbs::context_of;
 use crate::{address, allocate};
 
+/// Adds an id to the library, with a new structure for the caller, and returns its handle.
 pub(crate) fn add_id(library: &mut Library, id: Id) -> Handle {
-    let handle = ptr::from_mut(unsafe { allocate::<sys::rdma_cm_id>() }).expose_provenance();
+    let raw = unsafe { allocate::<sys::rdma_cm_id>() };
+    let handle = ptr::from_mut(raw).expose_provenance();
     publish_addresses(handle, &id);
     library.ids.insert(handle, id);
     handle
@@ -27,6 +29,7 @@ pub(crate) fn publish_addresses(handle: Handle, id: &Id) {
     }
 }
 
+/// Returns the structure that the caller has of an id.
 pub(crate) fn raw_id(handle: Handle) -> *mut sys::rdma_cm_id {
     ptr::with_exposed_provenance_mut(handle)
 }

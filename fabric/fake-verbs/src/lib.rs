@@ -30,10 +30,12 @@ mod verbs;
 mod wire;
 
 use std::ffi::c_int;
+use std::net::IpAddr;
 use std::sync::LazyLock;
 
 use hearth_fake_host::{FakeHost, Nic};
 
+/// The described host of this process.
 static HOST: LazyLock<FakeHost> =
     LazyLock::new(|| FakeHost::of_process().expect("the process has the environment of a fake host"));
 
@@ -42,10 +44,21 @@ fn nic_at(position: usize) -> &'static Nic {
     &HOST.description.nics[position]
 }
 
+/// Returns the position of this host's NIC with an IP address or a GID.
+fn nic_with_address(address: IpAddr) -> Option<usize> {
+    HOST.description.nics.iter().position(|nic| nic.address() == Some(address))
+}
+
 /// Sets `errno`, and returns the result of a function that has failed.
 fn fail(errno: c_int) -> c_int {
     unsafe { libc::__errno_location().write(errno) };
     -1
+}
+
+/// Sets `errno`, and returns the result of a function that has failed to create an object.
+fn fail_with_null<T>(errno: c_int) -> *mut T {
+    fail(errno);
+    std::ptr::null_mut()
 }
 
 /// Allocates a structure of C with zeros. It is never freed, so that no later object has the address of a destroyed one.

@@ -6,10 +6,13 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+/// What one NIC sends to another.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Packet {
     Connect(ConnectionRequest),
+    /// The listener accepts the connection, with this private data.
     Accept(Vec<u8>),
+    /// The listener refuses the connection, with this private data.
     Reject(Vec<u8>),
     /// The end that connects has received the acceptance.
     Ready,
@@ -61,6 +64,14 @@ pub(crate) struct Span {
     pub(crate) key: u32,
 }
 
+/// A work request in the receive queue.
+#[derive(Clone, Copy)]
+pub(crate) struct ReceiveRequest {
+    pub(crate) request_id: u64,
+    pub(crate) target: Span,
+}
+
+/// A work request in the send queue.
 #[derive(Clone, Copy)]
 pub(crate) struct SendRequest {
     pub(crate) request_id: u64,
@@ -68,6 +79,7 @@ pub(crate) struct SendRequest {
     pub(crate) operation: Operation,
 }
 
+/// What a [`SendRequest`] does with its local memory. The spans are memory of the peer.
 #[derive(Clone, Copy)]
 pub(crate) enum Operation {
     Send { immediate: u32 },

@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rdma_mummy_sys as sys;
 use sys::ibv_wc_status as status;
 
-use crate::packet::{Outgoing, PacketClass, SendRequest, Span};
+use crate::packet::{Outgoing, PacketClass, ReceiveRequest, SendRequest, Span};
 use crate::{HOST, gpu, nic_at};
 
 /// The address of the structure that the caller has of an object.
@@ -36,6 +36,7 @@ pub(crate) struct Library {
     /// The channels report the handles of completion queues.
     pub(crate) completion_channels: HashMap<Handle, Notifier<Handle>>,
     pub(crate) completion_queues: HashMap<Handle, CompletionQueue>,
+    /// The number of keys that regions have received, from which the next keys follow.
     pub(crate) key_count: u32,
 }
 
@@ -88,12 +89,19 @@ pub(crate) struct Listener {
     pub(crate) thread: Option<JoinHandle<()>>,
 }
 
+/// Registered memory.
 pub(crate) struct Region {
     pub(crate) domain: Handle,
     pub(crate) addresses: Range<u64>,
     pub(crate) access: u32,
     pub(crate) local_key: u32,
     pub(crate) remote_key: u32,
+    pub(crate) is_gpu: bool,
+}
+
+/// A write that a region has permitted.
+pub(crate) struct Written {
+    /// The memory is that of a GPU.
     pub(crate) is_gpu: bool,
 }
 
@@ -112,14 +120,15 @@ pub(crate) struct QueuePair {
     pub(crate) receives_max: usize,
     /// The requests that the peer has not acknowledged, the oldest first.
     pub(crate) sends: VecDeque<SendRequest>,
-    /// The id and the memory of each request to receive.
-    pub(crate) receives: VecDeque<(u64, Span)>,
+    /// The requests that wait for a message, the oldest first.
+    pub(crate) receives: VecDeque<ReceiveRequest>,
     pub(crate) has_failed: bool,
 }
 
 pub(crate) struct CompletionQueue {
     pub(crate) channel: Handle,
     pub(crate) capacity: usize,
+    /// The next completion is reported to the channel.
     pub(crate) is_armed: bool,
     pub(crate) completions: VecDeque<Completion>,
 }
@@ -127,8 +136,14 @@ pub(crate) struct CompletionQueue {
 pub(crate) struct Completion {
     pub(crate) request_id: u64,
     pub(crate) status: status::Type,
-    /// The length and the number of a message that was received.
-    pub(crate) message: Option<(u32, u32)>,
+    /// `None` unless the request has received a message.
+    pub(crate) message: Option<ReceivedMessage>,
+}
+
+pub(crate) struct ReceivedMessage {
+    pub(crate) len: u32,
+    /// The number that came with the message.
+    pub(crate) immediate: u32,
 }
 
 impl Library {
@@ -145,37 +160,47 @@ impl Library {
         self.ids.get_mut(&id)?.pair.as_mut().filter(|pair| !pair.has_failed)
     }
 
+    /// Queues an event of the connection manager in the channel of an id.
     pub(crate) fn report(&mut self, id: Handle, kind: u32, status: i32, private_data: Vec<u8>) {
         let channel = self.id(id).channel;
         let channel = self.event_channels.get_mut(&channel).expect("the channel of an id exists");
         channel.push(CmEvent { id, kind, status, private_data });
     }
 
+    /// Records an operation of the NIC of an id, for the test.
     pub(crate) fn record(&mut self, id: Handle, activity: NicActivity) {
-        HOST.record(nic_at(self.id(id).nic.expect("the id is bound")), activity);
+        let nic = self.id(id).nic.expect("the id is bound");
+        HOST.record(nic_at(nic), activity);
     }
 
+    /// Adds a completion to a queue, and notifies the queue's channel if that was requested.
     pub(crate) fn complete(&mut self, handle: Handle, completion: Completion) {
         let queue = self.completion_queues.get_mut(&handle).expect("the queue of a queue pair exists");
         assert!(queue.completions.len() < queue.capacity, "a completion queue overflows");
         queue.completions.push_back(completion);
-        if std::mem::take(&mut queue.is_armed) {
-            self.completion_channels.get_mut(&queue.channel).expect("a queue has a channel").push(handle);
+
+        if queue.is_armed {
+            queue.is_armed = false;
+            let channel = self.completion_channels.get_mut(&queue.channel).expect("a queue has a channel");
+            channel.push(handle);
         }
     }
 
     /// Moves the queue pair of an id to the error state. Its oldest request to send completes with `cause`, and all other
     /// requests as flushed.
-    pub(crate) fn fail_pair(&mut self, id: Handle, mut cause: status::Type) {
+    pub(crate) fn fail_pair(&mut self, id: Handle, cause: status::Type) {
         let Some(pair) = self.ids.get_mut(&id).and_then(|id| id.pair.as_mut()) else { return };
         pair.has_failed = true;
-        let (send_queue, receive_queue) = (pair.send_queue, pair.receive_queue);
+        let send_queue = pair.send_queue;
+        let receive_queue = pair.receive_queue;
+        let sends = std::mem::take(&mut pair.sends);
         let receives = std::mem::take(&mut pair.receives);
-        for SendRequest { request_id, .. } in std::mem::take(&mut pair.sends) {
-            self.complete(send_queue, Completion { request_id, status: cause, message: None });
-            cause = status::IBV_WC_WR_FLUSH_ERR;
+
+        for (index, SendRequest { request_id, .. }) in sends.into_iter().enumerate() {
+            let status = if index == 0 { cause } else { status::IBV_WC_WR_FLUSH_ERR };
+            self.complete(send_queue, Completion { request_id, status, message: None });
         }
-        for (request_id, _) in receives {
+        for ReceiveRequest { request_id, .. } in receives {
             let status = status::IBV_WC_WR_FLUSH_ERR;
             self.complete(receive_queue, Completion { request_id, status, message: None });
         }
@@ -195,15 +220,14 @@ impl Library {
         Some(unsafe { std::slice::from_raw_parts(start, span.len as usize) }.to_vec())
     }
 
-    /// Writes memory for the queue pair of an id. Returns whether the memory is that of a GPU; `None` if no region permits
-    /// the write.
+    /// Writes memory for the queue pair of an id. The result is `None` if no region permits that, or if the NIC refuses.
     pub(crate) fn write(
         &mut self,
         id: Handle,
         span: Span,
         requester: Requester,
         bytes: &[u8],
-    ) -> Option<bool> {
+    ) -> Option<Written> {
         if bytes.len() > span.len as usize {
             return None;
         }
@@ -215,13 +239,14 @@ impl Library {
         if is_gpu && nic_at(self.id(id).nic?).refusals.contains(&Refusal::GpuWrites) {
             return None;
         }
+
         if is_gpu && gpu::delays_writes() {
             gpu::write_late(span.address, bytes);
         } else {
             let start = ptr::with_exposed_provenance_mut::<u8>(span.address as usize);
             unsafe { start.copy_from(bytes.as_ptr(), bytes.len()) };
         }
-        Some(is_gpu)
+        Some(Written { is_gpu })
     }
 
     /// Returns the region that has the key of a span, if it is in the domain of the id, contains the span, and grants `access`.
@@ -237,14 +262,17 @@ impl Library {
             Requester::Local => region.local_key == span.key,
             Requester::Peer => region.remote_key == span.key,
         })?;
+
         let end = span.address.checked_add(span.len.into())?;
         let is_inside = region.addresses.start <= span.address && end <= region.addresses.end;
-        (region.domain == domain && is_inside && region.access & access == access).then_some(region)
+        let grants_access = region.access & access == access;
+        if region.domain == domain && is_inside && grants_access { Some(region) } else { None }
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
+        // This ends the thread's wait for the next request.
         unsafe { libc::shutdown(self.socket.as_raw_fd(), libc::SHUT_RDWR) };
         if let Some(thread) = self.thread.take() {
             thread.join().expect("the thread does not panic");
@@ -266,16 +294,19 @@ impl<T> Notifier<T> {
         self.descriptor.as_raw_fd()
     }
 
+    /// Appends an item, and makes the descriptor readable.
     pub(crate) fn push(&mut self, item: T) {
         self.items.push_back(item);
         self.descriptor.write_all(&1_u64.to_ne_bytes()).expect("the counter does not overflow");
     }
 
+    /// Takes the oldest item. The caller of the library must have made the descriptor non-blocking.
     pub(crate) fn pop(&mut self) -> Option<T> {
         let flags = unsafe { libc::fcntl(self.descriptor(), libc::F_GETFL) };
         assert!(flags & libc::O_NONBLOCK != 0, "the call would block its thread");
         let item = self.items.pop_front();
         if self.items.is_empty() {
+            // Reading resets the counter of an eventfd, so that it is no longer readable.
             let _was_readable = self.descriptor.read(&mut [0; 8]);
         }
         item

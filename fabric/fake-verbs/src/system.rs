@@ -17,29 +17,37 @@ const REPLACED_FOLDERS: [&str; 4] =
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: libc::mode_t) -> c_int {
     type Open = unsafe extern "C" fn(*const c_char, c_int, ...) -> c_int;
-    unsafe { with_path(path, |path| transmute::<*mut c_void, Open>(original(c"open64"))(path, flags, mode)) }
+    let open = unsafe { transmute::<*mut c_void, Open>(original(c"open64")) };
+    unsafe { with_path(path, |path| open(path, flags, mode)) }
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn opendir(path: *const c_char) -> *mut libc::DIR {
     type Open = unsafe extern "C" fn(*const c_char) -> *mut libc::DIR;
-    unsafe { with_path(path, |path| transmute::<*mut c_void, Open>(original(c"opendir"))(path)) }
+    let open = unsafe { transmute::<*mut c_void, Open>(original(c"opendir")) };
+    unsafe { with_path(path, |path| open(path)) }
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn realpath(path: *const c_char, resolved: *mut c_char) -> *mut c_char {
     type Resolve = unsafe extern "C" fn(*const c_char, *mut c_char) -> *mut c_char;
-    // The oldest version of the function, which `dlsym` may return, cannot allocate its result.
+    let resolve = unsafe { transmute::<*mut c_void, Resolve>(original(c"realpath")) };
+    if !resolved.is_null() {
+        return unsafe { with_path(path, |path| resolve(path, resolved)) };
+    }
+
+    // The caller wants an allocated result. The oldest version of the function, which `dlsym` may return, cannot allocate it.
     let mut buffer = [0; libc::PATH_MAX as usize];
-    let target = if resolved.is_null() { buffer.as_mut_ptr() } else { resolved };
-    let found = unsafe {
-        with_path(path, |path| transmute::<*mut c_void, Resolve>(original(c"realpath"))(path, target))
-    };
-    if found.is_null() || !resolved.is_null() { found } else { unsafe { libc::strdup(found) } }
+    let found = unsafe { with_path(path, |path| resolve(path, buffer.as_mut_ptr())) };
+    if found.is_null() {
+        return null_mut();
+    }
+    unsafe { libc::strdup(found) }
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getifaddrs(list: *mut *mut libc::ifaddrs) -> c_int {
+    // The linked list is built from its end.
     let mut first = null_mut();
     for nic in HOST.description.nics.iter().rev() {
         let Link::Roce { address, prefix_bits } = nic.link else { continue };
@@ -58,20 +66,24 @@ pub unsafe extern "C" fn getifaddrs(list: *mut *mut libc::ifaddrs) -> c_int {
 #[unsafe(no_mangle)]
 pub extern "C" fn freeifaddrs(_: *mut libc::ifaddrs) {}
 
+/// Allocates an address for C, which is never freed.
 fn socket_address(ip: Ipv4Addr) -> *mut libc::sockaddr {
-    Box::into_raw(Box::new(address::encode(SocketAddr::from((ip, 0))))).cast()
+    let storage = address::encode(SocketAddr::from((ip, 0)));
+    Box::into_raw(Box::new(storage)).cast()
 }
 
+/// Returns the function of the C library that this library replaces.
 fn original(name: &CStr) -> *mut c_void {
     unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr()) }
 }
 
-/// Calls a function with a path, or with its replacement.
+/// Calls a function with a path, or with the fake host's counterpart if the path is in one of the [`REPLACED_FOLDERS`].
 unsafe fn with_path<T>(path: *const c_char, call: impl FnOnce(*const c_char) -> T) -> T {
     let text = unsafe { CStr::from_ptr(path) }.to_str().unwrap_or_default();
     if !REPLACED_FOLDERS.iter().any(|folder| Path::new(text).starts_with(folder)) {
         return call(path);
     }
     let replaced = format!("{}{text}", HOST.root().display());
-    call(CString::new(replaced).expect("a path has no zero").as_ptr())
+    let replaced = CString::new(replaced).expect("a path has no zero");
+    call(replaced.as_ptr())
 }

@@ -12,9 +12,9 @@ use hearth_fake_host::{Nic, NicActivity, PciDevice, Refusal};
 use rdma_mummy_sys as sys;
 use sys::{ibv_access_flags as flags, ibv_wc_status as status, ibv_wr_opcode as opcode};
 
-use crate::packet::{Operation, Outgoing, SendRequest, Span};
+use crate::packet::{Operation, Outgoing, ReceiveRequest, SendRequest, Span};
 use crate::state::{CompletionQueue, Handle, Library, Notifier, Phase, Region};
-use crate::{HOST, allocate, fail, gpu, nic_at};
+use crate::{HOST, allocate, fail, fail_with_null, gpu, nic_at};
 
 /// The kernel's internal `ENOTSUPP`, with which real NICs refuse memory of a GPU.
 const NOT_SUPPORTED: c_int = 524;
@@ -28,6 +28,7 @@ pub(crate) fn context_of(nic: usize) -> *mut sys::ibv_context {
     ptr::with_exposed_provenance_mut(CONTEXTS[nic])
 }
 
+/// Allocates the structures of an open device, and returns the address of its context.
 fn open_device(nic: &Nic) -> usize {
     let device = unsafe { allocate::<sys::ibv_device>() };
     for (letter, byte) in device.name.iter_mut().zip(nic.name.bytes()) {
@@ -70,12 +71,14 @@ pub unsafe extern "C" fn ibv_reg_mr_iova2(
     access: c_uint,
 ) -> *mut sys::ibv_mr {
     assert_eq!(start.addr() as u64, address, "the fake has no regions at other addresses");
-    let offset = start.addr() % unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
-    let is_mapped =
-        unsafe { libc::msync(start.wrapping_byte_sub(offset), offset + len, libc::MS_ASYNC) } == 0;
-    if !is_mapped {
-        fail(libc::EFAULT);
-        return null_mut();
+
+    // `msync` fails for memory that is not mapped. It needs the start of a page.
+    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+    let offset_in_page = start.addr() % page_bytes;
+    let page_start = start.wrapping_byte_sub(offset_in_page);
+    let answer = unsafe { libc::msync(page_start, offset_in_page + len, libc::MS_ASYNC) };
+    if answer != 0 {
+        return fail_with_null(libc::EFAULT);
     }
     register(domain, address, len as u64, access)
 }
@@ -90,15 +93,15 @@ pub unsafe extern "C" fn ibv_reg_dmabuf_mr(
     access: c_int,
 ) -> *mut sys::ibv_mr {
     let mut file: libc::stat = unsafe { zeroed() };
-    let is_open = unsafe { libc::fstat(dmabuf, &raw mut file) } == 0;
-    if !is_open || offset + len as u64 > file.st_size.cast_unsigned() {
-        fail(libc::EINVAL);
-        return null_mut();
+    let answer = unsafe { libc::fstat(dmabuf, &raw mut file) };
+    if answer != 0 || offset + len as u64 > file.st_size.cast_unsigned() {
+        return fail_with_null(libc::EINVAL);
     }
     assert!(gpu::owner_of(address).is_some(), "the fake needs the address that the memory has on the GPU");
     register(domain, address, len as u64, access.cast_unsigned())
 }
 
+/// Creates a region unless the domain's NIC refuses it, and records either outcome.
 fn register(domain: Handle, address: u64, bytes: u64, access: u32) -> *mut sys::ibv_mr {
     let gpu = gpu::owner_of(address);
     let is_gpu = gpu.is_some();
@@ -107,10 +110,11 @@ fn register(domain: Handle, address: u64, bytes: u64, access: u32) -> *mut sys::
     if let Some(errno) = refusal(nic, gpu, bytes, access) {
         HOST.record(nic, NicActivity::Refused { bytes, is_gpu });
         drop(library);
-        fail(errno);
-        return null_mut();
+        return fail_with_null(errno);
     }
     HOST.record(nic, NicActivity::Registered { bytes, is_gpu });
+
+    // The two keys differ, so that a request with the wrong one fails.
     library.key_count += 2;
     let raw = unsafe { allocate::<sys::ibv_mr>() };
     raw.lkey = library.key_count;
@@ -123,17 +127,25 @@ fn register(domain: Handle, address: u64, bytes: u64, access: u32) -> *mut sys::
 
 /// Returns the `errno` with which a NIC refuses a registration.
 fn refusal(nic: &Nic, gpu: Option<&PciDevice>, bytes: u64, access: u32) -> Option<c_int> {
-    let peer_writes = access & flags::IBV_ACCESS_REMOTE_WRITE.0 != 0;
-    if bytes == 0 || peer_writes && access & flags::IBV_ACCESS_LOCAL_WRITE.0 == 0 {
+    let allows_peer_writes = access & flags::IBV_ACCESS_REMOTE_WRITE.0 != 0;
+    let allows_local_writes = access & flags::IBV_ACCESS_LOCAL_WRITE.0 != 0;
+    if bytes == 0 || (allows_peer_writes && !allows_local_writes) {
         return Some(libc::EINVAL);
     }
     if nic.region_bytes_max.is_some_and(|limit| bytes > limit) {
         return Some(libc::ENOMEM);
     }
-    let is_distant = gpu?.root() != nic.pci.root();
-    let is_refused = nic.refusals.contains(&Refusal::GpuMemory)
-        || is_distant && nic.refusals.contains(&Refusal::DistantGpuMemory);
-    is_refused.then_some(NOT_SUPPORTED)
+
+    // The other refusals apply only to memory of a GPU.
+    let gpu = gpu?;
+    if nic.refusals.contains(&Refusal::GpuMemory) {
+        return Some(NOT_SUPPORTED);
+    }
+    let is_distant = gpu.root() != nic.pci.root();
+    if is_distant && nic.refusals.contains(&Refusal::DistantGpuMemory) {
+        return Some(NOT_SUPPORTED);
+    }
+    None
 }
 
 #[unsafe(no_mangle)]
@@ -204,73 +216,69 @@ pub unsafe extern "C" fn ibv_get_cq_event(channel: Handle, queue: *mut Handle, _
 #[unsafe(no_mangle)]
 pub extern "C" fn ibv_ack_cq_events(_: Handle, _: c_uint) {}
 
+/// Implements `ibv_req_notify_cq`, which calls it through the device's context.
 unsafe extern "C" fn request_notification(queue: *mut sys::ibv_cq, _: c_int) -> c_int {
     Library::lock().completion_queues.get_mut(&queue.addr()).expect("the queue exists").is_armed = true;
     0
 }
 
+/// Implements `ibv_poll_cq`, which calls it through the device's context.
 unsafe extern "C" fn poll_completions(
     queue: *mut sys::ibv_cq,
     capacity: c_int,
     into: *mut sys::ibv_wc,
 ) -> c_int {
     let mut library = Library::lock();
-    let completions =
-        &mut library.completion_queues.get_mut(&queue.addr()).expect("the queue exists").completions;
-    let count = completions.len().min(capacity as usize);
-    for (index, completion) in completions.drain(..count).enumerate() {
+    let queue = library.completion_queues.get_mut(&queue.addr()).expect("the queue exists");
+    let count = queue.completions.len().min(capacity as usize);
+    for (index, completion) in queue.completions.drain(..count).enumerate() {
         let mut raw: sys::ibv_wc = unsafe { zeroed() };
         raw.wr_id = completion.request_id;
         raw.status = completion.status;
-        if let Some((len, immediate)) = completion.message {
-            raw.byte_len = len;
+        if let Some(message) = completion.message {
+            raw.byte_len = message.len;
             raw.wc_flags = sys::ibv_wc_flags::IBV_WC_WITH_IMM.0;
-            raw.imm_data_invalidated_rkey_union.imm_data = immediate;
+            raw.imm_data_invalidated_rkey_union.imm_data = message.immediate;
         }
         unsafe { into.add(index).write(raw) };
     }
     count as c_int
 }
 
+/// Implements `ibv_post_recv`, which calls it through the device's context.
 unsafe extern "C" fn post_receive(
     pair: *mut sys::ibv_qp,
     request: *mut sys::ibv_recv_wr,
     _: *mut *mut sys::ibv_recv_wr,
 ) -> c_int {
-    let (id, request) = unsafe { ((*pair).qp_context.addr(), &*request) };
+    let id = unsafe { id_of(pair) };
+    let request = unsafe { &*request };
     assert!(request.next.is_null(), "the fake takes one request at a time");
     let mut library = Library::lock();
     let pair = library.id(id).pair.as_mut().expect("the queue pair exists");
     if pair.receives.len() == pair.receives_max {
         return libc::ENOMEM;
     }
-    pair.receives.push_back((request.wr_id, unsafe { span(request.sg_list, request.num_sge) }));
+
+    let target = unsafe { span(request.sg_list, request.num_sge) };
+    pair.receives.push_back(ReceiveRequest { request_id: request.wr_id, target });
     if pair.has_failed {
+        // A failed queue pair accepts a request, and flushes it at once.
         library.fail_pair(id, status::IBV_WC_WR_FLUSH_ERR);
     }
     0
 }
 
+/// Implements `ibv_post_send`, which calls it through the device's context.
 unsafe extern "C" fn post_send(
     pair: *mut sys::ibv_qp,
     request: *mut sys::ibv_send_wr,
     _: *mut *mut sys::ibv_send_wr,
 ) -> c_int {
-    let (id, request) = unsafe { ((*pair).qp_context.addr(), &*request) };
-    assert!(request.next.is_null(), "the fake takes one request at a time");
-    assert_eq!(request.send_flags, sys::ibv_send_flags::IBV_SEND_SIGNALED.0, "the fake has no other flags");
-    let local = unsafe { span(request.sg_list, request.num_sge) };
-    let remote =
-        unsafe { Span { address: request.wr.rdma.remote_addr, len: local.len, key: request.wr.rdma.rkey } };
-    let operation = match request.opcode {
-        opcode::IBV_WR_SEND_WITH_IMM => {
-            Operation::Send { immediate: unsafe { request.imm_data_invalidated_rkey_union.imm_data } }
-        }
-        opcode::IBV_WR_RDMA_WRITE => Operation::Write(remote),
-        opcode::IBV_WR_RDMA_READ => Operation::Read(remote),
-        _ => return libc::EINVAL,
-    };
-    let request = SendRequest { request_id: request.wr_id, local, operation };
+    let id = unsafe { id_of(pair) };
+    let request = unsafe { &*request };
+    let Some(request) = (unsafe { decode_send_request(request) }) else { return libc::EINVAL };
+
     let mut library = Library::lock();
     let end = library.id(id);
     if !matches!(end.phase, Phase::Connected | Phase::Closed) {
@@ -280,8 +288,10 @@ unsafe extern "C" fn post_send(
     if pair.sends.len() == pair.sends_max {
         return libc::ENOMEM;
     }
+
     pair.sends.push_back(request);
     if pair.has_failed {
+        // A failed queue pair accepts a request, and flushes it at once.
         library.fail_pair(id, status::IBV_WC_WR_FLUSH_ERR);
     } else if let Some(outgoing) = &end.outgoing {
         // If the connection has ended, the request stays until the queue pair is flushed.
@@ -290,6 +300,32 @@ unsafe extern "C" fn post_send(
     0
 }
 
+/// Returns the id of a queue pair, which `rdma_create_qp` has stored in it.
+unsafe fn id_of(pair: *mut sys::ibv_qp) -> Handle {
+    unsafe { (*pair).qp_context.addr() }
+}
+
+/// Reads a work request of the send queue; `None` if the fake lacks its operation.
+unsafe fn decode_send_request(request: &sys::ibv_send_wr) -> Option<SendRequest> {
+    assert!(request.next.is_null(), "the fake takes one request at a time");
+    assert_eq!(request.send_flags, sys::ibv_send_flags::IBV_SEND_SIGNALED.0, "the fake has no other flags");
+
+    let local = unsafe { span(request.sg_list, request.num_sge) };
+    let remote =
+        unsafe { Span { address: request.wr.rdma.remote_addr, len: local.len, key: request.wr.rdma.rkey } };
+    let operation = match request.opcode {
+        opcode::IBV_WR_SEND_WITH_IMM => {
+            let immediate = unsafe { request.imm_data_invalidated_rkey_union.imm_data };
+            Operation::Send { immediate }
+        }
+        opcode::IBV_WR_RDMA_WRITE => Operation::Write(remote),
+        opcode::IBV_WR_RDMA_READ => Operation::Read(remote),
+        _ => return None,
+    };
+    Some(SendRequest { request_id: request.wr_id, local, operation })
+}
+
+/// Reads the local memory of a work request. The span is empty if the request has none.
 unsafe fn span(pieces: *const sys::ibv_sge, count: c_int) -> Span {
     assert!(count <= 1, "the fake takes one piece of memory");
     if count == 0 {

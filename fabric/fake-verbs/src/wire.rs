@@ -2,7 +2,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{self, UnixListener, UnixStream};
 use std::sync::Arc;
@@ -14,13 +14,17 @@ use hearth_fake_host::{FakeHost, Nic, NicActivity, WriteFault};
 use rdma_mummy_sys::{ibv_wc_status as status, rdma_cm_event_type as event};
 
 use crate::ids::add_id;
-use crate::packet::{ConnectionRequest, Operation, Outgoing, Packet, PacketClass, SendRequest, Span};
-use crate::state::{Completion, Handle, Id, Library, Listener, Phase, Requester};
-use crate::{HOST, gpu, nic_at};
+use crate::packet::{
+    ConnectionRequest, Operation, Outgoing, Packet, PacketClass, ReceiveRequest, SendRequest, Span,
+};
+use crate::state::{Completion, Handle, Id, Library, Listener, Phase, ReceivedMessage, Requester, Written};
+use crate::{HOST, gpu, nic_at, nic_with_address};
 
-/// How long a NIC repeats a packet before it reports that the peer does not answer: seven times a quarter of a second.
+/// How long a NIC repeats a packet before it reports that the peer does not answer. The fabric asks for seven
+/// attempts of about a quarter of a second each.
 const RETRY_TIME: Duration = Duration::from_millis(1_900);
-/// Pause before a message is offered again to a queue pair that had no memory for it.
+/// Pause before a message is offered again to a queue pair that had no memory for it. Like a real NIC with the fabric's
+/// settings, the fake repeats this without a limit.
 const RECEIVER_NOT_READY_PAUSE: Duration = Duration::from_millis(1);
 
 /// The NICs at the two ends of a connection.
@@ -33,19 +37,31 @@ pub(crate) struct Cable {
 impl Cable {
     /// Returns the NICs of an id and its peer; `None` if packets do not arrive.
     pub(crate) fn working(id: &Id) -> Option<Self> {
-        let (own_nic, target) = (nic_at(id.nic?), id.peer?.ip());
-        let cable = HOST.all_hosts().into_iter().find_map(|peer_host| {
-            let peer_nic =
-                peer_host.description.nics.iter().find(|nic| nic.address() == Some(target))?.clone();
-            Some(Self { own_nic, peer_host, peer_nic })
-        })?;
-        (own_nic.has_route_to(target) && cable.is_up()).then_some(cable)
+        let own_nic = nic_at(id.nic?);
+        let target = id.peer?.ip();
+        if !own_nic.has_route_to(target) {
+            return None;
+        }
+        let cable = Self::find(own_nic, target)?;
+        if cable.is_up() { Some(cable) } else { None }
+    }
+
+    /// Returns the cable to the NIC of any host that has the address `target`.
+    fn find(own_nic: &'static Nic, target: IpAddr) -> Option<Self> {
+        for peer_host in HOST.all_hosts() {
+            let peer_nic = peer_host.description.nics.iter().find(|nic| nic.address() == Some(target));
+            if let Some(peer_nic) = peer_nic.cloned() {
+                return Some(Self { own_nic, peer_host, peer_nic });
+            }
+        }
+        None
     }
 
     fn is_up(&self) -> bool {
         HOST.is_link_up(self.own_nic) && self.peer_host.is_link_up(&self.peer_nic)
     }
 
+    /// Returns how long the slower of the two NICs takes for some bytes.
     fn transmission_time(&self, bytes: usize) -> Duration {
         let rate_gbit_per_s = self.own_nic.rate_gbit_per_s.min(self.peer_nic.rate_gbit_per_s);
         Duration::from_nanos(8 * bytes as u64 / rate_gbit_per_s)
@@ -68,10 +84,10 @@ pub(crate) fn listen(id: Handle, address: SocketAddr) -> io::Result<Listener> {
 
 /// Sends a request for a connection; `None` if no process listens at its address.
 pub(crate) fn connect(id: Handle, cable: Cable, request: ConnectionRequest) -> Option<Sender<Outgoing>> {
-    let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, request.to.port()));
     let mut stream = UnixStream::connect_addr(&socket_name(&cable.peer_host, request.to));
-    // A listener for all IP addresses receives no request to a GID.
+    // The peer may listen at all IP addresses instead. Such a listener receives no request to a GID.
     if stream.is_err() && request.to.is_ipv4() {
+        let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, request.to.port()));
         stream = UnixStream::connect_addr(&socket_name(&cable.peer_host, wildcard));
     }
     let stream = stream.ok()?;
@@ -79,32 +95,36 @@ pub(crate) fn connect(id: Handle, cable: Cable, request: ConnectionRequest) -> O
     Some(start_threads(id, stream, cable))
 }
 
+/// Creates the id for a connection that a peer requests, and reports it to the channel of the listener.
 fn report_request(listener: Handle, stream: UnixStream, request: ConnectionRequest) {
     let mut library = Library::lock();
     let Some(listener) = library.ids.get(&listener) else { return };
     let id = Id {
         channel: listener.channel,
         phase: Phase::Requested,
-        nic: HOST.description.nics.iter().position(|nic| nic.address() == Some(request.to.ip())),
+        nic: nic_with_address(request.to.ip()),
         local: Some(request.to),
         peer: Some(request.from),
         class: request.class,
         ..Id::default()
     };
     let Some(cable) = Cable::working(&id) else { return };
-    let id = add_id(&mut library, id);
-    library.id(id).outgoing = Some(start_threads(id, stream, cable));
-    library.report(id, event::RDMA_CM_EVENT_CONNECT_REQUEST, 0, request.private_data);
+
+    let handle = add_id(&mut library, id);
+    let outgoing = start_threads(handle, stream, cable);
+    library.id(handle).outgoing = Some(outgoing);
+    library.report(handle, event::RDMA_CM_EVENT_CONNECT_REQUEST, 0, request.private_data);
 }
 
 /// Returns the name of a listener's socket in the abstract namespace, which all tests on this machine share.
 fn socket_name(host: &FakeHost, address: SocketAddr) -> net::SocketAddr {
     let mut hasher = DefaultHasher::new();
     (host.fabric_folder(), host.name(), address).hash(&mut hasher);
-    net::SocketAddr::from_abstract_name(format!("hearth-fake-verbs-{:x}", hasher.finish()))
-        .expect("the name is short")
+    let name = format!("hearth-fake-verbs-{:x}", hasher.finish());
+    net::SocketAddr::from_abstract_name(name).expect("the name is short")
 }
 
+/// Starts the sending and the receiving thread of an id, and returns the queue of the sending one.
 fn start_threads(id: Handle, stream: UnixStream, cable: Cable) -> Sender<Outgoing> {
     let (outgoing, queue) = mpsc::channel();
     let end = Arc::new(ConnectionEnd { id, stream, cable });
@@ -122,17 +142,15 @@ struct ConnectionEnd {
 }
 
 impl ConnectionEnd {
+    /// Sends the packets of the queue until it is dropped or the socket fails, and then closes the socket.
     fn send_all(&self, queue: &Receiver<Outgoing>) {
         for outgoing in queue {
             let packet = match outgoing {
                 Outgoing::Packet(packet) => Some(packet),
                 Outgoing::Request(request) => self.packet_of(request),
             };
-            if let Some(packet) = packet
-                && write_packet(&self.stream, &packet).is_err()
-            {
-                break;
-            }
+            let Some(packet) = packet else { continue };
+            let Ok(()) = write_packet(&self.stream, &packet) else { break };
         }
         let _has_ended = self.stream.shutdown(Shutdown::Both);
     }
@@ -148,21 +166,24 @@ impl ConnectionEnd {
             }
         }
         thread::sleep(self.cable.transmission_time(request.local.len as usize));
+
         let mut library = Library::lock();
         let Some(bytes) = library.read(self.id, request.local, Requester::Local) else {
             library.fail_pair(self.id, status::IBV_WC_LOC_PROT_ERR);
             return None;
         };
-        Some(match request.operation {
+        let packet = match request.operation {
             Operation::Send { immediate } => Packet::Send { immediate, bytes },
             Operation::Write(target) => {
                 HOST.record(self.cable.own_nic, NicActivity::Sent { bytes: bytes.len() as u64 });
                 Packet::Write { target, bytes }
             }
             Operation::Read(source) => Packet::Read { source },
-        })
+        };
+        Some(packet)
     }
 
+    /// Handles the packets of the peer until the connection ends.
     fn receive_all(&self) {
         while let Some(packet) = read_packet(&self.stream) {
             match packet {
@@ -184,10 +205,13 @@ impl ConnectionEnd {
         }
     }
 
+    /// Reports the connection as established. The end that connects also confirms that to its peer.
     fn establish(&self, private_data: Vec<u8>) {
         let mut library = Library::lock();
         let Some(id) = library.ids.get_mut(&self.id) else { return };
-        if let (Phase::Connecting, Some(outgoing)) = (id.phase, &id.outgoing) {
+        if id.phase == Phase::Connecting
+            && let Some(outgoing) = &id.outgoing
+        {
             let _has_ended = outgoing.send(Outgoing::Packet(Packet::Ready));
         }
         id.phase = Phase::Connected;
@@ -196,13 +220,15 @@ impl ConnectionEnd {
         library.report(self.id, event::RDMA_CM_EVENT_ESTABLISHED, 0, private_data);
     }
 
+    /// Reports the end of the connection, or its rejection if it was not established.
     fn close(&self, private_data: Vec<u8>) {
         let mut library = Library::lock();
         let Some(id) = library.ids.get_mut(&self.id) else { return };
-        let kind = match std::mem::replace(&mut id.phase, Phase::Closed) {
+        let kind = match id.phase {
             Phase::Connected => event::RDMA_CM_EVENT_DISCONNECTED,
             _ => event::RDMA_CM_EVENT_REJECTED,
         };
+        id.phase = Phase::Closed;
         library.report(self.id, kind, 0, private_data);
     }
 
@@ -211,6 +237,7 @@ impl ConnectionEnd {
         let mut library = Library::lock();
         let packet = match result {
             Ok(bytes) => Packet::Acknowledge { status: status::IBV_WC_SUCCESS, bytes },
+            // A queue pair that has failed does not answer, so the peer's attempts run out.
             Err(_) if library.working_pair(self.id).is_none() => {
                 Packet::Acknowledge { status: status::IBV_WC_RETRY_EXC_ERR, bytes: Vec::new() }
             }
@@ -224,42 +251,51 @@ impl ConnectionEnd {
         }
     }
 
+    /// Writes a message to the memory of the oldest request to receive, and waits for such a request if there is none.
     fn receive_message(&self, immediate: u32, bytes: &[u8]) -> Result<Vec<u8>, status::Type> {
         loop {
             let mut library = Library::lock();
             let pair = library.working_pair(self.id).ok_or(status::IBV_WC_RETRY_EXC_ERR)?;
             let queue = pair.receive_queue;
-            let Some(&(request_id, target)) = pair.receives.front() else {
+            let Some(&ReceiveRequest { request_id, target }) = pair.receives.front() else {
                 drop(library);
                 thread::sleep(RECEIVER_NOT_READY_PAUSE);
                 continue;
             };
+
             library.write(self.id, target, Requester::Local, bytes).ok_or(status::IBV_WC_REM_OP_ERR)?;
             library.working_pair(self.id).expect("the lock was held").receives.pop_front();
-            let message = Some((bytes.len() as u32, immediate));
+            let message = Some(ReceivedMessage { len: bytes.len() as u32, immediate });
             library.complete(queue, Completion { request_id, status: status::IBV_WC_SUCCESS, message });
             return Ok(Vec::new());
         }
     }
 
+    /// Executes an RDMA write of the peer, with the host's current fault. The acknowledgement has no bytes.
     fn serve_write(&self, target: Span, mut bytes: Vec<u8>) -> Result<Vec<u8>, status::Type> {
-        let is_for_gpu = || gpu::owner_of(target.address).is_some();
-        match HOST.write_fault() {
-            Some(WriteFault::CorruptsAllMemory) => bytes[0] ^= 1,
-            Some(WriteFault::CorruptsGpuMemory) if is_for_gpu() => bytes[0] ^= 1,
-            Some(WriteFault::RefusesGpuMemory) if is_for_gpu() => return Err(status::IBV_WC_REM_ACCESS_ERR),
-            _ => {}
+        if let Some(fault) = HOST.write_fault() {
+            let is_affected =
+                fault == WriteFault::CorruptsAllMemory || gpu::owner_of(target.address).is_some();
+            if is_affected {
+                match fault {
+                    WriteFault::CorruptsAllMemory | WriteFault::CorruptsGpuMemory => bytes[0] ^= 1,
+                    WriteFault::RefusesGpuMemory => return Err(status::IBV_WC_REM_ACCESS_ERR),
+                }
+            }
         }
+
         let written = Library::lock().write(self.id, target, Requester::Peer, &bytes);
-        let is_gpu = written.ok_or(status::IBV_WC_REM_ACCESS_ERR)?;
-        let bytes = bytes.len() as u64;
-        if let Some(rate_mb_per_s) = self.cable.own_nic.gpu_rate_mb_per_s.filter(|_| is_gpu) {
-            thread::sleep(Duration::from_micros(bytes / rate_mb_per_s));
+        let Written { is_gpu } = written.ok_or(status::IBV_WC_REM_ACCESS_ERR)?;
+
+        let written_bytes = bytes.len() as u64;
+        if is_gpu && let Some(rate_mb_per_s) = self.cable.own_nic.gpu_rate_mb_per_s {
+            thread::sleep(Duration::from_micros(written_bytes / rate_mb_per_s));
         }
-        HOST.record(self.cable.own_nic, NicActivity::Received { bytes, is_gpu });
+        HOST.record(self.cable.own_nic, NicActivity::Received { bytes: written_bytes, is_gpu });
         Ok(Vec::new())
     }
 
+    /// Executes an RDMA read of the peer, and returns the bytes for the acknowledgement.
     fn serve_read(&self, source: Span) -> Result<Vec<u8>, status::Type> {
         let bytes =
             Library::lock().read(self.id, source, Requester::Peer).ok_or(status::IBV_WC_REM_ACCESS_ERR)?;
@@ -267,6 +303,7 @@ impl ConnectionEnd {
         Ok(bytes)
     }
 
+    /// Completes the oldest request of the send queue, which the peer has acknowledged. `bytes` are the result of a read.
     fn complete_request(&self, status: status::Type, bytes: &[u8]) {
         let mut library = Library::lock();
         let Some(pair) = library.working_pair(self.id) else { return };
@@ -275,8 +312,10 @@ impl ConnectionEnd {
         if status != status::IBV_WC_SUCCESS {
             return library.fail_pair(self.id, status);
         }
+
         if matches!(request.operation, Operation::Read(_)) {
-            let Some(is_gpu) = library.write(self.id, request.local, Requester::Local, bytes) else {
+            let written = library.write(self.id, request.local, Requester::Local, bytes);
+            let Some(Written { is_gpu }) = written else {
                 return library.fail_pair(self.id, status::IBV_WC_LOC_PROT_ERR);
             };
             library.record(self.id, NicActivity::Received { bytes: bytes.len() as u64, is_gpu });
@@ -286,13 +325,14 @@ impl ConnectionEnd {
     }
 }
 
+/// Writes a packet, preceded by its length.
 fn write_packet(mut stream: &UnixStream, packet: &Packet) -> io::Result<()> {
     let bytes = postcard::to_stdvec(packet).expect("a packet can be encoded");
     stream.write_all(&bytes.len().to_ne_bytes())?;
     stream.write_all(&bytes)
 }
 
-/// Returns `None` at the end of the connection.
+/// Reads the next packet; `None` at the end of the connection.
 fn read_packet(mut stream: &UnixStream) -> Option<Packet> {
     let mut len = [0; size_of::<usize>()];
     stream.read_exact(&mut len).ok()?;

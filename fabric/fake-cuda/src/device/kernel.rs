@@ -3,8 +3,8 @@
 use std::ffi::{CStr, c_void};
 use std::ops::Range;
 
-use super::Memories;
-use super::streams::{Accesses, merge};
+use super::streams::Accesses;
+use super::{Access, Memories};
 use crate::KernelWork;
 
 /// The only kernel that the fake driver has.
@@ -29,6 +29,7 @@ pub(crate) struct Parameters {
     expected_crc32: u32,
 }
 
+/// `OnAccess` in `kernel_on_cpu.cpp`.
 type OnAccess = unsafe extern "C" fn(*mut c_void, u32, u64, u32, bool) -> bool;
 
 unsafe extern "C" {
@@ -45,7 +46,7 @@ unsafe extern "C" {
 struct AccessObserver<'a> {
     memories: &'a Memories,
     device: usize,
-    /// Stores of 16 bytes have a wrong one.
+    /// Each store of 16 bytes has one wrong byte.
     is_misplacing: bool,
     /// The addresses around the last read and the last write, which need no further check.
     readable: Range<u64>,
@@ -55,25 +56,34 @@ struct AccessObserver<'a> {
 }
 
 impl AccessObserver<'_> {
-    /// Returns whether a store is to be damaged.
-    fn observe(&mut self, thread: u32, address: u64, len: u32, is_write: bool) -> bool {
+    /// Checks and records an access of a thread. Returns whether it is a store that is to be damaged.
+    fn observe(&mut self, thread: u32, address: u64, len: u32, access: Access) -> bool {
         assert!(address.is_multiple_of(len.into()), "a kernel accesses the unaligned address {address:#x}");
         let accessed = address..address + u64::from(len);
-        let checked = if is_write { &mut self.writable } else { &mut self.readable };
+        let checked = match access {
+            Access::Read => &mut self.readable,
+            Access::Write => &mut self.writable,
+        };
         if !checked.contains(&address) {
-            *checked = self.memories.accessible(self.device, address, is_write);
+            *checked = self.memories.accessible(self.device, address, access);
         }
         assert!(accessed.end <= checked.end, "a kernel's access at {address:#x} exceeds its memory");
-        if is_write {
-            self.accesses.writes.push(accessed);
-        } else {
-            self.accesses.reads.push(accessed);
-            self.loads_by_thread[thread as usize] += 1;
+
+        match access {
+            Access::Read => {
+                self.accesses.reads.push(accessed);
+                self.loads_by_thread[thread as usize] += 1;
+                false
+            }
+            Access::Write => {
+                self.accesses.writes.push(accessed);
+                self.is_misplacing && len == VECTOR_BYTES
+            }
         }
-        is_write && self.is_misplacing && len == VECTOR_BYTES
     }
 }
 
+/// Passes an access of the kernel to the [`AccessObserver`] at `state`.
 unsafe extern "C" fn on_access(
     state: *mut c_void,
     thread: u32,
@@ -83,7 +93,8 @@ unsafe extern "C" fn on_access(
 ) -> bool {
     // SAFETY: the pointer must be valid and unique. `run` passes its observer, and does not use it during the call.
     let observer = unsafe { &mut *state.cast::<AccessObserver<'_>>() };
-    observer.observe(thread, address, len, is_write)
+    let access = if is_write { Access::Write } else { Access::Read };
+    observer.observe(thread, address, len, access)
 }
 
 /// Runs the kernel with `groups` groups of threads. The process ends if a thread accesses memory that is not allocated, or
@@ -95,7 +106,7 @@ pub(crate) fn run(
     device: usize,
     is_misplacing: bool,
 ) -> (KernelWork, Accesses) {
-    let mut all = Accesses::default();
+    let mut accesses = Accesses::default();
     let mut work = KernelWork { threads: u64::from(groups * GROUP_THREADS), global_loads: 0 };
     for group in 0..groups {
         let mut observer = AccessObserver {
@@ -110,14 +121,14 @@ pub(crate) fn run(
         // SAFETY: `hearth_run_group` must not run twice at once, which the lock of the driver prevents. The observer
         // checks each access of the kernel before it happens.
         unsafe { hearth_run_group(parameters, group, groups, on_access, (&raw mut observer).cast()) };
-        work.global_loads = observer.loads_by_thread.into_iter().fold(work.global_loads, u64::max);
+
+        let most_loads = observer.loads_by_thread.into_iter().max().unwrap_or(0);
+        work.global_loads = work.global_loads.max(most_loads);
         // Each group has hundreds of thousands of accesses, which merge into a few ranges.
-        merge(&mut observer.accesses.reads);
-        merge(&mut observer.accesses.writes);
-        all.reads.append(&mut observer.accesses.reads);
-        all.writes.append(&mut observer.accesses.writes);
+        observer.accesses.merge();
+        accesses.reads.append(&mut observer.accesses.reads);
+        accesses.writes.append(&mut observer.accesses.writes);
     }
-    merge(&mut all.reads);
-    merge(&mut all.writes);
-    (work, all)
+    accesses.merge();
+    (work, accesses)
 }

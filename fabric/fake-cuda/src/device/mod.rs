@@ -20,6 +20,7 @@ pub(crate) use streams::Clock;
 use streams::{Accesses, Streams};
 
 /// Result codes of the CUDA driver API, with the numbers that the real driver uses.
+pub(crate) const SUCCESS: u32 = 0;
 pub(crate) const INVALID_VALUE: u32 = 1;
 pub(crate) const OUT_OF_MEMORY: u32 = 2;
 pub(crate) const INVALID_DEVICE: u32 = 101;
@@ -36,6 +37,8 @@ pub(crate) const DEVICE_BYTES: usize = 80 << 30;
 const DEFAULT_STREAM_MAX: usize = 2;
 /// The default stream of a device has this number plus that of the device. Handles of objects follow.
 const FIRST_STREAM: usize = 16;
+/// The shortest copy that [`DriverFault::FlippedBit`] damages.
+const FLIPPED_COPY_BYTES_MIN: usize = 64 << 10;
 
 thread_local! {
     /// The devices whose contexts this thread has entered. The last one is current.
@@ -44,6 +47,7 @@ thread_local! {
     pub(crate) static CAPTURE_MODE: Cell<u32> = const { Cell::new(0) };
 }
 
+/// All state of the driver in this process, behind one lock.
 pub(crate) struct Driver {
     /// How often the context of each device was retained without being released.
     pub(crate) context_references: [u64; DEVICE_COUNT],
@@ -51,31 +55,55 @@ pub(crate) struct Driver {
     pub(crate) failures: [Option<u32>; DEVICE_COUNT],
     pub(crate) memories: Memories,
     pub(crate) streams: Streams<Operation>,
-    /// The device and the content of each handle.
-    pub(crate) objects: BTreeMap<usize, (usize, Object)>,
+    /// The objects of all contexts, by their handles.
+    pub(crate) objects: BTreeMap<usize, DeviceObject>,
+    /// The names of the faults that a test has started.
     pub(crate) faults: BTreeSet<String>,
     /// The devices execute nothing, and threads that wait for them continue to wait.
     pub(crate) is_paused: bool,
     pub(crate) waiting_threads: u64,
     pub(crate) launch_count: u64,
     pub(crate) last_kernel: Option<KernelWork>,
-    /// The writes of RDMA devices that kernels do not see yet, each with its address.
-    pub(crate) unflushed_writes: Vec<(u64, Vec<u8>)>,
+    /// The writes of RDMA devices that kernels do not see yet.
+    pub(crate) unflushed_writes: Vec<PeerWrite>,
     /// The size of the memory of each device.
     pub(crate) device_bytes: usize,
     pub(crate) blocked: BlockedTime,
     next_handle: usize,
 }
 
+/// A write of an RDMA device to the memory of a device.
+pub(crate) struct PeerWrite {
+    pub(crate) to: u64,
+    pub(crate) bytes: Vec<u8>,
+}
+
+/// An object in the context of a device.
+pub(crate) struct DeviceObject {
+    device: usize,
+    object: Object,
+}
+
+/// What a handle refers to.
 pub(crate) enum Object {
     Stream,
     Event(Clock),
     Module,
 }
 
-/// The memory that devices can access, by its address.
-pub(crate) struct Memories(pub(crate) BTreeMap<u64, Memory>);
+/// The memory that devices can access.
+pub(crate) struct Memories {
+    by_address: BTreeMap<u64, Memory>,
+}
 
+/// How a device accesses memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+}
+
+/// One allocation or pinned range.
 pub(crate) struct Memory {
     pub(crate) device: usize,
     pub(crate) len: usize,
@@ -93,38 +121,27 @@ pub(crate) enum MemoryKind {
     Registered { is_writable: bool },
 }
 
+/// Work in a stream.
 pub(crate) struct Operation {
     pub(crate) device: usize,
     pub(crate) kind: OperationKind,
 }
 
 pub(crate) enum OperationKind {
-    Copy {
-        to: u64,
-        from: u64,
-        len: usize,
-    },
+    /// Between the memory of a device and pinned memory.
+    Copy { to: u64, from: u64, len: usize },
     /// From memory that is not pinned. The driver has copied the bytes.
-    Write {
-        to: u64,
-        bytes: Vec<u8>,
-    },
+    Write { to: u64, bytes: Vec<u8> },
     /// To memory that is not pinned, while the thread that owns it waits.
-    Read {
-        to: u64,
-        from: u64,
-        len: usize,
-    },
-    Run {
-        groups: u32,
-        parameters: Parameters,
-    },
+    Read { to: u64, from: u64, len: usize },
+    /// A launch of the kernel.
+    Run { groups: u32, parameters: Parameters },
 }
 
 static DRIVER: Mutex<Driver> = Mutex::new(Driver {
     context_references: [0; DEVICE_COUNT],
     failures: [None; DEVICE_COUNT],
-    memories: Memories(BTreeMap::new()),
+    memories: Memories { by_address: BTreeMap::new() },
     streams: Streams::new(),
     objects: BTreeMap::new(),
     faults: BTreeSet::new(),
@@ -137,6 +154,7 @@ static DRIVER: Mutex<Driver> = Mutex::new(Driver {
     blocked: BlockedTime { total: Duration::ZERO, longest: Duration::ZERO },
     next_handle: FIRST_STREAM + DEVICE_COUNT,
 });
+/// Notified when the devices are no longer paused.
 static RESUMED: Condvar = Condvar::new();
 
 impl Driver {
@@ -163,8 +181,8 @@ impl Driver {
 
     /// Makes the writes of RDMA devices visible.
     pub(crate) fn flush_peer_writes(&mut self) {
-        for (address, bytes) in std::mem::take(&mut self.unflushed_writes) {
-            copy(address, bytes.as_ptr().expose_provenance() as u64, bytes.len());
+        for PeerWrite { to, bytes } in std::mem::take(&mut self.unflushed_writes) {
+            copy(to, bytes.as_ptr().expose_provenance() as u64, bytes.len());
         }
     }
 
@@ -172,110 +190,173 @@ impl Driver {
     /// do not know of the failure yet.
     pub(crate) fn fail_context(&mut self, device: usize, result: u32) {
         self.failures[device] = Some(result);
-        let handles = self.objects.iter().filter(|(_, (own, _))| *own == device).map(|(handle, _)| *handle);
-        for handle in handles.chain([FIRST_STREAM + device]).collect::<Vec<_>>() {
+        for handle in self.handles_of(device) {
             self.objects.remove(&handle);
             self.streams.destroy(handle);
         }
-        self.memories.0.retain(|_, memory| memory.device != device);
+        self.streams.destroy(FIRST_STREAM + device);
+        self.memories.by_address.retain(|_, memory| memory.device != device);
+    }
+
+    /// Returns the handles of all objects in the context of a device.
+    fn handles_of(&self, device: usize) -> Vec<usize> {
+        let objects = self.objects.iter().filter(|(_, entry)| entry.device == device);
+        objects.map(|(handle, _)| *handle).collect()
     }
 
     /// Releases a context once. It must be empty at the last release. Retaining it again creates a new one.
     pub(crate) fn release(&mut self, device: usize) {
         self.context_references[device] -= 1;
-        if self.context_references[device] == 0 {
-            self.memories
-                .0
-                .retain(|_, memory| memory.device != device || !matches!(memory.kind, MemoryKind::Adopted));
-            let is_left = self.objects.values().any(|(own, _)| *own == device)
-                || self.memories.0.values().any(|memory| memory.device == device);
-            assert!(!is_left, "a context is released while it contains objects");
-            self.streams.destroy(FIRST_STREAM + device);
-            self.failures[device] = None;
+        if self.context_references[device] > 0 {
+            return;
         }
+
+        // Adopted memory is never freed through the driver, so it is no leak.
+        self.memories.by_address.retain(|_, memory| memory.device != device || !memory.is_adopted());
+        let has_objects = !self.handles_of(device).is_empty();
+        let has_memory = self.memories.by_address.values().any(|memory| memory.device == device);
+        assert!(!has_objects && !has_memory, "a context is released while it contains objects");
+
+        self.streams.destroy(FIRST_STREAM + device);
+        self.failures[device] = None;
     }
 
+    /// Adds an object to the context of a device, and returns its handle.
     pub(crate) fn add_object(&mut self, device: usize, object: Object) -> usize {
         self.next_handle += 1;
-        self.objects.insert(self.next_handle, (device, object));
+        self.objects.insert(self.next_handle, DeviceObject { device, object });
         self.next_handle
     }
 
     /// Returns an object of a device.
     pub(crate) fn object(&mut self, device: usize, handle: usize) -> &mut Object {
-        let (own, object) = self.objects.get_mut(&handle).expect("a handle is used that does not exist");
-        assert_eq!(*own, device, "a handle is used in the context of another device");
-        object
+        let entry = self.objects.get_mut(&handle).expect("a handle is used that does not exist");
+        assert_eq!(entry.device, device, "a handle is used in the context of another device");
+        &mut entry.object
     }
 
     /// Returns the number of the stream that a handle names in the context of a device.
     pub(crate) fn stream(&mut self, device: usize, handle: usize) -> usize {
-        let is_default = handle <= DEFAULT_STREAM_MAX;
-        assert!(
-            is_default || matches!(self.object(device, handle), Object::Stream),
-            "the handle is no stream"
-        );
-        let stream = if is_default { FIRST_STREAM + device } else { handle };
+        let stream = if handle <= DEFAULT_STREAM_MAX {
+            FIRST_STREAM + device
+        } else {
+            let object = self.object(device, handle);
+            assert!(matches!(object, Object::Stream), "the handle is no stream");
+            handle
+        };
         self.streams.create(stream);
         stream
     }
 
+    /// Queues an operation in the stream that a handle names.
     pub(crate) fn push(&mut self, device: usize, handle: usize, kind: OperationKind) {
         let stream = self.stream(device, handle);
         self.streams.push(stream, Operation { device, kind });
     }
 
+    /// Executes all operations of the stream that a handle names, as [`Driver::run_until`] does.
+    pub(crate) fn synchronize(&mut self, device: usize, handle: usize) -> Result<(), u32> {
+        let stream = self.stream(device, handle);
+        let point = self.streams.clock(stream);
+        self.run_until(device, &point)
+    }
+
     /// Executes operations until a point is reached, and returns the result for the context of a device.
     pub(crate) fn run_until(&mut self, device: usize, point: &Clock) -> Result<(), u32> {
-        let (is_faulting, is_misplacing) =
-            (self.has(DriverFault::KernelFaults), self.has(DriverFault::KernelMisplaces));
-        let Self { streams, memories, faults, last_kernel, .. } = self;
-        let mut faulted = None;
-        streams.run_until(point, |Operation { device, kind }| match kind {
-            OperationKind::Run { .. } if is_faulting => {
-                faulted = Some(device);
-                Accesses::default()
-            }
-            OperationKind::Run { parameters, .. } if faults.contains(NATIVE_KERNEL) => {
-                // SAFETY: `move_block` needs valid parameters. The tests verify them with the kernel's source.
-                unsafe { native::move_block(&parameters) };
-                Accesses::default()
-            }
-            OperationKind::Run { groups, parameters } => {
-                let (work, accesses) = kernel::run(&parameters, groups, memories, device, is_misplacing);
-                *last_kernel = Some(work);
-                accesses
-            }
-            OperationKind::Copy { to, from, len } => {
-                let (reads, writes) =
-                    (memories.check(device, from, len, false), memories.check(device, to, len, true));
-                copy(to, from, len);
-                if len >= 64 << 10 && faults.remove(&format!("{:?}", DriverFault::FlippedBit)) {
-                    let byte = ptr::with_exposed_provenance_mut::<u8>(to as usize + len / 3);
-                    // SAFETY: the byte lies in the range that was checked above.
-                    *unsafe { &mut *byte } ^= 4;
-                }
-                Accesses { reads: vec![reads], writes: vec![writes] }
-            }
-            OperationKind::Write { to, bytes } => {
-                let writes = vec![memories.check(device, to, bytes.len(), true)];
-                copy(to, bytes.as_ptr().expose_provenance() as u64, bytes.len());
-                Accesses { reads: Vec::new(), writes }
-            }
-            OperationKind::Read { to, from, len } => {
-                let reads = vec![memories.check(device, from, len, false)];
-                copy(to, from, len);
-                Accesses { reads, writes: Vec::new() }
-            }
-        });
-        faulted.into_iter().for_each(|device| self.fail_context(device, ILLEGAL_ADDRESS));
-        self.failures[device].map_or(Ok(()), Err)
+        let mut executor = Executor {
+            are_kernels_faulting: self.has(DriverFault::KernelFaults),
+            are_kernels_misplacing: self.has(DriverFault::KernelMisplaces),
+            memories: &self.memories,
+            faults: &mut self.faults,
+            last_kernel: &mut self.last_kernel,
+            faulted_device: None,
+        };
+        self.streams.run_until(point, |operation| executor.execute(operation));
+        if let Some(faulted_device) = executor.faulted_device {
+            self.fail_context(faulted_device, ILLEGAL_ADDRESS);
+        }
+
+        match self.failures[device] {
+            Some(failure) => Err(failure),
+            None => Ok(()),
+        }
     }
 }
 
+/// The parts of the driver that operations use, while its streams choose their order.
+struct Executor<'a> {
+    are_kernels_faulting: bool,
+    are_kernels_misplacing: bool,
+    memories: &'a Memories,
+    faults: &'a mut BTreeSet<String>,
+    last_kernel: &'a mut Option<KernelWork>,
+    /// The device of the last kernel that has ruined its context.
+    faulted_device: Option<usize>,
+}
+
+impl Executor<'_> {
+    /// Executes an operation, and returns its accesses to memory that the driver knows.
+    fn execute(&mut self, operation: Operation) -> Accesses {
+        let device = operation.device;
+        match operation.kind {
+            OperationKind::Run { groups, parameters } => self.run_kernel(device, groups, &parameters),
+            OperationKind::Copy { to, from, len } => {
+                let source = self.memories.check(device, from, len, Access::Read);
+                let target = self.memories.check(device, to, len, Access::Write);
+                copy(to, from, len);
+                self.apply_flipped_bit(&target);
+                Accesses { reads: vec![source], writes: vec![target] }
+            }
+            OperationKind::Write { to, bytes } => {
+                let target = self.memories.check(device, to, bytes.len(), Access::Write);
+                copy(to, bytes.as_ptr().expose_provenance() as u64, bytes.len());
+                Accesses { reads: Vec::new(), writes: vec![target] }
+            }
+            OperationKind::Read { to, from, len } => {
+                let source = self.memories.check(device, from, len, Access::Read);
+                copy(to, from, len);
+                Accesses { reads: vec![source], writes: Vec::new() }
+            }
+        }
+    }
+
+    fn run_kernel(&mut self, device: usize, groups: u32, parameters: &Parameters) -> Accesses {
+        if self.are_kernels_faulting {
+            self.faulted_device = Some(device);
+            return Accesses::default();
+        }
+        if self.faults.contains(NATIVE_KERNEL) {
+            // SAFETY: `move_block` needs valid parameters. The tests verify them with the kernel's source.
+            unsafe { native::move_block(parameters) };
+            return Accesses::default();
+        }
+
+        let (work, accesses) =
+            kernel::run(parameters, groups, self.memories, device, self.are_kernels_misplacing);
+        *self.last_kernel = Some(work);
+        accesses
+    }
+
+    /// Damages the checked target of a copy and ends [`DriverFault::FlippedBit`], if that fault applies to the copy.
+    fn apply_flipped_bit(&mut self, target: &Range<u64>) {
+        let len = (target.end - target.start) as usize;
+        if len < FLIPPED_COPY_BYTES_MIN {
+            return;
+        }
+        let had_fault = self.faults.remove(&format!("{:?}", DriverFault::FlippedBit));
+        if had_fault {
+            let address = ptr::with_exposed_provenance_mut::<u8>(target.start as usize + len / 3);
+            // SAFETY: the byte lies in the target, which the caller has checked.
+            let byte = unsafe { &mut *address };
+            *byte ^= 4;
+        }
+    }
+}
+
+/// Copies `len` bytes between two addresses of this process.
 fn copy(to: u64, from: u64, len: usize) {
-    let (to, from) =
-        (ptr::with_exposed_provenance_mut::<u8>(to as usize), ptr::with_exposed_provenance(from as usize));
+    let to = ptr::with_exposed_provenance_mut::<u8>(to as usize);
+    let from = ptr::with_exposed_provenance(from as usize);
     // SAFETY: `copy_from` needs valid ranges. The caller has checked those of devices, and owns the others.
     unsafe { to.copy_from(from, len) };
 }
@@ -283,19 +364,29 @@ fn copy(to: u64, from: u64, len: usize) {
 impl Memories {
     /// Returns the memory that contains an address, and its addresses.
     pub(crate) fn find(&self, address: u64) -> Option<(Range<u64>, &Memory)> {
-        let (start, memory) = self.0.range(..=address).next_back()?;
-        (address - start < memory.len as u64).then_some((*start..start + memory.len as u64, memory))
+        let (&start, memory) = self.by_address.range(..=address).next_back()?;
+        let addresses = start..start + memory.len as u64;
+        if addresses.contains(&address) { Some((addresses, memory)) } else { None }
     }
 
-    /// Adds memory. Adopted memory at the same addresses was freed without notice.
+    /// Adds memory. Adopted memory at the same addresses was freed without notice, and is removed.
     pub(crate) fn insert(&mut self, address: u64, memory: Memory) {
-        let end = address + memory.len as u64;
-        self.0.retain(|start, other| {
-            let overlaps = *start < end && address < start + other.len as u64;
-            assert!(!overlaps || matches!(other.kind, MemoryKind::Adopted), "memory is pinned twice");
-            !overlaps
-        });
-        self.0.insert(address, memory);
+        let addresses = address..address + memory.len as u64;
+        assert!(!self.overlaps(&addresses), "memory is pinned twice");
+        self.by_address.retain(|start, other| !other.overlaps(*start, &addresses));
+        self.by_address.insert(address, memory);
+    }
+
+    /// Removes the memory that starts at an address.
+    pub(crate) fn remove(&mut self, address: u64) -> Option<Memory> {
+        self.by_address.remove(&address)
+    }
+
+    /// Whether allocated or pinned memory has any of the addresses. Adopted memory may have been freed without notice.
+    fn overlaps(&self, addresses: &Range<u64>) -> bool {
+        self.by_address
+            .iter()
+            .any(|(start, memory)| !memory.is_adopted() && memory.overlaps(*start, addresses))
     }
 
     /// Whether an address is in pinned memory of the host.
@@ -303,14 +394,14 @@ impl Memories {
         self.find(address).is_some_and(|(_, memory)| !memory.is_on_device())
     }
 
-    /// Returns the addresses around `address` that a device may read, or also write.
-    pub(crate) fn accessible(&self, device: usize, address: u64, is_write: bool) -> Range<u64> {
+    /// Returns the addresses around `address` to which a device has this access. The process ends if it has none.
+    pub(crate) fn accessible(&self, device: usize, address: u64, access: Access) -> Range<u64> {
         let Some((addresses, memory)) = self.find(address) else {
             panic!("a device accesses {address:#x}, which is neither allocated nor pinned");
         };
         match memory.kind {
             MemoryKind::Registered { is_writable } => {
-                assert!(is_writable || !is_write, "the memory is read-only");
+                assert!(is_writable || access == Access::Read, "the memory is read-only");
             }
             _ => assert_eq!(memory.device, device, "a device accesses the memory of another one"),
         }
@@ -318,12 +409,10 @@ impl Memories {
     }
 
     /// Verifies that a device may access a range, and returns it.
-    fn check(&self, device: usize, address: u64, len: usize, is_write: bool) -> Range<u64> {
+    fn check(&self, device: usize, address: u64, len: usize, access: Access) -> Range<u64> {
         let end = address + len as u64;
-        assert!(
-            end <= self.accessible(device, address, is_write).end,
-            "a copy exceeds an allocation or a pinned range"
-        );
+        let accessible = self.accessible(device, address, access);
+        assert!(end <= accessible.end, "a copy exceeds an allocation or a pinned range");
         address..end
     }
 }
@@ -331,5 +420,14 @@ impl Memories {
 impl Memory {
     pub(crate) fn is_on_device(&self) -> bool {
         matches!(self.kind, MemoryKind::Device(_) | MemoryKind::Adopted)
+    }
+
+    fn is_adopted(&self) -> bool {
+        matches!(self.kind, MemoryKind::Adopted)
+    }
+
+    /// Whether this memory, which begins at `start`, has any of the addresses.
+    fn overlaps(&self, start: u64, addresses: &Range<u64>) -> bool {
+        start < addresses.end && addresses.start < start + self.len as u64
     }
 }

@@ -10,6 +10,7 @@ use super::kernel::Parameters;
 const PIECES_OFFSET: u64 = 272;
 const GATHER: u32 = 1;
 
+/// `Piece` in `move_block.cu`.
 #[repr(C)]
 struct Piece {
     address: u64,
@@ -26,6 +27,8 @@ pub(super) unsafe fn move_block(parameters: &Parameters) {
     let block: &mut [u8] = unsafe { memory(parameters.block, parameters.len) };
     // SAFETY: as above.
     let pieces: &[Piece] = unsafe { memory(parameters.launch + PIECES_OFFSET, parameters.piece_count) };
+
+    // A block that is shorter than all pieces fills the first ones.
     for piece in pieces.iter().take_while(|piece| piece.start < parameters.len) {
         let end = piece.end.min(parameters.len);
         let in_block = &mut block[piece.start as usize..end as usize];
@@ -42,6 +45,8 @@ pub(super) unsafe fn move_block(parameters: &Parameters) {
     result[0] = crc32fast::hash(block);
 }
 
+/// Returns `count` values at an address as a slice.
+///
 /// # Safety
 /// The address has `count` valid values without other users.
 unsafe fn memory<'a, T>(address: u64, count: u32) -> &'a mut [T] {

@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use hearth_fake_host::{FakeHost, HostDescription};
 
-use super::{
-    ALREADY_REGISTERED, Driver, INVALID_VALUE, Memories, Memory, MemoryKind, NOT_SUPPORTED, OUT_OF_MEMORY,
-};
+use super::{ALREADY_REGISTERED, Driver, INVALID_VALUE, Memory, MemoryKind, NOT_SUPPORTED, OUT_OF_MEMORY};
 use crate::{BlockedTime, DriverFault};
 
 /// The driver copies memory that is not pinned with one thread, through pinned memory of its own.
@@ -27,7 +25,10 @@ impl Driver {
         len: usize,
         is_writable: bool,
     ) -> Result<(), u32> {
-        if self.has(DriverFault::NoPins) || (self.has(DriverFault::NoReadOnlyPins) && !is_writable) {
+        if self.has(DriverFault::NoPins) {
+            return Err(NOT_SUPPORTED);
+        }
+        if self.has(DriverFault::NoReadOnlyPins) && !is_writable {
             return Err(NOT_SUPPORTED);
         }
         let addresses = address..address + len as u64;
@@ -37,6 +38,7 @@ impl Driver {
         if self.memories.overlaps(&addresses) {
             return Err(ALREADY_REGISTERED);
         }
+
         self.pay_for_pinning(device, len)?;
         self.memories.insert(address, Memory { device, len, kind: MemoryKind::Registered { is_writable } });
         Ok(())
@@ -66,19 +68,10 @@ impl Driver {
     /// Returns the memory of a device that neither allocations nor page tables use.
     pub(crate) fn free_bytes(&self, device: usize) -> usize {
         let mut used_bytes = 0;
-        for memory in self.memories.0.values().filter(|memory| memory.device == device) {
+        for memory in self.memories.by_address.values().filter(|memory| memory.device == device) {
             used_bytes += if memory.is_on_device() { memory.len } else { memory.len / PAGE_TABLE_DIVISOR };
         }
         self.device_bytes.saturating_sub(used_bytes)
-    }
-}
-
-impl Memories {
-    /// Whether allocated or pinned memory has any of the addresses. Adopted memory may have been freed without notice.
-    fn overlaps(&self, addresses: &Range<u64>) -> bool {
-        self.0.range(..addresses.end).any(|(start, memory)| {
-            addresses.start < start + memory.len as u64 && !matches!(memory.kind, MemoryKind::Adopted)
-        })
     }
 }
 
@@ -95,15 +88,17 @@ impl BlockedTime {
 fn is_mapped(addresses: &Range<u64>, is_writable: bool) -> bool {
     let needed = if is_writable { "rw" } else { "r" };
     let mappings = std::fs::read_to_string("/proc/self/maps").expect("the system lists the mappings");
-    let mut next = addresses.start;
+
+    // The mappings are listed in ascending order, so each suitable one extends the covered addresses.
+    let mut covered_until = addresses.start;
     for line in mappings.lines() {
         let (range, permissions) = line.split_once(' ').expect("a line has several fields");
         let (start, end) = range.split_once('-').expect("a line begins with two addresses");
-        let [start, end] =
-            [start, end].map(|digits| u64::from_str_radix(digits, 16).expect("it is a number"));
-        if (start..end).contains(&next) && permissions.starts_with(needed) {
-            next = end;
+        let start = u64::from_str_radix(start, 16).expect("it is a number");
+        let end = u64::from_str_radix(end, 16).expect("it is a number");
+        if (start..end).contains(&covered_until) && permissions.starts_with(needed) {
+            covered_until = end;
         }
     }
-    next >= addresses.end
+    covered_until >= addresses.end
 }

@@ -22,17 +22,32 @@ pub(crate) struct Accesses {
 /// The streams of all devices.
 pub(crate) struct Streams<O> {
     streams: BTreeMap<usize, Stream<O>>,
+    /// What the host has seen complete.
     host: Clock,
-    /// Executed operations that a pending or a future one may not follow: stream, position and accesses.
-    executed: Vec<(usize, u64, Accesses)>,
+    /// Executed operations that a pending or a future one may not follow.
+    executed: Vec<ExecutedOperation>,
+    /// The state of the random number generator. A test sets it to its seed.
     pub(crate) random: u64,
 }
 
 struct Stream<O> {
     /// What the next operation follows.
     clock: Clock,
-    pending: VecDeque<(Clock, O)>,
+    pending: VecDeque<PendingOperation<O>>,
     executed_count: u64,
+}
+
+struct PendingOperation<O> {
+    /// The point right after the operation.
+    clock: Clock,
+    operation: O,
+}
+
+struct ExecutedOperation {
+    stream: usize,
+    /// The number of operations of the stream up to and including this one.
+    position: u64,
+    accesses: Accesses,
 }
 
 impl<O> Streams<O> {
@@ -42,24 +57,27 @@ impl<O> Streams<O> {
 
     /// Creates a stream unless it exists.
     pub(crate) fn create(&mut self, stream: usize) {
-        let new = || Stream { clock: Clock::new(), pending: VecDeque::new(), executed_count: 0 };
-        self.streams.entry(stream).or_insert_with(new);
+        let empty = Stream { clock: Clock::new(), pending: VecDeque::new(), executed_count: 0 };
+        self.streams.entry(stream).or_insert(empty);
     }
 
     /// Removes a stream with its pending operations.
     pub(crate) fn destroy(&mut self, stream: usize) {
         self.streams.remove(&stream);
-        self.executed.retain(|(executed_in, ..)| *executed_in != stream);
+        self.executed.retain(|executed| executed.stream != stream);
         self.host.remove(&stream);
-        self.streams.values_mut().for_each(|other| _ = other.clock.remove(&stream));
+        for other in self.streams.values_mut() {
+            other.clock.remove(&stream);
+        }
     }
 
+    /// Queues an operation behind the work of a stream so far.
     pub(crate) fn push(&mut self, stream: usize, operation: O) {
         let mut clock = self.clock(stream);
         *clock.entry(stream).or_default() += 1;
         let stream = self.streams.get_mut(&stream).expect("the stream exists");
         stream.clock = clock.clone();
-        stream.pending.push_back((clock, operation));
+        stream.pending.push_back(PendingOperation { clock, operation });
     }
 
     /// Returns the point after the work of a stream so far, which an event records.
@@ -69,8 +87,10 @@ impl<O> Streams<O> {
         clock
     }
 
+    /// Makes the later operations of a stream follow the point of an event.
     pub(crate) fn wait(&mut self, stream: usize, event: &Clock) {
-        join(&mut self.streams.get_mut(&stream).expect("the stream exists").clock, event);
+        let stream = self.streams.get_mut(&stream).expect("the stream exists");
+        join(&mut stream.clock, event);
     }
 
     /// Executes operations until a point is reached. The seed decides the order, and which unrelated operations run too.
@@ -78,75 +98,130 @@ impl<O> Streams<O> {
     /// # Panics
     /// If two operations without an order access the same memory, and one of them writes.
     pub(crate) fn run_until(&mut self, point: &Clock, mut execute: impl FnMut(O) -> Accesses) {
-        while !self.has_reached(point, None) {
-            self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
-            let is_eager = self.random >> 63 == 1;
-            let is_candidate = |(number, stream): &(&usize, &Stream<O>)| {
-                let is_ready =
-                    stream.pending.front().is_some_and(|(clock, _)| self.has_reached(clock, Some(**number)));
-                is_ready
-                    && (is_eager || point.get(number).is_some_and(|count| *count > stream.executed_count))
-            };
-            let candidates: Vec<usize> =
-                self.streams.iter().filter(is_candidate).map(|(number, _)| *number).collect();
-            let number = candidates[(self.random >> 32) as usize % candidates.len()];
+        while !self.has_reached(point) {
+            let number = self.choose_stream(point);
             let stream = self.streams.get_mut(&number).expect("the stream exists");
-            let (clock, operation) = stream.pending.pop_front().expect("the stream is ready");
+            let PendingOperation { clock, operation } =
+                stream.pending.pop_front().expect("the stream is ready");
             stream.executed_count += 1;
-            self.record(number, &clock, execute(operation));
+
+            let accesses = execute(operation);
+            self.check_order(number, &clock, &accesses);
+            self.executed.push(ExecutedOperation { stream: number, position: clock[&number], accesses });
         }
         join(&mut self.host, point);
-        let pending =
-            self.streams.values().filter_map(|stream| stream.pending.front().map(|(clock, _)| clock));
-        let followers: Vec<&Clock> = pending.chain([&self.host]).collect();
-        self.executed
-            .retain(|(stream, count, _)| !followers.iter().all(|clock| follows(clock, *stream, *count)));
+        self.forget_ordered_operations();
     }
 
-    fn has_reached(&self, point: &Clock, ignored: Option<usize>) -> bool {
-        let is_done =
-            |number, count| self.streams.get(number).is_none_or(|stream| stream.executed_count >= count);
-        point.iter().all(|(number, count)| Some(*number) == ignored || is_done(number, *count))
+    /// Draws the stream whose next operation runs on the way to a point.
+    fn choose_stream(&mut self, point: &Clock) -> usize {
+        // A linear congruential generator, of which only the high bits are used.
+        self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
+        let allows_unrelated = self.random >> 63 == 1;
+        let choice = (self.random >> 32) as usize;
+
+        let mut candidates = Vec::new();
+        for (&number, stream) in &self.streams {
+            let is_needed = point.get(&number).is_some_and(|count| *count > stream.executed_count);
+            if (is_needed || allows_unrelated) && self.is_ready(number) {
+                candidates.push(number);
+            }
+        }
+        candidates[choice % candidates.len()]
     }
 
-    fn record(&mut self, stream: usize, clock: &Clock, new: Accesses) {
-        for (other, _, old) in
-            self.executed.iter().filter(|(other, count, _)| !follows(clock, *other, *count))
-        {
-            let pairs = [(&old.writes, &new.writes), (&old.writes, &new.reads), (&old.reads, &new.writes)];
-            if let Some(address) = pairs.into_iter().find_map(|(old, new)| first_overlap(old, new)) {
+    /// Whether a stream has a pending operation, and all that it follows in other streams was executed.
+    fn is_ready(&self, stream: usize) -> bool {
+        let Some(next) = self.streams[&stream].pending.front() else { return false };
+        next.clock.iter().all(|(other, count)| *other == stream || self.has_executed(*other, *count))
+    }
+
+    /// Whether all operations before a point were executed.
+    fn has_reached(&self, point: &Clock) -> bool {
+        point.iter().all(|(stream, count)| self.has_executed(*stream, *count))
+    }
+
+    /// Whether a stream has executed `count` operations, or was destroyed.
+    fn has_executed(&self, stream: usize, count: u64) -> bool {
+        self.streams.get(&stream).is_none_or(|stream| stream.executed_count >= count)
+    }
+
+    /// Panics if the accesses of an operation conflict with those of an executed one that it does not follow.
+    fn check_order(&self, stream: usize, clock: &Clock, accesses: &Accesses) {
+        for earlier in &self.executed {
+            if earlier.precedes(clock) {
+                continue;
+            }
+            if let Some(address) = earlier.accesses.first_conflict(accesses) {
+                let other = earlier.stream;
                 panic!("the streams {other} and {stream} access {address:#x} without an order between them");
             }
         }
-        self.executed.push((stream, clock[&stream], new));
     }
-}
 
-fn follows(clock: &Clock, stream: usize, count: u64) -> bool {
-    clock.get(&stream).is_some_and(|seen| *seen >= count)
-}
-
-fn join(clock: &mut Clock, other: &Clock) {
-    for (stream, count) in other {
-        clock.entry(*stream).and_modify(|own| *own = *count.max(own)).or_insert(*count);
-    }
-}
-
-fn first_overlap(ranges: &[Range<u64>], others: &[Range<u64>]) -> Option<u64> {
-    ranges.iter().find_map(|range| {
-        let other = others.get(others.partition_point(|other| other.end <= range.start))?;
-        (other.start < range.end).then_some(other.start.max(range.start))
-    })
-}
-
-/// Sorts ranges and merges those that overlap or touch.
-pub(crate) fn merge(ranges: &mut Vec<Range<u64>>) {
-    ranges.sort_by_key(|range| range.start);
-    ranges.dedup_by(|next, last| {
-        let touches = next.start <= last.end;
-        if touches {
-            last.end = last.end.max(next.end);
+    /// Drops the executed operations that every pending and every future operation follows, because none can conflict with them.
+    fn forget_ordered_operations(&mut self) {
+        // Future operations follow the host, and the pending ones of a stream follow its first.
+        let mut clocks = vec![&self.host];
+        for stream in self.streams.values() {
+            if let Some(next) = stream.pending.front() {
+                clocks.push(&next.clock);
+            }
         }
-        touches
-    });
+        self.executed.retain(|executed| !clocks.iter().all(|clock| executed.precedes(clock)));
+    }
+}
+
+impl ExecutedOperation {
+    fn precedes(&self, point: &Clock) -> bool {
+        point.get(&self.stream).is_some_and(|count| *count >= self.position)
+    }
+}
+
+impl Accesses {
+    /// Sorts the reads and the writes, and merges ranges that overlap or touch.
+    pub(crate) fn merge(&mut self) {
+        self.reads = merge_ranges(std::mem::take(&mut self.reads));
+        self.writes = merge_ranges(std::mem::take(&mut self.writes));
+    }
+
+    /// Returns an address that both access, and that at least one of them writes.
+    fn first_conflict(&self, later: &Self) -> Option<u64> {
+        let pairs =
+            [(&self.writes, &later.writes), (&self.writes, &later.reads), (&self.reads, &later.writes)];
+        pairs.into_iter().find_map(|(ranges, later_ranges)| first_overlap(ranges, later_ranges))
+    }
+}
+
+/// Advances `clock`, so that it also follows everything that `other` follows.
+fn join(clock: &mut Clock, other: &Clock) {
+    for (&stream, &other_count) in other {
+        let count = clock.entry(stream).or_default();
+        *count = other_count.max(*count);
+    }
+}
+
+/// Returns the first address that is in both lists, which are sorted and without overlaps.
+fn first_overlap(ranges: &[Range<u64>], others: &[Range<u64>]) -> Option<u64> {
+    for range in ranges {
+        let ended_before = others.partition_point(|other| other.end <= range.start);
+        if let Some(other) = others.get(ended_before)
+            && other.start < range.end
+        {
+            return Some(other.start.max(range.start));
+        }
+    }
+    None
+}
+
+fn merge_ranges(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    ranges.sort_by_key(|range| range.start);
+    let mut merged: Vec<Range<u64>> = Vec::new();
+    for range in ranges {
+        match merged.last_mut() {
+            Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
+            _ => merged.push(range),
+        }
+    }
+    merged
 }
