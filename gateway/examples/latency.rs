@@ -20,15 +20,21 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use zeromq::{PubSocket, Socket};
 
+/// Length of a prompt from which the requests of a session are measured.
 const PROMPT_TOKENS: u64 = 100_000;
-/// Sessions, and the requests of each that are measured after its prompt has reached that length.
 const SESSIONS: usize = 10;
+/// Number of measured requests in each session.
 const REQUESTS: usize = 10;
 const TOOLS: usize = 20;
 /// Lines of source code in the result of a tool. A turn then adds about 1,000 tokens.
 const RESULT_LINES: usize = 50;
+/// The text from which instructions, descriptions and results are taken.
 const SOURCE: &str = include_str!("../src/server.rs");
+/// The values of the label `stage` in the gateway's metrics.
 const STAGES: [&str; 4] = ["parse", "render", "tokenize", "place"];
+/// Index of `tokenize` in [`STAGES`].
+const TOKENIZE_STAGE: usize = 2;
+/// Longest wait for the gateway to start. It only ends a run whose gateway never becomes ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The gateway with a node in its process, and an engine that answers at once.
@@ -50,10 +56,10 @@ struct Sample {
 }
 
 #[tokio::main(flavor = "current_thread")]
-#[allow(clippy::print_stdout)]
 async fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [program, folder] = arguments.as_slice() else { anyhow::bail!("usage: latency GATEWAY FOLDER") };
+
     let setup = Setup::start(program, folder).await?;
     let mut samples = Vec::new();
     for session in 0..SESSIONS {
@@ -61,36 +67,44 @@ async fn main() -> anyhow::Result<()> {
     }
     let routed = setup.metric("hearth_gateway_placements_total{by=\"router\"}").await?;
     ensure!(routed >= samples.len() as f64, "the router has placed only {routed} requests");
-    let print = |name: &str, time_ms: &dyn Fn(&Sample) -> f64| {
-        let mut times: Vec<f64> = samples.iter().map(time_ms).collect();
-        times.sort_by(f64::total_cmp);
-        println!(
-            "{name:24} p50 {:5.2} ms, p90 {:5.2} ms",
-            times[times.len() / 2],
-            times[times.len() * 9 / 10]
-        );
-    };
-    print("directly to the engine", &|sample| sample.direct_ms);
-    print("added by the gateway", &|sample| sample.added_ms);
+
+    print_percentiles("directly to the engine", &samples, |sample| sample.direct_ms);
+    print_percentiles("added by the gateway", &samples, |sample| sample.added_ms);
     for (index, stage) in STAGES.iter().enumerate() {
-        print(&format!("  {stage}"), &|sample| sample.stages_ms[index]);
+        print_percentiles(&format!("  {stage}"), &samples, |sample| sample.stages_ms[index]);
     }
-    print("  HTTP and threads", &|sample| sample.added_ms - sample.stages_ms.iter().sum::<f64>());
-    print("outside tokenization", &|sample| sample.added_ms - sample.stages_ms[2]);
+    print_percentiles("  HTTP and threads", &samples, |sample| {
+        sample.added_ms - sample.stages_ms.iter().sum::<f64>()
+    });
+    print_percentiles("outside tokenization", &samples, |sample| {
+        sample.added_ms - sample.stages_ms[TOKENIZE_STAGE]
+    });
     Ok(())
+}
+
+/// Prints the median and the 90th percentile of one time of the samples.
+#[allow(clippy::print_stdout)]
+fn print_percentiles(name: &str, samples: &[Sample], time_ms: impl Fn(&Sample) -> f64) {
+    let mut times_ms: Vec<f64> = samples.iter().map(time_ms).collect();
+    times_ms.sort_by(f64::total_cmp);
+    let p50 = times_ms[times_ms.len() / 2];
+    let p90 = times_ms[times_ms.len() * 9 / 10];
+    println!("{name:24} p50 {p50:5.2} ms, p90 {p90:5.2} ms");
 }
 
 impl Setup {
     async fn start(program: &str, folder: &str) -> anyhow::Result<Self> {
         let (engine, received) = start_engine(folder).await?;
-        let address = || format!("127.0.0.1:{}", free_port());
-        let (listen, node, data) = (address(), address(), tempfile::tempdir()?);
+
+        let listen = free_address();
+        let node = free_address();
+        let data = tempfile::tempdir()?;
         let process = Command::new(program)
             .args(["--with-node", "--listen", &listen, "--engine", &format!("one={engine}")])
             .env("HEARTH_DATA_DIR", data.path())
             .envs([
-                ("HEARTH_LISTEN", address()),
-                ("HEARTH_DATA_LISTEN", address()),
+                ("HEARTH_LISTEN", free_address()),
+                ("HEARTH_DATA_LISTEN", free_address()),
                 ("HEARTH_HTTP_LISTEN", node.clone()),
             ])
             .envs([
@@ -102,12 +116,15 @@ impl Setup {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("cannot start {program}"))?;
+
         let client = reqwest::Client::builder().no_proxy().build()?;
         let gateway = format!("http://{listen}");
-        let read = async |url: String| client.get(url).send().await?.error_for_status()?.text().await;
         TestCluster::wait_until("the router knows the engine", START_TIMEOUT, async || {
-            read(format!("{gateway}/ready")).await.is_ok()
-                && read(format!("http://{node}/workers")).await.is_ok_and(|list| list.contains("\"one\""))
+            if fetch(&client, format!("{gateway}/ready")).await.is_err() {
+                return false;
+            }
+            let workers = fetch(&client, format!("http://{node}/workers")).await;
+            workers.is_ok_and(|list| list.contains("\"one\""))
         })
         .await?;
         Ok(Self { client, gateway, engine, received, _process: process, _data: data })
@@ -125,13 +142,16 @@ impl Setup {
             let body = Bytes::from(body.to_string());
             let (direct_ms, _) =
                 self.send(format!("{}/v1/chat/completions", self.engine), &body, session).await?;
-            let before = self.stages_ms().await?;
+            let before_ms = self.stages_ms().await?;
             let (total_ms, answer) =
                 self.send(format!("{}/v1/messages", self.gateway), &body, session).await?;
+
             let answer: Value = serde_json::from_str(&answer)?;
-            if answer["usage"]["input_tokens"].as_u64().context("the answer has no usage")? >= PROMPT_TOKENS {
-                let after = self.stages_ms().await?;
-                let stages_ms = std::array::from_fn(|index| after[index] - before[index]);
+            let prompt_tokens =
+                answer["usage"]["input_tokens"].as_u64().context("the answer has no usage")?;
+            if prompt_tokens >= PROMPT_TOKENS {
+                let after_ms = self.stages_ms().await?;
+                let stages_ms = std::array::from_fn(|index| after_ms[index] - before_ms[index]);
                 samples.push(Sample { direct_ms, added_ms: total_ms - direct_ms, stages_ms });
             }
             messages.extend(turn(session, messages.len()));
@@ -139,22 +159,25 @@ impl Setup {
         Ok(samples)
     }
 
-    /// Returns the time until the engine has received a request, and the answer.
+    /// Returns the milliseconds until the engine has received a request, and the answer.
     async fn send(&self, url: String, body: &Bytes, session: usize) -> anyhow::Result<(f64, String)> {
         let request = self.client.post(url).header("x-claude-code-session-id", session).body(body.clone());
         let began = Instant::now();
         let response = request.send().await?;
-        let (status, answer) = (response.status(), response.text().await?);
+        let status = response.status();
+        let answer = response.text().await?;
         ensure!(status.is_success(), "the answer has the status {status}: {answer}");
-        Ok(((*self.received.borrow() - began).as_secs_f64() * 1_000.0, answer))
+        let delay = *self.received.borrow() - began;
+        Ok((delay.as_secs_f64() * 1_000.0, answer))
     }
 
     /// Returns the sum of the times of each stage so far.
     async fn stages_ms(&self) -> anyhow::Result<[f64; STAGES.len()]> {
         let mut sums = [0.0; STAGES.len()];
         for (sum, stage) in sums.iter_mut().zip(STAGES) {
-            *sum = 1_000.0
-                * self.metric(&format!("hearth_gateway_stage_seconds_sum{{stage=\"{stage}\"}}")).await?;
+            let seconds =
+                self.metric(&format!("hearth_gateway_stage_seconds_sum{{stage=\"{stage}\"}}")).await?;
+            *sum = 1_000.0 * seconds;
         }
         Ok(sums)
     }
@@ -162,8 +185,18 @@ impl Setup {
     /// Returns a metric of the gateway; zero before its first sample.
     async fn metric(&self, name: &str) -> anyhow::Result<f64> {
         let metrics = self.client.get(format!("{}/metrics", self.gateway)).send().await?.text().await?;
-        Ok(metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("0").trim().parse()?)
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("0");
+        Ok(value.trim().parse()?)
     }
+}
+
+fn free_address() -> String {
+    format!("127.0.0.1:{}", free_port())
+}
+
+/// Returns the body of a successful response to a GET request.
+async fn fetch(client: &reqwest::Client, url: String) -> reqwest::Result<String> {
+    client.get(url).send().await?.error_for_status()?.text().await
 }
 
 /// Starts an engine, and returns its address and the time at which it has received its last request.
@@ -174,6 +207,7 @@ async fn start_engine(folder: &str) -> anyhow::Result<(String, watch::Receiver<I
         sender.send_replace(Instant::now());
         Json(json!({ "choices": [{ "message": { "content": "Done." }, "finish_reason": "stop" }] }))
     };
+
     // The router chooses only engines whose publisher of KV events accepts connections.
     let mut publisher = PubSocket::new();
     let events = publisher.bind("tcp://127.0.0.1:0").await?.to_string();
@@ -183,9 +217,14 @@ async fn start_engine(folder: &str) -> anyhow::Result<(String, watch::Receiver<I
         .route("/metrics", get("cache_config_info{block_size=\"16\"} 1\n"))
         .route("/v1/chat/completions", post(complete))
         .layer(DefaultBodyLimit::disable());
+
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let address = format!("http://{}", listener.local_addr()?);
-    tokio::spawn(async move { (axum::serve(listener, routes).await, publisher) });
+    tokio::spawn(async move {
+        // The publisher stays open while the engine runs.
+        let _publisher = publisher;
+        axum::serve(listener, routes).await
+    });
     Ok((address, received))
 }
 
@@ -195,17 +234,22 @@ fn lines(first: usize, count: usize) -> String {
     numbered.map(|(number, line)| format!("{number}\t{line}\n")).collect()
 }
 
+/// Returns the definition of a tool with a description of 20 lines.
 fn tool(index: usize) -> Value {
-    let field =
-        |kind: &str| json!({ "type": kind, "description": "The part of the file that the tool reads." });
-    let fields = json!({ "path": field("string"), "offset": field("integer"), "limit": field("integer") });
+    let description = "The part of the file that the tool reads.";
+    let fields = json!({
+        "path": { "type": "string", "description": description },
+        "offset": { "type": "integer", "description": description },
+        "limit": { "type": "integer", "description": description },
+    });
     let schema = json!({ "type": "object", "properties": fields, "required": ["path"] });
     json!({ "name": format!("read_{index}"), "description": lines(20 * index, 20), "input_schema": schema })
 }
 
 /// Returns an answer with a tool call, and its result.
 fn turn(session: usize, number: usize) -> [Value; 2] {
-    let (id, offset) = (format!("call_{session}_{number}"), 1_000 * session + RESULT_LINES * number);
+    let id = format!("call_{session}_{number}");
+    let offset = 1_000 * session + RESULT_LINES * number;
     let input = json!({ "path": format!("src/{id}.rs"), "offset": offset, "limit": RESULT_LINES });
     let answer = json!([
         { "type": "thinking", "thinking": "The cause is not in these lines, so I read the next ones.", "signature": "" },

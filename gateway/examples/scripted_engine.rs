@@ -13,24 +13,34 @@ use anyhow::Context;
 use scripted::ScriptedEngine;
 use serde_json::{Map, Value};
 
+const USAGE: &str = "usage: scripted_engine PORT FOLDER STEPS";
+
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
-    let mut next = || arguments.next().context("usage: scripted_engine PORT FOLDER STEPS");
-    let (port, folder, steps) = (next()?.parse()?, next()?, next()?);
-    let steps = std::fs::read_to_string(steps)?;
+    let port = arguments.next().context(USAGE)?.parse()?;
+    let folder = arguments.next().context(USAGE)?;
+    let steps_file = arguments.next().context(USAGE)?;
+
+    let steps = std::fs::read_to_string(steps_file)?;
     let steps: Vec<Map<String, Value>> = steps.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
-    let answer = move |prompt: &str| {
-        let step = steps.get(prompt.matches("<tool_response>").count());
-        let is_offered = |name: &&String| prompt.contains(&format!("\"name\": \"{name}\""));
-        let called = step.and_then(|step| step.iter().find(|(name, _)| is_offered(name)));
-        Ok(match called {
-            Some((name, arguments)) => format!(
-                "<think>The next step.</think>One moment.<tool_call>\n{{\"name\": \"{name}\", \"arguments\": {arguments}}}\n</tool_call>"
-            ),
-            None => "<think>Nothing is left.</think>All steps are done.".into(),
-        })
-    };
-    let (_engine, _port) = ScriptedEngine::start(Path::new(&folder), port, answer).await;
+    let (_engine, _port) =
+        ScriptedEngine::start(Path::new(&folder), port, move |prompt: &str| Ok(answer(prompt, &steps))).await;
     std::future::pending().await
+}
+
+/// Returns what the model generates for a prompt.
+fn answer(prompt: &str, steps: &[Map<String, Value>]) -> String {
+    // Each earlier step has left the result of one tool in the prompt.
+    let step_index = prompt.matches("<tool_response>").count();
+    if let Some(step) = steps.get(step_index) {
+        for (name, arguments) in step {
+            let is_offered = prompt.contains(&format!("\"name\": \"{name}\""));
+            if is_offered {
+                let call = format!("{{\"name\": \"{name}\", \"arguments\": {arguments}}}");
+                return format!("<think>The next step.</think>One moment.<tool_call>\n{call}\n</tool_call>");
+            }
+        }
+    }
+    "<think>Nothing is left.</think>All steps are done.".into()
 }

@@ -1,10 +1,11 @@
 //! The examination of an engine's chat template, and its comparison with the gateway's files.
 
-use std::cell::Cell;
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
+use tokio::runtime::Handle;
 
+use super::rewrite::ProbeRenderer;
 use super::{ChatInput, Model, Rewrites, probe};
 use crate::engines::Engine;
 use crate::protocols::ErrorKind;
@@ -35,59 +36,43 @@ impl TemplateCheck {
     ///
     /// Blocks the thread for about 40 short requests to the engine.
     pub fn run(engine: &Engine, name: &str, candidates: &[Arc<Model>]) -> Self {
-        let (runtime, fields, is_complete) = (tokio::runtime::Handle::current(), Map::new(), Cell::new(true));
-        let ask_with = |input: &ChatInput, fields: &Map<String, Value>| {
-            // After one timeout the others are skipped, because the model is unavailable until its first check ends.
-            let tokens = is_complete
-                .get()
-                .then(|| runtime.block_on(engine.tokenize(name, &input.to_json(), fields)))?;
-            tokens.inspect_err(|error| is_complete.set(error.kind != ErrorKind::Overloaded)).ok()
-        };
-        let ask = |input: &ChatInput| ask_with(input, &fields);
-        let compared = |script: &str| ChatInput {
-            messages: probe::messages(script),
-            tools: if script.contains("call") { probe::tools() } else { Vec::new() },
-        };
-        let mut engine_tokens: Vec<_> = COMPARED.iter().map(|script| ask(&compared(script))).collect();
-        let Some(first) = engine_tokens.iter().flatten().next().cloned() else {
-            engine_tokens.clear();
+        let mut probe = EngineProbe { engine, model: name, runtime: Handle::current(), has_timed_out: false };
+        let mut engine_tokens = Vec::new();
+        for script in COMPARED {
+            engine_tokens.push(probe.tokenize(&compared_input(script), &Map::new()));
+        }
+
+        let Some(first_prompt) = engine_tokens.iter().flatten().next() else {
+            // Nothing can be compared, so the most probable files are used.
             let files = candidates.last().cloned();
-            let rewrites = Self::probe_files(files.as_deref());
             return Self {
+                rewrites: Self::probe_files(files.as_deref()),
                 files,
-                engine_tokens,
-                rewrites,
+                engine_tokens: Vec::new(),
                 always_reasons: false,
-                is_complete: is_complete.get(),
+                is_complete: !probe.has_timed_out,
             };
         };
-        let is_equal = |files: &&Arc<Model>| {
-            let mut pairs = COMPARED.iter().zip(&engine_tokens);
-            pairs.all(|(script, expected)| {
-                let predicted =
-                    files.render(compared(script), &fields).and_then(|text| files.tokenize(&text, ""));
-                expected.is_none() || predicted.ok() == *expected
-            })
+        let files = candidates.iter().rfind(|files| predicts_tokens(files, &engine_tokens)).cloned();
+
+        let can_detokenize = probe.detokenize(first_prompt).is_some();
+        let rewrites = if can_detokenize {
+            Rewrites::by_probing(ProbeRenderer::Engine, |input| probe.render(&input))
+        } else {
+            Self::probe_files(files.as_deref())
         };
-        let files = candidates.iter().rfind(is_equal).cloned();
-        let text_of = |tokens: &[u32]| {
-            let text = runtime.block_on(engine.detokenize(name, tokens));
-            text.inspect_err(|error| is_complete.set(error.kind != ErrorKind::Overloaded)).ok()
-        };
-        let rewrites = match text_of(&first) {
-            Some(_) => Rewrites::by_probing(false, |input| text_of(&ask(&input)?)),
-            None => Self::probe_files(files.as_deref()),
-        };
+
         // SGLang derives further variables of a template from the effort, which the prompts of `/tokenize` lack.
-        let always_reasons =
-            !engine.traits().is_sglang && always_reasons(|fields| ask_with(&compared("user"), fields));
-        Self { files, engine_tokens, rewrites, always_reasons, is_complete: is_complete.get() }
+        let always_reasons = if engine.traits().is_sglang { false } else { probe.always_reasons() };
+        Self { files, engine_tokens, rewrites, always_reasons, is_complete: !probe.has_timed_out }
     }
 
     /// Returns the rewrites for an engine that cannot show its prompts.
     fn probe_files(files: Option<&Model>) -> Rewrites {
         let mut rewrites = match files {
-            Some(files) => Rewrites::by_probing(true, |input| files.render(input, &Map::new()).ok()),
+            Some(files) => {
+                Rewrites::by_probing(ProbeRenderer::Files, |input| files.render(input, &Map::new()).ok())
+            }
             None => Rewrites::for_unknown_template(),
         };
         rewrites.extend(&Rewrites::for_unknown_engine());
@@ -100,18 +85,90 @@ impl TemplateCheck {
     }
 }
 
-/// Returns [`TemplateCheck::always_reasons`]. `tokenize` returns the tokens of one conversation with the given fields of a
-/// request, or `None` if the engine refuses them.
-///
-/// Source: `_probe_disabled_thinking_effort` in vLLM's `entrypoints/anthropic/serving.py`.
-fn always_reasons(tokenize: impl Fn(&Map<String, Value>) -> Option<Arc<[u32]>>) -> bool {
-    let prompt_with = |effort: &str| tokenize(&Map::from_iter([("reasoning_effort".into(), effort.into())]));
-    let without_effort = prompt_with("none");
-    // The effort `low` replaces `none`, so the template must accept it.
-    let Some(with_low_effort) = prompt_with("low") else { return false };
-    let Some(without_effort) = without_effort else { return true };
-    if without_effort == with_low_effort {
-        return true;
+/// Asks an engine for the prompts of test conversations. Each request blocks the thread.
+struct EngineProbe<'a> {
+    engine: &'a Engine,
+    model: &'a str,
+    runtime: Handle,
+    /// Whether the last failed request has timed out, or was refused by an overloaded engine.
+    has_timed_out: bool,
+}
+
+impl EngineProbe<'_> {
+    /// Returns the tokens of a conversation with the given `fields` of a request; `None` if the request fails.
+    fn tokenize(&mut self, input: &ChatInput, fields: &Map<String, Value>) -> Option<Arc<[u32]>> {
+        // The model is unavailable until its first check ends, so one timeout skips the remaining requests.
+        if self.has_timed_out {
+            return None;
+        }
+        match self.runtime.block_on(self.engine.tokenize(self.model, &input.to_json(), fields)) {
+            Ok(tokens) => Some(tokens),
+            Err(error) => {
+                self.has_timed_out = error.kind == ErrorKind::Overloaded;
+                None
+            }
+        }
     }
-    HIGHER_EFFORTS.into_iter().filter_map(prompt_with).any(|prompt| prompt == without_effort)
+
+    /// Returns the text of tokens; `None` if the request fails.
+    fn detokenize(&mut self, tokens: &[u32]) -> Option<String> {
+        match self.runtime.block_on(self.engine.detokenize(self.model, tokens)) {
+            Ok(text) => Some(text),
+            Err(error) => {
+                self.has_timed_out = error.kind == ErrorKind::Overloaded;
+                None
+            }
+        }
+    }
+
+    /// Returns the text of the engine's prompt for a conversation; `None` if a request fails.
+    fn render(&mut self, input: &ChatInput) -> Option<String> {
+        let tokens = self.tokenize(input, &Map::new())?;
+        self.detokenize(&tokens)
+    }
+
+    /// Returns [`TemplateCheck::always_reasons`].
+    ///
+    /// Source: `_probe_disabled_thinking_effort` in vLLM's `entrypoints/anthropic/serving.py`.
+    fn always_reasons(&mut self) -> bool {
+        let without_effort = self.tokenize_with_effort("none");
+        // The effort `low` replaces `none`, so the template must accept it.
+        let Some(with_low_effort) = self.tokenize_with_effort("low") else { return false };
+        let Some(without_effort) = without_effort else { return true };
+        if without_effort == with_low_effort {
+            return true;
+        }
+        for effort in HIGHER_EFFORTS {
+            let with_effort = self.tokenize_with_effort(effort);
+            if with_effort.as_ref() == Some(&without_effort) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns the tokens of one user message with a `reasoning_effort`; `None` if the request fails.
+    fn tokenize_with_effort(&mut self, effort: &str) -> Option<Arc<[u32]>> {
+        let fields = Map::from_iter([("reasoning_effort".into(), effort.into())]);
+        self.tokenize(&compared_input("user"), &fields)
+    }
+}
+
+/// Returns the conversation of a script, with tools if the script has a call.
+fn compared_input(script: &str) -> ChatInput {
+    let tools = if script.contains("call") { probe::tools() } else { Vec::new() };
+    ChatInput { messages: probe::messages(script), tools }
+}
+
+/// Whether the files yield the engine's tokens for each of the [`COMPARED`] conversations that the engine accepts.
+fn predicts_tokens(files: &Model, engine_tokens: &[Option<Arc<[u32]>>]) -> bool {
+    for (script, expected) in COMPARED.iter().zip(engine_tokens) {
+        let Some(expected) = expected else { continue };
+        let Ok(text) = files.render(compared_input(script), &Map::new()) else { return false };
+        let Ok(predicted) = files.tokenize(&text, "") else { return false };
+        if predicted != *expected {
+            return false;
+        }
+    }
+    true
 }

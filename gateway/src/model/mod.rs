@@ -45,11 +45,14 @@ impl ChatInput {
     pub fn to_json(&self) -> Vec<u8> {
         let mut json = Vec::new();
         for (name, list) in [("\"tools\":", &self.tools), ("\"messages\":", &self.messages)] {
-            if !list.is_empty() {
-                json.extend((!json.is_empty()).then_some(b','));
-                json.extend_from_slice(name.as_bytes());
-                serde_json::to_writer(&mut json, list).expect("a JSON value can be written to memory");
+            if list.is_empty() {
+                continue;
             }
+            if !json.is_empty() {
+                json.push(b',');
+            }
+            json.extend_from_slice(name.as_bytes());
+            serde_json::to_writer(&mut json, list).expect("a JSON value can be written to memory");
         }
         json
     }
@@ -89,9 +92,13 @@ pub fn find_folder(root: &str) -> Option<PathBuf> {
     if folder.is_dir() {
         return Some(folder);
     }
-    let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/huggingface"));
-    let hub = std::env::var_os("HF_HOME").map(PathBuf::from).or_else(home)?.join("hub");
-    let model = hub.join(format!("models--{}", root.replace('/', "--")));
+
+    let home = match std::env::var_os("HF_HOME") {
+        Some(home) => PathBuf::from(home),
+        None => PathBuf::from(std::env::var_os("HOME")?).join(".cache/huggingface"),
+    };
+    let model = home.join("hub").join(format!("models--{}", root.replace('/', "--")));
     let revision = std::fs::read_to_string(model.join("refs/main")).ok()?;
-    Some(model.join("snapshots").join(revision.trim())).filter(|folder| folder.is_dir())
+    let snapshot = model.join("snapshots").join(revision.trim());
+    snapshot.is_dir().then_some(snapshot)
 }

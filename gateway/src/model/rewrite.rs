@@ -57,6 +57,15 @@ const PROBES: [(&str, Rewrite); 13] = [
     ("user call result reference", Rewrite::ReferencesAsText),
 ];
 
+/// What renders the prompts of the probes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ProbeRenderer {
+    /// The engine that serves the model.
+    Engine,
+    /// The gateway's renderer with the files of the model. It joins some messages that an engine would not join.
+    Files,
+}
+
 /// The rewrites that a template needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rewrites(BTreeSet<Rewrite>);
@@ -76,30 +85,49 @@ impl Rewrites {
         )
     }
 
-    /// Returns the rewrites with which `render` shows more conversations. It returns `None` for those that it refuses.
-    ///
-    /// `joins_itself` means that `render` joins messages that an engine would not join.
-    pub(super) fn by_probing(joins_itself: bool, render: impl Fn(ChatInput) -> Option<String>) -> Self {
-        let mut found = Self::default();
+    /// Returns the rewrites with which a template shows more of the [`PROBES`]. `render` returns the prompt of a
+    /// conversation, or `None` if the template refuses it.
+    pub(super) fn by_probing(
+        renderer: ProbeRenderer,
+        mut render: impl FnMut(ChatInput) -> Option<String>,
+    ) -> Self {
+        let mut needed = Self::default();
         for (script, rewrite) in PROBES {
-            let mut tools = probe::tools();
-            let bare_tool = json!({ "type": "function", "function": { "name": "bare" } });
-            tools.extend((rewrite == Rewrite::CompleteTools).then_some(bare_tool));
-            tools.extend(probe::referred_tool(script));
-            let prompt = |rewrites: &Self| {
-                render(rewrites.apply(ChatInput { messages: probe::messages(script), tools: tools.clone() }))
-                    .filter(|prompt| probe::is_shown(script, prompt))
-            };
-            let (before, mut extended) = (prompt(&found), found.clone());
+            let mut extended = needed.clone();
             extended.0.insert(rewrite);
-            let is_implicit = joins_itself && matches!(rewrite, Rewrite::JoinUsers | Rewrite::OneSystem);
-            if before.is_none() && prompt(&extended).is_some()
-                || is_implicit && before.is_some() && before == prompt(&extended)
-            {
-                found = extended;
+            let may_be_implicit = renderer == ProbeRenderer::Files
+                && matches!(rewrite, Rewrite::JoinUsers | Rewrite::OneSystem);
+
+            let is_needed = match needed.render_probe(script, rewrite, &mut render) {
+                None => extended.render_probe(script, rewrite, &mut render).is_some(),
+                // If the rewrite changes nothing, the renderer has made it by itself, which an engine would not do.
+                Some(prompt) if may_be_implicit => {
+                    extended.render_probe(script, rewrite, &mut render) == Some(prompt)
+                }
+                Some(_) => false,
+            };
+            if is_needed {
+                needed = extended;
             }
         }
-        found
+        needed
+    }
+
+    /// Returns the prompt of one of the [`PROBES`] after these rewrites; `None` unless the prompt shows all its items.
+    fn render_probe(
+        &self,
+        script: &str,
+        probed: Rewrite,
+        render: &mut impl FnMut(ChatInput) -> Option<String>,
+    ) -> Option<String> {
+        let mut tools = probe::tools();
+        if probed == Rewrite::CompleteTools {
+            tools.push(json!({ "type": "function", "function": { "name": "bare" } }));
+        }
+        tools.extend(probe::referred_tool(script));
+
+        let input = self.apply(ChatInput { messages: probe::messages(script), tools });
+        render(input).filter(|prompt| probe::is_shown(script, prompt))
     }
 
     /// Adds the rewrites that the template of another engine needs.
@@ -108,8 +136,11 @@ impl Rewrites {
     }
 
     /// Returns the rewritten messages and tools.
-    pub fn apply(&self, input: ChatInput) -> ChatInput {
-        self.0.iter().fold(input, |input, rewrite| rewrite.apply(input))
+    pub fn apply(&self, mut input: ChatInput) -> ChatInput {
+        for rewrite in &self.0 {
+            input = rewrite.apply(input);
+        }
+        input
     }
 }
 
@@ -133,19 +164,10 @@ impl Rewrite {
             Self::DeveloperAsSystem => {
                 change_role(&mut messages, |message| message["role"] == "developer", "system");
             }
-            Self::SystemAsUser | Self::OneSystem => {
-                let leading = messages
-                    .iter()
-                    .take_while(|message| self == Self::OneSystem && is_system(message))
-                    .count();
-                if leading > 1 {
-                    change_role(&mut messages[..leading], is_system, "system");
-                }
-                // As a user message, a reminder after a result would begin a new turn, and templates drop the reasoning
-                // of earlier turns.
-                join_messages(&mut messages, "tool", is_system);
-                change_role(&mut messages[leading..], is_system, "user");
-                join_messages(&mut messages, "system", is_system);
+            Self::SystemAsUser => replace_system_messages(&mut messages, 0),
+            Self::OneSystem => {
+                let leading_count = messages.iter().take_while(|message| is_system(message)).count();
+                replace_system_messages(&mut messages, leading_count);
             }
             Self::JoinUsers => join_messages(&mut messages, "user", |message| message["role"] == "user"),
             Self::JoinUserToResult => {
@@ -168,24 +190,45 @@ impl Rewrite {
     }
 }
 
+/// Whether a message has instructions, of the system or of the developer.
 fn is_system(message: &Value) -> bool {
     message["role"] == "system" || message["role"] == "developer"
 }
 
+fn is_result(message: &Value) -> bool {
+    message["role"] == "tool"
+}
+
+/// Gives a `role` to each message that `is_changed`.
 fn change_role(messages: &mut [Value], is_changed: impl Fn(&Value) -> bool, role: &str) {
     for message in messages.iter_mut().filter(|message| is_changed(message)) {
         message["role"] = role.into();
     }
 }
 
-/// Joins each message that `is_later` to a directly preceding one with the role `earlier`.
-fn join_messages(messages: &mut Vec<Value>, earlier: &str, is_later: impl Fn(&Value) -> bool) {
-    messages.dedup_by(|next, previous| {
-        let is_joined = previous["role"] == earlier && is_later(next);
-        if is_joined {
-            append(&mut previous["content"], next["content"].take());
+/// Joins the first `leading_count` messages, which are system messages, and turns later system messages into input of the
+/// user or of a tool.
+fn replace_system_messages(messages: &mut Vec<Value>, leading_count: usize) {
+    // Developer messages are among them, and the last step joins only to the role `system`.
+    if leading_count > 1 {
+        change_role(&mut messages[..leading_count], is_system, "system");
+    }
+    // As a user message, a reminder after a result would begin a new turn, and templates drop the reasoning of earlier
+    // turns.
+    join_messages(messages, "tool", is_system);
+    change_role(&mut messages[leading_count..], is_system, "user");
+    join_messages(messages, "system", is_system);
+}
+
+/// Appends the content of each message that `is_joined` to the message before it, if that has the role `previous_role`.
+fn join_messages(messages: &mut Vec<Value>, previous_role: &str, is_joined: impl Fn(&Value) -> bool) {
+    // `dedup_by` removes `message` in place if the closure returns true.
+    messages.dedup_by(|message, previous| {
+        if previous["role"] != previous_role || !is_joined(message) {
+            return false;
         }
-        is_joined
+        append(&mut previous["content"], message["content"].take());
+        true
     });
 }
 
@@ -203,7 +246,10 @@ fn join_parts(message: &Value, kind: &str, field: &str) -> Option<String> {
         }
         lines.push(part[field].as_str()?);
     }
-    (!lines.is_empty()).then(|| lines.join("\n"))
+    if lines.is_empty() {
+        return None;
+    }
+    Some(lines.join("\n"))
 }
 
 /// Replaces references to tools by their names, and joins them to the earlier message of their result.
@@ -228,38 +274,37 @@ fn join_references(messages: &mut Vec<Value>) {
 /// Joins each message of the assistant to a directly preceding one without calls.
 fn join_answers(messages: Vec<Value>) -> Vec<Value> {
     let mut joined: Vec<Value> = Vec::new();
-    for mut message in messages {
-        if message["role"] != "assistant" {
+    for message in messages {
+        if message["role"] == "assistant"
+            && let Some(previous) = joined.last_mut()
+            && previous["role"] == "assistant"
+            && previous["tool_calls"].is_null()
+        {
+            append_answer(previous, message);
+        } else {
             joined.push(message);
-            continue;
-        }
-        let previous =
-            joined.last_mut().filter(|last| last["role"] == "assistant" && last["tool_calls"].is_null());
-        let Some(previous) = previous else {
-            joined.push(message);
-            continue;
-        };
-        for name in ["content", "reasoning", "reasoning_content", "tool_calls"] {
-            let added = message[name].take();
-            if added.is_null() {
-                continue;
-            }
-            if previous[name].is_null() {
-                previous[name] = added;
-            } else {
-                append(&mut previous[name], added);
-            }
         }
     }
     joined
 }
 
+/// Appends the text, the reasoning and the calls of a message of the assistant to those of the `previous` one.
+fn append_answer(previous: &mut Value, mut message: Value) {
+    for name in ["content", "reasoning", "reasoning_content", "tool_calls"] {
+        let added = message[name].take();
+        if added.is_null() {
+            continue;
+        }
+        if previous[name].is_null() {
+            previous[name] = added;
+        } else {
+            append(&mut previous[name], added);
+        }
+    }
+}
+
 /// Appends to the content of a message. A content is a string or a list of parts.
 fn append(content: &mut Value, added: Value) {
-    let into_parts = |content: Value| match content {
-        Value::Array(parts) => parts,
-        text => vec![json!({ "type": "text", "text": text })],
-    };
     match (content, added) {
         (Value::String(text), Value::String(added)) => {
             if !text.is_empty() && !added.is_empty() {
@@ -275,41 +320,57 @@ fn append(content: &mut Value, added: Value) {
     }
 }
 
+/// Returns a content as a list of parts.
+fn into_parts(content: Value) -> Vec<Value> {
+    match content {
+        Value::Array(parts) => parts,
+        text => vec![json!({ "type": "text", "text": text })],
+    }
+}
+
 /// Replaces the ids in calls and results by the numbers of the calls, unless they are short already.
 fn shorten_ids(messages: &mut [Value]) {
-    let (mut replaced, mut index) = (HashMap::new(), 0);
+    let mut short_ids = HashMap::new();
+    let mut call_index = 0;
     for message in messages {
-        for call in message.get_mut("tool_calls").and_then(Value::as_array_mut).into_iter().flatten() {
-            let id = call["id"].as_str().unwrap_or_default();
-            if id.len() != SHORT_ID_BYTES || !id.chars().all(char::is_alphanumeric) {
-                let short = Value::from(format!("{index:0SHORT_ID_BYTES$}"));
-                replaced.insert(std::mem::replace(&mut call["id"], short.clone()), short);
+        if let Some(Value::Array(calls)) = message.get_mut("tool_calls") {
+            for call in calls {
+                let id = call["id"].as_str().unwrap_or_default();
+                let is_short = id.len() == SHORT_ID_BYTES && id.chars().all(char::is_alphanumeric);
+                if !is_short {
+                    let short_id = Value::from(format!("{call_index:0SHORT_ID_BYTES$}"));
+                    let original_id = std::mem::replace(&mut call["id"], short_id.clone());
+                    short_ids.insert(original_id, short_id);
+                }
+                call_index += 1;
             }
-            index += 1;
         }
-        if let Some(id) = replaced.get(&message["tool_call_id"]) {
-            message["tool_call_id"] = id.clone();
+        if let Some(short_id) = short_ids.get(&message["tool_call_id"]) {
+            message["tool_call_id"] = short_id.clone();
         }
     }
 }
 
-/// Splits messages with several calls. The first call keeps the reasoning and the text.
+/// Gives each call a message of its own, which its result follows. The first call keeps the reasoning and the text.
 fn split_calls(messages: Vec<Value>) -> Vec<Value> {
-    let (mut rest, mut split) = (messages.into_iter().peekable(), Vec::new());
-    while let Some(mut message) = rest.next() {
-        let Some(calls) = message.get_mut("tool_calls").and_then(Value::as_array_mut).map(take) else {
+    let mut remaining = messages.into_iter().peekable();
+    let mut split = Vec::new();
+    while let Some(mut message) = remaining.next() {
+        let Some(Value::Array(calls)) = message.get_mut("tool_calls") else {
             split.push(message);
             continue;
         };
-        let results: Vec<Value> =
-            std::iter::from_fn(|| rest.next_if(|next| next["role"] == "tool")).collect();
-        let mut results = results.into_iter();
-        for call in calls {
+        for call in take(calls) {
             message["tool_calls"] = vec![call].into();
-            split.push(std::mem::replace(&mut message, json!({ "role": "assistant", "content": "" })));
-            split.extend(results.next());
+            split.push(message);
+            if let Some(result) = remaining.next_if(is_result) {
+                split.push(result);
+            }
+            message = json!({ "role": "assistant", "content": "" });
         }
-        split.extend(results);
+        while let Some(further_result) = remaining.next_if(is_result) {
+            split.push(further_result);
+        }
     }
     split
 }

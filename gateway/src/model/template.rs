@@ -29,45 +29,18 @@ pub(super) struct Template {
 impl Template {
     /// Reads the template of the model in a folder.
     pub(super) fn load(folder: &Path) -> anyhow::Result<Self> {
-        let read = |name: &str| -> anyhow::Result<Value> {
-            let path = folder.join(name);
-            let text =
-                std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-            serde_json::from_str(&text).with_context(|| format!("{} is not valid JSON", path.display()))
-        };
-        let model_type =
-            read("config.json").ok().and_then(|config| Some(config["model_type"].as_str()?.to_lowercase()));
-        let name = folder.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-        let native = native_formatter_for(&model_type, &name)
-            .or_else(|| kimi_k3_formatter_for(&model_type, &name, true));
-        if let Some(formatter) = native {
+        if let Some(formatter) = native_formatter(folder) {
             return Ok(Self { formatter, source: String::new() });
         }
-        let mut config = read("tokenizer_config.json")?;
+
+        let mut config = read_json(&folder.join("tokenizer_config.json"))?;
         if let Ok(source) = std::fs::read_to_string(folder.join("chat_template.jinja")) {
             config["chat_template"] = source.into();
         }
-        let sources: Vec<&mut Value> = match &mut config["chat_template"] {
-            // Several templates, each with a name.
-            Value::Array(named) => named.iter_mut().map(|entry| &mut entry["template"]).collect(),
-            one => vec![one],
-        };
-        let mut source = String::new();
-        for template in sources {
-            let text = template.as_str().with_context(|| {
-                format!("{} has no chat template; add the file chat_template.jinja", folder.display())
-            })?;
-            let text = replace_list_methods(text);
-            source.push_str(&text);
-            *template = text.into();
-        }
-        if let Value::Array(named) = &mut config["chat_template"] {
-            for entry in named {
-                *entry = Value::Object(
-                    [(text_of(&entry["name"]), entry["template"].take())].into_iter().collect(),
-                );
-            }
-        }
+        let source = adapt_templates(&mut config["chat_template"]).with_context(|| {
+            format!("{} has no chat template; add the file chat_template.jinja", folder.display())
+        })?;
+
         let config: ChatTemplate =
             serde_json::from_value(config).context("tokenizer_config.json is invalid")?;
         let formatter = PromptFormatter::from_parts(config, ContextMixins::default(), false)
@@ -82,29 +55,35 @@ impl Template {
             "the request has a template of its own"
         );
         self.prepare_like_vllm(&mut input);
+
+        // A prompt that continues its last message ends with that text, without what the template appends to it.
         let is_continued = fields.get("continue_final_message") == Some(&true.into());
-        if let Some(Value::String(text)) = input.messages.last_mut().and_then(|last| last.get_mut("content"))
+        if is_continued
+            && let Some(last) = input.messages.last_mut()
+            && let Some(Value::String(text)) = last.get_mut("content")
         {
-            text.extend(is_continued.then_some(TEXT_END));
+            text.push(TEXT_END);
         }
+
+        let tools =
+            if input.tools.is_empty() { None } else { Some(TemplateValue::from_serialize(input.tools)) };
         let PromptFormatter::OAI(formatter) = &self.formatter;
         let mut text = formatter.render(&TemplateInput {
             messages: RefCell::new(Some(input.messages)),
-            tools: Some(input.tools).filter(|tools| !tools.is_empty()).map(TemplateValue::from_serialize),
+            tools,
             arguments: template_arguments(fields).into_iter().collect(),
             begins_answer: !is_continued && fields.get("add_generation_prompt") != Some(&false.into()),
         })?;
+
         if is_continued {
-            text.truncate(text.rfind(TEXT_END).context("the template does not show the last message")?);
+            let end = text.rfind(TEXT_END).context("the template does not show the last message")?;
+            text.truncate(end);
         }
         Ok(text)
     }
 
     /// Changes messages and tools as vLLM does before it renders them.
     fn prepare_like_vllm(&self, input: &mut ChatInput) {
-        let is_used = |word: &str| self.source.is_empty() || self.source.contains(word);
-        let (has_reasoning, has_developer) =
-            (is_used("reasoning_content"), is_used("developer\"") || is_used("developer'"));
         for message in &mut input.messages {
             if let Some(names) = referred_names(message)
                 && !self.source.contains("tool_reference")
@@ -112,55 +91,143 @@ impl Template {
                 message["content"] = names.into();
             }
         }
+
+        let shows_reasoning = self.may_use("reasoning_content");
+        let knows_developer = self.may_use("developer\"") || self.may_use("developer'");
         for message in input.messages.iter_mut().filter_map(Value::as_object_mut) {
-            if !has_reasoning {
-                // The renderer would add it to the text.
+            if !shows_reasoning {
+                // The renderer would add the reasoning to the text.
                 message.shift_remove("reasoning_content");
             }
-            if let Some(role) = message.get_mut("role").filter(|role| !has_developer && *role == "developer")
+            if !knows_developer
+                && let Some(role) = message.get_mut("role")
+                && *role == "developer"
             {
                 *role = "system".into();
             }
-            let calls = message.get_mut("tool_calls").and_then(Value::as_array_mut).into_iter().flatten();
-            for arguments in calls.filter_map(|call| call.get_mut("function")?.get_mut("arguments")) {
-                // The native formatters read the arguments as text.
-                if let Some(text) = arguments.as_str().filter(|_| !self.source.is_empty()) {
-                    *arguments = serde_json::from_str(text).unwrap_or_else(|_| json!({}));
-                }
+            // The native formatters read the arguments as text.
+            if !self.is_native() {
+                parse_arguments(message);
             }
         }
-        for function in input.tools.iter_mut().filter_map(|tool| tool.get_mut("function")?.as_object_mut()) {
-            let names =
-                ["name", "description", "parameters", "strict", "defer_loading"].into_iter().enumerate();
-            let fields = names.filter_map(|(index, name)| {
-                Some((name.to_owned(), function.swap_remove(name).or((index < 3).then_some(Value::Null))?))
-            });
-            *function = fields.collect();
+
+        for tool in &mut input.tools {
+            if let Some(Value::Object(function)) = tool.get_mut("function") {
+                normalize_function(function);
+            }
+        }
+    }
+
+    /// Whether the template is code of the renderer, and has no text.
+    fn is_native(&self) -> bool {
+        self.source.is_empty()
+    }
+
+    /// Whether the template contains a word. A native formatter may use any word.
+    fn may_use(&self, word: &str) -> bool {
+        self.is_native() || self.source.contains(word)
+    }
+}
+
+/// Returns the formatter that the renderer has built in for the model in a folder, if it has one.
+fn native_formatter(folder: &Path) -> Option<PromptFormatter> {
+    let config = read_json(&folder.join("config.json")).unwrap_or_default();
+    let model_type = config["model_type"].as_str().map(str::to_lowercase);
+    let name = folder.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    native_formatter_for(&model_type, &name).or_else(|| kimi_k3_formatter_for(&model_type, &name, true))
+}
+
+fn read_json(path: &Path) -> anyhow::Result<Value> {
+    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    serde_json::from_str(&text).with_context(|| format!("{} is not valid JSON", path.display()))
+}
+
+/// Converts the field `chat_template` of a model to the form that the renderer reads. The field is one template, or a list
+/// of templates with names.
+///
+/// Returns the joined texts of the templates; `None` if a text is missing.
+fn adapt_templates(chat_template: &mut Value) -> Option<String> {
+    let Value::Array(entries) = chat_template else {
+        let text = replace_list_methods(chat_template.as_str()?);
+        *chat_template = text.as_str().into();
+        return Some(text);
+    };
+    let mut joined = String::new();
+    for entry in entries {
+        let text = replace_list_methods(entry["template"].as_str()?);
+        joined.push_str(&text);
+        let name = entry["name"].as_str().unwrap_or("default");
+        *entry = json!({ name: text });
+    }
+    Some(joined)
+}
+
+/// Replaces the text of the arguments in each call of a message by its JSON value. Invalid text becomes an empty object.
+fn parse_arguments(message: &mut Map<String, Value>) {
+    let Some(Value::Array(calls)) = message.get_mut("tool_calls") else { return };
+    for call in calls {
+        if let Some(function) = call.get_mut("function")
+            && let Some(arguments) = function.get_mut("arguments")
+            && let Some(text) = arguments.as_str()
+        {
+            *arguments = serde_json::from_str(text).unwrap_or_else(|_| json!({}));
         }
     }
 }
 
-fn text_of(value: &Value) -> String {
-    value.as_str().unwrap_or("default").to_owned()
+/// Gives the definition of a function the fields that vLLM passes to a template, in vLLM's order.
+fn normalize_function(function: &mut Map<String, Value>) {
+    let mut original = std::mem::take(function);
+    for name in ["name", "description", "parameters"] {
+        function.insert(name.to_owned(), original.swap_remove(name).unwrap_or(Value::Null));
+    }
+    for name in ["strict", "defer_loading"] {
+        if let Some(value) = original.swap_remove(name) {
+            function.insert(name.to_owned(), value);
+        }
+    }
 }
 
 /// Replaces `append` and `pop(0)` on the lists of namespaces by assignments, because MiniJinja's lists are immutable.
 fn replace_list_methods(source: &str) -> String {
-    let replace = |piece: &str| {
-        let (before, statement) = piece.rsplit_once("{%")?;
-        let (target, value) = statement.split_once(" = ").filter(|(target, _)| target.contains("set "))?;
-        let (call, end) = value.rsplit_once(')')?;
-        let (list, statements) = match call.split_once(".append(") {
-            Some((list, item)) => (list, format!("none %}}{{% set {list} = {list} + [{item}]")),
-            None => call
-                .strip_suffix(".pop(0")
-                .map(|list| (list, format!("{list}[0] %}}{{% set {list} = {list}[1:]")))?,
-        };
-        // An assignment to another variable would only last until the end of its loop.
-        let is_in_namespace = source.contains(&format!("{} = namespace(", list.split_once('.')?.0));
-        is_in_namespace.then(|| format!("{before}{{%{target} = {statements}{end}"))
+    let mut replaced = String::new();
+    for piece in source.split_inclusive("%}") {
+        match replace_list_method(piece, source) {
+            Some(assignments) => replaced.push_str(&assignments),
+            None => replaced.push_str(piece),
+        }
+    }
+    replaced
+}
+
+/// Rewrites the statement at the end of a `piece` of the template `source`; `None` unless it has one of these forms:
+///
+/// ```text
+/// {% set x = ns.list.append(item) %}   becomes   {% set x = none %}{% set ns.list = ns.list + [item] %}
+/// {% set x = ns.list.pop(0) %}         becomes   {% set x = ns.list[0] %}{% set ns.list = ns.list[1:] %}
+/// ```
+fn replace_list_method(piece: &str, source: &str) -> Option<String> {
+    let (before, statement) = piece.rsplit_once("{%")?;
+    let (target, value) = statement.split_once(" = ")?;
+    if !target.contains("set ") {
+        return None;
+    }
+
+    let (call, end) = value.rsplit_once(')')?;
+    let (list, assignments) = match call.split_once(".append(") {
+        Some((list, item)) => (list, format!("none %}}{{% set {list} = {list} + [{item}]")),
+        None => {
+            let list = call.strip_suffix(".pop(0")?;
+            (list, format!("{list}[0] %}}{{% set {list} = {list}[1:]"))
+        }
     };
-    source.split_inclusive("%}").map(|piece| replace(piece).unwrap_or_else(|| piece.to_owned())).collect()
+
+    // An assignment to a variable outside of a namespace would only last until the end of its loop.
+    let (owner, _) = list.split_once('.')?;
+    if !source.contains(&format!("{owner} = namespace(")) {
+        return None;
+    }
+    Some(format!("{before}{{%{target} = {assignments}{end}"))
 }
 
 /// The variables of a template.
@@ -168,7 +235,9 @@ struct TemplateInput {
     /// The renderer takes the messages once, which saves a copy of the whole conversation.
     messages: RefCell<Option<Vec<Value>>>,
     tools: Option<TemplateValue>,
+    /// Further variables, such as `enable_thinking`.
     arguments: HashMap<String, Value>,
+    /// The variable `add_generation_prompt`.
     begins_answer: bool,
 }
 

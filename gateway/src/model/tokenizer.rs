@@ -21,8 +21,10 @@ const CACHE_BYTES: u64 = 512 << 20;
 const ENTRY_BYTES: usize = 256;
 /// A segment includes further markers until it has this length, so that a prompt needs few entries.
 const SEGMENT_BYTES_MIN: usize = 256;
+/// The file of a tokenizer in the format of Hugging Face.
+const HUGGING_FACE_FILE: &str = "tokenizer.json";
 /// Files with a tokenizer, in the order in which they are tried.
-const FILES: [&str; 3] = ["tokenizer.json", "tiktoken.model", "tokenizer.model"];
+const FILES: [&str; 3] = [HUGGING_FACE_FILE, "tiktoken.model", "tokenizer.model"];
 
 /// Turns texts into tokens.
 pub(super) struct CachedTokenizer {
@@ -56,6 +58,7 @@ impl CachedTokenizer {
         let file = file.with_context(|| format!("{} has no tokenizer.json", folder.display()))?;
         let tokenizer = read_tokenizer(&file, folder)
             .with_context(|| format!("cannot read the tokenizer in {}", file.display()))?;
+
         let markers = read_markers(folder);
         if !markers.iter().any(Marker::begins_segment) {
             tracing::warn!(folder = %folder.display(), "the tokenizer has no markers, so each prompt is tokenized as a whole");
@@ -63,6 +66,7 @@ impl CachedTokenizer {
         let finder = AhoCorasick::builder()
             .match_kind(MatchKind::LeftmostLongest)
             .build(markers.iter().map(|marker| &marker.content))?;
+
         let segments = Cache::builder()
             .max_capacity(CACHE_BYTES)
             .weigher(|_, tokens: &Arc<[u32]>| (ENTRY_BYTES + size_of_val(&**tokens)) as u32)
@@ -79,19 +83,26 @@ impl CachedTokenizer {
         let mut parts = Vec::new();
         for segment in self.split(text) {
             let key = blake3::keyed_hash(salt.as_bytes(), segment.as_bytes());
-            let encode = || anyhow::Ok(self.tokenizer.encode(segment)?.token_ids().into());
-            parts.push(self.segments.try_get_with(key, encode).map_err(|error| anyhow::anyhow!("{error}"))?);
+            let tokens = self.segments.try_get_with(key, || self.encode_segment(segment));
+            parts.push(tokens.map_err(|error| anyhow::anyhow!("{error}"))?);
         }
         Ok(parts.concat().into())
     }
 
+    /// Tokenizes a segment without the cache.
+    fn encode_segment(&self, segment: &str) -> anyhow::Result<Arc<[u32]>> {
+        Ok(self.tokenizer.encode(segment)?.token_ids().into())
+    }
+
     /// Cuts a text into segments. Text that is appended changes only the last one.
     fn split<'a>(&self, text: &'a str) -> Vec<&'a str> {
-        let (mut segments, mut start) = (Vec::new(), 0);
-        for found in self.finder.find_iter(text) {
-            if found.start() - start >= SEGMENT_BYTES_MIN && self.markers[found.pattern()].begins_segment() {
-                segments.push(&text[start..found.start()]);
-                start = found.start();
+        let mut segments = Vec::new();
+        let mut start = 0;
+        for occurrence in self.finder.find_iter(text) {
+            let end = occurrence.start();
+            if end - start >= SEGMENT_BYTES_MIN && self.markers[occurrence.pattern()].begins_segment() {
+                segments.push(&text[start..end]);
+                start = end;
             }
         }
         segments.push(&text[start..]);
@@ -106,8 +117,9 @@ impl Marker {
     }
 }
 
+/// Reads one of the [`FILES`] of the model in `folder`.
 fn read_tokenizer(file: &Path, folder: &Path) -> anyhow::Result<Arc<dyn traits::Tokenizer>> {
-    if !file.ends_with(FILES[0]) {
+    if !file.ends_with(HUGGING_FACE_FILE) {
         return create_tokenizer_from_file(file.to_str().context("the path is not valid text")?);
     }
     let mut tokenizer = tokenizers::Tokenizer::from_file(file).map_err(anyhow::Error::from_boxed)?;
@@ -118,21 +130,25 @@ fn read_tokenizer(file: &Path, folder: &Path) -> anyhow::Result<Arc<dyn traits::
 
 /// Returns the markers that the tokenizer searches in the unchanged text.
 fn read_markers(folder: &Path) -> Vec<Marker> {
-    let read = |name| serde_json::from_slice::<Value>(&std::fs::read(folder.join(name)).ok()?).ok();
-    let added: Vec<Value> = match read(FILES[0]) {
-        Some(file) => file["added_tokens"].as_array().cloned().unwrap_or_default(),
-        None => {
-            let config = read("tokenizer_config.json").unwrap_or_default();
-            config["added_tokens_decoder"]
-                .as_object()
-                .into_iter()
-                .flat_map(|by_id| by_id.values())
-                .cloned()
-                .collect()
-        }
-    };
-    let markers = added.into_iter().filter_map(|marker| serde_json::from_value::<Marker>(marker).ok());
+    let added_tokens = read_added_tokens(folder).unwrap_or_default();
+    let markers = added_tokens.into_iter().filter_map(|token| serde_json::from_value::<Marker>(token).ok());
     markers.filter(|marker| !marker.normalized && !marker.content.is_empty()).collect()
+}
+
+/// Returns the added tokens from the tokenizer's file, or from its settings if the tokenizer has another format.
+fn read_added_tokens(folder: &Path) -> Option<Vec<Value>> {
+    if let Some(tokenizer) = read_optional_json(&folder.join(HUGGING_FACE_FILE)) {
+        return tokenizer["added_tokens"].as_array().cloned();
+    }
+    let config = read_optional_json(&folder.join("tokenizer_config.json"))?;
+    let tokens_by_id = config["added_tokens_decoder"].as_object()?;
+    Some(tokens_by_id.values().cloned().collect())
+}
+
+/// Returns the content of a JSON file; `None` if the file is missing or invalid.
+fn read_optional_json(path: &Path) -> Option<Value> {
+    let bytes = std::fs::read(path).ok()?;
+    serde_json::from_slice(&bytes).ok()
 }
 
 #[cfg(test)]
