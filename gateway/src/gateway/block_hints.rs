@@ -69,15 +69,15 @@ pub(super) fn prefixes_to_retain(
 
     let mut item_marker_count = 0;
     for marker in request.hints.markers.iter().rev() {
-        if let MarkerPosition::Items(..) = marker.end {
+        if let MarkerPosition::Items { .. } = marker.end {
             item_marker_count += 1;
             if item_marker_count > MARKERS_MAX {
                 continue;
             }
         }
         let tokens = match marker.end {
-            MarkerPosition::Items(0, _) => prefix_tokens(instruction_count, ALL),
-            MarkerPosition::Items(items, parts) => prefix_tokens(items, parts),
+            MarkerPosition::Items { item_count: 0, .. } => prefix_tokens(instruction_count, ALL),
+            MarkerPosition::Items { item_count, part_count } => prefix_tokens(item_count, part_count),
             MarkerPosition::Tokens(end) => end.min(prompt_tokens),
             // The call remembers the length of this prompt, whose end the next request may mark.
             MarkerPosition::Prompt => prefix_tokens(ALL, ALL).max(prompt_tokens),

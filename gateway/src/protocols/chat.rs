@@ -13,35 +13,59 @@ use crate::protocols::conversation::{
 
 /// Reads the fields of a request that contain its prompt.
 pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
-    if let Some(Value::Object(options)) = fields.take("stream_options").filter(|_| request.is_streamed) {
+    let stream_options = fields.take("stream_options");
+    if request.is_streamed
+        && let Some(Value::Object(options)) = stream_options
+    {
         request.reply.includes_usage = options.get("include_usage") == Some(&true.into());
         request.fields.insert("stream_options".into(), options.into());
     }
-    if request.protocol != Protocol::Chat {
+    match request.protocol {
+        Protocol::Completions => pass_on_prompt(&["prompt"], fields, request),
         // vLLM also embeds conversations.
-        let names =
-            if request.protocol == Protocol::Completions { &["prompt"][..] } else { &["input", "messages"] };
-        let prompt = names.iter().find_map(|name| Some(((*name).to_owned(), fields.take(name)?)));
-        request
-            .fields
-            .extend([prompt.ok_or_else(|| ApiError::invalid(format!("`{}` is missing", names[0])))?]);
-        return Ok(());
+        Protocol::Embeddings => pass_on_prompt(&["input", "messages"], fields, request),
+        _ => read_conversation(fields, request),
     }
+}
+
+/// Gives the engine the first of the fields `names` that the request has, without reading it.
+fn pass_on_prompt(
+    names: &[&str],
+    fields: &mut Fields,
+    request: &mut GenerateRequest,
+) -> Result<(), ApiError> {
+    for &name in names {
+        if let Some(prompt) = fields.take(name) {
+            request.fields.insert(name.to_owned(), prompt);
+            return Ok(());
+        }
+    }
+    Err(ApiError::invalid(format!("`{}` is missing", names[0])))
+}
+
+/// Reads the tools, the messages and the `tool_choice` of a chat completion.
+fn read_conversation(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
     for mut tool in fields.list("tools")? {
         request.hints.take_markers(&mut tool, 0);
         request.conversation.tools.push(parse_tool(tool)?);
     }
+
     for (index, mut message) in fields.list("messages")?.into_iter().enumerate() {
-        let markers = request.hints.markers.len();
+        // The position of the markers is only known when their message has become items.
+        let first_marker = request.hints.markers.len();
         request.hints.take_markers(&mut message, 0);
         request.conversation.items.extend(parse_message(index, message)?);
-        request.hints.move_markers(markers, request.conversation.items.len(), None);
+        request.hints.move_markers(first_marker, request.conversation.items.len(), None);
     }
     if request.conversation.items.is_empty() {
         return Err(ApiError::invalid("`messages` is empty"));
     }
+
     let has_free_text = request.conversation.tools.iter().any(|tool| tool.takes_free_text);
-    if has_free_text && fields.take("n").is_some_and(|count| count != 1) {
+    if has_free_text
+        && let Some(answer_count) = fields.take("n")
+        && answer_count != 1
+    {
         return Err(ApiError::invalid(
             "`n` is not 1 although a tool is `custom`; send one request for each answer",
         ));
@@ -49,50 +73,31 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
     read_tool_choice(fields.take("tool_choice"), request)
 }
 
+/// Returns the items of the message at `index`. The first item has the fields that the engine receives unchanged.
 fn parse_message(index: usize, message: Value) -> Result<Vec<Item>, ApiError> {
     let mut fields = Fields::new(message, "a message")?;
-    let (role, content): (String, _) = (fields.required("role")?, fields.take("content").unwrap_or_default());
+    let role: String = fields.required("role")?;
+    let content = fields.take("content").unwrap_or_default();
+
+    // Items do not record this role, nor that the content of an answer is null or a list.
     let mut unchanged = Map::new();
     if role == "developer" {
         unchanged.insert("role".into(), role.clone().into());
     } else if role == "assistant" && !content.is_string() {
         unchanged.insert("content".into(), content.clone());
     }
-    // The engine decides about the parts that are not plain text.
-    let read_part = |part: Value| match (part["type"] == "text" && part["text"].is_string(), part) {
-        (false, part @ Value::Object(_)) => Ok(Part::Media(part)),
-        (_, part) => parse_part(part),
-    };
-    let parts = match content {
-        Value::Array(parts) => parts.into_iter().map(read_part).collect::<Result<_, _>>()?,
-        other => parse_parts(other)?,
-    };
-    let mut calls = fields.list("tool_calls")?;
+
+    let parts = parse_content(content)?;
+    let calls = fields.list("tool_calls")?;
     let contents = match role.as_str() {
         "system" | "developer" => vec![ItemContent::System(parts)],
         "user" => vec![ItemContent::User(parts)],
         "tool" | "function" => {
             let id_field = if role == "tool" { "tool_call_id" } else { "name" };
-            vec![ItemContent::ToolResult { call_id: fields.optional(id_field)?.unwrap_or_default(), parts }]
+            let call_id = fields.optional(id_field)?.unwrap_or_default();
+            vec![ItemContent::ToolResult { call_id, parts }]
         }
-        "assistant" => {
-            // Engines and their clients use both names.
-            let reasoning = fields.optional("reasoning")?.or(fields.optional("reasoning_content")?);
-            let mut contents: Vec<_> = reasoning.map(ItemContent::Reasoning).into_iter().collect();
-            // The deprecated field `function_call` has no id. Its result refers to the call by the name of the
-            // function.
-            if let Some(function) = fields.take("function_call").filter(|_| calls.is_empty()) {
-                calls.push(json!({ "id": function["name"], "function": function }));
-            }
-            let text = text_of(&parts);
-            if !text.is_empty() || calls.is_empty() {
-                contents.push(ItemContent::Text(text));
-            }
-            for call in calls {
-                contents.push(ItemContent::ToolCall(parse_call(call)?));
-            }
-            contents
-        }
+        "assistant" => read_answer(&mut fields, text_of(&parts), calls)?,
         role => {
             return Err(ApiError::invalid(format!(
                 "a message has the unknown role {role:?}; use system, developer, user, assistant or tool"
@@ -100,13 +105,60 @@ fn parse_message(index: usize, message: Value) -> Result<Vec<Item>, ApiError> {
         }
     };
     unchanged.extend(fields.into_map().into_iter().filter(|(_, value)| !value.is_null()));
-    let mut fields = Some(unchanged);
-    Ok(contents
-        .into_iter()
-        .map(|content| Item { message: Some(index), content, fields: fields.take() })
-        .collect())
+
+    let mut items: Vec<Item> = contents.into_iter().map(|content| Item::new(Some(index), content)).collect();
+    if let Some(first) = items.first_mut() {
+        first.fields = Some(unchanged);
+    }
+    Ok(items)
 }
 
+/// Returns the parts of a message. Those that are not plain text stay unchanged, and the engine decides about them.
+fn parse_content(content: Value) -> Result<Vec<Part>, ApiError> {
+    let Value::Array(values) = content else { return parse_parts(content) };
+    let mut parts = Vec::new();
+    for part in values {
+        let is_plain_text = part["type"] == "text" && part["text"].is_string();
+        if part.is_object() && !is_plain_text {
+            parts.push(Part::Media(part));
+        } else {
+            parts.push(parse_part(part)?);
+        }
+    }
+    Ok(parts)
+}
+
+/// Returns the reasoning, the `text` and the `calls` of a message of the assistant, in that order. `fields` are the other
+/// fields of the message.
+fn read_answer(
+    fields: &mut Fields,
+    text: String,
+    mut calls: Vec<Value>,
+) -> Result<Vec<ItemContent>, ApiError> {
+    let mut contents = Vec::new();
+    // Engines and their clients use both names.
+    let reasoning = fields.optional("reasoning")?;
+    let reasoning_content = fields.optional("reasoning_content")?;
+    if let Some(reasoning) = reasoning.or(reasoning_content) {
+        contents.push(ItemContent::Reasoning(reasoning));
+    }
+
+    // The deprecated field `function_call` has no id. Its result refers to the call by the name of the function.
+    if let Some(function) = fields.take("function_call")
+        && calls.is_empty()
+    {
+        calls.push(json!({ "id": function["name"], "function": function }));
+    }
+    if !text.is_empty() || calls.is_empty() {
+        contents.push(ItemContent::Text(text));
+    }
+    for call in calls {
+        contents.push(ItemContent::ToolCall(parse_call(call)?));
+    }
+    Ok(contents)
+}
+
+/// Parses the call of a function, or of a tool that takes free text.
 fn parse_call(call: Value) -> Result<ToolCall, ApiError> {
     let mut fields = Fields::new(call, "a tool call")?;
     let id = fields.optional("id")?.unwrap_or_default();
@@ -115,11 +167,14 @@ fn parse_call(call: Value) -> Result<ToolCall, ApiError> {
         let api::CustomToolCall { name, input } = custom.read("tool_calls.custom", &[("input", "")])?;
         return Ok(ToolCall { id, name, arguments: json!({ FREE_TEXT_ARGUMENT: input }).to_string() });
     }
+
     let mut function = fields.take("function").unwrap_or_default();
     // The library accepts only strings and objects. PHP encodes an empty object as a list.
-    if let Some(other) = function.get_mut("arguments").filter(|value| !value.is_string() && !value.is_null())
+    if let Some(arguments) = function.get_mut("arguments")
+        && !arguments.is_string()
+        && !arguments.is_null()
     {
-        *other = other.to_string().into();
+        *arguments = arguments.to_string().into();
     }
     let function = Fields::new(function, "`function` of a tool call")?;
     let api::FunctionCall { name, arguments } =
@@ -137,16 +192,21 @@ pub(super) fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
             "a tool has the type {kind:?}, which only OpenAI's servers know; define it as a `function`"
         )));
     }
+
     let is_deferred = fields.take("defer_loading");
     let mut definition = match fields.take(&kind) {
         Some(nested) => Fields::new(nested, "the definition of a tool")?,
         // The Responses API has the same fields, but does not nest them in `function`.
         None => fields,
     };
-    let (name, format) = (definition.required("name")?, definition.take("format").unwrap_or_default());
+    let name = definition.required("name")?;
+    let format = definition.take("format").unwrap_or_default();
+
     let mut function = definition.into_map();
     function.retain(|_, value| !value.is_null());
-    function.extend(is_deferred.map(|is_deferred| ("defer_loading".into(), is_deferred)));
+    if let Some(is_deferred) = is_deferred {
+        function.insert("defer_loading".into(), is_deferred);
+    }
     if takes_free_text {
         function.insert("parameters".into(), free_text_schema(&format));
     }
@@ -158,8 +218,9 @@ fn free_text_schema(format: &Value) -> Value {
     // The schema is that of vLLM's own Responses.
     let mut argument = json!({ "type": "string", "description": "The freeform text payload for this tool." });
     // Chat completions nest the grammar, and Responses does not.
-    if let Some(grammar) = format.get("grammar").unwrap_or(format)["definition"].as_str() {
-        argument["description"] = format!("Text of this grammar:\n{grammar}").into();
+    let grammar = format.get("grammar").unwrap_or(format);
+    if let Some(definition) = grammar["definition"].as_str() {
+        argument["description"] = format!("Text of this grammar:\n{definition}").into();
     }
     json!({
         "type": "object", "properties": { FREE_TEXT_ARGUMENT: argument }, "required": [FREE_TEXT_ARGUMENT],
@@ -169,37 +230,41 @@ fn free_text_schema(format: &Value) -> Value {
 
 /// Returns the model's name for the tool that a choice names. The namespace is optional.
 fn chosen_name(choice: &Value, conversation: &Conversation) -> Option<String> {
-    let name = [choice, &choice["function"], &choice["custom"]]
-        .into_iter()
-        .find_map(|tool| tool["name"].as_str())?;
+    let places = [choice, &choice["function"], &choice["custom"]];
+    let name = places.into_iter().find_map(|place| place["name"].as_str())?;
     if let Some(namespace) = choice["namespace"].as_str() {
         return Some(format!("{namespace}__{name}"));
     }
-    let named = conversation.tools.iter().take(TOOLS_MAX).filter(|tool| tool.name == name);
-    let tool = named.min_by_key(|tool| tool.namespace.is_some());
-    Some(tool.map_or_else(|| name.to_owned(), ToolDefinition::model_name))
+
+    // A tool without a namespace takes precedence over those in namespaces.
+    let with_name = conversation.tools.iter().take(TOOLS_MAX).filter(|tool| tool.name == name);
+    match with_name.min_by_key(|tool| tool.namespace.is_some()) {
+        Some(tool) => Some(tool.model_name()),
+        None => Some(name.to_owned()),
+    }
 }
 
 /// Sets the engine's `tool_choice`. Engines have no list of allowed tools, so the other tools are removed.
 pub(super) fn read_tool_choice(choice: Option<Value>, request: &mut GenerateRequest) -> Result<(), ApiError> {
-    let (Some(choice), conversation) = (choice, &mut request.conversation) else { return Ok(()) };
-    // Chat completions nest the list, and Responses does not.
-    let allowed = choice.get("allowed_tools").unwrap_or(&choice);
-    let translated = match (choice.as_str(), chosen_name(&choice, conversation)) {
-        (Some("auto" | "none" | "required"), _) => choice.clone(),
-        (None, Some(name)) => json!({ "type": "function", "function": { "name": name } }),
-        (None, None) if choice["type"] == "allowed_tools" => {
-            let tools = allowed["tools"].as_array().into_iter().flatten().take(TOOLS_MAX);
-            let names: Vec<String> = tools.filter_map(|tool| chosen_name(tool, conversation)).collect();
-            conversation.tools.retain(|tool| names.contains(&tool.model_name()));
-            allowed["mode"].as_str().unwrap_or("auto").into()
-        }
-        _ => {
-            return Err(ApiError::invalid(format!(
-                "`tool_choice` is {choice}; use \"auto\", \"none\", \"required\" or the name of a function"
-            )));
-        }
+    let Some(choice) = choice else { return Ok(()) };
+    let conversation = &mut request.conversation;
+    let translated = if matches!(choice.as_str(), Some("auto" | "none" | "required")) {
+        choice
+    } else if let Some(name) = chosen_name(&choice, conversation) {
+        json!({ "type": "function", "function": { "name": name } })
+    } else if choice["type"] == "allowed_tools" {
+        // Chat completions nest the list, and Responses does not.
+        let allowed = choice.get("allowed_tools").unwrap_or(&choice);
+        let tools = allowed["tools"].as_array().into_iter().flatten().take(TOOLS_MAX);
+        let names: Vec<String> = tools.filter_map(|tool| chosen_name(tool, conversation)).collect();
+        conversation.tools.retain(|tool| names.contains(&tool.model_name()));
+        allowed["mode"].as_str().unwrap_or("auto").into()
+    } else {
+        return Err(ApiError::invalid(format!(
+            "`tool_choice` is {choice}; use \"auto\", \"none\", \"required\" or the name of a function"
+        )));
     };
+
     if !conversation.tools.is_empty() {
         request.fields.insert("tool_choice".into(), translated);
     } else if translated != "auto" && translated != "none" {
@@ -210,45 +275,67 @@ pub(super) fn read_tool_choice(choice: Option<Value>, request: &mut GenerateRequ
 
 /// Returns the variables that vLLM gives to a template for the fields of a request.
 pub fn template_arguments(fields: &Map<String, Value>) -> Map<String, Value> {
-    let mut arguments =
-        fields.get("chat_template_kwargs").and_then(Value::as_object).cloned().unwrap_or_default();
-    let present = |name: &str| fields.get(name).filter(|value| !value.is_null()).cloned();
-    if let Some(effort) = present("reasoning_effort") {
-        arguments.entry("enable_thinking").or_insert((effort != "none").into());
-        arguments.insert("reasoning_effort".into(), effort);
+    let mut arguments = match fields.get("chat_template_kwargs") {
+        Some(Value::Object(arguments)) => arguments.clone(),
+        _ => Map::new(),
+    };
+    if let Some(effort) = fields.get("reasoning_effort")
+        && !effort.is_null()
+    {
+        let enables_thinking = *effort != "none";
+        arguments.entry("enable_thinking").or_insert(enables_thinking.into());
+        arguments.insert("reasoning_effort".into(), effort.clone());
     }
-    arguments.extend(present("documents").map(|documents| ("documents".into(), documents)));
+    if let Some(documents) = fields.get("documents")
+        && !documents.is_null()
+    {
+        arguments.insert("documents".into(), documents.clone());
+    }
     arguments
 }
 
 /// Returns the engine's body or chunk with the gateway's id and counts, and with the calls of tools that take free text.
 pub(super) fn to_body(mut body: Value, answer: &Answer, tools: &Conversation) -> Value {
     let Some(fields) = body.as_object_mut() else { return body };
-    fields.extend([("id".into(), answer.id.as_str().into()), ("model".into(), answer.model.as_str().into())]);
+    fields.insert("id".into(), answer.id.as_str().into());
+    fields.insert("model".into(), answer.model.as_str().into());
     fields.retain(|name, _| !name.ends_with("_transfer_params"));
     if let Some(Value::Object(usage)) = fields.get_mut("usage") {
-        let details = usage.get_mut("prompt_tokens_details").and_then(Value::as_object_mut);
-        let mut details = details.map(std::mem::take).unwrap_or_default();
-        details.insert("cached_tokens".into(), answer.usage.cached_tokens.into());
-        details.insert("cache_write_tokens".into(), answer.usage.written_tokens.into());
-        usage.insert("prompt_tokens_details".into(), details.into());
+        write_cache_counts(usage, answer);
     }
+
     for message in messages_in(&mut body) {
-        // Clients of vLLM read the first name, and those of SGLang the second.
-        let names = ["reasoning", "reasoning_content"];
-        if let Some(text) =
-            names.iter().filter_map(|name| message.get(*name)).find(|text| text.is_string()).cloned()
-        {
-            message.extend(names.map(|name| (name.to_owned(), text.clone())));
-        }
+        write_both_reasoning_fields(message);
     }
-    let calls = body.pointer_mut("/choices/0/message/tool_calls").and_then(Value::as_array_mut);
-    for (written, call) in calls.into_iter().flatten().zip(answer.calls()) {
-        if let Some(custom) = custom_call(call, tools) {
-            *written = custom;
+    if let Some(Value::Array(engine_calls)) = body.pointer_mut("/choices/0/message/tool_calls") {
+        for (engine_call, call) in engine_calls.iter_mut().zip(answer.calls()) {
+            if let Some(custom) = custom_call(call, tools) {
+                *engine_call = custom;
+            }
         }
     }
     body
+}
+
+/// Writes the tokens that an answer has read from and written to the cache into the engine's `usage`.
+fn write_cache_counts(usage: &mut Map<String, Value>, answer: &Answer) {
+    let mut details = match usage.get_mut("prompt_tokens_details") {
+        Some(Value::Object(details)) => std::mem::take(details),
+        _ => Map::new(),
+    };
+    details.insert("cached_tokens".into(), answer.usage.cached_tokens.into());
+    details.insert("cache_write_tokens".into(), answer.usage.written_tokens.into());
+    usage.insert("prompt_tokens_details".into(), details.into());
+}
+
+/// Gives the reasoning of a message both of its names. Clients of vLLM read the first, and those of SGLang the second.
+fn write_both_reasoning_fields(message: &mut Map<String, Value>) {
+    let names = ["reasoning", "reasoning_content"];
+    let Some(text) = names.iter().find_map(|name| message.get(*name)?.as_str()) else { return };
+    let text = Value::from(text);
+    for name in names {
+        message.insert(name.to_owned(), text.clone());
+    }
 }
 
 /// Returns the message or the delta of each choice.
@@ -262,49 +349,66 @@ fn messages_in(body: &mut Value) -> impl Iterator<Item = &mut Map<String, Value>
 
 /// Returns the call of a tool that takes free text; `None` for other tools.
 fn custom_call(call: &ToolCall, tools: &Conversation) -> Option<Value> {
-    let custom = json!({ "name": call.name, "input": free_text_of(call, tools)? });
+    let input = free_text_of(call, tools)?;
+    let custom = json!({ "name": call.name, "input": input });
     Some(json!({ "id": call.id, "type": "custom", "custom": custom }))
 }
 
 /// Returns the text that a call passes to a tool that takes free text; `None` for other tools.
 pub(super) fn free_text_of(call: &ToolCall, conversation: &Conversation) -> Option<String> {
-    conversation.tool(&call.name).filter(|tool| tool.takes_free_text)?;
+    let tool = conversation.tool(&call.name)?;
+    if !tool.takes_free_text {
+        return None;
+    }
     let arguments: Value = super::parse_json(call.arguments.as_bytes()).unwrap_or_default();
     Some(arguments[FREE_TEXT_ARGUMENT].as_str().unwrap_or(&call.arguments).to_owned())
 }
 
 /// Passes the chunks of an engine on. A call with free text is sent once, in the last chunk.
 pub(super) struct ChatEncoder {
-    tools: Conversation,
+    /// A conversation with only those tools of the request that take free text.
+    free_text_tools: Conversation,
+    /// Whether the client has requested the usage.
     includes_usage: bool,
     /// The engine's index of each call with free text.
-    free_text_calls: Vec<Value>,
+    free_text_indexes: Vec<Value>,
 }
 
 impl ChatEncoder {
     pub(super) fn new(request: &GenerateRequest) -> Self {
         let tools = request.conversation.tools.iter().filter(|tool| tool.takes_free_text).cloned().collect();
-        let tools = Conversation { tools, items: Vec::new() };
-        Self { tools, includes_usage: request.reply.includes_usage, free_text_calls: Vec::new() }
+        Self {
+            free_text_tools: Conversation { tools, items: Vec::new() },
+            includes_usage: request.reply.includes_usage,
+            free_text_indexes: Vec::new(),
+        }
     }
 
+    /// Removes the pieces of calls with free text from a delta. In the last chunk, the `finished` answer provides the
+    /// complete calls instead.
     fn replace_free_text_calls(&mut self, delta: &mut Map<String, Value>, finished: Option<&Answer>) {
-        let mut calls = match delta.shift_remove("tool_calls") {
-            Some(Value::Array(calls)) => calls,
-            _ => Vec::new(),
-        };
-        calls.retain(|call| {
-            let is_known = self.free_text_calls.contains(&call["index"]);
-            let name = call["function"]["name"].as_str().unwrap_or_default();
-            let is_new = !is_known && self.tools.tool(name).is_some();
-            self.free_text_calls.extend(is_new.then(|| call["index"].clone()));
-            !is_known && !is_new
-        });
-        let complete =
-            finished.into_iter().flat_map(Answer::calls).filter_map(|call| custom_call(call, &self.tools));
-        for (mut call, index) in complete.zip(&self.free_text_calls) {
-            call["index"] = index.clone();
-            calls.push(call);
+        let mut calls = Vec::new();
+        if let Some(Value::Array(pieces)) = delta.shift_remove("tool_calls") {
+            for piece in pieces {
+                // Later pieces of a call have no name, so the index identifies them.
+                if self.free_text_indexes.contains(&piece["index"]) {
+                    continue;
+                }
+                let name = piece["function"]["name"].as_str().unwrap_or_default();
+                if self.free_text_tools.tool(name).is_some() {
+                    self.free_text_indexes.push(piece["index"].clone());
+                } else {
+                    calls.push(piece);
+                }
+            }
+        }
+
+        if let Some(answer) = finished {
+            let complete_calls = answer.calls().filter_map(|call| custom_call(call, &self.free_text_tools));
+            for (mut call, index) in complete_calls.zip(&self.free_text_indexes) {
+                call["index"] = index.clone();
+                calls.push(call);
+            }
         }
         if !calls.is_empty() {
             delta.insert("tool_calls".into(), calls.into());
@@ -315,19 +419,22 @@ impl ChatEncoder {
 impl EventEncoder for ChatEncoder {
     fn pass_on(&mut self, mut chunk: Value, answer: &Answer) -> Option<Event> {
         // The gateway always requests the usage from the engine.
-        if !self.includes_usage
-            && chunk
-                .as_object_mut()?
-                .shift_remove("usage")
-                .is_some_and(|usage| usage.is_object() && chunk["choices"][0].is_null())
+        if !self.includes_usage {
+            let usage = chunk.as_object_mut()?.shift_remove("usage").unwrap_or_default();
+            let had_only_usage = usage.is_object() && chunk["choices"][0].is_null();
+            if had_only_usage {
+                return None;
+            }
+        }
+
+        let is_last = chunk["choices"][0]["finish_reason"].is_string();
+        if !self.free_text_tools.tools.is_empty()
+            && let Some(delta) = messages_in(&mut chunk).next()
         {
-            return None;
+            self.replace_free_text_calls(delta, is_last.then_some(answer));
         }
-        let finished = chunk["choices"][0]["finish_reason"].is_string().then_some(answer);
-        if let Some(delta) = messages_in(&mut chunk).next().filter(|_| !self.tools.tools.is_empty()) {
-            self.replace_free_text_calls(delta, finished);
-        }
-        Some(Event::default().data(to_body(chunk, answer, &self.tools).to_string()))
+        let chunk = to_body(chunk, answer, &self.free_text_tools);
+        Some(Event::default().data(chunk.to_string()))
     }
 
     fn finish(&mut self, _: &Answer) -> Vec<Event> {

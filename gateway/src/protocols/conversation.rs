@@ -143,8 +143,9 @@ impl ToolDefinition {
 
     /// The definition in the form of chat completions.
     pub fn to_json(&self) -> Value {
-        let name = ("name".to_owned(), self.model_name().into());
-        let function: Map<String, Value> = std::iter::once(name).chain(self.function.clone()).collect();
+        let mut function = Map::new();
+        function.insert("name".to_owned(), self.model_name().into());
+        function.extend(self.function.clone());
         object([("type", "function".into()), ("function", function.into())])
     }
 }
@@ -167,45 +168,62 @@ impl Conversation {
     /// # Errors
     /// [`ApiError`]: a call has no result, or a result has no call.
     pub fn pair_results(&mut self) -> Result<(), ApiError> {
-        // For each id, the index of its last call and the number of missing results.
-        let mut calls: HashMap<&str, (usize, usize)> = HashMap::new();
-        let (mut turn, mut results) = (0, Vec::new());
+        let mut results = self.match_results()?;
+        let places: Vec<usize> = results.iter().map(|result| result.index).collect();
+        results.sort_unstable();
+
+        // Only the results move, among the places that they occupy.
+        let mut sorted_items = Vec::with_capacity(results.len());
+        for result in results {
+            let placeholder = Item::new(None, ItemContent::Text(String::new()));
+            sorted_items.push(std::mem::replace(&mut self.items[result.index], placeholder));
+        }
+        for (place, item) in places.into_iter().zip(sorted_items) {
+            self.items[place] = item;
+        }
+        Ok(())
+    }
+
+    /// Finds the call of each result, and returns the results in their present order. The errors are those of
+    /// [`pair_results`](Self::pair_results).
+    fn match_results(&self) -> Result<Vec<MatchedResult>, ApiError> {
+        let mut calls_by_id: HashMap<&str, CallsWithId> = HashMap::new();
+        let mut results = Vec::new();
+        let mut last_generated_index = 0;
         for (index, item) in self.items.iter().enumerate() {
             match &item.content {
                 ItemContent::ToolCall(call) => {
-                    let entry = calls.entry(call.id.as_str()).or_default();
-                    *entry = (index, entry.1 + 1);
+                    let calls = calls_by_id.entry(call.id.as_str()).or_default();
+                    calls.last_index = index;
+                    calls.missing_results += 1;
                 }
                 ItemContent::ToolResult { call_id, .. } => {
-                    let Some((call, missing)) = calls.get_mut(call_id.as_str()) else {
+                    let Some(calls) = calls_by_id.get_mut(call_id.as_str()) else {
                         return Err(ApiError::invalid(format!(
                             "the tool result `{call_id:.256}` has no call; send the call before it, or remove the result"
                         )));
                     };
-                    *missing = missing.saturating_sub(1);
-                    results.push((turn, *call, index));
+                    calls.missing_results = calls.missing_results.saturating_sub(1);
+                    results.push(MatchedResult {
+                        turn: last_generated_index,
+                        call_index: calls.last_index,
+                        index,
+                    });
                 }
                 _ => {}
             }
             if item.content.is_generated() {
-                turn = index;
+                last_generated_index = index;
             }
         }
-        let unanswered = calls.into_iter().filter(|(_, (_, missing))| *missing > 0);
-        if let Some((id, _)) = unanswered.min_by_key(|(_, (index, _))| *index) {
+
+        let unanswered = calls_by_id.into_iter().filter(|(_, calls)| calls.missing_results > 0);
+        if let Some((id, _)) = unanswered.min_by_key(|(_, calls)| calls.last_index) {
             return Err(ApiError::invalid(format!(
                 "the tool call `{id:.256}` has no result; send a result with this id after it, or remove the call"
             )));
         }
-        let places: Vec<usize> = results.iter().map(|(.., index)| *index).collect();
-        results.sort_unstable();
-        let empty = || Item::new(None, ItemContent::Text(String::new()));
-        let sorted: Vec<Item> =
-            results.iter().map(|(.., index)| std::mem::replace(&mut self.items[*index], empty())).collect();
-        for (place, item) in places.into_iter().zip(sorted) {
-            self.items[place] = item;
-        }
-        Ok(())
+        Ok(results)
     }
 
     /// Replaces the arguments of calls by their [`ToolCall::arguments_object`], because engines refuse or drop others.
@@ -228,14 +246,18 @@ impl Conversation {
     /// image receives the refusal, except in an agent, which would keep the image in its conversation.
     pub fn count_omissible_items(&self) -> usize {
         let is_question = matches!(self.items.last(), Some(Item { content: ItemContent::User(_), .. }));
-        self.items.len() - usize::from(is_question && self.tools.is_empty())
+        let is_agent = !self.tools.is_empty();
+        if is_question && !is_agent { self.items.len() - 1 } else { self.items.len() }
     }
 
-    /// Replaces the media in the first `items` items by texts.
-    pub fn replace_media(&mut self, items: usize, mut text_for: impl FnMut(&Value) -> String) {
-        for part in self.items.iter_mut().take(items).filter_map(|item| item.content.parts_mut()).flatten() {
-            if let Part::Media(media) = part {
-                *part = Part::Text(text_for(media));
+    /// Replaces the media in the first `item_count` items by texts.
+    pub fn replace_media(&mut self, item_count: usize, mut text_for: impl FnMut(&Value) -> String) {
+        for item in self.items.iter_mut().take(item_count) {
+            let Some(parts) = item.content.parts_mut() else { continue };
+            for part in parts {
+                if let Part::Media(media) = part {
+                    *part = Part::Text(text_for(media));
+                }
             }
         }
     }
@@ -251,12 +273,14 @@ impl Conversation {
             has_text: bool,
             has_call: bool,
         }
+
         let mut seen = Seen::default();
         for item in &mut self.items {
             if !item.content.is_generated() {
                 seen = Seen::default();
                 continue;
             }
+
             let begins_message = match (protocol, &item.content) {
                 (Protocol::Messages, _) => seen.message.is_some() && seen.message != item.message,
                 (_, ItemContent::Reasoning(_)) => seen.has_reasoning,
@@ -264,9 +288,11 @@ impl Conversation {
                 _ => false,
             };
             if begins_message && !seen.has_call {
+                // An item with fields begins a message.
                 item.fields = Some(Map::new());
                 seen = Seen::default();
             }
+
             seen.message = item.message;
             match item.content {
                 ItemContent::Reasoning(_) => seen.has_reasoning = true,
@@ -278,55 +304,58 @@ impl Conversation {
 
     /// Returns the messages in the form of chat completions, as vLLM translates them from the client's `protocol`.
     pub fn to_messages(&self, protocol: Protocol) -> Vec<Value> {
-        let is_one_message =
-            |a: &Item, b: &Item| a.content.is_generated() && b.content.is_generated() && b.fields.is_none();
         let mut messages = Vec::new();
-        for items in self.items.chunk_by(is_one_message) {
-            let first = &items[0];
-            let role = ("role", first.content.role().into());
-            let mut message = match &first.content {
-                ItemContent::ToolResult { call_id, parts } => {
-                    object([role, ("tool_call_id", call_id.as_str().into()), ("content", content_of(parts))])
-                }
-                ItemContent::System(parts) if protocol == Protocol::Messages => {
-                    object([role, ("content", join_instructions(parts))])
-                }
-                ItemContent::System(parts) | ItemContent::User(parts) => {
-                    object([role, ("content", content_of(parts))])
-                }
-                ItemContent::Reasoning(_) | ItemContent::Text(_) | ItemContent::ToolCall(_) => {
-                    assistant_message(items)
-                }
-            };
-            for (name, value) in first.fields.iter().flatten() {
-                message[name] = value.clone();
+        for items in self.items.chunk_by(are_in_one_message) {
+            messages.push(to_message(items, protocol));
+            if let Some(references) = references_message(&items[0].content) {
+                messages.push(references);
             }
-            messages.push(message);
-            messages.extend(references_message(&first.content));
         }
         messages
     }
 }
 
+/// The calls of a conversation that have one id.
+#[derive(Default)]
+struct CallsWithId {
+    /// Index of the last such call among the items.
+    last_index: usize,
+    missing_results: usize,
+}
+
+/// The result of a tool, with the position of its call. Results are sorted by these fields, in their order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct MatchedResult {
+    /// Index of the last generated item before the result, which is equal for all results of a turn.
+    turn: usize,
+    call_index: usize,
+    /// Index of the result among the items.
+    index: usize,
+}
+
 impl ItemContent {
     /// Returns the parts of an input; `None` for what the model generated.
     pub fn parts_mut(&mut self) -> Option<&mut Vec<Part>> {
-        let (Self::System(parts) | Self::User(parts) | Self::ToolResult { parts, .. }) = self else {
-            return None;
-        };
-        Some(parts)
+        match self {
+            Self::System(parts) | Self::User(parts) | Self::ToolResult { parts, .. } => Some(parts),
+            Self::Reasoning(_) | Self::Text(_) | Self::ToolCall(_) => None,
+        }
     }
 
+    /// Returns the parts of an input; none for what the model generated.
     fn parts(&self) -> &[Part] {
-        let (Self::System(parts) | Self::User(parts) | Self::ToolResult { parts, .. }) = self else {
-            return &[];
-        };
-        parts
+        match self {
+            Self::System(parts) | Self::User(parts) | Self::ToolResult { parts, .. } => parts,
+            Self::Reasoning(_) | Self::Text(_) | Self::ToolCall(_) => &[],
+        }
     }
 
     /// Returns the item with only its first `count` parts; `None` if it has no more than these.
     pub fn shortened(&self, count: usize) -> Option<Self> {
-        let mut shortened = (count < self.parts().len()).then(|| self.clone())?;
+        if count >= self.parts().len() {
+            return None;
+        }
+        let mut shortened = self.clone();
         shortened.parts_mut()?.truncate(count);
         Some(shortened)
     }
@@ -352,13 +381,47 @@ impl ItemContent {
     }
 }
 
+/// Whether an item continues the message of the item before it. Only what the model generated shares a message.
+fn are_in_one_message(previous: &Item, item: &Item) -> bool {
+    previous.content.is_generated() && item.content.is_generated() && item.fields.is_none()
+}
+
+/// Returns the message of chat completions for one input, or for the items of one answer.
+fn to_message(items: &[Item], protocol: Protocol) -> Value {
+    let first = &items[0];
+    let role = ("role", first.content.role().into());
+    let mut message = match &first.content {
+        ItemContent::ToolResult { call_id, parts } => {
+            object([role, ("tool_call_id", call_id.as_str().into()), ("content", content_of(parts))])
+        }
+        ItemContent::System(parts) if protocol == Protocol::Messages => {
+            object([role, ("content", join_instructions(parts))])
+        }
+        ItemContent::System(parts) | ItemContent::User(parts) => {
+            object([role, ("content", content_of(parts))])
+        }
+        ItemContent::Reasoning(_) | ItemContent::Text(_) | ItemContent::ToolCall(_) => {
+            assistant_message(items)
+        }
+    };
+    if let Some(unchanged) = &first.fields {
+        for (name, value) in unchanged {
+            message[name] = value.clone();
+        }
+    }
+    message
+}
+
 /// Returns an object with these fields. `json!` would copy their values.
 fn object<const N: usize>(fields: [(&str, Value); N]) -> Value {
     fields.into_iter().collect()
 }
 
-/// Returns the content of a message, without the references to tools.
+/// Returns the content of a message, without the references to tools: a string for a single text, or else a list of parts.
 fn content_of(parts: &[Part]) -> Value {
+    if let [Part::Text(text)] = parts {
+        return text.as_str().into();
+    }
     let mut content = Vec::new();
     for part in parts {
         match part {
@@ -367,11 +430,7 @@ fn content_of(parts: &[Part]) -> Value {
             Part::ToolReference(_) => {}
         }
     }
-    match parts {
-        [Part::Text(_)] => content[0]["text"].take(),
-        _ if content.is_empty() => "".into(),
-        _ => content.into(),
-    }
+    if content.is_empty() { "".into() } else { content.into() }
 }
 
 fn text_part(text: &str) -> Value {
@@ -427,10 +486,12 @@ fn assistant_message(turn: &[Item]) -> Value {
             _ => {}
         }
     }
+
     let mut message = object([("role", "assistant".into()), ("content", content_of(&texts))]);
-    // vLLM's `/tokenize` reads only the first name, and SGLang only the second.
-    for name in ["reasoning", "reasoning_content"].into_iter().filter(|_| !reasoning.is_empty()) {
-        message[name] = reasoning.concat().into();
+    if !reasoning.is_empty() {
+        // vLLM's `/tokenize` reads only the first name, and SGLang only the second.
+        message["reasoning"] = reasoning.concat().into();
+        message["reasoning_content"] = reasoning.concat().into();
     }
     if !calls.is_empty() {
         message["tool_calls"] = calls.into();

@@ -11,12 +11,14 @@ use super::{ApiError, Protocol};
 static LISTS: LazyLock<FieldLists> =
     LazyLock::new(|| toml::from_str(include_str!("field_lists.toml")).expect("tests read the same file"));
 
+/// The content of `field_lists.toml`, which explains each list.
 #[derive(Deserialize)]
 struct FieldLists {
     passed: HashSet<String>,
     output: HashSet<String>,
     own: HashSet<String>,
     harmless: HashSet<String>,
+    /// The names of refused fields, by the advice that the client receives.
     refused: BTreeMap<String, HashSet<String>>,
 }
 
@@ -40,27 +42,32 @@ pub(super) fn pass_on(
     let mut unknown = Vec::new();
     for (name, value) in unread {
         let is_output = LISTS.output.contains(&name);
-        if LISTS.passed.contains(&name)
-            || also_passed.contains(&name)
-            || is_output && !protocol.is_translated()
-        {
+        let is_passed = LISTS.passed.contains(&name) || also_passed.contains(&name);
+        if is_passed || (is_output && !protocol.is_translated()) {
             engine_fields.entry(name).or_insert(value);
             continue;
         }
-        let is_empty =
-            value.as_array().is_some_and(Vec::is_empty) || value.as_object().is_some_and(Map::is_empty);
-        let is_default = value.is_null() || value == false || is_empty || name == "n" && value == 1;
-        if is_default || LISTS.harmless.contains(&name) {
+        if is_default(&name, &value) || LISTS.harmless.contains(&name) {
             continue;
         }
-        let advice =
-            LISTS.refused.iter().find(|(_, names)| names.contains(&name)).map(|(advice, _)| &advice[..]);
-        match advice
-            .or(is_output.then_some("this protocol has no place for its result; use /v1/chat/completions"))
-        {
-            Some(advice) => return Err(ApiError::unsupported(&name, advice)),
-            None => unknown.push(name),
+        if let Some((advice, _)) = LISTS.refused.iter().find(|(_, names)| names.contains(&name)) {
+            return Err(ApiError::unsupported(&name, advice));
         }
+        if is_output {
+            let advice = "this protocol has no place for its result; use /v1/chat/completions";
+            return Err(ApiError::unsupported(&name, advice));
+        }
+        unknown.push(name);
     }
     Ok(unknown)
+}
+
+/// Whether a field has a value that requests nothing, so that it can be left out.
+fn is_default(name: &str, value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) => true,
+        Value::Array(list) => list.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+        _ => name == "n" && *value == 1,
+    }
 }

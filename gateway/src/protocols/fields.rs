@@ -8,6 +8,8 @@ use super::ApiError;
 /// Fields that do not affect a prompt. The types of the library would reject new values of them.
 const UNUSED: &[&str] =
     &["async", "caller", "defer_loading", "disable_parallel_tool_use", "status", "strict", "summary"];
+/// Number of characters of a value that an error message shows.
+const SHOWN_CHARS_MAX: usize = 40;
 
 /// Fields that have not been read yet.
 pub(crate) struct Fields(Map<String, Value>);
@@ -29,7 +31,8 @@ impl Fields {
 
     /// Takes an optional field of a type.
     pub(crate) fn optional<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, ApiError> {
-        self.take(name).map(T::deserialize).transpose().map_err(|error| invalid(name, &error))
+        let Some(value) = self.take(name) else { return Ok(None) };
+        T::deserialize(value).map(Some).map_err(|error| invalid(name, &error))
     }
 
     /// Takes a field that must exist.
@@ -49,11 +52,15 @@ impl Fields {
         if let Ok(converted) = T::deserialize(&self.0) {
             return Ok(converted);
         }
+
         for (field, default) in defaults {
             self.0.entry(*field).or_insert_with(|| (*default).into());
         }
-        serde_path_to_error::deserialize(Value::Object(self.0))
-            .map_err(|error| invalid(format!("{name}.{}", error.path()).trim_end_matches('.'), error.inner()))
+        serde_path_to_error::deserialize(Value::Object(self.0)).map_err(|error| {
+            // The path of the object itself is a single dot.
+            let path = format!("{name}.{}", error.path());
+            invalid(path.trim_end_matches('.'), error.inner())
+        })
     }
 
     /// Takes a list, which is empty if it is absent.
@@ -75,9 +82,11 @@ impl Fields {
         Value::Object(self.0)
     }
 
-    /// Adds the fields of a nested object to the remaining ones, except for those that were `read`.
+    /// Adds the names in the nested `object` at `path` to the remaining fields, so that they count as ignored. The names
+    /// that were `read` are left out.
     pub(crate) fn keep_unread(&mut self, path: &str, object: &Value, read: &[&str]) {
-        for (name, value) in object.as_object().into_iter().flatten() {
+        let Value::Object(nested) = object else { return };
+        for (name, value) in nested {
             if !value.is_null() && !read.contains(&name.as_str()) {
                 self.0.insert(format!("{path}.{name}"), true.into());
             }
@@ -91,11 +100,13 @@ impl Fields {
 
     /// Refuses the remaining fields of the object at `path`, except for those that are `harmless`.
     pub(crate) fn refuse_rest(self, path: &str, harmless: &[&str]) -> Result<(), ApiError> {
-        let mut rest =
-            self.0.iter().filter(|(name, value)| !value.is_null() && !harmless.contains(&name.as_str()));
-        let advice = "engines have no equivalent; remove it";
-        rest.next()
-            .map_or(Ok(()), |(name, _)| Err(ApiError::unsupported(&format!("{path}.{name:.100}"), advice)))
+        for (name, value) in &self.0 {
+            if !value.is_null() && !harmless.contains(&name.as_str()) {
+                let field = format!("{path}.{name:.100}");
+                return Err(ApiError::unsupported(&field, "engines have no equivalent; remove it"));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -110,7 +121,7 @@ fn invalid(name: &str, error: &serde_json::Error) -> ApiError {
 /// Shortens a value for an error message.
 fn shorten(value: impl ToString) -> String {
     let text = value.to_string();
-    match text.char_indices().nth(40) {
+    match text.char_indices().nth(SHOWN_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
     }
@@ -121,6 +132,7 @@ pub(crate) const JSON_VALUES_MAX: usize = 1 << 20;
 
 /// Parses JSON of a client or an engine, unless it has more than `values_max` values.
 pub(crate) fn parse_bounded<T: DeserializeOwned>(json: &[u8], values_max: usize) -> serde_json::Result<T> {
+    // Each value has at least one byte, so a short text needs no count.
     if json.len() > values_max && hearth_proto::json::count_values(json, None) > values_max {
         return Err(serde::de::Error::custom(format!("it has more than {values_max} values")));
     }
@@ -130,25 +142,45 @@ pub(crate) fn parse_bounded<T: DeserializeOwned>(json: &[u8], values_max: usize)
 /// Parses JSON. Text that is no valid Unicode becomes U+FFFD: clients cut long outputs of tools within a character, and
 /// would repeat the invalid text in every later request.
 pub(crate) fn parse_json(json: &[u8]) -> serde_json::Result<Value> {
-    parse_bounded(json, JSON_VALUES_MAX).or_else(|_| {
-        parse_bounded(replace_lone_surrogates(&String::from_utf8_lossy(json)).as_bytes(), JSON_VALUES_MAX)
-    })
+    if let Ok(value) = parse_bounded(json, JSON_VALUES_MAX) {
+        return Ok(value);
+    }
+    let repaired = replace_lone_surrogates(&String::from_utf8_lossy(json));
+    parse_bounded(repaired.as_bytes(), JSON_VALUES_MAX)
 }
 
 /// Replaces the escapes `\uD800` to `\uDFFF` that are not part of a pair.
 fn replace_lone_surrogates(json: &str) -> String {
-    let unit = |text: &str| u16::from_str_radix(text.strip_prefix("\\u")?.get(..4)?, 16).ok();
-    let (mut replaced, mut rest) = (String::with_capacity(json.len()), json);
+    const ESCAPE_BYTES: usize = r"\uD800".len();
+
+    let mut replaced = String::with_capacity(json.len());
+    let mut rest = json;
     while let Some(start) = rest.find('\\') {
         replaced.push_str(&rest[..start]);
         rest = &rest[start..];
-        let (length, is_lone) = match unit(rest) {
-            Some(0xD800..0xDC00) if matches!(unit(&rest[6..]), Some(0xDC00..0xE000)) => (12, false),
-            Some(0xD800..0xE000) => (6, true),
-            _ => (if rest.starts_with("\\\\") { 2 } else { 1 }, false),
+
+        let kept_bytes = match escaped_unit(rest) {
+            // A high surrogate with its low one.
+            Some(0xD800..0xDC00) if matches!(escaped_unit(&rest[ESCAPE_BYTES..]), Some(0xDC00..0xE000)) => {
+                2 * ESCAPE_BYTES
+            }
+            Some(0xD800..0xE000) => {
+                replaced.push(char::REPLACEMENT_CHARACTER);
+                rest = &rest[ESCAPE_BYTES..];
+                continue;
+            }
+            // The second backslash of an escaped backslash begins no escape.
+            _ if rest.starts_with(r"\\") => 2,
+            _ => 1,
         };
-        replaced.push_str(if is_lone { "\u{FFFD}" } else { &rest[..length] });
-        rest = &rest[length..];
+        replaced.push_str(&rest[..kept_bytes]);
+        rest = &rest[kept_bytes..];
     }
     replaced + rest
+}
+
+/// Returns the UTF-16 code unit of the escape `\uXXXX` at the start of a text; `None` if it begins otherwise.
+fn escaped_unit(text: &str) -> Option<u16> {
+    let digits = text.strip_prefix(r"\u")?.get(..4)?;
+    u16::from_str_radix(digits, 16).ok()
 }

@@ -4,6 +4,7 @@
 //! parameters change an answer.
 
 use std::cmp::Reverse;
+use std::str::FromStr;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
@@ -12,43 +13,59 @@ use serde_json::{Map, Value};
 
 use super::Fields;
 
-/// Duration of a cache marker that has no `ttl`.
+/// Duration of a cache marker that has no `ttl`. It is the default of `cache_control` in Anthropic's API.
 const CACHE_DURATION: Duration = Duration::from_secs(300);
+/// Duration of `prompt_cache_options` and `prompt_cache_breakpoint` without a `ttl`. It is their default in OpenAI's API.
+const BREAKPOINT_DURATION: Duration = Duration::from_secs(1_800);
+/// Longest duration of a cache marker. It allows the longest `prompt_cache_retention` of OpenAI's API, which is `24h`.
 const CACHE_DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
+const _: () = assert!(
+    CACHE_DURATION.as_secs() <= CACHE_DURATION_MAX.as_secs()
+        && BREAKPOINT_DURATION.as_secs() <= CACHE_DURATION_MAX.as_secs(),
+    "the limit must not shorten a documented default"
+);
 /// Limit of a session's name in bytes. Longer names are replaced by their digest.
 const SESSION_BYTES_MAX: usize = 256;
-/// Duration of OpenAI's `prompt_cache_options` and `prompt_cache_breakpoint` without a `ttl`.
-const BREAKPOINT_DURATION: Duration = Duration::from_secs(1_800);
 /// The eviction priority of blocks without a retention.
 const DEFAULT_PRIORITY: u64 = 35;
+/// The highest eviction priority that a range may have.
+const PRIORITY_MAX: u64 = 100;
 /// Limit of the ranges in a request.
 const RANGES_MAX: usize = 32;
 /// Limit of the names of engines in a request.
 const NAMES_MAX: usize = 32;
-/// The fields of `nvext` and of its objects that have an effect. Others are counted as ignored.
-const NVEXT_FIELDS: [(&str, &[&str]); 5] = [
-    (
-        "",
-        &[
-            "agent_hints",
-            "backend_instance_id",
-            "cache_control",
-            "cache_salt",
-            "decode_worker_id",
-            "dp_rank",
-            "greed_sampling",
-            "max_thinking_tokens",
-            "prefill_dp_rank",
-            "prefill_worker_id",
-            "router",
-            "routing_constraints",
-            "session_control",
-        ],
-    ),
+/// The fields of `nvext` that have an effect. Others are counted as ignored.
+const NVEXT_FIELDS: &[&str] = &[
+    "agent_hints",
+    "backend_instance_id",
+    "cache_control",
+    "cache_salt",
+    "decode_worker_id",
+    "dp_rank",
+    "greed_sampling",
+    "max_thinking_tokens",
+    "prefill_dp_rank",
+    "prefill_worker_id",
+    "router",
+    "routing_constraints",
+    "session_control",
+];
+/// The objects in `nvext`, each with its fields that have an effect. Others are counted as ignored.
+const NVEXT_OBJECTS: [(&str, &[&str]); 4] = [
     ("agent_hints", &["latency_sensitivity", "osl", "priority", "speculative_prefill", "strict_priority"]),
     ("router", &["ttft_target"]),
     ("routing_constraints", &["preferred_taints", "required_taints"]),
     ("session_control", &["action", "session_id", "timeout"]),
+];
+/// The headers in which agents name their session, in the order of their precedence.
+const SESSION_HEADERS: &[&str] = &[
+    "x-claude-code-session-id",
+    "thread-id",
+    "session-id",
+    "session_id",
+    "x-session-id",
+    "x-session-affinity",
+    "x-correlation-id",
 ];
 
 /// Optional information from the client that influences the scheduling, routing and caching of a request.
@@ -111,20 +128,20 @@ pub struct EngineChoice {
 }
 
 impl EngineChoice {
+    /// Reads the choice from the request extension of Dynamo.
     fn read(nvext: &Value) -> Self {
-        let first = |names: &[&str]| names.iter().map(|name| &nvext[name]).find(|value| !value.is_null());
         // Dynamo can name a prefill and a decode worker. Here one engine does both, so the first name counts.
-        let named = first(&["backend_instance_id", "decode_worker_id", "prefill_worker_id"]);
+        let worker = first_field(nvext, &["backend_instance_id", "decode_worker_id", "prefill_worker_id"]);
+        // An id that is no text, such as a number, counts as its JSON.
+        let named = worker.map(|id| text_of(id).unwrap_or_else(|| id.to_string()));
+        let dp_rank = first_field(nvext, &["dp_rank", "prefill_dp_rank"]).and_then(number_of);
+
         let constraints = &nvext["routing_constraints"];
-        let required = constraints["required_taints"].as_array().into_iter().flatten();
-        let preferred = constraints["preferred_taints"].as_object().into_iter().flatten();
-        let preferred = preferred.filter_map(|(name, weight)| Some((name.clone(), weight.as_f64()?)));
-        Self {
-            named: named.map(|name| text_of(name).unwrap_or_else(|| name.to_string())),
-            dp_rank: first(&["dp_rank", "prefill_dp_rank"]).and_then(number_of),
-            required: required.filter_map(text_of).take(NAMES_MAX).collect(),
-            preferred: preferred.take(NAMES_MAX).collect(),
-        }
+        let required_taints = constraints["required_taints"].as_array().into_iter().flatten();
+        let required = required_taints.filter_map(text_of).take(NAMES_MAX).collect();
+        let preferred_taints = constraints["preferred_taints"].as_object().into_iter().flatten();
+        let weighted = preferred_taints.filter_map(|(name, weight)| Some((name.clone(), weight.as_f64()?)));
+        Self { named, dp_rank, required, preferred: weighted.take(NAMES_MAX).collect() }
     }
 }
 
@@ -152,136 +169,217 @@ pub struct CacheMarker {
 /// The end of a marked prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MarkerPosition {
-    /// After the tools and this number of items, of which the last one counts only with this number of parts.
-    Items(usize, usize),
+    /// After the tools and the first items of the conversation.
+    Items {
+        /// Number of items in the prefix.
+        item_count: usize,
+        /// Number of parts of the last of these items that are in the prefix; `usize::MAX` for all.
+        part_count: usize,
+    },
     /// After this number of tokens.
     Tokens(usize),
     /// At the end of the prompt.
     Prompt,
 }
 
+/// How a request names a range of tokens with a retention.
+struct RangeFormat {
+    end_field: &'static str,
+    duration_field: &'static str,
+    duration_unit: Duration,
+}
+
+impl RangeFormat {
+    /// The ranges in TensorRT-LLM's `kv_cache_retention_config`.
+    const TENSORRT: Self = Self {
+        end_field: "token_end",
+        duration_field: "duration_ms",
+        duration_unit: Duration::from_millis(1),
+    };
+    /// The `retention_directives` that are proposed for vLLM.
+    const VLLM: Self =
+        Self { end_field: "end", duration_field: "duration", duration_unit: Duration::from_secs(1) };
+}
+
 impl CacheMarker {
-    /// Returns a marker with a `ttl` such as `5m`, `1h` or `90s`, or a number of seconds.
-    fn new(end: MarkerPosition, ttl: &Value, default: Duration) -> Self {
-        let duration = parse_duration(ttl).unwrap_or(default);
+    /// Returns a marker whose duration is at most [`CACHE_DURATION_MAX`].
+    fn new(end: MarkerPosition, duration: Duration) -> Self {
         Self { end, duration: duration.min(CACHE_DURATION_MAX) }
     }
 
-    /// Reads a range of TensorRT-LLM's `kv_cache_retention_config`, or of the `retention_directives` that are proposed for
-    /// vLLM. It marks the prefix up to its end, because a block is useless without the earlier ones.
-    fn from_range(range: &Value, [end, duration]: [&str; 2], unit: Duration) -> Option<Self> {
-        range["priority"].as_u64().filter(|priority| (DEFAULT_PRIORITY + 1..=100).contains(priority))?;
-        let duration = match &range[duration] {
+    /// Returns the marker for a range of tokens; `None` if the range is invalid, or does not raise the priority.
+    ///
+    /// The marker covers the whole prefix up to the end of the range, because a block is useless without the earlier ones.
+    fn from_range(range: &Value, format: &RangeFormat) -> Option<Self> {
+        let priority = range["priority"].as_u64()?;
+        if priority <= DEFAULT_PRIORITY || priority > PRIORITY_MAX {
+            return None;
+        }
+        let duration = match &range[format.duration_field] {
             Value::Null => CACHE_DURATION_MAX,
-            count => Duration::try_from_secs_f64(count.as_f64()? * unit.as_secs_f64()).ok()?,
+            units => {
+                let seconds = units.as_f64()? * format.duration_unit.as_secs_f64();
+                Duration::try_from_secs_f64(seconds).ok()?
+            }
         };
-        let end =
-            number_of(&range[end]).map_or(MarkerPosition::Prompt, |end| MarkerPosition::Tokens(end as usize));
-        Some(Self::new(end, &Value::Null, duration))
+        let end = match number_of(&range[format.end_field]) {
+            Some(tokens) => MarkerPosition::Tokens(tokens as usize),
+            None => MarkerPosition::Prompt,
+        };
+        Some(Self::new(end, duration))
     }
 }
 
+/// Parses a `ttl` such as `5m`, `1h` or `90s`, or a number of seconds.
 fn parse_duration(ttl: &Value) -> Option<Duration> {
-    let text = ttl.as_str().map_or_else(|| ttl.to_string(), str::to_owned);
-    let units = [("s", 1.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0), ("", 1.0)];
-    let seconds = units
-        .iter()
-        .find_map(|(unit, seconds)| Some(text.strip_suffix(unit)?.parse::<f64>().ok()? * seconds));
-    Duration::try_from_secs_f64(seconds?).ok()
+    let text = match ttl {
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    };
+    for (unit, unit_seconds) in [("s", 1.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0), ("", 1.0)] {
+        if let Some(number) = text.strip_suffix(unit)
+            && let Ok(number) = number.parse::<f64>()
+        {
+            return Duration::try_from_secs_f64(number * unit_seconds).ok();
+        }
+    }
+    None
 }
 
+/// Returns the first of some fields of an object that is not null.
+fn first_field<'a>(object: &'a Value, names: &[&str]) -> Option<&'a Value> {
+    names.iter().map(|name| &object[name]).find(|value| !value.is_null())
+}
+
+/// Returns a string that is not empty; `None` for other values.
 fn text_of(value: &Value) -> Option<String> {
     value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
+/// Returns a whole number of 32 bits; `None` for other values.
 fn number_of(value: &Value) -> Option<u32> {
     u32::try_from(value.as_u64()?).ok()
+}
+
+/// Takes the fields that can name a session out of a request, and returns the first name that it has.
+fn take_session_name(fields: &mut Fields, nvext: &Value) -> Option<String> {
+    let client_metadata = fields.take("client_metadata").unwrap_or_default();
+    let metadata = fields.take("metadata").unwrap_or_default();
+    let session_id = fields.take("session_id").unwrap_or_default();
+    let prompt_cache_key = fields.take("prompt_cache_key").unwrap_or_default();
+    let names = [
+        &session_id,
+        &nvext["session_control"]["session_id"],
+        &client_metadata["thread_id"],
+        &client_metadata["session_id"],
+        &metadata["session_id"],
+        &metadata["user_id"],
+        &prompt_cache_key,
+    ];
+    names.into_iter().find_map(text_of)
 }
 
 impl RequestHints {
     /// Takes the hints out of the fields of a request.
     pub(crate) fn take_from(fields: &mut Fields) -> Self {
         let nvext = fields.take("nvext").unwrap_or_default();
-        for (name, read) in NVEXT_FIELDS {
-            match name {
-                "" => fields.keep_unread("nvext", &nvext, read),
-                _ => fields.keep_unread(&format!("nvext.{name}"), &nvext[name], read),
-            }
+        fields.keep_unread("nvext", &nvext, NVEXT_FIELDS);
+        for (name, read) in NVEXT_OBJECTS {
+            fields.keep_unread(&format!("nvext.{name}"), &nvext[name], read);
         }
-        let mut take = |name| fields.take(name).unwrap_or_default();
         let mut hints = Self::from_nvext(&nvext);
-        hints.precedence.priority = take("priority").as_i64().unwrap_or(hints.precedence.priority);
-        // A salt of another type separates the cache too, because its client relies on that.
-        let salt = take("cache_salt");
-        hints.cache_salt = if salt.is_string() || salt.is_null() {
-            text_of(&salt).or(hints.cache_salt)
-        } else {
-            Some(salt.to_string())
-        };
-        let (control, options) = (take("cache_control"), take("prompt_cache_options"));
-        let retention = take("prompt_cache_retention");
-        for (is_set, ttl, default) in [
-            (control.is_object(), &control["ttl"], CACHE_DURATION),
-            (nvext["cache_control"].is_object(), &nvext["cache_control"]["ttl"], CACHE_DURATION),
-            (retention.is_string(), &retention, CACHE_DURATION),
-            (options.is_object() && options["mode"] != "explicit", &options["ttl"], BREAKPOINT_DURATION),
-        ] {
-            hints.markers.extend(is_set.then(|| CacheMarker::new(MarkerPosition::Prompt, ttl, default)));
+
+        if let Some(priority) = fields.take("priority").unwrap_or_default().as_i64() {
+            hints.precedence.priority = priority;
         }
-        let (config, directives) = (take("kv_cache_retention_config"), take("retention_directives"));
-        for (ranges, names, unit) in [
-            (
-                &config["token_range_retention_configs"],
-                ["token_end", "duration_ms"],
-                Duration::from_millis(1),
-            ),
-            (&directives, ["end", "duration"], Duration::from_secs(1)),
-        ] {
-            let ranges = ranges.as_array().into_iter().flatten().take(RANGES_MAX);
-            hints.markers.extend(ranges.filter_map(|range| CacheMarker::from_range(range, names, unit)));
+        match fields.take("cache_salt") {
+            None => {}
+            Some(Value::String(salt)) if salt.is_empty() => {}
+            Some(Value::String(salt)) => hints.cache_salt = Some(salt),
+            // A salt of another type separates the cache too, because its client relies on that.
+            Some(salt) => hints.cache_salt = Some(salt.to_string()),
         }
-        let (client, metadata) = (take("client_metadata"), take("metadata"));
-        let names = [
-            &take("session_id"),
-            &nvext["session_control"]["session_id"],
-            &client["thread_id"],
-            &client["session_id"],
-            &metadata["session_id"],
-            &metadata["user_id"],
-            &take("prompt_cache_key"),
-        ];
-        hints.session = names.into_iter().find_map(text_of);
+
+        hints.take_prompt_markers(fields, &nvext);
+        let retention_config = fields.take("kv_cache_retention_config").unwrap_or_default();
+        hints.mark_ranges(&retention_config["token_range_retention_configs"], &RangeFormat::TENSORRT);
+        let directives = fields.take("retention_directives").unwrap_or_default();
+        hints.mark_ranges(&directives, &RangeFormat::VLLM);
+
+        hints.session = take_session_name(fields, &nvext);
         hints
     }
 
+    /// Takes the fields that mark the whole prompt out of a request.
+    fn take_prompt_markers(&mut self, fields: &mut Fields, nvext: &Value) {
+        let cache_control = fields.take("cache_control").unwrap_or_default();
+        let options = fields.take("prompt_cache_options").unwrap_or_default();
+        let retention = fields.take("prompt_cache_retention").unwrap_or_default();
+
+        for control in [&cache_control, &nvext["cache_control"]] {
+            if control.is_object() {
+                self.mark(MarkerPosition::Prompt, &control["ttl"], CACHE_DURATION);
+            }
+        }
+        if retention.is_string() {
+            self.mark(MarkerPosition::Prompt, &retention, CACHE_DURATION);
+        }
+        // In the mode `explicit`, only the breakpoints in the prompt count.
+        if options.is_object() && options["mode"] != "explicit" {
+            self.mark(MarkerPosition::Prompt, &options["ttl"], BREAKPOINT_DURATION);
+        }
+    }
+
+    /// Adds a marker with the duration `ttl`, or with the `default` if that is missing or invalid.
+    fn mark(&mut self, end: MarkerPosition, ttl: &Value, default: Duration) {
+        let duration = parse_duration(ttl).unwrap_or(default);
+        self.markers.push(CacheMarker::new(end, duration));
+    }
+
+    /// Adds the markers for a list of ranges of tokens.
+    fn mark_ranges(&mut self, ranges: &Value, format: &RangeFormat) {
+        let Value::Array(ranges) = ranges else { return };
+        for range in ranges.iter().take(RANGES_MAX) {
+            if let Some(marker) = CacheMarker::from_range(range, format) {
+                self.markers.push(marker);
+            }
+        }
+    }
+
     /// Takes the cache markers out of a tool, a message or a block, and out of the parts of its content. They mark the
-    /// first `items` items of the conversation.
-    pub(super) fn take_markers(&mut self, value: &mut Value, items: usize) {
+    /// first `item_count` items of the conversation.
+    pub(super) fn take_markers(&mut self, value: &mut Value, item_count: usize) {
         let Value::Object(fields) = value else { return };
         for (name, default) in
             [("cache_control", CACHE_DURATION), ("prompt_cache_breakpoint", BREAKPOINT_DURATION)]
         {
-            if let Some(marker @ Value::Object(_)) = fields.shift_remove(name) {
-                self.markers.push(CacheMarker::new(
-                    MarkerPosition::Items(items, usize::MAX),
+            if let Some(marker) = fields.shift_remove(name)
+                && marker.is_object()
+            {
+                self.mark(
+                    MarkerPosition::Items { item_count, part_count: usize::MAX },
                     &marker["ttl"],
                     default,
-                ));
+                );
             }
         }
+
+        // A marker in a part ends with that part.
         let contents = fields.iter_mut().filter(|(name, _)| *name == "content" || *name == "output");
-        for (index, part) in contents.filter_map(|(_, parts)| parts.as_array_mut()).flatten().enumerate() {
-            let first = self.markers.len();
-            self.take_markers(part, items);
-            self.move_markers(first, items, Some(index + 1));
+        let parts = contents.filter_map(|(_, content)| content.as_array_mut()).flatten();
+        for (index, part) in parts.enumerate() {
+            let first_marker = self.markers.len();
+            self.take_markers(part, item_count);
+            self.move_markers(first_marker, item_count, Some(index + 1));
         }
     }
 
-    /// Moves the markers from the index `first` on to the last of `items` items, and to the end of its first `parts` parts.
-    pub(super) fn move_markers(&mut self, first: usize, items: usize, parts: Option<usize>) {
-        for marker in &mut self.markers[first..] {
-            if let MarkerPosition::Items(_, before) = marker.end {
-                marker.end = MarkerPosition::Items(items, parts.unwrap_or(before));
+    /// Makes the markers from the index `first_marker` on end after `item_count` items, and after `part_count` parts of
+    /// the last item. Without a `part_count`, each marker keeps its own.
+    pub(super) fn move_markers(&mut self, first_marker: usize, item_count: usize, part_count: Option<usize>) {
+        for marker in &mut self.markers[first_marker..] {
+            if let MarkerPosition::Items { part_count: previous, .. } = marker.end {
+                marker.end = MarkerPosition::Items { item_count, part_count: part_count.unwrap_or(previous) };
             }
         }
     }
@@ -289,15 +387,16 @@ impl RequestHints {
     /// Moves the markers of items behind `count` items that are inserted before them.
     pub fn shift_markers(&mut self, count: usize) {
         for marker in &mut self.markers {
-            if let MarkerPosition::Items(items, _) = &mut marker.end {
-                *items += count;
+            if let MarkerPosition::Items { item_count, .. } = &mut marker.end {
+                *item_count += count;
             }
         }
     }
 
     /// Reads the request extension of Dynamo.
     fn from_nvext(nvext: &Value) -> Self {
-        let (agent, control) = (&nvext["agent_hints"], &nvext["session_control"]);
+        let agent = &nvext["agent_hints"];
+        let control = &nvext["session_control"];
         let mut hints = Self {
             precedence: Precedence {
                 tier: number_of(&agent["strict_priority"]).unwrap_or_default(),
@@ -312,6 +411,7 @@ impl RequestHints {
             computes_next_prompt: agent["speculative_prefill"] == true,
             ..Self::default()
         };
+
         if nvext["greed_sampling"] == true {
             hints.sampling.insert("temperature".into(), 0.into());
         }
@@ -319,71 +419,69 @@ impl RequestHints {
             hints.sampling.insert("thinking_token_budget".into(), limit.into());
         }
         if let Some(seconds) = control["timeout"].as_u64() {
-            hints.markers.push(CacheMarker::new(
-                MarkerPosition::Prompt,
-                &Value::Null,
-                Duration::from_secs(seconds),
-            ));
+            hints.markers.push(CacheMarker::new(MarkerPosition::Prompt, Duration::from_secs(seconds)));
         }
         hints
     }
 
     /// Reads the headers of agents and of other gateways.
     pub fn read_headers(&mut self, headers: &HeaderMap) {
-        let text = |names: &[&str]| first_header(headers, names).map(str::to_owned);
-        let is_true = |name| first_header(headers, &[name]) == Some("true");
-        let is_set =
-            |name| first_header(headers, &[name]).is_some_and(|value| !matches!(value, "false" | "0"));
         self.read_session_headers(headers);
-        self.computes_next_prompt |= is_true("x-speculative-prefill");
-        self.is_final |= is_true("x-dynamo-session-final");
-        self.follows_compaction = is_set("x-claude-code-context-compacted");
-        self.agent_type = text(&["x-claude-code-agent-type"]);
-        self.prompt_id = text(&["x-claude-code-prompt-id"]);
-        let turn =
-            text(&["x-codex-turn-metadata"]).and_then(|value| serde_json::from_str::<Value>(&value).ok());
-        self.class = match first_header(headers, &["x-claude-code-request-class"]) {
-            Some("compaction") => RequestClass::Compaction,
-            Some("auxiliary") => RequestClass::Auxiliary,
-            _ if is_set("x-claude-code-compaction") => RequestClass::Compaction,
-            _ if turn.is_some_and(|turn| turn["request_kind"] == "compaction") => RequestClass::Compaction,
-            _ => RequestClass::Turn,
-        };
-        if let Some(priority) = text(&["x-dynamo-request-priority"]).and_then(|value| value.parse().ok()) {
+        self.class = request_class(headers);
+        self.follows_compaction = is_header_set(headers, "x-claude-code-context-compacted");
+        self.agent_type = header(headers, "x-claude-code-agent-type").map(str::to_owned);
+        self.prompt_id = header(headers, "x-claude-code-prompt-id").map(str::to_owned);
+
+        // The body can have the remaining hints too. Its values stay unless a header replaces them.
+        if header(headers, "x-speculative-prefill") == Some("true") {
+            self.computes_next_prompt = true;
+        }
+        if header(headers, "x-dynamo-session-final") == Some("true") {
+            self.is_final = true;
+        }
+        if let Some(priority) = parse_header(headers, &["x-dynamo-request-priority"]) {
             self.precedence.priority = priority;
         }
-        let number = |names: &[&str]| first_header(headers, names)?.parse::<u32>().ok();
-        self.precedence.tier = number(&["x-dynamo-request-strict-priority"]).unwrap_or(self.precedence.tier);
-        let engines = &mut self.engines;
-        engines.dp_rank = number(&["x-dynamo-dp-rank", "x-dynamo-prefill-dp-rank"]).or(engines.dp_rank);
-        engines.named =
-            text(&["x-dynamo-worker-instance-id", "x-dynamo-prefill-instance-id"]).or(engines.named.take());
-        self.cache_salt = text(&["x-tenant-id"]).or(self.cache_salt.take());
+        if let Some(tier) = parse_header(headers, &["x-dynamo-request-strict-priority"]) {
+            self.precedence.tier = tier;
+        }
+        if let Some(dp_rank) = parse_header(headers, &["x-dynamo-dp-rank", "x-dynamo-prefill-dp-rank"]) {
+            self.engines.dp_rank = Some(dp_rank);
+        }
+        if let Some(name) =
+            first_header(headers, &["x-dynamo-worker-instance-id", "x-dynamo-prefill-instance-id"])
+        {
+            self.engines.named = Some(name.to_owned());
+        }
+        if let Some(salt) = header(headers, "x-tenant-id") {
+            self.cache_salt = Some(salt.to_owned());
+        }
     }
 
+    /// Reads the names of the session and of its parent. Dynamo's headers take precedence over those of agents.
     fn read_session_headers(&mut self, headers: &HeaderMap) {
-        let text = |names: &[&str]| first_header(headers, names).map(str::to_owned);
-        let of_agents = [
-            "x-claude-code-session-id",
-            "thread-id",
-            "session-id",
-            "session_id",
-            "x-session-id",
-            "x-session-affinity",
-            "x-correlation-id",
-        ];
-        self.session = text(&of_agents).or(self.session.take());
-        self.parent = text(&["x-codex-parent-thread-id", "x-parent-session-id"]);
-        if let Some(session) = text(&["x-dynamo-session-id"]) {
-            self.session = Some(session);
-        } else if let Some(agent) = text(&["x-claude-code-agent-id"]) {
+        if let Some(session) = first_header(headers, SESSION_HEADERS) {
+            self.session = Some(session.to_owned());
+        }
+        self.parent =
+            first_header(headers, &["x-codex-parent-thread-id", "x-parent-session-id"]).map(str::to_owned);
+
+        if let Some(session) = header(headers, "x-dynamo-session-id") {
+            self.session = Some(session.to_owned());
+        } else if let Some(agent) = header(headers, "x-claude-code-agent-id") {
             // A subagent shares the session id of its parent, but not its conversation.
             let root = self.session.take().unwrap_or_default();
             self.session = Some(format!("{root}/{agent}"));
-            let parent = text(&["x-claude-code-parent-agent-id"]).map(|agent| format!("{root}/{agent}"));
-            self.parent = parent.or(self.parent.take()).or(Some(root));
+            if let Some(parent_agent) = header(headers, "x-claude-code-parent-agent-id") {
+                self.parent = Some(format!("{root}/{parent_agent}"));
+            } else if self.parent.is_none() {
+                self.parent = Some(root);
+            }
         }
-        self.parent = text(&["x-dynamo-parent-session-id"]).or(self.parent.take());
+        if let Some(parent) = header(headers, "x-dynamo-parent-session-id") {
+            self.parent = Some(parent.to_owned());
+        }
+
         for name in [&mut self.session, &mut self.parent].into_iter().flatten() {
             // Long names are hashed and not truncated, because two names with a common start must remain two sessions.
             if name.len() > SESSION_BYTES_MAX {
@@ -410,9 +508,43 @@ impl RequestHints {
     }
 }
 
+/// Reads the purpose of a request from the headers of Claude Code and Codex.
+fn request_class(headers: &HeaderMap) -> RequestClass {
+    match header(headers, "x-claude-code-request-class") {
+        Some("compaction") => return RequestClass::Compaction,
+        Some("auxiliary") => return RequestClass::Auxiliary,
+        _ => {}
+    }
+    if is_header_set(headers, "x-claude-code-compaction") {
+        return RequestClass::Compaction;
+    }
+    if let Some(metadata) = header(headers, "x-codex-turn-metadata")
+        && let Ok(metadata) = serde_json::from_str::<Value>(metadata)
+        && metadata["request_kind"] == "compaction"
+    {
+        return RequestClass::Compaction;
+    }
+    RequestClass::Turn
+}
+
+/// Returns the value of a header; `None` if it is missing, empty or no text.
+fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok().filter(|value| !value.is_empty())
+}
+
 /// Returns the first of some headers that has a value.
 fn first_header<'a>(headers: &'a HeaderMap, names: &[&str]) -> Option<&'a str> {
-    names.iter().filter_map(|name| headers.get(*name)?.to_str().ok()).find(|value| !value.is_empty())
+    names.iter().find_map(|name| header(headers, name))
+}
+
+/// Parses the first of some headers that has a value; `None` if that value is invalid.
+fn parse_header<T: FromStr>(headers: &HeaderMap, names: &[&str]) -> Option<T> {
+    first_header(headers, names)?.parse().ok()
+}
+
+/// Whether a header has a value other than `false` and `0`.
+fn is_header_set(headers: &HeaderMap, name: &str) -> bool {
+    header(headers, name).is_some_and(|value| !matches!(value, "false" | "0"))
 }
 
 #[cfg(test)]

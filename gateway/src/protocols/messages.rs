@@ -18,44 +18,26 @@ use crate::protocols::conversation::{Conversation, Item, ItemContent, Part, Tool
 
 /// Reads the fields of a request that chat completions do not have, and translates them.
 pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
-    for mut tool in fields.list("tools")? {
-        request.hints.take_markers(&mut tool, 0);
-        request.conversation.tools.push(parse_tool(tool)?);
+    read_conversation(fields, request)?;
+
+    if let Some(stop) = fields.take("stop_sequences") {
+        request.fields.insert("stop".into(), stop);
     }
-    let mut changes = Vec::new();
-    read_content(request, None, &Role::System, fields.take("system").unwrap_or_default(), &mut changes)?;
-    let messages = fields.list("messages")?;
-    if messages.is_empty() {
-        return Err(ApiError::invalid("`messages` is empty"));
+    if let Some(limit) = fields.take("max_tokens") {
+        request.fields.insert("max_tokens".into(), limit);
     }
-    let last_index = messages.len() - 1;
-    for (index, message) in messages.into_iter().enumerate() {
-        let mut message = Fields::new(message, "a message")?;
-        let (role, content) = (message.required("role")?, message.take("content").unwrap_or_default());
-        read_content(request, Some(index), &role, content, &mut changes)?;
-    }
-    change_tools(&mut request.conversation.tools, changes)?;
-    replace_unknown_references(&mut request.conversation);
-    request.conversation.separate_answers(Protocol::Messages);
-    let engine = &mut request.fields;
-    // A text of the model at the end of the conversation is the start of the answer.
-    if let Some(Item { content: ItemContent::Text(_), message, .. }) = request.conversation.items.last()
-        && *message == Some(last_index)
-    {
-        engine.insert("continue_final_message".into(), true.into());
-        engine.insert("add_generation_prompt".into(), false.into());
-    }
-    engine.extend(fields.take("stop_sequences").map(|stop| ("stop".into(), stop)));
-    engine.extend(fields.take("max_tokens").map(|limit| ("max_tokens".into(), limit)));
-    read_output_config(fields, engine)?;
+    read_output_config(fields, &mut request.fields)?;
     if let Some(thinking) = fields.take("thinking") {
         read_thinking(&thinking, fields, request)?;
     }
-    for edit in
-        fields.take("context_management").unwrap_or_default()["edits"].as_array().into_iter().flatten()
-    {
-        apply_edit(edit, &mut request.conversation)?;
+
+    let context_management = fields.take("context_management").unwrap_or_default();
+    if let Some(edits) = context_management["edits"].as_array() {
+        for edit in edits {
+            apply_edit(edit, &mut request.conversation)?;
+        }
     }
+
     let Some(choice) = fields.take("tool_choice") else { return Ok(()) };
     if choice["disable_parallel_tool_use"] == true {
         request.fields.insert("parallel_tool_calls".into(), false.into());
@@ -63,10 +45,53 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
     read_tool_choice(Some(translate_tool_choice(choice)?), request)
 }
 
+/// Reads `tools`, `system` and `messages`.
+fn read_conversation(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
+    for mut tool in fields.list("tools")? {
+        request.hints.take_markers(&mut tool, 0);
+        request.conversation.tools.push(parse_tool(tool)?);
+    }
+
+    let mut tool_changes = Vec::new();
+    let instructions = fields.take("system").unwrap_or_default();
+    read_content(request, None, &Role::System, instructions, &mut tool_changes)?;
+    let messages = fields.list("messages")?;
+    if messages.is_empty() {
+        return Err(ApiError::invalid("`messages` is empty"));
+    }
+    let last_index = messages.len() - 1;
+    for (index, message) in messages.into_iter().enumerate() {
+        let mut message = Fields::new(message, "a message")?;
+        let role = message.required("role")?;
+        let content = message.take("content").unwrap_or_default();
+        read_content(request, Some(index), &role, content, &mut tool_changes)?;
+    }
+
+    change_tools(&mut request.conversation.tools, tool_changes)?;
+    replace_unknown_references(&mut request.conversation);
+    request.conversation.separate_answers(Protocol::Messages);
+
+    // A text of the model at the end of the conversation is the start of the answer.
+    if let Some(last) = request.conversation.items.last()
+        && last.message == Some(last_index)
+        && matches!(last.content, ItemContent::Text(_))
+    {
+        request.fields.insert("continue_final_message".into(), true.into());
+        request.fields.insert("add_generation_prompt".into(), false.into());
+    }
+    Ok(())
+}
+
+/// Translates the effort and the schema of the answer to fields of the `engine`.
 fn read_output_config(fields: &mut Fields, engine: &mut Map<String, Value>) -> Result<(), ApiError> {
     let mut config = Fields::new(fields.take("output_config").unwrap_or(json!({})), "`output_config`")?;
-    engine.extend(config.take("effort").map(|effort| ("reasoning_effort".into(), effort)));
-    let format = config.take("format").or(fields.take("output_format")).unwrap_or_default();
+    if let Some(effort) = config.take("effort") {
+        engine.insert("reasoning_effort".into(), effort);
+    }
+
+    // The format has two places, and both count as read.
+    let output_format = fields.take("output_format");
+    let format = config.take("format").or(output_format).unwrap_or_default();
     if !format["schema"].is_null() {
         let kind = format["type"].as_str().unwrap_or("json_schema");
         let schema = json!({ "name": "answer", "schema": format["schema"] });
@@ -75,6 +100,7 @@ fn read_output_config(fields: &mut Fields, engine: &mut Map<String, Value>) -> R
     config.refuse_rest("output_config", &[])
 }
 
+/// Translates the field `thinking`. The engine's fields must have `max_tokens` already, if the request sets it.
 fn read_thinking(
     thinking: &Value,
     fields: &mut Fields,
@@ -94,12 +120,15 @@ fn read_thinking(
                 fields.optional("chat_template_kwargs")?.unwrap_or_default();
             arguments.entry("enable_thinking").or_insert(true.into());
             engine.insert("chat_template_kwargs".into(), arguments.into());
+
             // Claude Code's budget is one token less than the answer. It is omitted, because it limits nothing and
             // because vLLM refuses budgets for models that do not reason.
             let limit = engine.get("max_tokens").and_then(Value::as_u64).unwrap_or(u64::MAX);
-            let budget =
-                thinking["budget_tokens"].as_u64().filter(|budget| *budget < limit.saturating_sub(1));
-            engine.extend(budget.map(|budget| ("thinking_token_budget".into(), budget.into())));
+            if let Some(budget) = thinking["budget_tokens"].as_u64()
+                && budget < limit.saturating_sub(1)
+            {
+                engine.insert("thinking_token_budget".into(), budget.into());
+            }
         }
         _ => return Err(ApiError::unsupported("thinking.type", "use `enabled`, `adaptive` or `disabled`")),
     }
@@ -112,34 +141,44 @@ fn apply_edit(edit: &Value, conversation: &mut Conversation) -> Result<(), ApiEr
         return Err(ApiError::unsupported("context_management", "shorten the conversation in the client"));
     }
     let keeps_all = edit["keep"] == "all" || edit["keep"]["type"] == "all";
-    let mut turns = if keeps_all { u64::MAX } else { edit["keep"]["value"].as_u64().unwrap_or(1) };
-    // A turn begins with the input of the user, and includes all calls of tools after it.
-    let mut has_reasoning = false;
+    let mut turns_to_keep = if keeps_all { u64::MAX } else { edit["keep"]["value"].as_u64().unwrap_or(1) };
+
+    // A turn begins with the input of the user, and includes all calls of tools after it. Only turns with reasoning count.
+    let mut turn_has_reasoning = false;
     for item in conversation.items.iter_mut().rev() {
         match &mut item.content {
-            ItemContent::Reasoning(text) if turns == 0 => text.clear(),
-            ItemContent::Reasoning(_) => has_reasoning = true,
-            ItemContent::User(_) => turns -= u64::from(std::mem::take(&mut has_reasoning)),
+            ItemContent::Reasoning(text) if turns_to_keep == 0 => text.clear(),
+            ItemContent::Reasoning(_) => turn_has_reasoning = true,
+            ItemContent::User(_) if turn_has_reasoning => {
+                turns_to_keep -= 1;
+                turn_has_reasoning = false;
+            }
             _ => {}
         }
     }
     Ok(())
 }
 
+/// Converts the definition of a tool to a function of chat completions.
 fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
     let mut tool = Fields::new(tool, "a tool")?;
-    let (strict, examples) = (tool.take("strict"), tool.take("input_examples"));
+    let strict = tool.take("strict");
+    let examples = tool.take("input_examples");
     let is_deferred = tool.take("defer_loading");
     // The schema is taken out first, because the conversion would copy it.
     let mut parameters = tool.take("input_schema");
     let api::AnthropicTool { name, tool_type, description, .. } = tool.read("tools", &[])?;
-    if let Some(kind) = tool_type.filter(|kind| kind != "custom") {
+    if let Some(kind) = tool_type
+        && kind != "custom"
+    {
         return Err(ApiError::invalid(format!(
             "the tool {name:?} has the type {kind:?}, which only Anthropic's servers run; define it with an \
              `input_schema`"
         )));
     }
+
     if let Some(Value::Object(schema)) = &mut parameters {
+        // vLLM's own endpoint appends the missing type too.
         schema.entry("type").or_insert("object".into());
         if let Some(examples) = examples {
             schema.insert("examples".into(), examples);
@@ -161,11 +200,14 @@ fn change_tools(tools: &mut Vec<ToolDefinition>, changes: Vec<Value>) -> Result<
     if changes.is_empty() {
         return Ok(());
     }
-    let mut indexes: HashMap<String, usize> = tools.iter().map(|tool| tool.name.clone()).zip(0..).collect();
+    let mut indexes: HashMap<String, usize> =
+        tools.iter().enumerate().map(|(index, tool)| (tool.name.clone(), index)).collect();
+    // Tools are removed at the end, so that the indexes stay valid and a tool that is added again keeps its place.
     let mut removed = HashSet::new();
     for change in changes {
         let is_removal = change["type"] == "tool_removal";
-        let mut tool = Fields::new(Fields::new(change, "a content block")?.required("tool")?, "`tool`")?;
+        let mut block = Fields::new(change, "a content block")?;
+        let mut tool = Fields::new(block.required("tool")?, "`tool`")?;
         if is_removal {
             removed.insert(tool.required::<String>("name")?);
         } else if let Some(definition) = tool.take("definition") {
@@ -178,6 +220,7 @@ fn change_tools(tools: &mut Vec<ToolDefinition>, changes: Vec<Value>) -> Result<
                 tools.push(definition);
             }
         } else {
+            // An addition without a definition makes a deferred or removed tool available.
             let name: String = tool.required("name")?;
             let Some(index) = indexes.get(&name) else {
                 return Err(ApiError::invalid(format!(
@@ -196,7 +239,8 @@ fn change_tools(tools: &mut Vec<ToolDefinition>, changes: Vec<Value>) -> Result<
 fn replace_unknown_references(conversation: &mut Conversation) {
     let names: HashSet<&String> = conversation.tools.iter().map(|tool| &tool.name).collect();
     for item in &mut conversation.items {
-        for part in item.content.parts_mut().into_iter().flatten() {
+        let Some(parts) = item.content.parts_mut() else { continue };
+        for part in parts {
             if let Part::ToolReference(name) = part
                 && !names.contains(name)
             {
@@ -207,13 +251,13 @@ fn replace_unknown_references(conversation: &mut Conversation) {
 }
 
 /// Appends the blocks of a message to the conversation. Adjacent inputs become one item. The blocks that add or remove a
-/// tool are appended to `changes`.
+/// tool are appended to `tool_changes`.
 fn read_content(
     request: &mut GenerateRequest,
     message: Option<usize>,
     role: &Role,
     content: Value,
-    changes: &mut Vec<Value>,
+    tool_changes: &mut Vec<Value>,
 ) -> Result<(), ApiError> {
     let mut blocks = match content {
         Value::Null => return Ok(()),
@@ -227,63 +271,83 @@ fn read_content(
     }
     // vLLM leaves out empty texts. A message that has nothing else keeps its turn, except for instructions.
     let omits_empty_texts = matches!(role, Role::System) || blocks.iter().any(|block| block["text"] != "");
-    let (items, hints) = (&mut request.conversation.items, &mut request.hints);
+
+    let items = &mut request.conversation.items;
     for mut block in blocks {
-        let markers = hints.markers.len();
-        hints.take_markers(&mut block, 0);
-        let content = if block["type"] == "tool_addition" || block["type"] == "tool_removal" {
-            changes.push(block);
-            None
-        } else if omits_empty_texts && block["type"] == "text" && block["text"] == "" {
-            None
-        } else {
-            read_block(role, Fields::new(block, "a content block")?)?
-        };
-        let last = items.last_mut().filter(|last| last.message == message).map(|last| &mut last.content);
-        match (last, content) {
-            (Some(ItemContent::System(parts)), Some(ItemContent::System(more)))
-            | (Some(ItemContent::User(parts)), Some(ItemContent::User(more))) => parts.extend(more),
-            (_, content) => items.extend(content.map(|content| Item::new(message, content))),
+        // The position of the markers is only known when their block has become an item or a part.
+        let first_marker = request.hints.markers.len();
+        request.hints.take_markers(&mut block, 0);
+
+        let is_omitted = omits_empty_texts && block["type"] == "text" && block["text"] == "";
+        if block["type"] == "tool_addition" || block["type"] == "tool_removal" {
+            tool_changes.push(block);
+        } else if !is_omitted && let Some(content) = read_block(role, block)? {
+            push_item(items, Item::new(message, content));
         }
-        let parts = items.last_mut().and_then(|last| last.content.parts_mut()).map(|parts| parts.len());
-        hints.move_markers(markers, items.len(), parts);
+
+        let last_parts = items.last_mut().and_then(|last| last.content.parts_mut());
+        let part_count = last_parts.map(|parts| parts.len());
+        request.hints.move_markers(first_marker, items.len(), part_count);
     }
     Ok(())
 }
 
-fn read_block(role: &Role, mut block: Fields) -> Result<Option<ItemContent>, ApiError> {
-    Ok(Some(match (role, block.kind()) {
-        (Role::Assistant, Some("thinking" | "text" | "tool_use")) => {
-            match block.read("content", &[("text", ""), ("thinking", ""), ("signature", "")])? {
-                InputBlock::Thinking { thinking, .. } => ItemContent::Reasoning(thinking),
-                InputBlock::Text { text, .. } => ItemContent::Text(text),
-                InputBlock::ToolUse { id, name, input, .. } => {
-                    ItemContent::ToolCall(ToolCall { id, name, arguments: input.to_string() })
-                }
-                _ => return Ok(None),
-            }
+/// Appends an item. An input that follows one of the same kind in its message adds its parts to that input instead.
+fn push_item(items: &mut Vec<Item>, item: Item) {
+    let previous = items.last_mut().filter(|last| last.message == item.message);
+    match (previous.map(|previous| &mut previous.content), item.content) {
+        (Some(ItemContent::System(parts)), ItemContent::System(more))
+        | (Some(ItemContent::User(parts)), ItemContent::User(more)) => parts.extend(more),
+        (_, content) => items.push(Item { content, ..item }),
+    }
+}
+
+/// Returns the content of a block in a message with this `role`; `None` if the prompt leaves the block out.
+fn read_block(role: &Role, block: Value) -> Result<Option<ItemContent>, ApiError> {
+    let mut block = Fields::new(block, "a content block")?;
+    match (role, block.kind()) {
+        (Role::Assistant, _) => read_assistant_block(block),
+        (Role::User, Some("tool_result")) => {
+            let call_id = block.required("tool_use_id")?;
+            let parts = parse_result(block.take("content").unwrap_or_default())?;
+            Ok(Some(ItemContent::ToolResult { call_id, parts }))
         }
-        (Role::Assistant, Some("tool_result")) => match block.take("content").unwrap_or("".into()) {
-            Value::String(text) => ItemContent::Text(format!("Tool result: {text}")),
-            blocks => ItemContent::Text(format!("Tool result: {blocks}")),
-        },
-        (Role::Assistant, Some("image")) => {
-            return Err(ApiError::invalid("a message of the assistant has an image; send it as the user"));
-        }
-        // Other blocks of an assistant are dropped: another provider's encrypted reasoning, and calls that its servers
-        // made.
-        (Role::Assistant, _) => return Ok(None),
-        (Role::User, Some("tool_result")) => ItemContent::ToolResult {
-            call_id: block.required("tool_use_id")?,
-            parts: parse_result(block.take("content").unwrap_or_default())?,
-        },
         // These blocks have no meaning in the role, and vLLM leaves them out.
         (_, Some("thinking" | "redacted_thinking" | "tool_use" | "tool_result" | "tool_reference")) => {
-            return Ok(None);
+            Ok(None)
         }
-        (Role::User, _) => ItemContent::User(vec![parse_part(block.into_value())?]),
-        (Role::System, _) => ItemContent::System(vec![parse_part(block.into_value())?]),
-    }))
+        (Role::User, _) => Ok(Some(ItemContent::User(vec![parse_part(block.into_value())?]))),
+        (Role::System, _) => Ok(Some(ItemContent::System(vec![parse_part(block.into_value())?]))),
+    }
+}
+
+/// Returns the content of a block in a message of the assistant; `None` if the prompt leaves the block out.
+fn read_assistant_block(mut block: Fields) -> Result<Option<ItemContent>, ApiError> {
+    match block.kind() {
+        Some("thinking" | "text" | "tool_use") => {
+            match block.read("content", &[("text", ""), ("thinking", ""), ("signature", "")])? {
+                InputBlock::Thinking { thinking, .. } => Ok(Some(ItemContent::Reasoning(thinking))),
+                InputBlock::Text { text, .. } => Ok(Some(ItemContent::Text(text))),
+                InputBlock::ToolUse { id, name, input, .. } => {
+                    Ok(Some(ItemContent::ToolCall(ToolCall { id, name, arguments: input.to_string() })))
+                }
+                _ => Ok(None),
+            }
+        }
+        Some("tool_result") => {
+            let result = match block.take("content") {
+                None => String::new(),
+                Some(Value::String(text)) => text,
+                Some(blocks) => blocks.to_string(),
+            };
+            Ok(Some(ItemContent::Text(format!("Tool result: {result}"))))
+        }
+        Some("image") => {
+            Err(ApiError::invalid("a message of the assistant has an image; send it as the user"))
+        }
+        // Other blocks are dropped: another provider's encrypted reasoning, and calls that its servers made.
+        _ => Ok(None),
+    }
 }
 
 /// Returns the parts of a tool's result, which may refer to tools.
@@ -291,12 +355,12 @@ fn parse_result(content: Value) -> Result<Vec<Part>, ApiError> {
     let Value::Array(blocks) = content else { return parse_parts(content) };
     let mut parts = Vec::new();
     for block in blocks {
-        let name = block["tool_name"].as_str().or(block["name"].as_str());
-        match name {
-            Some(name) if block["type"] == "tool_reference" => {
-                parts.push(Part::ToolReference(name.to_owned()));
-            }
-            _ => parts.push(parse_part(block)?),
+        if block["type"] == "tool_reference"
+            && let Some(name) = block["tool_name"].as_str().or(block["name"].as_str())
+        {
+            parts.push(Part::ToolReference(name.to_owned()));
+        } else {
+            parts.push(parse_part(block)?);
         }
     }
     Ok(parts)
@@ -322,6 +386,7 @@ pub(super) fn to_body(answer: &Answer) -> Value {
     json!(to_message(answer))
 }
 
+/// Returns the message with all items of the answer so far.
 fn to_message(answer: &Answer) -> api::AnthropicMessageResponse {
     let api::AnthropicMessageDeltaBody { stop_reason, stop_sequence } = to_stop(&answer.stop);
     api::AnthropicMessageResponse {
@@ -356,6 +421,7 @@ fn signature(text: &str) -> String {
     blake3::hash(text.as_bytes()).to_hex().to_string()
 }
 
+/// Converts the reason why a model stopped.
 fn to_stop(stop: &StopReason) -> api::AnthropicMessageDeltaBody {
     let (reason, stop_sequence) = match stop {
         StopReason::EndOfTurn => (api::AnthropicStopReason::EndTurn, None),
@@ -366,7 +432,8 @@ fn to_stop(stop: &StopReason) -> api::AnthropicMessageDeltaBody {
     api::AnthropicMessageDeltaBody { stop_reason: Some(reason), stop_sequence }
 }
 
-/// In this protocol the tokens of the prompt include neither the cached ones nor those that were written to the cache.
+/// Converts the token counts. In Messages, the input tokens include neither the cached ones nor those that were written to
+/// the cache.
 fn to_usage(usage: Usage) -> api::AnthropicUsage {
     api::AnthropicUsage {
         input_tokens: to_u32(usage.prompt_tokens - usage.cached_tokens - usage.written_tokens),
@@ -379,25 +446,59 @@ fn to_usage(usage: Usage) -> api::AnthropicUsage {
 /// Writes the events of a message. One content block is open at a time.
 #[derive(Default)]
 pub(super) struct MessagesEncoder {
-    /// Number of blocks so far.
-    blocks: u32,
+    /// Number of blocks that have begun. The last one is open.
+    block_count: u32,
 }
 
 impl MessagesEncoder {
-    /// Ends the open block. `block` is its complete content.
-    fn close(&self, block: Option<&AnswerItem>) -> Vec<StreamEvent> {
-        let Some(index) = self.blocks.checked_sub(1) else { return Vec::new() };
-        let mut events = Vec::new();
-        let delta = match block {
-            Some(AnswerItem::Reasoning(text)) => Some(Delta::SignatureDelta { signature: signature(text) }),
-            Some(AnswerItem::ToolCall(call)) if !call.begins_object() => {
-                Some(Delta::InputJsonDelta { partial_json: call.arguments_object().to_string() })
+    /// Returns the event that begins a block. `event` is the first output for that block.
+    fn open(&mut self, event: &OutputEvent) -> StreamEvent {
+        let content_block = match event {
+            OutputEvent::Reasoning(_) => OutputBlock::Thinking { thinking: "".into(), signature: "".into() },
+            OutputEvent::ToolCall(call) => {
+                OutputBlock::ToolUse { id: call.id.clone(), name: call.name.clone(), input: json!({}) }
             }
-            _ => None,
+            _ => OutputBlock::Text { text: "".into(), citations: None },
         };
-        events.extend(delta.map(|delta| StreamEvent::ContentBlockDelta { index, delta }));
+        let index = self.block_count;
+        self.block_count += 1;
+        StreamEvent::ContentBlockStart { index, content_block }
+    }
+
+    /// Returns the events that end the open block, if there is one. `item` is its complete content.
+    fn close(&self, item: Option<&AnswerItem>) -> Vec<StreamEvent> {
+        let Some(index) = self.block_count.checked_sub(1) else { return Vec::new() };
+        let mut events = Vec::new();
+        match item {
+            Some(AnswerItem::Reasoning(text)) => {
+                let delta = Delta::SignatureDelta { signature: signature(text) };
+                events.push(StreamEvent::ContentBlockDelta { index, delta });
+            }
+            // `to_delta` has not streamed these arguments.
+            Some(AnswerItem::ToolCall(call)) if !call.begins_object() => {
+                let delta = Delta::InputJsonDelta { partial_json: call.arguments_object().to_string() };
+                events.push(StreamEvent::ContentBlockDelta { index, delta });
+            }
+            _ => {}
+        }
         events.push(StreamEvent::ContentBlockStop { index });
         events
+    }
+}
+
+/// Returns what an event of the model adds to the open block, which shows the last item of the `answer`.
+fn to_delta(event: &OutputEvent, answer: &Answer) -> Option<Delta> {
+    match event {
+        OutputEvent::Reasoning(text) => Some(Delta::ThinkingDelta { thinking: text.clone() }),
+        OutputEvent::Text(text) => Some(Delta::TextDelta { text: text.clone() }),
+        OutputEvent::Arguments(text) => match answer.items.last() {
+            Some(AnswerItem::ToolCall(call)) if call.begins_object() => {
+                Some(Delta::InputJsonDelta { partial_json: text.clone() })
+            }
+            // Arguments that do not begin like an object are sent as an object when their block ends.
+            _ => None,
+        },
+        OutputEvent::ToolCall(_) => None,
     }
 }
 
@@ -414,39 +515,21 @@ impl EventEncoder for MessagesEncoder {
     fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Vec<Event> {
         let mut events = Vec::new();
         // The event belongs to the last item, which begins with it if there are more items than blocks.
-        if to_u32(answer.items.len()) > self.blocks {
-            events = self.close(answer.items.iter().nth_back(1));
-            let content_block = match event {
-                OutputEvent::Reasoning(_) => {
-                    OutputBlock::Thinking { thinking: "".into(), signature: "".into() }
-                }
-                OutputEvent::ToolCall(call) => {
-                    OutputBlock::ToolUse { id: call.id.clone(), name: call.name.clone(), input: json!({}) }
-                }
-                _ => OutputBlock::Text { text: "".into(), citations: None },
-            };
-            events.push(StreamEvent::ContentBlockStart { index: self.blocks, content_block });
-            self.blocks += 1;
+        if to_u32(answer.items.len()) > self.block_count {
+            let previous_item = answer.items.iter().nth_back(1);
+            events = self.close(previous_item);
+            events.push(self.open(event));
         }
-        let delta = match event.clone() {
-            OutputEvent::Reasoning(thinking) => Some(Delta::ThinkingDelta { thinking }),
-            OutputEvent::Text(text) => Some(Delta::TextDelta { text }),
-            // Arguments that do not begin like an object are not streamed. They are sent as an object when their block
-            // ends.
-            OutputEvent::Arguments(partial_json) => {
-                matches!(answer.items.last(), Some(AnswerItem::ToolCall(call)) if call.begins_object())
-                    .then_some(Delta::InputJsonDelta { partial_json })
-            }
-            OutputEvent::ToolCall(_) => None,
-        };
-        events.extend(delta.map(|delta| StreamEvent::ContentBlockDelta { index: self.blocks - 1, delta }));
+        if let Some(delta) = to_delta(event, answer) {
+            events.push(StreamEvent::ContentBlockDelta { index: self.block_count - 1, delta });
+        }
         events.into_iter().map(encode).collect()
     }
 
     fn finish(&mut self, answer: &Answer) -> Vec<Event> {
         let mut events = self.close(answer.items.last());
-        events
-            .push(StreamEvent::MessageDelta { delta: to_stop(&answer.stop), usage: to_usage(answer.usage) });
+        let usage = to_usage(answer.usage);
+        events.push(StreamEvent::MessageDelta { delta: to_stop(&answer.stop), usage });
         events.push(StreamEvent::MessageStop {});
         events.into_iter().map(encode).collect()
     }

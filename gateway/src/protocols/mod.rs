@@ -128,19 +128,25 @@ impl GenerateRequest {
         if protocol == Protocol::Responses {
             reply.repeated = responses::repeated_fields(&body);
         }
+
         let mut fields = Fields::new(body, "the request")?;
+        let model = fields.required("model")?;
+        let wants_stream = fields.optional("stream")?.unwrap_or(false);
+        let hints = RequestHints::take_from(&mut fields);
         let mut request = Self {
             protocol,
-            model: fields.required("model")?,
+            model,
             conversation: Conversation::default(),
             fields: Map::new(),
-            is_streamed: fields.optional("stream")?.unwrap_or_default() && protocol != Protocol::Embeddings,
+            is_streamed: wants_stream && protocol != Protocol::Embeddings,
             disables_thinking: false,
-            hints: RequestHints::take_from(&mut fields),
+            hints,
             ignored: Vec::new(),
             reply,
         };
+        // The sampling parameters of the hints come first, because `pass_on` replaces no field.
         request.fields.append(&mut request.hints.sampling);
+
         match protocol {
             Protocol::Responses => responses::parse(&mut fields, &mut request)?,
             Protocol::Messages => messages::parse(&mut fields, &mut request)?,
@@ -150,12 +156,14 @@ impl GenerateRequest {
         }
         request.ignored =
             field_lists::pass_on(fields.into_map(), protocol, also_passed, &mut request.fields)?;
-        match request.limit_field().filter(|_| protocol.has_conversation()) {
-            Some(limit) if limit.as_u64().is_none_or(|limit| limit == 0) => {
-                Err(ApiError::invalid(format!("`max_tokens` is {limit}; send a positive whole number")))
-            }
-            _ => Ok(request),
+
+        if protocol.has_conversation()
+            && let Some(limit) = request.limit_field()
+            && limit.as_u64().is_none_or(|tokens| tokens == 0)
+        {
+            return Err(ApiError::invalid(format!("`max_tokens` is {limit}; send a positive whole number")));
         }
+        Ok(request)
     }
 
     /// Adapts `thinking: disabled` to a model that always reasons: the model receives the effort `low`, as in vLLM.
@@ -176,6 +184,7 @@ impl GenerateRequest {
         fields.retain(|name, _| !LIMIT_FIELDS.contains(&name.as_str()));
     }
 
+    /// Returns the value of the first of the [`LIMIT_FIELDS`] that the request sets.
     fn limit_field(&self) -> Option<&Value> {
         LIMIT_FIELDS.iter().filter_map(|name| self.fields.get(*name)).find(|limit| !limit.is_null())
     }
@@ -291,6 +300,32 @@ impl ErrorKind {
             Self::Overloaded | Self::EngineFailed | Self::EngineUnreachable | Self::EngineDisconnected
         )
     }
+
+    /// The field `type` of the error in Messages.
+    const fn anthropic_type(self) -> &'static str {
+        match self {
+            Self::InvalidRequest | Self::ContextFull => "invalid_request_error",
+            Self::Unauthorized => "authentication_error",
+            Self::Forbidden => "permission_error",
+            Self::NotFound => "not_found_error",
+            Self::TooLarge => "request_too_large",
+            Self::RateLimited { .. } => "rate_limit_error",
+            Self::Overloaded => "overloaded_error",
+            Self::EngineFailed | Self::EngineUnreachable | Self::EngineDisconnected | Self::ClientGone => {
+                "api_error"
+            }
+        }
+    }
+
+    /// The field `type` of the error in OpenAI's protocols.
+    const fn openai_type(self) -> &'static str {
+        match self {
+            kind if kind.is_engine_failure() => "server_error",
+            Self::Unauthorized => "authentication_error",
+            Self::RateLimited { .. } => "rate_limit_exceeded",
+            _ => "invalid_request_error",
+        }
+    }
 }
 
 impl ApiError {
@@ -323,32 +358,15 @@ impl ApiError {
 
     /// The body in the form of the protocol.
     pub fn to_body(&self, protocol: Protocol) -> Value {
-        let anthropic = match self.kind {
-            ErrorKind::InvalidRequest | ErrorKind::ContextFull => "invalid_request_error",
-            ErrorKind::Unauthorized => "authentication_error",
-            ErrorKind::Forbidden => "permission_error",
-            ErrorKind::NotFound => "not_found_error",
-            ErrorKind::TooLarge => "request_too_large",
-            ErrorKind::RateLimited { .. } => "rate_limit_error",
-            ErrorKind::Overloaded => "overloaded_error",
-            ErrorKind::EngineFailed
-            | ErrorKind::EngineUnreachable
-            | ErrorKind::EngineDisconnected
-            | ErrorKind::ClientGone => "api_error",
-        };
-        let openai = match self.kind {
-            kind if kind.is_engine_failure() => "server_error",
-            ErrorKind::Unauthorized => "authentication_error",
-            ErrorKind::RateLimited { .. } => "rate_limit_exceeded",
-            _ => "invalid_request_error",
-        };
         let message = self.message.clone();
         if protocol == Protocol::Messages {
-            let error = anthropic::AnthropicErrorBody { error_type: anthropic.into(), message };
+            let error =
+                anthropic::AnthropicErrorBody { error_type: self.kind.anthropic_type().into(), message };
             return json!(anthropic::AnthropicStreamEvent::Error { error });
         }
-        let code = (self.kind == ErrorKind::ContextFull).then(|| CONTEXT_FULL_CODE.into());
-        let error = openai::ApiError { message, r#type: Some(openai.into()), param: None, code };
+        let code = if self.kind == ErrorKind::ContextFull { Some(CONTEXT_FULL_CODE.into()) } else { None };
+        let error =
+            openai::ApiError { message, r#type: Some(self.kind.openai_type().into()), param: None, code };
         json!(openai::WrappedError { error })
     }
 }
@@ -356,7 +374,7 @@ impl ApiError {
 /// The code by which clients of OpenAI's protocols recognise a full context window.
 const CONTEXT_FULL_CODE: &str = "context_length_exceeded";
 
-/// Converts a number to the width that the types of the library have.
+/// Converts a number to the width that the types of `dynamo-protocols` have. Larger numbers become the maximum.
 fn to_u32(number: impl TryInto<u32>) -> u32 {
     number.try_into().unwrap_or(u32::MAX)
 }
@@ -388,6 +406,7 @@ pub(crate) fn parse_parts(content: Value) -> Result<Vec<Part>, ApiError> {
     }
 }
 
+/// Parses one part of a content, in the form of any protocol.
 fn parse_part(part: Value) -> Result<Part, ApiError> {
     if let Value::String(text) = part {
         return Ok(Part::Text(text));
@@ -396,34 +415,55 @@ fn parse_part(part: Value) -> Result<Part, ApiError> {
         return Err(ApiError::invalid(format!("a part of a content is {part}; send an object with a type")));
     };
     match part.remove("text") {
-        Some(Value::String(text)) => return Ok(Part::Text(text)),
-        None | Some(Value::Null) => {}
-        Some(other) => {
-            return Err(ApiError::invalid(format!("the text of a content is {other}; send a string")));
-        }
+        Some(Value::String(text)) => Ok(Part::Text(text)),
+        None | Some(Value::Null) => Ok(parse_part_by_type(part)),
+        Some(other) => Err(ApiError::invalid(format!("the text of a content is {other}; send a string"))),
     }
-    let url = |url: String| Part::Media(json!({ "type": "image_url", "image_url": { "url": url } }));
+}
+
+/// Parses a part without the field `text`. Images receive the form of chat completions.
+fn parse_part_by_type(part: Map<String, Value>) -> Part {
     let kind = part.get("type").and_then(Value::as_str).unwrap_or_default();
-    match (kind, part.get("image_url"), part.get("source")) {
-        ("input_image", Some(Value::String(address)), _) => Ok(url(address.clone())),
-        ("refusal", ..) => {
-            Ok(Part::Text(part.get("refusal").and_then(Value::as_str).unwrap_or_default().into()))
-        }
-        ("image", _, Some(source)) => {
-            let text = |name: &str| source[name].as_str().unwrap_or_default();
-            Ok(url(match text("type") {
-                "base64" => format!("data:{};base64,{}", text("media_type"), text("data")),
-                _ => text("url").to_owned(),
-            }))
-        }
-        (kind, ..) if kind == "input_audio" || ["_url", "_embeds"].iter().any(|end| kind.ends_with(end)) => {
-            Ok(Part::Media(Value::Object(part)))
-        }
-        ("document", _, Some(source)) if source["type"] == "text" => {
-            Ok(Part::Text(source["data"].as_str().unwrap_or_default().to_owned()))
-        }
-        // The engine refuses files that it cannot read. They are then omitted like other media.
-        ("document" | "input_file" | "file" | "input_image", ..) => Ok(Part::Media(Value::Object(part))),
-        _ => Ok(Part::Text(Value::Object(part).to_string())),
+    if kind == "refusal" {
+        let text = part.get("refusal").and_then(Value::as_str).unwrap_or_default();
+        return Part::Text(text.to_owned());
     }
+    if kind == "input_image"
+        && let Some(Value::String(url)) = part.get("image_url")
+    {
+        return image_part(url);
+    }
+    if kind == "image"
+        && let Some(source) = part.get("source")
+    {
+        return image_part(&image_url(source));
+    }
+    if kind == "document"
+        && let Some(source) = part.get("source")
+        && source["type"] == "text"
+    {
+        return Part::Text(source["data"].as_str().unwrap_or_default().to_owned());
+    }
+
+    let is_media = kind == "input_audio" || kind.ends_with("_url") || kind.ends_with("_embeds");
+    // The engine refuses files that it cannot read. They are then omitted like other media.
+    let is_file = matches!(kind, "document" | "input_file" | "file" | "input_image");
+    if is_media || is_file {
+        return Part::Media(Value::Object(part));
+    }
+    Part::Text(Value::Object(part).to_string())
+}
+
+fn image_part(url: &str) -> Part {
+    Part::Media(json!({ "type": "image_url", "image_url": { "url": url } }))
+}
+
+/// Returns the URL for the `source` of an image in Messages, which has either the bytes or a URL.
+fn image_url(source: &Value) -> String {
+    if source["type"] == "base64" {
+        let media_type = source["media_type"].as_str().unwrap_or_default();
+        let data = source["data"].as_str().unwrap_or_default();
+        return format!("data:{media_type};base64,{data}");
+    }
+    source["url"].as_str().unwrap_or_default().to_owned()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::conversation::{ItemContent, ToolCall};
 use super::{ApiError, ErrorKind, GenerateRequest, new_id, unix_seconds};
@@ -131,15 +131,19 @@ impl Answer {
 
     /// Estimates the tokens of the reasoning from its share of the text.
     fn estimate_reasoning_tokens(&self) -> usize {
-        let (mut reasoning, mut total) = (0, 0);
+        let mut reasoning_bytes = 0;
+        let mut other_bytes = 0;
         for item in &self.items {
-            let (AnswerItem::Reasoning(text)
-            | AnswerItem::Text(text)
-            | AnswerItem::ToolCall(ToolCall { arguments: text, .. })) = item;
-            total += text.len();
-            reasoning += if matches!(item, AnswerItem::Reasoning(_)) { text.len() } else { 0 };
+            match item {
+                AnswerItem::Reasoning(text) => reasoning_bytes += text.len(),
+                AnswerItem::Text(text) => other_bytes += text.len(),
+                AnswerItem::ToolCall(call) => other_bytes += call.arguments.len(),
+            }
         }
-        (self.usage.output_tokens * reasoning).checked_div(total).unwrap_or_default()
+        if reasoning_bytes == 0 {
+            return 0;
+        }
+        self.usage.output_tokens * reasoning_bytes / (reasoning_bytes + other_bytes)
     }
 }
 
@@ -155,17 +159,71 @@ pub struct OutputReader {
     keeps_logprobs: bool,
     /// The tokens at the start of the prompt that the request caches. They count as written if the engine reports no count.
     retained_tokens: usize,
-    /// The engine's index of the call whose arguments are being passed on, and that call.
-    open: Option<(u64, ToolCall)>,
-    /// The delayed events. A call has its index and its arguments so far.
-    waiting: VecDeque<(Option<u64>, OutputEvent)>,
-    last_index: Option<u64>,
-    has_calls: bool,
+    /// The call whose arguments are being passed on.
+    open_call: Option<IndexedCall>,
+    /// The output that has not been passed on yet, in its order.
+    waiting: VecDeque<WaitingItem>,
+    /// The engine's index of the call that began last; `None` if the answer has no call.
+    last_call_index: Option<u64>,
     /// Whether the engine has sent output that fits no item.
     has_lost_output: bool,
     /// Whether the client receives only the items, and not the engine's JSON.
     is_translated: bool,
+    /// The memory that the answer takes so far, which [`ANSWER_BYTES_MAX`] limits.
     answer_bytes: usize,
+}
+
+/// Output of the model that the reader has not passed on yet.
+enum WaitingItem {
+    Reasoning(String),
+    Text(String),
+    Call(IndexedCall),
+}
+
+/// A call with its arguments so far.
+struct IndexedCall {
+    /// The index by which the engine's chunks refer to the call.
+    index: u64,
+    call: ToolCall,
+}
+
+/// An element of `tool_calls` in a chunk or a body: the start of a call, or more of its arguments.
+struct CallPiece {
+    index: u64,
+    id: Option<String>,
+    name: Option<String>,
+    arguments: String,
+}
+
+impl CallPiece {
+    /// Reads a piece. `last_call_index` is the index of the call that began last.
+    fn read(json: &Value, last_call_index: Option<u64>) -> Self {
+        let name = text_of(&json["function"]["name"]);
+        let arguments = match &json["function"]["arguments"] {
+            object @ Value::Object(_) => object.to_string(),
+            text => text_of(text).unwrap_or_default(),
+        };
+        // The calls of a whole body have no index, or all the same one.
+        let implied_index = match last_call_index {
+            None => 0,
+            Some(last) if name.is_some() => last.saturating_add(1),
+            Some(last) => last,
+        };
+        let index = json["index"].as_u64().unwrap_or(implied_index);
+        Self { index, id: text_of(&json["id"]), name, arguments }
+    }
+
+    /// Whether the piece belongs to an `earlier` call. A name with another id begins a new call, even at the same index.
+    fn continues(&self, earlier: &IndexedCall) -> bool {
+        if self.index != earlier.index {
+            return false;
+        }
+        match (&self.name, &self.id) {
+            // The reader may have appended a suffix to the id of the earlier call.
+            (Some(_), Some(id)) => earlier.call.id.starts_with(id),
+            _ => true,
+        }
+    }
 }
 
 impl OutputReader {
@@ -189,143 +247,209 @@ impl OutputReader {
     /// [`ErrorKind::EngineFailed`]: the answer is too long, or cannot be translated.
     pub fn read(&mut self, chunk: &mut Value, answer: &mut Answer) -> Result<Vec<OutputEvent>, ApiError> {
         let mut events = Vec::new();
-        let choices = chunk.get_mut("choices").and_then(Value::as_array_mut).into_iter().flatten();
-        let mut first = choices.filter(|choice| choice["index"].as_u64().unwrap_or_default() == 0);
-        let Some(choice) = first.next().and_then(Value::as_object_mut) else { return Ok(events) };
-        let part = if choice.contains_key("message") { "message" } else { "delta" };
-        if let Some(delta) = choice.get_mut(part) {
-            let is_text = |name: &str| delta[name].is_string() || delta[name].is_null();
-            self.has_lost_output |= !(delta.is_object() || delta.is_null()) || !is_text("content");
-            let reasoning = text_of(&delta["reasoning_content"]).or_else(|| text_of(&delta["reasoning"]));
-            let texts =
-                [reasoning.map(OutputEvent::Reasoning), text_of(&delta["content"]).map(OutputEvent::Text)];
-            for event in texts.into_iter().flatten() {
-                self.add_text(event);
-            }
-            for call in delta.get_mut("tool_calls").and_then(Value::as_array_mut).into_iter().flatten() {
-                self.add_call(call, &mut events);
-            }
+        let Some(choice) = first_choice(chunk) else { return Ok(events) };
+        let output_field = if choice.contains_key("message") { "message" } else { "delta" };
+        if let Some(delta) = choice.get_mut(output_field) {
+            self.read_delta(delta, &mut events);
         }
-        let logprobs = choice.get("logprobs").and_then(|logprobs| logprobs["content"].as_array());
-        for token in logprobs.into_iter().flatten().filter(|token| self.keeps_logprobs && token.is_object()) {
-            self.answer_bytes += token.to_string().len();
-            answer.logprobs.push(token.clone());
+        if self.keeps_logprobs
+            && let Some(logprobs) = choice.get("logprobs")
+        {
+            self.read_logprobs(logprobs, answer);
         }
+
         if self.answer_bytes > ANSWER_BYTES_MAX || self.waiting.len() > WAITING_ITEMS_MAX {
             let message =
                 format!("the engine sent an answer of more than {ANSWER_BYTES_MAX} bytes, or too many calls");
             return Err(ApiError { message, kind: ErrorKind::EngineFailed });
         }
-        let finish_reason = choice.get("finish_reason").and_then(Value::as_str);
         if self.is_translated && self.has_lost_output {
             let message = "the engine sent output that is neither text nor a call with a name".into();
             return Err(ApiError { message, kind: ErrorKind::EngineFailed });
         }
-        self.release(finish_reason.is_some(), &mut events);
-        if let Some(reason) = finish_reason {
-            // vLLM calls this field `stop_reason`, and SGLang `matched_stop`.
-            let sequence =
-                ["stop_reason", "matched_stop"].iter().find_map(|name| text_of(choice.get(*name)?));
-            answer.stop = match sequence {
-                // Engines also end an answer that repeats itself.
-                _ if !matches!(reason, "stop" | "tool_calls" | "function_call") => StopReason::Length,
-                _ if self.has_calls => StopReason::ToolCalls,
-                Some(sequence) => StopReason::StopSequence(sequence),
-                None => StopReason::EndOfTurn,
-            };
+
+        let finish_reason = choice.get("finish_reason").and_then(Value::as_str);
+        while !self.waiting.is_empty() {
+            // At the end of the answer, no further arguments can complete the open call.
+            if finish_reason.is_none() && self.awaits_arguments() {
+                break;
+            }
+            self.release_first(&mut events);
+        }
+        if let Some(finish_reason) = finish_reason {
+            answer.stop = self.stop_reason(finish_reason, choice);
         }
         Ok(events)
     }
 
     /// Copies the token counts of a chunk or a body to the `answer`, which must have all events so far.
     pub fn read_usage(&self, chunk: &Value, answer: &mut Answer) {
-        // Larger counts are ignored, because they would overflow the sums of the gateway.
-        let count = |value: &Value| {
-            value.as_u64().and_then(|count| u32::try_from(count).ok()).map(|count| count as usize)
+        let usage = &chunk["usage"];
+        let Some(prompt_tokens) = token_count(&usage["prompt_tokens"]) else { return };
+        let details = &usage["prompt_tokens_details"];
+        let cached_tokens = token_count(&details["cached_tokens"]).unwrap_or_default().min(prompt_tokens);
+        let written_tokens = match token_count(&details["created_cache_tokens"]) {
+            Some(reported) => reported,
+            None => self.retained_tokens.saturating_sub(cached_tokens),
         };
-        let (usage, details) = (&chunk["usage"], &chunk["usage"]["prompt_tokens_details"]);
-        let Some(prompt_tokens) = count(&usage["prompt_tokens"]) else { return };
-        let cached_tokens = count(&details["cached_tokens"]).unwrap_or_default().min(prompt_tokens);
-        let written = count(&details["created_cache_tokens"]);
-        let written = written.unwrap_or(self.retained_tokens.saturating_sub(cached_tokens));
         answer.usage = Usage {
             prompt_tokens,
             cached_tokens,
-            written_tokens: written.min(prompt_tokens - cached_tokens),
-            output_tokens: count(&usage["completion_tokens"]).unwrap_or_default(),
+            written_tokens: written_tokens.min(prompt_tokens - cached_tokens),
+            output_tokens: token_count(&usage["completion_tokens"]).unwrap_or_default(),
             reasoning_tokens: 0,
         };
-        let reasoning = count(&usage["completion_tokens_details"]["reasoning_tokens"]);
-        answer.usage.reasoning_tokens = reasoning.unwrap_or_else(|| answer.estimate_reasoning_tokens());
+
+        // The estimate depends on the output tokens that were just set.
+        let reasoning_tokens = token_count(&usage["completion_tokens_details"]["reasoning_tokens"]);
+        answer.usage.reasoning_tokens =
+            reasoning_tokens.unwrap_or_else(|| answer.estimate_reasoning_tokens());
     }
 
-    fn add_text(&mut self, event: OutputEvent) {
-        if let OutputEvent::Text(text) | OutputEvent::Reasoning(text) = &event {
-            self.answer_bytes += text.len();
+    /// Adds the reasoning, the text and the calls in a delta or a whole message.
+    fn read_delta(&mut self, delta: &mut Value, events: &mut Vec<OutputEvent>) {
+        let is_readable = matches!(delta, Value::Object(_) | Value::Null)
+            && matches!(delta["content"], Value::String(_) | Value::Null);
+        if !is_readable {
+            self.has_lost_output = true;
         }
-        match (self.waiting.back_mut(), event) {
-            (Some((_, OutputEvent::Text(text))), OutputEvent::Text(more))
-            | (Some((_, OutputEvent::Reasoning(text))), OutputEvent::Reasoning(more)) => text.push_str(&more),
-            (_, event) => self.waiting.push_back((None, event)),
-        }
-    }
 
-    /// Adds the start of a call, or more of its arguments.
-    fn add_call(&mut self, call: &mut Value, events: &mut Vec<OutputEvent>) {
-        let name = text_of(&call["function"]["name"]);
-        let arguments = match &call["function"]["arguments"] {
-            object @ Value::Object(_) => object.to_string(),
-            text => text_of(text).unwrap_or_default(),
-        };
-        self.answer_bytes += arguments.len();
-        // The calls of a whole body have no index, or all the same one.
-        let next = self.last_index.map_or(0, |last| last.saturating_add(name.is_some().into()));
-        let index = call["index"].as_u64().unwrap_or(next);
-        let open = self.open.iter_mut().map(|(index, call)| (Some(*index), call, true));
-        let waiting = self.waiting.iter_mut().filter_map(|(index, event)| match event {
-            OutputEvent::ToolCall(call) => Some((*index, call, false)),
-            _ => None,
-        });
-        let id = text_of(&call["id"]);
-        let is_same =
-            |known: &ToolCall| name.is_none() || id.as_ref().is_none_or(|id| known.id.starts_with(id));
-        if let Some((_, known, is_open)) =
-            open.chain(waiting).rfind(|(other, known, _)| *other == Some(index) && is_same(known))
-        {
-            known.arguments.push_str(&arguments);
-            events.extend((is_open && !arguments.is_empty()).then_some(OutputEvent::Arguments(arguments)));
-        } else if let Some(name) = name {
-            let id = id.unwrap_or_else(|| new_id("call_")) + &std::mem::take(&mut self.id_suffix);
-            call["id"] = id.clone().into();
-            self.answer_bytes += size_of::<ToolCall>() + id.len() + name.len();
-            self.waiting.push_back((Some(index), OutputEvent::ToolCall(ToolCall { id, name, arguments })));
-            (self.last_index, self.has_calls) = (Some(index), true);
-        } else {
-            self.has_lost_output |= !arguments.trim().is_empty();
+        if let Some(text) = text_of(&delta["reasoning_content"]).or_else(|| text_of(&delta["reasoning"])) {
+            self.add_reasoning(text);
         }
-    }
-
-    /// Passes on the waiting events up to a call whose arguments are incomplete, or all of them at the end of the answer.
-    fn release(&mut self, is_finished: bool, events: &mut Vec<OutputEvent>) {
-        let is_complete = |call: &ToolCall| call.arguments.trim_end().ends_with('}') && call.has_object();
-        while !self.waiting.is_empty()
-            && (is_finished || self.open.as_ref().is_none_or(|(_, call)| is_complete(call)))
-        {
-            self.open = None;
-            match self.waiting.pop_front() {
-                Some((Some(index), OutputEvent::ToolCall(call))) => {
-                    events.push(OutputEvent::ToolCall(ToolCall { arguments: String::new(), ..call.clone() }));
-                    events.extend(
-                        (!call.arguments.is_empty()).then(|| OutputEvent::Arguments(call.arguments.clone())),
-                    );
-                    self.open = Some((index, call));
-                }
-                other => events.extend(other.map(|(_, event)| event)),
+        if let Some(text) = text_of(&delta["content"]) {
+            self.add_text(text);
+        }
+        if let Some(Value::Array(pieces)) = delta.get_mut("tool_calls") {
+            for piece in pieces {
+                self.add_call_piece(piece, events);
             }
+        }
+    }
+
+    /// Appends the `logprobs` of a choice to those of the answer.
+    fn read_logprobs(&mut self, logprobs: &Value, answer: &mut Answer) {
+        let Some(tokens) = logprobs["content"].as_array() else { return };
+        for token in tokens.iter().filter(|token| token.is_object()) {
+            self.answer_bytes += token.to_string().len();
+            answer.logprobs.push(token.clone());
+        }
+    }
+
+    fn add_reasoning(&mut self, more: String) {
+        self.answer_bytes += more.len();
+        match self.waiting.back_mut() {
+            Some(WaitingItem::Reasoning(text)) => text.push_str(&more),
+            _ => self.waiting.push_back(WaitingItem::Reasoning(more)),
+        }
+    }
+
+    fn add_text(&mut self, more: String) {
+        self.answer_bytes += more.len();
+        match self.waiting.back_mut() {
+            Some(WaitingItem::Text(text)) => text.push_str(&more),
+            _ => self.waiting.push_back(WaitingItem::Text(more)),
+        }
+    }
+
+    /// Adds the start of a call, or more of its arguments. Writes the id of a new call into the engine's `json`.
+    fn add_call_piece(&mut self, json: &mut Value, events: &mut Vec<OutputEvent>) {
+        let piece = CallPiece::read(json, self.last_call_index);
+        self.answer_bytes += piece.arguments.len();
+
+        // Several calls may have the same index, so the search begins with the latest one.
+        for item in self.waiting.iter_mut().rev() {
+            if let WaitingItem::Call(waiting) = item
+                && piece.continues(waiting)
+            {
+                waiting.call.arguments.push_str(&piece.arguments);
+                return;
+            }
+        }
+        if let Some(open) = &mut self.open_call
+            && piece.continues(open)
+        {
+            open.call.arguments.push_str(&piece.arguments);
+            if !piece.arguments.is_empty() {
+                events.push(OutputEvent::Arguments(piece.arguments));
+            }
+            return;
+        }
+
+        let Some(name) = piece.name else {
+            // These arguments belong to no call.
+            if !piece.arguments.trim().is_empty() {
+                self.has_lost_output = true;
+            }
+            return;
+        };
+        let mut id = piece.id.unwrap_or_else(|| new_id("call_"));
+        id.push_str(&std::mem::take(&mut self.id_suffix));
+        json["id"] = id.clone().into();
+
+        self.answer_bytes += size_of::<ToolCall>() + id.len() + name.len();
+        self.last_call_index = Some(piece.index);
+        let call = ToolCall { id, name, arguments: piece.arguments };
+        self.waiting.push_back(WaitingItem::Call(IndexedCall { index: piece.index, call }));
+    }
+
+    /// Whether the arguments of the open call are not a complete object yet.
+    fn awaits_arguments(&self) -> bool {
+        let Some(IndexedCall { call, .. }) = &self.open_call else { return false };
+        // The check of the last character saves most attempts to parse the arguments.
+        let is_complete = call.arguments.trim_end().ends_with('}') && call.has_object();
+        !is_complete
+    }
+
+    /// Passes on the first waiting item, which ends the open call.
+    fn release_first(&mut self, events: &mut Vec<OutputEvent>) {
+        let Some(item) = self.waiting.pop_front() else { return };
+        self.open_call = None;
+        match item {
+            WaitingItem::Reasoning(text) => events.push(OutputEvent::Reasoning(text)),
+            WaitingItem::Text(text) => events.push(OutputEvent::Text(text)),
+            WaitingItem::Call(indexed) => {
+                let ToolCall { id, name, arguments } = indexed.call.clone();
+                events.push(OutputEvent::ToolCall(ToolCall { id, name, arguments: String::new() }));
+                if !arguments.is_empty() {
+                    events.push(OutputEvent::Arguments(arguments));
+                }
+                self.open_call = Some(indexed);
+            }
+        }
+    }
+
+    /// Returns why the model stopped, from the last `choice` and its `finish_reason`.
+    fn stop_reason(&self, finish_reason: &str, choice: &Map<String, Value>) -> StopReason {
+        // Besides the limit of tokens, engines also end an answer that repeats itself.
+        if !matches!(finish_reason, "stop" | "tool_calls" | "function_call") {
+            return StopReason::Length;
+        }
+        if self.last_call_index.is_some() {
+            return StopReason::ToolCalls;
+        }
+        // vLLM calls this field `stop_reason`, and SGLang `matched_stop`.
+        match ["stop_reason", "matched_stop"].iter().find_map(|name| text_of(choice.get(*name)?)) {
+            Some(sequence) => StopReason::StopSequence(sequence),
+            None => StopReason::EndOfTurn,
         }
     }
 }
 
+/// Returns the choice with the index 0 in a chunk or a body. A choice without an index counts as that one.
+fn first_choice(chunk: &mut Value) -> Option<&mut Map<String, Value>> {
+    let choices = chunk.get_mut("choices")?.as_array_mut()?;
+    let first = choices.iter_mut().find(|choice| choice["index"].as_u64().unwrap_or_default() == 0)?;
+    first.as_object_mut()
+}
+
+/// Returns a number of tokens. Counts beyond 32 bits are ignored, because they would overflow the sums of the gateway.
+fn token_count(value: &Value) -> Option<usize> {
+    let count = u32::try_from(value.as_u64()?).ok()?;
+    Some(count as usize)
+}
+
+/// Returns a string that is not empty; `None` for other values.
 fn text_of(value: &Value) -> Option<String> {
     value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
 }
@@ -352,7 +476,9 @@ mod tests {
         for choice in choices.chain([json!({ "finish_reason": "stop" })]) {
             let events =
                 reader.read(&mut json!({ "choices": [choice] }), &mut answer).expect("a short answer");
-            events.iter().for_each(|event| answer.push(event));
+            for event in &events {
+                answer.push(event);
+            }
         }
         let texts = answer.items.iter().map(|item| match item {
             AnswerItem::ToolCall(call) => format!("{}{}", call.name, call.arguments),

@@ -26,96 +26,132 @@ const OMITTED_TOOLS: [&str; 3] = ["web_search", "tool_search", "image_generation
 
 /// Returns the fields of a request that the answer repeats, with the defaults that the schema of Open Responses requires.
 pub(super) fn repeated_fields(request: &Value) -> Map<String, Value> {
-    let defaults = json!({
+    let mut repeated = json!({
         "background": false, "frequency_penalty": 0.0, "instructions": null, "max_output_tokens": null,
         "max_tool_calls": null, "metadata": {}, "parallel_tool_calls": true, "presence_penalty": 0.0,
         "previous_response_id": null, "prompt_cache_key": null, "reasoning": {}, "safety_identifier": null,
         "service_tier": "default", "store": true, "temperature": 1.0, "text": {}, "tool_choice": "auto", "tools": [],
         "top_logprobs": 0, "top_p": 1.0, "truncation": "disabled", "user": null,
     });
-    let mut repeated = defaults;
     for (name, value) in repeated.as_object_mut().into_iter().flatten() {
         if !request[name].is_null() {
             *value = request[name].clone();
         }
     }
+
     add_defaults(&mut repeated["reasoning"], json!({ "effort": null, "summary": null }));
     add_defaults(&mut repeated["text"], json!({ "format": { "type": "text" } }));
-    if let Some(format) =
-        repeated.pointer_mut("/text/format").filter(|format| format["type"] == "json_schema")
+    if let Some(format) = repeated.pointer_mut("/text/format")
+        && format["type"] == "json_schema"
     {
         add_defaults(format, json!({ "description": null, "strict": false }));
     }
-    for tool in
-        repeated["tools"].as_array_mut().into_iter().flatten().filter(|tool| tool["type"] == "function")
-    {
-        add_defaults(tool, json!({ "description": null, "parameters": null, "strict": null }));
+    if let Some(tools) = repeated["tools"].as_array_mut() {
+        for tool in tools.iter_mut().filter(|tool| tool["type"] == "function") {
+            add_defaults(tool, json!({ "description": null, "parameters": null, "strict": null }));
+        }
     }
-    repeated.as_object_mut().map(std::mem::take).unwrap_or_default()
+
+    let Value::Object(repeated) = repeated else { unreachable!("the defaults are an object") };
+    repeated
 }
 
+/// Appends the fields of `defaults` that an object lacks. Other values stay unchanged.
 fn add_defaults(object: &mut Value, defaults: Value) {
-    if let (Value::Object(fields), Value::Object(defaults)) = (object, defaults) {
-        for (name, default) in defaults {
-            fields.entry(name).or_insert(default);
-        }
+    let Value::Object(fields) = object else { return };
+    let Value::Object(defaults) = defaults else { return };
+    for (name, default) in defaults {
+        fields.entry(name).or_insert(default);
     }
 }
 
 /// Reads the fields of a request that chat completions do not have, and translates them.
 pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
-    let GenerateRequest { conversation, hints, reply, fields: engine, .. } = request;
     for tool in fields.list("tools")? {
-        read_tool(tool, None, &mut conversation.tools)?;
+        read_tool(tool, None, &mut request.conversation.tools)?;
     }
-    if let Some(instructions) = fields.optional::<String>("instructions")?.filter(|text| !text.is_empty()) {
-        conversation.items.push(Item::new(None, ItemContent::System(vec![Part::Text(instructions)])));
+    if let Some(instructions) = fields.optional::<String>("instructions")?
+        && !instructions.is_empty()
+    {
+        request.conversation.items.push(Item::new(None, ItemContent::System(vec![Part::Text(instructions)])));
     }
-    reply.previous_response = fields.optional("previous_response_id")?;
-    reply.is_stored = fields.optional("store")?.unwrap_or(true);
-    match fields.take("input") {
-        None if reply.previous_response.is_some() => {}
-        Some(Value::Array(items)) => {
-            let last_index = items.len().checked_sub(1);
-            let is_continued = items.last().is_some_and(is_unfinished_text);
-            read_items(items, conversation, hints)?;
-            // The last item may have been left out.
-            if is_continued && conversation.items.last().is_some_and(|last| last.message == last_index) {
-                engine.insert("continue_final_message".into(), true.into());
-                engine.insert("add_generation_prompt".into(), false.into());
-            }
-        }
+    request.reply.previous_response = fields.optional("previous_response_id")?;
+    request.reply.is_stored = fields.optional("store")?.unwrap_or(true);
+    read_input(fields.take("input"), request)?;
+
+    if let Some(limit) = fields.take("max_output_tokens") {
+        request.fields.insert("max_tokens".into(), limit);
+    }
+    read_text_options(fields, &mut request.fields)?;
+    read_reasoning_options(fields, &mut request.fields)?;
+    read_logprob_options(fields, &mut request.fields)?;
+    read_tool_choice(fields.take("tool_choice"), request)
+}
+
+/// Appends the field `input` to the conversation. A request that continues a previous response needs none.
+fn read_input(input: Option<Value>, request: &mut GenerateRequest) -> Result<(), ApiError> {
+    let conversation = &mut request.conversation;
+    match input {
+        None if request.reply.previous_response.is_some() => {}
         Some(Value::String(text)) => {
             conversation.items.push(Item::new(Some(0), ItemContent::User(vec![Part::Text(text)])));
         }
+        Some(Value::Array(items)) => {
+            let last_index = items.len().checked_sub(1);
+            let is_continued = items.last().is_some_and(is_unfinished_text);
+            read_items(items, conversation, &mut request.hints)?;
+            // The last item may have been left out.
+            if is_continued && conversation.items.last().is_some_and(|last| last.message == last_index) {
+                request.fields.insert("continue_final_message".into(), true.into());
+                request.fields.insert("add_generation_prompt".into(), false.into());
+            }
+        }
         _ => return Err(ApiError::invalid("`input` is missing; send a string or a list of items")),
     }
-    engine.extend(fields.take("max_output_tokens").map(|limit| ("max_tokens".into(), limit)));
+    Ok(())
+}
+
+/// Translates the field `text`, with the format and the verbosity of the answer, to fields of the `engine`.
+fn read_text_options(fields: &mut Fields, engine: &mut Map<String, Value>) -> Result<(), ApiError> {
     let mut text = Fields::new(fields.take("text").unwrap_or(json!({})), "`text`")?;
-    if let Some(format) = text.take("format").filter(|format| format["type"] != "text") {
+    if let Some(format) = text.take("format")
+        && format["type"] != "text"
+    {
         engine.insert("response_format".into(), response_format(format)?);
     }
-    engine.extend(text.take("verbosity").map(|verbosity| ("verbosity".into(), verbosity)));
-    text.refuse_rest("text", &[])?;
+    if let Some(verbosity) = text.take("verbosity") {
+        engine.insert("verbosity".into(), verbosity);
+    }
+    text.refuse_rest("text", &[])
+}
+
+/// Translates the field `reasoning` to fields of the `engine`.
+fn read_reasoning_options(fields: &mut Fields, engine: &mut Map<String, Value>) -> Result<(), ApiError> {
     let mut reasoning = Fields::new(fields.take("reasoning").unwrap_or(json!({})), "`reasoning`")?;
-    engine.extend(reasoning.take("effort").map(|effort| ("reasoning_effort".into(), effort)));
+    if let Some(effort) = reasoning.take("effort") {
+        engine.insert("reasoning_effort".into(), effort);
+    }
     // The template of the model decides which earlier reasoning the model sees, which the defaults of both fields allow.
     for (name, default) in [("context", "auto"), ("mode", "standard")] {
-        if reasoning.take(name).is_some_and(|value| value != default) {
+        if let Some(value) = reasoning.take(name)
+            && value != default
+        {
             return Err(ApiError::unsupported(&format!("reasoning.{name}"), &format!("use `{default}`")));
         }
     }
-    reasoning.refuse_rest("reasoning", &["summary", "generate_summary"])?;
+    reasoning.refuse_rest("reasoning", &["summary", "generate_summary"])
+}
+
+/// Requests log probabilities from the `engine` if `include` or `top_logprobs` asks for them.
+fn read_logprob_options(fields: &mut Fields, engine: &mut Map<String, Value>) -> Result<(), ApiError> {
     // The other values of `include` concern tools that the gateway does not have, and reasoning, which it always includes.
     let includes_logprobs = fields.list("include")?.contains(&"message.output_text.logprobs".into());
-    let top_logprobs = fields.take("top_logprobs").filter(|count| *count != 0);
-    if includes_logprobs || top_logprobs.is_some() {
-        engine.extend([
-            ("logprobs".into(), true.into()),
-            ("top_logprobs".into(), top_logprobs.unwrap_or(0.into())),
-        ]);
+    let top_logprobs = fields.take("top_logprobs").unwrap_or(0.into());
+    if includes_logprobs || top_logprobs != 0 {
+        engine.insert("logprobs".into(), true.into());
+        engine.insert("top_logprobs".into(), top_logprobs);
     }
-    read_tool_choice(fields.take("tool_choice"), request)
+    Ok(())
 }
 
 /// Whether an item is a message or reasoning that the model continues if it is the last one.
@@ -130,7 +166,7 @@ fn read_items(
     conversation: &mut Conversation,
     hints: &mut RequestHints,
 ) -> Result<(), ApiError> {
-    let declared_count = conversation.tools.len();
+    let declared_tool_count = conversation.tools.len();
     for (index, mut item) in items.into_iter().enumerate() {
         if item["type"] == "additional_tools" {
             for tool in Fields::new(item, "an item of `input`")?.list("tools")? {
@@ -138,15 +174,18 @@ fn read_items(
             }
             continue;
         }
+
         hints.take_markers(&mut item, conversation.items.len() + 1);
         // Some templates distinguish the developer from the system.
         let is_developer = item["role"] == "developer";
-        let fields = is_developer.then(|| Map::from_iter([("role".into(), "developer".into())]));
+        let fields =
+            if is_developer { Some(Map::from_iter([("role".into(), "developer".into())])) } else { None };
         if let Some(content) = parse_item(item)? {
             conversation.items.push(Item { message: Some(index), content, fields });
         }
     }
-    if conversation.tools.len() > declared_count {
+
+    if conversation.tools.len() > declared_tool_count {
         merge_definitions(&mut conversation.tools);
     }
     conversation.separate_answers(Protocol::Responses);
@@ -169,10 +208,11 @@ fn merge_definitions(tools: &mut Vec<ToolDefinition>) {
 /// Returns the format of the text in the form of chat completions, which nest the schema.
 fn response_format(format: Value) -> Result<Value, ApiError> {
     let mut format = Fields::new(format, "`text.format`")?;
-    Ok(match format.required::<String>("type")?.as_str() {
-        "json_schema" => json!({ "type": "json_schema", "json_schema": format.into_value() }),
-        kind => json!({ "type": kind }),
-    })
+    let kind: String = format.required("type")?;
+    if kind == "json_schema" {
+        return Ok(json!({ "type": kind, "json_schema": format.into_value() }));
+    }
+    Ok(json!({ "type": kind }))
 }
 
 /// Adds a tool, or all tools of a namespace.
@@ -182,36 +222,32 @@ fn read_tool(
     tools: &mut Vec<ToolDefinition>,
 ) -> Result<(), ApiError> {
     let kind = tool["type"].as_str().unwrap_or_default();
+    if OMITTED_TOOLS.iter().any(|omitted| kind.starts_with(omitted)) {
+        return Ok(());
+    }
     if kind == "namespace" {
         let name = tool["name"].as_str().unwrap_or_default().to_owned();
-        for nested in tool.get_mut("tools").and_then(Value::as_array_mut).into_iter().flatten() {
-            read_tool(nested.take(), Some(&name), tools)?;
+        if let Some(Value::Array(nested_tools)) = tool.get_mut("tools") {
+            for nested in nested_tools {
+                read_tool(nested.take(), Some(&name), tools)?;
+            }
         }
-    } else if !OMITTED_TOOLS.iter().any(|omitted| kind.starts_with(omitted)) {
-        let mut definition = parse_tool(tool)?;
-        // Without the tool for searching, the model can call only the tools that it sees.
-        definition.function.shift_remove("defer_loading");
-        tools.push(ToolDefinition { namespace: namespace.map(str::to_owned), ..definition });
+        return Ok(());
     }
+
+    let mut definition = parse_tool(tool)?;
+    // Without the tool for searching, the model can call only the tools that it sees.
+    definition.function.shift_remove("defer_loading");
+    definition.namespace = namespace.map(str::to_owned);
+    tools.push(definition);
     Ok(())
 }
 
+/// Returns the content of an item of `input`; `None` if the prompt leaves the item out.
 fn parse_item(item: Value) -> Result<Option<ItemContent>, ApiError> {
     let mut item = Fields::new(item, "an item of `input`")?;
     let content = match item.kind().unwrap_or("message") {
-        "message" => {
-            let parts = parse_parts(item.take("content").unwrap_or_default())?;
-            match item.required("role")? {
-                api::Role::Assistant if matches!(parts.first(), Some(Part::Media(_))) => {
-                    return Err(ApiError::invalid(
-                        "a message of the assistant has media; send them as the user",
-                    ));
-                }
-                api::Role::Assistant => ItemContent::Text(text_of(&parts)),
-                api::Role::User => ItemContent::User(parts),
-                api::Role::System | api::Role::Developer => ItemContent::System(parts),
-            }
-        }
+        "message" => parse_message(item)?,
         "function_call" => {
             let call: api::FunctionToolCall = item.read("input", &[("arguments", "{}")])?;
             to_call(call.call_id, call.namespace, call.name, call.arguments)
@@ -224,14 +260,14 @@ fn parse_item(item: Value) -> Result<Option<ItemContent>, ApiError> {
         kind @ ("local_shell_call" | "shell_call" | "apply_patch_call") => {
             let name = kind.trim_end_matches("_call").to_owned();
             let arguments = item.take("action").or_else(|| item.take("operation")).unwrap_or(json!({}));
-            to_call(call_id(&mut item)?, None, name, arguments.to_string())
+            to_call(take_call_id(&mut item)?, None, name, arguments.to_string())
         }
         "function_call_output"
         | "custom_tool_call_output"
         | "local_shell_call_output"
         | "shell_call_output"
         | "apply_patch_call_output" => ItemContent::ToolResult {
-            call_id: call_id(&mut item)?,
+            call_id: take_call_id(&mut item)?,
             parts: parse_parts(item.take("output").unwrap_or_default())?,
         },
         "reasoning" => return Ok(parse_reasoning(item).map(ItemContent::Reasoning)),
@@ -247,14 +283,32 @@ fn parse_item(item: Value) -> Result<Option<ItemContent>, ApiError> {
     Ok(Some(content))
 }
 
-/// The items of a local shell may have only an `id`.
-fn call_id(item: &mut Fields) -> Result<String, ApiError> {
-    let id = item.optional("call_id")?.or(item.optional("id")?);
-    id.ok_or_else(|| ApiError::invalid("`call_id` is missing"))
+/// Returns the content of an item of the type `message`.
+fn parse_message(mut item: Fields) -> Result<ItemContent, ApiError> {
+    let parts = parse_parts(item.take("content").unwrap_or_default())?;
+    match item.required("role")? {
+        api::Role::Assistant if matches!(parts.first(), Some(Part::Media(_))) => {
+            Err(ApiError::invalid("a message of the assistant has media; send them as the user"))
+        }
+        api::Role::Assistant => Ok(ItemContent::Text(text_of(&parts))),
+        api::Role::User => Ok(ItemContent::User(parts)),
+        api::Role::System | api::Role::Developer => Ok(ItemContent::System(parts)),
+    }
 }
 
+/// Takes the id that links a call and its output. The items of a local shell may have an `id` instead of a `call_id`.
+fn take_call_id(item: &mut Fields) -> Result<String, ApiError> {
+    let call_id = item.optional("call_id")?;
+    let id = item.optional("id")?;
+    call_id.or(id).ok_or_else(|| ApiError::invalid("`call_id` is missing"))
+}
+
+/// Returns a call whose name is the [`ToolDefinition::model_name`] of its tool.
 fn to_call(id: String, namespace: Option<String>, name: String, arguments: String) -> ItemContent {
-    let name = namespace.map(|namespace| format!("{namespace}__{name}")).unwrap_or(name);
+    let name = match namespace {
+        Some(namespace) => format!("{namespace}__{name}"),
+        None => name,
+    };
     ItemContent::ToolCall(ToolCall { id, name, arguments })
 }
 
@@ -262,15 +316,25 @@ fn to_call(id: String, namespace: Option<String>, name: String, arguments: Strin
 fn parse_reasoning(mut item: Fields) -> Option<String> {
     let summary = item.list("summary").unwrap_or_default();
     let item: api::InputReasoningItem = item.read("input", &[]).ok()?;
-    if let Some(parts) = item.content.filter(|parts| !parts.is_empty()) {
+    if let Some(parts) = item.content
+        && !parts.is_empty()
+    {
         return Some(parts.into_iter().map(|part| part.text).collect());
     }
-    let Some(encrypted) = item.encrypted_content.filter(|text| !text.is_empty()) else {
-        let texts: Vec<&str> = summary.iter().filter_map(|part| part["text"].as_str()).collect();
-        return (!texts.is_empty()).then(|| texts.join("\n"));
-    };
-    let text = BASE64.decode(encrypted.strip_prefix(REASONING_PREFIX)?).ok()?;
-    String::from_utf8(text).ok()
+    if let Some(encrypted) = item.encrypted_content
+        && !encrypted.is_empty()
+    {
+        // In answers of this gateway, the field is the text in Base64 after a prefix.
+        let encoded = encrypted.strip_prefix(REASONING_PREFIX)?;
+        let bytes = BASE64.decode(encoded).ok()?;
+        return String::from_utf8(bytes).ok();
+    }
+
+    let texts: Vec<&str> = summary.iter().filter_map(|part| part["text"].as_str()).collect();
+    if texts.is_empty() {
+        return None;
+    }
+    Some(texts.join("\n"))
 }
 
 /// Start of `encrypted_content` in answers of this gateway.
@@ -294,24 +358,28 @@ fn empty_response(answer: &Answer, reply: &ReplyOptions) -> Value {
 pub(super) fn to_body(answer: &Answer, reply: &ReplyOptions, tools: &Conversation) -> Value {
     let mut response = empty_response(answer, reply);
     response["output"] = (0..answer.items.len()).map(|index| item_to_json(answer, index, tools)).collect();
-    (response["status"], response["completed_at"]) = (json!(api::Status::Completed), unix_seconds().into());
+    response["completed_at"] = unix_seconds().into();
     if answer.stop == StopReason::Length {
         response["status"] = json!(api::Status::Incomplete);
         response["incomplete_details"] = json!(api::IncompleteDetails { reason: "max_output_tokens".into() });
+    } else {
+        response["status"] = json!(api::Status::Completed);
     }
-    let Usage { prompt_tokens, cached_tokens, written_tokens, output_tokens, reasoning_tokens } =
-        answer.usage;
-    response["usage"] = json!(api::ResponseUsage {
-        input_tokens: to_u32(prompt_tokens),
-        input_tokens_details: api::InputTokenDetails {
-            cached_tokens: to_u32(cached_tokens),
-            cache_write_tokens: Some(written_tokens.try_into().unwrap_or_default())
-        },
-        output_tokens: to_u32(output_tokens),
-        output_tokens_details: api::OutputTokenDetails { reasoning_tokens: to_u32(reasoning_tokens) },
-        total_tokens: to_u32(prompt_tokens + output_tokens),
-    });
+    response["usage"] = json!(to_usage(answer.usage));
     response
+}
+
+fn to_usage(usage: Usage) -> api::ResponseUsage {
+    api::ResponseUsage {
+        input_tokens: to_u32(usage.prompt_tokens),
+        input_tokens_details: api::InputTokenDetails {
+            cached_tokens: to_u32(usage.cached_tokens),
+            cache_write_tokens: Some(usage.written_tokens.try_into().unwrap_or_default()),
+        },
+        output_tokens: to_u32(usage.output_tokens),
+        output_tokens_details: api::OutputTokenDetails { reasoning_tokens: to_u32(usage.reasoning_tokens) },
+        total_tokens: to_u32(usage.prompt_tokens + usage.output_tokens),
+    }
 }
 
 /// Returns the id of an output item, which is the same in all events.
@@ -330,12 +398,14 @@ fn item_id(answer: &Answer, index: usize, tools: &Conversation) -> String {
 /// Returns an output item that has ended. The first text has the log probabilities of all tokens so far.
 fn item_to_json(answer: &Answer, index: usize, tools: &Conversation) -> Value {
     let mut item = json!(to_item(answer, index, tools));
-    if answer.items.iter().position(|item| matches!(item, AnswerItem::Text(_))) == Some(index) {
+    let first_text_index = answer.items.iter().position(|item| matches!(item, AnswerItem::Text(_)));
+    if first_text_index == Some(index) {
         item["content"][0]["logprobs"] = answer.logprobs.clone().into();
     }
     item
 }
 
+/// Converts the item of an answer at `index` to the library's type, as an item that has ended.
 fn to_item(answer: &Answer, index: usize, tools: &Conversation) -> OutputItem {
     let id = item_id(answer, index, tools);
     let is_cut = answer.stop == StopReason::Length && index + 1 == answer.items.len();
@@ -354,13 +424,18 @@ fn to_item(answer: &Answer, index: usize, tools: &Conversation) -> OutputItem {
             OutputItem::Message(api::OutputMessage { id, status, role, content, phase: None })
         }
         AnswerItem::ToolCall(call) => {
+            // The model sees the namespace as a part of the name, and the client expects two fields.
             let tool = tools.tool(&call.name);
             let name = tool.map_or(&call.name, |tool| &tool.name).clone();
             let namespace = tool.and_then(|tool| tool.namespace.clone());
             if let Some(input) = free_text_of(&call, tools) {
+                // The type is not exhaustive, so it has no literal.
                 let mut item = api::CustomToolCall::default();
-                (item.id, item.call_id, item.name, item.namespace, item.input) =
-                    (id, call.id, name, namespace, input);
+                item.id = id;
+                item.call_id = call.id;
+                item.name = name;
+                item.namespace = namespace;
+                item.input = input;
                 return OutputItem::CustomToolCall(item);
             }
             OutputItem::FunctionCall(api::FunctionToolCall {
@@ -390,63 +465,85 @@ macro_rules! event {
 /// Writes the events of a response. Every event has a number.
 pub(super) struct ResponsesEncoder {
     reply: ReplyOptions,
+    /// A conversation with only the tools of the request.
     tools: Conversation,
+    /// The `sequence_number` of the next event.
     next_number: u64,
     /// Number of output items that have begun. The last one is open.
-    items: usize,
+    item_count: usize,
     /// The id of the open item; `None` for a call with free text, which is sent when it is complete.
     streamed_id: Option<String>,
     /// Number of the answer's log probabilities that were sent.
-    logprobs: usize,
+    sent_logprob_count: usize,
 }
 
 impl ResponsesEncoder {
     pub(super) fn new(request: &GenerateRequest) -> Self {
-        let (reply, tools) = (request.reply.clone(), request.conversation.only_tools());
-        Self { reply, tools, next_number: 0, items: 0, streamed_id: None, logprobs: 0 }
+        Self {
+            reply: request.reply.clone(),
+            tools: request.conversation.only_tools(),
+            next_number: 0,
+            item_count: 0,
+            streamed_id: None,
+            sent_logprob_count: 0,
+        }
     }
 
+    /// Numbers events, and converts them to server-sent events.
     fn encode(&mut self, events: Vec<Value>) -> Vec<Event> {
-        let encode = |mut event: Value| {
+        let mut encoded = Vec::with_capacity(events.len());
+        for mut event in events {
             event["sequence_number"] = self.next_number.into();
             self.next_number += 1;
-            typed_event(&event)
-        };
-        events.into_iter().map(encode).collect()
+            encoded.push(typed_event(&event));
+        }
+        encoded
     }
 
     /// Begins the last item of the answer, without its content.
     fn open(&mut self, answer: &Answer) -> Vec<Value> {
-        let (item_id, output_index) = (item_id(answer, self.items, &self.tools), to_u32(self.items));
-        let mut item = to_item(answer, self.items, &self.tools);
-        self.items += 1;
+        let index = self.item_count;
+        self.item_count += 1;
+        let item_id = item_id(answer, index, &self.tools);
+        let output_index = to_u32(index);
         self.streamed_id = Some(item_id.clone());
-        let status = OutputStatus::InProgress;
+
+        // `to_item` returns an item that has ended, with the content so far. That content follows as a delta.
+        let mut item = to_item(answer, index, &self.tools);
+        let mut empty_part = None;
         match &mut item {
-            OutputItem::Reasoning(item) => (item.content, item.status) = (Some(Vec::new()), Some(status)),
-            OutputItem::Message(item) => (item.content, item.status) = (Vec::new(), status),
-            OutputItem::FunctionCall(item) => item.status = Some(status),
+            OutputItem::Reasoning(reasoning) => {
+                reasoning.content = Some(Vec::new());
+                reasoning.status = Some(OutputStatus::InProgress);
+                empty_part = Some(json!({ "type": "reasoning_text", "text": "" }));
+            }
+            OutputItem::Message(message) => {
+                message.content = Vec::new();
+                message.status = OutputStatus::InProgress;
+                empty_part = Some(json!(api::OutputContent::OutputText(text_part(String::new()))));
+            }
+            OutputItem::FunctionCall(call) => call.status = Some(OutputStatus::InProgress),
+            // A call with free text.
             _ => self.streamed_id = None,
         }
-        let part = match item {
-            OutputItem::Message(_) => Some(json!(api::OutputContent::OutputText(text_part(String::new())))),
-            OutputItem::Reasoning(_) => Some(json!({ "type": "reasoning_text", "text": "" })),
-            _ => None,
-        };
-        let added = event!(ResponseOutputItemAdded, ResponseOutputItemAddedEvent: output_index, item);
-        [added]
-            .into_iter()
-            .chain(part.map(|part| part_event("added", &item_id, output_index, &part)))
-            .collect()
+
+        let mut events =
+            vec![event!(ResponseOutputItemAdded, ResponseOutputItemAddedEvent: output_index, item)];
+        if let Some(part) = empty_part {
+            events.push(part_event("added", &item_id, output_index, &part));
+        }
+        events
     }
 
-    /// Ends the open item.
+    /// Ends the open item, if there is one.
     fn close(&self, answer: &Answer) -> Vec<Value> {
-        let Some(index) = self.items.checked_sub(1) else { return Vec::new() };
-        let (item_id, output_index) = (item_id(answer, index, &self.tools), to_u32(index));
+        let Some(index) = self.item_count.checked_sub(1) else { return Vec::new() };
+        let item_id = item_id(answer, index, &self.tools);
+        let output_index = to_u32(index);
         let item = item_to_json(answer, index, &self.tools);
         let part = &item["content"][0];
         let part_done = part_event("done", &item_id, output_index, part);
+
         let mut events = match (answer.items[index].clone(), to_item(answer, index, &self.tools)) {
             (AnswerItem::Text(text), _) => {
                 let mut done = event!(ResponseOutputTextDone, ResponseTextDoneEvent:
@@ -459,6 +556,7 @@ impl ResponsesEncoder {
                     item_id, output_index, content_index: 0, text),
                 part_done,
             ],
+            // Free text was not streamed, so its only delta comes first.
             (_, OutputItem::CustomToolCall(call)) => vec![
                 event!(ResponseCustomToolCallInputDelta, ResponseCustomToolCallInputDeltaEvent:
                     item_id: call.id, output_index, delta: call.input.clone()),
@@ -471,18 +569,20 @@ impl ResponsesEncoder {
             }
             _ => Vec::new(),
         };
-        events
-            .push(json!({ "type": "response.output_item.done", "output_index": output_index, "item": item }));
+        let item_done =
+            json!({ "type": "response.output_item.done", "output_index": output_index, "item": item });
+        events.push(item_done);
         events
     }
 
-    /// Returns what an event of the model adds to the open item.
+    /// Returns what an event of the model adds to the open item; `None` if that item is not streamed, or has only begun.
     fn delta(&self, event: &OutputEvent) -> Option<Value> {
-        let (item_id, output_index) = (self.streamed_id.clone()?, to_u32(self.items - 1));
+        let item_id = self.streamed_id.clone()?;
+        let output_index = to_u32(self.item_count - 1);
         Some(match event.clone() {
             OutputEvent::Reasoning(delta) => {
                 event!(ResponseReasoningTextDelta, ResponseReasoningTextDeltaEvent:
-                item_id, output_index, content_index: 0, delta)
+                    item_id, output_index, content_index: 0, delta)
             }
             OutputEvent::Text(delta) => event!(ResponseOutputTextDelta, ResponseTextDeltaEvent:
                 item_id, output_index, content_index: 0, delta, logprobs: Some(Vec::new())),
@@ -511,21 +611,26 @@ fn response_event(name: &str, response: &Value) -> Value {
 impl EventEncoder for ResponsesEncoder {
     fn start(&mut self, answer: &Answer) -> Vec<Event> {
         let response = empty_response(answer, &self.reply);
+        let mut events = Vec::new();
         // A ping may have begun the answer.
-        let created = (self.next_number == 0).then(|| response_event("created", &response));
-        self.encode(created.into_iter().chain([response_event("in_progress", &response)]).collect())
+        if self.next_number == 0 {
+            events.push(response_event("created", &response));
+        }
+        events.push(response_event("in_progress", &response));
+        self.encode(events)
     }
 
     fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Vec<Event> {
         let mut events = Vec::new();
-        if answer.items.len() > self.items {
+        // The event belongs to the last item, which may begin with it.
+        if answer.items.len() > self.item_count {
             events = self.close(answer);
             events.extend(self.open(answer));
         }
         if let Some(mut delta) = self.delta(event) {
             if matches!(event, OutputEvent::Text(_)) {
-                delta["logprobs"] =
-                    answer.logprobs[std::mem::replace(&mut self.logprobs, answer.logprobs.len())..].into();
+                delta["logprobs"] = answer.logprobs[self.sent_logprob_count..].into();
+                self.sent_logprob_count = answer.logprobs.len();
             }
             events.push(delta);
         }
@@ -535,7 +640,9 @@ impl EventEncoder for ResponsesEncoder {
     fn finish(&mut self, answer: &Answer) -> Vec<Event> {
         let mut events = self.close(answer);
         let response = to_body(answer, &self.reply, &self.tools);
-        events.push(response_event(response["status"].as_str().unwrap_or_default(), &response));
+        // The last event is named after the status: `completed` or `incomplete`.
+        let status = response["status"].as_str().unwrap_or_default();
+        events.push(response_event(status, &response));
         self.encode(events)
     }
 
@@ -554,17 +661,21 @@ impl EventEncoder for ResponsesEncoder {
 
     /// Comments do not reset the timeout of Codex, so a ping repeats the state of the response or adds nothing to its item.
     fn ping(&mut self, answer: &Answer) -> Vec<Event> {
-        let nothing = match answer.items.last() {
+        let empty_event = match answer.items.last() {
             None => return self.start(answer),
             Some(AnswerItem::Reasoning(_)) => OutputEvent::Reasoning(String::new()),
             Some(AnswerItem::Text(_)) => OutputEvent::Text(String::new()),
             Some(AnswerItem::ToolCall(_)) => OutputEvent::Arguments(String::new()),
         };
-        let (item_id, output_index) = (item_id(answer, self.items - 1, &self.tools), to_u32(self.items - 1));
-        let delta = self.delta(&nothing).unwrap_or_else(|| {
-            event!(ResponseCustomToolCallInputDelta, ResponseCustomToolCallInputDeltaEvent:
-                item_id, output_index, delta: String::new())
-        });
+        if let Some(delta) = self.delta(&empty_event) {
+            return self.encode(vec![delta]);
+        }
+
+        // The open item is a call with free text.
+        let index = self.item_count - 1;
+        let item_id = item_id(answer, index, &self.tools);
+        let delta = event!(ResponseCustomToolCallInputDelta, ResponseCustomToolCallInputDeltaEvent:
+            item_id, output_index: to_u32(index), delta: String::new());
         self.encode(vec![delta])
     }
 }
