@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct ReplicationCounters {
     /// Replicas that this node has sent, also for drains.
     pub copied_blocks: SharedCount,
-    /// Their payload bytes.
+    /// Payload bytes of the replicas that this node has sent.
     pub copied_bytes: SharedCount,
     /// Number of failed transfers of replicas.
     pub copy_failures: SharedCount,
     /// Blocks that wait for a missing replica from this node. A new block counts once its first copy has failed.
     pub under_replicated_blocks: SharedCount,
-    /// Their payload bytes.
+    /// Payload bytes of the blocks that wait for a missing replica.
     pub under_replicated_bytes: SharedCount,
     /// Number of completed searches for missing replicas.
     pub searches: SharedCount,

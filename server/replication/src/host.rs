@@ -91,7 +91,8 @@ pub trait Host: Send + Sync + 'static {
         deadline: Instant,
     ) -> impl Future<Output = Result<CopyAck, BlockStatus>> + Send;
 
-    /// Calls [`RankExchange::update_ranks`](crate::RankExchange::update_ranks) on another node.
+    /// Calls [`RankExchange::update_ranks`](crate::RankExchange::update_ranks) on another node. Returns the positions of
+    /// the blocks that the target does not store.
     fn update_ranks(
         &self,
         target: NodeId,

@@ -1,5 +1,7 @@
 //! Planted bugs of transfers and ranks, for `chaos/tests/planted_bugs.rs`.
 
+use hearth_store::RankedBlock;
+
 hearth_planted_bugs::planted_bugs! {
     /// The source of a move releases a block before the directory lists it on the target.
     ReleasedBeforeListed,
@@ -11,4 +13,10 @@ hearth_planted_bugs::planted_bugs! {
     RankNotSent,
     /// The uses of a replica do not reach the other replicas.
     UsesNotShared,
+}
+
+/// The mistake of [`PlantedBug::RankNotSent`].
+pub(crate) fn as_just_used(mut block: RankedBlock) -> RankedBlock {
+    block.rank.idle_ms = 0;
+    block
 }

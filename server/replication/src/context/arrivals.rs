@@ -8,15 +8,23 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 /// Time for which an arrival is remembered. By then, the source of a move has released its copy or has given up.
-pub(super) const ARRIVAL_LIFETIME: Duration = Duration::from_secs(10);
-/// Time after an arrival for which the coordinator may still count a moved block on its source.
-const STALE_REPORT_TIME: Duration = Duration::from_secs(4);
+pub(crate) const ARRIVAL_LIFETIME: Duration = Duration::from_secs(10);
+/// Time after an arrival for which the coordinator may still count a moved block on its source. The source first
+/// waits for the directory, and then for its next report.
+pub(crate) const STALE_REPORT_TIME: Duration = Duration::from_secs(4);
+const _: () = assert!(
+    STALE_REPORT_TIME.as_millis() <= ARRIVAL_LIFETIME.as_millis(),
+    "only remembered arrivals count as recently moved"
+);
 /// Number of remembered arrivals. With more, the oldest ones are forgotten early.
 const ARRIVALS_MAX: usize = 262_144;
 
+/// The recent arrivals on a node.
 #[derive(Default)]
 pub(crate) struct Arrivals {
+    /// The latest arrival of each block.
     by_id: FxHashMap<BlockId, Arrival>,
+    /// All arrivals, the oldest first. An entry is outdated if `by_id` has another time for its block, or none.
     order: VecDeque<(Instant, BlockId)>,
 }
 
@@ -24,6 +32,7 @@ pub(crate) struct Arrivals {
 struct Arrival {
     at: Instant,
     purpose: CopyPurpose,
+    /// The bytes that the block counts for its namespace's quota.
     charged_bytes: u64,
     /// Whether a client has put the block here since.
     is_claimed: bool,
@@ -33,14 +42,20 @@ impl Arrivals {
     /// Why a block has just arrived; `None` if no copy of it has.
     pub(crate) fn purpose_of(&self, id: &BlockId) -> Option<CopyPurpose> {
         let arrival = self.by_id.get(id)?;
-        (arrival.at.elapsed() < ARRIVAL_LIFETIME).then_some(arrival.purpose)
+        if arrival.at.elapsed() >= ARRIVAL_LIFETIME {
+            return None;
+        }
+        Some(arrival.purpose)
     }
 
-    /// The bytes of each namespace that the latest reports of other nodes may still include.
+    /// The bytes of each namespace that have moved here, and that the latest reports of their sources may still include.
     pub(crate) fn recently_moved_bytes(&self) -> BTreeMap<NamespaceId, u64> {
         let now = Instant::now();
         let mut sums = BTreeMap::new();
-        for (at, id) in self.order.iter().rev().take_while(|(at, _)| now < *at + STALE_REPORT_TIME) {
+        for (at, id) in self.order.iter().rev() {
+            if now >= *at + STALE_REPORT_TIME {
+                break;
+            }
             if let Some(arrival) = self.by_id.get(id)
                 && arrival.at == *at
                 && arrival.purpose == CopyPurpose::Move
@@ -73,6 +88,7 @@ impl Arrivals {
         self.order.push_back((now, id));
     }
 
+    /// Removes the arrivals that have expired, and further ones until there is space for a new one.
     fn forget_old(&mut self, now: Instant) {
         while let Some((at, id)) = self.order.front().copied()
             && (now >= at + ARRIVAL_LIFETIME || self.order.len() >= ARRIVALS_MAX)

@@ -9,23 +9,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hearth_cluster::assignment::NodeReplica;
+use hearth_planted_bugs::planted_bug;
 use hearth_pool::{OtherCopy, OwnCopy, PoolMember, ReleaseReason, TierSpace, is_only_voter};
 use hearth_proto::{BlockId, CopyPurpose, NamespaceId, Priority, v1};
 use hearth_store::{EvictionReason, RankedBlock, Store};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::arrivals::{ARRIVAL_LIFETIME, Arrivals};
+use self::arrivals::Arrivals;
+pub(crate) use self::arrivals::{ARRIVAL_LIFETIME, STALE_REPORT_TIME};
 pub(crate) use self::plan::ReplicationPlan;
 use crate::counters::ReplicationCounters;
 use crate::host::Host;
-use crate::planted_bugs::PlantedBug;
 
 /// Transfers in flight may occupy 1/N of the arena, where N is this value.
 const WINDOW_ARENA_DIVISOR: u64 = 8;
-/// Limit of that memory. One target may use half of it, which sustains 10 GB/s if a block takes 50 ms from disk to disk.
+/// Limit of the bytes in flight. One target may use half of them, which sustains 10 GB/s if a block takes 50 ms from disk
+/// to disk.
 const WINDOW_BYTES_MAX: u64 = 1 << 30;
-/// Time after an eviction for a full directory for which the store counts as full too.
+/// Time after an eviction for a full directory for which the store counts as full too. The node learns of a full
+/// directory only through such evictions, and not when the directory has space again.
 const DIRECTORY_FULL_TIME: Duration = Duration::from_secs(60);
 /// Time for which the rank of the next victim is reused for incoming copies, which must not each wait for the store.
 const LOWEST_RANK_LIFETIME: Duration = Duration::from_millis(10);
@@ -51,6 +54,7 @@ impl PoolConfig {
     }
 }
 
+/// The state that all parts of a [`PoolNode`](crate::PoolNode) share.
 pub(crate) struct NodeContext<H> {
     pub(crate) host: H,
     pub(crate) store: Store,
@@ -59,7 +63,7 @@ pub(crate) struct NodeContext<H> {
     pub(crate) arrivals: Mutex<Arrivals>,
     /// The quotas that the store has, in bytes.
     pub(crate) quotas: Mutex<BTreeMap<NamespaceId, u64>>,
-    /// The origin of the times of the pure code.
+    /// The origin of the times that [`hearth_pool`] receives, which has no clock.
     pub(crate) started_at: Instant,
     plan: Mutex<Arc<ReplicationPlan>>,
     member: Mutex<MemberState>,
@@ -70,6 +74,7 @@ pub(crate) struct NodeContext<H> {
     directory_full_at: Mutex<Option<Instant>>,
 }
 
+/// This node's decisions about space, and their input.
 struct MemberState {
     member: PoolMember,
     /// The bytes of the store's puts that the member knows of.
@@ -83,6 +88,7 @@ struct KnownLowest {
     at: Instant,
 }
 
+/// The capacity of the largest node that is up, at one revision of the nodes.
 #[derive(Default)]
 struct LargestNode {
     nodes_revision: u64,
@@ -137,16 +143,24 @@ impl<H: Host> NodeContext<H> {
         *self.directory_full_at.lock() = Some(Instant::now());
     }
 
-    /// Calls `decide` with the member, the current space of the store, and the time.
+    /// Calls `decide` with the member, the current space of the store, and the time. The member first receives the puts
+    /// since the previous call.
     pub(crate) fn with_member<T>(&self, decide: impl FnOnce(&mut PoolMember, TierSpace, Duration) -> T) -> T {
         let mut state = self.member.lock();
         let tier = self.store.last_tier();
         let now = self.started_at.elapsed();
         let space = TierSpace { capacity_bytes: tier.capacity_bytes, free_bytes: tier.free_bytes };
+
         let new_bytes = tier.put_bytes - state.known_put_bytes;
         state.known_put_bytes = tier.put_bytes;
         state.member.record_puts(new_bytes, space, now);
+
         decide(&mut state.member, space, now)
+    }
+
+    /// Whether the coordinator has named a node that would take a block of this rank.
+    pub(crate) fn has_target_for(&self, rank: &v1::BlockRank) -> bool {
+        self.with_member(|member, _, _| member.target_for(rank, |_| true).is_some())
     }
 
     /// Whether each further block evicts another one, whatever space the store has. A drain would never end if its copies
@@ -171,11 +185,13 @@ impl<H: Host> NodeContext<H> {
         }
     }
 
-    /// The rank of the next victim a moment ago, without a wait for the store. Without a victim, a put would cost another
-    /// new block.
+    /// The rank of the next victim a moment ago, without a wait for the store.
     pub(crate) fn rank_to_evict(&self) -> v1::BlockRank {
-        let new_block = v1::BlockRank { priority: Priority::DEFAULT.value().into(), ..Default::default() };
-        self.known_lowest.lock().map_or(new_block, |known| known.rank)
+        match *self.known_lowest.lock() {
+            Some(known) => known.rank,
+            // Without a victim, a put would cost another new block, so the rank is that of a new block.
+            None => v1::BlockRank { priority: Priority::DEFAULT.value().into(), ..Default::default() },
+        }
     }
 
     /// For how long the next victim had been unused a moment ago.
@@ -199,12 +215,14 @@ impl<H: Host> NodeContext<H> {
             is_pinned: block.is_pinned,
             has_just_arrived: self.was_moved_here(&block.id) || may_have_arrived_before_restart,
         };
+
         let mut others = Vec::new();
         for replica in replicas.iter().filter(|replica| replica.node != own.node) {
             let is_staying =
                 self.host.node(replica.node).is_some_and(|node| node.state() == v1::NodeState::Up);
             others.push(OtherCopy { node: replica.node, is_durable: replica.nvme, is_staying });
         }
+
         let required = self.replicas_of(block.id.namespace);
         hearth_pool::may_release(&own, &others, required, reason)
     }
@@ -217,8 +235,8 @@ impl<H: Host> NodeContext<H> {
     /// Whether a client has removed a block from this node.
     pub(crate) fn was_removed(&self, id: &BlockId) -> bool {
         let record = self.store.eviction_records(&[*id]).pop().flatten();
+        planted_bug!(RemovedBlockKept => return false);
         record.is_some_and(|record| record.reason == EvictionReason::Removed)
-            && !PlantedBug::RemovedBlockKept.is_on()
     }
 
     /// Returns how many of the first blocks fit into `space_bytes` together. Blocks that are not stored take no space.
@@ -235,11 +253,11 @@ impl<H: Host> NodeContext<H> {
 
     /// The record of this node, if it accepts moves, overflowing puts and copies of popular blocks.
     pub(crate) fn accepting_node(&self) -> Option<v1::Node> {
-        let own = self.host.node(self.host.node_id())?;
+        let record = self.host.node(self.host.node_id())?;
         let is_accepting = self.config.is_pooled
-            && own.state() == v1::NodeState::Up
-            && !is_only_voter(&own, self.largest_node_bytes());
-        is_accepting.then_some(own)
+            && record.state() == v1::NodeState::Up
+            && !is_only_voter(&record, self.largest_node_bytes());
+        is_accepting.then_some(record)
     }
 
     /// Memory and disks of the largest node that is up.

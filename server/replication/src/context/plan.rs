@@ -15,6 +15,7 @@ pub(crate) struct ReplicationPlan {
     pub(crate) assignment: ReplicaAssignment,
     /// Whether there can be work: the policy requires replicas, or this node is draining.
     pub(crate) is_active: bool,
+    /// Whether this node is draining.
     pub(crate) is_draining: bool,
     pub(crate) draining_nodes: Vec<NodeId>,
     /// Number of the other nodes that are up.
@@ -23,16 +24,17 @@ pub(crate) struct ReplicationPlan {
 
 impl ReplicationPlan {
     pub(crate) fn new(host: &impl Host, policy: ReplicationPolicy) -> Self {
-        let own = host.node_id();
+        let own_id = host.node_id();
         let mut plan = Self { policy, ..Self::default() };
         for node in host.nodes() {
             match node.state() {
                 NodeState::Draining => plan.draining_nodes.push(NodeId(node.node_id)),
-                NodeState::Up if node.node_id != own.0 => plan.peer_count += 1,
+                NodeState::Up if node.node_id != own_id.0 => plan.peer_count += 1,
                 _ => {}
             }
         }
-        plan.is_draining = plan.draining_nodes.contains(&own);
+
+        plan.is_draining = plan.draining_nodes.contains(&own_id);
         plan.is_active = host.is_registered() && (plan.is_draining || plan.policy.replicas_max() > 1);
         if plan.is_active {
             plan.assignment = host.assignment();
@@ -45,6 +47,7 @@ impl ReplicationPlan {
         self.is_draining || self.policy.replicas_of(namespace) > 1
     }
 
+    /// Returns which replicas a block lacks beside its `replicas`; `None` if it has enough.
     pub(crate) fn find_shortage(&self, id: &BlockId, replicas: &[NodeReplica]) -> Option<ReplicaShortage> {
         self.assignment.find_shortage(&Fingerprint::of(id), replicas, self.policy.replicas_of(id.namespace))
     }

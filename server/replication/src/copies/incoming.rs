@@ -67,11 +67,13 @@ impl<H: Host> IncomingCopies<H> {
             // Only the rank changes.
             return put.await;
         }
+
         // The store reports the new block before the put ends, and it must not count as a client's block then.
         if copy.purpose == CopyPurpose::Popular {
             self.popular.record_copy(copy.id);
         }
         self.node.arrivals.lock().insert(copy.id, copy.purpose, copy.charged_bytes());
+
         let result = put.await;
         if result.is_err() {
             self.node.arrivals.lock().remove(&copy.id);
@@ -101,14 +103,17 @@ impl<H: Host> IncomingCopies<H> {
     /// Whether this node has the block on the tier that the sender asks for.
     fn is_stored(&self, copy: &IncomingCopy) -> bool {
         let here = self.node.store.contains(&copy.id);
-        here.nvme || here.host && copy.ack == AckLevel::Host
+        here.nvme || (here.host && copy.ack == AckLevel::Host)
     }
 
+    /// Accepts a copy if it fits into the free space, or else if it is not less valuable than the block that it evicts.
+    /// The errors are those of [`admit`](Self::admit).
     fn check_space(&self, copy: &IncomingCopy) -> Result<(), BlockStatus> {
         let tier = self.node.store.last_tier();
         if tier.is_over_budget && copy.ack == AckLevel::Durable && copy.purpose != CopyPurpose::Drain {
             return Err(BlockStatus::Full);
         }
+
         let free_bytes = match copy.purpose {
             // An engine needs these blocks here.
             CopyPurpose::Prefetch | CopyPurpose::Popular => return Ok(()),
@@ -123,6 +128,7 @@ impl<H: Host> IncomingCopies<H> {
         if free_bytes > u64::from(copy.payload_len) && !self.node.is_directory_full() {
             return Ok(());
         }
+
         match self.node.recent_lowest_rank() {
             Some(victim) if is_outranked(&copy.rank, &victim) => Err(BlockStatus::Outranked),
             _ => Ok(()),
@@ -134,11 +140,13 @@ impl<H: Host> IncomingCopies<H> {
         let Some(quota_bytes) = self.node.quotas.lock().get(&copy.id.namespace).copied() else {
             return false;
         };
-        self.node.store.namespace_space(copy.id.namespace).used_bytes + copy.charged_bytes() > quota_bytes
+        let used_bytes = self.node.store.namespace_space(copy.id.namespace).used_bytes;
+        used_bytes + copy.charged_bytes() > quota_bytes
     }
 }
 
 impl IncomingCopy {
+    /// The bytes that the copy counts for its namespace's quota: at least one sector.
     fn charged_bytes(&self) -> u64 {
         u64::from(self.payload_len).max(SECTOR_BYTES as u64)
     }

@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use hearth_cluster::assignment::NodeReplica;
+use hearth_planted_bugs::planted_bug;
 use hearth_pool::{PoolMember, REPORT_INTERVAL, ReleaseReason, Successor, TierSpace};
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, NamespaceId, NodeId, v1};
 use hearth_store::RankedBlock;
@@ -23,18 +24,31 @@ use rustc_hash::FxHashSet;
 use tokio::sync::{Notify, mpsc};
 
 use crate::CALL_BLOCKS_MAX;
-use crate::context::NodeContext;
+use crate::context::{ARRIVAL_LIFETIME, NodeContext, STALE_REPORT_TIME};
 use crate::counters::SharedCount;
 use crate::host::Host;
-use crate::planted_bugs::PlantedBug;
-use crate::transfer::{CopyOutcome, LISTING_GRACE, LISTING_TIMEOUT, TARGET_BLOCKS_MAX, Transfer, Transfers};
+use crate::transfer::{
+    CopyOutcome, EndedTransfer, LISTING_GRACE, LISTING_TIMEOUT, TARGET_BLOCKS_MAX, Transfer, Transfers,
+};
 
-/// Number of pieces that are moved at a time. Some are being copied while others wait for the directory.
+/// Number of pieces that are moved at a time. A piece is a set of blocks that are chosen together. Some pieces are being
+/// copied while others wait for the directory.
 const PIECES_MAX: usize = 4;
 /// A piece ends with the request that exceeds this many windows of transfers.
 const PIECE_WINDOWS_MAX: u64 = 4;
 /// Pause after a check that has found nothing to move, so that a stream of puts causes few checks.
 const IDLE_PAUSE: Duration = Duration::from_millis(50);
+/// Time for which the directory may list a moving block on both nodes. The source waits for the listing of the copy and for
+/// the other nodes, and these then have to apply the release.
+const DOUBLE_LISTING_TIME: Duration = LISTING_TIMEOUT.saturating_add(LISTING_GRACE.saturating_mul(2));
+const _: () = assert!(
+    DOUBLE_LISTING_TIME.as_millis() < ARRIVAL_LIFETIME.as_millis(),
+    "the target of a move must keep its copy while the directory lists the source too"
+);
+const _: () = assert!(
+    DOUBLE_LISTING_TIME.as_millis() + REPORT_INTERVAL.as_millis() <= STALE_REPORT_TIME.as_millis(),
+    "the source of a move counts the block until its first report after the release"
+);
 
 /// The moves of a node.
 pub(crate) struct Moves<H> {
@@ -75,9 +89,11 @@ impl<H: Host> Moves<H> {
         self.wakeup.notify_one();
     }
 
+    /// Ends the move of a chosen block, whether the block has left or not.
     fn finish(&self, block: &RankedBlock) {
         let mut chosen = self.chosen.lock();
-        assert!(chosen.ids.remove(&block.id), "a block is in one piece, and finishes once");
+        let was_chosen = chosen.ids.remove(&block.id);
+        assert!(was_chosen, "a block is in one piece, and finishes once");
         chosen.bytes -= u64::from(block.payload_len);
     }
 
@@ -85,6 +101,7 @@ impl<H: Host> Moves<H> {
         join_all((0..PIECES_MAX).map(|_| self.move_pieces())).await;
     }
 
+    /// Moves one piece after another while the node lacks space. Never returns.
     async fn move_pieces(self: &Arc<Self>) {
         loop {
             self.wakeup.notified().await;
@@ -94,9 +111,11 @@ impl<H: Host> Moves<H> {
                 tokio::time::sleep(IDLE_PAUSE).await;
                 continue;
             }
+
             // The node may need more than this piece.
             self.wake();
-            if self.move_piece(piece).await == 0 {
+            let released_count = self.move_piece(piece).await;
+            if released_count == 0 {
                 // The same blocks would fail again before the next report.
                 tokio::time::sleep(REPORT_INTERVAL).await;
             }
@@ -113,6 +132,7 @@ impl<H: Host> Moves<H> {
         } else {
             self.choose_coldest(bytes_max)
         };
+
         let mut chosen = self.chosen.lock();
         for block in &piece {
             chosen.ids.insert(block.id);
@@ -121,33 +141,40 @@ impl<H: Host> Moves<H> {
         piece
     }
 
+    /// Chooses blocks that wait for the write budget, unless all targets are beyond their budgets too.
     fn choose_deferred(&self, bytes_max: u64) -> Vec<RankedBlock> {
-        if self.node.with_member(|member, _, _| member.targets().iter().all(|target| target.is_over_budget)) {
+        let are_all_over_budget =
+            self.node.with_member(|member, _, _| member.targets().iter().all(|target| target.is_over_budget));
+        if are_all_over_budget {
             return Vec::new();
         }
         self.node.store.deferred(bytes_max, |id| self.must_stay(id))
     }
 
+    /// Chooses the blocks that the store would evict next, if it lacks space and a target would take them.
     fn choose_coldest(&self, bytes_max: u64) -> Vec<RankedBlock> {
         let chosen_bytes = self.chosen.lock().bytes;
-        let bytes = self.node.with_member(|member, space, now| {
+        let bytes_to_move = self.node.with_member(|member, space, now| {
             member.bytes_to_move(TierSpace { free_bytes: space.free_bytes + chosen_bytes, ..space }, now)
         });
-        if bytes == 0 {
+        if bytes_to_move == 0 {
             return Vec::new();
         }
         let Some(lowest) = self.node.lowest_rank() else { return Vec::new() };
-        if self.node.with_member(|member, _, _| member.target_for(&lowest, |_| true).is_none()) {
+        if !self.node.has_target_for(&lowest) {
             return Vec::new();
         }
-        let mut piece = self.node.store.coldest(bytes.min(bytes_max), |id| self.must_stay(id));
+
+        let mut piece = self.node.store.coldest(bytes_to_move.min(bytes_max), |id| self.must_stay(id));
+        // Each chain moves from its start, because eviction takes it from its end.
         for request in piece.chunk_by_mut(RankedBlock::is_used_with) {
             request.sort_by_key(|block| block.depth);
         }
         piece
     }
 
-    /// Whether a block is in another piece, or has just arrived. Its sender may still withdraw it, and looks for it here.
+    /// Whether a block is in another piece, or has just arrived. The sender of a new arrival may still withdraw it, and
+    /// looks for it here.
     fn must_stay(&self, id: &BlockId) -> bool {
         let is_chosen = self.chosen.lock().ids.contains(id);
         is_chosen || self.node.arrivals.lock().purpose_of(id).is_some()
@@ -162,6 +189,7 @@ impl<H: Host> Moves<H> {
             }
             return 0;
         };
+
         let mut surplus = Vec::new();
         let mut transfers: Vec<Transfer> = Vec::new();
         for (block, replicas) in piece.iter().zip(&replicas) {
@@ -169,12 +197,16 @@ impl<H: Host> Moves<H> {
                 surplus.push(*block);
                 continue;
             }
-            let previous = transfers.last().map(|transfer| transfer.target);
-            match self.node.with_member(|member, _, _| self.plan_move(member, block, replicas, previous)) {
+            let previous_target = transfers.last().map(|transfer| transfer.target);
+            let planned = self
+                .node
+                .with_member(|member, _, _| self.plan_move(member, block, replicas, previous_target));
+            match planned {
                 Some(transfer) => transfers.push(transfer),
                 None => self.finish(block),
             }
         }
+
         // Blocks are released while later ones are still being copied. The piece bounds the channel.
         let (sender, receiver) = mpsc::unbounded_channel();
         let (surplus_count, (), moved_count) = tokio::join!(
@@ -192,18 +224,21 @@ impl<H: Host> Moves<H> {
         }
         // The directory lists a replica twice while it moves. Such a move has ended before the second lookup.
         if blocks.iter().any(|block| self.node.replicas_of(block.id.namespace) > 1) {
-            tokio::time::sleep(LISTING_TIMEOUT + 2 * LISTING_GRACE).await;
+            tokio::time::sleep(DOUBLE_LISTING_TIME).await;
         }
+
         let ids: Vec<BlockId> = blocks.iter().map(|block| block.id).collect();
         let replicas = self.node.host.find_replicas(&ids).await.unwrap_or_default();
         let mut released_count = 0;
         for (block, replicas) in blocks.iter().zip(&replicas) {
-            if self.node.may_release(block, replicas, ReleaseReason::Surplus)
-                && self.node.store.release_moved(block)
-            {
+            if !self.node.may_release(block, replicas, ReleaseReason::Surplus) {
+                continue;
+            }
+            if self.node.store.release_moved(block) {
                 released_count += 1;
             }
         }
+
         for block in &blocks {
             self.finish(block);
         }
@@ -216,19 +251,23 @@ impl<H: Host> Moves<H> {
         member: &mut PoolMember,
         block: &RankedBlock,
         replicas: &[NodeReplica],
-        previous: Option<NodeId>,
+        previous_target: Option<NodeId>,
     ) -> Option<Transfer> {
-        let same = member.target_for(&block.rank, |target| {
-            previous == Some(NodeId(target.node_id)) && self.may_move_to(target, block, replicas)
+        let same_target = member.target_for(&block.rank, |target| {
+            previous_target == Some(NodeId(target.node_id)) && self.may_move_to(target, block, replicas)
         });
-        let target = same
-            .or_else(|| member.target_for(&block.rank, |target| self.may_move_to(target, block, replicas)))?;
+        let target = match same_target {
+            Some(target) => target,
+            None => member.target_for(&block.rank, |target| self.may_move_to(target, block, replicas))?,
+        };
+
         let ack = if target.is_durable { AckLevel::Durable } else { AckLevel::Host };
         let target = NodeId(target.node_id);
         member.record_move(target.0, block.payload_len.into());
         Some(Transfer { block: *block, target, purpose: CopyPurpose::Move, ack })
     }
 
+    /// Whether a target has none of a block's `replicas`, and the move keeps these in different zones.
     fn may_move_to(&self, target: &v1::NodeSpace, block: &RankedBlock, replicas: &[NodeReplica]) -> bool {
         // Replicas are in different zones, and stay so if each moves within its own.
         let keeps_zones =
@@ -236,11 +275,8 @@ impl<H: Host> Moves<H> {
         keeps_zones && replicas.iter().all(|replica| replica.node.0 != target.node_id)
     }
 
-    async fn copy_piece(
-        &self,
-        transfers: Vec<Transfer>,
-        copied: mpsc::UnboundedSender<(Transfer, CopyOutcome)>,
-    ) {
+    /// Copies the blocks of a piece, and sends each result to `copied`, in the order of the transfers.
+    async fn copy_piece(&self, transfers: Vec<Transfer>, copied: mpsc::UnboundedSender<EndedTransfer>) {
         let closed = ClosedTargets::default();
         let copies = stream::iter(transfers).map(|transfer| self.copy_moved_block(transfer, &closed));
         let mut copies = copies.buffered(TARGET_BLOCKS_MAX);
@@ -249,12 +285,14 @@ impl<H: Host> Moves<H> {
         }
     }
 
-    async fn copy_moved_block(&self, transfer: Transfer, closed: &ClosedTargets) -> (Transfer, CopyOutcome) {
+    /// Copies one block unless its target is `closed`. A target that is full or fails becomes closed.
+    async fn copy_moved_block(&self, transfer: Transfer, closed: &ClosedTargets) -> EndedTransfer {
         let destination = (transfer.target, transfer.block.id.namespace);
         let bytes = u64::from(transfer.block.payload_len);
         let is_closed = closed.lock().contains(&destination);
         let outcome =
             if is_closed { CopyOutcome::Unneeded } else { self.transfers.copy_block(&transfer).await };
+
         match outcome {
             CopyOutcome::Stored => self.moved_bytes.add(bytes),
             CopyOutcome::AlreadyThere | CopyOutcome::Refused => {}
@@ -267,27 +305,28 @@ impl<H: Host> Moves<H> {
                 self.node.with_member(|member, _, _| member.drop_target(transfer.target.0));
             }
         }
-        (transfer, outcome)
+        EndedTransfer { transfer, outcome }
     }
 
     /// Releases the blocks whose copies have arrived, and returns their number.
-    async fn release_piece(&self, mut copied: mpsc::UnboundedReceiver<(Transfer, CopyOutcome)>) -> usize {
+    async fn release_piece(&self, mut copied: mpsc::UnboundedReceiver<EndedTransfer>) -> usize {
         let mut released_count = 0;
         let mut batch = Vec::new();
         while copied.recv_many(&mut batch, CALL_BLOCKS_MAX).await > 0 {
             let mut stored = Vec::new();
             let mut removed = Vec::new();
-            for (transfer, outcome) in batch.drain(..) {
+            for EndedTransfer { transfer, outcome } in batch.drain(..) {
                 // A copy that the target had before may be a replica that the policy requires, so it replaces nothing.
                 if outcome == CopyOutcome::Stored {
                     stored.push(transfer);
                     continue;
                 }
-                if outcome == CopyOutcome::Unacknowledged && PlantedBug::ReleasedWithoutAck.is_on() {
-                    self.node.store.release_moved(&transfer.block);
-                }
-                if outcome == CopyOutcome::Unacknowledged && self.node.was_removed(&transfer.block.id) {
-                    removed.push(transfer);
+                // The target may have the copy, which must not outlive a client's removal of the block.
+                if outcome == CopyOutcome::Unacknowledged {
+                    planted_bug!(ReleasedWithoutAck => self.node.store.release_moved(&transfer.block));
+                    if self.node.was_removed(&transfer.block.id) {
+                        removed.push(transfer);
+                    }
                 }
                 self.finish(&transfer.block);
             }
@@ -297,20 +336,20 @@ impl<H: Host> Moves<H> {
         released_count
     }
 
+    /// Releases blocks that their targets have stored, once the directory lists the copies. Withdraws the copies of blocks
+    /// that have changed meanwhile. Returns the number of released blocks.
     async fn release_stored(&self, stored: &[Transfer]) -> usize {
         if stored.is_empty() {
             return 0;
         }
-        if PlantedBug::ReleasedBeforeListed.is_on() {
-            for transfer in stored {
-                self.node.store.release_moved(&transfer.block);
-            }
-        }
+        let store = &self.node.store;
+        planted_bug!(ReleasedBeforeListed => for copy in stored { store.release_moved(&copy.block); });
         let first_listed = self.transfers.await_listing(stored).await;
         tokio::time::sleep(LISTING_GRACE).await;
         // The first copies were listed long before the last ones, and may be gone again.
         let ids: Vec<BlockId> = stored.iter().map(|transfer| transfer.block.id).collect();
         let listed = self.node.host.find_replicas(&ids).await.unwrap_or_else(|| vec![Vec::new(); ids.len()]);
+
         let mut released_count = 0;
         let mut withdrawn = Vec::new();
         for (index, transfer) in stored.iter().enumerate() {
@@ -319,18 +358,21 @@ impl<H: Host> Moves<H> {
                 Successor { node: transfer.target, is_durable: transfer.ack == AckLevel::Durable };
             let may_release = transfer.is_listed_in(&first_listed[index])
                 && self.node.may_release(block, &listed[index], ReleaseReason::Moved(successor));
-            if may_release && self.node.store.release_moved(block) {
+            let is_released = if may_release { store.release_moved(block) } else { false };
+            if is_released {
                 released_count += 1;
             } else if self.has_changed(block) {
                 withdrawn.push(*transfer);
             }
         }
+
         self.transfers.withdraw(&withdrawn).await;
         for transfer in &withdrawn {
             // The use may have been passed on to the withdrawn copy instead of a replica.
-            self.node.store.mark_rank_changed(&transfer.block.id);
+            store.mark_rank_changed(&transfer.block.id);
         }
-        // Only now, so that the withdrawal cannot hit the copy of a later move.
+
+        // The blocks can be chosen again only now, so that the withdrawal cannot hit the copy of a later move.
         for transfer in stored {
             self.finish(&transfer.block);
         }
@@ -340,7 +382,7 @@ impl<H: Host> Moves<H> {
     /// Whether a block was used, pinned, replaced or removed since it was chosen. The copy of an evicted block stays.
     fn has_changed(&self, block: &RankedBlock) -> bool {
         match self.node.store.ranked(&block.id) {
-            Some(now) => !block.is_unchanged_in(&now),
+            Some(current) => !block.is_unchanged_in(&current),
             None => self.node.was_removed(&block.id),
         }
     }

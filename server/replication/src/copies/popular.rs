@@ -31,11 +31,14 @@ const LOOKUPS_MIN: u8 = 2;
 const COUNTERS: usize = 1 << 18;
 /// Time without a lookup after which a copy is removed. The counters are halved at the same interval.
 const COOL_DOWN: Duration = Duration::from_secs(30);
-/// Interval at which the copies are reviewed.
+/// Interval at which the copies are reviewed. Only a review removes copies and halves the counters, so the interval is a
+/// small part of the cool-down.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
+const _: () =
+    assert!(REVIEW_INTERVAL.as_millis() < COOL_DOWN.as_millis(), "a cold copy stays until the next review");
 /// Copies may displace 1/N of an arena above a disk, where N is this value. Beyond that they take only free memory.
 const CACHE_ARENA_DIVISOR: u64 = 4;
-/// That divisor for an arena that is the last tier, where copies cost capacity.
+/// Copies may displace 1/N of an arena that is the last tier, where N is this value. There they cost capacity.
 const LAST_TIER_ARENA_DIVISOR: u64 = 32;
 /// Requests that a node serves at a time. Further ones are refused, and find the new copies later.
 const REQUESTS_MAX: usize = 2;
@@ -51,9 +54,16 @@ pub struct PopularCopies<H> {
     /// The time of the last lookup of each copy.
     copies: Mutex<FxHashMap<BlockId, Instant>>,
     /// The next request. A later lookup replaces it.
-    wanted: Mutex<Option<(NodeId, Vec<BlockId>)>>,
+    wanted: Mutex<Option<WantedCopies>>,
     has_wanted: Notify,
+    /// Limits the requests of other nodes that this node serves at a time.
     requests: Semaphore,
+}
+
+/// The blocks of which this node wants copies, and the node that it asks for them.
+struct WantedCopies {
+    source: NodeId,
+    ids: Vec<BlockId>,
 }
 
 /// Approximate counts of blocks. Blocks may share a counter, which costs at most a needless copy.
@@ -99,6 +109,7 @@ impl<H: Host> PopularCopies<H> {
         let Ok(_permit) = self.requests.try_acquire() else { return };
         ids.retain(|id| self.reads.count(id) >= READS_MIN);
         ids.truncate(self.node.count_fitting(&ids, bytes_max));
+
         let copies = stream::iter(ids).map(|id| self.send_copy(target, id));
         let mut copies = copies.buffered(IN_FLIGHT_MAX);
         while let Some(outcome) = copies.next().await {
@@ -119,32 +130,45 @@ impl<H: Host> PopularCopies<H> {
         if !self.node.config.is_pooled {
             return;
         }
-        let own = self.node.host.node_id().0;
+        let own_id = self.node.host.node_id().0;
         let now = Instant::now();
         let mut copies = self.copies.lock();
-        let mut source = None;
-        let mut wanted = Vec::new();
+        let mut wanted: Option<WantedCopies> = None;
         for (&key, v1::BlockReplicas { replicas }) in keys.iter().zip(blocks) {
             let id = BlockId { namespace, key };
-            if replicas.iter().any(|replica| replica.node_id == own) {
+            if replicas.iter().any(|replica| replica.node_id == own_id) {
                 copies.entry(id).and_modify(|used_at| *used_at = now);
                 continue;
             }
-            if replicas.is_empty() || self.lookups.increment(&id) < LOOKUPS_MIN {
+            if replicas.is_empty() {
                 continue;
             }
-            // Any replica may be asked, so that new copies serve further ones.
-            let choice = (now - self.node.started_at).subsec_micros() as usize;
-            let source = *source.get_or_insert(replicas[choice % replicas.len()].node_id);
-            if wanted.len() < CALL_BLOCKS_MAX && replicas.iter().any(|replica| replica.node_id == source) {
-                self.lookups.counter(&id).store(0, Ordering::Relaxed);
-                wanted.push(id);
+            let lookup_count = self.lookups.increment(&id);
+            if lookup_count < LOOKUPS_MIN {
+                continue;
+            }
+
+            // A request goes to one node, which the first wanted block determines.
+            let WantedCopies { source, ids } = wanted.get_or_insert_with(|| WantedCopies {
+                source: self.choose_source(replicas, now),
+                ids: Vec::new(),
+            });
+            if ids.len() < CALL_BLOCKS_MAX && replicas.iter().any(|replica| replica.node_id == source.0) {
+                self.lookups.reset(&id);
+                ids.push(id);
             }
         }
-        if let Some(source) = source {
-            *self.wanted.lock() = Some((NodeId(source), wanted));
+
+        if wanted.is_some() {
+            *self.wanted.lock() = wanted;
             self.has_wanted.notify_one();
         }
+    }
+
+    /// Chooses the node of any replica, so that new copies serve further ones. The clock stands in for a random number.
+    fn choose_source(&self, replicas: &[v1::Replica], now: Instant) -> NodeId {
+        let choice = (now - self.node.started_at).subsec_micros() as usize;
+        NodeId(replicas[choice % replicas.len()].node_id)
     }
 
     /// The payload bytes of the copies on this node.
@@ -157,6 +181,7 @@ impl<H: Host> PopularCopies<H> {
         tokio::join!(self.request_copies(), self.review_copies());
     }
 
+    /// Copies a block to the memory of `target`. Withdraws the copy if a client has removed the block meanwhile.
     async fn send_copy(&self, target: NodeId, id: BlockId) -> CopyOutcome {
         let Some(block) = self.node.store.ranked(&id) else { return CopyOutcome::Unneeded };
         let transfer = Transfer { block, target, purpose: CopyPurpose::Popular, ack: AckLevel::Host };
@@ -167,14 +192,16 @@ impl<H: Host> PopularCopies<H> {
         outcome
     }
 
+    /// Requests the wanted copies that this node lacks, within its budget. Never returns.
     async fn request_copies(self: &Arc<Self>) {
         loop {
             self.has_wanted.notified().await;
-            let Some((source, mut ids)) = self.wanted.lock().take() else { continue };
+            let Some(WantedCopies { source, mut ids }) = self.wanted.lock().take() else { continue };
             ids.retain(|id| !self.node.store.contains(id).any());
             if ids.is_empty() {
                 continue;
             }
+
             let this = Arc::clone(self);
             let bytes_max = self.node.host.run_blocking(move || this.copy_budget_bytes()).await;
             if bytes_max > 0 {
@@ -195,6 +222,7 @@ impl<H: Host> PopularCopies<H> {
         unused_share_bytes.max(free_bytes / 2)
     }
 
+    /// Ages the counters, and reviews each copy periodically. Never returns.
     async fn review_copies(&self) {
         let mut halved_at = Instant::now();
         loop {
@@ -205,6 +233,7 @@ impl<H: Host> PopularCopies<H> {
                 self.lookups.halve();
                 halved_at = Instant::now();
             }
+
             let ids: Vec<BlockId> = self.copies.lock().keys().copied().collect();
             for ids in ids.chunks(CALL_BLOCKS_MAX) {
                 let replicas = self.node.host.find_replicas(ids).await.unwrap_or_default();
@@ -226,6 +255,7 @@ impl<H: Host> PopularCopies<H> {
             }
             return;
         };
+
         // With a disk, the copy stays unless another node has the block durably.
         let reason =
             if self.node.store.has_nvme() { ReleaseReason::Surplus } else { ReleaseReason::Additional };
@@ -234,6 +264,7 @@ impl<H: Host> PopularCopies<H> {
         if is_surplus && !is_cold {
             return;
         }
+
         self.copies.lock().remove(id);
         if is_surplus {
             self.node.store.release_popular_copy(id);
@@ -263,6 +294,10 @@ impl PopularityCounters {
         let count = (self.count(id) + 1).min(2 * READS_MIN);
         self.counter(id).store(count, Ordering::Relaxed);
         count
+    }
+
+    fn reset(&self, id: &BlockId) {
+        self.counter(id).store(0, Ordering::Relaxed);
     }
 
     fn halve(&self) {

@@ -60,18 +60,22 @@ impl<H: Host> Prefetcher<H> {
             LocalTier::Nvme => target.node.nvme_capacity_bytes,
         };
         // A block is useless without those before it, so the start of the chain is taken.
-        let fitting = blocks[..self.node.count_fitting(&blocks, capacity_bytes / TIER_DIVISOR)].to_vec();
+        let fitting_count = self.node.count_fitting(&blocks, capacity_bytes / TIER_DIVISOR);
+        let fitting = blocks[..fitting_count].to_vec();
+
         let prefetches = stream::iter(fitting).map(|id| self.prefetch_by(id, target, deadline));
         let mut outcomes: Vec<PrefetchOutcome> = prefetches.buffered(NAMESPACE_IN_FLIGHT_MAX).collect().await;
         outcomes.resize(blocks.len(), PrefetchOutcome::Full);
         outcomes
     }
 
+    /// Prefetches one block, and fails at the `deadline`, also while the block waits for its turn.
     async fn prefetch_by(&self, id: BlockId, target: &PrefetchTarget, deadline: Instant) -> PrefetchOutcome {
         let prefetch = self.prefetch_block(id, target, deadline);
         tokio::time::timeout_at(deadline, prefetch).await.unwrap_or(PrefetchOutcome::Failed)
     }
 
+    /// Waits for the turn of a block, and brings the block to the target.
     async fn prefetch_block(
         &self,
         id: BlockId,
@@ -83,11 +87,12 @@ impl<H: Host> Prefetcher<H> {
         if !self.node.store.mark_used(&id) {
             return PrefetchOutcome::NotStored;
         }
+
         if NodeId(target.node.node_id) != self.node.host.node_id() {
             return self.prefetch_elsewhere(id, target).await;
         }
         if target.tier == LocalTier::Nvme {
-            // Memory is faster than requested.
+            // The block is on the disk, or in memory, which is faster than requested.
             return PrefetchOutcome::Ready;
         }
         match self.node.store.prefetch(&id, deadline.into_std()).await {
@@ -97,6 +102,7 @@ impl<H: Host> Prefetcher<H> {
         }
     }
 
+    /// Copies a block to a target that is another node.
     async fn prefetch_elsewhere(&self, id: BlockId, target: &PrefetchTarget) -> PrefetchOutcome {
         let Some(block) = self.node.store.ranked(&id) else { return PrefetchOutcome::NotStored };
         let ack = if target.tier == LocalTier::Nvme { AckLevel::Durable } else { AckLevel::Host };
@@ -126,13 +132,19 @@ impl PrefetchPermits {
         Self { node: Semaphore::new(IN_FLIGHT_MAX), namespaces: Mutex::default() }
     }
 
+    /// Waits for a permit of the namespace, and then for one of the node. The semaphores are never closed, so the result is
+    /// never `None`.
     async fn acquire(&self, namespace: NamespaceId) -> Option<(OwnedSemaphorePermit, SemaphorePermit<'_>)> {
-        let own = {
-            let mut namespaces = self.namespaces.lock();
-            let new = || Arc::new(Semaphore::new(NAMESPACE_IN_FLIGHT_MAX));
-            Arc::clone(namespaces.entry(namespace).or_insert_with(new))
-        };
-        Some((own.acquire_owned().await.ok()?, self.node.acquire().await.ok()?))
+        let namespace_permit = self.semaphore_of(namespace).acquire_owned().await.ok()?;
+        let node_permit = self.node.acquire().await.ok()?;
+        Some((namespace_permit, node_permit))
+    }
+
+    fn semaphore_of(&self, namespace: NamespaceId) -> Arc<Semaphore> {
+        let mut namespaces = self.namespaces.lock();
+        let semaphore =
+            namespaces.entry(namespace).or_insert_with(|| Arc::new(Semaphore::new(NAMESPACE_IN_FLIGHT_MAX)));
+        Arc::clone(semaphore)
     }
 }
 

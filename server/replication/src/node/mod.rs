@@ -86,6 +86,8 @@ impl<H: Host> PoolNode<H> {
         tasks.spawn(Arc::clone(&self.moves).run());
         tasks.spawn(Arc::clone(&self.popular).run());
         tasks.spawn(Arc::clone(&self.ranks).run());
+
+        // No task returns, so one that ends has panicked, or its runtime is shutting down.
         if let Some(Err(error)) = tasks.join_next().await
             && error.is_panic()
         {
@@ -103,7 +105,7 @@ impl<H: Host> PoolNode<H> {
         &self.node.counters
     }
 
-    /// Takes the changes of the store.
+    /// Takes the changes of the store. New blocks may have a waiting retention, need replicas, and cause moves.
     pub fn observe_deltas(&self, deltas: &[BlockDelta]) {
         let added: Vec<&BlockDelta> = deltas.iter().filter(|delta| delta.added).collect();
         if added.is_empty() {
@@ -141,6 +143,7 @@ impl<H: Host> PoolNode<H> {
     /// The payload bytes of new blocks that this node takes without an overflow.
     pub fn put_space_bytes(&self) -> u64 {
         if self.node.store.last_tier().has_deferred_writes {
+            // `overflow` directs no put elsewhere while writes are deferred.
             return u64::MAX;
         }
         let lowest = self.node.rank_to_evict();
@@ -159,6 +162,7 @@ impl<H: Host> PoolNode<H> {
         if self.node.store.last_tier().has_deferred_writes {
             return Vec::new();
         }
+
         let block_bytes = block_bytes.min(BLOCK_BYTES_MAX as u64);
         // The store counts records, which are rounded up to sectors and have a footer.
         let record_bytes = (block_bytes + RECORD_FOOTER_BYTES as u64).next_multiple_of(SECTOR_BYTES as u64);
@@ -166,6 +170,8 @@ impl<H: Host> PoolNode<H> {
         let mut parts = self.node.with_member(|member, space, now| {
             member.overflow(namespace, record_bytes * new_blocks, space, &lowest, now)
         });
+
+        // The parts are in bytes of records, and the client counts payload bytes.
         for part in &mut parts {
             part.bytes = part.bytes.div_ceil(record_bytes) * block_bytes;
             self.usage.overflow_bytes.add(part.bytes);

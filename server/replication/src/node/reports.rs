@@ -41,6 +41,7 @@ impl<H: Host> SpaceReports<H> {
         self.coordinator.lock().report(report, &quotas, self.node.started_at.elapsed())
     }
 
+    /// Reports periodically, and applies the answers. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(REPORT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -48,6 +49,7 @@ impl<H: Host> SpaceReports<H> {
             ticks.tick().await;
             let this = Arc::clone(&self);
             let report = self.node.host.run_blocking(move || this.build_report()).await;
+            // The default answer has no targets, so nothing moves without a coordinator.
             let answer = self.send_report(report).await.unwrap_or_default();
             let this = Arc::clone(&self);
             self.node.host.run_blocking(move || this.apply_answer(answer)).await;
@@ -55,6 +57,7 @@ impl<H: Host> SpaceReports<H> {
         }
     }
 
+    /// Describes this node's space, and its usage by each namespace with a quota.
     fn build_report(&self) -> v1::ReportSpaceRequest {
         let moved_bytes = self.node.arrivals.lock().recently_moved_bytes();
         let mut namespaces = Vec::new();
@@ -71,17 +74,17 @@ impl<H: Host> SpaceReports<H> {
         }
     }
 
-    /// Describes this node to others.
+    /// Describes this node to others. A node that accepts no blocks reports no space.
     fn node_space(&self) -> v1::NodeSpace {
         let node_id = self.node.host.node_id().0;
         let lowest = self.node.lowest_rank();
-        let Some(own) = self.node.accepting_node() else {
+        let Some(record) = self.node.accepting_node() else {
             return v1::NodeSpace { node_id, ..Default::default() };
         };
         let is_over_budget = self.node.store.last_tier().is_over_budget;
         self.node.with_member(|member, space, now| v1::NodeSpace {
             node_id,
-            zone: own.zone,
+            zone: record.zone,
             is_durable: self.node.store.has_nvme(),
             capacity_bytes: space.capacity_bytes,
             free_bytes: if self.node.is_directory_full() { 0 } else { member.offered_bytes(space, now) },
@@ -91,8 +94,10 @@ impl<H: Host> SpaceReports<H> {
         })
     }
 
+    /// Returns the coordinator's answer; `None` if there is no coordinator, or it does not answer.
     async fn send_report(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
-        if self.node.host.coordinator()? == self.node.host.node_id() {
+        let coordinator = self.node.host.coordinator()?;
+        if coordinator == self.node.host.node_id() {
             return Some(self.coordinate(report));
         }
         self.node.host.report_space(report).await
@@ -107,17 +112,19 @@ impl<H: Host> SpaceReports<H> {
 
     /// Gives the store its quotas. A namespace without a share keeps its last one, or has the quota of the whole cluster.
     fn apply_shares(&self, shares: &[v1::NamespaceShare]) {
-        let known = self.node.quotas.lock().clone();
+        let last_quotas = self.node.quotas.lock().clone();
         let mut quotas = BTreeMap::new();
         for spec in self.node.host.quotas() {
             let id = NamespaceId(spec.namespace_id);
             let quota_bytes = match shares.iter().find(|share| share.namespace_id == id.0) {
                 Some(share) => share.quota_bytes,
-                None => known.get(&id).copied().unwrap_or(spec.quota_bytes),
+                None => last_quotas.get(&id).copied().unwrap_or(spec.quota_bytes),
             };
             quotas.insert(id, quota_bytes);
         }
-        if quotas != known && self.node.has_pins() {
+
+        // A lower quota evicts blocks, and until the store has its pins, a pinned block looks like any other.
+        if quotas != last_quotas && self.node.has_pins() {
             self.node.store.set_quotas(&quotas);
             *self.node.quotas.lock() = quotas;
         }

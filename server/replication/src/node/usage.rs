@@ -15,9 +15,10 @@ use crate::copies::popular::PopularCopies;
 use crate::counters::SharedCount;
 use crate::host::Host;
 
-/// Half-life of the recent figures.
+/// Half-life of the recent figures. The documentation of `PoolStatus` in `pool.proto` states this value.
 const HALF_LIFE: Duration = Duration::from_secs(300);
-/// Time for which a node counts as slow after the last report of a client.
+/// Time for which a node counts as slow after the last report of a client. Clients name slow nodes in their
+/// lookups, and never report that a node has recovered.
 const SLOW_REPORT_LIFETIME: Duration = Duration::from_secs(60);
 /// Slow nodes that one lookup may report.
 const SLOW_NODES_MAX: usize = 8;
@@ -34,6 +35,7 @@ pub struct PoolUsage<H> {
     slow_nodes: Mutex<BTreeMap<u64, Instant>>,
 }
 
+/// The number of evictions and the sum of the ages of their blocks, in which old ones count less.
 struct RecentUsage {
     evictions: DecayingSum,
     evicted_idle_ms: DecayingSum,
@@ -90,6 +92,7 @@ impl<H: Host> PoolUsage<H> {
         let tier = self.node.store.last_tier();
         let now = self.node.started_at.elapsed();
         let popular_copy_bytes = self.popular.copy_bytes();
+
         let recent = self.recent.lock();
         let slow_nodes = self.slow_nodes.lock();
         let still_slow = slow_nodes.iter().filter(|(_, at)| at.elapsed() < SLOW_REPORT_LIFETIME);
@@ -109,6 +112,7 @@ impl<H: Host> PoolUsage<H> {
     pub(crate) fn record_evictions(&self) {
         let tier = self.node.store.last_tier();
         let now = self.node.started_at.elapsed();
+
         let mut recent = self.recent.lock();
         let count = tier.evictions - recent.counted_evictions;
         let idle_ms = tier.evicted_idle_ms - recent.counted_idle_ms;
@@ -117,9 +121,10 @@ impl<H: Host> PoolUsage<H> {
         recent.evictions.add(count, now);
         recent.evicted_idle_ms.add(idle_ms, now);
         drop(recent);
+
         if count > 0
             && let Some(lowest) = self.node.lowest_rank()
-            && self.node.with_member(|member, _, _| member.target_for(&lowest, |_| true).is_some())
+            && self.node.has_target_for(&lowest)
         {
             self.avoidable_evictions.add(count);
         }

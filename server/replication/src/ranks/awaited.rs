@@ -15,10 +15,12 @@ const AWAITED_MAX: usize = 1 << 21;
 /// Longest wait for a block, whatever the duration of its retention. No engine takes longer to store a prompt.
 const WAIT_MAX: Duration = Duration::from_secs(3_600);
 
+/// The retentions that wait for their blocks.
 #[derive(Default)]
 pub(super) struct AwaitedRetentions {
     /// Only operators create namespaces, so entries are not removed.
     namespaces: BTreeMap<NamespaceId, AwaitedOfNamespace>,
+    /// Number of retentions in all namespaces.
     count: usize,
 }
 
@@ -39,18 +41,14 @@ impl AwaitedRetentions {
     /// Adds or replaces a retention. Returns false if its namespace has used up its share.
     pub(super) fn insert(&mut self, id: BlockId, retention: Retention, now: Instant) -> bool {
         let by_key = &mut self.namespaces.entry(id.namespace).or_default().by_key;
-        if let Some(known) = by_key.get_mut(&id.key) {
+        if let Some(earlier) = by_key.get_mut(&id.key) {
             // As in the store: several clients retain a shared prefix, and each relies on its own duration.
-            let is_longer = known.remaining(now).is_some_and(|remaining| {
-                remaining.priority == retention.priority
-                    && retention.duration_ms.is_some()
-                    && remaining.duration_ms > retention.duration_ms
-            });
-            if !is_longer {
-                *known = AwaitedRetention { retention, set_at: now };
+            if !earlier.outlasts(retention, now) {
+                *earlier = AwaitedRetention { retention, set_at: now };
             }
             return true;
         }
+
         // A namespace may take as much as stays free, so that some space always remains for the others (INV-TENANT).
         if by_key.len() >= AWAITED_MAX - self.count {
             return false;
@@ -81,6 +79,7 @@ impl AwaitedRetentions {
         for (&namespace, awaited) in &mut self.namespaces {
             ids.extend(awaited.next_keys(share).into_iter().map(|key| BlockId { namespace, key }));
         }
+
         let (awaited, ended): (Vec<BlockId>, Vec<BlockId>) =
             ids.iter().partition(|id| self.find(id, now).is_some());
         for id in &ended {
@@ -91,16 +90,29 @@ impl AwaitedRetentions {
 }
 
 impl AwaitedOfNamespace {
+    /// Returns the keys after the cursor, and advances it. After the last key, the next call begins with the first one.
     fn next_keys(&mut self, count_max: usize) -> Vec<BlockKey> {
-        let after = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
-        let keys: Vec<BlockKey> =
-            self.by_key.range((after, Bound::Unbounded)).map(|(key, _)| *key).take(count_max).collect();
+        let start = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
+        let following = self.by_key.range((start, Bound::Unbounded));
+        let keys: Vec<BlockKey> = following.map(|(key, _)| *key).take(count_max).collect();
         self.cursor = if keys.len() == count_max { keys.last().copied() } else { None };
         keys
     }
 }
 
 impl AwaitedRetention {
+    /// Whether this retention has the priority of an `other` one that is set now, and ends later. Both must have an end.
+    fn outlasts(&self, other: Retention, now: Instant) -> bool {
+        let Some(remaining) = self.remaining(now) else { return false };
+        match (remaining.duration_ms, other.duration_ms) {
+            (Some(remaining_ms), Some(other_ms)) => {
+                remaining.priority == other.priority && remaining_ms > other_ms
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns the retention with the rest of its duration; `None` if it has ended, or has waited too long.
     fn remaining(&self, now: Instant) -> Option<Retention> {
         let waited = now.saturating_duration_since(self.set_at);
         if waited >= WAIT_MAX {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_cluster::assignment::NodeReplica;
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::v1::{BlockRank, EvictionQueue, RankSource};
 use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, NodeId, Retention, v1};
@@ -23,20 +24,22 @@ use crate::context::NodeContext;
 use crate::copies::popular::PopularCopies;
 use crate::copies::repair::Repairs;
 use crate::host::Host;
-use crate::planted_bugs::PlantedBug;
-use crate::transfer::Transfers;
+use crate::transfer::{OutgoingRank, Transfers};
 
 /// Changes are sent after 1/N of the eviction age, where N is this value, within the two limits.
 const SHARE_AGE_DIVISOR: u32 = 32;
-/// Shorter intervals would only send the blocks of one request several times.
+/// Shortest interval for sending changes. A shorter one would only send the blocks of one request several times.
 const SHARE_INTERVAL_MIN: Duration = Duration::from_millis(200);
-/// A used block that lacks a replica waits this long for its repair at most.
+/// Longest interval for sending changes. A used block that lacks a replica waits this long for its repair at most.
 const SHARE_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const _: () =
+    assert!(SHARE_INTERVAL_MIN.as_millis() <= SHARE_INTERVAL_MAX.as_millis(), "`clamp` panics otherwise");
 /// Changes are saved after 1/N of the eviction age, where N is this value. A crash makes blocks that much older.
 const SAVE_AGE_DIVISOR: u32 = 16;
-/// Each save costs one synced write, and about 100 bytes for each block that was used since the last one.
+/// Shortest interval for saving changes. Each save costs one synced write, and about 100 bytes for each block that was used
+/// since the last one.
 const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// A cache that is not full yet has very old blocks.
+/// Longest interval for saving changes. It is needed because a cache that is not full yet has very old blocks.
 const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// Number of remote blocks whose lookups are collected: 200,000 per second. Further ones count when they are read.
 const LOOKED_UP_MAX: usize = 1 << 20;
@@ -74,7 +77,8 @@ struct RankChange {
     id: BlockId,
     /// The time of a lookup of a remote block. `None` if the store of this node has the rank.
     looked_up_at: Option<Instant>,
-    attempts: u32,
+    /// Number of rounds in which sending the change has failed.
+    failed_attempts: u32,
 }
 
 impl<H: Host> RankExchange<H> {
@@ -91,22 +95,22 @@ impl<H: Host> RankExchange<H> {
     pub fn retain(&self, id: BlockId, retention: Retention) -> RetainOutcome {
         // The lock is held across both steps, so that a block that arrives in between finds the retention.
         let mut awaited = self.awaited.lock();
-        if self.node.store.retain(&id, retention) {
+        let is_stored = self.node.store.retain(&id, retention);
+        if is_stored {
             awaited.remove(&id);
             return RetainOutcome::Applied;
         }
-        if awaited.insert(id, retention, Instant::now()) {
-            return RetainOutcome::Awaited;
-        }
-        RetainOutcome::Refused
+        let is_accepted = awaited.insert(id, retention, Instant::now());
+        if is_accepted { RetainOutcome::Awaited } else { RetainOutcome::Refused }
     }
 
     /// Applies ranks from another node. Returns the positions of the blocks that this node does not store.
     pub fn update_ranks(&self, source: RankSource, updates: &[(BlockId, BlockRank)]) -> Vec<u32> {
         let mut absent = Vec::new();
-        for (position, (id, rank)) in (0..).zip(updates) {
-            if !self.node.store.update_rank(id, rank, source) {
-                absent.push(position);
+        for (position, (id, rank)) in updates.iter().enumerate() {
+            let is_stored = self.node.store.update_rank(id, rank, source);
+            if !is_stored {
+                absent.push(position as u32);
             }
         }
         absent
@@ -119,18 +123,19 @@ impl<H: Host> RankExchange<H> {
         keys: &[BlockKey],
         blocks: &[v1::BlockReplicas],
     ) {
-        let own = self.node.host.node_id().0;
+        let own_id = self.node.host.node_id().0;
         let mut remote = Vec::new();
         for (&key, block) in keys.iter().zip(blocks) {
             let id = BlockId { namespace, key };
-            if block.replicas.iter().any(|replica| replica.node_id == own) {
+            if block.replicas.iter().any(|replica| replica.node_id == own_id) {
                 self.node.store.mark_used(&id);
             }
             // A replica here passes the use on by itself.
-            if block.replicas.iter().any(|replica| replica.node_id != own) && !self.has_replica(&id) {
+            if block.replicas.iter().any(|replica| replica.node_id != own_id) && !self.has_replica(&id) {
                 remote.push(id);
             }
         }
+
         let now = Instant::now();
         let mut looked_up = self.looked_up.lock();
         remote.truncate(LOOKED_UP_MAX - looked_up.len());
@@ -142,11 +147,10 @@ impl<H: Host> RankExchange<H> {
         let now = Instant::now();
         let mut awaited = self.awaited.lock();
         for delta in added {
-            if let Some(retention) = awaited.find(&delta.id, now)
-                && self.node.store.retain(&delta.id, retention)
-                // The original of a popular copy needs the retention too.
-                && !self.popular.is_copy(&delta.id)
-            {
+            let Some(retention) = awaited.find(&delta.id, now) else { continue };
+            let is_stored = self.node.store.retain(&delta.id, retention);
+            // The original of a popular copy needs the retention too.
+            if is_stored && !self.popular.is_copy(&delta.id) {
                 awaited.remove(&delta.id);
             }
         }
@@ -165,31 +169,36 @@ impl<H: Host> RankExchange<H> {
         here.host && !self.popular.is_copy(id)
     }
 
+    /// Has the store save the changed ranks periodically, so that they survive a crash. Never returns.
     async fn save_changes(&self) {
         let mut saved_at = Instant::now();
         loop {
             // The interval is checked often, because the eviction age falls when the cache becomes full.
             tokio::time::sleep(SAVE_INTERVAL_MIN).await;
-            if saved_at.elapsed() >= (self.node.eviction_age() / SAVE_AGE_DIVISOR).min(SAVE_INTERVAL_MAX) {
+            let interval = (self.node.eviction_age() / SAVE_AGE_DIVISOR).min(SAVE_INTERVAL_MAX);
+            if saved_at.elapsed() >= interval {
                 self.node.store.save_ranks();
                 saved_at = Instant::now();
             }
         }
     }
 
+    /// Sends the changes and the awaited retentions to other nodes, in rounds. Never returns.
     async fn share_changes(self: &Arc<Self>) {
         let mut unsent = Vec::new();
         loop {
             let interval = self.node.eviction_age() / SHARE_AGE_DIVISOR;
             tokio::time::sleep(interval.clamp(SHARE_INTERVAL_MIN, SHARE_INTERVAL_MAX)).await;
+
             let this = Arc::clone(self);
             let mut changes = self.node.host.run_blocking(move || this.take_changes()).await;
             changes.append(&mut unsent);
-            for changes in changes.chunks(BATCH_BLOCKS) {
-                let failed = self.share_batch(changes).await;
-                for change in changes.iter().filter(|change| failed.contains(&change.id)) {
-                    if change.attempts + 1 < ATTEMPTS_MAX {
-                        unsent.push(RankChange { attempts: change.attempts + 1, ..*change });
+            for batch in changes.chunks(BATCH_BLOCKS) {
+                let failed = self.share_batch(batch).await;
+                for change in batch.iter().filter(|change| failed.contains(&change.id)) {
+                    let failed_attempts = change.failed_attempts + 1;
+                    if failed_attempts < ATTEMPTS_MAX {
+                        unsent.push(RankChange { failed_attempts, ..*change });
                     }
                 }
             }
@@ -197,19 +206,22 @@ impl<H: Host> RankExchange<H> {
         }
     }
 
+    /// Takes the lookups of remote blocks, and the changed ranks of those stored blocks that should have other replicas.
     fn take_changes(&self) -> Vec<RankChange> {
         let looked_up = std::mem::take(&mut *self.looked_up.lock());
         let mut changes = Vec::new();
         for (id, at) in looked_up {
-            changes.push(RankChange { id, looked_up_at: Some(at), attempts: 0 });
+            changes.push(RankChange { id, looked_up_at: Some(at), failed_attempts: 0 });
         }
-        if !self.node.plan().is_active || PlantedBug::UsesNotShared.is_on() {
+
+        if !self.node.plan().is_active {
             return changes;
         }
+        planted_bug!(UsesNotShared => return changes);
         for shard in 0..Store::SHARDS {
             for id in self.node.store.take_changed_ranks(shard) {
                 if self.node.plan().needs_other_replicas(id.namespace) {
-                    changes.push(RankChange { id, looked_up_at: None, attempts: 0 });
+                    changes.push(RankChange { id, looked_up_at: None, failed_attempts: 0 });
                 }
             }
         }
@@ -221,21 +233,27 @@ impl<H: Host> RankExchange<H> {
     async fn share_batch(&self, changes: &[RankChange]) -> FxHashSet<BlockId> {
         let ids: Vec<BlockId> = changes.iter().map(|change| change.id).collect();
         let Some(replicas) = self.find_replicas(&ids).await else { return ids.into_iter().collect() };
+
         let mut of_lookups = Vec::new();
         let mut of_copies = Vec::new();
         for (change, replicas) in changes.iter().zip(&replicas) {
-            let required = self.node.replicas_of(change.id.namespace);
-            if let Some(at) = change.looked_up_at {
-                let idle_ms = at.elapsed().as_millis() as u64;
+            let required_count = self.node.replicas_of(change.id.namespace);
+            if let Some(looked_up_at) = change.looked_up_at {
+                let idle_ms = looked_up_at.elapsed().as_millis() as u64;
                 let rank = BlockRank::new(Retention::default(), EvictionQueue::Protected, idle_ms);
-                of_lookups.extend(self.replica_nodes(replicas, required).map(|node| (node, change.id, rank)));
+                for target in self.replica_nodes(replicas, required_count) {
+                    of_lookups.push(OutgoingRank { target, id: change.id, rank });
+                }
             } else if let Some(block) = self.node.store.ranked(&change.id) {
-                let is_counted = self.has_replica(&block.id) && !self.node.plan().is_draining;
-                let others = self.replica_nodes(replicas, required - usize::from(is_counted));
-                of_copies.extend(others.map(|node| (node, block.id, block.rank)));
+                let is_one_of_required = self.has_replica(&block.id) && !self.node.plan().is_draining;
+                let other_count = if is_one_of_required { required_count - 1 } else { required_count };
+                for target in self.replica_nodes(replicas, other_count) {
+                    of_copies.push(OutgoingRank { target, id: block.id, rank: block.rank });
+                }
                 self.repairs.replicate_used_block(&block, replicas);
             }
         }
+
         let (mut failed, failed_copies) = tokio::join!(
             self.transfers.send_ranks(RankSource::Lookup, of_lookups),
             self.transfers.send_ranks(RankSource::Copy, of_copies)
@@ -244,6 +262,7 @@ impl<H: Host> RankExchange<H> {
         failed
     }
 
+    /// Looks any number of blocks up in the directory; `None` if a lookup fails.
     async fn find_replicas(&self, ids: &[BlockId]) -> Option<Vec<Vec<NodeReplica>>> {
         let mut replicas = Vec::with_capacity(ids.len());
         for ids in ids.chunks(CHAIN_BLOCKS_MAX) {
@@ -256,10 +275,11 @@ impl<H: Host> RankExchange<H> {
 
     /// The other nodes whose copies are the replicas of a block: `count` of them, durable ones and low ids first, and those
     /// that are being drained. A popular block has copies on hundreds of nodes, which need no uses from here.
-    fn replica_nodes(&self, replicas: &[NodeReplica], count: usize) -> impl Iterator<Item = NodeId> + use<H> {
+    fn replica_nodes(&self, replicas: &[NodeReplica], count: usize) -> Vec<NodeId> {
         let mut others: Vec<&NodeReplica> =
             replicas.iter().filter(|replica| replica.node != self.node.host.node_id()).collect();
         others.sort_by_key(|replica| (!replica.nvme, replica.node));
+
         let plan = self.node.plan();
         let mut nodes = Vec::new();
         let mut staying_count = 0;
@@ -271,7 +291,7 @@ impl<H: Host> RankExchange<H> {
                 staying_count += 1;
             }
         }
-        nodes.into_iter()
+        nodes
     }
 
     /// Sends awaited retentions to the other nodes on which their blocks have appeared.
@@ -282,9 +302,12 @@ impl<H: Host> RankExchange<H> {
         for (id, replicas) in ids.iter().zip(&replicas) {
             let Some(retention) = self.awaited.lock().find(id, Instant::now()) else { continue };
             let rank = BlockRank::new(retention, EvictionQueue::Protected, 0);
-            ranks.extend(self.replica_nodes(replicas, usize::MAX).map(|node| (node, *id, rank)));
+            for target in self.replica_nodes(replicas, usize::MAX) {
+                ranks.push(OutgoingRank { target, id: *id, rank });
+            }
         }
-        let sent: Vec<BlockId> = ranks.iter().map(|(_, id, _)| *id).collect();
+
+        let sent: Vec<BlockId> = ranks.iter().map(|rank| rank.id).collect();
         let failed = self.transfers.send_ranks(RankSource::Retention, ranks).await;
         let mut awaited = self.awaited.lock();
         for id in sent.iter().filter(|id| !failed.contains(id)) {

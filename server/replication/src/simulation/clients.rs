@@ -15,8 +15,15 @@ use tokio::time::Instant;
 use super::world::{LATENCY, PAYLOAD_BYTES, SimulatedPoolNode, World};
 use super::{RequestOutcome, SimulatedRequest};
 
-/// Time limit of a put.
+/// Time limit of a put, which waits for memory while the store evicts blocks. A put that fails is not repeated.
 const PUT_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// A block of a chain that a request puts.
+struct PlannedPut {
+    /// The index of the block in its chain.
+    depth: usize,
+    target: NodeId,
+}
 
 /// Runs all requests, and returns their outcomes in order. `started` receives the index of each when it starts.
 pub(super) async fn run_requests(world: &Arc<World>, started: watch::Sender<usize>) -> Vec<RequestOutcome> {
@@ -34,38 +41,45 @@ pub(super) async fn run_requests(world: &Arc<World>, started: watch::Sender<usiz
     outcomes.into_iter().map(|(_, outcome)| outcome).collect()
 }
 
+/// Reads the stored start of a chain, and puts the rest.
 async fn run_request(world: &World, request: &SimulatedRequest) -> RequestOutcome {
     let Some(home) = world.running(NodeId(request.home as u64 + 1)) else { return RequestOutcome::default() };
+    let home_id = home.host().id;
     let chain: Vec<BlockId> = request.blocks.iter().map(|number| block_id(*number)).collect();
     let locations = look_up(world, &home, &chain).await;
     let space_bytes = home.put_space_bytes();
-    let held_count = locations.iter().take_while(|nodes| !nodes.is_empty()).count();
+
+    let stored_count = locations.iter().take_while(|nodes| !nodes.is_empty()).count();
     let reads =
-        chain[..held_count].iter().zip(&locations).map(|(id, nodes)| read_block(world, &home, id, nodes));
+        chain[..stored_count].iter().zip(&locations).map(|(id, nodes)| read_block(world, &home, id, nodes));
+    // The hits end with the first read that fails.
     let sources: Vec<NodeId> = join_all(reads).await.into_iter().map_while(|source| source).collect();
+    let hit_count = sources.len();
     let mut outcome = RequestOutcome {
         requested_blocks: chain.len() as u64,
-        hit_blocks: sources.len() as u64,
-        orphan_blocks: locations[held_count..].iter().filter(|nodes| !nodes.is_empty()).count() as u64,
-        local_blocks: sources.iter().filter(|source| **source == home.host().id).count() as u64,
+        hit_blocks: hit_count as u64,
+        orphan_blocks: locations[stored_count..].iter().filter(|nodes| !nodes.is_empty()).count() as u64,
+        local_blocks: sources.iter().filter(|source| **source == home_id).count() as u64,
         ..RequestOutcome::default()
     };
-    let rest: Vec<usize> = (sources.len()..chain.len()).collect();
-    if rest.is_empty() {
+    if hit_count == chain.len() {
         return outcome;
     }
-    let was_missed = rest.iter().all(|depth| locations[*depth].is_empty());
-    let is_direct = was_missed && (rest.len() * PAYLOAD_BYTES) as u64 <= space_bytes;
-    let targets = if is_direct {
-        rest.iter().map(|depth| (*depth, home.host().id)).collect()
+
+    // A put needs no second lookup if the first one has missed all of its blocks, and the own node has space for them.
+    let was_missed = locations[hit_count..].iter().all(Vec::is_empty);
+    let put_bytes = ((chain.len() - hit_count) * PAYLOAD_BYTES) as u64;
+    let puts = if was_missed && put_bytes <= space_bytes {
+        (hit_count..chain.len()).map(|depth| PlannedPut { depth, target: home_id }).collect()
     } else {
-        plan_put(world, &home, &chain, rest).await
+        plan_puts(world, &home, &chain, hit_count).await
     };
     tokio::time::sleep(LATENCY).await;
-    for (depth, target) in targets {
-        if let Some(node) = put_block(world, target, &chain[depth], depth as u32).await {
-            outcome.put_blocks += 1;
-            outcome.overflow_blocks += u64::from(node != home.host().id);
+    for PlannedPut { depth, target } in puts {
+        let Some(node) = put_block(world, target, &chain[depth], depth as u32).await else { continue };
+        outcome.put_blocks += 1;
+        if node != home_id {
+            outcome.overflow_blocks += 1;
         }
     }
     outcome
@@ -89,6 +103,7 @@ async fn look_up(world: &World, home: &SimulatedPoolNode, chain: &[BlockId]) -> 
     locations
 }
 
+/// Returns the nodes of a block. The engine's own node comes first, and answers from its store instead of the directory.
 fn locate(world: &World, home: &SimulatedPoolNode, id: &BlockId) -> Vec<NodeId> {
     let mut nodes = world.listed(id);
     nodes.retain(|node| *node != home.host().id);
@@ -122,25 +137,31 @@ async fn read_block(
     None
 }
 
-/// Looks the rest of a chain up again, and returns the depth and the node of each block that is not stored.
-async fn plan_put(
+/// Looks a chain up again from `first_depth` on, and chooses a node for each block that is not stored.
+async fn plan_puts(
     world: &World,
     home: &SimulatedPoolNode,
     chain: &[BlockId],
-    rest: Vec<usize>,
-) -> Vec<(usize, NodeId)> {
-    let locations = look_up(world, home, &chain[rest[0]..]).await;
-    let new = rest.into_iter().zip(locations).filter(|(_, nodes)| nodes.is_empty());
-    let mut targets: Vec<(usize, NodeId)> = new.map(|(depth, _)| (depth, home.host().id)).collect();
-    let mut end = targets.len();
-    for part in home.overflow(NamespaceId::DEFAULT, targets.len() as u64, PAYLOAD_BYTES as u64) {
+    first_depth: usize,
+) -> Vec<PlannedPut> {
+    let locations = look_up(world, home, &chain[first_depth..]).await;
+    let mut puts = Vec::new();
+    for (offset, nodes) in locations.iter().enumerate() {
+        if nodes.is_empty() {
+            puts.push(PlannedPut { depth: first_depth + offset, target: home.host().id });
+        }
+    }
+
+    // Other nodes take their parts from the end of the chain.
+    let mut end = puts.len();
+    for part in home.overflow(NamespaceId::DEFAULT, puts.len() as u64, PAYLOAD_BYTES as u64) {
         let start = end.saturating_sub(part.bytes as usize / PAYLOAD_BYTES);
-        for (_, target) in &mut targets[start..end] {
-            *target = NodeId(part.node_id);
+        for put in &mut puts[start..end] {
+            put.target = NodeId(part.node_id);
         }
         end = start;
     }
-    targets
+    puts
 }
 
 /// Puts a block on a node, or on another one if that node takes none. Returns the node, unless it had the block before.
@@ -148,18 +169,21 @@ async fn put_block(world: &World, preferred: NodeId, id: &BlockId, depth: u32) -
     let node = writable_node(world, preferred)?;
     let deadline = (Instant::now() + PUT_TIMEOUT).into_std();
     let mut slot = node.store().reserve(PAYLOAD_BYTES, deadline).await.ok()?;
+    // The payload begins with the key, which readers check (INV-BYTES).
     slot.fill(0);
     slot[..id.key.0.len()].copy_from_slice(&id.key.0);
     let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth };
     node.incoming.record_client_put(id);
     let outcome = node.store().put(*id, slot, meta, AckLevel::Host, deadline).await.ok()?;
+
     let mut state = world.state();
     state.removed.remove(id);
     // The node announces a new block before it answers.
     state.directory.entry(*id).or_default().insert(node.host().id);
-    (!outcome.existed).then_some(node.host().id)
+    if outcome.existed { None } else { Some(node.host().id) }
 }
 
+/// Returns the first node that runs and is up, from the `preferred` one on in a circle.
 fn writable_node(world: &World, preferred: NodeId) -> Option<SimulatedPoolNode> {
     let state = world.state();
     let start = preferred.0 as usize - 1;
@@ -173,7 +197,7 @@ fn block_id(number: u32) -> BlockId {
     let mut key = [0; 32];
     let mut word = u64::from(number);
     for bytes in key.chunks_mut(8) {
-        word = (word ^ word >> 29).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        word = (word ^ (word >> 29)).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         bytes.copy_from_slice(&word.to_be_bytes());
     }
     BlockId { namespace: NamespaceId::DEFAULT, key: BlockKey(key) }

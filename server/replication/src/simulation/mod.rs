@@ -122,7 +122,8 @@ pub fn simulate(scenario: &Scenario) -> Result<SimulationReport, String> {
 
 fn simulate_with(scenario: &Scenario, disturbances: Disturbances) -> Result<SimulationReport, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-    runtime.map_err(|error| error.to_string())?.block_on(async {
+    let runtime = runtime.map_err(|error| error.to_string())?;
+    runtime.block_on(async {
         let world = World::new(scenario.clone(), disturbances);
         let report = run(&world).await;
         world.stop_all();
@@ -130,14 +131,20 @@ fn simulate_with(scenario: &Scenario, disturbances: Disturbances) -> Result<Simu
     })
 }
 
+/// Starts the nodes, runs the requests and the events, and checks the cluster at rest.
 async fn run(world: &Arc<World>) -> Result<SimulationReport, String> {
     for capacity_blocks in &world.scenario.capacity_blocks {
         world.add_node(*capacity_blocks);
     }
     world.await_first_reports().await;
+
     let (started, next_request) = tokio::sync::watch::channel(0);
     let (requests, ()) = tokio::join!(clients::run_requests(world, started), world.run_events(next_request));
     let report = SimulationReport { requests, ..world.count_transfers() };
+
     world::check_at_rest(world).await;
-    world.violation().map_or(Ok(report), Err)
+    match world.violation() {
+        Some(violation) => Err(violation),
+        None => Ok(report),
+    }
 }

@@ -10,11 +10,16 @@ use super::{ClusterEvent, Disturbances, Scenario, SimulatedRequest, SimulationRe
 
 /// The requests of a run write about four times the capacity of its nodes.
 const REQUEST_COUNT: usize = 400;
+/// The sizes that a node may have.
 const CAPACITY_BLOCKS: std::ops::Range<usize> = 48..128;
-/// Number of sessions in progress, and the length at which one ends.
+/// Number of sessions in progress.
 const SESSION_COUNT: usize = 24;
+/// Length of a chain at which its session ends.
 const SESSION_BLOCKS_MAX: usize = 24;
+/// The size that a block stands for.
 const BLOCK_BYTES: u64 = 16 << 20;
+/// Interval between requests. A run then lasts 40 seconds, in which repairs follow a failure.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Simulates the cluster of a seed.
 ///
@@ -33,7 +38,7 @@ pub fn simulate_seed(seed: u64) -> Result<SimulationReport, String> {
         transfer_bytes_per_second: if rng.random_bool(0.2) { 40 * BLOCK_BYTES } else { 0 },
         link_bytes_per_second: 12 << 30,
         concurrency: 8,
-        request_interval: Duration::from_millis(100),
+        request_interval: REQUEST_INTERVAL,
         requests: generate_requests(&mut rng, writer_count),
         events: if has_faults { generate_events(&mut rng, node_count) } else { Vec::new() },
         seed,
@@ -52,15 +57,15 @@ fn generate_requests(rng: &mut ChaCha8Rng, writer_count: usize) -> Vec<Simulated
     let mut next_block = 0;
     let mut requests = Vec::new();
     for _ in 0..REQUEST_COUNT {
-        let number = rng.random_range(0..SESSION_COUNT);
-        let blocks = &mut sessions[number];
+        let session = rng.random_range(0..SESSION_COUNT);
+        let blocks = &mut sessions[session];
         if blocks.len() >= SESSION_BLOCKS_MAX {
             blocks.clear();
         }
         let end_block = next_block + rng.random_range(1..=6);
         blocks.extend(next_block..end_block);
         next_block = end_block;
-        requests.push(SimulatedRequest { home: number % writer_count, blocks: blocks.clone() });
+        requests.push(SimulatedRequest { home: session % writer_count, blocks: blocks.clone() });
     }
     requests
 }
@@ -69,13 +74,15 @@ fn generate_requests(rng: &mut ChaCha8Rng, writer_count: usize) -> Vec<Simulated
 fn generate_events(rng: &mut ChaCha8Rng, node_count: usize) -> Vec<(usize, ClusterEvent)> {
     let leaving = rng.random_range(0..node_count);
     let staying = (leaving + 1) % node_count;
-    let last = [ClusterEvent::Kill(leaving), ClusterEvent::Drain(leaving), ClusterEvent::Restart(leaving)];
+    let ways_to_leave =
+        [ClusterEvent::Kill(leaving), ClusterEvent::Drain(leaving), ClusterEvent::Restart(leaving)];
     let possible = [
         ClusterEvent::Restart(rng.random_range(0..node_count)),
         ClusterEvent::AddNode { capacity_blocks: rng.random_range(CAPACITY_BLOCKS) },
-        *last.choose(rng).expect("the list is not empty"),
+        *ways_to_leave.choose(rng).expect("the list is not empty"),
         ClusterEvent::Restart(staying),
     ];
+
     let mut at_request = REQUEST_COUNT / 4;
     let mut events = Vec::new();
     for event in possible {

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_cluster::assignment::NodeReplica;
+use hearth_planted_bugs::planted_bug;
+use hearth_pool::REPORT_INTERVAL;
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::COPY_PAUSE_MS;
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, v1};
@@ -20,18 +22,27 @@ use tokio::time::Instant;
 
 pub(crate) use self::queue::TARGET_BLOCKS_MAX;
 use self::queue::TransferQueue;
+pub(crate) use self::ranks::OutgoingRank;
 use crate::CALL_BLOCKS_MAX;
 use crate::context::NodeContext;
 use crate::host::{CopyAck, Host, OutgoingCopy};
-use crate::planted_bugs::PlantedBug;
 
-/// Longest time for reading a block, and again for sending it.
+/// Longest time for reading a block, and again for sending it. It is long, because the read waits behind those of clients.
 const COPY_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for which nothing is sent to a node that has failed.
+/// Time for which nothing is sent to a node that has failed, so that the waiting transfers do not each run into a timeout.
 const FAILURE_PAUSE: Duration = Duration::from_millis(COPY_PAUSE_MS);
-/// Time for which such a node is no target of moves and overflowing puts.
+/// Time for which the reports name a node that has failed, which is then no target of moves and overflowing puts.
 const UNREACHABLE_PAUSE: Duration = Duration::from_secs(10);
-/// Longest wait for the directory to list copies.
+const _: () = assert!(
+    FAILURE_PAUSE.as_millis() <= UNREACHABLE_PAUSE.as_millis(),
+    "`unreachable_node_ids` removes the records on which the pause depends"
+);
+const _: () = assert!(
+    REPORT_INTERVAL.as_millis() < UNREACHABLE_PAUSE.as_millis(),
+    "the coordinator learns of a failure only from a report"
+);
+/// Longest wait for the directory to list copies. In a large cluster, a target delays its report of a block by up to a
+/// second.
 pub(crate) const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for the other nodes to apply the changes of the directory that this node has seen. A heartbeat of Raft brings them.
 pub(crate) const LISTING_GRACE: Duration = Duration::from_millis(100);
@@ -74,6 +85,13 @@ pub(crate) enum CopyOutcome {
     Unacknowledged,
 }
 
+/// A transfer with its result.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EndedTransfer {
+    pub(crate) transfer: Transfer,
+    pub(crate) outcome: CopyOutcome,
+}
+
 impl Transfer {
     /// Whether the replicas of the block in the directory include the copy.
     pub(crate) fn is_listed_in(&self, replicas: &[NodeReplica]) -> bool {
@@ -102,10 +120,12 @@ impl<H: Host> Transfers<H> {
         self.failed_at.lock().insert(node, Instant::now());
     }
 
+    /// Whether a node has failed so recently that nothing is sent to it.
     fn is_paused(&self, node: NodeId) -> bool {
         self.failed_at.lock().get(&node).is_some_and(|at| at.elapsed() < FAILURE_PAUSE)
     }
 
+    /// The nodes that have failed so recently that nothing is sent to them.
     pub(crate) fn paused_nodes(&self) -> Vec<NodeId> {
         let failed_at = self.failed_at.lock();
         failed_at.iter().filter(|(_, at)| at.elapsed() < FAILURE_PAUSE).map(|(node, _)| *node).collect()
@@ -131,24 +151,27 @@ impl<H: Host> Transfers<H> {
         if self.is_paused(target) {
             return CopyOutcome::Unacknowledged;
         }
-        let read = self.node.store.read_copy(&chosen.id, (Instant::now() + COPY_TIMEOUT).into_std()).await;
-        let BlockCopy { lease, mut block } = match read {
+
+        let read_deadline = Instant::now() + COPY_TIMEOUT;
+        let read = self.node.store.read_copy(&chosen.id, read_deadline.into_std()).await;
+        let BlockCopy { lease, block } = match read {
             Ok(Some(copy)) => copy,
             Ok(None) | Err(GetError::Closed) => return CopyOutcome::Unneeded,
             Err(_) => return CopyOutcome::Unacknowledged,
         };
+        // The source releases only an unchanged block, so the copy would be withdrawn.
         if purpose == CopyPurpose::Move && !chosen.is_unchanged_in(&block) {
             return CopyOutcome::Unneeded;
         }
-        if PlantedBug::RankNotSent.is_on() {
-            block.rank.idle_ms = 0;
-        }
+
+        planted_bug!(RankNotSent => let block = crate::planted_bugs::as_just_used(block));
         let copy = OutgoingCopy { target, purpose, ack, block, lease };
         let status = match self.node.host.send_copy(copy, Instant::now() + COPY_TIMEOUT).await {
             Ok(CopyAck { existed: false }) => return CopyOutcome::Stored,
             Ok(CopyAck { existed: true }) => return CopyOutcome::AlreadyThere,
             Err(status) => status,
         };
+
         tracing::debug!(node = %target, block = %chosen.id.key, ?purpose, ?status, "cannot copy a block");
         match status {
             BlockStatus::Outranked => CopyOutcome::Outranked,
@@ -163,22 +186,24 @@ impl<H: Host> Transfers<H> {
 
     /// Waits for the directory to list copies. Returns the replicas of each block at the end, which may lack the copy.
     pub(crate) async fn await_listing(&self, copies: &[Transfer]) -> Vec<Vec<NodeReplica>> {
-        let until = Instant::now() + LISTING_TIMEOUT;
+        let deadline = Instant::now() + LISTING_TIMEOUT;
         let mut pause = LISTING_INTERVAL;
         let mut replicas = vec![Vec::new(); copies.len()];
-        let mut unlisted: Vec<usize> = (0..copies.len()).collect();
-        while !unlisted.is_empty() && Instant::now() < until {
-            tokio::time::sleep_until(until.min(Instant::now() + pause)).await;
+        let mut unlisted_indexes: Vec<usize> = (0..copies.len()).collect();
+        while !unlisted_indexes.is_empty() && Instant::now() < deadline {
+            tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
             pause *= 2;
-            let ids: Vec<BlockId> = unlisted.iter().map(|at| copies[*at].block.id).collect();
-            let found = self.node.host.find_replicas(&ids).await.unwrap_or_default();
-            for (at, found) in unlisted.iter().zip(found) {
-                replicas[*at] = found;
+
+            let ids: Vec<BlockId> = unlisted_indexes.iter().map(|&index| copies[index].block.id).collect();
+            let listings = self.node.host.find_replicas(&ids).await.unwrap_or_default();
+            for (&index, listed) in unlisted_indexes.iter().zip(listings) {
+                replicas[index] = listed;
             }
+
             // A block that this node no longer has need not wait.
-            unlisted.retain(|at| {
-                !copies[*at].is_listed_in(&replicas[*at])
-                    && self.node.store.contains(&copies[*at].block.id).any()
+            unlisted_indexes.retain(|&index| {
+                let copy = &copies[index];
+                !copy.is_listed_in(&replicas[index]) && self.node.store.contains(&copy.block.id).any()
             });
         }
         replicas
@@ -190,18 +215,22 @@ impl<H: Host> Transfers<H> {
         let mut used = Vec::new();
         let mut retained = Vec::new();
         for copy in copies {
-            match self.node.store.ranked(&copy.block.id) {
-                Some(now) if copy.block.is_unchanged_in(&now) => {}
-                Some(now) => {
-                    used.push((copy.target, now.id, now.rank));
-                    if copy.block.is_retained_in(&now) {
-                        retained.push((copy.target, now.id, now.rank));
-                    }
+            let Some(current) = self.node.store.ranked(&copy.block.id) else {
+                if self.node.was_removed(&copy.block.id) {
+                    removed.push(*copy);
                 }
-                None if self.node.was_removed(&copy.block.id) => removed.push(*copy),
-                None => {}
+                continue;
+            };
+            if copy.block.is_unchanged_in(&current) {
+                continue;
+            }
+            let rank = OutgoingRank { target: copy.target, id: current.id, rank: current.rank };
+            used.push(rank);
+            if copy.block.is_retained_in(&current) {
+                retained.push(rank);
             }
         }
+
         tokio::join!(
             self.withdraw(&removed),
             self.send_ranks(v1::RankSource::Retention, retained),

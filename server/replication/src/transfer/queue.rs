@@ -13,7 +13,8 @@ use tokio::time::Instant;
 
 /// The rate unless the policy sets one. It lets a host that writes 5 GB/s send a replica and a move of every block.
 const BYTES_PER_SECOND_DEFAULT: u64 = 12 << 30;
-/// After an idle period, the bytes for this much time may be sent at once.
+/// After an idle period, the bytes for this much time may be sent at once. The limit keeps a node from saving up its
+/// rate for one long burst.
 const RATE_BURST: Duration = Duration::from_millis(125);
 /// Number of blocks in flight to one target, which one connection accepts without a wait.
 pub(crate) const TARGET_BLOCKS_MAX: usize = CONNECTION_BLOCKS_IN_FLIGHT_MAX / 2;
@@ -33,8 +34,11 @@ struct SharedQueue {
 
 struct QueueState {
     waiting: BTreeMap<WaiterKey, WaitingTransfer>,
+    /// Number of transfers that have ever entered the queue.
     arrived_count: u64,
+    /// Number of permits that were ever granted.
     granted_count: u64,
+    /// Limit of the bytes in flight.
     window_bytes: u64,
     in_flight: TransferLoad,
     by_target: BTreeMap<NodeId, TransferLoad>,
@@ -42,8 +46,12 @@ struct QueueState {
     limiter: RateLimiter,
 }
 
-/// The purpose of a transfer, and the number of its arrival.
-type WaiterKey = (CopyPurpose, u64);
+/// The place of a transfer in the queue. Fields are compared in their order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WaiterKey {
+    purpose: CopyPurpose,
+    arrival_number: u64,
+}
 
 struct WaitingTransfer {
     target: NodeId,
@@ -51,6 +59,7 @@ struct WaitingTransfer {
     permit: oneshot::Sender<TransferPermit>,
 }
 
+/// The transfers that are in flight.
 #[derive(Clone, Copy, Default)]
 struct TransferLoad {
     blocks: usize,
@@ -64,6 +73,7 @@ pub(super) struct TransferPermit {
     bytes: u64,
 }
 
+/// What the task of the queue does next.
 enum QueueStep {
     Grant(WaitingTransfer),
     WaitForRate(Duration),
@@ -105,7 +115,7 @@ impl TransferQueue {
         {
             let mut state = self.0.state.lock();
             state.arrived_count += 1;
-            let key = (purpose, state.arrived_count);
+            let key = WaiterKey { purpose, arrival_number: state.arrived_count };
             state.waiting.insert(key, WaitingTransfer { target, bytes, permit });
         }
         self.0.changed.notify_one();
@@ -114,7 +124,7 @@ impl TransferQueue {
 
     /// Number of the waiting transfers that have one of these purposes.
     pub(super) fn count_waiting(&self, purposes: &[CopyPurpose]) -> usize {
-        self.0.state.lock().waiting.keys().filter(|(purpose, _)| purposes.contains(purpose)).count()
+        self.0.state.lock().waiting.keys().filter(|key| purposes.contains(&key.purpose)).count()
     }
 
     /// Grants permits. Never returns.
@@ -136,13 +146,16 @@ impl TransferQueue {
 }
 
 impl QueueState {
+    /// Takes the next transfer out of the queue and counts it as in flight, if the window and the rate allow one.
     fn next_step(&mut self, now: Instant) -> QueueStep {
+        // The callers of cancelled transfers have dropped their receivers.
         self.waiting.retain(|_, waiting| !waiting.permit.is_closed());
         let Some(key) = self.next_key() else { return QueueStep::WaitForChange };
         let wait = self.limiter.wait(now.into_std());
         if !wait.is_zero() {
             return QueueStep::WaitForRate(wait);
         }
+
         let next = self.waiting.remove(&key).expect("the key was just found");
         self.granted_count += 1;
         self.limiter.consume(next.bytes, now.into_std());
@@ -158,13 +171,14 @@ impl QueueState {
         if is_full || self.in_flight.blocks >= TARGET_DIVISOR * TARGET_BLOCKS_MAX {
             return None;
         }
-        let mut possible = self.waiting.iter().filter(|(_, waiting)| self.has_space_for(waiting.target));
-        if self.granted_count % OLDEST_TURN == OLDEST_TURN - 1 {
-            return possible.map(|(key, _)| *key).min_by_key(|(_, number)| *number);
-        }
-        possible.next().map(|(key, _)| *key)
+
+        let with_space = self.waiting.iter().filter(|(_, waiting)| self.has_space_for(waiting.target));
+        let mut keys = with_space.map(|(key, _)| *key);
+        let is_turn_of_oldest = self.granted_count % OLDEST_TURN == OLDEST_TURN - 1;
+        if is_turn_of_oldest { keys.min_by_key(|key| key.arrival_number) } else { keys.next() }
     }
 
+    /// Whether a target uses less than its part of the window.
     fn has_space_for(&self, target: NodeId) -> bool {
         let Some(load) = self.by_target.get(&target) else { return true };
         load.blocks < TARGET_BLOCKS_MAX && load.bytes < self.window_bytes / TARGET_DIVISOR as u64

@@ -14,18 +14,27 @@ use crate::host::Host;
 /// Number of nodes that receive ranks at a time. The replicas of one node's blocks are spread over the whole cluster.
 const RECEIVERS_MAX: usize = 32;
 
+/// A rank for the copy of a block on another node.
+#[derive(Clone, Copy)]
+pub(crate) struct OutgoingRank {
+    pub(crate) target: NodeId,
+    pub(crate) id: BlockId,
+    pub(crate) rank: BlockRank,
+}
+
 impl<H: Host> Transfers<H> {
     /// Sends each rank to the copy of its block on a node. Returns the blocks for which a node has failed, or no longer has
     /// its copy.
     pub(crate) async fn send_ranks(
         &self,
         source: RankSource,
-        ranks: Vec<(NodeId, BlockId, BlockRank)>,
+        ranks: Vec<OutgoingRank>,
     ) -> FxHashSet<BlockId> {
         let mut by_node: BTreeMap<NodeId, Vec<(BlockId, BlockRank)>> = BTreeMap::new();
-        for (node, id, rank) in ranks {
-            by_node.entry(node).or_default().push((id, rank));
+        for OutgoingRank { target, id, rank } in ranks {
+            by_node.entry(target).or_default().push((id, rank));
         }
+
         let calls = stream::iter(by_node).map(|(node, updates)| self.send_ranks_to(node, source, updates));
         let mut calls = calls.buffer_unordered(RECEIVERS_MAX);
         let mut failed = FxHashSet::default();
@@ -35,6 +44,7 @@ impl<H: Host> Transfers<H> {
         failed
     }
 
+    /// Sends ranks to one node. Returns the blocks that the node does not store, or for which it has not answered.
     async fn send_ranks_to(
         &self,
         node: NodeId,
@@ -49,7 +59,12 @@ impl<H: Host> Transfers<H> {
                 break;
             }
             let Some(absent) = self.node.host.update_ranks(node, source, batch).await else { break };
-            failed.extend(absent.iter().filter_map(|at| batch.get(*at as usize)).map(|(id, _)| *id));
+            for position in absent {
+                // The position comes from another node, and may be invalid.
+                if let Some((id, _)) = batch.get(position as usize) {
+                    failed.push(*id);
+                }
+            }
             answered_count += batch.len();
         }
         failed.extend(updates[answered_count..].iter().map(|(id, _)| *id));

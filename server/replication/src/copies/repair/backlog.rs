@@ -15,7 +15,7 @@ pub(super) const BACKLOG_MAX: usize = 65_536;
 const NEW_BLOCK_DELAY: Duration = Duration::from_millis(200);
 /// Pause before the second attempt to copy a block. It doubles with each further one.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
-/// Longest pause between two attempts.
+/// Longest pause between two attempts. It can be long, because a change of the cluster ends all pauses.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// How a node has learned that a block may lack replicas.
@@ -29,13 +29,14 @@ pub(super) enum RepairCause {
     Search,
 }
 
-/// The greatest value is copied first.
+/// The order in which blocks are copied: the greatest value first. Fields are compared in their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RepairOrder {
     pub(super) is_pinned: bool,
     pub(super) priority: u32,
     /// Grows with the time of the last use.
     pub(super) last_use: i64,
+    /// The start of a chain comes first, because a block is useless without those before it.
     pub(super) depth: Reverse<u32>,
 }
 
@@ -63,7 +64,9 @@ pub(super) struct RepairBacklog {
     /// New blocks are younger than all others. They have their own queue, or repairs would wait as long as clients write.
     ready_new: BTreeMap<(RepairOrder, BlockId), RepairTask>,
     ready_repairs: BTreeMap<(RepairOrder, BlockId), RepairTask>,
+    /// The tasks whose delay has not passed, by its end.
     delayed: BTreeMap<(Instant, BlockId), RepairTask>,
+    /// The blocks that wait or are being copied.
     known: FxHashSet<BlockId>,
     /// The new blocks whose first attempt has not ended.
     new_blocks: BTreeSet<(Instant, BlockId)>,
@@ -85,6 +88,7 @@ impl RepairTask {
         Self { id, payload_len, cause, order, failed_attempts: 0, ready_at }
     }
 
+    /// Whether the task is the first attempt for a new block, which does not count as missing a replica yet.
     fn is_new(&self) -> bool {
         self.cause == RepairCause::NewBlock && self.failed_attempts == 0
     }
@@ -93,7 +97,8 @@ impl RepairTask {
 impl RepairBacklog {
     /// Adds a block unless it is known. A full backlog drops its least valuable block.
     pub(super) fn insert(&mut self, task: RepairTask, now: Instant) {
-        if !self.known.insert(task.id) {
+        let was_unknown = self.known.insert(task.id);
+        if !was_unknown {
             return;
         }
         if task.is_new() {
@@ -101,20 +106,28 @@ impl RepairBacklog {
         } else {
             self.missing.add(&task);
         }
+
         if task.ready_at > now {
             self.delayed.insert((task.ready_at, task.id), task);
         } else {
             self.make_ready(task);
         }
-        if self.ready_new.len() + self.ready_repairs.len() + self.delayed.len() > BACKLOG_MAX {
-            let is_mostly_new = self.ready_new.len() > self.ready_repairs.len();
-            let longer = if is_mostly_new { &mut self.ready_new } else { &mut self.ready_repairs };
-            let least = longer.pop_first().map(|(_, task)| task);
-            let dropped = least.or_else(|| self.delayed.pop_last().map(|(_, task)| task));
-            let dropped = dropped.expect("the backlog is not empty");
+        let waiting_count = self.ready_new.len() + self.ready_repairs.len() + self.delayed.len();
+        if waiting_count > BACKLOG_MAX {
+            let dropped = self.pop_least_valuable().expect("the backlog is not empty");
             self.finish(&dropped);
             self.omitted.add(&dropped);
         }
+    }
+
+    /// Takes the least valuable task of the longer queue. If no task is ready, it takes the one that would wait longest.
+    fn pop_least_valuable(&mut self) -> Option<RepairTask> {
+        let is_mostly_new = self.ready_new.len() > self.ready_repairs.len();
+        let longer_queue = if is_mostly_new { &mut self.ready_new } else { &mut self.ready_repairs };
+        if let Some((_, task)) = longer_queue.pop_first() {
+            return Some(task);
+        }
+        self.delayed.pop_last().map(|(_, task)| task)
     }
 
     /// Takes up to `count_max` of the most valuable blocks whose delay has passed. New blocks and repairs get half each.
@@ -125,9 +138,11 @@ impl RepairBacklog {
             let task = first.remove();
             self.make_ready(task);
         }
-        let new_count = self.ready_new.len().min(count_max / 2);
+
+        // Either kind may use the part of the batch that the other one leaves.
+        let reserved_for_new = self.ready_new.len().min(count_max / 2);
         let mut batch = Vec::new();
-        while batch.len() < count_max - new_count
+        while batch.len() < count_max - reserved_for_new
             && let Some((_, task)) = self.ready_repairs.pop_last()
         {
             batch.push(task);
@@ -152,7 +167,8 @@ impl RepairBacklog {
 
     /// Ends a task that was taken.
     pub(super) fn finish(&mut self, task: &RepairTask) {
-        self.known.remove(&task.id);
+        let was_known = self.known.remove(&task.id);
+        debug_assert!(was_known, "a task finishes once, or the totals would be wrong");
         if task.is_new() {
             self.new_blocks.remove(&(task.ready_at, task.id));
         } else {
@@ -166,10 +182,8 @@ impl RepairBacklog {
         self.finish(task);
         let delay = RETRY_DELAY_MIN.saturating_mul(2_u32.saturating_pow(task.failed_attempts));
         let ready_at = now + delay.min(RETRY_DELAY_MAX);
-        self.insert(
-            RepairTask { failed_attempts: task.failed_attempts.saturating_add(1), ready_at, ..*task },
-            now,
-        );
+        let failed_attempts = task.failed_attempts.saturating_add(1);
+        self.insert(RepairTask { failed_attempts, ready_at, ..*task }, now);
     }
 
     /// Ends the delays of failed attempts, because the cluster has changed.
@@ -201,6 +215,7 @@ impl RepairBacklog {
         self.omitted = MissingTotals::default();
     }
 
+    /// Whether blocks may lack replicas that only another search can find.
     pub(super) fn has_omitted(&self) -> bool {
         self.omitted.blocks > 0
     }
@@ -210,7 +225,7 @@ impl RepairBacklog {
         self.known.len()
     }
 
-    /// That number without the new blocks.
+    /// Number of blocks that wait or are being copied, without the new blocks.
     pub(super) fn repair_count(&self) -> usize {
         self.known.len() - self.new_blocks.len()
     }
@@ -225,9 +240,8 @@ impl RepairBacklog {
 
     /// For how long the oldest new block has been ready for its first attempt.
     pub(super) fn lag(&self, now: Instant) -> Duration {
-        self.new_blocks
-            .first()
-            .map_or(Duration::ZERO, |(ready_at, _)| now.saturating_duration_since(*ready_at))
+        let Some((ready_at, _)) = self.new_blocks.first() else { return Duration::ZERO };
+        now.saturating_duration_since(*ready_at)
     }
 }
 

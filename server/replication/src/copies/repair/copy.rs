@@ -10,7 +10,7 @@ use super::Repairs;
 use super::backlog::{RepairCause, RepairTask};
 use crate::context::ReplicationPlan;
 use crate::host::Host;
-use crate::transfer::{CopyOutcome, Transfer};
+use crate::transfer::{CopyOutcome, EndedTransfer, Transfer};
 
 /// Number of further nodes that one attempt tries if nodes refuse the block or fail.
 const SPARE_TARGETS: usize = 2;
@@ -30,14 +30,28 @@ struct RepairAttempt {
     ack: AckLevel,
     /// The nodes whose replicas count.
     settled: NodeList,
-    wanted: usize,
+    /// Number of settled nodes at which the attempt has succeeded.
+    wanted_count: usize,
+    /// The nodes that this attempt does not ask, or has asked already.
     avoided: Vec<NodeId>,
     /// Whether a node was full of more valuable blocks.
     is_outranked: bool,
     /// Whether a node could not be asked, or may take the block later.
     may_succeed_later: bool,
     /// The transfers after which the target has, or may have, the block.
-    sent: Vec<(Transfer, CopyOutcome)>,
+    sent: Vec<EndedTransfer>,
+}
+
+/// What an attempt has achieved for one block, before the directory has confirmed it.
+struct BlockRepair {
+    outcome: RepairOutcome,
+    /// The transfers after which the target has, or may have, the block.
+    sent: Vec<EndedTransfer>,
+}
+
+impl BlockRepair {
+    /// The result for a block that needs no replica from this node.
+    const UNNEEDED: Self = Self { outcome: RepairOutcome::Done, sent: Vec::new() };
 }
 
 impl<H: Host> Repairs<H> {
@@ -53,48 +67,52 @@ impl<H: Host> Repairs<H> {
         let plan = self.node.plan();
         let repairs =
             tasks.iter().zip(replicas).map(|(task, replicas)| self.repair_block(&plan, task, replicas));
+        let repairs = join_all(repairs).await;
+
         let mut outcomes = Vec::new();
         let mut sent = Vec::new();
-        let mut stored = Vec::new();
-        let mut positions = Vec::new();
-        for (position, (outcome, transfers)) in join_all(repairs).await.into_iter().enumerate() {
-            outcomes.push(outcome);
-            for (transfer, copy_outcome) in transfers {
+        let mut acknowledged = Vec::new();
+        // The index of the task of each acknowledged transfer.
+        let mut task_indexes = Vec::new();
+        for (task_index, repair) in repairs.into_iter().enumerate() {
+            outcomes.push(repair.outcome);
+            for EndedTransfer { transfer, outcome } in repair.sent {
                 sent.push(transfer);
-                if copy_outcome != CopyOutcome::Unacknowledged {
-                    stored.push(transfer);
-                    positions.push(position);
+                if outcome != CopyOutcome::Unacknowledged {
+                    acknowledged.push(transfer);
+                    task_indexes.push(task_index);
                 }
             }
         }
-        let listed = self.transfers.await_listing(&stored).await;
-        for ((transfer, replicas), position) in stored.iter().zip(&listed).zip(positions) {
-            if !transfer.is_listed_in(replicas) && self.node.store.contains(&transfer.block.id).any() {
-                outcomes[position] = RepairOutcome::Retry;
+
+        let listed = self.transfers.await_listing(&acknowledged).await;
+        for (index, transfer) in acknowledged.iter().enumerate() {
+            if !transfer.is_listed_in(&listed[index]) && self.node.store.contains(&transfer.block.id).any() {
+                outcomes[task_indexes[index]] = RepairOutcome::Retry;
             }
         }
         self.transfers.correct_copies(&sent).await;
         outcomes
     }
 
+    /// Makes one attempt to create the replicas that a block lacks beside its `replicas` in the directory.
     async fn repair_block(
         &self,
         plan: &ReplicationPlan,
         task: &RepairTask,
         mut replicas: Vec<NodeReplica>,
-    ) -> (RepairOutcome, Vec<(Transfer, CopyOutcome)>) {
-        let own = self.node.host.node_id();
-        let Some(block) = self.node.store.ranked(&task.id) else { return (RepairOutcome::Done, Vec::new()) };
+    ) -> BlockRepair {
+        let own_id = self.node.host.node_id();
+        let Some(block) = self.node.store.ranked(&task.id) else { return BlockRepair::UNNEEDED };
         // The store is more recent than the directory.
         let here = self.node.store.contains(&task.id);
-        replicas.retain(|replica| replica.node != own);
-        replicas.push(NodeReplica { node: own, host: here.host, nvme: here.nvme });
-        let Some(shortage) = plan.find_shortage(&task.id, &replicas) else {
-            return (RepairOutcome::Done, Vec::new());
-        };
-        if task.cause == RepairCause::Search && shortage.responsible != own {
-            return (RepairOutcome::Done, Vec::new());
+        replicas.retain(|replica| replica.node != own_id);
+        replicas.push(NodeReplica { node: own_id, host: here.host, nvme: here.nvme });
+        let Some(shortage) = plan.find_shortage(&task.id, &replicas) else { return BlockRepair::UNNEEDED };
+        if task.cause == RepairCause::Search && shortage.responsible != own_id {
+            return BlockRepair::UNNEEDED;
         }
+
         let mut attempt = self.begin_attempt(plan, &block, &shortage);
         if self.is_outranked_everywhere(plan, &block) {
             attempt.is_outranked = true;
@@ -107,17 +125,21 @@ impl<H: Host> Repairs<H> {
         } else {
             self.send_replicas(plan, &block, &mut attempt).await;
         }
-        (self.conclude_attempt(&block, &attempt), attempt.sent)
+        let outcome = self.conclude_attempt(&block, &attempt);
+        BlockRepair { outcome, sent: attempt.sent }
     }
 
+    /// Determines the purpose and the tier of the copies, and the nodes that are not worth asking.
     fn begin_attempt(
         &self,
         plan: &ReplicationPlan,
         block: &RankedBlock,
         shortage: &ReplicaShortage,
     ) -> RepairAttempt {
+        // Without a settled replica, the block depends on a draining node.
         let purpose = if shortage.settled.is_empty() { CopyPurpose::Drain } else { CopyPurpose::Replica };
         let is_durable = shortage.durable && plan.assignment.has_durable();
+
         let mut avoided = self.transfers.paused_nodes();
         if purpose == CopyPurpose::Replica && !block.is_pinned {
             // These nodes would refuse the copy after its transfer.
@@ -128,11 +150,12 @@ impl<H: Host> Repairs<H> {
         }
         let may_succeed_later = avoided.iter().any(|node| plan.assignment.keeps_blocks(*node));
         avoided.push(self.node.host.node_id());
+
         RepairAttempt {
             purpose,
             ack: if is_durable { AckLevel::Durable } else { AckLevel::Host },
             settled: shortage.settled.clone(),
-            wanted: shortage.settled.len() + shortage.missing,
+            wanted_count: shortage.settled.len() + shortage.missing,
             avoided,
             is_outranked: false,
             may_succeed_later,
@@ -142,18 +165,21 @@ impl<H: Host> Repairs<H> {
 
     /// Whether the reports show that every node would refuse a block, which saves its transfer.
     fn is_outranked_everywhere(&self, plan: &ReplicationPlan, block: &RankedBlock) -> bool {
-        !block.is_pinned
-            && self.node.with_member(|member, _, _| {
-                // The targets include the best node, unless one has not reported yet.
-                let are_complete = member.targets().len() >= plan.peer_count.clamp(1, TARGETS_MAX);
-                are_complete && !member.targets().iter().any(|target| would_accept(target, &block.rank))
-            })
+        if block.is_pinned {
+            return false;
+        }
+        self.node.with_member(|member, _, _| {
+            // The targets include the best node, unless one has not reported yet.
+            let are_complete = member.targets().len() >= plan.peer_count.clamp(1, TARGETS_MAX);
+            are_complete && !member.targets().iter().any(|target| would_accept(target, &block.rank))
+        })
     }
 
+    /// Sends a block to one node after another, until it has its replicas or the spare targets are used up.
     async fn send_replicas(&self, plan: &ReplicationPlan, block: &RankedBlock, attempt: &mut RepairAttempt) {
-        let tries = attempt.wanted - attempt.settled.len() + SPARE_TARGETS;
-        for _ in 0..tries {
-            if attempt.settled.len() == attempt.wanted || !self.node.store.contains(&block.id).any() {
+        let missing_count = attempt.wanted_count - attempt.settled.len();
+        for _ in 0..missing_count + SPARE_TARGETS {
+            if self.needs_no_more_replicas(block, attempt) {
                 return;
             }
             let Some(target) = self.choose_replica_node(plan, block, attempt) else { return };
@@ -161,6 +187,12 @@ impl<H: Host> Repairs<H> {
         }
     }
 
+    /// Whether a block has all its replicas, or has left this node meanwhile.
+    fn needs_no_more_replicas(&self, block: &RankedBlock, attempt: &RepairAttempt) -> bool {
+        attempt.settled.len() == attempt.wanted_count || !self.node.store.contains(&block.id).any()
+    }
+
+    /// Sends a block to one node, and records the result in the `attempt` and in the counters.
     async fn send_replica(&self, block: &RankedBlock, target: NodeId, attempt: &mut RepairAttempt) {
         let transfer = Transfer { block: *block, target, purpose: attempt.purpose, ack: attempt.ack };
         let outcome = self.transfers.copy_block(&transfer).await;
@@ -170,7 +202,7 @@ impl<H: Host> Repairs<H> {
                 self.node.counters.copied_blocks.add(1);
                 self.node.counters.copied_bytes.add(block.payload_len.into());
                 attempt.settled.push(target);
-                attempt.sent.push((transfer, outcome));
+                attempt.sent.push(EndedTransfer { transfer, outcome });
             }
             CopyOutcome::Unneeded => {}
             CopyOutcome::Outranked => attempt.is_outranked = true,
@@ -181,13 +213,13 @@ impl<H: Host> Repairs<H> {
             CopyOutcome::Unacknowledged => {
                 self.node.counters.copy_failures.add(1);
                 attempt.may_succeed_later = true;
-                attempt.sent.push((transfer, outcome));
+                attempt.sent.push(EndedTransfer { transfer, outcome });
             }
         }
     }
 
-    /// Returns the node of the assignment. That knows nothing of ranks, so after a refusal a node with less valuable blocks
-    /// is preferred, unless the block would then be in fewer zones.
+    /// Returns the node for the next replica, usually that of the assignment. The assignment knows nothing of ranks, so
+    /// after a refusal a node with less valuable blocks is preferred, unless the block would then be in fewer zones.
     fn choose_replica_node(
         &self,
         plan: &ReplicationPlan,
@@ -201,10 +233,12 @@ impl<H: Host> Repairs<H> {
         if !attempt.is_outranked {
             return Some(assigned);
         }
+
         let mut candidates = self.find_takers(block, attempt.ack);
         candidates.extend(plan.assignment.emptiest());
         candidates.push(assigned);
         candidates.retain(|node| !attempt.avoided.contains(node) && !attempt.settled.contains(node));
+        // The first candidate in a further zone, or else the first one.
         candidates.into_iter().min_by_key(|node| plan.assignment.shares_zone(*node, &attempt.settled))
     }
 
@@ -218,19 +252,23 @@ impl<H: Host> Repairs<H> {
         })
     }
 
+    /// Decides whether a block needs another attempt. A draining node evicts a block that no other node values enough.
     fn conclude_attempt(&self, block: &RankedBlock, attempt: &RepairAttempt) -> RepairOutcome {
-        if attempt.settled.len() == attempt.wanted || !self.node.store.contains(&block.id).any() {
+        if self.needs_no_more_replicas(block, attempt) {
             return RepairOutcome::Done;
         }
         // Until the store has its pins, a pinned block looks like any other.
         if !attempt.is_outranked || attempt.may_succeed_later || !self.node.has_pins() {
             return RepairOutcome::Retry;
         }
-        // One cache of the remaining nodes would evict the block. If it was used meanwhile, its rank may suffice now.
+
+        // The other nodes are full of more valuable blocks, so one cache of the remaining nodes would evict this one.
         let must_leave = attempt.settled.is_empty() && self.node.plan().is_draining;
-        if must_leave && !self.node.store.evict(block) {
-            return RepairOutcome::Retry;
+        if !must_leave {
+            return RepairOutcome::Done;
         }
-        RepairOutcome::Done
+        // The store keeps a block that was used meanwhile, whose rank may suffice now.
+        let is_evicted = self.node.store.evict(block);
+        if is_evicted { RepairOutcome::Done } else { RepairOutcome::Retry }
     }
 }

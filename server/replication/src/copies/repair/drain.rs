@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::Repairs;
 use crate::host::Host;
-use crate::transfer::LISTING_GRACE;
+use crate::transfer::{LISTING_GRACE, OutgoingRank};
 
 /// Time for all nodes to learn of a drain. Until then, one of them may release its own copy because this node has one.
 const DRAIN_NOTICE: Duration = Duration::from_secs(5);
@@ -35,7 +35,8 @@ impl<H: Host> Repairs<H> {
             return;
         }
         let Some(listed) = self.node.host.find_replicas(ids).await else { return };
-        let own = self.node.host.node_id();
+
+        let own_id = self.node.host.node_id();
         let mut drained = Vec::new();
         let mut ranks = Vec::new();
         for (id, replicas) in ids.iter().zip(&listed) {
@@ -44,13 +45,15 @@ impl<H: Host> Repairs<H> {
                 continue;
             }
             drained.push((block, replicas));
-            for replica in replicas.iter().filter(|replica| replica.node != own) {
-                ranks.push((replica.node, block.id, block.rank));
+            for replica in replicas.iter().filter(|replica| replica.node != own_id) {
+                ranks.push(OutgoingRank { target: replica.node, id: block.id, rank: block.rank });
             }
         }
         if drained.is_empty() {
             return;
         }
+
+        // Lookups on other nodes must find the other replicas before the copy here disappears.
         tokio::time::sleep(LISTING_GRACE).await;
         // The other copies may not know of the last use here. The answers also confirm that these copies still exist.
         let unconfirmed = self.transfers.send_ranks(RankSource::Copy, ranks).await;
@@ -64,6 +67,7 @@ impl<H: Host> Repairs<H> {
         }
     }
 
+    /// Whether this node has been draining for so long that all nodes know of it.
     fn is_drain_known(&self) -> bool {
         self.draining_since.lock().is_some_and(|since| since.elapsed() >= DRAIN_NOTICE)
     }

@@ -33,12 +33,14 @@ use crate::context::{NodeContext, ReplicationPlan};
 use crate::host::Host;
 use crate::transfer::{TARGET_BLOCKS_MAX, Transfers};
 
-/// Interval at which the state of the cluster is checked.
+/// Interval at which the state of the cluster is checked, because the [`Host`] does not announce changes.
 const TICK: Duration = Duration::from_millis(100);
 /// Number of batches in progress. Most of them wait for the directory, for up to a second in a large cluster.
 const BATCHES_MAX: usize = 32;
-/// Largest age of the information about free space on other nodes.
+/// Age at which the plan is replaced while blocks wait, because its information about free space becomes outdated.
 const PLAN_AGE_MAX: Duration = Duration::from_secs(1);
+const _: () =
+    assert!(TICK.as_millis() < PLAN_AGE_MAX.as_millis(), "the age of the plan is checked at each tick");
 /// Plans that idle nodes together create per second. A plan lists every node, so large clusters keep theirs for longer.
 const IDLE_PLANS_PER_SECOND: u32 = 10;
 /// Uses within this many milliseconds count as simultaneous, so that the blocks of a request are copied in their order.
@@ -51,6 +53,7 @@ pub(crate) struct Repairs<H> {
     backlog: Mutex<RepairBacklog>,
     stabilization: Mutex<StabilizationPeriod>,
     draining_since: Mutex<Option<Instant>>,
+    /// Wakes the task that takes batches from the backlog.
     has_work: Notify,
     /// Restarts the searches.
     cluster_changed: Notify,
@@ -84,6 +87,7 @@ impl<H: Host> Repairs<H> {
             self.node.set_plan(ReplicationPlan::new(&self.node.host, policy));
             self.restart_repairs();
         }
+
         let last_tier = if self.node.store.has_nvme() { Tier::Nvme } else { Tier::Host };
         for delta in added.iter().filter(|delta| delta.tier == last_tier) {
             if !self.node.plan().needs_other_replicas(delta.id.namespace) {
@@ -100,10 +104,16 @@ impl<H: Host> Repairs<H> {
     /// Queues a block that an engine has used, if it has too few `replicas` in the directory. One of them may have been
     /// evicted while the block was old.
     pub(crate) fn replicate_used_block(&self, block: &RankedBlock, replicas: &[NodeReplica]) {
-        let is_listed = replicas.iter().any(|replica| replica.node == self.node.host.node_id());
+        let is_listed_here = replicas.iter().any(|replica| replica.node == self.node.host.node_id());
+        if !is_listed_here {
+            return;
+        }
         // The sender of a recent copy may still be making the others.
-        let is_settled = is_listed && self.node.arrivals.lock().purpose_of(&block.id).is_none();
-        if is_settled && self.is_stable() && self.node.plan().find_shortage(&block.id, replicas).is_some() {
+        let has_just_arrived = self.node.arrivals.lock().purpose_of(&block.id).is_some();
+        if has_just_arrived || !self.is_stable() {
+            return;
+        }
+        if self.node.plan().find_shortage(&block.id, replicas).is_some() {
             self.queue_repair(block, RepairCause::Use);
         }
     }
@@ -117,9 +127,12 @@ impl<H: Host> Repairs<H> {
         self.stabilization.lock().has_elapsed(Instant::now())
     }
 
+    /// Adds a block to the backlog, at the place that its rank determines.
     fn queue_repair(&self, block: &RankedBlock, cause: RepairCause) {
         let now = Instant::now();
-        let used_ms = (now - self.node.started_at).as_millis() as i64 - block.rank.idle_ms as i64;
+        // The last use is negative if it was before the start of the node.
+        let now_ms = (now - self.node.started_at).as_millis() as i64;
+        let used_ms = now_ms - block.rank.idle_ms as i64;
         let order = RepairOrder {
             is_pinned: block.is_pinned,
             priority: block.rank.priority,
@@ -141,12 +154,16 @@ impl<H: Host> Repairs<H> {
         loop {
             ticks.tick().await;
             let revision = self.node.host.nodes_revision();
-            let have_nodes_changed = known_revision != Some(revision)
-                && self.stabilization.lock().observe(&self.node.host.nodes(), Instant::now());
-            known_revision = Some(revision);
+            let mut have_nodes_changed = false;
+            if known_revision != Some(revision) {
+                have_nodes_changed =
+                    self.stabilization.lock().observe(&self.node.host.nodes(), Instant::now());
+                known_revision = Some(revision);
+            }
             let is_registered = self.node.host.is_registered();
             let policy = self.node.host.policy();
             self.transfers.set_rate(policy.cluster.transfer_bytes_per_second);
+
             let has_changed =
                 have_nodes_changed || is_registered != was_registered || policy != self.node.plan().policy;
             was_registered = is_registered;
@@ -157,12 +174,15 @@ impl<H: Host> Repairs<H> {
             if has_changed {
                 self.restart_repairs();
             }
+
             self.observe_drain();
             self.update_gauges();
+            // Otherwise only the next put would start the writes that the budget allows by now.
             self.node.store.write_deferred();
         }
     }
 
+    /// Whether the plan needs new figures of free space. An idle node keeps its plan for longer.
     fn is_plan_old(&self, planned_at: Instant) -> bool {
         let age = planned_at.elapsed();
         if age < PLAN_AGE_MAX || !self.node.plan().is_active {
@@ -171,6 +191,7 @@ impl<H: Host> Repairs<H> {
         self.backlog.lock().len() > 0 || age >= self.node.host.paced_interval(IDLE_PLANS_PER_SECOND)
     }
 
+    /// Reacts to a new plan: retries the failed copies at once, or drops all work if the plan has none, and searches again.
     fn restart_repairs(&self) {
         if self.node.plan().is_active {
             self.backlog.lock().retry_now();
@@ -201,7 +222,10 @@ impl<H: Host> Repairs<H> {
                 }
                 batches.push(self.run_batch(tasks));
             }
-            let ready_at = self.backlog.lock().next_ready_at().filter(|_| batches.len() < BATCHES_MAX);
+
+            // The end of a delay matters only while a further batch may start.
+            let ready_at =
+                if batches.len() < BATCHES_MAX { self.backlog.lock().next_ready_at() } else { None };
             tokio::select! {
                 biased;
                 Some(()) = batches.next() => {}
@@ -211,11 +235,13 @@ impl<H: Host> Repairs<H> {
         }
     }
 
+    /// Makes one attempt for each task, and ends the task or schedules its next attempt.
     async fn run_batch(&self, tasks: Vec<RepairTask>) {
         let outcomes = self.repair_batch(&tasks).await;
         assert_eq!(outcomes.len(), tasks.len(), "each task has an outcome");
         let ids: Vec<BlockId> = tasks.iter().map(|task| task.id).collect();
         self.release_drained(&ids).await;
+
         let is_active = self.node.plan().is_active;
         let mut backlog = self.backlog.lock();
         for (task, outcome) in tasks.iter().zip(outcomes) {

@@ -20,9 +20,10 @@ const BATCHES_PER_SECOND: u32 = 5_000;
 /// Number of searches after a change. Blocks that nodes reported just before the change may be missing in the directory at
 /// the first one.
 const SEARCHES_MIN: u32 = 4;
-/// Pause between two of those searches. It doubles while they find no fewer missing replicas.
+/// Pause between two searches after a change, in which the directory receives further reports. It doubles while the
+/// searches find no fewer missing replicas.
 const SEARCH_PAUSE_MIN: Duration = Duration::from_secs(2);
-/// Longest such pause.
+/// Longest pause between two searches after a change. It limits the load from searches that make no progress.
 const SEARCH_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Interval of periodic searches. They find replicas that were lost without a change of the nodes, for example by disk
 /// errors.
@@ -38,6 +39,7 @@ enum SearchScope {
 }
 
 impl<H: Host> Repairs<H> {
+    /// Searches after each change of the cluster, and periodically. Never returns.
     pub(super) async fn run_searches(self: &Arc<Self>) {
         loop {
             // A change ends the search in progress, whose results would be outdated.
@@ -49,22 +51,27 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Searches until no work is unknown, and then waits until another search is due.
+    /// Searches until the backlog has all missing replicas, and then waits until another search is due. A draining node
+    /// searches until its drain ends.
     async fn search_and_rest(self: &Arc<Self>) {
         let mut pause = SEARCH_PAUSE_MIN;
-        let mut found_before = u64::MAX;
-        for number in 1.. {
+        let mut previous_missing_count = u64::MAX;
+        for search_count in 1.. {
             let scope = self.await_search().await;
-            let found = self.search(scope).await;
+            let missing_count = self.search(scope).await;
             self.node.counters.searches.add(1);
-            pause = if found < found_before { SEARCH_PAUSE_MIN } else { (pause * 2).min(SEARCH_PAUSE_MAX) };
-            found_before = found;
+
             let has_omitted = self.backlog.lock().has_omitted();
-            if number >= SEARCHES_MIN && !has_omitted && !self.node.plan().is_draining {
+            if search_count >= SEARCHES_MIN && !has_omitted && !self.node.plan().is_draining {
                 break;
             }
+
+            let has_progressed = missing_count < previous_missing_count;
+            previous_missing_count = missing_count;
+            pause = if has_progressed { SEARCH_PAUSE_MIN } else { (pause * 2).min(SEARCH_PAUSE_MAX) };
             tokio::time::sleep(pause).await;
         }
+
         let due_at = Instant::now() + SEARCH_INTERVAL;
         while Instant::now() < due_at && !self.backlog.lock().has_omitted() {
             tokio::time::sleep(SEARCH_PAUSE_MIN).await;
@@ -92,7 +99,7 @@ impl<H: Host> Repairs<H> {
     /// Checks every block of this node once. Returns how many lack replicas.
     async fn search(self: &Arc<Self>, scope: SearchScope) -> u64 {
         self.backlog.lock().begin_search();
-        let mut found = 0;
+        let mut missing_count = 0;
         let mut next_shard = 0;
         while next_shard < Store::SHARDS {
             let store = self.node.store.clone();
@@ -102,24 +109,26 @@ impl<H: Host> Repairs<H> {
                 if !self.node.plan().is_draining {
                     tokio::time::sleep(self.node.host.paced_interval(BATCHES_PER_SECOND)).await;
                 }
-                found += self.search_batch(batch, scope).await;
+                missing_count += self.search_batch(batch, scope).await;
             }
         }
-        found
+        missing_count
     }
 
+    /// Queues those of some blocks whose missing replicas this node has to create, and returns their number.
     async fn search_batch(&self, ids: &[BlockId], scope: SearchScope) -> u64 {
         let Some(replicas) = self.node.host.find_replicas(ids).await else {
             self.backlog.lock().record_unknown_omission();
             return 0;
         };
-        let own = self.node.host.node_id();
+
+        let own_id = self.node.host.node_id();
         let plan = self.node.plan();
-        let mut found = 0;
+        let mut missing_count = 0;
         let mut replicated = Vec::new();
         for (id, replicas) in ids.iter().zip(&replicas) {
             // New blocks may be missing in the directory. They reach the backlog when they are stored.
-            if replicas.iter().all(|replica| replica.node != own) {
+            if replicas.iter().all(|replica| replica.node != own_id) {
                 continue;
             }
             let Some(shortage) = plan.find_shortage(id, replicas) else {
@@ -128,17 +137,18 @@ impl<H: Host> Repairs<H> {
             };
             let is_in_scope = scope == SearchScope::All || shortage.settled.is_empty();
             if is_in_scope
-                && shortage.responsible == own
+                && shortage.responsible == own_id
                 && let Some(block) = self.node.store.ranked(id)
             {
                 self.queue_repair(&block, RepairCause::Search);
-                found += 1;
+                missing_count += 1;
             }
         }
+
         self.release_drained(&replicated).await;
         // A directory node answers without waiting, and must not keep its thread for the whole search.
         tokio::task::yield_now().await;
-        found
+        missing_count
     }
 }
 

@@ -15,13 +15,19 @@ const REPAIR_GRACES_MAX: u32 = 6;
 #[derive(Debug)]
 pub(super) struct StabilizationPeriod {
     grace: Duration,
-    known: Option<Vec<NodeVersion>>,
+    known_nodes: Option<Vec<NodeVersion>>,
     changes: Option<ChangeTimes>,
 }
 
-/// A node's id, state and incarnation.
-type NodeVersion = (u64, i32, u64);
+/// The properties of a node whose change restarts the period.
+#[derive(Debug, PartialEq, Eq)]
+struct NodeVersion {
+    node_id: u64,
+    state: i32,
+    incarnation: u64,
+}
 
+/// The times of the changes since the last repair began.
 #[derive(Clone, Copy, Debug)]
 struct ChangeTimes {
     first: Instant,
@@ -30,17 +36,23 @@ struct ChangeTimes {
 
 impl StabilizationPeriod {
     pub(super) fn new(grace: Duration) -> Self {
-        Self { grace, known: None, changes: None }
+        Self { grace, known_nodes: None, changes: None }
     }
 
     /// Updates the list of nodes. Returns whether it changed; the first call counts as a change.
     pub(super) fn observe(&mut self, nodes: &[v1::Node], now: Instant) -> bool {
-        let nodes: Vec<NodeVersion> =
-            nodes.iter().map(|node| (node.node_id, node.state, node.incarnation)).collect();
-        if self.known.as_ref() == Some(&nodes) {
+        let nodes: Vec<NodeVersion> = nodes
+            .iter()
+            .map(|node| NodeVersion {
+                node_id: node.node_id,
+                state: node.state,
+                incarnation: node.incarnation,
+            })
+            .collect();
+        if self.known_nodes.as_ref() == Some(&nodes) {
             return false;
         }
-        self.known = Some(nodes);
+        self.known_nodes = Some(nodes);
         let first = self.changes.map_or(now, |changes| changes.first);
         self.changes = Some(ChangeTimes { first, last: now });
         true
@@ -48,10 +60,9 @@ impl StabilizationPeriod {
 
     /// Whether missing replicas can be considered lost.
     pub(super) fn has_elapsed(&self, now: Instant) -> bool {
-        self.changes.is_none_or(|ChangeTimes { first, last }| {
-            now.saturating_duration_since(last) >= self.grace
-                || now.saturating_duration_since(first) >= self.grace * REPAIR_GRACES_MAX
-        })
+        let Some(changes) = self.changes else { return true };
+        let is_stable = now.saturating_duration_since(changes.last) >= self.grace;
+        is_stable || now.saturating_duration_since(changes.first) >= self.grace * REPAIR_GRACES_MAX
     }
 
     /// Ends the postponement because a repair starts. Later changes start a new period.

@@ -16,12 +16,14 @@ use super::{LATENCY, SimulatedPoolNode, World};
 use crate::copies::incoming::IncomingCopy;
 use crate::host::{CopyAck, Host, OutgoingCopy};
 
-/// Time after which a call without an answer fails.
+/// Time after which a call without an answer fails, as in `hearthd`.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for reading a block from a busy disk, and for writing it durably.
+/// Time for reading a block from a busy disk. The stores have no disks, so each transfer waits instead.
 const DISK_READ_TIME: Duration = Duration::from_millis(10);
+/// Time for writing a block durably, by which the acknowledgement of a copy follows its arrival.
 const DISK_WRITE_TIME: Duration = Duration::from_millis(25);
 
+/// The [`Host`] of one simulated node.
 pub(in crate::simulation) struct SimulatedHost {
     pub(super) world: Arc<World>,
     pub(in crate::simulation) id: NodeId,
@@ -55,6 +57,7 @@ impl SimulatedHost {
             ack: *ack,
         };
         target.incoming.admit(&incoming)?;
+
         let mut slot =
             target.store().reserve(lease.len(), deadline.into_std()).await.map_err(|_| BlockStatus::Full)?;
         slot.copy_from_slice(lease);
@@ -104,7 +107,7 @@ impl Host for SimulatedHost {
         let state = self.world.state();
         let mut candidates = Vec::new();
         for node in &state.nodes {
-            if matches!(node.record.state(), NodeState::Up | NodeState::Draining) {
+            if node.serves_blocks() {
                 let tier = node.store.last_tier();
                 candidates.push(CandidateNode {
                     node: NodeId(node.record.node_id),
@@ -135,6 +138,7 @@ impl Host for SimulatedHost {
     }
 
     async fn find_replicas(&self, ids: &[BlockId]) -> Option<Vec<Vec<NodeReplica>>> {
+        // The lookup takes the time of a message, and can be lost.
         self.deliver(self.id).await?;
         let mut replicas = Vec::new();
         for id in ids {
@@ -145,7 +149,9 @@ impl Host for SimulatedHost {
     }
 
     async fn report_space(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
-        let answer = self.deliver(self.coordinator()?).await?.reports.coordinate(report);
+        let coordinator = self.coordinator()?;
+        let answer = self.deliver(coordinator).await?.reports.coordinate(report);
+        // The answer takes time too, and can be lost.
         self.deliver(self.id).await?;
         Some(answer)
     }
@@ -153,10 +159,12 @@ impl Host for SimulatedHost {
     async fn send_copy(&self, copy: OutgoingCopy, deadline: Instant) -> Result<CopyAck, BlockStatus> {
         tokio::time::sleep(DISK_READ_TIME).await;
         self.world.send_block_from(self.id).await;
+        // A client may remove the block while its copy is in flight.
         let is_removed = self.world.state().rng.random_bool(self.world.disturbances.removal);
         if is_removed {
             self.world.remove_block(&copy.block.id).await;
         }
+
         let target = self.deliver(copy.target).await.ok_or(BlockStatus::Disconnected)?;
         let ack = Self::receive_copy(&target, &copy, deadline).await?;
         if copy.purpose == CopyPurpose::Move && !ack.existed {
@@ -175,6 +183,7 @@ impl Host for SimulatedHost {
         updates: &[(BlockId, v1::BlockRank)],
     ) -> Option<Vec<u32>> {
         let absent = self.deliver(target).await?.ranks.update_ranks(source, updates);
+        // The answer takes time too, and can be lost.
         self.deliver(self.id).await?;
         Some(absent)
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_pool::REPORT_INTERVAL;
-use hearth_proto::limits::{RECORD_FOOTER_BYTES, SECTOR_BYTES};
+use hearth_proto::limits::{NODE_DOWN_AFTER_MS, RECORD_FOOTER_BYTES, SECTOR_BYTES};
 use hearth_proto::v1::NodeState;
 use hearth_proto::{BlockDelta, BlockId, NodeId, v1};
 use hearth_store::Store;
@@ -28,20 +28,26 @@ use crate::node::PoolNode;
 
 /// The payload of every block: with its footer, one sector.
 pub(super) const PAYLOAD_BYTES: usize = SECTOR_BYTES - RECORD_FOOTER_BYTES;
-/// Time that a message without a block takes.
+/// Time that a message without a block takes. It is the resolution of tokio's timers.
 pub(super) const LATENCY: Duration = Duration::from_millis(1);
-/// The defaults of `hearthd`: the time until a silent node counts as down, and then until its replicas are repaired.
-const FAILURE_DETECTION: Duration = Duration::from_secs(3);
+/// Time until a silent node counts as down, as in `hearthd`.
+const FAILURE_DETECTION: Duration = Duration::from_millis(NODE_DOWN_AFTER_MS);
+/// Time until the replicas of a node that is down are repaired: the default of `hearthd`.
 const REPAIR_GRACE: Duration = Duration::from_secs(10);
 /// Time for which a restarting node does not run, and then until the next event.
 const RESTART_TIME: Duration = Duration::from_secs(1);
-/// Time in which a drain must end.
+const _: () = assert!(
+    RESTART_TIME.as_millis() < FAILURE_DETECTION.as_millis(),
+    "a restarting node never counts as down"
+);
+/// Time in which a drain must end. A longer one counts as a drain that never ends.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Range of the milliseconds after which the directory has a change of a store.
 const DIRECTORY_LAG_MS: std::ops::Range<u64> = 5..40;
 
 pub(super) type SimulatedPoolNode = Arc<PoolNode<SimulatedHost>>;
 
+/// The simulated cluster, which all nodes and clients share.
 pub(super) struct World {
     pub(super) scenario: Scenario,
     pub(super) disturbances: Disturbances,
@@ -122,10 +128,8 @@ impl World {
     /// The nodes on which the directory lists a block, without those that are down.
     pub(super) fn listed(&self, id: &BlockId) -> Vec<NodeId> {
         let state = self.state();
-        let nodes = state.directory.get(id).into_iter().flatten().copied();
-        nodes
-            .filter(|node| matches!(state.node(*node).record.state(), NodeState::Up | NodeState::Draining))
-            .collect()
+        let Some(nodes) = state.directory.get(id) else { return Vec::new() };
+        nodes.iter().copied().filter(|node| state.node(*node).serves_blocks()).collect()
     }
 
     /// Waits until the link of a node has sent one more block.
@@ -140,6 +144,7 @@ impl World {
         tokio::time::sleep_until(sent_at).await;
     }
 
+    /// Adds an empty node with the next id, and starts it.
     pub(super) fn add_node(self: &Arc<Self>, capacity_blocks: usize) {
         let mut state = self.state();
         let index = state.nodes.len();
@@ -202,13 +207,13 @@ impl World {
     /// Removes a block as a client does, from the nodes on which the directory lists it.
     async fn remove_block(&self, id: &BlockId) {
         let listed = self.listed(id);
-        let stores: Vec<_> = listed.iter().filter_map(|node| self.running(*node)).collect();
+        let running_nodes: Vec<_> = listed.iter().filter_map(|node| self.running(*node)).collect();
         let has_unlisted_copy = {
             let state = self.state();
-            let mut holders = state.nodes.iter().filter(|node| node.store.contains(id).any());
-            holders.any(|node| !listed.contains(&NodeId(node.record.node_id)))
+            let mut with_copy = state.nodes.iter().filter(|node| node.store.contains(id).any());
+            with_copy.any(|node| !listed.contains(&NodeId(node.record.node_id)))
         };
-        for node in &stores {
+        for node in &running_nodes {
             node.store().remove(id).await;
         }
         // A client cannot remove what the directory does not list yet.
@@ -217,27 +222,32 @@ impl World {
         }
     }
 
+    /// Drains a node until the directory lists each of its blocks on another node, and then removes it.
     async fn drain(&self, index: usize) {
         self.set_node_state(index, NodeState::Draining);
         let store = self.state().nodes[index].store.clone();
-        let own = NodeId(index as u64 + 1);
+        let id = NodeId(index as u64 + 1);
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
             let inventory = store.inventory();
-            let left = inventory
-                .iter()
-                .filter(|block| self.listed(&block.id).iter().all(|node| *node == own))
-                .count();
-            if left == 0 {
+            let remaining_count =
+                inventory.iter().filter(|block| !self.is_listed_elsewhere(&block.id, id)).count();
+            if remaining_count == 0 {
                 break;
             }
             if Instant::now() >= deadline {
-                return self.fail(format!("the drain of node {own} does not end: {left} blocks are left"));
+                self.fail(format!("the drain of node {id} does not end: {remaining_count} blocks are left"));
+                return;
             }
         }
         self.stop_process(index);
         self.set_node_state(index, NodeState::Removed);
+    }
+
+    /// Whether the directory lists a block on a node other than `node`.
+    fn is_listed_elsewhere(&self, id: &BlockId, node: NodeId) -> bool {
+        self.listed(id).iter().any(|listed| *listed != node)
     }
 
     fn set_node_state(&self, index: usize, node_state: NodeState) {
@@ -246,12 +256,14 @@ impl World {
         state.nodes_revision += 1;
     }
 
+    /// Starts a new incarnation of a node, with the blocks that its store has.
     fn start_process(self: &Arc<Self>, index: usize) {
         self.set_node_state(index, NodeState::Up);
         let mut state = self.state();
         let node = &mut state.nodes[index];
         node.record.incarnation += 1;
         node.up_since = Instant::now();
+
         let config = PoolConfig {
             zone: String::new(),
             is_pooled: self.scenario.is_pooled,
@@ -266,6 +278,7 @@ impl World {
         tasks.spawn(Arc::clone(self).run_pool(Arc::clone(&pool)));
         tasks.spawn(Arc::clone(self).report_blocks(Arc::clone(&pool)));
         node.process = Some(NodeProcess { pool, _tasks: tasks });
+
         // A node that registers compares its inventory with the directory.
         let inventory = node.store.inventory();
         for nodes in state.directory.values_mut() {
@@ -275,10 +288,12 @@ impl World {
     }
 
     fn stop_process(&self, index: usize) {
+        // The process is dropped after the lock is released.
         let process = self.state().nodes[index].process.take();
         drop(process);
     }
 
+    /// Runs the tasks of a node. They end only by a panic, which counts as a violation.
     async fn run_pool(self: Arc<Self>, pool: SimulatedPoolNode) {
         let mut task = JoinSet::new();
         task.spawn(pool.run());
@@ -310,11 +325,19 @@ impl World {
     }
 }
 
+impl SimulatedNode {
+    /// Whether the cluster counts the node as up or draining. Its process may have stopped since.
+    fn serves_blocks(&self) -> bool {
+        matches!(self.record.state(), NodeState::Up | NodeState::Draining)
+    }
+}
+
 impl WorldState {
     pub(super) fn node(&self, id: NodeId) -> &SimulatedNode {
         &self.nodes[id.0 as usize - 1]
     }
 
+    /// Applies changes of a node's store to the directory.
     fn apply_deltas(&mut self, node: NodeId, deltas: &[BlockDelta]) {
         for delta in deltas {
             let nodes = self.directory.entry(delta.id).or_default();
