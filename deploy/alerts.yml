@@ -11,55 +11,55 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
-          runbook_url: docs/operations/runbook.md#hearthtargetdown
+          runbook_url: docs/operations/troubleshooting.md#hearthtargetdown
       - alert: HearthNodeDown
         expr: max by (job) (hearth_finding{code="node_down"}) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "Nodes send no heartbeats. Blocks that only they have are misses."
-          runbook_url: docs/operations/runbook.md#hearthnodedown
+          runbook_url: docs/operations/troubleshooting.md#hearthnodedown
       - alert: HearthNodeNotReady
         expr: hearth_ready == 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} runs, but is not ready."
-          runbook_url: docs/operations/runbook.md#hearthnodenotready
+          runbook_url: docs/operations/troubleshooting.md#hearthnodenotready
       - alert: HearthNoNodeReady
         expr: max by (job) (hearth_ready) == 0
         for: 2m
         labels: { severity: critical }
         annotations:
           summary: "No node of the cluster is ready, usually for lack of a leader. New blocks are not shared between nodes."
-          runbook_url: docs/operations/runbook.md#hearthnonodeready
+          runbook_url: docs/operations/troubleshooting.md#hearthnonodeready
       - alert: HearthIdentityConflict
         expr: max by (job, code) (hearth_finding{code=~"two_clusters|foreign_seed|duplicate_name"}) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "An address or a name is in use by another node or cluster ({{ $labels.code }})."
-          runbook_url: docs/operations/runbook.md#hearthidentityconflict
+          runbook_url: docs/operations/troubleshooting.md#hearthidentityconflict
       - alert: HearthDirectoryFull
         expr: max_over_time(hearth_finding{code="directory_full"}[5m]) == 1
         labels: { severity: critical }
         annotations:
           summary: "The directory on {{ $labels.instance }} has reached its memory limit. Nodes evict old blocks for new ones."
-          runbook_url: docs/operations/runbook.md#hearthdirectoryfull
+          runbook_url: docs/operations/troubleshooting.md#hearthdirectoryfull
       - alert: HearthBlocksUnderReplicated
         expr: max by (job) (hearth_finding{code="replicas_missing"}) == 1
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: "Blocks have too few replicas."
-          runbook_url: docs/operations/runbook.md#hearthblocksunderreplicated
+          runbook_url: docs/operations/troubleshooting.md#hearthblocksunderreplicated
       - alert: HearthCertificateExpiring
         expr: hearth_finding{code=~"certificate_expiring|certificate_refused"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 14 days, or is refused."
-          runbook_url: docs/operations/runbook.md#hearthcertificateexpiring
+          runbook_url: docs/operations/troubleshooting.md#hearthcertificateexpiring
 
   - name: hearth-blocks
     rules:
@@ -73,35 +73,35 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Lookups find {{ $value | humanizePercentage }} of their blocks, less than half the share of the last day."
-          runbook_url: docs/operations/runbook.md#hearthhitratedropped
+          runbook_url: docs/operations/troubleshooting.md#hearthhitratedropped
       - alert: HearthGetsSlow
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(hearth_get_seconds_bucket[5m]))) > 0.25
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "1% of the gets of {{ $labels.instance }} take more than {{ $value | humanizeDuration }}."
-          runbook_url: docs/operations/runbook.md#hearthgetsslow
+          runbook_url: docs/operations/troubleshooting.md#hearthgetsslow
       - alert: HearthPutsRefused
         expr: hearth_finding{code="puts_refused"} == 1
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} refuses blocks for lack of memory."
-          runbook_url: docs/operations/runbook.md#hearthputsrefused
+          runbook_url: docs/operations/troubleshooting.md#hearthputsrefused
       - alert: HearthPutConflicts
         expr: hearth_finding{code="put_conflicts"} == 1
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: "Engines keep offering {{ $labels.instance }} blocks that it stores with another length."
-          runbook_url: docs/operations/runbook.md#hearthputconflicts
+          runbook_url: docs/operations/troubleshooting.md#hearthputconflicts
       - alert: HearthPinQuotaNearlyFull
         expr: max by (job) (hearth_finding{code="pin_quota_nearly_full"}) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "A namespace uses more than 90% of its pin quota."
-          runbook_url: docs/operations/runbook.md#hearthpinquotanearlyfull
+          runbook_url: docs/operations/troubleshooting.md#hearthpinquotanearlyfull
 
   - name: hearth-disks
     rules:
@@ -110,33 +110,33 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "A drive of {{ $labels.instance }}, or a part of one, is out of service."
-          runbook_url: docs/operations/runbook.md#hearthdiskerrors
+          runbook_url: docs/operations/troubleshooting.md#hearthdiskerrors
       - alert: HearthCorruptBlocks
         expr: hearth_finding{code="blocks_corrupt"} == 1
         labels: { severity: warning }
         annotations:
           summary: "Blocks of {{ $labels.instance }} failed their checksum."
-          runbook_url: docs/operations/runbook.md#hearthcorruptblocks
+          runbook_url: docs/operations/troubleshooting.md#hearthcorruptblocks
       - alert: HearthDiskFull
         expr: max_over_time(hearth_finding{code="disk_full"}[15m]) == 1
         labels: { severity: warning }
         annotations:
           summary: "The file system of {{ $labels.instance }} is too full for its --nvme-capacity."
-          runbook_url: docs/operations/runbook.md#hearthdiskfull
+          runbook_url: docs/operations/troubleshooting.md#hearthdiskfull
       - alert: HearthDiskWritesDropped
         expr: hearth_finding{code="writes_dropped"} == 1
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "More than 10% of the new blocks of {{ $labels.instance }} do not reach its disk."
-          runbook_url: docs/operations/runbook.md#hearthdiskwritesdropped
+          runbook_url: docs/operations/troubleshooting.md#hearthdiskwritesdropped
       - alert: HearthDriveWear
         expr: hearth_finding{code="drive_wear"} == 1
         for: 1h
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has written more than three times the capacity of its disk tier within a day."
-          runbook_url: docs/operations/runbook.md#hearthdrivewear
+          runbook_url: docs/operations/troubleshooting.md#hearthdrivewear
 
   - name: hearth-routing
     rules:
@@ -146,21 +146,21 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The router receives no KV events from some registered engines."
-          runbook_url: docs/operations/runbook.md#hearthengineeventsdisconnected
+          runbook_url: docs/operations/troubleshooting.md#hearthengineeventsdisconnected
       - alert: HearthRouterMemoryFull
         expr: max by (job) (hearth_finding{code="router_memory_full"}) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "The router forgets blocks that engines still hold."
-          runbook_url: docs/operations/runbook.md#hearthroutermemoryfull
+          runbook_url: docs/operations/troubleshooting.md#hearthroutermemoryfull
       - alert: HearthGatewayEngineDown
         expr: hearth_gateway_engines{state="down"} > 0
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "The gateway {{ $labels.instance }} cannot use {{ $value }} engines."
-          runbook_url: docs/operations/runbook.md#hearthgatewayenginedown
+          runbook_url: docs/operations/troubleshooting.md#hearthgatewayenginedown
       - alert: HearthGatewayErrors
         expr: >
           sum by (job, instance) (rate(hearth_gateway_requests_total{status=~"Bad Gateway|Service Unavailable"}[5m]))
@@ -169,14 +169,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to the gateway {{ $labels.instance }} fail."
-          runbook_url: docs/operations/runbook.md#hearthgatewayerrors
+          runbook_url: docs/operations/troubleshooting.md#hearthgatewayerrors
       - alert: HearthGatewayRequestsWaiting
         expr: hearth_gateway_open_requests{state="waiting"} > 0
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} requests wait for an engine in the gateway {{ $labels.instance }}."
-          runbook_url: docs/operations/runbook.md#hearthgatewayrequestswaiting
+          runbook_url: docs/operations/troubleshooting.md#hearthgatewayrequestswaiting
       - alert: HearthGatewayWithoutRouter
         expr: >
           rate(hearth_gateway_placements_total{by="session"}[5m]) > 0
@@ -185,4 +185,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "No router answers the gateway {{ $labels.instance }}, which places requests by their session."
-          runbook_url: docs/operations/runbook.md#hearthgatewaywithoutrouter
+          runbook_url: docs/operations/troubleshooting.md#hearthgatewaywithoutrouter

@@ -2,7 +2,7 @@
 """Packs compiled programs into a wheel, a Debian package, a tarball and an OCI image, with a bill of materials and checksums.
 
 The artifacts declare what the programs really need, so a build for tests gives other names than `compile.sh`.
-`docs/operations/release.md` describes them.
+`docs/internals/release.md` describes them.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a Hearth cluster on the hosts of a Slurm job, runs COMMAND on the first host, and then deletes the cluster.
 # Usage: sbatch --nodes N hearth.sbatch COMMAND...
-# HEARTH_* variables of the submitting shell configure the nodes. See docs/operations/slurm.md.
+# HEARTH_* variables of the submitting shell configure the nodes. See docs/operations/deploy.md.
 #SBATCH --ntasks-per-node=1
 #SBATCH --propagate=NONE
 set -euo pipefail

@@ -289,9 +289,9 @@ def test_every_alert_has_a_test_and_a_runbook_entry() -> None:
     subprocess.run(["promtool", "check", "rules", ALERTS], check=True)
     names = {rule["alert"] for rule in RULES}
     assert names == PROVOKED
-    assert names == set(re.findall(r"^## (\w+)$", (ROOT / "docs/operations/runbook.md").read_text(), re.MULTILINE))
+    assert names == set(re.findall(r"^## (\w+)$", (ROOT / "docs/operations/troubleshooting.md").read_text(), re.MULTILINE))
     for rule in RULES:
-        assert rule["annotations"]["runbook_url"] == f"docs/operations/runbook.md#{rule['alert'].lower()}"
+        assert rule["annotations"]["runbook_url"] == f"docs/operations/troubleshooting.md#{rule['alert'].lower()}"
 
 
 def test_a_healthy_deployment_has_no_alerts(deployment: Deployment) -> None:

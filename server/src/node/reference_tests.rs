@@ -239,7 +239,7 @@ fn metrics_page_is_current() {
         "metrics.md",
         &format!(
             "# Metrics\n\nEvery node serves these metrics at `/metrics` on its HTTP port, in the Prometheus format. \
-             [Monitoring](../operations/monitoring.md) lists those that need attention.\n\n{metrics}"
+             [Monitoring](../operations/monitoring.md) shows how to scrape them.\n\n{metrics}"
         ),
     );
 }

@@ -113,9 +113,9 @@ async fn one_node_continues_after_the_majority_is_lost() {
     assert!(!done && text.contains("start hearthd on this node"), "{text}");
 }
 
-/// Runs the line of `docs/operations/backup.md` that contains `part`, with the folders of a test and as the present user.
+/// Runs the line of `docs/operations/maintenance.md` that contains `part`, with the folders of a test and as the present user.
 fn run_documented(part: &str, cluster: &TestCluster, index: usize) {
-    let page = include_str!("../../../docs/operations/backup.md");
+    let page = include_str!("../../../docs/operations/maintenance.md");
     let line =
         page.lines().map(str::trim).find(|line| line.starts_with("sudo -u hearth ") && line.contains(part));
     let line = line.expect("the page has this command").replace("sudo -u hearth ", "");

@@ -1,4 +1,4 @@
-//! `size`: the memory, disks and network that a workload needs. `docs/operations/sizing.md` explains the formulas.
+//! `size`: the memory, disks and network that a workload needs. `docs/operations/sizing.md` is its guide.
 
 mod model;
 mod wear;
