@@ -15,14 +15,16 @@ class _Waiters:
         loop.add_reader(self._queue.fileno(), self._wake)
 
     def add(self, job: Job, future: asyncio.Future[None]) -> None:
-        waiting = self._futures.setdefault(job, [])
-        waiting.append(future)
-        if len(waiting) == 1:
+        """Completes a future when a job ends. Several futures may wait for one job."""
+        futures = self._futures.setdefault(job, [])
+        futures.append(future)
+        if len(futures) == 1:
             job.notify(self._queue)
 
     def _wake(self) -> None:
         for job in self._queue.drain():
             for future in self._futures.pop(job, ()):
+                # The future of a cancelled wait is done already.
                 if not future.done():
                     future.set_result(None)
 
@@ -32,16 +34,17 @@ _waiters: WeakKeyDictionary[asyncio.AbstractEventLoop, _Waiters] = WeakKeyDictio
 
 async def wait_for_job(job: Job) -> BlockResults:
     """Waits until the job ends. Cancelling the wait cancels the job, so that the buffers belong to the caller again."""
-    if not job.done():
-        loop = asyncio.get_running_loop()
-        waiters = _waiters.get(loop)
-        if waiters is None:
-            waiters = _waiters[loop] = _Waiters(loop)
-        future = loop.create_future()
-        waiters.add(job, future)
-        try:
-            await future
-        except asyncio.CancelledError:
-            job.cancel()
-            raise
+    if job.done():
+        return job.result()
+
+    loop = asyncio.get_running_loop()
+    if loop not in _waiters:
+        _waiters[loop] = _Waiters(loop)
+    future = loop.create_future()
+    _waiters[loop].add(job, future)
+    try:
+        await future
+    except asyncio.CancelledError:
+        job.cancel()
+        raise
     return job.result()

@@ -12,7 +12,7 @@ from .layout import Layout
 DEADLINE_MS_DEFAULT = 2_000
 """Default deadline of a call."""
 DEADLINE_MS_MAX = 600_000
-"""Limit of a call's deadline."""
+"""Limit of a call's deadline. It equals `CALL_DEADLINE_MS_MAX` of the protocol."""
 PRIORITY_DEFAULT = 35
 """Default eviction priority of a block."""
 KEYS_MAX = 4_096
@@ -88,8 +88,9 @@ class Client:
 
     def with_layout(self, layout: Layout, *, block_bytes: int | None = None) -> Self:
         """Returns a client for blocks of another layout that shares the connections of this one."""
-        other = object.__new__(type(self))
-        other.__dict__.update(self.__dict__, _layout=layout, _block_bytes=block_bytes)
+        other = self._copy()
+        other._layout = layout
+        other._block_bytes = block_bytes
         return other
 
     def with_trace(self, traceparent: str | None) -> Self:
@@ -98,8 +99,8 @@ class Client:
         `traceparent` is the value of that header of W3C Trace Context. Nodes have its trace id in their logs and spans.
         If it is missing or invalid, each call gets a new id. `Job.trace_id` has the id in both cases.
         """
-        other = object.__new__(type(self))
-        other.__dict__.update(self.__dict__, _native=self._native.with_trace(traceparent or ""))
+        other = self._copy()
+        other._native = self._native.with_trace(traceparent or "")
         return other
 
     def with_parts(self, count: int, part: int | range | None = None) -> Self:
@@ -113,12 +114,19 @@ class Client:
         Raises:
             RequestError: `count` is not 1 to 1,024, or `part` is not below it.
         """
-        parts = range(count) if part is None else part if isinstance(part, range) else range(part, part + 1)
-        first, end = parts.start, parts.stop
-        if not 0 <= first < end <= count <= PARTS_MAX or parts.step != 1:
+        if part is None:
+            parts = range(count)
+        elif isinstance(part, range):
+            parts = part
+        else:
+            parts = range(part, part + 1)
+        is_within_segment = 0 <= parts.start < parts.stop <= count
+        if not is_within_segment or count > PARTS_MAX or parts.step != 1:
             raise RequestError(f"part {part} of {count} does not exist; a segment has 1 to {PARTS_MAX} parts, counted from 0")
-        other = object.__new__(type(self))
-        other.__dict__.update(self.__dict__, _native=self._native.with_parts(first, end, count), _parts=end - first)
+
+        other = self._copy()
+        other._native = self._native.with_parts(parts.start, parts.stop, count)
+        other._parts = len(parts)
         return other
 
     @property
@@ -340,8 +348,12 @@ class Client:
         queue: CompletionQueue | None = None,
     ) -> Job:
         """Starts `lookup` as a job."""
-        submit = self._native.submit_lookup if is_use else self._native.submit_locate
-        return _notify(queue, submit(self._layout.id, keys, self._deadline(deadline_ms)))
+        deadline_ms = self._deadline(deadline_ms)
+        if is_use:
+            job = self._native.submit_lookup(self._layout.id, keys, deadline_ms)
+        else:
+            job = self._native.submit_locate(self._layout.id, keys, deadline_ms)
+        return _notify(queue, job)
 
     def submit_remove(
         self, keys: Iterable[bytes], *, deadline_ms: int | None = None, queue: CompletionQueue | None = None
@@ -397,7 +409,8 @@ class Client:
         queue: CompletionQueue | None = None,
     ) -> Job:
         """Starts `pin` as a job."""
-        pin_id, deadline_ms = pin_id or os.urandom(16), self._deadline(deadline_ms)
+        pin_id = pin_id or os.urandom(16)
+        deadline_ms = self._deadline(deadline_ms)
         return _notify(queue, self._native.submit_pin(self._layout.id, keys, pin_id, ttl_ms, deadline_ms))
 
     def submit_claim(
@@ -424,8 +437,7 @@ class Client:
     ) -> Job:
         """Starts `get_into` as a job. The buffers belong to the job until it ends."""
         deadline_ms = self._deadline(deadline_ms)
-        layout = self._layout.id, self._layout.dtype
-        job = self._native.submit_get(*layout, keys, buffers, self._block_bytes, deadline_ms, urgency)
+        job = self._native.submit_get(self._layout.id, self._layout.dtype, keys, buffers, self._block_bytes, deadline_ms, urgency)
         return _notify(queue, job)
 
     def submit_put(
@@ -495,11 +507,19 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def _copy(self) -> Self:
+        """Returns a client with the same settings and connections."""
+        other = object.__new__(type(self))
+        other.__dict__.update(self.__dict__)
+        return other
+
     def _deadline(self, deadline_ms: int | None) -> int:
+        """Returns the deadline of a call, or the client's default if the call has none."""
         return self._deadline_ms if deadline_ms is None else deadline_ms
 
 
 def _notify(queue: CompletionQueue | None, job: Job) -> Job:
+    """Makes a job appear in the queue, if there is one, when it ends. Returns the job."""
     if queue is not None:
         job.notify(queue)
     return job
@@ -507,5 +527,5 @@ def _notify(queue: CompletionQueue | None, job: Job) -> Job:
 
 def key_batches(count: int, parts: int = 1) -> Iterable[slice]:
     """Splits `count` keys, which stand for `parts` blocks each, into slices that each fit into one call."""
-    size = KEYS_MAX // parts
-    return (slice(first, first + size) for first in range(0, count, size))
+    batch_keys = KEYS_MAX // parts
+    return (slice(first, first + batch_keys) for first in range(0, count, batch_keys))

@@ -46,7 +46,7 @@ def start_reader(descriptor: int) -> None:
     """Starts the thread that logs the events of a datagram socket. The native library calls this once in each process."""
     events = socket.socket(fileno=descriptor)
     # The program may have set a default timeout for all sockets.
-    events.setblocking(True)
+    events.settimeout(None)
     reader = threading.Thread(target=_read_events, args=(events,), name="hearth-log", daemon=True)
     reader.start()
     atexit.register(_stop_reader, reader, events)
@@ -62,6 +62,7 @@ def _stop_reader(reader: threading.Thread, events: socket.socket) -> None:
 
 
 def _read_events(events: socket.socket) -> None:
+    """Logs the events of the socket until `_stop_reader` shuts it down."""
     while event := events.recv(EVENT_BYTES_MAX):
         # An error of one handler must not end the log.
         with suppress(Exception):
@@ -69,12 +70,14 @@ def _read_events(events: socket.socket) -> None:
 
 
 def _log_event(event: str) -> None:
+    """Passes one event of the native library to the logger. Its fields are separated by tabs."""
     level_name, seconds, file, line, text = event.split("\t", 4)
     level = LEVELS[level_name]
     if not log.isEnabledFor(level):
         return
-    record = log.makeRecord(log.name, level, file, int(line), text, (), None)
+
+    record = log.makeRecord(log.name, level, file, int(line), text, args=(), exc_info=None)
     # The line has the time of the event, even if this thread has waited for the interpreter.
     record.created = float(seconds)
-    record.msecs = record.created % 1 * 1_000
+    record.msecs = (record.created % 1) * 1_000
     log.handle(record)

@@ -195,7 +195,7 @@ def after(versions: WeightVersions, events: str) -> str:
         ("run", "v1 update v1", "v1", False),
     ],
 )
-def test_engines_share_only_weights_that_are_known_to_be_equal(run: str, events: str, others: str, shares: bool):
+def test_engines_share_only_weights_that_are_known_to_be_equal(run: str, events: str, others: str, *, shares: bool):
     assert (after(engine(run=run), events) == after(engine(run=run), others)) == shares
 
 

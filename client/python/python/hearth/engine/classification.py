@@ -33,11 +33,13 @@ class Classification:
     def __init__(self, file: Path, harmless: Sequence[str] = ()) -> None:
         """Reads a `classification.toml`. `harmless` are further names that the operator has declared harmless."""
         tables = tomllib.loads(file.read_text())
-        names = {kind: [name for group in groups for name in group["names"]] for kind, groups in tables.items()}
-        self._harmless = _any_of([*names["harmless"], *harmless])
-        self._relevant = _any_of(names["relevant"])
-        self._private = _any_of(names["private"])
-        self._variables = [name for name in names["relevant"] + names["private"] if re.fullmatch("[A-Z0-9_]+", name)]
+        relevant = _names_in(tables["relevant"])
+        private = _names_in(tables["private"])
+        self._harmless = _any_of([*_names_in(tables["harmless"]), *harmless])
+        self._relevant = _any_of(relevant)
+        self._private = _any_of(private)
+        # Names in capitals are those of environment variables.
+        self._variables = [name for name in relevant + private if re.fullmatch("[A-Z0-9_]+", name)]
 
     def is_harmless(self, name: str) -> bool:
         """Returns whether engines that differ in a setting may share blocks."""
@@ -45,8 +47,7 @@ class Classification:
 
     def unclassified(self, names: Iterable[str]) -> list[str]:
         """Returns the names that are in no list."""
-        lists = self._harmless, self._relevant, self._private
-        return [name for name in names if not any(pattern.match(name) for pattern in lists)]
+        return [name for name in names if not self._is_classified(name)]
 
     def variables(self, environment: Mapping[str, str], *prefixes: str) -> dict[str, str]:
         """Returns the environment variables that have one of the engine's prefixes, or that the file names."""
@@ -61,7 +62,9 @@ class Classification:
             if self.is_harmless(name):
                 continue
             value = getattr(config, field.name, None)
-            if dataclasses.is_dataclass(value) and not isinstance(value, type) and self.unclassified([name]):
+            # `is_dataclass` is true for the class of a dataclass too.
+            is_section = dataclasses.is_dataclass(value) and not isinstance(value, type)
+            if is_section and not self._is_classified(name):
                 yield from self.fields(value, f"{name}.")
             elif isinstance(value, dict):
                 yield name, {key: each for key, each in value.items() if not self.is_harmless(f"{name}.{key}")}
@@ -73,17 +76,35 @@ class Classification:
         traits = {}
         for name, value in settings:
             if value is not None and not self.is_harmless(name):
-                plain = _plain(value, DEPTH_MAX)
-                text = plain if isinstance(plain, str) else json.dumps(plain, sort_keys=True)
-                is_shown = self._relevant.match(name) and not self._private.match(name)
-                # A URL may contain a password or a token.
-                is_shown = is_shown and len(text) <= SHOWN_CHARACTERS_MAX and "://" not in text
-                traits[name] = text if is_shown else f"digest {digest_of(plain)}"
+                traits[name] = self._trait_text(name, value)
         return dict(sorted(traits.items()))
+
+    def _is_classified(self, name: str) -> bool:
+        return any(pattern.match(name) for pattern in (self._harmless, self._relevant, self._private))
+
+    def _trait_text(self, name: str, value: Any) -> str:
+        """Returns the value of a setting as text, or its digest if the value is long or may contain a secret."""
+        plain = _plain(value, DEPTH_MAX)
+        text = plain if isinstance(plain, str) else json.dumps(plain, sort_keys=True)
+        is_public = self._relevant.match(name) and not self._private.match(name)
+        # A URL may contain a password or a token.
+        has_url = "://" in text
+        if is_public and not has_url and len(text) <= SHOWN_CHARACTERS_MAX:
+            return text
+        return f"digest {digest_of(plain)}"
+
+
+def _names_in(groups: list[dict[str, Any]]) -> list[str]:
+    """Returns the names in all groups of one class of a `classification.toml`."""
+    return [name for group in groups for name in group["names"]]
 
 
 def _any_of(patterns: Sequence[str]) -> re.Pattern[str]:
-    return re.compile("|".join(map(translate, patterns)) or "(?!)")
+    """Returns an expression that matches each of some patterns of `fnmatch`."""
+    if not patterns:
+        # An empty expression would match every name. This one matches none.
+        return re.compile("(?!)")
+    return re.compile("|".join(translate(pattern) for pattern in patterns))
 
 
 def _plain(value: Any, depth: int) -> Any:
@@ -96,10 +117,15 @@ def _plain(value: Any, depth: int) -> Any:
         return value
     if isinstance(value, type):
         return f"{value.__module__}.{value.__qualname__}"
-    if not depth:
+    if depth == 0:
         return object.__repr__(value)
     if isinstance(value, PurePath):
         return str(value)
+    return _plain_container(value, depth)
+
+
+def _plain_container(value: Any, depth: int) -> Any:
+    """Converts the members of a collection or of an object with `_plain`. A value without members becomes its `repr`."""
     if isinstance(value, Mapping):
         return {str(key): _plain(each, depth - 1) for key, each in value.items()}
     if isinstance(value, Set):

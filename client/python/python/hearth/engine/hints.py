@@ -13,10 +13,10 @@ from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
-from itertools import chain, compress, count, groupby, islice
+from itertools import compress, count, groupby, islice
 from threading import Condition, Thread
 from types import SimpleNamespace
-from typing import Any, Literal, Protocol, get_args
+from typing import Any, Literal, NamedTuple, Protocol, get_args
 
 from .. import Client, Job
 from ..client import PRIORITY_DEFAULT, key_batches
@@ -26,14 +26,17 @@ log = logging.getLogger("hearth")
 
 PRIORITY_MAX = 100
 DURATION_MS_MAX = 366 * 24 * 3_600_000
-"""Limit of a retention time in Hearth."""
+"""Limit of a retention time in Hearth. It equals `RETENTION_MS_MAX` of the protocol."""
+DELAY_MS_MAX = 3_600_000
+"""Limit of a hint's delay, during which the hint counts against `TASKS_MAX`."""
 PIN_MS_DEFAULT = 300_000
+"""Duration of a pin whose hint has none. Unlike a priority, a pin must end."""
 LIMITS = {
     "token_start": 1 << 31,
     "token_end": 1 << 31,
     "priority": PRIORITY_MAX,
     "duration_ms": DURATION_MS_MAX,
-    "delay_ms": 3_600_000,
+    "delay_ms": DELAY_MS_MAX,
     "node": 1 << 63,
 }
 """The numbers in payloads, with their largest values."""
@@ -55,6 +58,7 @@ REQUEST_BYTES = 256
 PROBLEMS_MAX = 256
 """Limit of different problems that are reported."""
 POLL_SECONDS = 0.1
+"""Interval at which a hint checks for its blocks and for the end of its jobs. It polls, because all hints share one thread."""
 
 
 class Action(Protocol):
@@ -103,9 +107,13 @@ class Hint:
 
         Priorities and demotions do not, because that block also has the end of an earlier range, such as a system prompt.
         """
-        start, end = self.token_start, self.token_end
-        first = -(-start // block_tokens) if self.action in ("retain", "demote") else start // block_tokens
-        return slice(first, None if end is None else -(-end // block_tokens))
+        if self.action in ("retain", "demote"):
+            first = _divide_up(self.token_start, block_tokens)
+        else:
+            first = self.token_start // block_tokens
+        if self.token_end is None:
+            return slice(first, None)
+        return slice(first, _divide_up(self.token_end, block_tokens))
 
 
 @dataclass(frozen=True)
@@ -113,9 +121,9 @@ class SparseBlocks:
     """Describes a kind of blocks that exists for few of a request's keys, such as checkpoints."""
 
     first_parts: Client
-    """The client that finds them."""
+    """The client for the first part of these blocks, which finds out which of them are stored."""
     awaited: list[bytes]
-    """The keys of those that the request has saved."""
+    """The keys of such blocks that the request has saved. Its hints wait until the last one is stored."""
 
 
 def envelope_of(value: Any) -> Envelope | None:
@@ -141,25 +149,10 @@ class Hints:
     def __init__(self, envelope: Envelope | None) -> None:
         self._hints: list[Hint] = []
         self._urgency: Urgency | None = None
-        for action in envelope.actions if envelope else ():
-            name = action.action_type.removeprefix("kv.").lower()
-            if name not in ACTIONS and name != LOAD_ACTION:
-                # Another component may support it.
-                continue
-            if action.action_version.split(".")[0] != "1":
-                _report(f"the version {action.action_version!r} of the hint {name} is unknown; use 1.0")
-                continue
-            if name == LOAD_ACTION:
-                if (urgency := action.payload.get("urgency")) in get_args(Urgency):
-                    self._urgency = urgency
-                else:
-                    _report(f"the urgency is {urgency!r}; use one of {get_args(Urgency)}")
-                continue
-            try:
-                ranges = islice(action.payload.get("ranges") or [{}], HINTS_MAX + 1)
-                self._hints += [_read_hint(name, action.payload | values) for values in ranges]
-            except (TypeError, ValueError) as error:
-                _report(f"the hint {name} is invalid: {error}")
+        if not envelope:
+            return
+        for action in envelope.actions:
+            self._read_action(action)
             if len(self._hints) > HINTS_MAX:
                 _report(f"a request has more than {HINTS_MAX} hints; the rest is ignored")
                 del self._hints[HINTS_MAX:]
@@ -167,23 +160,23 @@ class Hints:
 
     def urgency(self, vllm_priority: int) -> Urgency:
         """Returns the urgency of the request's reads. Without a hint its priority decides, which is lower if it is urgent."""
-        return self._urgency or ("urgent" if vllm_priority < 0 else "background" if vllm_priority > 0 else "normal")
+        if self._urgency is not None:
+            return self._urgency
+        if vllm_priority < 0:
+            return "urgent"
+        if vllm_priority > 0:
+            return "background"
+        return "normal"
 
     def retentions(self, first: int, last: int, block_tokens: int) -> Iterator[tuple[int, int, Retention]]:
-        """Splits the blocks from `first` to `last` into runs with the same retention."""
-        ranges = [(hint, hint.blocks(block_tokens)) for hint in self._hints if hint.action == "retain"]
-
-        def retention_of(block: int) -> Retention:
-            retention = Retention()
-            for hint, blocks in ranges:
-                if blocks.start <= block and (blocks.stop is None or block < blocks.stop):
-                    retention = Retention(hint.priority, hint.duration_ms)
-            return retention
-
-        if not ranges:
+        """Splits the blocks from `first` to `last` into runs with the same retention. Returns the start, the end and the
+        retention of each run.
+        """
+        retained = [(hint, hint.blocks(block_tokens)) for hint in self._hints if hint.action == "retain"]
+        if not retained:
             yield first, last, Retention()
             return
-        for retention, run in groupby(range(first, last), retention_of):
+        for retention, run in groupby(range(first, last), lambda block: _retention_of(block, retained)):
             blocks = list(run)
             yield blocks[0], blocks[-1] + 1, retention
 
@@ -193,6 +186,46 @@ class Hints:
     def __bool__(self) -> bool:
         return bool(self._hints)
 
+    def _read_action(self, action: Action) -> None:
+        """Records the urgency or the hints of an action. An invalid action is reported and ignored as a whole."""
+        name = action.action_type.removeprefix("kv.").lower()
+        if name not in ACTIONS and name != LOAD_ACTION:
+            # Another component may support it.
+            return
+        major_version = action.action_version.split(".")[0]
+        if major_version != "1":
+            _report(f"the version {action.action_version!r} of the hint {name} is unknown; use 1.0")
+            return
+
+        if name == LOAD_ACTION:
+            urgency = action.payload.get("urgency")
+            if urgency in get_args(Urgency):
+                self._urgency = urgency
+            else:
+                _report(f"the urgency is {urgency!r}; use one of {get_args(Urgency)}")
+            return
+
+        try:
+            # Each range is a hint of its own, whose values replace those of the payload.
+            ranges = action.payload.get("ranges") or [{}]
+            # One more than the limit shows that there are too many.
+            self._hints += [_read_hint(name, action.payload | values) for values in islice(ranges, HINTS_MAX + 1)]
+        except (TypeError, ValueError) as error:
+            _report(f"the hint {name} is invalid: {error}")
+
+
+def _retention_of(block: int, retained: list[tuple[Hint, slice]]) -> Retention:
+    """Returns the retention of the last hint that includes a block. `retained` has each hint with its blocks."""
+    for hint, blocks in reversed(retained):
+        is_before_end = blocks.stop is None or block < blocks.stop
+        if blocks.start <= block and is_before_end:
+            return Retention(hint.priority, hint.duration_ms)
+    return Retention()
+
+
+def _divide_up(dividend: int, divisor: int) -> int:
+    return (dividend + divisor - 1) // divisor
+
 
 def _read_hint(action: str, payload: Mapping[str, Any]) -> Hint:
     """Reads a payload. Unknown keys are ignored.
@@ -200,17 +233,29 @@ def _read_hint(action: str, payload: Mapping[str, Any]) -> Hint:
     Raises:
         ValueError: A value is out of range.
     """
-    values = {name: payload[name] for name in LIMITS if payload.get(name) is not None}
-    for name, value in values.items():
+    numbers = {name: payload[name] for name in LIMITS if payload.get(name) is not None}
+    for name, value in numbers.items():
         if type(value) is not int or not 0 <= value <= LIMITS[name]:
             raise ValueError(f"{name} is {value!r}; use a whole number from 0 to {LIMITS[name]}")
-    names = {key: str(payload[key]) for key in ("request", "previous") if payload.get(key) is not None}
-    hint = Hint(action, tier=payload.get("tier", "host"), request=names.get("request"), previous=names.get("previous"), **values)
-    if hint.tier not in TIERS:
-        raise ValueError(f"the tier is {hint.tier!r}; use one of {TIERS}")
-    if names and action != "demote":
+
+    tier = payload.get("tier", "host")
+    if tier not in TIERS:
+        raise ValueError(f"the tier is {tier!r}; use one of {TIERS}")
+
+    request_names = {key: str(payload[key]) for key in ("request", "previous") if payload.get(key) is not None}
+    if request_names and action != "demote":
         raise ValueError("only demote compares requests")
-    return hint
+    return Hint(action, tier=tier, request=request_names.get("request"), previous=request_names.get("previous"), **numbers)
+
+
+class ScheduledTask(NamedTuple):
+    """The execution of one hint, which waits for its next step. Tasks are ordered by the time of that step."""
+
+    due_at: float
+    sequence_number: int
+    """Orders the tasks with equal times, because their steps cannot be compared."""
+    steps: Iterator[float]
+    """Executes one step in each iteration, and yields the seconds until the next."""
 
 
 class FinishedHints:
@@ -220,9 +265,9 @@ class FinishedHints:
         """`timeout_ms` is the longest time to store a block."""
         self._timeout_ms = timeout_ms
         self._changed = Condition()
-        # The tasks by the time of their next step. A task yields the seconds until then.
-        self._tasks: list[tuple[float, int, Iterator[float]]] = []
-        self._numbers = count()
+        # A heap with the earliest task first.
+        self._tasks: list[ScheduledTask] = []
+        self._sequence_numbers = count()
         self._thread: Thread | None = None
         self._is_closed = False
         # The last blocks of requests that may be continued, by group and name.
@@ -247,11 +292,11 @@ class FinishedHints:
             if len(self._tasks) >= TASKS_MAX:
                 _report("too many finished requests have hints; some are ignored")
                 return
-            hinted = keys[hint.blocks(block_tokens)]
+            hinted_keys = keys[hint.blocks(block_tokens)]
             if hint.request or hint.previous:
-                hinted = self._replaced(hint, group, keys, hinted)
-            if hinted:
-                self._add(self._steps(hint, client, keys, hinted, sparse), 0)
+                hinted_keys = self._replace_previous(hint, group, keys, hinted_keys)
+            if hinted_keys:
+                self._schedule(self._steps(hint, client, keys, hinted_keys, sparse), delay_seconds=0)
 
     def close(self) -> None:
         """Ignores the hints that have not been executed yet."""
@@ -259,68 +304,92 @@ class FinishedHints:
             self._is_closed = True
             self._changed.notify()
 
-    def _replaced(self, hint: Hint, group: int, keys: list[bytes], hinted: list[bytes]) -> list[bytes]:
-        """Returns the blocks that only the previous request has, such as those of reasoning that a template drops."""
-        previous = self._forget((group, hint.previous)) if hint.previous else []
+    def _replace_previous(self, hint: Hint, group: int, keys: list[bytes], hinted_keys: list[bytes]) -> list[bytes]:
+        """Remembers a request in place of the one that it continues. Returns the blocks that only the previous request has,
+        such as those of reasoning that a template drops.
+        """
+        previous_keys = []
+        if hint.previous:
+            previous_keys = self._forget((group, hint.previous))
         if hint.request:
-            self._forget((group, hint.request))
-            remembered = self._requests[group, hint.request] = marshal.dumps(hinted[-REMEMBERED_BLOCKS_MAX:])
-            self._remembered_bytes += REQUEST_BYTES + len(remembered)
-            while self._remembered_bytes > REMEMBERED_BYTES_MAX:
-                self._forget(next(iter(self._requests)))
-        present = set(keys) if previous else ()
-        return [key for key in previous if key not in present]
+            self._remember((group, hint.request), hinted_keys)
+        if not previous_keys:
+            return []
+        current_keys = set(keys)
+        return [key for key in previous_keys if key not in current_keys]
+
+    def _remember(self, request: tuple[int, str], keys: list[bytes]) -> None:
+        """Remembers the last keys of a request, and forgets the oldest requests beyond the limit of memory."""
+        self._forget(request)
+        serialised_keys = marshal.dumps(keys[-REMEMBERED_BLOCKS_MAX:])
+        self._requests[request] = serialised_keys
+        self._remembered_bytes += REQUEST_BYTES + len(serialised_keys)
+        while self._remembered_bytes > REMEMBERED_BYTES_MAX:
+            oldest = next(iter(self._requests))
+            self._forget(oldest)
 
     def _forget(self, request: tuple[int, str]) -> list[bytes]:
         """Removes a remembered request and returns its keys; none if it is unknown."""
-        remembered = self._requests.pop(request, None)
-        if remembered is None:
+        serialised_keys = self._requests.pop(request, None)
+        if serialised_keys is None:
             return []
-        self._remembered_bytes -= REQUEST_BYTES + len(remembered)
-        return marshal.loads(remembered)
+        self._remembered_bytes -= REQUEST_BYTES + len(serialised_keys)
+        return marshal.loads(serialised_keys)
 
-    def _add(self, task: Iterator[float], seconds: float) -> None:
+    def _schedule(self, steps: Iterator[float], delay_seconds: float) -> None:
+        """Schedules the next step of a hint. The first call starts the thread."""
         with self._changed:
-            heappush(self._tasks, (time.monotonic() + seconds, next(self._numbers), task))
+            due_at = time.monotonic() + delay_seconds
+            heappush(self._tasks, ScheduledTask(due_at, next(self._sequence_numbers), steps))
             if self._thread is None:
                 self._thread = Thread(target=self._run, name="hearth-hints", daemon=True)
                 self._thread.start()
             self._changed.notify()
 
     def _run(self) -> None:
-        while True:
-            with self._changed:
-                while not self._is_closed and (not self._tasks or self._tasks[0][0] > time.monotonic()):
-                    self._changed.wait(self._tasks[0][0] - time.monotonic() if self._tasks else None)
-                if self._is_closed:
-                    return
-                *_, task = heappop(self._tasks)
+        """Executes the steps of all hints when they are due, until `close`."""
+        while task := self._wait_for_task():
             try:
-                seconds = next(task, None)
+                delay_seconds = next(task.steps, None)
             except Error as error:
                 _report(f"a hint was ignored: {error}")
-            else:
-                if seconds is not None:
-                    self._add(task, seconds)
+                continue
+            if delay_seconds is not None:
+                self._schedule(task.steps, delay_seconds)
+
+    def _wait_for_task(self) -> ScheduledTask | None:
+        """Waits until the earliest task is due, and takes it. Returns `None` after `close`."""
+        with self._changed:
+            while not self._is_closed:
+                if not self._tasks:
+                    self._changed.wait()
+                    continue
+                wait_seconds = self._tasks[0].due_at - time.monotonic()
+                if wait_seconds <= 0:
+                    return heappop(self._tasks)
+                self._changed.wait(wait_seconds)
+            return None
 
     def _steps(
-        self, hint: Hint, client: Client, keys: list[bytes], hinted: list[bytes], sparse: SparseBlocks | None
+        self, hint: Hint, client: Client, keys: list[bytes], hinted_keys: list[bytes], sparse: SparseBlocks | None
     ) -> Iterator[float]:
         """Executes a hint about some of the blocks of a request. Yields the seconds to wait before the next step."""
-        keys, until = sparse.awaited if sparse else keys, time.monotonic() + self._timeout_ms / 1_000
-        # A request that is shorter than a block can still demote an earlier one.
-        # The poll is no use, because it would make the last block younger than those before it.
-        while keys and time.monotonic() < until and not client.exists(keys[-1:], is_use=False)[0]:
-            yield POLL_SECONDS
+        awaited_keys = sparse.awaited if sparse else keys
+        # A request that is shorter than a block has no keys, but can still demote an earlier one.
+        if awaited_keys:
+            yield from self._poll_until_stored(client, awaited_keys[-1])
         if hint.delay_ms:
             yield hint.delay_ms / 1_000
         if sparse:
             # A pin would be charged for the missing blocks too.
-            found = (sparse.first_parts.exists(hinted[batch], is_use=False) for batch in key_batches(len(hinted)))
-            hinted = list(compress(hinted, chain(*found)))
-        jobs = [_submit(hint, client, hinted[batch], self._timeout_ms) for batch in key_batches(len(hinted), client.parts)]
+            hinted_keys = _stored_keys(sparse.first_parts, hinted_keys)
+
+        jobs = []
+        for batch in key_batches(len(hinted_keys), client.parts):
+            jobs.append(_submit(hint, client, hinted_keys[batch], self._timeout_ms))
         while not all(job.done() for job in jobs):
             yield POLL_SECONDS
+
         for job in jobs:
             results = job.result()
             reasons = [status for status, is_done in zip(results.statuses, results, strict=True) if not is_done]
@@ -328,8 +397,27 @@ class FinishedHints:
             if reasons and not hint.previous:
                 _report(f"the hint {hint.action} had no effect on some blocks: {reasons[0]}")
 
+    def _poll_until_stored(self, client: Client, key: bytes) -> Iterator[float]:
+        """Yields the seconds between polls until a block is stored, or the time to store it has passed."""
+        deadline = time.monotonic() + self._timeout_ms / 1_000
+        while time.monotonic() < deadline:
+            # The poll does not count as a use, which would make this block younger than those before it.
+            is_stored = client.exists([key], is_use=False)[0]
+            if is_stored:
+                return
+            yield POLL_SECONDS
+
+
+def _stored_keys(client: Client, keys: list[bytes]) -> list[bytes]:
+    """Returns the keys whose blocks are stored, without delaying their eviction."""
+    is_stored = []
+    for batch in key_batches(len(keys)):
+        is_stored += client.exists(keys[batch], is_use=False)
+    return list(compress(keys, is_stored))
+
 
 def _submit(hint: Hint, client: Client, keys: list[bytes], timeout_ms: int) -> Job:
+    """Starts the job that applies a hint to some blocks. Both `prefetch` and `share` are prefetches."""
     if hint.action == "retain":
         return client.submit_retain(keys, priority=hint.priority, duration_ms=hint.duration_ms, deadline_ms=timeout_ms)
     if hint.action == "pin":

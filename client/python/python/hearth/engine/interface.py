@@ -39,6 +39,7 @@ class Guard:
         pass
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> bool:
+        # The result is whether the error is suppressed.
         if not isinstance(error, Exception) or isinstance(error, ConfigError):
             return False
         if not self.has_failed:
@@ -50,6 +51,8 @@ class Guard:
 
     def _log(self, error: Exception) -> None:
         release = getattr(import_module(self._engine.lower()), "__version__", "of an unknown release")
+        # Other errors may also be bugs of the adapter, so they are logged with their stack.
+        is_missing_name = isinstance(error, InterfaceError | ImportError)
         log.warning(
             "Hearth's adapter does not work with %s %s, so this engine %s: %s: %s",
             self._engine,
@@ -57,8 +60,7 @@ class Guard:
             self._consequence,
             type(error).__name__,
             error,
-            # Other errors may also be bugs of the adapter.
-            exc_info=None if isinstance(error, InterfaceError | ImportError) else error,
+            exc_info=None if is_missing_name else error,
         )
 
 
@@ -81,12 +83,12 @@ def require_parameters(name: str, original: Callable[..., Any], replacement: Cal
     Raises:
         InterfaceError: The parameters differ.
     """
-    needed = _named_parameters(replacement)
-    found = _named_parameters(original)
-    accepts_more = len(needed) < len(inspect.signature(replacement).parameters)
-    compared = found[: len(needed)] if accepts_more else found
-    if compared != needed:
-        raise InterfaceError(f"{name} has the parameters ({', '.join(found)}) instead of ({', '.join(needed)})")
+    needed_names = _named_parameters(replacement)
+    engine_names = _named_parameters(original)
+    accepts_more = len(needed_names) < len(inspect.signature(replacement).parameters)
+    compared_names = engine_names[: len(needed_names)] if accepts_more else engine_names
+    if compared_names != needed_names:
+        raise InterfaceError(f"{name} has the parameters ({', '.join(engine_names)}) instead of ({', '.join(needed_names)})")
 
 
 def require_overrides(adapter: type, *own_names: str) -> None:
@@ -96,19 +98,24 @@ def require_overrides(adapter: type, *own_names: str) -> None:
     Raises:
         InterfaceError: A base class lacks a member, or has other parameters or another abstract method.
     """
-    bases = [base for base in adapter.__mro__ if not base.__module__.startswith("hearth.")]
+    engine_bases = [base for base in adapter.__mro__ if not base.__module__.startswith("hearth.")]
     for name in vars(adapter):
-        if name in own_names or (name.startswith("_") and name != "__init__"):
+        is_private = name.startswith("_") and name != "__init__"
+        if is_private or name in own_names:
             continue
-        owner = next((base for base in bases if name in vars(base)), None)
+        owner = next((base for base in engine_bases if name in vars(base)), None)
         if owner is None:
-            raise InterfaceError(f"{bases[0].__name__}.{name} is missing")
-        if inspect.isroutine(getattr(adapter, name)):
-            require_parameters(f"{owner.__name__}.{name}", getattr(owner, name), getattr(adapter, name))
-    if abstract := getattr(adapter, "__abstractmethods__", None):
-        raise InterfaceError(f"{bases[0].__name__} has the unknown methods {', '.join(sorted(abstract))}")
+            raise InterfaceError(f"{engine_bases[0].__name__}.{name} is missing")
+        override = getattr(adapter, name)
+        if inspect.isroutine(override):
+            require_parameters(f"{owner.__name__}.{name}", getattr(owner, name), override)
+
+    abstract_names = getattr(adapter, "__abstractmethods__", None)
+    if abstract_names:
+        raise InterfaceError(f"{engine_bases[0].__name__} has the unknown methods {', '.join(sorted(abstract_names))}")
 
 
 def _named_parameters(function: Callable[..., Any]) -> list[str]:
+    """Returns the names of a function's parameters, without those that have `*` or `**`."""
     parameters = inspect.signature(function).parameters.values()
     return [each.name for each in parameters if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]

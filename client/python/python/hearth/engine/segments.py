@@ -8,8 +8,10 @@ SEGMENT_TOKENS = 256
 """Usual length of a segment. A prompt is loaded up to its last complete one, so half of this is computed on average."""
 SEGMENT_BYTES_MAX = 32 << 20
 """Limit of one part of a segment or a checkpoint, unless it cannot be divided. Larger parts would save little more metadata."""
-CHECKPOINTED_BYTES, CHECKPOINTED_TOKENS_MAX = 10 << 20, 1_024
-"""Size and longest length of a segment if checkpoints have the last, incomplete one. Its length then costs no hits."""
+CHECKPOINTED_BYTES = 10 << 20
+"""Size to which a segment is lengthened if checkpoints have the last, incomplete segment. Its length then costs no hits."""
+CHECKPOINTED_TOKENS_MAX = 1_024
+"""Limit of the length of a segment that is lengthened to `CHECKPOINTED_BYTES`."""
 
 
 @dataclass(frozen=True)
@@ -23,11 +25,16 @@ class Window:
 
     def first_token(self, end: int) -> int:
         """Returns the first token that the layers need to continue after `end` tokens."""
-        return end - end % self.tokens if self.is_chunk else max(0, end - self.tokens)
+        if self.is_chunk:
+            return end - end % self.tokens
+        return max(0, end - self.tokens)
 
     def covers_segments(self, segment_tokens: int) -> bool:
         """Returns whether the layers still have all tokens of a segment when they compute its last one."""
-        return self.tokens % segment_tokens == 0 if self.is_chunk else self.tokens + 1 >= segment_tokens
+        if self.is_chunk:
+            return self.tokens % segment_tokens == 0
+        # `tokens` does not count the token that is computed.
+        return self.tokens + 1 >= segment_tokens
 
 
 def count_segment_blocks(
@@ -36,8 +43,10 @@ def count_segment_blocks(
     """Returns the number of an engine's blocks in a segment, at least 1. `block_bytes` is the size of a block in one part."""
     blocks = round(segment_tokens / block_tokens)
     if has_checkpoints:
-        blocks = max(blocks, min(ceil(CHECKPOINTED_BYTES / block_bytes), CHECKPOINTED_TOKENS_MAX // block_tokens))
-    return max(1, min(blocks, SEGMENT_BYTES_MAX // block_bytes))
+        lengthened_blocks = min(ceil(CHECKPOINTED_BYTES / block_bytes), CHECKPOINTED_TOKENS_MAX // block_tokens)
+        blocks = max(blocks, lengthened_blocks)
+    blocks = min(blocks, SEGMENT_BYTES_MAX // block_bytes)
+    return max(1, blocks)
 
 
 def count_equal_ranks(rank_count: int, shard_counts: Iterable[int]) -> int:

@@ -48,22 +48,38 @@ class EngineSettings:
         Raises:
             ConfigError: The address is missing, a key is unknown, or a value is invalid.
         """
-        known = {field.name: field for field in fields(cls)}
-        if unknown := sorted(options.keys() - known.keys()):
-            raise ConfigError(f"{cls.config_name} has the unknown keys {unknown}; use {sorted(known)}")
+        defaults = {field.name: field.default for field in fields(cls)}
+        unknown_keys = sorted(options.keys() - defaults.keys())
+        if unknown_keys:
+            raise ConfigError(f"{cls.config_name} has the unknown keys {unknown_keys}; use {sorted(defaults)}")
         for name, value in options.items():
-            if type(known[name].default) is int and (type(value) is not int or value < 1):
-                raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a whole number above 0")
-            if (type(known[name].default) is str or (name == "instance" and value is not None)) and type(value) is not str:
-                raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a string")
-            if name == "harmless" and not (isinstance(value, list) and all(type(each) is str for each in value)):
-                raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a list of names")
-            if name.endswith("_ms") and value > DEADLINE_MS_MAX:
-                raise ConfigError(f"{name} in {cls.config_name} is {value}; use at most {DEADLINE_MS_MAX}")
-        addr = options.get("addr") or list(filter(None, os.environ.get("HEARTH_ADDR", "").split(",")))
+            cls._check_value(name, value, defaults[name])
+
+        addr = options.get("addr")
+        if not addr:
+            addr = [address for address in os.environ.get("HEARTH_ADDR", "").split(",") if address]
         if not addr:
             raise ConfigError(f'{cls.config_name} has no "addr"; set it to the HOST:PORT of a Hearth node')
         return cls(**{**options, "addr": addr})
+
+    @classmethod
+    def _check_value(cls, name: str, value: Any, default: Any) -> None:
+        """Raises `ConfigError` if the value of a setting is invalid. Most settings have the type of their default."""
+        needs_number = type(default) is int
+        if needs_number and (type(value) is not int or value < 1):
+            raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a whole number above 0")
+
+        needs_string = type(default) is str or (name == "instance" and value is not None)
+        if needs_string and type(value) is not str:
+            raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a string")
+
+        if name == "harmless":
+            is_list_of_names = isinstance(value, list) and all(type(each) is str for each in value)
+            if not is_list_of_names:
+                raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a list of names")
+
+        if name.endswith("_ms") and value > DEADLINE_MS_MAX:
+            raise ConfigError(f"{name} in {cls.config_name} is {value}; use at most {DEADLINE_MS_MAX}")
 
 
 @dataclass(frozen=True)

@@ -21,9 +21,14 @@ def traceparent_of(request_id: str, headers: Mapping[str, str] | None = None) ->
     """Returns the trace of a request: that of its headers, or the one that Hearth's gateway has put into its id.
     Otherwise the trace id is the start of the SHA-256 of the request's id, and so the same in all workers.
     """
-    if found := TRACEPARENT.fullmatch((headers or {}).get("traceparent", "")) or TRACEPARENT.search(request_id):
-        return found[0]
-    return f"00-{hashlib.sha256(request_id.encode(errors='replace')).hexdigest()[:32]}-{NO_SPAN}-00"
+    header = headers.get("traceparent", "") if headers else ""
+    if TRACEPARENT.fullmatch(header):
+        return header
+    in_request_id = TRACEPARENT.search(request_id)
+    if in_request_id:
+        return in_request_id[0]
+    trace_id = hashlib.sha256(request_id.encode(errors="replace")).hexdigest()[:32]
+    return f"00-{trace_id}-{NO_SPAN}-00"
 
 
 class FailedLoads:
@@ -34,12 +39,16 @@ class FailedLoads:
 
     def check(self, request_id: str, job: Job) -> None:
         """Logs a completed job if a block is missing."""
-        results, now = job.result(), time.monotonic()
+        results = job.result()
         if results.prefix == len(results):
             return
-        level = logging.DEBUG
+
+        now = time.monotonic()
         if now >= self._next_warning_at:
-            level, self._next_warning_at = logging.WARNING, now + WARNING_SECONDS_MIN
+            level = logging.WARNING
+            self._next_warning_at = now + WARNING_SECONDS_MIN
+        else:
+            level = logging.DEBUG
         reason = results.statuses[results.prefix]
         text = "a load from Hearth failed, so the engine computes the blocks: request=%r trace_id=%s reason=%s"
         log.log(level, text, request_id, job.trace_id, reason)

@@ -20,6 +20,7 @@ log = logging.getLogger("hearth")
 USED_KEYS_MAX = 1 << 19
 """Limit of the remembered keys of a version, which take about 60 MB. Older blocks are evicted early anyway."""
 DEMOTE_TIMEOUT_MS = 10_000
+"""Deadline of each call that demotes blocks of former weights. It can be long, because no request waits for these calls."""
 
 
 class WeightVersions:
@@ -36,9 +37,12 @@ class WeightVersions:
         self._run = settings.run
         self._version: str | None = None
         self._tensors: frozenset[str] = frozenset()
-        self._is_unknown = self._has_warned = False
-        # The value of `changes` after the last report of each kind that only implies a change.
-        self._changes_at_version = self._changes_at_reset = 0
+        self._is_unknown = False
+        self._has_warned = False
+        # A new version or a reset of external caches only implies a change. These are the values of `changes` after the last
+        # of each, which show whether a recorded change explains the next one.
+        self._changes_at_version = 0
+        self._changes_at_reset = 0
         try:
             checkpoint = identify()
         except ChangedWeightsError as error:
@@ -49,7 +53,9 @@ class WeightVersions:
             else:
                 self._make_unknown(f"the model cannot be identified, because {error}", 'set "revision" to name them')
         else:
-            self.id, self.other_files, self._tensors = checkpoint.weights, checkpoint.other_files, checkpoint.tensors
+            self.id = checkpoint.weights
+            self.other_files = checkpoint.other_files
+            self._tensors = checkpoint.tensors
 
     @property
     def is_unknown(self) -> bool:
@@ -63,12 +69,16 @@ class WeightVersions:
         except UnknownWeightsError as error:
             self.record_change(f"the new checkpoint cannot be identified, because {error}")
             return
+
         self.changes += 1
-        if self._tensors and checkpoint.tensors >= self._tensors:
-            self.id, self._is_unknown = checkpoint.weights, False
+        replaces_all_tensors = bool(self._tensors) and checkpoint.tensors >= self._tensors
+        if replaces_all_tensors:
+            self.id = checkpoint.weights
+            self._is_unknown = False
         else:
             # Engines accept a checkpoint without some tensors, and keep the former values of those.
             self.id = digest_of([self.id, checkpoint.weights])
+        # Without the names in the first checkpoint, no later one is known to be complete.
         if self._tensors:
             self._tensors |= checkpoint.tensors
 
@@ -76,16 +86,20 @@ class WeightVersions:
         """Records that the weights may have changed in an unknown way. `cause` is a clause for the log."""
         self.changes += 1
         fix = "set a new weight version after each update"
-        self._make_unknown(cause, fix if self._run else f'set "run", and {fix}')
+        if not self._run:
+            fix = f'set "run", and {fix}'
+        self._make_unknown(cause, fix)
 
     def record_version(self, version: str) -> None:
         """Records that the engine's weight version was set. The weights of that version must already be loaded."""
-        is_new, self._version = version != self._version, version
-        if is_new and self._run:
-            self.changes += 1
-            self.id, self._is_unknown = f"version {digest_of([self._run, version])}", False
-        elif is_new and self.changes == self._changes_at_version:
-            self.record_change("the weight version was changed without an update that Hearth has seen")
+        if version != self._version:
+            self._version = version
+            if self._run:
+                self.changes += 1
+                self.id = f"version {digest_of([self._run, version])}"
+                self._is_unknown = False
+            elif self.changes == self._changes_at_version:
+                self.record_change("the weight version was changed without an update that Hearth has seen")
         self._changes_at_version = self.changes
 
     def record_reset(self, *, includes_store: bool) -> None:
@@ -94,14 +108,18 @@ class WeightVersions:
         `includes_store` is whether the caller has explicitly asked to reset external caches too. Unless that follows a
         known change, it is the only sign of a change that bypassed the engine's interfaces.
         """
-        has_version = self._run and self._version is not None
-        if self._is_unknown or (includes_store and not has_version and self.changes == self._changes_at_reset):
+        has_version = bool(self._run) and self._version is not None
+        follows_known_change = self.changes != self._changes_at_reset
+        is_sign_of_change = includes_store and not has_version and not follows_known_change
+        if self._is_unknown or is_sign_of_change:
             self.record_change("the external caches were reset, possibly because the weights were replaced")
         if includes_store:
             self._changes_at_reset = self.changes
 
     def _make_unknown(self, cause: str, fix: str) -> None:
-        self.id, self._is_unknown = f"unknown {os.urandom(16).hex()}", True
+        """Gives the weights a new random id. Logs the cause and the fix only the first time."""
+        self.id = f"unknown {os.urandom(16).hex()}"
+        self._is_unknown = True
         if not self._has_warned:
             self._has_warned = True
             log.warning("%s; while its weights are unknown, this engine shares no blocks with others: %s", cause, fix)
@@ -123,7 +141,8 @@ class UsedBlocks:
         """Remembers blocks. At the limit, the older half is forgotten."""
         with self._lock:
             if 2 * len(self._newer) >= USED_KEYS_MAX:
-                self._older, self._newer = self._newer, {}
+                self._older = self._newer
+                self._newer = {}
             self._newer.update(dict.fromkeys(keys))
 
     def demote(self, clients: list[Client]) -> Thread:
@@ -131,7 +150,9 @@ class UsedBlocks:
         engine that still has the former weights cancels the demotion of a block.
         """
         with self._lock:
-            keys, self._older, self._newer = list(self._older | self._newer), {}, {}
+            keys = list(self._older | self._newer)
+            self._older = {}
+            self._newer = {}
         thread = Thread(target=_demote, args=(clients, keys), name="hearth-demote", daemon=True)
         thread.start()
         return thread

@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 WEIGHT_FILES = "*.safetensors", "*.bin", "*.gguf", "*.pt", "*.pth", "*.ckpt", "*.index.json"
 """The files that an engine reads again when it reloads its weights."""
@@ -72,6 +72,15 @@ class Checkpoint:
     """The relative names of the files with tensors."""
 
 
+class LocalCheckpoint(NamedTuple):
+    """The place of a checkpoint on this host."""
+
+    root: Path
+    """The folder or the file of a local model, or the snapshot of a Hugging Face model in a cache of that client."""
+    ref: Path | None = None
+    """The file that has selected the snapshot, if any."""
+
+
 def identify_checkpoint(
     model: str, revision: str | None = None, download_dir: str | None = None, *, read_since_ns: int | None = None
 ) -> Checkpoint:
@@ -87,26 +96,33 @@ def identify_checkpoint(
         UnknownWeightsError: The checkpoint is not on this host, cannot be read, or has changed since `read_since_ns`.
     """
     try:
-        root, ref = _local_path(model, revision, download_dir)
-        files = {"": root} if root.is_file() else dict(_files_below(root))
-        weights = [name for name in files if not name or _matches(name, WEIGHT_FILES)]
-        if not weights:
+        local = _find_checkpoint(model, revision, download_dir)
+        if local.root.is_file():
+            # The name of a single file is no part of its identity.
+            files = {"": local.root}
+            weight_files = files
+        else:
+            files = dict(_files_below(local.root))
+            weight_files = {name: path for name, path in files.items() if _matches(name, WEIGHT_FILES)}
+        if not weight_files:
             raise UnknownWeightsError("its folder has no files with weights")
+
         with ThreadPoolExecutor(THREADS_MAX, "hearth-digests") as threads:
             digests = dict(zip(files, threads.map(_file_digest, files.values()), strict=True))
-        tensors = frozenset(tensor for name in weights for tensor in _tensor_names(files[name]))
+        tensors: set[str] = set()
+        for path in weight_files.values():
+            tensors.update(_tensor_names(path))
+
         # Checked last, so that a change during the hashing is noticed too.
-        paths = [files[name] for name in weights if not _hub_digest(files[name])]
-        # An engine downloads the index with the weights, and the hub does not name small files by their SHA-256.
-        paths = [path for path in paths if path.suffix != ".json" or path.resolve().parent.name != "blobs"]
-        if read_since_ns is not None:
-            route = {part for path in (*paths, root) for part in _route_to(path)}
-            if _is_swapped(root, ref, read_since_ns) or any(_is_replaced(part, read_since_ns) for part in route):
-                raise ChangedWeightsError
+        checked_paths = [path for path in weight_files.values() if not _is_hub_download(path)]
+        if read_since_ns is not None and _has_changed(local, checked_paths, read_since_ns):
+            raise ChangedWeightsError
     except OSError as error:
         raise UnknownWeightsError(f"a file cannot be read: {error.strerror}") from error
-    of_weights = {name: digests.pop(name) for name in weights}
-    return Checkpoint(digest_of(of_weights), digest_of(digests), tensors, frozenset(weights))
+
+    weight_digests = {name: digests[name] for name in weight_files}
+    other_digests = {name: digest for name, digest in digests.items() if name not in weight_files}
+    return Checkpoint(digest_of(weight_digests), digest_of(other_digests), frozenset(tensors), frozenset(weight_files))
 
 
 def adapter_id(path: str) -> str | None:
@@ -130,25 +146,29 @@ def without_file_keys(config: Any) -> Any:
     return {key: without_file_keys(value) for key, value in config.items() if key not in FILE_KEYS}
 
 
-def _local_path(model: str, revision: str | None, download_dir: str | None) -> tuple[Path, Path | None]:
-    """Returns the path of a local model, or the snapshot of a Hugging Face model in a cache of that client. The second
-    result is the file that has selected the snapshot, if any.
-    """
+def _find_checkpoint(model: str, revision: str | None, download_dir: str | None) -> LocalCheckpoint:
+    """Returns the place of a local model, or of a Hugging Face model in a cache of that client."""
     path = Path(os.path.expanduser(model)).absolute()
     if os.path.exists(path):
-        return path, None
+        return LocalCheckpoint(path)
+
     # The engine may have resolved the revision on the hub.
     revision = str(getattr(revision, "resolved", None) or revision or "main")
     for cache in _hub_caches(download_dir):
-        folder = Path(cache, "--".join(["models", *model.split("/")]))
+        folder = Path(cache, "models--" + model.replace("/", "--"))
         ref = folder / "refs" / revision
-        snapshot = folder / "snapshots" / (ref.read_text().strip() if ref.is_file() else revision)
-        if snapshot.is_dir():
-            return snapshot, ref if ref.is_file() else None
+        if ref.is_file():
+            # The revision is a branch or a tag, whose file has the commit.
+            snapshot = LocalCheckpoint(folder / "snapshots" / ref.read_text().strip(), ref)
+        else:
+            snapshot = LocalCheckpoint(folder / "snapshots" / revision)
+        if snapshot.root.is_dir():
+            return snapshot
     raise UnknownWeightsError("its files are not on this host")
 
 
 def _hub_caches(download_dir: str | None) -> Iterator[str]:
+    """Returns the folders in which an engine may have stored a Hugging Face model, its own first."""
     if download_dir:
         yield download_dir
     with suppress(ImportError):
@@ -159,10 +179,12 @@ def _hub_caches(download_dir: str | None) -> Iterator[str]:
 
 def _files_below(root: Path) -> Iterator[tuple[str, Path]]:
     """Returns the files of a checkpoint that may affect blocks, with their relative names."""
-    folders, count = [root], 0
+    folders = [root]
+    entry_count = 0
     while folders:
         for path in folders.pop().iterdir():
-            if (count := count + 1) > FILES_MAX:
+            entry_count += 1
+            if entry_count > FILES_MAX:
                 raise UnknownWeightsError(f"its folder has more than {FILES_MAX} files")
             if path.is_dir() and not _matches(path.name, HARMLESS_FOLDERS):
                 folders.append(path)
@@ -174,6 +196,22 @@ def _matches(name: str, patterns: tuple[str, ...]) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
+def _is_hub_download(path: Path) -> bool:
+    """Returns whether the Hugging Face client has written a file. An engine may download such files after its start."""
+    if _hub_digest(path):
+        return True
+    # An engine downloads the index with the weights, and the hub does not name small files by their SHA-256.
+    return path.suffix == ".json" and path.resolve().parent.name == "blobs"
+
+
+def _has_changed(local: LocalCheckpoint, files: list[Path], since_ns: int) -> bool:
+    """Returns whether some files of a checkpoint, or the folders and links that lead to them, have changed after a time."""
+    route: set[Path] = set()
+    for path in [*files, local.root]:
+        route.update(_route_to(path))
+    return _is_swapped(local, since_ns) or any(_is_replaced(part, since_ns) for part in route)
+
+
 def _route_to(path: Path) -> Iterator[Path]:
     """Returns a path, and all folders and links that lead to its content."""
     for part in (path, *path.parents):
@@ -182,12 +220,16 @@ def _route_to(path: Path) -> Iterator[Path]:
             yield from _route_to(part.parent / part.readlink())
 
 
-def _is_swapped(root: Path, ref: Path | None, since_ns: int) -> bool:
+def _is_swapped(local: LocalCheckpoint, since_ns: int) -> bool:
     """Returns whether the name of a checkpoint may have meant another folder since a time."""
-    root = root.resolve()
-    if root.parent.name == "snapshots" and root.parent.parent.name.startswith("models--"):
+    root = local.root.resolve()
+    is_snapshot = root.parent.name == "snapshots" and root.parent.parent.name.startswith("models--")
+    if is_snapshot:
+        if local.ref is None or local.ref.stat().st_ctime_ns <= since_ns:
+            return False
         # The first download of a model creates its snapshot and the reference to it.
-        return ref is not None and ref.stat().st_ctime_ns > since_ns and len(list(root.parent.iterdir())) > 1
+        snapshot_count = len(list(root.parent.iterdir()))
+        return snapshot_count > 1
     # A new entry hides the renaming of a folder from `_is_replaced`, but the renaming also modifies the parent.
     return min(root.stat().st_ctime_ns, root.parent.stat().st_mtime_ns) > since_ns
 
@@ -200,7 +242,11 @@ def _is_replaced(path: Path, since_ns: int) -> bool:
     if stat.S_ISDIR(status.st_mode):
         # A new entry, such as a log, changes both times.
         return status.st_ctime_ns > max(since_ns, status.st_mtime_ns)
-    return max(status.st_ctime_ns, path.stat().st_ctime_ns if path.is_file() else 0) > since_ns
+    changed_at_ns = status.st_ctime_ns
+    if path.is_file():
+        # For a link, `lstat` describes the link and `stat` the file that it leads to.
+        changed_at_ns = max(changed_at_ns, path.stat().st_ctime_ns)
+    return changed_at_ns > since_ns
 
 
 def _file_digest(path: Path) -> str:
@@ -218,7 +264,12 @@ def _hub_digest(path: Path) -> str | None:
     """
     target = path.resolve()
     is_blob = path.is_symlink() and target.parent.name == "blobs" and SHA256.fullmatch(target.name)
-    return target.name if is_blob and target.stat().st_mtime_ns <= path.lstat().st_mtime_ns else None
+    if not is_blob:
+        return None
+    is_edited = target.stat().st_mtime_ns > path.lstat().st_mtime_ns
+    if is_edited:
+        return None
+    return target.name
 
 
 def _remembered_digest(path: Path) -> str:
@@ -226,7 +277,8 @@ def _remembered_digest(path: Path) -> str:
     folder = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "hearth", "weight-digests")
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        record = (folder / digest_of(str(path.resolve()))).open("a+b", buffering=0)
+        record_path = folder / digest_of(str(path.resolve()))
+        record = record_path.open("a+b", buffering=0)
     except OSError:
         return _read_digest(path)
     with record:
@@ -239,6 +291,7 @@ def _remembered_digest(path: Path) -> str:
         recorded_version, _, digest = record.read().decode(errors="replace").rpartition(" ")
         if recorded_version == version and SHA256.fullmatch(digest):
             return digest
+
         is_settled = time.time_ns() - status.st_ctime_ns > SETTLED_NS
         digest = _read_digest(path)
         if is_settled:
@@ -260,7 +313,8 @@ def _tensor_names(path: Path) -> list[str]:
     tensors.
     """
     with path.open("rb") as file, suppress(TypeError, ValueError):
-        size = int.from_bytes(file.read(8), "little")
-        if path.suffix == ".safetensors" and size <= HEADER_BYTES_MAX:
-            return [name for name in json.loads(file.read(size)) if name != "__metadata__"]
+        header_bytes = int.from_bytes(file.read(8), "little")
+        if path.suffix == ".safetensors" and header_bytes <= HEADER_BYTES_MAX:
+            header = json.loads(file.read(header_bytes))
+            return [name for name in header if name != "__metadata__"]
     return []

@@ -33,8 +33,11 @@ class LoadDeadline:
     """Time behind other loads."""
 
     def __post_init__(self) -> None:
-        slack = self.stall_seconds if self.compute_seconds is None else max(SLACK_SECONDS_MIN, SLACK * self.compute_seconds)
-        self.at = self.began + min(slack, self.stall_seconds)
+        if self.compute_seconds is None:
+            slack_seconds = self.stall_seconds
+        else:
+            slack_seconds = max(SLACK_SECONDS_MIN, SLACK * self.compute_seconds)
+        self.at = self.began + min(slack_seconds, self.stall_seconds)
 
     def saved_seconds(self, size_bytes: int) -> float:
         """Returns the time to compute some bytes of the load."""
@@ -44,7 +47,8 @@ class LoadDeadline:
 
     def rank(self, urgency: str) -> float:
         """Returns the place among the loads of a worker. The lowest is served first: urgent, then short, then old ones."""
-        return self.began + WAIT_FACTORS[urgency] * (self.saved_seconds(self.size_bytes) + self.stall_seconds)
+        length_seconds = self.saved_seconds(self.size_bytes) + self.stall_seconds
+        return self.began + WAIT_FACTORS[urgency] * length_seconds
 
     def record_progress(self, size_bytes: int, now: float) -> None:
         """Records that bytes of this load have arrived."""
@@ -52,6 +56,8 @@ class LoadDeadline:
 
     def record_wait(self, since: float, saved_seconds: float, now: float) -> None:
         """Records that the store was busy from `since` on with bytes of another load, which take `saved_seconds` to compute."""
-        seconds = min(saved_seconds, now - max(since, self.began))
-        self.at += seconds
-        self.waited_seconds += seconds
+        busy_seconds = now - max(since, self.began)
+        # A store that is slower than computing excuses only the time that the engine would have needed.
+        excused_seconds = min(saved_seconds, busy_seconds)
+        self.at += excused_seconds
+        self.waited_seconds += excused_seconds

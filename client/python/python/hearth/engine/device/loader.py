@@ -12,7 +12,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import itemgetter
 from threading import Thread
+from typing import NamedTuple
 
 import torch
 
@@ -34,6 +36,8 @@ FIRST_BYTES_MAX = 64 << 20
 """Limit of the bytes that a load requests before any has arrived, so that loads from a stalled node leave staging memory."""
 STALL_SECONDS = 0.05
 """Time without progress after which a load no longer holds back later ones, whose blocks may be on another node."""
+STALL_POLL_SECONDS = STALL_SECONDS / 2
+"""Longest pause of the thread while loads run, so that it notices a stall soon."""
 POLL_SECONDS = 0.001
 """Interval at which the thread checks events of the device. Waiting for one would delay all other loads."""
 
@@ -64,19 +68,24 @@ class RunningLoad:
     end: int
     """End of the keys that are loaded or may still be loaded."""
     deadline: LoadDeadline | None = None
-    """`None` until these events have passed."""
-    requested: int = 0
+    """`None` until `start_events` have passed."""
+    requested_end: int = 0
     """End of the requested keys."""
-    size_bytes: int = 0
+    arrived_bytes: int = 0
     """Size of the blocks that have arrived."""
-    requested_bytes: int = 0
+    in_flight_bytes: int = 0
     """Size of the gets without a result."""
     active_at: float = 0
     """When blocks last arrived, or were requested after a pause."""
     jobs: list[Job] = field(default_factory=list)
     """The gets without a result, from the oldest on."""
-    copies: int = 0
+    copy_count: int = 0
     """Number of copies to the device that may still run."""
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether no key is left to request, and neither a get nor a copy can still write."""
+        return self.requested_end >= self.end and not self.jobs and self.copy_count == 0
 
 
 @dataclass(frozen=True)
@@ -88,7 +97,16 @@ class LoadBatch:
     """Number of keys of the load before them."""
     transfer: SegmentTransfer
     rows: torch.Tensor
+    """The staging memory, with one row for each key."""
     requested_at: float
+
+
+class RunningCopy(NamedTuple):
+    """The copy of a batch from its staging memory to the device."""
+
+    end_event: torch.Event | None
+    """`None` if the device has nothing to do."""
+    batch: LoadBatch
 
 
 class SegmentLoader:
@@ -109,8 +127,8 @@ class SegmentLoader:
         self._queue = CompletionQueue()
         self._loads: list[RunningLoad] = []
         self._batches: dict[Job, LoadBatch] = {}
-        self._copies: deque[tuple[torch.Event | None, LoadBatch]] = deque()
-        self._arrived_at = 0.0
+        self._copies: deque[RunningCopy] = deque()
+        self._last_arrival_at = 0.0
         self._failed_loads = FailedLoads()
         self._thread = Thread(target=self._run, name="hearth-loads", daemon=True)
         self._thread.start()
@@ -124,8 +142,9 @@ class SegmentLoader:
         """Starts loads, each with a client for each of its transfers. They wait for the work in the engine's current stream and
         for `other_events`, and do not read their page numbers earlier. The loader's thread calls `on_result` once for each.
         """
-        events = [self._stream.record_engine_event(), *other_events]
-        self._submitted += [RunningLoad(planned, clients, on_result, events, planned.key_count) for planned, clients in loads]
+        start_events = [self._stream.record_engine_event(), *other_events]
+        new_loads = [RunningLoad(planned, clients, on_result, start_events, end=planned.key_count) for planned, clients in loads]
+        self._submitted.extend(new_loads)
         os.eventfd_write(self._wake_fd, 1)
 
     def cancel(self, requests: Iterable[str]) -> None:
@@ -141,109 +160,172 @@ class SegmentLoader:
         os.close(self._wake_fd)
 
     def _run(self) -> None:
+        """Advances the loads on the loader's thread until `close`."""
         self._stream.select_device()
         while not self._is_closed:
             try:
                 # The engine may have created its cache in this mode, which then is the only one that can write to it.
                 with torch.inference_mode():
-                    timeout = self._advance()
+                    self._advance()
+                    pause_seconds = self._pause_seconds()
             except Exception:
                 # For example, the device has no memory left. Requests must not wait for ever.
                 log.exception("loads from Hearth failed, so the engine computes their blocks")
                 self._fail_all()
-                timeout = None
-            if self._wake_fd in _wait_for_any([self._wake_fd, self._queue.fileno()], timeout):
+                pause_seconds = None
+
+            readable = _wait_for_any([self._wake_fd, self._queue.fileno()], pause_seconds)
+            if self._wake_fd in readable:
                 os.eventfd_read(self._wake_fd)
         self._fail_all()
 
-    def _advance(self) -> float | None:
-        """Does all work that is possible now. Returns the seconds until more is, unless a get ends or a message arrives."""
+    def _advance(self) -> None:
+        """Does all work that is possible now."""
         # A cancellation is read first, so that the load that precedes it is read too.
-        cancelled = {self._cancelled.popleft() for _ in range(len(self._cancelled))}
-        self._loads += [self._submitted.popleft() for _ in range(len(self._submitted))]
+        cancelled_requests = set()
+        for _ in range(len(self._cancelled)):
+            cancelled_requests.add(self._cancelled.popleft())
+        for _ in range(len(self._submitted)):
+            self._loads.append(self._submitted.popleft())
+
         # Blocks that have arrived by this time count, however long their copies take.
         now = time.monotonic()
         for job in self._queue.drain():
             self._receive(job, now)
-        while self._copies and _has_passed(self._copies[0][0]):
-            _, batch = self._copies.popleft()
-            self._staging.release(batch.rows)
-            batch.load.copies -= 1
+        self._release_finished_copies()
+
         for load in self._loads:
-            if load.planned.request in cancelled or (load.deadline and now > load.deadline.at):
-                self._stop(load, load.requested, load.jobs)
-            elif load.deadline is None and all(map(_has_passed, load.start_events)):
-                size_bytes = sum(len(each.keys) * self._key_bytes(each) for each in load.planned.transfers)
-                load.deadline = LoadDeadline(size_bytes, load.planned.compute_seconds, self._timeout_ms / 1_000, time.monotonic())
+            is_late = load.deadline is not None and now > load.deadline.at
+            if is_late or load.planned.request in cancelled_requests:
+                self._stop(load, load.requested_end, load.jobs)
+            elif load.deadline is None and all(_has_passed(event) for event in load.start_events):
+                self._start(load)
         self._request_in_order(now)
-        for load in [load for load in self._loads if load.requested >= load.end and not load.jobs and not load.copies]:
+
+        finished_loads = [load for load in self._loads if load.is_finished]
+        for load in finished_loads:
             self._finish(load)
-        if self._copies or any(load.deadline is None for load in self._loads):
+
+    def _pause_seconds(self) -> float | None:
+        """Returns the time until more work is possible, unless a get ends or a message arrives; `None` without any load."""
+        waits_for_device = bool(self._copies) or any(load.deadline is None for load in self._loads)
+        if waits_for_device:
             return POLL_SECONDS
         deadlines = [load.deadline.at for load in self._loads if load.deadline]
-        return min(STALL_SECONDS / 2, max(POLL_SECONDS, min(deadlines) - time.monotonic())) if deadlines else None
+        if not deadlines:
+            return None
+        seconds_to_deadline = min(deadlines) - time.monotonic()
+        return min(STALL_POLL_SECONDS, max(POLL_SECONDS, seconds_to_deadline))
+
+    def _release_finished_copies(self) -> None:
+        """Releases the staging memory of the copies that have ended. They share a stream, so they end in order."""
+        while self._copies and _has_passed(self._copies[0].end_event):
+            batch = self._copies.popleft().batch
+            self._staging.release(batch.rows)
+            batch.load.copy_count -= 1
+
+    def _start(self, load: RunningLoad) -> None:
+        """Gives a load its deadline, from which time on its blocks may be requested."""
+        size_bytes = sum(len(transfer.keys) * self._key_bytes(transfer) for transfer in load.planned.transfers)
+        load.deadline = LoadDeadline(
+            size_bytes, load.planned.compute_seconds, stall_seconds=self._timeout_ms / 1_000, began=time.monotonic()
+        )
 
     def _request_in_order(self, now: float) -> None:
-        """Requests the next batches of the loads by their priority."""
-        started, ahead_bytes = [(load.deadline, load) for load in self._loads if load.deadline], 0
-        for _, load in sorted(started, key=lambda each: each[0].rank(each[1].planned.urgency)):
-            own_bytes_max = REQUESTED_BYTES_MAX if load.size_bytes else FIRST_BYTES_MAX
-            self._request(load, min(own_bytes_max, REQUESTED_BYTES_MAX - ahead_bytes))
-            if not load.jobs or now < load.active_at + STALL_SECONDS:
-                if load.requested < load.end:
-                    return
-                ahead_bytes += load.requested_bytes
+        """Requests the next batches of the loads by their priority. A load holds back all later ones until it has requested
+        all of its keys, unless it stalls.
+        """
+        ranked_loads = [(load.deadline.rank(load.planned.urgency), load) for load in self._loads if load.deadline]
+        ranked_loads.sort(key=itemgetter(0))
+
+        earlier_loads_bytes = 0
+        for _, load in ranked_loads:
+            own_bytes_max = REQUESTED_BYTES_MAX if load.arrived_bytes else FIRST_BYTES_MAX
+            self._request(load, min(own_bytes_max, REQUESTED_BYTES_MAX - earlier_loads_bytes))
+
+            is_stalled = bool(load.jobs) and now >= load.active_at + STALL_SECONDS
+            if is_stalled:
+                continue
+            if load.requested_end < load.end:
+                return
+            earlier_loads_bytes += load.in_flight_bytes
 
     def _request(self, load: RunningLoad, bytes_max: int) -> None:
         """Requests batches of a load until `bytes_max` are in flight or the staging memory is full."""
-        end = 0
+        transfer_start = 0
         for transfer, client in zip(load.planned.transfers, load.clients, strict=True):
-            first, end, key_bytes = end, end + len(transfer.keys), self._key_bytes(transfer)
-            while load.requested < min(end, load.end):
-                count = min(end - load.requested, max(1, self._stream.batch_bytes // key_bytes), KEYS_MAX)
-                if load.requested_bytes >= bytes_max or (rows := self._staging.take(count, key_bytes)) is None:
+            transfer_end = transfer_start + len(transfer.keys)
+            key_bytes = self._key_bytes(transfer)
+            while load.requested_end < min(transfer_end, load.end):
+                if load.in_flight_bytes >= bytes_max:
                     return
-                piece = transfer.cut(load.requested - first, load.requested - first + len(rows))
-                buffers = self._stream.load_buffers(self._caches[transfer.cache], piece.pages, rows)
-                job = client.submit_get(
-                    piece.keys, buffers, deadline_ms=self._timeout_ms, urgency=load.planned.urgency, queue=self._queue
-                )
-                self._batches[job] = LoadBatch(load, load.requested, piece, rows, time.monotonic())
-                load.active_at = load.active_at if load.jobs else time.monotonic()
-                load.requested_bytes += rows.numel()
-                load.requested += len(rows)
-                load.jobs.append(job)
+                batch_keys_max = max(1, self._stream.batch_bytes // key_bytes)
+                key_count = min(transfer_end - load.requested_end, batch_keys_max, KEYS_MAX)
+                rows = self._staging.take(key_count, key_bytes)
+                if rows is None:
+                    return
+                # The staging memory may have had space for fewer keys.
+                first = load.requested_end - transfer_start
+                self._submit_get(load, client, transfer.cut(first, first + len(rows)), rows)
+            transfer_start = transfer_end
+
+    def _submit_get(self, load: RunningLoad, client: Client, transfer: SegmentTransfer, rows: torch.Tensor) -> None:
+        """Starts the get of a load's next keys, which `transfer` has, with the staging memory `rows`."""
+        buffers = self._stream.load_buffers(self._caches[transfer.cache], transfer.pages, rows)
+        job = client.submit_get(
+            transfer.keys, buffers, deadline_ms=self._timeout_ms, urgency=load.planned.urgency, queue=self._queue
+        )
+        self._batches[job] = LoadBatch(load, load.requested_end, transfer, rows, requested_at=time.monotonic())
+        if not load.jobs:
+            # The time in which a load has had no get is no stall.
+            load.active_at = time.monotonic()
+        load.in_flight_bytes += rows.numel()
+        load.requested_end += len(rows)
+        load.jobs.append(job)
 
     def _receive(self, job: Job, now: float) -> None:
         """Copies the blocks of a get to their pages, up to the first missing one."""
         batch = self._batches.pop(job)
-        load, count = batch.load, job.result().prefix
-        load.requested_bytes -= batch.rows.numel()
+        load = batch.load
+        hit_count = job.result().prefix
+        load.in_flight_bytes -= batch.rows.numel()
         load.jobs.remove(job)
-        if count < len(batch.rows) and batch.first + count < load.end:
+
+        hits_end = batch.first + hit_count
+        if hit_count < len(batch.rows) and hits_end < load.end:
+            # The blocks after a gap are useless.
             self._failed_loads.check(load.planned.request, job)
-            self._stop(load, batch.first + count, [later for later in load.jobs if self._batches[later].first > batch.first])
-        event = None
-        if count and batch.first < load.end:
-            rows = batch.rows[:count]
-            event = self._stream.to_device(self._caches[batch.transfer.cache], batch.transfer.cut(0, count).pages, rows)
+            later_jobs = [other for other in load.jobs if self._batches[other].first > batch.first]
+            self._stop(load, hits_end, later_jobs)
+
+        end_event = None
+        if hit_count > 0 and batch.first < load.end:
+            rows = batch.rows[:hit_count]
+            pages = batch.transfer.cut(0, hit_count).pages
+            end_event = self._stream.to_device(self._caches[batch.transfer.cache], pages, rows)
             self._record_arrival(batch, rows.numel(), now)
-        self._copies.append((event, batch))
-        load.copies += 1
+        # A batch without a copy is queued too, because that releases its staging memory.
+        self._copies.append(RunningCopy(end_event, batch))
+        load.copy_count += 1
 
     def _record_arrival(self, batch: LoadBatch, size_bytes: int, now: float) -> None:
         """Extends the deadline of the load to which bytes belong, and of the loads that had to wait for them."""
-        own = batch.load.deadline
-        assert own is not None, "a load has a deadline before its first get"
-        batch.load.size_bytes += size_bytes
+        own_deadline = batch.load.deadline
+        assert own_deadline is not None, "a load has a deadline before its first get"
+        batch.load.arrived_bytes += size_bytes
         batch.load.active_at = now
-        own.record_progress(size_bytes, now)
-        since, self._arrived_at = max(self._arrived_at, batch.requested_at), now
+        own_deadline.record_progress(size_bytes, now)
+
+        # The time up to the previous arrival is already counted.
+        busy_since = max(self._last_arrival_at, batch.requested_at)
+        self._last_arrival_at = now
         for load in self._loads:
+            if load is batch.load or load.deadline is None:
+                continue
             # A load with an older get has waited for its own node.
-            is_behind = not load.jobs or self._batches[load.jobs[0]].requested_at >= batch.requested_at
-            if load is not batch.load and load.deadline and is_behind:
-                load.deadline.record_wait(since, own.saved_seconds(size_bytes), now)
+            has_older_get = bool(load.jobs) and self._batches[load.jobs[0]].requested_at < batch.requested_at
+            if not has_older_get:
+                load.deadline.record_wait(busy_since, own_deadline.saved_seconds(size_bytes), now)
 
     def _stop(self, load: RunningLoad, end: int, jobs: list[Job]) -> None:
         """Gives up the keys from `end` on, and cancels some gets."""
@@ -252,10 +334,12 @@ class SegmentLoader:
             job.cancel()
 
     def _finish(self, load: RunningLoad) -> None:
+        """Removes a load, and passes its result to the engine."""
         self._loads.remove(load)
-        deadline = load.deadline
-        seconds = time.monotonic() - deadline.began - deadline.waited_seconds if deadline and load.requested else None
-        load.on_result(LoadResult(load.planned, load.end, load.size_bytes, seconds))
+        seconds = None
+        if load.deadline and load.requested_end > 0:
+            seconds = time.monotonic() - load.deadline.began - load.deadline.waited_seconds
+        load.on_result(LoadResult(load.planned, keys=load.end, size_bytes=load.arrived_bytes, seconds=seconds))
 
     def _fail_all(self) -> None:
         """Ends all loads without any block, once neither the client nor the device accesses their memory."""
@@ -265,6 +349,8 @@ class SegmentLoader:
             self._stream.synchronize()
         except RuntimeError:
             log.exception("the device has failed")
+
+        # The cancelled jobs appear in the old queue, and no longer have batches.
         self._queue = CompletionQueue()
         self._batches.clear()
         self._copies.clear()
@@ -274,6 +360,7 @@ class SegmentLoader:
             self._finish(load)
 
     def _key_bytes(self, transfer: SegmentTransfer) -> int:
+        """Returns the size of the block under each key of a transfer."""
         return transfer.key_blocks * self._caches[transfer.cache].block_bytes
 
 
@@ -281,10 +368,12 @@ def _has_passed(event: torch.Event | None) -> bool:
     return event is None or event.query()
 
 
-def _wait_for_any(descriptors: list[int], timeout: float | None) -> list[int]:
-    """Returns the descriptors that are readable within `timeout` seconds."""
+def _wait_for_any(descriptors: list[int], timeout_seconds: float | None) -> list[int]:
+    """Returns the descriptors that are readable within the timeout."""
     # `select.select` refuses descriptors from 1,024 on, which an engine with many connections has.
     poll = select.poll()
     for descriptor in descriptors:
         poll.register(descriptor, select.POLLIN)
-    return [descriptor for descriptor, _ in poll.poll(None if timeout is None else 1_000 * timeout)]
+    timeout_ms = None if timeout_seconds is None else 1_000 * timeout_seconds
+    ready = poll.poll(timeout_ms)
+    return [descriptor for descriptor, _ in ready]

@@ -4,8 +4,8 @@ description of the same bytes for the GPU transport.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import islice
 from math import gcd
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -29,25 +29,43 @@ class PageRun:
     size: int
 
 
+class AllocationRuns(NamedTuple):
+    """One allocation of the engine, and the runs of a block in it."""
+
+    storage: torch.UntypedStorage
+    layers_by_run: dict[PageRun, int]
+    """The runs in the order of the block, each with the position of its layer in its group."""
+
+
 class CacheAllocation:
     """The memory of some layers as an array of equal units, and the units that belong to a block."""
 
     def __init__(self, memory: torch.Tensor, runs: list[PageRun], unit_bytes: int, first_byte: int) -> None:
         """`memory` has all bytes of the allocation. `first_byte` is the start of its layers in a block."""
+        # The widest type of which a unit has a whole number.
         element_type = ELEMENT_TYPES[gcd(unit_bytes, max(ELEMENT_TYPES))]
-        self.units = memory[: len(memory) - len(memory) % unit_bytes].view(element_type).view(len(memory) // unit_bytes, -1)
+        unit_count = len(memory) // unit_bytes
+        self.units = memory[: unit_count * unit_bytes].view(element_type).view(unit_count, -1)
+        """*Shape*: units, and the elements of one."""
         self.bytes_in_block = slice(first_byte, first_byte + sum(run.size for run in runs))
-        counts = [run.size // unit_bytes for run in runs]
-        self.columns = np.repeat([run.column for run in runs], counts)
+
+        # These arrays have one element for each unit of a block, with the values of its run.
+        units_per_run = [run.size // unit_bytes for run in runs]
+        self.columns = np.repeat([run.column for run in runs], units_per_run)
         offsets = np.concatenate([np.arange(run.offset, run.offset + run.size, unit_bytes) for run in runs])
-        strides = np.repeat([run.stride for run in runs], counts)
-        arrays = self.columns, offsets // unit_bytes, strides // unit_bytes
-        self._columns, self._offsets, self._strides = (torch.from_numpy(array).to(memory.device) for array in arrays)
+        strides = np.repeat([run.stride for run in runs], units_per_run)
+
+        # Their copies on the device count units instead of bytes.
+        self._columns = torch.from_numpy(self.columns).to(memory.device)
+        self._offsets = torch.from_numpy(offsets // unit_bytes).to(memory.device)
+        self._strides = torch.from_numpy(strides // unit_bytes).to(memory.device)
 
     def index(self, pages: torch.Tensor) -> torch.Tensor:
         """Returns the positions of all units of some blocks. *Shape* of `pages`: blocks, and the page numbers of one."""
-        numbers = pages if pages.shape[1] == 1 else pages.index_select(1, self._columns)
-        return torch.addcmul(self._offsets, numbers, self._strides).view(-1)
+        # PyTorch broadcasts a single column to all units.
+        page_of_unit = pages if pages.shape[1] == 1 else pages.index_select(1, self._columns)
+        # One kernel computes `offset + page * stride`.
+        return torch.addcmul(self._offsets, page_of_unit, self._strides).view(-1)
 
     def as_units(self, rows: torch.Tensor) -> torch.Tensor:
         """Returns contiguous bytes in the shape of `units`."""
@@ -64,27 +82,26 @@ class CachePages:
     def __init__(self, groups: list[list[torch.Tensor]], pages_per_block: list[int]) -> None:
         """`groups` are the caches of the layers. *Shape* of each: pages, and the content of a page."""
         self._pages_per_block = pages_per_block
-        # The runs in each allocation, each with the position of its layer in its group. A shared cache is stored once.
-        allocations: dict[int, tuple[torch.UntypedStorage, dict[PageRun, int]]] = {}
-        for group, caches in enumerate(groups):
-            first = sum(pages_per_block[:group])
-            for column in range(first, first + pages_per_block[group]):
-                for layer, cache in enumerate(caches):
-                    storage, self.device = cache.untyped_storage(), cache.device
-                    _, layers_by_run = allocations.setdefault(storage.data_ptr(), (storage, {}))
-                    for run in _runs(cache, column):
-                        layers_by_run.setdefault(run, layer)
-        self.order = [(run.column, layer, run.size) for _, runs in allocations.values() for run, layer in runs.items()]
+        self._on_gpu: GpuCache | None = None
+        self._runs = _runs_by_allocation(groups, pages_per_block)
+        layers = [cache for caches in groups for cache in caches]
+        self.device = layers[-1].device
+
+        self.order: list[tuple[int, int, int]] = []
         """The page, the layer and the size of each run of bytes in a block. The order depends on which layers the engine has
         allocated together, so a layout must include it (INV-SAME)."""
-        unit_bytes = gcd(*(gcd(run.offset, run.stride, run.size) for _, runs in allocations.values() for run in runs))
-        self._runs = [(storage, list(runs)) for storage, runs in allocations.values()]
-        self._on_gpu: GpuCache | None = None
+        # The largest unit with which all runs of all pages begin and end at a boundary between units.
+        unit_bytes = 0
+        for allocation in self._runs:
+            for run, layer in allocation.layers_by_run.items():
+                self.order.append((run.column, layer, run.size))
+                unit_bytes = gcd(unit_bytes, run.offset, run.stride, run.size)
+
         self._allocations: list[CacheAllocation] = []
         self.block_bytes = 0
-        for storage, runs in allocations.values():
+        for storage, layers_by_run in self._runs:
             memory = torch.empty(0, dtype=torch.uint8, device=self.device).set_(storage)
-            self._allocations.append(CacheAllocation(memory, list(runs), unit_bytes, self.block_bytes))
+            self._allocations.append(CacheAllocation(memory, list(layers_by_run), unit_bytes, first_byte=self.block_bytes))
             self.block_bytes = self._allocations[-1].bytes_in_block.stop
 
     def use_gpu(self, gpu: Gpu | None) -> None:
@@ -93,14 +110,22 @@ class CachePages:
         Raises:
             hearth.Error: The cache is not in the memory of that GPU.
         """
-        allocations = [(storage.data_ptr(), storage.nbytes(), storage) for storage, _ in self._runs]
-        runs = [(at, run.column, run.offset, run.stride, run.size) for at, (_, own) in enumerate(self._runs) for run in own]
-        self._on_gpu = gpu and GpuCache(gpu, allocations, runs, columns=sum(self._pages_per_block), null_page=0)
+        if gpu is None:
+            self._on_gpu = None
+            return
+        allocations = []
+        runs = []
+        for index, (storage, layers_by_run) in enumerate(self._runs):
+            allocations.append((storage.data_ptr(), storage.nbytes(), storage))
+            for run in layers_by_run:
+                runs.append((index, run.column, run.offset, run.stride, run.size))
+        self._on_gpu = GpuCache(gpu, allocations, runs, columns=sum(self._pages_per_block), null_page=0)
 
     def gpu_blocks(self, pages: Sequence[Sequence[int]], count: int) -> list[GpuBlock]:
         """Returns the buffers of `count` keys for the GPU transport, among which the pages are divided evenly."""
         assert self._on_gpu is not None, "use_gpu is called first"
-        return self._on_gpu.blocks(self._by_block(pages).ravel().tolist(), count)
+        page_numbers = self._by_block(pages).ravel().tolist()
+        return self._on_gpu.blocks(page_numbers, count)
 
     def current_stream(self) -> int:
         """Returns the `cudaStream_t` in which PyTorch queues work for the cache's GPU now."""
@@ -108,8 +133,14 @@ class CachePages:
 
     def last_block(self, page_count: int) -> list[list[int]]:
         """Returns the page numbers of each group for a block in the last pages of the cache."""
-        numbers = iter(range(page_count - 1, 0, -1))
-        return [list(islice(numbers, count)) for count in self._pages_per_block]
+        # Page 0 is left out, because it is never written.
+        descending_pages = range(page_count - 1, 0, -1)
+        pages = []
+        first = 0
+        for count in self._pages_per_block:
+            pages.append(list(descending_pages[first : first + count]))
+            first += count
+        return pages
 
     def gather(self, pages: Sequence[Sequence[int]], buffer: torch.Tensor) -> None:
         """Copies blocks to a buffer of their size. `pages` are the page numbers of each group, block by block."""
@@ -117,10 +148,13 @@ class CachePages:
         if self.device.type != "cpu":
             # A copy from memory that is not pinned may make the engine's thread wait for its stream.
             numbers = numbers.pin_memory().to(self.device, non_blocking=True)
+
         if len(self._allocations) == 1:
+            # The units are in the order of the buffer, so they need no second copy.
             (allocation,) = self._allocations
             torch.index_select(allocation.units, 0, allocation.index(numbers), out=allocation.as_units(buffer))
             return
+
         rows = buffer.view(-1, self.block_bytes)
         for allocation in self._allocations:
             units = allocation.units.index_select(0, allocation.index(numbers))
@@ -129,18 +163,23 @@ class CachePages:
     def scatter(self, buffer: torch.Tensor, pages: Sequence[Sequence[int]]) -> None:
         """Copies the blocks in a buffer to their pages. It never writes page 0, which all requests share."""
         by_block = self._by_block(pages)
+        has_null_page = not by_block.all()
         # The numbers are not pinned: while a step is queued, PyTorch would allocate new pinned memory for every batch.
-        numbers, rows = torch.from_numpy(by_block).to(self.device, non_blocking=True), buffer.view(-1, self.block_bytes)
+        numbers = torch.from_numpy(by_block).to(self.device, non_blocking=True)
+        rows = buffer.view(-1, self.block_bytes)
         for allocation in self._allocations:
-            index, units = allocation.index(numbers), allocation.as_units(rows[:, allocation.bytes_in_block].contiguous())
-            if not by_block.all():
+            index = allocation.index(numbers)
+            units = allocation.as_units(rows[:, allocation.bytes_in_block].contiguous())
+            if has_null_page:
                 # Selected on the host, because a mask on the device would make this thread wait for it.
-                wanted = torch.from_numpy(np.flatnonzero(by_block[:, allocation.columns])).to(self.device, non_blocking=True)
-                index, units = index.index_select(0, wanted), units.index_select(0, wanted)
+                wanted_on_host = np.flatnonzero(by_block[:, allocation.columns])
+                wanted = torch.from_numpy(wanted_on_host).to(self.device, non_blocking=True)
+                index = index.index_select(0, wanted)
+                units = units.index_select(0, wanted)
             allocation.units.index_copy_(0, index, units)
 
     def _by_block(self, pages: Sequence[Sequence[int]]) -> np.ndarray:
-        """*Shape* of the result: blocks, and the page numbers of all groups for one."""
+        """Combines the page numbers of all groups. *Shape* of the result: blocks, and the page numbers of one."""
         groups = zip(pages, self._pages_per_block, strict=True)
         arrays = [np.array(numbers, np.int64).reshape(-1, count) for numbers, count in groups]
         return arrays[0] if len(arrays) == 1 else np.hstack(arrays)
@@ -154,17 +193,40 @@ def wait_for_device(device: torch.device) -> None:
 
 def memory_order(cache: torch.Tensor) -> list[int]:
     """Returns the dimensions within a page that have several elements, from the innermost in memory to the outermost."""
-    return sorted((dimension for dimension in range(1, cache.dim()) if cache.shape[dimension] > 1), key=cache.stride)
+    dimensions = [dimension for dimension in range(1, cache.dim()) if cache.shape[dimension] > 1]
+    return sorted(dimensions, key=cache.stride)
+
+
+def _runs_by_allocation(groups: list[list[torch.Tensor]], pages_per_block: list[int]) -> list[AllocationRuns]:
+    """Returns the runs of a block, sorted into the allocations that contain them."""
+    by_address: dict[int, AllocationRuns] = {}
+    for group, caches in enumerate(groups):
+        first_column = sum(pages_per_block[:group])
+        for column in range(first_column, first_column + pages_per_block[group]):
+            for layer, cache in enumerate(caches):
+                storage = cache.untyped_storage()
+                allocation = by_address.setdefault(storage.data_ptr(), AllocationRuns(storage, {}))
+                for run in _runs(cache, column):
+                    # A cache that several layers share is stored once.
+                    allocation.layers_by_run.setdefault(run, layer)
+    return list(by_address.values())
 
 
 def _runs(cache: torch.Tensor, column: int) -> list[PageRun]:
     """Returns the contiguous pieces of a layer's page, in the order of their memory."""
-    size, offsets = 1, [cache.storage_offset()]
+    # These count elements, as PyTorch does.
+    run_length = 1
+    run_offsets = [cache.storage_offset()]
     for dimension in memory_order(cache):
-        count, stride = cache.shape[dimension], cache.stride(dimension)
-        if stride == size and len(offsets) == 1:
-            size *= count
+        count = cache.shape[dimension]
+        stride = cache.stride(dimension)
+        is_contiguous = stride == run_length and len(run_offsets) == 1
+        if is_contiguous:
+            run_length *= count
         else:
-            offsets = [index * stride + offset for index in range(count) for offset in offsets]
-    scale = cache.element_size()
-    return [PageRun(column, offset * scale, cache.stride(0) * scale, size * scale) for offset in offsets]
+            # All runs so far repeat for each index of this dimension.
+            run_offsets = [index * stride + offset for index in range(count) for offset in run_offsets]
+
+    element_bytes = cache.element_size()
+    stride_bytes = cache.stride(0) * element_bytes
+    return [PageRun(column, offset * element_bytes, stride_bytes, run_length * element_bytes) for offset in run_offsets]

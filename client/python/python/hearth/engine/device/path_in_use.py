@@ -28,18 +28,22 @@ class PathInUse:
 
     def update(self, loaded_bytes: Mapping[str, int], now: float) -> None:
         """Ends the period if it is long enough and has loads on the paths."""
-        sizes = {path: loaded_bytes[path] - self._bytes_at_start[path] for path in self._paths}
-        total_bytes = sum(sizes.values())
-        if now < self._period_start + PERIOD_SECONDS or not total_bytes:
+        period_bytes = {path: loaded_bytes[path] - self._bytes_at_start[path] for path in self._paths}
+        total_bytes = sum(period_bytes.values())
+        if now < self._period_start + PERIOD_SECONDS or total_bytes == 0:
             return
-        path = next(path for path in reversed(self._paths) if sizes[path] >= SHARE_MIN * total_bytes)
-        if path == self._path_of_last_period:
-            self._select(path)
-        self._path_of_last_period = path
+
+        # There are at most three paths, so one of them has this share.
+        considerable_paths = [path for path in self._paths if period_bytes[path] >= SHARE_MIN * total_bytes]
+        slowest_path = considerable_paths[-1]
+        if slowest_path == self._path_of_last_period:
+            self._select(slowest_path)
+
+        self._path_of_last_period = slowest_path
         self._period_start = now
         self._bytes_at_start = loaded_bytes
 
-    def follow_gpudirect(self, is_working: bool) -> None:
+    def follow_gpudirect(self, *, is_working: bool) -> None:
         """Applies a change of GPUDirect at once. The library reports it, so no period has to confirm it."""
         if is_working:
             self._select("gpudirect")
@@ -47,5 +51,8 @@ class PathInUse:
             self._select("rdma_host")
 
     def _select(self, path: str) -> None:
-        self.current = self._path_of_last_period = path
-        self.fastest = min(path, self.fastest or path, key=self._paths.index)
+        """Makes a path the current one."""
+        self.current = path
+        self._path_of_last_period = path
+        if self.fastest is None or self._paths.index(path) < self._paths.index(self.fastest):
+            self.fastest = path

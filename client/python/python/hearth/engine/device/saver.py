@@ -10,7 +10,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from itertools import chain, compress
+from itertools import compress
+from typing import NamedTuple
 
 import torch
 
@@ -41,13 +42,38 @@ class StagedSave:
     positions: range
     """The positions of the keys in the transfer."""
     blocks: StagedBlocks
-    puts: list[slice]
-    """The keys of each put, counted within `positions`."""
+    put_rows: list[slice]
+    """The rows of staging memory that each put sends. They are also indices into `positions`."""
     finished_puts: int = 0
 
-    def is_awaited(self, put: slice) -> bool:
-        """Returns whether other engines wait for a put."""
-        return self.transfer.is_awaited and self.positions[put.start] == 0
+    def puts(self) -> list["StagedPut"]:
+        """Returns the puts that store these keys."""
+        return [StagedPut(self, rows) for rows in self.put_rows]
+
+
+class StagedPut(NamedTuple):
+    """The keys of a `StagedSave` that one put stores."""
+
+    save: StagedSave
+    rows: slice
+
+    @property
+    def positions(self) -> range:
+        """The positions of the keys in the transfer."""
+        return self.save.positions[self.rows]
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether other engines wait for this put."""
+        return self.save.transfer.is_awaited and self.positions[0] == 0
+
+
+class CopiedBatch(NamedTuple):
+    """Saves that one copy brings from the device to their staging memory."""
+
+    end_event: torch.Event | None
+    """`None` if their puts need not wait for the device."""
+    saves: list[StagedSave]
 
 
 class SegmentSaver:
@@ -65,8 +91,9 @@ class SegmentSaver:
         self._timeout_ms = timeout_ms
         self._free_jobs = JOBS_MAX
         self._queue = CompletionQueue()
-        self._sent: dict[Job, tuple[StagedSave, slice]] = {}
-        self._unsent: deque[tuple[StagedSave, slice]] = deque()
+        self._sent: dict[Job, StagedPut] = {}
+        # The puts whose blocks could not be copied. `process_completions` counts them as failed.
+        self._unsent: deque[StagedPut] = deque()
         self._skipped: dict[tuple[str, int], int] = {}
         self._sender = ThreadPoolExecutor(1, "hearth-saves", initializer=stream.select_device)
 
@@ -74,40 +101,33 @@ class SegmentSaver:
         """Copies the worker's share of the blocks that a step has computed, as far as the staging memory has space, and
         stores them once the copies are complete. Returns false if the GPU transport has refused a copy.
         """
-        checkpoints: dict[bytes, list[tuple[SegmentTransfer, WorkerPart]]] = {}
-        segments = []
-        for transfer, part in transfers:
-            if transfer.is_checkpoint:
-                checkpoints.setdefault(transfer.keys[0], []).append((transfer, part))
-            else:
-                segments.append((transfer, part))
-        # Checkpoints come first, because the engine overwrites a state or a window that is skipped.
-        staged = []
-        for parts in checkpoints.values():
-            staged += self._stage_checkpoint(parts)
-        for transfer, part in segments:
-            staged += self._stage(transfer, part)
+        staged = self._stage_all(transfers)
+
+        copied_batches = []
         try:
-            batches = [(self._stream.to_host([save.blocks for save in batch]), batch) for batch in self._batches(staged)]
+            for saves in self._batches(staged):
+                end_event = self._stream.to_host([save.blocks for save in saves])
+                copied_batches.append(CopiedBatch(end_event, saves))
         except Exception:
             # For example, the device has no memory left. Later saves need the staging memory.
             self._stream.synchronize()
             for save in staged:
-                self._unsent += [(save, put) for put in save.puts]
+                self._unsent.extend(save.puts())
             raise
-        if batches:
-            self._sender.submit(self._send, batches, client_for).add_done_callback(_log_failure)
+
+        if copied_batches:
+            sending = self._sender.submit(self._send, copied_batches, client_for)
+            sending.add_done_callback(_log_failure)
         return all(save.blocks.is_complete for save in staged)
 
     def process_completions(self) -> list[StoredPart]:
         """Releases the memory of completed puts, and counts their results. Returns the stored parts of segments."""
         stored = []
         for job in self._queue.drain():
-            save, put = self._sent.pop(job)
-            stored += self._finish_put(save, put, list(job.result()))
+            put = self._sent.pop(job)
+            stored += self._finish_put(put, results=list(job.result()))
         while self._unsent:
-            save, put = self._unsent.popleft()
-            self._finish_put(save, put, [])
+            self._finish_put(self._unsent.popleft(), results=[])
         return stored
 
     @property
@@ -122,12 +142,14 @@ class SegmentSaver:
 
     def take_skipped(self) -> dict[tuple[str, int], int]:
         """Returns the start of each run of segments that was skipped since the last call, by its request and its end."""
-        skipped, self._skipped = self._skipped, {}
+        skipped = self._skipped
+        self._skipped = {}
         return skipped
 
     def take_counts(self) -> Counter[str]:
         """Returns the counters of saved, failed and skipped blocks and of saved bytes since the last call."""
-        counts, self._counts = self._counts, Counter()
+        counts = self._counts
+        self._counts = Counter()
         return counts
 
     def close(self, wait_seconds: float | None = None) -> None:
@@ -135,116 +157,194 @@ class SegmentSaver:
         self._sender.shutdown()
         began = time.monotonic()
         for job in list(self._sent):
-            left_seconds = None if wait_seconds is None else max(0, began + wait_seconds - time.monotonic())
-            if not job.wait(left_seconds):
+            remaining_seconds = None
+            if wait_seconds is not None:
+                remaining_seconds = max(0, began + wait_seconds - time.monotonic())
+            has_ended = job.wait(remaining_seconds)
+            if not has_ended:
                 job.cancel()
         self.process_completions()
 
-    def _finish_put(self, save: StagedSave, put: slice, results: list[bool]) -> list[StoredPart]:
+    def _finish_put(self, put: StagedPut, results: list[bool]) -> list[StoredPart]:
         """Records the end of a put, whose `results` are missing if it was not sent. Returns the parts that it has stored."""
+        save = put.save
         save.finished_puts += 1
-        if save.finished_puts == len(save.puts):
+        if save.finished_puts == len(save.put_rows):
             self._staging.release(save.blocks.rows)
         self._free_jobs += 1
+
         transfer = save.transfer
-        saved = list(compress(save.positions[put], results))
-        self._counts["saved_blocks"] += len(saved) * transfer.counted_blocks
-        self._counts["saved_bytes"] += len(saved) * save.blocks.rows.shape[1]
-        self._counts["save_failed_blocks"] += (len(save.positions[put]) - len(saved)) * transfer.counted_blocks
+        saved_positions = list(compress(put.positions, results))
+        failed_count = len(put.positions) - len(saved_positions)
+        key_bytes = save.blocks.rows.shape[1]
+        self._counts["saved_blocks"] += len(saved_positions) * transfer.counted_blocks
+        self._counts["saved_bytes"] += len(saved_positions) * key_bytes
+        self._counts["save_failed_blocks"] += failed_count * transfer.counted_blocks
+
         if transfer.is_checkpoint:
             return []
-        return [(transfer.weights, save.part.index, transfer.keys[position]) for position in saved]
+        return [(transfer.weights, save.part.index, transfer.keys[position]) for position in saved_positions]
 
-    def _stage_checkpoint(self, parts: list[tuple[SegmentTransfer, WorkerPart]]) -> list[StagedSave]:
-        """Reserves staging memory for the parts of a checkpoint that this worker writes. They are useless unless all fit."""
-        own = [(transfer, part) for transfer, part in parts if _own_positions(transfer, part)]
-        units = sum(count_units(transfer.key_blocks * self._caches[transfer.cache].block_bytes) for transfer, _ in own)
-        if units * UNIT_BYTES > self.free_bytes:
-            self._counts["save_skipped_blocks"] += sum(transfer.counted_blocks for transfer, _ in own)
-            return []
-        staged: list[StagedSave] = []
-        for transfer, part in own:
+    def _stage_all(self, transfers: list[tuple[SegmentTransfer, WorkerPart]]) -> list[StagedSave]:
+        """Reserves staging memory for the transfers of a step, as far as it has space."""
+        checkpoints_by_key: dict[bytes, list[tuple[SegmentTransfer, WorkerPart]]] = {}
+        segments = []
+        for transfer, part in transfers:
+            if transfer.is_checkpoint:
+                checkpoints_by_key.setdefault(transfer.keys[0], []).append((transfer, part))
+            else:
+                segments.append((transfer, part))
+
+        # Checkpoints come first, because the engine overwrites a state or a window that is skipped.
+        staged = []
+        for parts in checkpoints_by_key.values():
+            staged += self._stage_checkpoint(parts)
+        for transfer, part in segments:
             staged += self._stage(transfer, part)
         return staged
 
-    def _stage(self, transfer: SegmentTransfer, part: WorkerPart) -> Iterator[StagedSave]:
-        """Reserves staging memory for the keys that this worker writes."""
-        cache, count = self._caches[transfer.cache], len(transfer.keys)
-        key_bytes = transfer.key_blocks * cache.block_bytes
-        left = _own_positions(transfer, part)
-        # The keys of a put are consecutive.
-        put_keys = 1 if part.writers > 1 else max(1, PUT_BYTES // key_bytes)
-        while left:
-            rows = self._staging.take(min(len(left), self._stream.batch_bytes // key_bytes, self._free_jobs), key_bytes)
+    def _stage_checkpoint(self, parts: list[tuple[SegmentTransfer, WorkerPart]]) -> list[StagedSave]:
+        """Reserves staging memory for the parts of a checkpoint that this worker writes. They are useless unless all fit."""
+        own_parts = [(transfer, part) for transfer, part in parts if _own_positions(transfer, part)]
+        needed_units = sum(count_units(self._key_bytes(transfer)) for transfer, _ in own_parts)
+        if needed_units * UNIT_BYTES > self.free_bytes:
+            self._counts["save_skipped_blocks"] += sum(transfer.counted_blocks for transfer, _ in own_parts)
+            return []
+
+        staged = []
+        for transfer, part in own_parts:
+            staged += self._stage(transfer, part)
+        return staged
+
+    def _stage(self, transfer: SegmentTransfer, part: WorkerPart) -> list[StagedSave]:
+        """Reserves staging memory and jobs for the keys that this worker writes. Skips the keys that do not fit."""
+        cache = self._caches[transfer.cache]
+        key_bytes = self._key_bytes(transfer)
+        # The keys of a put must be consecutive, which those of workers that take turns are not.
+        put_keys_max = 1 if part.writers > 1 else max(1, PUT_BYTES // key_bytes)
+
+        staged = []
+        unstaged_positions = _own_positions(transfer, part)
+        while unstaged_positions:
+            # Each key may need a job of its own.
+            key_count = min(len(unstaged_positions), self._stream.batch_bytes // key_bytes, self._free_jobs)
+            rows = self._staging.take(key_count, key_bytes)
             if rows is None:
-                if transfer.is_checkpoint:
-                    self._counts["save_skipped_blocks"] += transfer.counted_blocks
-                else:
-                    # Another piece of the layers may have skipped more.
-                    run, first = (transfer.request, transfer.depth + count), transfer.depth + left[0]
-                    self._skipped[run] = min(first, self._skipped.get(run, first))
-                return
-            positions, left = left[: rows.shape[0]], left[rows.shape[0] :]
-            alone = int(transfer.is_awaited and positions[0] == 0)
-            puts = [slice(0, 1)] * alone + [slice(first, first + put_keys) for first in range(alone, len(positions), put_keys)]
-            self._free_jobs -= len(puts)
-            yield StagedSave(transfer, part, positions, StagedBlocks(cache, _pages_at(transfer, positions), rows), puts)
+                self._record_skipped(transfer, unstaged_positions[0])
+                break
+            row_count = rows.shape[0]
+            positions = unstaged_positions[:row_count]
+            unstaged_positions = unstaged_positions[row_count:]
+
+            is_first_awaited = transfer.is_awaited and positions[0] == 0
+            put_rows = _split_into_puts(len(positions), put_keys_max, is_first_awaited=is_first_awaited)
+            self._free_jobs -= len(put_rows)
+            blocks = StagedBlocks(cache, _pages_at(transfer, positions), rows)
+            staged.append(StagedSave(transfer, part, positions, blocks, put_rows))
+        return staged
+
+    def _record_skipped(self, transfer: SegmentTransfer, first_position: int) -> None:
+        """Records that the keys of a transfer from a position on did not fit. Only segments are passed again later."""
+        if transfer.is_checkpoint:
+            self._counts["save_skipped_blocks"] += transfer.counted_blocks
+            return
+        first_segment = transfer.depth + first_position
+        end_segment = transfer.depth + len(transfer.keys)
+        run = (transfer.request, end_segment)
+        # Another piece of the layers may have skipped more.
+        self._skipped[run] = min(first_segment, self._skipped.get(run, first_segment))
 
     def _batches(self, staged: list[StagedSave]) -> Iterator[list[StagedSave]]:
         """Combines the saves of all requests into as few copies as the buffer on the device allows, which usually is one."""
         batch: list[StagedSave] = []
         size_bytes = 0
+        # Adjacent saves from one cache are gathered together.
         for save in sorted(staged, key=lambda save: save.transfer.cache):
             save_bytes = count_units(save.blocks.rows.numel()) * UNIT_BYTES
             if batch and size_bytes + save_bytes > self._stream.batch_bytes:
                 yield batch
-                batch, size_bytes = [], 0
+                batch = []
+                size_bytes = 0
             batch.append(save)
             size_bytes += save_bytes
         if batch:
             yield batch
 
-    def _send(self, batches: list[tuple[torch.Event | None, list[StagedSave]]], client_for: ClientFor) -> None:
-        """Stores the batches of a step. Runs on the saver's thread."""
-        awaited = []
-        for event, batch in batches:
-            if event is not None:
-                event.synchronize()
-            for save, put in [(each, put) for each in batch for put in each.puts]:
-                if save.is_awaited(put):
-                    awaited.append((save, put))
-                else:
-                    self._put(save, put, client_for)
-        if awaited:
-            requests, end = {save.transfer.request for save, _ in awaited}, time.monotonic() + AWAITED_SECONDS_MAX
-            for job, (save, _) in self._sent.copy().items():
-                if save.transfer.request in requests:
-                    job.wait(max(0, end - time.monotonic()))
-            if awaited[0][0].part.writers > 1:
-                # Other workers store the segments in between.
-                time.sleep(SETTLE_SECONDS)
-            for save, put in awaited:
-                self._put(save, put, client_for)
+    def _send(self, batches: list[CopiedBatch], client_for: ClientFor) -> None:
+        """Stores the batches of a step. Runs on the saver's thread.
 
-    def _put(self, save: StagedSave, put: slice, client_for: ClientFor) -> None:
-        transfer, buffers = save.transfer, save.blocks.buffers(put)
-        if not len(buffers):
-            self._unsent.append((save, put))
+        The segments for which other engines wait are stored last, so that these engines then find all others too.
+        """
+        awaited_puts = []
+        for batch in batches:
+            if batch.end_event is not None:
+                batch.end_event.synchronize()
+            for save in batch.saves:
+                for put in save.puts():
+                    if put.is_awaited:
+                        awaited_puts.append(put)
+                    else:
+                        self._put(put, client_for)
+        if not awaited_puts:
             return
-        job = client_for(transfer, save.part).submit_put(
-            [transfer.keys[position] for position in save.positions[put][: len(buffers)]],
+
+        self._wait_for_puts({put.save.transfer.request for put in awaited_puts})
+        if awaited_puts[0].save.part.writers > 1:
+            # Other workers store the segments in between.
+            time.sleep(SETTLE_SECONDS)
+        for put in awaited_puts:
+            self._put(put, client_for)
+
+    def _wait_for_puts(self, requests: set[str]) -> None:
+        """Waits for the running puts of some requests, for at most `AWAITED_SECONDS_MAX` in total."""
+        deadline = time.monotonic() + AWAITED_SECONDS_MAX
+        # The engine's thread removes jobs meanwhile, so this thread iterates over a copy.
+        for job, put in self._sent.copy().items():
+            if put.save.transfer.request in requests:
+                job.wait(max(0, deadline - time.monotonic()))
+
+    def _put(self, put: StagedPut, client_for: ClientFor) -> None:
+        """Starts a put with those of its blocks that were copied."""
+        transfer = put.save.transfer
+        buffers = put.save.blocks.buffers(put.rows)
+        if len(buffers) == 0:
+            self._unsent.append(put)
+            return
+
+        client = client_for(transfer, put.save.part)
+        copied_positions = put.positions[: len(buffers)]
+        job = client.submit_put(
+            [transfer.keys[position] for position in copied_positions],
             buffers,
             deadline_ms=self._timeout_ms,
-            depth=transfer.depth + save.positions[put.start],
+            depth=transfer.depth + copied_positions[0],
             priority=transfer.retention.priority,
             retention_ms=transfer.retention.duration_ms,
         )
-        self._sent[job] = save, put
+        # The job enters the queue only after this, because the engine's thread looks it up as soon as it appears there.
+        self._sent[job] = put
         job.notify(self._queue)
+
+    def _key_bytes(self, transfer: SegmentTransfer) -> int:
+        """Returns the size of the block under each key of a transfer."""
+        return transfer.key_blocks * self._caches[transfer.cache].block_bytes
 
 
 def _own_positions(transfer: SegmentTransfer, part: WorkerPart) -> range:
+    """Returns the positions of the keys in a transfer that this worker writes."""
     return part.own_positions(transfer.depth, len(transfer.keys))
+
+
+def _split_into_puts(row_count: int, put_keys_max: int, *, is_first_awaited: bool) -> list[slice]:
+    """Returns the rows of each put. An awaited first row has a put of its own, because it is stored last."""
+    puts = []
+    first_shared_row = 0
+    if is_first_awaited:
+        puts.append(slice(0, 1))
+        first_shared_row = 1
+    for first_row in range(first_shared_row, row_count, put_keys_max):
+        puts.append(slice(first_row, first_row + put_keys_max))
+    return puts
 
 
 def _log_failure(sending: Future[None]) -> None:
@@ -256,5 +356,11 @@ def _pages_at(transfer: SegmentTransfer, positions: range) -> Sequence[Sequence[
     """Returns the page numbers of some keys in each group of layers."""
     if len(positions) == len(transfer.keys):
         return transfer.pages
-    groups = ((numbers, len(numbers) // len(transfer.keys)) for numbers in transfer.pages)
-    return [list(chain(*(numbers[at * per_key : (at + 1) * per_key] for at in positions))) for numbers, per_key in groups]
+    pages = []
+    for numbers in transfer.pages:
+        pages_per_key = len(numbers) // len(transfer.keys)
+        selected: list[int] = []
+        for position in positions:
+            selected.extend(numbers[position * pages_per_key : (position + 1) * pages_per_key])
+        pages.append(selected)
+    return pages

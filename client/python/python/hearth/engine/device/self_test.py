@@ -26,9 +26,14 @@ CHILD_SECONDS_MAX = 120
 """Limit of the child process, which imports PyTorch and opens a context while all other workers do the same."""
 PROBE_TIMEOUT_MS = 5_000
 """Limit of each connection to a node, and of each transfer of a pattern."""
-PAGE_BYTES, ODD_PAGE_BYTES = 256 << 10, 1_001
-"""The sizes of the pages of the pattern, which has three layers. The kernel divides a block of the first size among its groups of
-threads, and copies the second byte by byte."""
+PATTERN_LAYERS = 3
+"""Number of layers of the cache with the pattern."""
+PATTERN_PAGES = 4
+"""Number of pages in each of these layers: two that are sent, one that is loaded, and page 0."""
+PAGE_BYTES = 256 << 10
+"""A size of the pattern's pages with which the kernel divides a block among its groups of threads."""
+ODD_PAGE_BYTES = 1_001
+"""A size of the pattern's pages with which the kernel copies byte by byte."""
 CHILD_RING_BYTES = 8 << 20
 """Its quarter for saves holds two blocks, so that the kernel writes a third one to the host itself."""
 PORTABLE_FIX = "report this with the output of `nvidia-smi`"
@@ -53,9 +58,12 @@ def check_in_child(addr: list[str], tls_dir: str | None, device: torch.device) -
     Raises:
         DeviceError: The test has failed, crashed or taken too long.
     """
-    command = [*CHILD_COMMAND, *addr, f"--device={device}", *([f"--tls-dir={tls_dir}"] if tls_dir else [])]
+    command = [*CHILD_COMMAND, *addr, f"--device={device}"]
+    if tls_dir:
+        command.append(f"--tls-dir={tls_dir}")
     # Ray and other launchers extend the path within the process.
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
+    python_path = os.pathsep.join(folder for folder in sys.path if folder)
+    environment = {**os.environ, "PYTHONPATH": python_path}
     try:
         child = Popen(command, env=environment, stdin=DEVNULL, stdout=PIPE, stderr=PIPE)
     except OSError as error:
@@ -66,13 +74,16 @@ def check_in_child(addr: list[str], tls_dir: str | None, device: torch.device) -
         # Nothing waits for the process, because one that hangs in the driver does not end.
         child.kill()
         raise DeviceError(f"the self-test did not end within {CHILD_SECONDS_MAX} s; check the GPU with `nvidia-smi`") from None
+
     if child.returncode < 0:
         raise DeviceError(f"the self-test was ended by the signal {signal.strsignal(-child.returncode)}; {PORTABLE_FIX}")
     if b"busy or unavailable" in errors:
         raise DeviceError("the GPU admits no process for the self-test; set its compute mode with `nvidia-smi -c DEFAULT`")
     results = [line for line in output.splitlines() if line.startswith(b'{"paths"')]
-    if child.returncode or not results:
-        raise DeviceError(errors.decode(errors="replace").strip().rpartition("\n")[2])
+    if child.returncode != 0 or not results:
+        # `main` prints the reason as the last line.
+        error_lines = errors.decode(errors="replace").strip().split("\n")
+        raise DeviceError(error_lines[-1])
     return SelfTestResult(**json.loads(results[-1]))
 
 
@@ -83,15 +94,18 @@ def check_paths(gpu: Gpu, client: Client, device: torch.device) -> SelfTestResul
     Raises:
         DeviceError: The GPU has failed, or a path without a replacement delivers wrong bytes.
     """
-    result = SelfTestResult()
     for page_bytes in (ODD_PAGE_BYTES, PAGE_BYTES):
-        memory = _pattern(3 * 4 * page_bytes, device).view(3, 4, page_bytes)
-        cache = CachePages([list(memory)], [1])
+        memory = _pattern(PATTERN_LAYERS * PATTERN_PAGES * page_bytes, device).view(PATTERN_LAYERS, PATTERN_PAGES, page_bytes)
+        cache = CachePages(groups=[list(memory)], pages_per_block=[1])
         cache.use_gpu(gpu)
-        check_cache(gpu, cache, 4)
+        check_cache(gpu, cache, PATTERN_PAGES)
+
+    # The transports are checked with the last cache, which has the large pages.
+    result = SelfTestResult()
     for transport in ("shm", "rdma", "tcp"):
         try:
-            if path := _check_transport(gpu, client, transport, memory, cache):
+            path = _check_transport(gpu, client, transport, memory, cache)
+            if path:
                 result.paths.append(path)
         except ConfigError as error:
             problem = f"{transport} does not work: {error}; `hearth fabric probe` tests the way to each node"
@@ -112,37 +126,48 @@ def check_cache(gpu: Gpu, cache: CachePages, page_count: int) -> None:
     # The last pages have the greatest offsets.
     pages = cache.last_block(page_count)
     (block,) = cache.gpu_blocks(pages, 1)
-    kept, found = torch.empty((2, cache.block_bytes), dtype=torch.uint8, device=cache.device)
-    saved, loaded = _pattern(2 * cache.block_bytes, cache.device).view(2, -1)
-    saved_bytes, loaded_bytes = (pattern.cpu().numpy().tobytes() for pattern in (saved, loaded))
-    cache.gather(pages, kept)
+    original, written = torch.empty((2, cache.block_bytes), dtype=torch.uint8, device=cache.device)
+    read_pattern, write_pattern = _pattern(2 * cache.block_bytes, cache.device).view(2, -1)
+    read_bytes = read_pattern.cpu().numpy().tobytes()
+    write_bytes = write_pattern.cpu().numpy().tobytes()
+
+    cache.gather(pages, original)
     try:
-        cache.scatter(saved, pages)
+        # PyTorch writes, and the kernel reads. It reads three times for the reason given at `CHILD_RING_BYTES`.
+        cache.scatter(read_pattern, pages)
         snapshots = gpu.snapshot([block] * 3, cache.current_stream())
-        if {snapshot.read() for snapshot in snapshots} != {(saved_bytes, zlib.crc32(saved_bytes))}:
+        contents_with_crc32 = {snapshot.read() for snapshot in snapshots}
+        if contents_with_crc32 != {(read_bytes, zlib.crc32(read_bytes))}:
             raise DeviceError(f"the kernel reads other bytes from the cache than PyTorch; {PORTABLE_FIX}")
-        crc32 = gpu.write(block, loaded_bytes)
-        cache.gather(pages, found)
-        if crc32 != zlib.crc32(loaded_bytes) or not torch.equal(found, loaded):
+
+        # The kernel writes, and PyTorch reads.
+        crc32 = gpu.write(block, write_bytes)
+        cache.gather(pages, written)
+        if crc32 != zlib.crc32(write_bytes) or not torch.equal(written, write_pattern):
             raise DeviceError(f"the kernel writes other bytes to the cache than PyTorch; {PORTABLE_FIX}")
     finally:
-        cache.scatter(kept, pages)
+        cache.scatter(original, pages)
         wait_for_device(cache.device)
 
 
 def _check_transport(gpu: Gpu, client: Client, transport: str, memory: torch.Tensor, cache: CachePages) -> str | None:
-    """Sends two pages of each layer to a node, and loads them into two others. Returns the path."""
+    """Sends the pages 3 and 2 of each layer to a node, and loads them into the pages 1 and 0. Returns the path of the load;
+    `None` if no node that answers has the transport.
+    """
     memory.copy_(_pattern(memory.numel(), memory.device).view_as(memory))
     expected = memory.clone()
     # Page 0 is a placeholder, which must not be written.
     expected[:, 1] = memory[:, 3]
     wait_for_device(memory.device)
+
     source, target = cache.gpu_blocks([[3, 2, 1, 0]], 2)
     path = client.probe_gpu(transport, source, target, deadline_ms=PROBE_TIMEOUT_MS)
     if path is None or torch.equal(memory, expected):
         return path
     if path != "gpudirect":
         raise DeviceError(f"the path {path} delivers wrong bytes; {PORTABLE_FIX}")
+
+    # The second attempt passes through host memory.
     gpu.disable_gpudirect("the self-test has received wrong bytes; turn off ACS and set iommu=pt between the NIC and the GPU")
     return _check_transport(gpu, client, transport, memory, cache)
 
@@ -164,11 +189,13 @@ def main() -> None:
             torch.cuda.set_device(arguments.device)
         gpu = Gpu(arguments.device.index or 0, ring_bytes=CHILD_RING_BYTES)
         client = Client(arguments.addr, tls_dir=arguments.tls_dir, gpu=gpu)
-        print(json.dumps(asdict(check_paths(gpu, client, arguments.device))), flush=True)
+        result = check_paths(gpu, client, arguments.device)
+        print(json.dumps(asdict(result)), flush=True)
     except (Error, RuntimeError) as error:
         # No warning of the native library may follow the reason.
         logging.disable()
-        print(str(error).partition("\n")[0], file=sys.stderr, flush=True)
+        first_line = str(error).partition("\n")[0]
+        print(first_line, file=sys.stderr, flush=True)
         os._exit(1)
     # An orderly end would only delay the worker, which waits for this process.
     os._exit(0)

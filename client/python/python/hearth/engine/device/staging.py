@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import chain, groupby, islice
+from itertools import chain, groupby
 from typing import Any
 
 import torch
@@ -25,6 +25,7 @@ class StagedBlocks:
     pages: Sequence[Sequence[int]]
     """The page numbers of each group of layers."""
     rows: torch.Tensor
+    """The staging memory, with one row for each key."""
     snapshots: list[Snapshot] | None = None
     """The copies of the first rows, if the GPU transport has made them."""
 
@@ -35,7 +36,9 @@ class StagedBlocks:
 
     def buffers(self, keys: slice) -> Any:
         """Returns the buffers for the put of some rows. The last ones are missing if they could not be copied."""
-        return self.rows[keys].numpy() if self.snapshots is None else self.snapshots[keys]
+        if self.snapshots is None:
+            return self.rows[keys].numpy()
+        return self.snapshots[keys]
 
 
 class StagingBuffer:
@@ -46,10 +49,14 @@ class StagingBuffer:
     """
 
     def __init__(self, size_bytes: int, device: torch.device) -> None:
+        # One byte for each unit, which is 0 while the unit is free.
         self._is_taken = bytearray(count_units(size_bytes))
-        self.size_bytes = self.free_bytes = len(self._is_taken) * UNIT_BYTES
-        place, is_pinned = "meta" if device.type == "meta" else "cpu", device.type not in ("cpu", "meta")
-        self._memory = torch.empty(self.size_bytes, dtype=torch.uint8, device=place, pin_memory=is_pinned)
+        self.size_bytes = len(self._is_taken) * UNIT_BYTES
+        self.free_bytes = self.size_bytes
+
+        memory_device = "meta" if device.type == "meta" else "cpu"
+        is_pinned = device.type not in ("cpu", "meta")
+        self._memory = torch.empty(self.size_bytes, dtype=torch.uint8, device=memory_device, pin_memory=is_pinned)
 
     def take(self, count: int, item_bytes: int) -> torch.Tensor | None:
         """Reserves adjacent memory for `count` items, or for fewer if there is not enough space; `None` without any space.
@@ -58,23 +65,27 @@ class StagingBuffer:
         """
         count = min(count, self.free_bytes // item_bytes)
         while count:
-            units = count_units(count * item_bytes)
-            if (first := self._is_taken.find(bytes(units))) >= 0:
-                self._is_taken[first : first + units] = b"\1" * units
-                self.free_bytes -= units * UNIT_BYTES
-                return self._memory.as_strided((count, item_bytes), (item_bytes, 1), first * UNIT_BYTES)
+            unit_count = count_units(count * item_bytes)
+            first_unit = self._is_taken.find(b"\0" * unit_count)
+            if first_unit >= 0:
+                self._is_taken[first_unit : first_unit + unit_count] = b"\1" * unit_count
+                self.free_bytes -= unit_count * UNIT_BYTES
+                return self._memory.as_strided((count, item_bytes), (item_bytes, 1), storage_offset=first_unit * UNIT_BYTES)
+            # The free memory is not adjacent. Fewer items may fit into one of its gaps.
             count //= 2
         return None
 
     def release(self, rows: torch.Tensor) -> None:
         """Releases memory that `take` has returned."""
-        first, units = rows.storage_offset() // UNIT_BYTES, count_units(rows.numel())
-        self._is_taken[first : first + units] = bytes(units)
-        self.free_bytes += units * UNIT_BYTES
+        first_unit = rows.storage_offset() // UNIT_BYTES
+        unit_count = count_units(rows.numel())
+        self._is_taken[first_unit : first_unit + unit_count] = b"\0" * unit_count
+        self.free_bytes += unit_count * UNIT_BYTES
 
     def release_all(self) -> None:
         """Releases all memory."""
-        self._is_taken, self.free_bytes = bytearray(len(self._is_taken)), self.size_bytes
+        self._is_taken = bytearray(len(self._is_taken))
+        self.free_bytes = self.size_bytes
 
 
 class CopyStream:
@@ -85,7 +96,8 @@ class CopyStream:
 
     def __init__(self, device: torch.device, batch_bytes: int) -> None:
         """Allocates a buffer on the device for one copy of up to `batch_bytes`."""
-        self.device, self.batch_bytes = device, batch_bytes
+        self.device = device
+        self.batch_bytes = batch_bytes
         self._stream = None if device.type == "cpu" else torch.Stream(device)
         self._buffer = torch.empty(batch_bytes if self._stream else 0, dtype=torch.uint8, device=device)
         self._last_copy_to_host: torch.Event | None = None
@@ -110,17 +122,13 @@ class CopyStream:
             for blocks in batch:
                 blocks.cache.gather(blocks.pages, blocks.rows)
             return None
-        engine_stream, end = torch.accelerator.current_stream(), 0
-        sources: list[torch.Tensor] = []
+
+        engine_stream = torch.accelerator.current_stream()
         if self._last_copy_to_host is not None:
+            # The previous copy may still read the buffer on the device.
             engine_stream.wait_event(self._last_copy_to_host)
-        for cache, alike in groupby(batch, lambda blocks: blocks.cache):
-            members, first = list(alike), count_units(end) * UNIT_BYTES
-            sizes = [blocks.rows.numel() for blocks in members]
-            end = first + sum(sizes)
-            gathered = self._buffer[first:end]
-            cache.gather([list(chain(*group)) for group in zip(*(blocks.pages for blocks in members), strict=True)], gathered)
-            sources += gathered.split(sizes) if len(sizes) > 1 else [gathered]
+        sources = self._gather(batch)
+
         self._stream.wait_stream(engine_stream)
         with self._stream:
             for blocks, source in zip(batch, sources, strict=True):
@@ -138,13 +146,36 @@ class CopyStream:
             cache.scatter(rows, pages)
             return None
         with self._stream:
-            cache.scatter(self._buffer[: rows.numel()].copy_(rows.view(-1), non_blocking=True), pages)
+            on_device = self._buffer[: rows.numel()]
+            on_device.copy_(rows.view(-1), non_blocking=True)
+            cache.scatter(on_device, pages)
         return self._stream.record_event()
 
     def synchronize(self) -> None:
         """Waits for all copies."""
         if self._stream:
             self._stream.synchronize()
+
+    def _gather(self, batch: list[StagedBlocks]) -> list[torch.Tensor]:
+        """Gathers the pages of a batch in the buffer on the device, with one copy for adjacent elements of the same cache.
+        Returns the bytes of each element in that buffer.
+        """
+        sources: list[torch.Tensor] = []
+        end_byte = 0
+        for cache, of_cache in groupby(batch, lambda blocks: blocks.cache):
+            members = list(of_cache)
+            sizes = [blocks.rows.numel() for blocks in members]
+            # An aligned start lets the cache copy its bytes as wider elements.
+            first_byte = count_units(end_byte) * UNIT_BYTES
+            end_byte = first_byte + sum(sizes)
+            gathered = self._buffer[first_byte:end_byte]
+
+            cache.gather(_joined_pages(members), gathered)
+            if len(members) > 1:
+                sources.extend(gathered.split(sizes))
+            else:
+                sources.append(gathered)
+        return sources
 
 
 class DirectStream(CopyStream):
@@ -153,19 +184,29 @@ class DirectStream(CopyStream):
     """
 
     def __init__(self, device: torch.device, batch_bytes: int, gpu: Gpu) -> None:
-        super().__init__(device, 0)
-        self.batch_bytes, self._gpu, self._has_failed = batch_bytes, gpu, False
+        # The GPU transport has a ring in place of the buffer on the device.
+        super().__init__(device, batch_bytes=0)
+        self.batch_bytes = batch_bytes
+        self._gpu = gpu
+        self._has_failed = False
 
     def to_host(self, batch: list[StagedBlocks]) -> None:
         try:
-            blocks = [block for each in batch for block in each.cache.gpu_blocks(each.pages, len(each.rows))]
-            snapshots = iter(self._gpu.snapshot(blocks, batch[0].cache.current_stream()))
+            gpu_blocks = []
+            for blocks in batch:
+                gpu_blocks += blocks.cache.gpu_blocks(blocks.pages, len(blocks.rows))
+            snapshots = self._gpu.snapshot(gpu_blocks, batch[0].cache.current_stream())
         except Error as error:
             if not self._has_failed:
                 log.warning("blocks are not saved to Hearth: %s", error)
-            snapshots, self._has_failed = iter([]), True
-        for each in batch:
-            each.snapshots = list(islice(snapshots, len(each.rows)))
+            self._has_failed = True
+            snapshots = []
+
+        first_row = 0
+        for blocks in batch:
+            end_row = first_row + len(blocks.rows)
+            blocks.snapshots = snapshots[first_row:end_row]
+            first_row = end_row
 
     def load_buffers(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> Any:
         return cache.gpu_blocks(pages, len(rows))
@@ -176,4 +217,11 @@ class DirectStream(CopyStream):
 
 def count_units(size_bytes: int) -> int:
     """Returns the number of units of staging memory that some bytes take."""
-    return -(-size_bytes // UNIT_BYTES)
+    return (size_bytes + UNIT_BYTES - 1) // UNIT_BYTES
+
+
+def _joined_pages(members: list[StagedBlocks]) -> list[list[int]]:
+    """Returns for each group of layers the page numbers of all members, one member after the other."""
+    pages_by_member = [blocks.pages for blocks in members]
+    pages_by_group = zip(*pages_by_member, strict=True)
+    return [list(chain.from_iterable(of_group)) for of_group in pages_by_group]

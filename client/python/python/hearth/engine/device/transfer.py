@@ -42,7 +42,8 @@ class WorkerPart:
 
     def own_positions(self, depth: int, count: int) -> range:
         """Returns which of `count` consecutive segments this worker writes, if the first is segment `depth` of its prompt."""
-        return range((self.turn - depth) % self.writers, count, self.writers)
+        first_position = (self.turn - depth) % self.writers
+        return range(first_position, count, self.writers)
 
 
 @dataclass(frozen=True)
@@ -72,20 +73,23 @@ class SegmentTransfer:
     @property
     def counted_blocks(self) -> int:
         """Number of blocks as which each key counts in metrics. A window or a state counts as one, in its first piece."""
-        if self.cache.piece:
+        if self.cache.piece > 0:
             return 0
         return self.key_blocks if self.cache.group == SEGMENT_GROUPS else 1
 
     def has_all_pages(self) -> bool:
         """Returns whether the engine has not released any of the pages."""
-        return all(map(all, self.pages))
+        # A released page has the number 0.
+        return all(all(numbers) for numbers in self.pages)
 
     def cut(self, first: int, end: int) -> "SegmentTransfer":
         """Returns the segments from `first` to `end`, counted from the first one of this transfer."""
         if first == 0 and end >= len(self.keys):
             return self
-        per_key = [len(numbers) // len(self.keys) for numbers in self.pages]
-        pages = [numbers[first * per : end * per] for numbers, per in zip(self.pages, per_key, strict=True)]
+        pages = []
+        for numbers in self.pages:
+            pages_per_key = len(numbers) // len(self.keys)
+            pages.append(numbers[first * pages_per_key : end * pages_per_key])
         return replace(self, keys=self.keys[first:end], pages=pages, depth=self.depth + first)
 
 
@@ -107,10 +111,12 @@ class PlannedLoad:
 
     def count_blocks(self, keys: int) -> tuple[int, int]:
         """Returns the number of the engine's blocks under the first `keys` keys of all transfers, and under the others."""
-        before = after = 0
+        leading_blocks = 0
+        other_blocks = 0
+        remaining_keys = keys
         for transfer in self.transfers:
-            count = min(keys, len(transfer.keys))
-            before += count * transfer.counted_blocks
-            after += (len(transfer.keys) - count) * transfer.counted_blocks
-            keys -= count
-        return before, after
+            leading_keys = min(remaining_keys, len(transfer.keys))
+            leading_blocks += leading_keys * transfer.counted_blocks
+            other_blocks += (len(transfer.keys) - leading_keys) * transfer.counted_blocks
+            remaining_keys -= leading_keys
+        return leading_blocks, other_blocks

@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TextIO
+from typing import NamedTuple, TextIO
 
 import torch
 
@@ -22,6 +22,13 @@ from .path_in_use import LOCAL_PATHS, REMOTE_PATHS, PathInUse
 log = logging.getLogger("hearth")
 
 
+class StatusFile(NamedTuple):
+    """The report of a worker for `hearth doctor`. It is locked as long as `file` is open."""
+
+    path: Path
+    file: TextIO
+
+
 class DeviceTransport:
     """The way of blocks between a worker's device and Hearth. Failures select the portable path, and are not raised."""
 
@@ -31,26 +38,35 @@ class DeviceTransport:
         """
         self.gpu: Gpu | None = None
         """`None` on the portable path."""
-        self._device, self._settings = device, settings
+        self._device = device
+        self._settings = settings
         self._result = self_test.SelfTestResult()
         self._counted_bytes: dict[str, int] = {}
         self._local: PathInUse | None = None
         self._remote: PathInUse | None = None
-        self._reported: tuple[list[str], list[str]] | None = None
-        self._status: tuple[Path, TextIO] | None = None
+        self._reported_paths: list[str] | None = None
+        self._reported_problems: list[str] = []
+        self._status: StatusFile | None = None
+        # The client of the self-test, until `connect` returns it.
         self._first_client: Client | None = None
-        if sizes and is_nvidia(device):
+
+        if not sizes:
+            return
+        if is_nvidia(device):
             try:
                 self._open(sizes)
             except (Error, RuntimeError) as error:
                 self._use_portable_path(str(error))
-        elif sizes and device.type != "cpu":
+        elif device.type != "cpu":
             self._use_portable_path('only NVIDIA GPUs have a faster path; "gpu_transport": "portable" removes this message')
 
     def connect(self) -> Client:
         """Returns a client with connections of its own, which the caller closes."""
-        client, self._first_client = self._first_client, None
-        return client or Client(self._settings.addr, tls_dir=self._settings.tls_dir, gpu=self.gpu)
+        if self._first_client is None:
+            return Client(self._settings.addr, tls_dir=self._settings.tls_dir, gpu=self.gpu)
+        client = self._first_client
+        self._first_client = None
+        return client
 
     def register(self, caches: Sequence[tuple[CachePages, int]], page_count: int) -> None:
         """Checks the engine's caches before their first use, and reports the paths. Each cache comes with the number of the
@@ -59,16 +75,20 @@ class DeviceTransport:
         if self.gpu is None:
             return
         try:
-            for cache, blocks in caches:
+            for cache, segment_blocks in caches:
                 cache.use_gpu(self.gpu)
-                # A segment must fit into the ring.
-                cache.gpu_blocks([numbers * blocks for numbers in cache.last_block(page_count)], 1)
+                # This raises an error unless a segment fits into the ring.
+                segment_pages = [numbers * segment_blocks for numbers in cache.last_block(page_count)]
+                cache.gpu_blocks(segment_pages, 1)
                 self_test.check_cache(self.gpu, cache, page_count)
         except (Error, RuntimeError) as error:
             # The ring is freed, because the portable path needs buffers of its own.
             for cache, _ in caches:
                 cache.use_gpu(None)
-            return self._use_portable_path(str(error))
+            self._use_portable_path(str(error))
+            return
+
+        # The loads of the self-test do not count.
         self._counted_bytes = self.gpu.loaded_bytes
         self._local = PathInUse(LOCAL_PATHS, self._result.paths, self._counted_bytes, time.monotonic())
         self._remote = PathInUse(REMOTE_PATHS, self._result.paths, self._counted_bytes, time.monotonic())
@@ -79,8 +99,9 @@ class DeviceTransport:
         if self.gpu is None:
             return {"portable": total_bytes}
         self.report_changes()
-        before, self._counted_bytes = self._counted_bytes, self.gpu.loaded_bytes
-        return {path: size - before[path] for path, size in self._counted_bytes.items()}
+        previous_bytes = self._counted_bytes
+        self._counted_bytes = self.gpu.loaded_bytes
+        return {path: size - previous_bytes[path] for path, size in self._counted_bytes.items()}
 
     def report_changes(self) -> None:
         """Reports the paths again if loads take other paths than at the last report."""
@@ -93,38 +114,48 @@ class DeviceTransport:
         if gpudirect_problem != self._result.gpudirect_problem:
             self._result.gpudirect_problem = gpudirect_problem
             self._remote.follow_gpudirect(is_working=gpudirect_problem is None)
+
         paths = [path for path in (self._local.current, self._remote.current) if path]
         if "tcp" in self._result.paths and "tcp" not in paths:
             paths.append("tcp")
+
         problems = [*self._result.problems, *self._remote_problems(self._remote)]
         if self._local.current != self._local.fastest:
             problems.append("CPUs now copy the blocks of the node on this host; check the link of the GPU's NIC (`rdma link`)")
         if not paths and not problems:
             problems = ["No node has answered, so only the checksums verify its paths; start Hearth before the engine"]
-        if (paths, problems) != self._reported:
+
+        if paths != self._reported_paths or problems != self._reported_problems:
             self._report(paths, problems)
 
     def close(self) -> None:
         """Removes the report for `hearth doctor`."""
-        if self._status:
-            (path, file), self._status = self._status, None
-            path.unlink(missing_ok=True)
-            file.close()
+        status = self._status
+        if status is None:
+            return
+        self._status = None
+        status.path.unlink(missing_ok=True)
+        status.file.close()
 
     def _open(self, sizes: dict[str, int]) -> None:
+        """Opens the GPU and runs the self-test: first in a child process, because a fault would ruin the CUDA context."""
         addr = self._settings.addr
-        in_child = self_test.check_in_child([addr] if isinstance(addr, str) else addr, self._settings.tls_dir, self._device)
+        addresses = [addr] if isinstance(addr, str) else addr
+        child_result = self_test.check_in_child(addresses, self._settings.tls_dir, self._device)
+
         self.gpu = Gpu(self._device.index or 0, **sizes)
-        if in_child.gpudirect_problem:
-            self.gpu.disable_gpudirect(in_child.gpudirect_problem)
+        if child_result.gpudirect_problem:
+            self.gpu.disable_gpudirect(child_result.gpudirect_problem)
         # The connections of this client register the ring with the RDMA devices.
         self._first_client = self.connect()
         self._result = self_test.check_paths(self.gpu, self._first_client, self._device)
 
     def _use_portable_path(self, reason: str) -> None:
+        """Releases the GPU transport, and reports the reason."""
         if self._first_client:
             self._first_client.close()
-        self.gpu = self._first_client = None
+        self.gpu = None
+        self._first_client = None
         self._report(["the portable path"], [reason])
 
     def _remote_problems(self, remote: PathInUse) -> list[str]:
@@ -143,19 +174,23 @@ class DeviceTransport:
 
     def _report(self, paths: list[str], problems: list[str]) -> None:
         """Logs the paths, and writes them to a file for `hearth doctor`, which is locked as long as the worker runs."""
-        self._reported = paths, problems
+        self._reported_paths = paths
+        self._reported_problems = problems
         rates = self.gpu.path_rates if self.gpu else {}
-        names = [f"{path} ({rates[path] / 1e9:.1f} GB/s)" if path in rates else path for path in paths]
-        used = ", ".join(names) or "the GPU transport"
+
+        used_paths = ", ".join(_describe_path(path, rates) for path in paths) or "the GPU transport"
         level = logging.WARNING if problems else logging.INFO
-        log.log(level, "%s loads from Hearth through %s", self._device, ". ".join([used, *problems]))
+        log.log(level, "%s loads from Hearth through %s", self._device, ". ".join([used_paths, *problems]))
+
+        # This removes the previous file.
         self.close()
         problem = ". ".join(problems) or None
         status = {"device": str(self._device), "pid": os.getpid(), "paths": paths, "bytes_per_second": rates, "problem": problem}
         # The folder need not exist, or be writable for an engine.
         with suppress(OSError):
             if folder := socket_dir():
-                self._status = _write_locked(Path(folder), json.dumps(status))
+                _remove_unlocked_reports(Path(folder))
+                self._status = _write_locked_report(Path(folder), json.dumps(status))
 
 
 def is_nvidia(device: torch.device) -> bool:
@@ -163,16 +198,29 @@ def is_nvidia(device: torch.device) -> bool:
     return device.type == "cuda" and torch.version.hip is None
 
 
-def _write_locked(folder: Path, text: str) -> tuple[Path, TextIO]:
-    """Writes a new report, and removes those of workers that were killed."""
-    for other in folder.glob("*.gpu"):
-        with suppress(OSError), open(os.open(other, os.O_RDONLY | os.O_NONBLOCK)) as file:
+def _describe_path(path: str, rates: dict[str, float]) -> str:
+    """Returns the name of a path, with its rate if the self-test has measured that."""
+    if path not in rates:
+        return path
+    return f"{path} ({rates[path] / 1e9:.1f} GB/s)"
+
+
+def _remove_unlocked_reports(folder: Path) -> None:
+    """Removes the reports of workers that were killed."""
+    for path in folder.glob("*.gpu"):
+        with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK)) as file:
+            # This raises an error as long as the worker runs.
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            other.unlink()
+            path.unlink()
+
+
+def _write_locked_report(folder: Path, text: str) -> StatusFile:
+    """Writes a new report. It gets its final name only when it is locked and complete."""
     # Process ids are not unique among containers.
-    path = folder / f"{os.urandom(8).hex()}.new"
-    file = path.open("x")
+    new_path = folder / f"{os.urandom(8).hex()}.new"
+    file = new_path.open("x")
     fcntl.flock(file, fcntl.LOCK_EX)
     file.write(text)
     file.flush()
-    return path.rename(path.with_suffix(".gpu")), file
+    path = new_path.rename(new_path.with_suffix(".gpu"))
+    return StatusFile(path, file)

@@ -52,8 +52,10 @@ class StagingSizes:
                 f"a page or a window has {part_bytes_max} bytes in a worker, but the limit is {BLOCK_BYTES_MAX}; use fewer "
                 "tokens in a page (--block-size or --page-size), or more tensor parallel ranks"
             )
+
         half_bytes = _half_of_staging(settings)
-        least_bytes = pinned_size(sum(count_units(size) * UNIT_BYTES for size in part_sizes))
+        least_units = sum(count_units(size) for size in part_sizes)
+        least_bytes = pinned_size(least_units * UNIT_BYTES)
         if least_bytes > SAVE_BYTES_MAX:
             raise ConfigError(
                 f"a segment and a checkpoint of this model have {sum(part_sizes)} bytes in a worker, but the limit is "
@@ -64,9 +66,19 @@ class StagingSizes:
                 f"staging_bytes is {settings.staging_bytes}, but a worker needs {2 * least_bytes} to load and to save one "
                 "segment and one checkpoint of this model; increase it"
             )
+
         load_bytes = min(half_bytes, LOAD_BYTES_MAX)
-        batch_bytes = max(count_units(part_bytes_max) * UNIT_BYTES, min(BATCH_BYTES, load_bytes // 2))
-        return cls(load_bytes, min(half_bytes, SAVE_BYTES_MAX), batch_bytes, batch_bytes, least_bytes, part_bytes_max)
+        # If the largest part allows it, one batch can arrive while another is copied.
+        usual_batch_bytes = min(BATCH_BYTES, load_bytes // 2)
+        batch_bytes = max(usual_batch_bytes, count_units(part_bytes_max) * UNIT_BYTES)
+        return cls(
+            load_bytes=load_bytes,
+            save_bytes=min(half_bytes, SAVE_BYTES_MAX),
+            load_batch_bytes=batch_bytes,
+            save_batch_bytes=batch_bytes,
+            least_bytes=least_bytes,
+            part_bytes_max=part_bytes_max,
+        )
 
 
 class WorkerTransfers:
@@ -91,6 +103,7 @@ class WorkerTransfers:
             staging_device = device
         load_staging = StagingBuffer(sizes.load_bytes, staging_device)
         save_staging = StagingBuffer(sizes.save_bytes, staging_device)
+
         # Loads have connections of their own, so that no get waits behind a put.
         self.load_client = transport.connect()
         self.save_client = transport.connect()
@@ -125,4 +138,5 @@ def pinned_size(size_bytes: int) -> int:
 
 def _half_of_staging(settings: DeviceSettings) -> int:
     """Returns the largest power of two within half of `staging_bytes`."""
-    return (1 << settings.staging_bytes.bit_length()) // 4
+    greater_power_of_two = 1 << settings.staging_bytes.bit_length()
+    return greater_power_of_two // 4

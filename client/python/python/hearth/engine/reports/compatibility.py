@@ -8,7 +8,6 @@ blocks.
 import json
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 
 log = logging.getLogger("hearth")
 
@@ -17,10 +16,15 @@ def log_differences(model: str, traits: Mapping[str, str], other_traits: Sequenc
     """Logs a warning for each engine that cannot share blocks with this one. `other_traits` are JSON objects."""
     mismatches = []
     for text in other_traits:
-        # Any client of the namespace may have registered the text.
-        with suppress(ValueError, TypeError, RecursionError):
-            mismatches.append("; ".join(differences(traits, dict(json.loads(text)))))
-    for mismatch in filter(None, dict.fromkeys(mismatches)):
+        try:
+            mismatch = "; ".join(differences(traits, dict(json.loads(text))))
+        except (ValueError, TypeError, RecursionError):
+            # Any client of the namespace may have registered the text.
+            continue
+        if mismatch and mismatch not in mismatches:
+            mismatches.append(mismatch)
+
+    for mismatch in mismatches:
         log.warning(
             "this engine does not share blocks with another engine of %s, because their bytes differ; %s", model, mismatch
         )
@@ -43,7 +47,8 @@ def differences(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
 def report_untested(engine: str, version: str, tested: Sequence[str]) -> None:
     """Logs a warning if a release of an engine is not among the tested ones."""
     # A suffix such as `+cpu` names a build of the same release.
-    if version.partition("+")[0] not in tested:
+    release = version.partition("+")[0]
+    if release not in tested:
         log.warning(
             "%s %s has not been tested with Hearth, and shares blocks only with the same release; the tested releases are %s",
             engine,

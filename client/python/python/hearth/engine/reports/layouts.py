@@ -9,8 +9,10 @@ from typing import Literal, Self
 
 from ...layout import Layout
 
-MODEL_TAG_BYTES, LAYOUT_TAG_BYTES = 4, 8
-"""The ids of all layouts with the same `Layout.model` begin with the same four bytes. Eight bytes identify one layout."""
+MODEL_TAG_BYTES = 4
+"""Length of the start that the ids of all layouts with the same `Layout.model` have in common."""
+LAYOUT_TAG_BYTES = 8
+"""Length of the start of an id that identifies one layout."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +54,7 @@ class EngineLayout:
     @classmethod
     def of_weights(cls, kind: str, layout: Layout, weights: str) -> Self:
         """Returns a description without keys. A purge erases all layouts with the `model` of `layout`."""
-        return cls(kind, layout.id[:MODEL_TAG_BYTES].hex(), weights)
+        return cls(kind, purge_tag=layout.id[:MODEL_TAG_BYTES].hex(), weights=weights)
 
 
 @dataclass(frozen=True)

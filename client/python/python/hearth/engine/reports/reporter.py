@@ -24,8 +24,9 @@ RETRY_SECONDS = 1
 SETTLE_SECONDS = 0.05
 """Pause before the report of a new layout, because an engine may complete its layout in several steps."""
 DEADLINE_MS = 5_000
+"""Deadline of one report. Before the node answers, it commits a new layout and waits for the router."""
 CLOSE_SECONDS = 1
-"""Longest wait for the last report."""
+"""Longest wait for the last report. It is shorter than `DEADLINE_MS`, so that a slow store delays the engine's end little."""
 PREFILLS_MAX = 32
 """Limit of the measured steps in one report. Earlier ones are dropped."""
 LAYOUTS_MAX = 64
@@ -79,11 +80,13 @@ class EngineReporter:
         blocks. Those of the first layout are compared with other engines, and differences are logged.
         """
         with self._lock:
-            if self._layouts and self._layouts[-1] == layout:
+            if not self._layouts:
+                if len(json.dumps(traits)) <= TRAITS_BYTES_MAX:
+                    self._traits = traits
+            elif self._layouts[-1] == layout:
                 return
-            if not self._layouts and len(json.dumps(traits)) <= TRAITS_BYTES_MAX:
-                self._traits = traits
-            if self._layouts and self._layouts[-1].purge_tag == layout.purge_tag:
+            elif self._layouts[-1].purge_tag == layout.purge_tag:
+                # The previous layout needs no registration, because a purge of the new one erases its blocks too.
                 self._layouts.pop()
             self._layouts.append(layout)
         self._wake.set()
@@ -118,6 +121,7 @@ class EngineReporter:
             has_later_layout = len(self._layouts) > 1
             traits = self._traits
             report = self._take_report(layout, traits)
+
         is_last = self._is_stopping and not has_later_layout
         try:
             answer = self._client.report_engine(report | {"is_stopping": is_last}, deadline_ms=DEADLINE_MS)
@@ -134,6 +138,7 @@ class EngineReporter:
             self._traits = None
             log_differences(self._models[0], traits, other_traits)
         with self._lock:
+            # The next layout is reported at once. `set_layout` may have dropped the reported one meanwhile.
             if len(self._layouts) > 1 and self._layouts[0] is layout:
                 self._layouts.popleft()
                 return 0
@@ -160,16 +165,22 @@ class EngineReporter:
 
 
 def _run(reference: "weakref.ref[EngineReporter]", wake: Event) -> None:
+    """Sends the reports of a reporter until it is closed or no longer referenced."""
     while reporter := reference():
         pause_seconds = reporter._send()
+        # A reference during the pause would keep the reporter alive.
         del reporter
         if pause_seconds is None:
             return
-        if wake.wait(pause_seconds):
+        is_woken = wake.wait(pause_seconds)
+        if is_woken:
             time.sleep(SETTLE_SECONDS)
             wake.clear()
 
 
 def without_secrets(model: str) -> str:
     """Returns a served name without the password and the query of a URL. The default name is the model's address."""
-    return re.sub("://[^/]*@", "://", model).partition("?")[0] if "://" in model else model
+    if "://" not in model:
+        return model
+    without_password = re.sub("://[^/]*@", "://", model)
+    return without_password.partition("?")[0]
