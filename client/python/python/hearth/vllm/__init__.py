@@ -37,7 +37,8 @@ def install_plugin() -> None:
     transport before vLLM measures the memory that is left for its cache. Other engines are not affected.
     """
     with Guard("vLLM", consequence=WITHOUT_RESERVATION):
-        wrapper_class = import_module(".internals", __name__).worker_wrapper_class()
+        internals = import_module(".internals", __name__)
+        wrapper_class = internals.worker_wrapper_class()
         init_device = wrapper_class.init_device
         if init_device.__module__ == __name__:
             # vLLM may load its plugins several times.
@@ -53,6 +54,8 @@ def install_plugin() -> None:
 
 
 def _reserve(wrapper: Any) -> None:
+    """Opens the GPU transport of a worker that has just got its device, if its engine uses a `HearthConnector`."""
+    # The text includes the members of a `MultiConnector`.
     if "HearthConnector" not in str(wrapper.vllm_config.kv_transfer_config):
         return
     # Workers for CPUs have no device.
@@ -64,7 +67,9 @@ def _reserve(wrapper: Any) -> None:
 
 
 def _checked_class(name: str) -> Any:
-    adapter = getattr(import_module(CLASSES[name], __name__), name)
+    """Imports one of `CLASSES`. Raises an error if this release of vLLM lacks something that the class needs."""
+    module = import_module(CLASSES[name], __name__)
+    adapter = getattr(module, name)
     adapter._check_interface()
     return adapter
 
@@ -82,6 +87,8 @@ def __getattr__(name: str) -> Any:
             # Without the connector, vLLM also does not use a tier that it could not call.
             _checked_class("HearthTier")
         return _checked_class(name)
+
+    # The guard has logged and suppressed an error.
     if name == "HearthTier":
         return import_module(".tier.idle_tier", __name__).IdleTier
     return import_module(".no_connector", __name__).NoConnector

@@ -35,12 +35,13 @@ class Adapter:
 
     def make_unknown(self) -> None:
         """Gives the adapter a new random id."""
-        self.id, self.is_digest = os.urandom(ID_BYTES), False
+        self.id = os.urandom(ID_BYTES)
+        self.is_digest = False
 
 
 _adapters: dict[str, Adapter] = {}
 """The adapters by their paths."""
-_paths: dict[int, str] = {}
+_paths_by_number: dict[int, str] = {}
 """The path of each adapter by its number in the engine."""
 _paths_by_name: dict[str, str] = {}
 """The paths of the recently used adapters, the latest last."""
@@ -48,7 +49,9 @@ _paths_by_name: dict[str, str] = {}
 
 def adapter_of(request: Request) -> bytes:
     """Returns the id of the request's LoRA adapter; empty if it has none. Never raises, because vLLM would exit."""
-    return b"" if request.lora_request is None else _identify(request.lora_request).id
+    if request.lora_request is None:
+        return b""
+    return _identify(request.lora_request).id
 
 
 def has_adapter(request: Request, adapter: bytes) -> bool:
@@ -67,16 +70,18 @@ def add_adapter(lora: LoRARequest, load: Callable[[], Any]) -> Any:
     request does not have to.
     """
     # Without a folder, the workers first download the files.
-    version, result = _version(lora.path), load()
+    version_before_load = _version(lora.path)
+    result = load()
     adapter = _identify(lora)
-    if not adapter.is_digest or version not in (None, adapter.version):
+    has_changed_during_load = version_before_load is not None and version_before_load != adapter.version
+    if not adapter.is_digest or has_changed_during_load:
         adapter.make_unknown()
     return result
 
 
 def forget_adapter_number(number: int) -> None:
     """Records that the engine has removed an adapter, so that its number may be used for another one."""
-    _paths.pop(number, None)
+    _paths_by_number.pop(number, None)
 
 
 def forget_unknown_adapters() -> None:
@@ -90,27 +95,46 @@ def forget_unknown_adapters() -> None:
 
 def list_adapters() -> list[EngineAdapter]:
     """Returns the recently used adapters with their current ids. Any thread may call this."""
-    return [EngineAdapter(name, path, _adapters[path].id.hex()) for name, path in _paths_by_name.copy().items()]
+    # The engine's thread may change the dictionary meanwhile.
+    paths_by_name = _paths_by_name.copy()
+    return [EngineAdapter(name, path, _adapters[path].id.hex()) for name, path in paths_by_name.items()]
 
 
 def _identify(lora: LoRARequest) -> Adapter:
-    former_path, _paths[lora.lora_int_id] = _paths.get(lora.lora_int_id, lora.path), lora.path
+    """Returns the adapter of a LoRA request, and records the number and the name under which the engine uses it."""
+    former_path = _paths_by_number.get(lora.lora_int_id, lora.path)
+    _paths_by_number[lora.lora_int_id] = lora.path
     adapter = _adapter_at(lora.path)
-    _paths_by_name.pop(lora.name, None)
-    _paths_by_name[lora.name] = lora.path
-    if len(_paths_by_name) > REPORTED_ADAPTERS_MAX:
-        del _paths_by_name[next(iter(_paths_by_name))]
+    _record_use(lora)
+
     if former_path != lora.path:
         # The workers know adapters only by number. They keep the former one unless the request replaces it.
-        (_adapters[former_path] if lora.load_inplace else adapter).make_unknown()
+        if lora.load_inplace:
+            _adapters[former_path].make_unknown()
+        else:
+            adapter.make_unknown()
     return adapter
 
 
+def _record_use(lora: LoRARequest) -> None:
+    """Makes an adapter the most recently used one, and forgets the name of the oldest beyond the limit."""
+    _paths_by_name.pop(lora.name, None)
+    _paths_by_name[lora.name] = lora.path
+    if len(_paths_by_name) > REPORTED_ADAPTERS_MAX:
+        oldest_name = next(iter(_paths_by_name))
+        del _paths_by_name[oldest_name]
+
+
 def _adapter_at(path: str) -> Adapter:
-    version, adapter = _version(path), _adapters.get(path)
+    """Returns the adapter at a path. Reads its files the first time, and makes it unknown whenever they have changed."""
+    version = _version(path)
+    adapter = _adapters.get(path)
     if adapter is None:
         digest = adapter_id(path)
-        adapter = Adapter(version, bytes.fromhex(digest) if digest else os.urandom(ID_BYTES), digest is not None)
+        if digest is None:
+            adapter = Adapter(version, os.urandom(ID_BYTES), is_digest=False)
+        else:
+            adapter = Adapter(version, bytes.fromhex(digest), is_digest=True)
         _adapters[path] = adapter
     elif adapter.version != version:
         adapter.version = version
@@ -119,7 +143,10 @@ def _adapter_at(path: str) -> Adapter:
 
 
 def _version(path: str) -> tuple[tuple[str, int], ...] | None:
+    """Returns the name and the time of the last change of each file in a folder; `None` if it cannot be read."""
     try:
-        return tuple(sorted((file.name, file.stat().st_ctime_ns) for file in Path(os.path.expanduser(path)).iterdir()))
+        folder = Path(os.path.expanduser(path))
+        change_times = [(file.name, file.stat().st_ctime_ns) for file in folder.iterdir()]
     except (OSError, ValueError):
         return None
+    return tuple(sorted(change_times))

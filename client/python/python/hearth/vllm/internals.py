@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import vllm
 from vllm.config import VllmConfig
@@ -52,7 +52,9 @@ def check_release() -> None:
 
 def model_runner(config: VllmConfig) -> int:
     """Returns the version of the model runner. Since 0.34, vLLM has only the second one."""
-    return 2 if RELEASE >= (0, 34) or config.use_v2_model_runner else 1
+    if RELEASE >= (0, 34) or config.use_v2_model_runner:
+        return 2
+    return 1
 
 
 def page_tokens(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
@@ -60,16 +62,19 @@ def page_tokens(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
     each rank has a part of these tokens in its page of that number.
     """
     layers = cache.kv_cache_groups[group]
-    pages = layers if HAS_GROUP_MANAGERS else layers.kv_cache_spec
-    ranks = config.parallel_config.decode_context_parallel_size
-    return pages.block_size * ranks if ranks > 1 and pages.dcp_sharded else pages.block_size
+    description = layers if HAS_GROUP_MANAGERS else layers.kv_cache_spec
+    rank_count = config.parallel_config.decode_context_parallel_size
+    if rank_count > 1 and description.dcp_sharded:
+        return description.block_size * rank_count
+    return description.block_size
 
 
 def hash_tokens(config: VllmConfig, cache: KVCacheConfig) -> int | None:
     """Returns the number of tokens for each hash of a request. Since 0.32, the description of the cache has it."""
     if RELEASE >= (0, 32):
         return cache.hash_block_size
-    return kv_cache_utils.resolve_kv_cache_block_sizes(cache, config)[1]
+    _, tokens_per_hash = kv_cache_utils.resolve_kv_cache_block_sizes(cache, config)
+    return tokens_per_hash
 
 
 def hash_lookahead_tokens(config: VllmConfig) -> int:
@@ -129,23 +134,31 @@ def check_kind(cache: KVCacheConfig, group: int) -> None:
     Raises:
         InterfaceError: The kind of cache is unknown.
     """
-    if unknown := _kinds_of(cache, group) - KNOWN_KINDS:
-        raise InterfaceError(f"the kind of cache {', '.join(sorted(unknown))} is unknown")
+    unknown_kinds = _kinds_of(cache, group) - KNOWN_KINDS
+    if unknown_kinds:
+        raise InterfaceError(f"the kind of cache {', '.join(sorted(unknown_kinds))} is unknown")
 
 
 def window_of(cache: KVCacheConfig, group: int) -> Window | None:
     """Returns the window of a group of layers with attention, if vLLM releases the pages behind it."""
     kinds = _kinds_of(cache, group)
-    if not kinds <= SLIDING_KINDS and not kinds <= CHUNKED_KINDS:
+    is_sliding = kinds.issubset(SLIDING_KINDS)
+    is_chunked = kinds.issubset(CHUNKED_KINDS)
+    if not is_sliding and not is_chunked:
         return None
-    parameters = cache.kv_cache_groups[group].manager_config.params if HAS_GROUP_MANAGERS else layer_specs(cache, group)[0]
-    if kinds <= CHUNKED_KINDS:
+
+    if HAS_GROUP_MANAGERS:
+        parameters = cache.kv_cache_groups[group].manager_config.params
+    else:
+        parameters = layer_specs(cache, group)[0]
+    if is_chunked:
         return Window(parameters.attention_chunk_size, is_chunk=True)
     # The window includes the token that is computed. Some draft models compute earlier tokens again.
     return Window(parameters.sliding_window - 1 + parameters.extra_retained_tokens)
 
 
 def _kinds_of(cache: KVCacheConfig, group: int) -> set[str]:
+    """Returns the names of the classes that determine how a group of layers uses its pages."""
     if HAS_GROUP_MANAGERS:
         return {cache.kv_cache_groups[group].manager_cls.__name__}
     return {type(spec).__name__ for spec in layer_specs(cache, group)}
@@ -192,7 +205,9 @@ def hints_of(request: "Request | ReqContext") -> Envelope | None:
 
 def reads_no_store(request: Request) -> bool:
     """Returns whether a request must be computed, for example because its prompt's log probabilities are needed."""
-    return request.skip_reading_external_kv if RELEASE >= (0, 34) else request.skip_reading_prefix_cache
+    if RELEASE >= (0, 34):
+        return request.skip_reading_external_kv
+    return request.skip_reading_prefix_cache
 
 
 def computed_tokens_min(cache: KVCacheConfig) -> int:
@@ -205,7 +220,10 @@ def computed_tokens_min(cache: KVCacheConfig) -> int:
     if RELEASE < (0, 36):
         return 1
     for group in cache.prefix_cacheable_group_ids:
-        if has_state(cache, group) and cache.kv_cache_groups[group].manager_config.params.prefill_chunk_alignment > 1:
+        if not has_state(cache, group):
+            continue
+        parameters = cache.kv_cache_groups[group].manager_config.params
+        if parameters.prefill_chunk_alignment > 1:
             return 2
     return 1
 
@@ -216,12 +234,14 @@ def dropped_blocks(config: VllmConfig) -> int:
     """
     if RELEASE >= (0, 35) or config.speculative_config is None:
         return 0
-    return int(config.speculative_config.use_eagle_block_drop())
+    return 1 if config.speculative_config.use_eagle_block_drop() else 0
 
 
 def claim_chunks(job: "TransferJob") -> bool:
     """Reserves the host memory for a load of the tier, which happens on demand since 0.36. Returns whether that succeeded."""
-    return job.materialize() if RELEASE >= (0, 36) else True
+    if RELEASE < (0, 36):
+        return True
+    return job.materialize()
 
 
 def has_draft_model(config: VllmConfig) -> bool:
@@ -262,6 +282,7 @@ def have_experts_failed() -> bool:
 
 
 def _expert_exchange() -> Any:
+    """Returns the object through which the calling worker exchanges tokens with the experts of other ranks."""
     # Only models with experts need this module, whose import is slow.
     from vllm.model_executor.layers.fused_moe.all2all_utils import get_ep_all2all_manager
 
@@ -279,9 +300,16 @@ class ParallelRanks:
 
 def ranks_of_worker(config: VllmConfig) -> ParallelRanks:
     """Returns the ranks of the calling worker."""
-    tensor, pipeline = get_tp_group(), get_pp_group()
-    context_rank = get_pcp_group().rank_in_group if config.parallel_config.prefill_context_parallel_size > 1 else 0
-    return ParallelRanks((tensor.rank_in_group, tensor.world_size), (pipeline.rank_in_group, pipeline.world_size), context_rank)
+    tensor_group = get_tp_group()
+    pipeline_group = get_pp_group()
+    prefill_context_rank = 0
+    if config.parallel_config.prefill_context_parallel_size > 1:
+        prefill_context_rank = get_pcp_group().rank_in_group
+    return ParallelRanks(
+        tensor=(tensor_group.rank_in_group, tensor_group.world_size),
+        pipeline=(pipeline_group.rank_in_group, pipeline_group.world_size),
+        prefill_context=prefill_context_rank,
+    )
 
 
 def attention_backends(config: VllmConfig) -> set[str]:
@@ -292,7 +320,8 @@ def attention_backends(config: VllmConfig) -> set[str]:
 
 def root_hash() -> bytes:
     """Returns the parent of a prompt's first block with the hash function `sha256_cbor`."""
-    return hashing.sha256_cbor(kv_cache_utils.resolve_none_hash_seed(hashing.sha256_cbor))
+    seed = kv_cache_utils.resolve_none_hash_seed(hashing.sha256_cbor)
+    return hashing.sha256_cbor(seed)
 
 
 def event_hash(block_hash: bytes) -> Any:
@@ -302,10 +331,13 @@ def event_hash(block_hash: bytes) -> Any:
 
 def event_extra_keys(request: Request, first: int, end: int, block_tokens: int) -> list[tuple[Any, ...] | None] | None:
     """Returns the further parts of the hashes of blocks as the engine publishes them; `None` if no block has any."""
+    # One call for all blocks saves the calls for each in the usual case.
     if not _extra_keys(request, first * block_tokens, end * block_tokens):
         return None
     extra_keys = [_extra_keys(request, block * block_tokens, (block + 1) * block_tokens) for block in range(first, end)]
-    return kv_cache_utils.to_event_extra_keys(extra_keys) if any(extra_keys) else None
+    if not any(extra_keys):
+        return None
+    return kv_cache_utils.to_event_extra_keys(extra_keys)
 
 
 def _extra_keys(request: Request, first_token: int, end_token: int) -> tuple[Any, ...] | None:
@@ -317,20 +349,30 @@ def running_core() -> Any:
     from vllm.v1.engine.core import EngineCore
 
     frame = inspect.currentframe()
-    while frame and not isinstance(frame.f_locals.get("self"), EngineCore):
+    while frame is not None:
+        caller = frame.f_locals.get("self")
+        if isinstance(caller, EngineCore):
+            return caller
         frame = frame.f_back
-    return frame.f_locals["self"] if frame else None
+    return None
+
+
+class EngineMethod(NamedTuple):
+    """A method of one of the engine's objects."""
+
+    owner: Any
+    name: str
 
 
 @dataclass(frozen=True)
 class WeightMethods:
-    """The methods through which the weights or the caches of an engine change, each as its object and its name."""
+    """The methods through which the weights or the caches of an engine change."""
 
-    call_workers: tuple[Any, str]
-    reset_prefix_cache: tuple[Any, str]
-    reset_for_pause: tuple[Any, str]
-    set_version: tuple[Any, str]
-    load_weights: tuple[Any, str] | None
+    call_workers: EngineMethod
+    reset_prefix_cache: EngineMethod
+    reset_for_pause: EngineMethod
+    set_version: EngineMethod
+    load_weights: EngineMethod | None
     """Trainers that have the engine in their own process call its model directly."""
 
 
@@ -339,12 +381,15 @@ def weight_methods_of(core: Any) -> WeightMethods:
     from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
     executor = core.model_executor
+    load_weights = None
+    if isinstance(executor, UniProcExecutor):
+        load_weights = EngineMethod(executor.driver_worker.get_model(), "load_weights")
     return WeightMethods(
-        call_workers=(executor, "collective_rpc"),
-        reset_prefix_cache=(core, "reset_prefix_cache"),
-        reset_for_pause=(core, "_reset_caches"),
-        set_version=(core, "set_weight_version"),
-        load_weights=(executor.driver_worker.get_model(), "load_weights") if isinstance(executor, UniProcExecutor) else None,
+        call_workers=EngineMethod(executor, "collective_rpc"),
+        reset_prefix_cache=EngineMethod(core, "reset_prefix_cache"),
+        reset_for_pause=EngineMethod(core, "_reset_caches"),
+        set_version=EngineMethod(core, "set_weight_version"),
+        load_weights=load_weights,
     )
 
 

@@ -36,12 +36,15 @@ class BlockGeometry:
         """Returns the hashes of a request's runs of `blocks` blocks, from run `first` to `end`, as far as they are known. A
         hash covers all tokens up to its end, so the last one within a run identifies it.
         """
-        step = blocks * self.block_tokens // self.hash_tokens
-        return request.block_hashes[(first + 1) * step - 1 : end * step : step]
+        hashes_per_run = blocks * self.block_tokens // self.hash_tokens
+        last_of_first_run = (first + 1) * hashes_per_run - 1
+        return request.block_hashes[last_of_first_run : end * hashes_per_run : hashes_per_run]
 
     def parent(self, request: "Request", first: int) -> bytes | None:
-        """Returns the hash of the block before block `first`."""
-        return self.hashes(request, first - 1, first)[0] if first else None
+        """Returns the hash of the block before block `first`; `None` at the start of the prompt."""
+        if first == 0:
+            return None
+        return self.hashes(request, first - 1, first)[0]
 
 
 @dataclass
@@ -50,6 +53,7 @@ class PendingSegment:
 
     event: BlockStored
     parent: bytes | None
+    """The key of the segment before it in the prompt."""
     missing: set[int] = field(default_factory=set)
     """The parts that are not stored."""
     children: set[bytes] = field(default_factory=set)
@@ -70,39 +74,50 @@ class StoredBlockEvents:
         self._events: list[KVCacheEvent] = []
 
     def expect_segments(self, request: "Request", first: int, keys: list[bytes], parent: bytes | None) -> None:
-        """Registers segments of a request, starting with segment `first`, that are about to be stored."""
-        geometry, lora = self._geometry, request.lora_request
+        """Registers segments of a request, starting with segment `first`, that are about to be stored. `parent` is the key of
+        the segment before them.
+        """
         for index, key in enumerate(keys, first):
-            start, end = index * geometry.segment_blocks, (index + 1) * geometry.segment_blocks
-            parent_hash = geometry.parent(request, start)
-            event = BlockStored(
-                block_hashes=list(map(event_hash, geometry.hashes(request, start, end))),
-                parent_block_hash=parent_hash and event_hash(parent_hash),
-                token_ids=list(request.all_token_ids[start * geometry.block_tokens : end * geometry.block_tokens]),
-                block_size=geometry.block_tokens,
-                lora_id=lora.adapter_id if lora else None,
-                medium=MEDIUM_STORAGE,
-                lora_name=lora.name if lora else None,
-                extra_keys=event_extra_keys(request, start, end, geometry.block_tokens),
-                locality=self._locality,
-            )
-            self._pending.setdefault(key, PendingSegment(event, parent)).missing = set(range(self._part_count))
+            event = self._event_of(request, index)
+            # A segment that is pending already keeps the children that wait for it.
+            segment = self._pending.setdefault(key, PendingSegment(event, parent))
+            segment.missing = set(range(self._part_count))
             parent = key
         while len(self._pending) > PENDING_SEGMENTS_MAX:
             self._pending.popitem(last=False)
 
+    def _event_of(self, request: "Request", segment_index: int) -> BlockStored:
+        """Returns the event that publishes the blocks of one segment of a request."""
+        geometry = self._geometry
+        lora = request.lora_request
+        first_block = segment_index * geometry.segment_blocks
+        end_block = first_block + geometry.segment_blocks
+        parent_hash = geometry.parent(request, first_block)
+        return BlockStored(
+            block_hashes=[event_hash(block_hash) for block_hash in geometry.hashes(request, first_block, end_block)],
+            parent_block_hash=None if parent_hash is None else event_hash(parent_hash),
+            token_ids=list(request.all_token_ids[first_block * geometry.block_tokens : end_block * geometry.block_tokens]),
+            block_size=geometry.block_tokens,
+            lora_id=lora.adapter_id if lora else None,
+            medium=MEDIUM_STORAGE,
+            lora_name=lora.name if lora else None,
+            extra_keys=event_extra_keys(request, first_block, end_block, geometry.block_tokens),
+            locality=self._locality,
+        )
+
     def record_stored(self, parts: list[StoredPart], current_weights: str) -> None:
         """Records stored parts. A worker may store its part twice, if another one had to skip the segment."""
         for weights, part, key in parts:
-            if weights == current_weights and (segment := self._pending.get(key)):
+            segment = self._pending.get(key)
+            if segment is not None and weights == current_weights:
                 segment.missing.discard(part)
                 self._publish(key)
 
-    def _publish(self, first: bytes) -> None:
+    def _publish(self, first_key: bytes) -> None:
         """Publishes a segment if it is ready, and then the segments that have waited for it."""
-        keys = [first]
-        while keys:
-            key = keys.pop()
+        candidate_keys = [first_key]
+        while candidate_keys:
+            key = candidate_keys.pop()
             segment = self._pending.get(key)
             if segment is None or segment.missing:
                 continue
@@ -111,7 +126,7 @@ class StoredBlockEvents:
             else:
                 del self._pending[key]
                 self._events.append(segment.event)
-                keys += segment.children
+                candidate_keys.extend(segment.children)
 
     def clear(self) -> None:
         """Clears the state after the engine has published that all blocks are removed."""
@@ -120,7 +135,8 @@ class StoredBlockEvents:
 
     def take(self) -> list[KVCacheEvent]:
         """Returns the events since the last call."""
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
 
@@ -135,7 +151,8 @@ class PublishedChunks:
 
     def record_stored(self, keys: Iterable[OffloadKey]) -> None:
         """Records stored chunks."""
-        unpublished = [key for key in dict.fromkeys(keys) if key not in self._keys]
+        distinct_keys = dict.fromkeys(keys)
+        unpublished = [key for key in distinct_keys if key not in self._keys]
         self._keys.update(dict.fromkeys(unpublished))
         while len(self._keys) > PUBLISHED_CHUNKS_MAX:
             self._keys.popitem(last=False)
@@ -155,7 +172,8 @@ class PublishedChunks:
 
     def take(self) -> list[OffloadingEvent]:
         """Returns the events since the last call."""
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     def _add_event(self, keys: list[OffloadKey], *, is_removed: bool) -> None:

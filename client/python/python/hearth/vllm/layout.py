@@ -82,6 +82,7 @@ def with_weights(layout: Layout, weights: str) -> Layout:
 
 @lru_cache(maxsize=16)
 def _log_model(model: str) -> None:
+    """Logs how the blocks of a model are erased. The cache prevents a repeated line for each of its layouts."""
     log.info("`hearth purge --layout-model %r` erases the blocks of these weights", model)
 
 
@@ -102,7 +103,7 @@ def worker_registration(
     ranks = ranks_of_worker(config)
     traits = engine_traits(config, settings) | {
         "tokens of a block": str(block_tokens),
-        "layers": "; ".join(", ".join(f"{len(list(alike))} of {shape}" for shape, alike in groupby(each)) for each in shapes),
+        "layers": "; ".join(_describe_layers(group_shapes) for group_shapes in shapes),
         "order of the layers in memory": f"digest {order}",
         "attention": _attention(config, device),
     }
@@ -111,32 +112,60 @@ def worker_registration(
     if not has_states:
         # vLLM sets this variable for NIXL, also if no layer has a state.
         traits.pop("VLLM_SSM_CONV_STATE_LAYOUT", None)
+
     # The other ranks determine the rank of decode context parallelism.
     page_order = format_traits(traits | {"prefill context parallel rank": str(ranks.prefill_context)})
-    layout = Layout("vLLM", settings.revision, _dtype(config), block_tokens, ranks.tensor, ranks.pipeline, page_order=page_order)
-    return WorkerRegistration(layout, traits, (ranks.pipeline[0], ranks.prefill_context, ranks.tensor[0]))
+    layout = Layout(
+        model="vLLM",
+        revision=settings.revision,
+        dtype=_dtype(config),
+        block_tokens=block_tokens,
+        tensor_parallel=ranks.tensor,
+        pipeline_parallel=ranks.pipeline,
+        page_order=page_order,
+    )
+    pipeline_rank, _ = ranks.pipeline
+    tensor_rank, _ = ranks.tensor
+    return WorkerRegistration(layout, traits, rank=(pipeline_rank, ranks.prefill_context, tensor_rank))
+
+
+def _describe_layers(shapes: list[Any]) -> str:
+    """Describes the pages of a group's layers, with the length of each run of equal ones."""
+    runs = [f"{len(list(alike))} of {shape}" for shape, alike in groupby(shapes)]
+    return ", ".join(runs)
 
 
 def tier_registration(spec: "OffloadingSpec", config: VllmConfig, settings: Settings, chunk_bytes: int) -> WorkerRegistration:
     """Returns the registration for the tier below vLLM's own cache in host memory, whose chunks have the data of all
     workers.
     """
-    cache, parallel = spec.config.cache, spec.config.parallel
-    tokens = cache.tokens_per_hash * cache.blocks_per_chunk
+    cache = spec.config.cache
+    parallel = spec.config.parallel
+    chunk_tokens = cache.tokens_per_hash * cache.blocks_per_chunk
     # vLLM then guarantees that the bytes do not depend on the number of workers.
     is_portable = spec.config.canonical_layout and parallel.is_parallelism_agnostic
-    tp_size, pp_size = (1, 1) if is_portable else (parallel.tp_size, parallel.pp_size)
-    replicated = is_portable or spec.config.replicated_layout
+    tp_size = 1 if is_portable else parallel.tp_size
+    pp_size = 1 if is_portable else parallel.pp_size
+    is_replicated = is_portable or spec.config.replicated_layout
+
     traits = engine_traits(config, settings) | {
-        "tokens of a chunk": str(tokens),
+        "tokens of a chunk": str(chunk_tokens),
         "bytes of a chunk": str(chunk_bytes),
         "groups": "; ".join(f"{group.tokens_per_block} of {len(group.layer_names)}" for group in spec.config.groups),
         "parallel_config.tensor_parallel_size": "any" if is_portable else str(tp_size),
         "parallel_config.pipeline_parallel_size": "any" if is_portable else str(pp_size),
-        "arrangement": f"{spec.config.kv_cache_layout}, {spec.config.canonical_layout}, {replicated}",
+        "arrangement": f"{spec.config.kv_cache_layout}, {spec.config.canonical_layout}, {is_replicated}",
     }
-    ranks = (0, tp_size), (0, pp_size)
-    layout = Layout("vLLM", settings.revision, _dtype(config), tokens, *ranks, (chunk_bytes,), format_traits(traits))
+    layout = Layout(
+        model="vLLM",
+        revision=settings.revision,
+        dtype=_dtype(config),
+        block_tokens=chunk_tokens,
+        tensor_parallel=(0, tp_size),
+        pipeline_parallel=(0, pp_size),
+        shape=(chunk_bytes,),
+        page_order=format_traits(traits),
+    )
     return WorkerRegistration(layout, traits)
 
 
@@ -147,8 +176,10 @@ def has_random_hashes(config: VllmConfig) -> bool:
 
 def engine_traits(config: VllmConfig, settings: Settings) -> dict[str, str]:
     """Returns the traits that do not depend on the cache of a worker or on the weights."""
-    classification, model = Classification(CLASSIFICATION, settings.harmless), config.model_config
-    values = dict(classification.fields(config)) | dict(_variables(classification))
+    classification = Classification(CLASSIFICATION, settings.harmless)
+    model = config.model_config
+    values = dict(classification.fields(config))
+    values.update(_variables(classification))
     # With `--max-model-len auto`, the model is built for a greater length than the final one.
     values["model_config.original_max_model_len"] = -1 if model.original_max_model_len == -1 else None
     values |= _architecture("config.json", model.hf_config.to_dict())
@@ -157,8 +188,12 @@ def engine_traits(config: VllmConfig, settings: Settings) -> dict[str, str]:
         values |= _architecture("draft config.json", draft.hf_config.to_dict())
         values["draft dtype"] = f"{draft.dtype} {draft.quantization}"
     else:
+        # Drafts without a model have no caches, so their settings do not affect blocks.
         values = {name: value for name, value in values.items() if not name.startswith("speculative_config")}
-    traits = classification.traits(values.items()) | {"revision": settings.revision, "vLLM": vllm.__version__}
+
+    traits = classification.traits(values.items())
+    traits["revision"] = settings.revision
+    traits["vLLM"] = vllm.__version__
     traits["model runner"] = str(model_runner(config))
     if model.is_multimodal_model or model.using_transformers_backend():
         traits["transformers"] = version("transformers")
@@ -169,12 +204,16 @@ def _plugins() -> dict[str, str]:
     """Returns the plugins that vLLM loads, which can replace models and kernels. Each is a setting `plugins.NAME` whose
     value is its package and version.
     """
-    packages: dict[str, set[str]] = {}
-    for plugin in (*entry_points(group="vllm.general_plugins"), *entry_points(group="vllm.platform_plugins")):
-        if plugin.dist and (envs.VLLM_PLUGINS is None or plugin.name in envs.VLLM_PLUGINS):
-            # Plugins of different packages can have the same name.
-            packages.setdefault(plugin.name, set()).add(f"{plugin.dist.name} {plugin.dist.version}")
-    return {f"plugins.{name}": ", ".join(sorted(each)) for name, each in packages.items()}
+    installed_plugins = [*entry_points(group="vllm.general_plugins"), *entry_points(group="vllm.platform_plugins")]
+    # Plugins of different packages can have the same name.
+    packages_by_name: dict[str, set[str]] = {}
+    for plugin in installed_plugins:
+        if not plugin.dist:
+            continue
+        is_enabled = envs.VLLM_PLUGINS is None or plugin.name in envs.VLLM_PLUGINS
+        if is_enabled:
+            packages_by_name.setdefault(plugin.name, set()).add(f"{plugin.dist.name} {plugin.dist.version}")
+    return {f"plugins.{name}": ", ".join(sorted(packages)) for name, packages in packages_by_name.items()}
 
 
 def _variables(classification: Classification) -> Iterator[tuple[str, Any]]:
@@ -192,6 +231,7 @@ def _variables(classification: Classification) -> Iterator[tuple[str, Any]]:
 
 
 def _architecture(file: str, config: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the entries of a model's configuration as settings, whose names begin with that of its file."""
     return {f"{file}: {key}": value for key, value in without_file_keys(config).items()}
 
 

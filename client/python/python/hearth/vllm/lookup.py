@@ -1,7 +1,6 @@
 """Lookups of chains of any length, which are retried while the client is overloaded."""
 
 import time
-from itertools import chain
 
 from .. import BlockResults, Client, Job
 from ..client import key_batches
@@ -29,15 +28,20 @@ class RetryingLookup:
         """The current attempt."""
 
     def results(self) -> BlockResults | None:
-        """Returns the results; `None` while the lookup is running."""
-        if self._results is None and self.job.done():
-            results = self.job.result()
-            passed_ms = int((time.monotonic() - self._began) * 1_000)
-            if passed_ms >= self._timeout_ms or "overloaded" not in results.statuses:
-                self._results = results
-            elif passed_ms * ATTEMPTS_MAX >= self._attempts * self._timeout_ms:
-                self.job = self._submit(self._timeout_ms - passed_ms)
-        return self._results
+        """Returns the results; `None` while the lookup is running. Starts the next attempt if one is due."""
+        if self._results is not None or not self.job.done():
+            return self._results
+
+        results = self.job.result()
+        passed_ms = int((time.monotonic() - self._began) * 1_000)
+        if passed_ms >= self._timeout_ms or "overloaded" not in results.statuses:
+            self._results = results
+            return results
+
+        next_attempt_ms = self._attempts * self._timeout_ms / ATTEMPTS_MAX
+        if passed_ms >= next_attempt_ms:
+            self.job = self._submit(self._timeout_ms - passed_ms)
+        return None
 
     def finished_results(self) -> BlockResults:
         """Returns the results of a lookup for which `results` has already returned them."""
@@ -58,11 +62,15 @@ class ChainLookup:
 
     def __init__(self, client: Client, keys: list[bytes], timeout_ms: int, *, is_use: bool = True) -> None:
         """With `is_use`, the lookup delays the eviction of the blocks."""
-        batches = key_batches(len(keys), client.parts)
-        self.calls = [RetryingLookup(client, keys[batch], timeout_ms, is_use=is_use) for batch in batches]
+        self.calls: list[RetryingLookup] = []
+        for batch in key_batches(len(keys), client.parts):
+            self.calls.append(RetryingLookup(client, keys[batch], timeout_ms, is_use=is_use))
 
     def statuses(self) -> list[str]:
         """Returns the slowest tier with a part of each block, or the reason why a part was not found. All calls must
         have results.
         """
-        return list(chain(*(call.finished_results().statuses for call in self.calls)))
+        statuses = []
+        for call in self.calls:
+            statuses += call.finished_results().statuses
+        return statuses

@@ -22,7 +22,8 @@ class NoConnector(MultiConnector):
 
 def _use_default_class_methods() -> None:
     """Replaces the class methods of `MultiConnector`, which look for its members in the engine's configuration."""
-    for name, member in vars(MultiConnector.__bases__[0]).items():
+    connector_base = MultiConnector.__bases__[0]
+    for name, member in vars(connector_base).items():
         if isinstance(member, classmethod):
             setattr(NoConnector, name, member)
 

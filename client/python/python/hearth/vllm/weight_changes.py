@@ -10,7 +10,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial, wraps
+from functools import partial, update_wrapper
 from typing import Any
 
 import vllm
@@ -22,7 +22,7 @@ from ..engine.interface import require_members, require_parameters
 from ..engine.weight_versions import WeightVersions
 from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
 from .adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
-from .internals import has_draft_model, running_core, weight_methods_of
+from .internals import EngineMethod, has_draft_model, running_core, weight_methods_of
 from .settings import Settings
 
 log = logging.getLogger("hearth")
@@ -108,26 +108,27 @@ class EngineWeights:
         self._has_host_cache = has_host_cache
         self._harmless = HARMLESS_METHODS | set(settings.harmless)
         self._source = _source_of(config.model_config, config.load_config)
-        # vLLM's id of a configuration begins with the time of its creation.
-        began_ns = int(began[0]) if (began := re.match(r"\d{19}", config.instance_id)) else None
+
+        began_ns = _creation_time_ns(config)
         self._versions = WeightVersions(settings, partial(_identify, self._source, began_ns))
         # Without readable files, the address separates models with the same `revision`. It may contain a secret.
         self._other_traits = {"files of the model": self._versions.other_files or digest_of(_path_of(self._source))}
         if has_draft_model(config):
-            speculative = config.speculative_config
-            load = speculative.draft_load_config or config.load_config
-            source = _source_of(speculative.draft_model_config, load)
-            draft = WeightVersions(settings, partial(_identify, source, began_ns))
-            self._other_traits["draft model"] = digest_of([draft.id, draft.other_files or _path_of(source)])
+            self._other_traits["draft model"] = _draft_model_digest(config, settings, began_ns)
         self.name = self._name()
         """The part of a layout that identifies the current weights."""
+
         # The content of the engine's caches that depends on the current weights, and on earlier ones.
-        self._current, self._stale = CachedPrompts(), CachedPrompts()
-        self._has_warned = self._is_reloading = self._is_pausing = False
+        self._current = CachedPrompts()
+        self._stale = CachedPrompts()
+        self._has_warned = False
+        self._is_reloading = False
+        self._is_pausing = False
         self._is_run = bool(settings.run)
         self.resets = 0
         """Number of times that all caches of the engine were emptied."""
-        self._wrapped: list[tuple[Any, str]] = []
+
+        self._wrapped: list[EngineMethod] = []
         self._core = running_core()
         if self._core is None:
             log.warning("Hearth cannot watch this engine: after a change of its weights, reset its external caches")
@@ -152,8 +153,9 @@ class EngineWeights:
         """Returns whether a request that starts now may use results of earlier weights. `is_cached` is whether it may
         find blocks in the engine's own cache.
         """
-        has_blocks = self._stale.has_others or not self._stale.first_blocks.isdisjoint(request.block_hashes[:1])
-        is_stale = (is_cached and has_blocks) or (self._stale.has_media and bool(request.mm_features))
+        has_stale_blocks = self._stale.has_others or not self._stale.first_blocks.isdisjoint(request.block_hashes[:1])
+        uses_stale_media = self._stale.has_media and bool(request.mm_features)
+        is_stale = (is_cached and has_stale_blocks) or uses_stale_media
         if is_stale and not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -172,28 +174,32 @@ class EngineWeights:
         """Stops watching the engine, so that no reference keeps its memory allocated."""
         for owner, name in self._wrapped:
             vars(owner).pop(name, None)
-        self._wrapped, self._core = [], None
+        self._wrapped = []
+        self._core = None
 
     def _watch(self, core: Any) -> None:
-        # The wrappers read these names during the engine's own calls, which an error would abort.
+        """Wraps the methods through which the weights can change. Each hook gets the original method as its first argument."""
+        # The hooks read these names during the engine's own calls, which an error would abort.
         require_members(LoRARequest, "name", "path", "lora_int_id", "load_inplace")
         methods = weight_methods_of(core)
-        hooks: list[tuple[Any, str, Callable[..., Any]]] = [
-            (*methods.call_workers, self._call_workers),
-            (*methods.reset_prefix_cache, self._reset_prefix_cache),
-            (*methods.reset_for_pause, self._reset_for_pause),
-            (*methods.set_version, self._set_version),
+        hooks: list[tuple[EngineMethod, Callable[..., Any]]] = [
+            (methods.call_workers, self._call_workers),
+            (methods.reset_prefix_cache, self._reset_prefix_cache),
+            (methods.reset_for_pause, self._reset_for_pause),
+            (methods.set_version, self._set_version),
         ]
         if methods.load_weights:
-            hooks.append((*methods.load_weights, self._load_weights))
+            hooks.append((methods.load_weights, self._load_weights))
+
         # Check all methods first, so that an error leaves the engine unchanged.
-        for owner, name, wrapper in hooks:
-            method = getattr(owner, name)
-            require_parameters(f"{type(owner).__name__}.{name}", method, partial(wrapper, method))
-        for owner, name, wrapper in hooks:
-            method = getattr(owner, name)
-            setattr(owner, name, wraps(method)(partial(wrapper, method)))
-            self._wrapped.append((owner, name))
+        for method, hook in hooks:
+            original = getattr(method.owner, method.name)
+            require_parameters(f"{type(method.owner).__name__}.{method.name}", original, partial(hook, original))
+        for method, hook in hooks:
+            original = getattr(method.owner, method.name)
+            replacement = update_wrapper(partial(hook, original), original)
+            setattr(method.owner, method.name, replacement)
+            self._wrapped.append(method)
 
     def _call_workers(
         self,
@@ -205,22 +211,26 @@ class EngineWeights:
         *rest: Any,
         **options: Any,
     ) -> Any:
+        """Runs a method or a function in all workers, and records a change unless the call is known to be harmless."""
         run = partial(call, method, timeout, args, kwargs, *rest, **options)
         if not isinstance(method, str):
             self._record_change("the workers have run a function, which may change the weights")
         elif method in PARAMETERS:
             return self._call_with_arguments(run, method, args or (), kwargs or {})
         elif method == "reset_encoder_cache":
-            self._current.has_media = self._stale.has_media = False
+            self._current.has_media = False
+            self._stale.has_media = False
         elif method not in self._harmless:
             self._record_change(f"the workers have run {method}, which may change the weights")
         return run()
 
     def _call_with_arguments(self, run: Callable[[], Any], method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Runs one of the methods in `PARAMETERS`, and records the effect that it has with these arguments."""
         names = PARAMETERS[method]
-        if len(args) > len(names) or not kwargs.keys() <= set(names):
+        if len(args) > len(names) or any(name not in names for name in kwargs):
             self._record_change(f"the workers of vLLM {vllm.__version__} have run {method} with unknown arguments {list(kwargs)}")
             return run()
+
         arguments = dict(zip(names, args, strict=False)) | dict(kwargs)
         if method == "reload_weights":
             return self._reload(run, arguments)
@@ -228,22 +238,27 @@ class EngineWeights:
             return self._update_config(run, arguments.get("overrides"))
         if method == "add_lora":
             return add_adapter(arguments["lora_request"], run)
+
         if method == "remove_lora":
             forget_adapter_number(arguments["lora_id"])
-        if method == "handle_ft_command":
+        elif method == "handle_ft_command":
             # Without the field, the instruction is unknown and counts as a change.
             instruction = getattr(arguments.get("ft_request"), "instruction", None)
             if instruction not in HARMLESS_FAULT_INSTRUCTIONS:
                 self._record_change(f"the workers have run the instruction {instruction}, which may change the weights")
-        if method == "sleep" and arguments.get("level", 1) != 1:
+        elif method == "sleep" and arguments.get("level", 1) != 1:
             self._record_change("the engine has discarded its weights to sleep")
         return run()
 
     def _reload(self, reload: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        """Lets the workers reload their weights, and identifies the new ones if they come from a checkpoint."""
         is_from_files = arguments.get("weights_iterator") is None
-        if is_from_files and (path := arguments.get("weights_path")):
+        path = arguments.get("weights_path")
+        if is_from_files and path:
             self._source |= {"model": path, "model_weights": "", "revision": None}
-        began_ns, self._is_reloading = time.time_ns(), True
+
+        began_ns = time.time_ns()
+        self._is_reloading = True
         try:
             result = reload()
         except BaseException:
@@ -251,6 +266,7 @@ class EngineWeights:
             raise
         finally:
             self._is_reloading = False
+
         if is_from_files and arguments.get("is_checkpoint_format", True):
             self._versions.record_checkpoint(partial(_identify, self._source, began_ns))
             self._apply_change()
@@ -260,32 +276,40 @@ class EngineWeights:
 
     def _update_config(self, update: Callable[[], Any], overrides: Any) -> Any:
         """Records new settings of the workers. Those that select a checkpoint take effect with the next reload."""
-        former = dict(self._source)
-        for section, values in overrides.items() if isinstance(overrides, Mapping) else ():
-            for name, value in values.items() if isinstance(values, Mapping) else ():
-                if name in self._source:
-                    self._source[name] = value
-                else:
-                    self._other_traits[f"{section}.{name}"] = f"digest {digest_of(repr(value))}"
-                    self._apply_change()
+        former_source = dict(self._source)
+        if isinstance(overrides, Mapping):
+            for section, values in overrides.items():
+                if isinstance(values, Mapping):
+                    self._record_settings(section, values)
         try:
             return update()
         except BaseException:
-            if self._source != former:
-                # The workers may have applied a part of the update.
+            if self._source != former_source:
+                # The workers may have applied a part of the update. `_identify` refuses a source without a format.
                 self._source["load_format"] = None
             raise
 
+    def _record_settings(self, section: str, values: Mapping[str, Any]) -> None:
+        """Records new values in one section of the configuration. A setting that selects no checkpoint becomes a trait."""
+        for name, value in values.items():
+            if name in self._source:
+                self._source[name] = value
+            else:
+                self._other_traits[f"{section}.{name}"] = f"digest {digest_of(repr(value))}"
+                self._apply_change()
+
     def _load_weights(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Lets the model load tensors. That is a change of its own, unless it is part of a reload."""
         if not self._is_reloading:
             self._record_change("the model has loaded other tensors")
         return load(*args, **kwargs)
 
     def _set_version(self, set_version: Callable[[str], None], weight_version: str) -> None:
+        """Sets the engine's weight version, and applies the change that this may imply."""
         set_version(weight_version)
-        changes = self._versions.changes
+        former_changes = self._versions.changes
         self._versions.record_version(weight_version)
-        if self._versions.changes != changes:
+        if self._versions.changes != former_changes:
             self._apply_change()
 
     def _reset_for_pause(self, reset: Callable[..., None], *args: Any, **kwargs: Any) -> None:
@@ -297,8 +321,12 @@ class EngineWeights:
             self._is_pausing = False
 
     def _reset_prefix_cache(
-        self, reset: Callable[[bool, bool], bool], reset_running_requests: bool = False, reset_connector: bool = False
+        self,
+        reset: Callable[[bool, bool], bool],
+        reset_running_requests: bool = False,  # noqa: FBT001, FBT002 (vLLM dictates the signature)
+        reset_connector: bool = False,  # noqa: FBT001, FBT002
     ) -> bool:
+        """Resets the engine's own cache, and records that. Returns whether the cache is empty now."""
         is_empty = reset(reset_running_requests, reset_connector)
         is_explicit = reset_connector and not self._is_pausing
         if is_empty or is_explicit:
@@ -306,22 +334,35 @@ class EngineWeights:
         return is_empty
 
     def _record_reset(self, *, includes_store: bool, is_explicit: bool, is_empty: bool = True) -> None:
-        changes = self._versions.changes
+        """Records a reset of the engine's caches.
+
+        Args:
+            includes_store: Whether vLLM has reset its connector too.
+            is_explicit: Whether a caller has asked for the reset of the connector, which may imply a change.
+            is_empty: Whether the engine has succeeded in emptying its own cache.
+        """
+        former_changes = self._versions.changes
         self._versions.record_reset(includes_store=is_explicit)
         forget_unknown_adapters()
-        if self._versions.changes != changes:
+        if self._versions.changes != former_changes:
             self._apply_change()
-        if is_empty and (includes_store or not self._has_host_cache):
+
+        keeps_host_cache = self._has_host_cache and not includes_store
+        if is_empty and not keeps_host_cache:
             self.resets += 1
-            self._current, self._stale = (CachedPrompts(has_media=each.has_media) for each in (self._current, self._stale))
+            # The cache of the encoder has a reset of its own.
+            self._current = CachedPrompts(has_media=self._current.has_media)
+            self._stale = CachedPrompts(has_media=self._stale.has_media)
 
     def _record_change(self, cause: str) -> None:
         self._versions.record_change(cause)
         self._apply_change()
 
     def _apply_change(self) -> None:
-        former, self.name = self.name, self._name()
-        if self.name == former:
+        """Updates `name`. If it has changed, all cached prompts become stale, and `on_change` is called."""
+        former_name = self.name
+        self.name = self._name()
+        if self.name == former_name:
             return
         self._stale.add(self._current.first_blocks, has_media=self._current.has_media)
         self._stale.has_others |= self._current.has_others
@@ -330,6 +371,22 @@ class EngineWeights:
 
     def _name(self) -> str:
         return digest_of(self.traits())
+
+
+def _creation_time_ns(config: VllmConfig) -> int | None:
+    """Returns when vLLM has created a configuration, which is before it reads the weights; `None` if that is unknown."""
+    # vLLM's id of a configuration begins with this time.
+    digits = re.match(r"\d{19}", config.instance_id)
+    return int(digits[0]) if digits else None
+
+
+def _draft_model_digest(config: VllmConfig, settings: Settings, began_ns: int | None) -> str:
+    """Identifies the weights and the other files of the draft model."""
+    speculative = config.speculative_config
+    load = speculative.draft_load_config or config.load_config
+    source = _source_of(speculative.draft_model_config, load)
+    draft = WeightVersions(settings, partial(_identify, source, began_ns))
+    return digest_of([draft.id, draft.other_files or _path_of(source)])
 
 
 def _source_of(model: ModelConfig, load: LoadConfig) -> dict[str, Any]:
@@ -349,17 +406,24 @@ def _path_of(source: Mapping[str, Any]) -> Any:
 
 
 def _identify(source: Mapping[str, Any], began_ns: int | None) -> Checkpoint:
+    """Identifies the checkpoint that the engine has read since `began_ns` with the settings `source`.
+
+    Raises:
+        UnknownWeightsError: The settings do not determine the files, or these cannot be identified.
+    """
     load_format = source["load_format"]
     if load_format == "dummy":
-        return Checkpoint("made up", "not read")
+        return Checkpoint(weights="made up", other_files="not read")
     if load_format is None:
         raise UnknownWeightsError("an update of the settings that select it has failed")
     if load_format not in DEFAULT_FORMATS | OTHER_FILE_FORMATS:
         raise UnknownWeightsError(f"the load format {load_format} does not read its files")
     if source["model_weights"] and load_format not in MODEL_WEIGHTS_FORMATS:
         raise UnknownWeightsError(f"the load format {load_format} may ignore the setting model_weights")
+
     checkpoint = identify_checkpoint(_path_of(source), source["revision"], source["download_dir"], read_since_ns=began_ns)
-    if load_format == "auto" and any(re.search(r"consolidated.*\.safetensors$", name) for name in checkpoint.weight_files):
+    has_mistral_files = any(re.search(r"consolidated.*\.safetensors$", name) for name in checkpoint.weight_files)
+    if load_format == "auto" and has_mistral_files:
         # vLLM then prefers these files to the usual ones.
         load_format = "mistral"
     if load_format in OTHER_FILE_FORMATS:

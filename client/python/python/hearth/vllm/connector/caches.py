@@ -29,6 +29,7 @@ class LayerGroups:
     states: list[int]
     """The groups with a state, such as Mamba's. They are stored in checkpoints."""
     page_tokens: dict[int, int]
+    """The number of tokens in a page of each group."""
 
     @classmethod
     def of_cache(cls, config: VllmConfig, cache: KVCacheConfig) -> "LayerGroups":
@@ -51,11 +52,12 @@ class LayerGroups:
         if not attention:
             raise ConfigError("HearthConnector does not support models without attention")
 
-        longest = max(window.tokens if window else inf for window in attention.values())
+        # A group without a window attends to all tokens.
+        longest_tokens = max(window.tokens if window else inf for window in attention.values())
         in_segments: list[int] = []
         windows: dict[int, Window] = {}
         for group, window in attention.items():
-            if window and window.tokens < longest and window.tokens <= WINDOW_TOKENS_MAX:
+            if window and window.tokens < longest_tokens and window.tokens <= WINDOW_TOKENS_MAX:
                 windows[group] = window
             else:
                 in_segments.append(group)
@@ -78,12 +80,16 @@ class LayerGroups:
     def window_pages(self, group: int, end: int) -> range:
         """Returns the positions of the pages that a group with a window needs after `end` blocks. It has at least one."""
         end_page = end * self.pages_per_block(group)
-        first_page = self.windows[group].first_token(end * self.block_tokens) // self.page_tokens[group]
+        first_token = self.windows[group].first_token(end * self.block_tokens)
+        first_page = first_token // self.page_tokens[group]
         return range(min(first_page, end_page - 1), end_page)
 
     def checkpoint_pages_max(self, group: int) -> int:
         """Returns the greatest number of pages that a checkpoint has of a group with a window or a state."""
-        return ceil(self.windows[group].tokens / self.page_tokens[group]) if group in self.windows else 1
+        if group not in self.windows:
+            # A state has one page.
+            return 1
+        return ceil(self.windows[group].tokens / self.page_tokens[group])
 
 
 def divide_layers(groups: LayerGroups, tensors: Mapping[int, list[torch.Tensor]]) -> dict[CacheId, CachePages]:
@@ -96,10 +102,12 @@ def divide_layers(groups: LayerGroups, tensors: Mapping[int, list[torch.Tensor]]
     pieces = _divide([tensors[group] for group in groups.in_segments], pages_per_block)
     for number, piece in enumerate(pieces):
         caches[CacheId(SEGMENT_GROUPS, number)] = CachePages(piece, pages_per_block)
+
     for group in [*groups.states, *groups.windows]:
-        for number, piece in enumerate(_divide([tensors[group]], [groups.checkpoint_pages_max(group)])):
+        pieces = _divide([tensors[group]], [groups.checkpoint_pages_max(group)])
+        for number, piece in enumerate(pieces):
             # The number of pages differs between checkpoints, so each page is a block of this cache.
-            caches[CacheId(group, number)] = CachePages(piece, [1])
+            caches[CacheId(group, number)] = CachePages(piece, pages_per_block=[1])
     return caches
 
 
@@ -111,7 +119,8 @@ def _divide(groups: Sequence[list[torch.Tensor]], page_counts: list[int]) -> lis
     free_bytes = 0
     for index, layers in enumerate(groups):
         for layer in layers:
-            layer_bytes = layer[0].nbytes * page_counts[index]
+            page_bytes = layer[0].nbytes
+            layer_bytes = page_bytes * page_counts[index]
             if layer_bytes > free_bytes:
                 pieces.append([[] for _ in groups])
                 free_bytes = SEGMENT_BYTES_MAX

@@ -66,7 +66,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker: Worker | None = None
         # The requests that wait for a load and are in no plan yet.
         self._unplanned_loads: set[str] = set()
-        self._plan = TransferPlan([], [])
+        self._plan = TransferPlan(loads=[], saves=[])
         with self._guard:
             check_supported(vllm_config, kv_cache_config)
             settings = Settings.read(vllm_config.kv_transfer_config.kv_connector_extra_config)
@@ -74,7 +74,8 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 check_release()
                 # In a `MultiConnector`, this connector has a copy of the configuration with only its own part.
                 core = running_core()
-                transfer = (core.vllm_config if core else vllm_config).kv_transfer_config
+                engine_config = core.vllm_config if core else vllm_config
+                transfer = engine_config.kv_transfer_config
                 check_transfer_config(transfer)
                 self._has_neighbours = transfer.kv_connector == "MultiConnector"
                 self._scheduler = Scheduler(vllm_config, kv_cache_config, settings)
@@ -118,9 +119,11 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         if self._scheduler:
             with self._guard:
                 # Another connector receives the whole prompt from a prefill engine, which keeps its blocks until then.
-                is_remote = self._has_neighbours and bool((request.kv_transfer_params or {}).get("do_remote_prefill"))
+                is_remote = self._has_neighbours and _has_remote_prefill(request)
                 tokens = self._scheduler.loadable_tokens(request, num_computed_tokens, may_load=not is_remote)
-                return tokens, bool(tokens)
+                # Every load is asynchronous: its request waits while others run.
+                is_asynchronous = bool(tokens)
+                return tokens, is_asynchronous
         return 0, False
 
     def update_state_after_alloc(self, request: "Request", blocks: "KVCacheBlocks", num_external_tokens: int) -> None:
@@ -131,12 +134,13 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 self._scheduler.plan_load(request, blocks, num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> KVConnectorMetadata:
-        loads, self._unplanned_loads = self._unplanned_loads, set()
+        waiting_requests = self._unplanned_loads
+        self._unplanned_loads = set()
         if self._scheduler:
             with self._guard:
                 return self._scheduler.plan(scheduler_output)
-        # Only the workers can end the wait of these requests.
-        return TransferPlan([], [], failed_loads=loads)
+        # The scheduler part has failed. Only the workers can end the wait of these requests.
+        return TransferPlan(loads=[], saves=[], failed_loads=waiting_requests)
 
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
         if self._scheduler:
@@ -161,6 +165,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         if self._scheduler:
             with self._guard:
                 self._scheduler.forget(request)
+        # vLLM may free the pages at once, because saves use copies.
         return False, None
 
     # Methods in a worker.
@@ -256,7 +261,7 @@ class StepFailures:
 
     def end_step(self) -> None:
         """Records that all work of a step is queued. vLLM's first model runner also ends a step that raises an error."""
-        self._is_step_complete = sys.exc_info()[0] is None
+        self._is_step_complete = sys.exception() is None
 
     def may_have_wrong_pages(self) -> bool:
         """Returns whether the step that has just ended has failed, or may have read the pages of a failed step."""
@@ -267,25 +272,22 @@ class StepFailures:
 
 def check_supported(config: VllmConfig, cache: KVCacheConfig) -> None:
     """Rejects unsupported configurations at the start of the engine, because their blocks would be stored incorrectly."""
-    parallel = config.parallel_config
-    unsupported: Iterable[tuple[str, bool]] = (
-        (
-            "layers with a state, such as Mamba's, without --enable-prefix-caching --mamba-cache-mode align",
-            cache.has_mamba_layers and not stores_states(config),
-        ),
-        (
+    unsupported = []
+    if cache.has_mamba_layers and not stores_states(config):
+        unsupported.append("layers with a state, such as Mamba's, without --enable-prefix-caching --mamba-cache-mode align")
+    if not config.cache_config.enable_prefix_caching:
+        unsupported.append(
             "engines without --enable-prefix-caching, which vLLM turns off if a model cannot continue a loaded prompt on "
-            "this device,",
-            not config.cache_config.enable_prefix_caching,
-        ),
-        (
-            "several ranks with --distributed-executor-backend external_launcher, whose schedulers would decide differently,",
-            parallel.distributed_executor_backend == "external_launcher"
-            and parallel.tensor_parallel_size * parallel.pipeline_parallel_size > 1,
-        ),
-    )
-    if named := [what for what, is_used in unsupported if is_used]:
-        raise ConfigError(f"HearthConnector does not support {' and '.join(named)} yet")
+            "this device,"
+        )
+    parallel = config.parallel_config
+    has_external_launcher = parallel.distributed_executor_backend == "external_launcher"
+    if has_external_launcher and parallel.tensor_parallel_size * parallel.pipeline_parallel_size > 1:
+        unsupported.append(
+            "several ranks with --distributed-executor-backend external_launcher, whose schedulers would decide differently,"
+        )
+    if unsupported:
+        raise ConfigError(f"HearthConnector does not support {' and '.join(unsupported)} yet")
 
 
 def check_transfer_config(transfer: KVTransferConfig) -> None:
@@ -296,8 +298,15 @@ def check_transfer_config(transfer: KVTransferConfig) -> None:
             "fails the request otherwise"
         )
     connectors = transfer.kv_connector_extra_config.get("connectors", ())
-    if sum(each.get("kv_connector_module_path") == "hearth.vllm" for each in connectors) > 1:
+    module_paths = [connector.get("kv_connector_module_path") for connector in connectors]
+    if module_paths.count("hearth.vllm") > 1:
         raise ConfigError("a MultiConnector can have only one connector of hearth.vllm; remove the others")
+
+
+def _has_remote_prefill(request: "Request") -> bool:
+    """Returns whether a prefill engine has computed the prompt of a request."""
+    parameters = request.kv_transfer_params or {}
+    return bool(parameters.get("do_remote_prefill"))
 
 
 def _register(connector: type) -> None:

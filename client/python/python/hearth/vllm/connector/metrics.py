@@ -37,7 +37,8 @@ class HearthStats(KVConnectorStats):
 
     def take(self) -> "HearthStats | None":
         """Returns and resets the counters; `None` if all are zero."""
-        taken, self.data = self.data, {}
+        taken = self.data
+        self.data = {}
         return HearthStats(taken) if taken else None
 
     def reset(self) -> None:
@@ -59,10 +60,12 @@ class HearthPromMetrics(KVConnectorPromMetrics):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._counters = {
-            name: self._by_engine(self._counter_cls(name=f"vllm:hearth_{name}", documentation=text, labelnames=self._labelnames))
-            for name, text in COUNTERS.items()
-        }
+        self._counters: dict[str, dict[int, Any]] = {}
+        for name, text in COUNTERS.items():
+            counter = self._counter_cls(name=f"vllm:hearth_{name}", documentation=text, labelnames=self._labelnames)
+            self._counters[name] = self._by_engine(counter)
+
+        # The gauge is reported only once, so `observe` can increment it like a counter.
         gauge = self._gauge_cls(
             name=f"vllm:hearth_{TOKEN_BYTES}",
             documentation="Bytes that one token occupies in Hearth, over all workers.",
@@ -72,6 +75,7 @@ class HearthPromMetrics(KVConnectorPromMetrics):
         self._counters[TOKEN_BYTES] = self._by_engine(gauge)
 
     def _by_engine(self, metric: Any) -> dict[int, Any]:
+        """Returns the series of a metric for each engine, by the engine's index."""
         return {engine: metric.labels(*values) for engine, values in self.per_engine_labelvalues.items()}
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:

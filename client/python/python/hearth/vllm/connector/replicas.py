@@ -31,27 +31,39 @@ def count_replicas(config: VllmConfig, cache: KVCacheConfig, groups: Iterable[in
     if parallel.decode_context_parallel_size > 1:
         # Such ranks divide the tokens among them.
         return 1
-    ranks = replicas = parallel.tensor_parallel_size
-    head_counts = _kv_head_counts(config) if ranks > 1 else []
-    for spec in (spec for group in groups for spec in layer_specs(cache, group)):
-        if isinstance(spec, AttentionSpec) and spec.max_tp_shards:
-            shard_counts = [spec.max_tp_shards]
-        elif type(spec).__name__ in SPECS_WITH_HEADS and spec.num_kv_heads == 1:
-            shard_counts = head_counts
-        else:
-            return 1
-        replicas = gcd(replicas, count_equal_ranks(ranks, shard_counts))
+
+    rank_count = parallel.tensor_parallel_size
+    head_counts = _kv_head_counts(config) if rank_count > 1 else []
+    replicas = rank_count
+    for group in groups:
+        for spec in layer_specs(cache, group):
+            if isinstance(spec, AttentionSpec) and spec.max_tp_shards:
+                shard_counts = [spec.max_tp_shards]
+            elif type(spec).__name__ in SPECS_WITH_HEADS and spec.num_kv_heads == 1:
+                # The description has only the heads of this rank, so the model's configuration has to give their total.
+                shard_counts = head_counts
+            else:
+                return 1
+            replicas = gcd(replicas, count_equal_ranks(rank_count, shard_counts))
     return replicas
 
 
 def _kv_head_counts(config: VllmConfig) -> list[int]:
     """Returns every number of KV heads that a layer may have. The number of ranks stands for an unknown one."""
-    ranks, counts = config.parallel_config.tensor_parallel_size, []
-    for model in [config.model_config] + ([config.speculative_config.draft_model_config] if has_draft_model(config) else []):
-        counts.append(ranks if model.using_transformers_backend() else model.get_total_num_kv_heads() or ranks)
-        for key, value in _numbers(model.hf_text_config.to_dict(), ""):
+    unknown_count = config.parallel_config.tensor_parallel_size
+    models = [config.model_config]
+    if has_draft_model(config):
+        models.append(config.speculative_config.draft_model_config)
+
+    counts = []
+    for model in models:
+        if model.using_transformers_backend():
+            counts.append(unknown_count)
+        else:
+            counts.append(model.get_total_num_kv_heads() or unknown_count)
+        for key, value in _numbers(model.hf_text_config.to_dict(), key=""):
             if key.endswith(GROUP_SIZE_KEY):
-                counts.append(ranks)
+                counts.append(unknown_count)
             elif KV_HEADS_KEY.search(key) and not OTHER_CACHES_KEY.search(key):
                 counts.append(value)
     return counts

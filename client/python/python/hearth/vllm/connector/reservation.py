@@ -29,28 +29,37 @@ def reserve_transports(config: VllmConfig, device: torch.device) -> None:
 
 def take_transport(config: VllmConfig, settings: Settings, device: torch.device) -> DeviceTransport:
     """Returns the reserved transport. Without the plugin it opens one, for which the GPU may have no memory left."""
-    for position, (reserved_for, _) in enumerate(_reserved):
+    for position, (reserved_for, transport) in enumerate(_reserved):
         if reserved_for == settings:
-            return _reserved.pop(position)[1]
+            del _reserved[position]
+            return transport
     return _open(config, settings, device)
 
 
 def _open(config: VllmConfig, settings: Settings, device: torch.device) -> DeviceTransport:
-    return DeviceTransport(device, settings, transport_sizes(settings, _estimate_step_bytes(config)))
+    sizes = transport_sizes(settings, _estimate_step_bytes(config))
+    return DeviceTransport(device, settings, sizes)
 
 
 def _estimate_step_bytes(config: VllmConfig) -> int:
     """Returns the bytes that a worker saves after the longest step. The cache does not exist yet, so all layers count as
     attention with two bytes for an element.
     """
-    model, parallel = config.model_config, config.parallel_config
-    # All ranks have the same latent attention, and take turns to save it.
-    vectors = 1 / parallel.tensor_parallel_size if model.use_mla else 2 * model.get_num_kv_heads(parallel)
-    token_bytes = 2 * vectors * model.get_head_size() * model.get_num_layers(parallel)
+    model = config.model_config
+    parallel = config.parallel_config
+    if model.use_mla:
+        # All ranks have the same latent attention, and take turns to save it.
+        vectors_per_layer = 1 / parallel.tensor_parallel_size
+    else:
+        # Each head has a key and a value.
+        vectors_per_layer = 2 * model.get_num_kv_heads(parallel)
+    element_bytes = 2
+    token_bytes = element_bytes * vectors_per_layer * model.get_head_size() * model.get_num_layers(parallel)
     return int(token_bytes * config.scheduler_config.max_num_batched_tokens)
 
 
 def _connector_options(config: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Returns the options of each `HearthConnector` in a `--kv-transfer-config`, also within a `MultiConnector`."""
     options = config.get("kv_connector_extra_config") or {}
     if config.get("kv_connector") == "HearthConnector":
         yield options

@@ -2,12 +2,12 @@
 
 import logging
 import time
-from dataclasses import replace
-from functools import partial
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from itertools import compress, groupby, repeat
 from math import ceil, inf
 from operator import add, ge, mul
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 from vllm.config import VllmConfig
 from vllm.distributed.kv_events import KVCacheEvent
@@ -48,7 +48,7 @@ from .scheduling.prompt_counter import PromptCounter
 from .scheduling.request_state import RequestLoad, RequestLookup, TrackedRequest
 from .scheduling.save_queue import SaveQueue
 from .scheduling.shared_loads import SharedLoads
-from .scheduling.shared_prefill import SharedPrefill
+from .scheduling.shared_prefill import PrefillTurn, SharedPrefill
 from .scheduling.steps import STEPS_MAX, EngineSteps, Step
 from .scheduling.transfer_builder import TransferBuilder
 from .segment_format import SegmentFormat
@@ -69,6 +69,46 @@ CHECKPOINTS_MAX = 8
 """Number of a prompt's last checkpoints of which all parts are looked up."""
 
 
+@dataclass(frozen=True)
+class ScheduledRequests:
+    """The tokens that one step computes. The lists have one element for each request.
+
+    The methods iterate with built-in functions, because a loop over the hundreds of requests would take a millisecond.
+    """
+
+    names: list[str]
+    first_tokens: list[int]
+    token_counts: list[int]
+    end_tokens: list[int]
+
+    @classmethod
+    def of_step(cls, output: SchedulerOutput) -> Self:
+        """Lists the running requests of a step, and then the new ones."""
+        running = output.scheduled_cached_reqs
+        names = list(running.req_ids)
+        first_tokens = list(running.num_computed_tokens)
+        for request in output.scheduled_new_reqs:
+            names.append(request.req_id)
+            first_tokens.append(request.num_computed_tokens)
+        token_counts = list(map(output.num_scheduled_tokens.__getitem__, names))
+        end_tokens = list(map(add, first_tokens, token_counts))
+        return cls(names, first_tokens, token_counts, end_tokens)
+
+    def count_pairs(self, step_tokens: int) -> int:
+        """Returns the sum of `load_cost.count_pairs`, which is `count * (first + end + 1) // 2`, over all requests.
+        `step_tokens` is the sum of their counts.
+        """
+        firsts_plus_ends = map(add, self.first_tokens, self.end_tokens)
+        products = map(mul, self.token_counts, firsts_plus_ends)
+        return (sum(products) + step_tokens) // 2
+
+    def indices_reaching(self, token_by_name: dict[str, float]) -> Iterator[int]:
+        """Returns the indices of the requests that reach their token in `token_by_name`, or have none there."""
+        thresholds = map(token_by_name.get, self.names, repeat(0))
+        has_reached = map(ge, self.end_tokens, thresholds)
+        return compress(range(len(self.names)), has_reached)
+
+
 class Scheduler:
     """Plans the transfers of all workers. It waits only for lookups and claims, for a small part of a step.
 
@@ -82,6 +122,7 @@ class Scheduler:
         self._is_loading_disabled = returns_routed_experts(config)
         if self._is_loading_disabled:
             log.warning("this engine loads nothing from Hearth, which lacks the routed experts of stored tokens")
+
         self._groups = LayerGroups.of_cache(config, cache)
         self._block_tokens = self._groups.block_tokens
         # vLLM decides where it keeps states. Only without them can the connector choose the positions of checkpoints.
@@ -101,7 +142,7 @@ class Scheduler:
         self._planned_steps = 0
         self._requests: dict[str, TrackedRequest] = {}
         # The steps of a request that end before this token need nothing from the connector, as most steps of decoding do.
-        self._idle_tokens: dict[str, float] = {}
+        self._idle_until_token: dict[str, float] = {}
         self.cache_manager: KVCacheManager | None = None
         """vLLM's owner of all pages, which vLLM passes before the first step."""
         self._loads: list[PlannedLoad] = []
@@ -118,96 +159,146 @@ class Scheduler:
         self._recent_saves: dict[bytes, float] = {}
         self._stored_events: StoredBlockEvents | None = None
         self._used_blocks = UsedBlocks()
+
         self._weights = EngineWeights(config, settings, self._use_new_weights)
         self._reporter = start_reports(self._client, config, settings)
         self._counter = PromptCounter(self._reporter, self._cost.compute)
 
-    def loadable_tokens(self, request: "Request", computed: int, *, may_load: bool = True) -> int | None:
-        """Returns the number of tokens that can be loaded after the `computed` ones in the engine's own cache; `None` if the
+    def loadable_tokens(self, request: "Request", cached_tokens: int, *, may_load: bool = True) -> int | None:
+        """Returns the number of tokens that can be loaded after the `cached_tokens` in the engine's own cache; `None` if the
         request has to wait for the answer. vLLM calls this in every step until the request has pages.
         """
         tracked = self._tracked(request)
-        tracked.computed, tracked.loaded = computed, 0
-        # A prefill engine has counted the prompts that it sends to this one.
-        tracked.is_counted |= not may_load
-        if not has_adapter(request, tracked.adapter):
-            self._end_waits(tracked)
-            tracked.adapter, tracked.save_queue = adapter_of(request), None
-        # With hashes of less than a block, `computed` omits the last tokens that the engine has cached.
-        is_cached = computed > 0 or self._hash_tokens < self._block_tokens
-        tracked.is_stale = self._weights.is_stale(request, is_cached=is_cached)
+        tracked.cached_tokens = cached_tokens
+        tracked.loaded_end_token = 0
+        if not may_load:
+            # A prefill engine has counted the prompts that it sends to this one.
+            tracked.is_counted = True
+        self._follow_weight_changes(tracked)
+
         if not may_load or self._is_loading_disabled or tracked.is_stale or tracked.has_failed or reads_no_store(request):
             return 0
         if self._format is None:
             # The workers register after the first step, which is empty if all requests wait here.
             return None if self._planned_steps < STEPS_MAX else 0
-        first = computed // self._block_tokens
+
+        first = cached_tokens // self._block_tokens
         if self._is_producer and tracked.cached_lookup is None and tracked.save_queue is None:
             self._look_up_cached_blocks(tracked, first)
-        last = min((request.num_tokens - self._computed_tokens_min) // self._block_tokens, self._hashed(request))
-        if first >= last or computed % self._block_tokens:
+
+        last = min((request.num_tokens - self._computed_tokens_min) // self._block_tokens, self._hashed_blocks(request))
+        starts_within_block = cached_tokens % self._block_tokens != 0
+        if first >= last or starts_within_block:
             return 0
+        return self._decide_load(tracked, first, last)
+
+    def _follow_weight_changes(self, tracked: TrackedRequest) -> None:
+        """Brings the adapter and the staleness of a request without pages up to date."""
+        request = tracked.request
+        if not has_adapter(request, tracked.adapter):
+            # The id of the adapter is part of all keys.
+            self._end_waits(tracked)
+            tracked.adapter = adapter_of(request)
+            tracked.save_queue = None
+        # With hashes of less than a block, `cached_tokens` omits the last tokens that the engine has cached.
+        is_cached = tracked.cached_tokens > 0 or self._hash_tokens < self._block_tokens
+        tracked.is_stale = self._weights.is_stale(request, is_cached=is_cached)
+
+    def _decide_load(self, tracked: TrackedRequest, first: int, last: int) -> int | None:
+        """Returns the number of tokens to load of the blocks from `first` to `last`; `None` if the request has to wait."""
         if tracked.awaited_load and self._shared_loads.has_missed(tracked.awaited_load, tracked, first):
             # Its own load would probably fail too, after a second deadline.
             tracked.has_failed = True
             return 0
-        end = self._choose_end(tracked, first, last)
-        if end is None or end <= first:
-            return None if end is None else 0
-        if load := self._shared_loads.find(tracked, first, min(end, last)):
-            self._shared_loads.share(load)
-            tracked.awaited_load = load
+
+        chosen_end = self._choose_end(tracked, first, last)
+        if chosen_end is None:
             return None
-        if not self._admission.has_capacity(request.num_tokens):
+        if chosen_end <= first:
+            return 0
+        end = min(chosen_end, last)
+
+        other_load = self._shared_loads.find(tracked, first, end)
+        if other_load:
+            self._shared_loads.share(other_load)
+            tracked.awaited_load = other_load
+            return None
+
+        if not self._admission.has_capacity(tracked.request.num_tokens):
             now = time.monotonic()
-            tracked.deferred_at = tracked.deferred_at or now
-            # Smaller requests may overtake this one for ever.
-            return None if now < tracked.deferred_at + self._settings.load_timeout_ms / 1_000 else 0
-        return (min(end, last) - first) * self._block_tokens
+            if tracked.deferred_at is None:
+                tracked.deferred_at = now
+            # The wait has a limit, because smaller requests may overtake this one for ever.
+            is_overdue = now >= tracked.deferred_at + self._settings.load_timeout_ms / 1_000
+            return 0 if is_overdue else None
+        return (end - first) * self._block_tokens
 
     def _look_up_cached_blocks(self, tracked: TrackedRequest, end: int) -> None:
         """Starts the lookup of the blocks before `end`, which the engine has in its own cache. The store may have lost them,
         and no later segment can be loaded without them.
         """
-        count = end // self._segment_blocks
-        if not count:
+        segment_count = end // self._segment_blocks
+        if segment_count == 0:
             return
-        segments = self._look_up(self._segments, self._transfers.segment_keys(tracked, 0, count), tracked)
-        lookup = tracked.cached_lookup = RequestLookup(0, count * self._segment_blocks, self._segment_blocks, segments)
+        segment_keys = self._transfers.segment_keys(tracked, 0, segment_count)
+        lookup = RequestLookup(
+            first=0,
+            last=segment_count * self._segment_blocks,
+            segment_blocks=self._segment_blocks,
+            segments=self._look_up(self._segments, segment_keys, tracked),
+        )
+        tracked.cached_lookup = lookup
+
         if self._chooses_checkpoints and end == self._prompt_end(tracked.request):
             # The request computes no block after which it would save a checkpoint.
+            checkpoint_keys = self._transfers.checkpoint_keys(tracked, end - 1, end)
             lookup.checkpoint_ends = [end]
-            lookup.checkpoints = self._look_up(self._checkpoints, self._transfers.checkpoint_keys(tracked, end - 1, end), tracked)
+            lookup.checkpoints = self._look_up(self._checkpoints, checkpoint_keys, tracked)
 
     def _prompt_end(self, request: "Request") -> int:
         """Returns the position of the checkpoint at the end of a prompt. The same prompt can continue there too."""
-        last = min((request.num_tokens - 1) // self._block_tokens, self._hashed(request))
-        return min(last, request.num_tokens // self._block_tokens - self._dropped_blocks)
+        valid_blocks = request.num_tokens // self._block_tokens - self._dropped_blocks
+        return min(self._blocks_before_last_token(request), valid_blocks)
 
     def _choose_end(self, tracked: TrackedRequest, first: int, last: int) -> int | None:
         """Returns the end of the blocks to load, of those from `first` to `last`; `None` until it is known."""
-        lookup, is_new = tracked.lookup, False
+        lookup = tracked.lookup
+        is_new = False
+        # The engine may have evicted blocks from its own cache since the lookup began.
         if lookup is None or first < lookup.first:
-            lookup = tracked.lookup = self._begin_lookup(tracked, first, last)
+            lookup = self._begin_lookup(tracked, first, last)
+            tracked.lookup = lookup
             is_new = True
-        if lookup.chosen_end is None:
-            is_finished, now = self._finish_lookup(tracked, lookup, is_new), time.monotonic()
-            if not is_finished:
-                seconds = now - lookup.began + self._steps.shortest_seconds
-                return first if self._cost.is_lookup_late(seconds, first, last, now) else None
-            if lookup.planned_steps == self._steps.count:
-                # Otherwise the engine was busy, and has noticed the result late.
-                self._cost.record_lookup(now - lookup.began, first, last, now)
-            lookup.planned_steps = -1
-            ends = lookup.ends(self._dropped_blocks)
-            end = ends[-1] if ends else lookup.first
-            if self._groups.has_checkpoints and is_branch(end, lookup.stored_end(), self._block_tokens):
-                self._report_missing_checkpoint(end, lookup.stored_end())
-                tracked.branch = lookup.stored_end() - self._dropped_blocks
-            if self._is_producer and not self._has_turn(tracked, lookup.stored_end() // self._segment_blocks, end, last):
+        if lookup.chosen_end is not None:
+            return lookup.chosen_end
+
+        is_finished = self._advance_lookup(tracked, lookup, is_new=is_new)
+        now = time.monotonic()
+        waited_seconds = now - lookup.began
+        if not is_finished:
+            # A request that keeps waiting also misses the step that is being planned.
+            lost_seconds = waited_seconds + self._steps.shortest_seconds
+            if self._cost.is_lookup_late(lost_seconds, first, last, now):
+                return first
+            return None
+        # If a step has run since the lookup began, the engine has noticed the result late.
+        if lookup.planned_steps == self._steps.count:
+            self._cost.record_lookup(waited_seconds, first, last, now)
+        lookup.planned_steps = None
+
+        ends = lookup.ends(self._dropped_blocks)
+        loadable_end = ends[-1] if ends else lookup.first
+        stored_end = lookup.stored_end()
+        if self._groups.has_checkpoints and is_branch(loadable_end, stored_end, self._block_tokens):
+            self._report_missing_checkpoint(loadable_end, stored_end)
+            tracked.branch = stored_end - self._dropped_blocks
+
+        if self._is_producer:
+            may_start = self._advance_turn(tracked, stored_end // self._segment_blocks, loadable_end, last)
+            if not may_start:
                 return None
-            # Load only as much as saves time.
-            lookup.chosen_end = self._cost.worthwhile(lookup.first, lookup.tiers(end), ends, time.monotonic())
+        # Load only as much as saves time.
+        lookup.chosen_end = self._cost.worthwhile(lookup.first, lookup.tiers(loadable_end), ends, time.monotonic())
         return lookup.chosen_end
 
     def _report_missing_checkpoint(self, end: int, stored_end: int) -> None:
@@ -223,10 +314,10 @@ class Scheduler:
 
     def _begin_lookup(self, tracked: TrackedRequest, first: int, last: int) -> RequestLookup:
         """Starts the lookup of all parts of the segments that overlap the blocks from `first` to `last`."""
-        blocks, now = self._segment_blocks, time.monotonic()
-        keys = self._transfers.segment_keys(tracked, first // blocks, ceil(last / blocks))
+        now = time.monotonic()
+        keys = self._transfers.segment_keys(tracked, first // self._segment_blocks, ceil(last / self._segment_blocks))
         segments = self._look_up(self._segments, keys, tracked)
-        lookup = RequestLookup(first, last, blocks, segments, began=now, planned_steps=self._steps.count)
+        lookup = RequestLookup(first, last, self._segment_blocks, segments, began=now, planned_steps=self._steps.count)
         if self._groups.has_checkpoints:
             # Few blocks have a checkpoint, and each has many parts. So one part finds the candidates. Only the one that is
             # loaded counts as used, or those of all earlier turns would stay as long as their session.
@@ -234,56 +325,78 @@ class Scheduler:
             lookup.checkpoints = self._look_up(self._first_parts, keys, tracked, is_use=False)
         return lookup
 
-    def _finish_lookup(self, tracked: TrackedRequest, lookup: RequestLookup, is_new: bool) -> bool:
-        """Returns whether a lookup has all results. Starts its second round for checkpoints after the first."""
-        for call in lookup.calls():
-            self._wait_for(call.job, is_new)
+    def _advance_lookup(self, tracked: TrackedRequest, lookup: RequestLookup, *, is_new: bool) -> bool:
+        """Waits briefly for a lookup, and returns whether it has all results.
+
+        Checkpoints with several parts take two rounds. The first finds the candidates by one part, and the second looks up
+        all parts of the last candidates.
+        """
+        self._wait_for_lookup(lookup, is_new=is_new)
         if not lookup.is_finished():
             return False
-        if lookup.checkpoints and lookup.checkpoint_ends is None and self._checkpoints.parts > 1:
-            lookup.checkpoint_ends = list(lookup.ends(self._dropped_blocks)[-CHECKPOINTS_MAX:])
-            keys = [key for end in lookup.checkpoint_ends for key in self._transfers.checkpoint_keys(tracked, end - 1, end)]
-            lookup.checkpoints = self._look_up(self._checkpoints, keys, tracked, is_use=False)
-            return self._finish_lookup(tracked, lookup, is_new=True)
-        return True
+        needs_second_round = lookup.checkpoints is not None and lookup.checkpoint_ends is None and self._checkpoints.parts > 1
+        if not needs_second_round:
+            return True
 
-    def _has_turn(self, tracked: TrackedRequest, missing_segment: int, end: int, last: int) -> bool:
-        """Returns whether a request may start that can load the blocks up to `end` and needs those up to `last`: either the
-        segments from `missing_segment` on are its own to compute, or other engines do not store them fast enough.
+        candidates = lookup.ends(self._dropped_blocks)
+        lookup.checkpoint_ends = list(candidates[-CHECKPOINTS_MAX:])
+        keys = []
+        for end in lookup.checkpoint_ends:
+            keys += self._transfers.checkpoint_keys(tracked, end - 1, end)
+        lookup.checkpoints = self._look_up(self._checkpoints, keys, tracked, is_use=False)
+        self._wait_for_lookup(lookup, is_new=True)
+        return lookup.is_finished()
+
+    def _advance_turn(self, tracked: TrackedRequest, missing_segment: int, loadable_end: int, last: int) -> bool:
+        """Claims the segments from `missing_segment` on, or waits for the engine that has claimed them.
+
+        The request can load the blocks up to `loadable_end`, and needs those up to `last`. Returns whether it may start:
+        either the missing segments are its own to compute, or other engines do not store them fast enough.
         """
         is_new = tracked.turn is None
         if tracked.turn is None:
-            name = tracked.request.request_id
-            keys = self._transfers.segment_keys(tracked, missing_segment, last // self._segment_blocks)
-            if self._groups.has_checkpoints:
-                position = min(last, self._prompt_end(tracked.request))
-                if position > end:
-                    tracked.awaited_checkpoint = position
-                    keys = keys + self._transfers.checkpoint_keys(tracked, position - 1, position)
-                else:
-                    # The request loads its last checkpoint, so there is nothing that another engine could compute for it.
-                    tracked.awaited_checkpoint = 0
-                    keys = []
-            tracked.turn = self._shared.begin(self._first_parts, name, keys, missing_segment, time.monotonic())
+            tracked.turn = self._begin_turn(tracked, missing_segment, loadable_end, last)
         turn = tracked.turn
         if turn.job:
-            self._wait_for(turn.job, is_new)
+            self._wait_for(turn.job, is_new=is_new)
         now = time.monotonic()
-        if not self._shared.may_start(turn, now):
+        if not self._shared_prefill.may_start(turn, now):
             return False
+
+        stored_segments = turn.stored
+        has_new_checkpoint = False
         if self._groups.has_checkpoints:
-            has_new_checkpoint = turn.stored == len(turn.keys) > 0 and end < tracked.awaited_checkpoint
             # The last key is that of the checkpoint. The new segments may have earlier ones.
-            has_more = has_new_checkpoint or missing_segment < turn.first + min(turn.stored, len(turn.keys) - 1)
-        else:
-            has_more = missing_segment < turn.first + turn.stored
-        if has_more and now < turn.load_by:
+            stored_segments = min(turn.stored, len(turn.keys) - 1)
+            are_all_stored = len(turn.keys) > 0 and turn.stored == len(turn.keys)
+            has_new_checkpoint = are_all_stored and loadable_end < tracked.awaited_checkpoint
+        has_new_segments = missing_segment < turn.first + stored_segments
+        if (has_new_segments or has_new_checkpoint) and now < turn.load_by:
             # Look up what others have stored meanwhile.
             tracked.lookup = None
             return False
         return True
 
-    def _wait_for(self, job: Job, is_new: bool) -> None:
+    def _begin_turn(self, tracked: TrackedRequest, missing_segment: int, loadable_end: int, last: int) -> PrefillTurn:
+        """Starts the claim of a request's missing segments, and of its last checkpoint if the model needs one."""
+        keys = self._transfers.segment_keys(tracked, missing_segment, last // self._segment_blocks)
+        if self._groups.has_checkpoints:
+            checkpoint_end = min(last, self._prompt_end(tracked.request))
+            if checkpoint_end > loadable_end:
+                tracked.awaited_checkpoint = checkpoint_end
+                keys = keys + self._transfers.checkpoint_keys(tracked, checkpoint_end - 1, checkpoint_end)
+            else:
+                # The request loads its last checkpoint, so there is nothing that another engine could compute for it.
+                tracked.awaited_checkpoint = 0
+                keys = []
+        return self._shared_prefill.begin(self._first_parts, tracked.request.request_id, keys, missing_segment, time.monotonic())
+
+    def _wait_for_lookup(self, lookup: RequestLookup, *, is_new: bool) -> None:
+        """Waits briefly for all calls of a lookup. `is_new` is whether this step has started them."""
+        for call in lookup.calls():
+            self._wait_for(call.job, is_new=is_new)
+
+    def _wait_for(self, job: Job, *, is_new: bool) -> None:
         """Waits briefly for a job. An engine with running requests waits only in the step in which it starts the job."""
         if is_new or self._steps.is_idle:
             job.wait(self._steps.wait_seconds(time.monotonic()))
@@ -291,115 +404,175 @@ class Scheduler:
     def plan_load(self, request: "Request", blocks: "KVCacheBlocks", tokens: int) -> None:
         """Records that a request has pages, and plans to load `tokens` tokens after the computed ones into them."""
         tracked = self._tracked(request)
-        self._idle_tokens.pop(request.request_id, None)
-        # vLLM calls this method again when a loaded request starts. Listing the pages of a long prompt takes some time.
-        if not (request.num_computed_tokens and self._admission.is_waiting(request.request_id)):
-            pages = blocks.get_block_ids()
-            self._admission.add(request.request_id, request.num_tokens, pages)
+        self._idle_until_token.pop(request.request_id, None)
         self._weights.record_prompt(request, is_stale=tracked.is_stale)
+        lookup = tracked.lookup
         # After a preemption, the request looks up what it has stored meanwhile.
-        lookup, tracked.lookup = tracked.lookup, None
-        if not tokens:
+        tracked.lookup = None
+
+        # vLLM calls this method again when a loaded request starts. Listing the pages of a long prompt takes some time.
+        has_loaded = request.num_computed_tokens > 0 and self._admission.is_waiting(request.request_id)
+        if has_loaded and not tokens:
             return
-        assert lookup is not None, "vLLM loads only tokens that `loadable_tokens` has found"
-        first, tracked.loaded = tracked.computed // self._block_tokens, tracked.computed + tokens
-        end, blocks = tracked.loaded // self._block_tokens, self._segment_blocks
-        # Only the blocks from `first` to `end` are written. Other requests may be reading the earlier ones.
-        wanted, segments = range(first, end), range(first // blocks, ceil(end / blocks))
-        checkpoint = []
+        pages = blocks.get_block_ids()
+        self._admission.add(request.request_id, request.num_tokens, pages)
+
+        if tokens:
+            assert lookup is not None, "vLLM loads only tokens that `loadable_tokens` has found"
+            tracked.loaded_end_token = tracked.cached_tokens + tokens
+            self._add_load(tracked, lookup, pages)
+
+    def _add_load(self, tracked: TrackedRequest, lookup: RequestLookup, pages: Sequence[list[int]]) -> None:
+        """Adds the load of a request to the next plan. It has the blocks between its cached tokens and `loaded_end_token`."""
+        first = tracked.cached_tokens // self._block_tokens
+        end = tracked.loaded_end_token // self._block_tokens
+        # Only these blocks are written. Other requests may be reading the earlier ones.
+        wanted = range(first, end)
+        segments = range(first // self._segment_blocks, ceil(end / self._segment_blocks))
+
+        checkpoint_transfers = []
         if self._groups.has_checkpoints:
-            states = {group: pages[group][end * self._groups.pages_per_block(group) - 1] for group in self._groups.states}
-            checkpoint = self._transfers.checkpoint(tracked, pages, states, wanted)
-            segments = segments[:-1] if blocks > 1 else segments
-        transfers = [_without_unneeded_start(self._transfers.segments(tracked, pages, segments, wanted))] if segments else []
-        tier = slowest_tier(tier for run_end, tier in lookup.tiers(end) if run_end > first)
-        seconds = self._cost.compute.seconds(first * self._block_tokens, end * self._block_tokens)
-        tracked.load = RequestLoad((transfers or checkpoint)[0].pages[0], tier, seconds and seconds / (end - first))
-        urgency = tracked.hints.urgency(request.priority)
-        self._loads.append(PlannedLoad(request.request_id, transfers + checkpoint, seconds, urgency))
+            state_pages = {}
+            for group in self._groups.states:
+                end_page = end * self._groups.pages_per_block(group)
+                state_pages[group] = pages[group][end_page - 1]
+            checkpoint_transfers = self._transfers.checkpoint(tracked, pages, state_pages, wanted)
+            if self._segment_blocks > 1:
+                # The checkpoint has the blocks of the last segment.
+                segments = segments[:-1]
+        segment_transfers = []
+        if segments:
+            transfer = self._transfers.segments(tracked, pages, segments, wanted)
+            segment_transfers.append(_without_unneeded_start(transfer))
+        transfers = segment_transfers + checkpoint_transfers
+
+        tier = slowest_tier(run.outcome for run in lookup.tiers(end) if run.end > first)
+        compute_seconds = self._cost.compute.seconds(first * self._block_tokens, end * self._block_tokens)
+        compute_block_seconds = None if compute_seconds is None else compute_seconds / len(wanted)
+        tracked.load = RequestLoad(transfers[0].pages[0], tier, compute_block_seconds)
+
+        urgency = tracked.hints.urgency(tracked.request.priority)
+        self._loads.append(PlannedLoad(tracked.request.request_id, transfers, compute_seconds, urgency))
         self._shared_loads.add(tracked, first, end)
-        for transfer in transfers + checkpoint[:1]:
+        # All transfers of a checkpoint have the same key.
+        for transfer in segment_transfers + checkpoint_transfers[:1]:
             self._used_blocks.add(transfer.keys)
 
     def plan(self, output: SchedulerOutput) -> TransferPlan:
         """Returns the transfers that start in this step."""
-        loads, self._loads = self._loads, []
+        loads = self._loads
+        self._loads = []
         self._planned_steps += 1
-        new, cached = output.scheduled_new_reqs, output.scheduled_cached_reqs
-        # Built-in functions iterate over the hundreds of requests, because a loop would take a millisecond.
-        names = [*cached.req_ids, *(request.req_id for request in new)]
-        firsts = [*cached.num_computed_tokens, *(request.num_computed_tokens for request in new)]
-        counts = list(map(output.num_scheduled_tokens.__getitem__, names))
-        ends = list(map(add, firsts, counts))
-        # The sum of `count_pairs`.
-        pairs = (sum(map(mul, counts, map(add, firsts, ends))) + output.total_num_scheduled_tokens) // 2
-        saves: list[SegmentTransfer] = []
-        free_segments = self._count_free_segments(output.total_num_scheduled_tokens)
-        for index in compress(range(len(names)), map(ge, ends, map(self._idle_tokens.get, names, repeat(0)))):
-            if tracked := self._requests.get(names[index]):
-                transfers = self._plan_request(tracked, firsts[index], ends[index], free_segments)
-                planned_segments = sum(len(transfer.keys) for transfer in transfers if not transfer.is_checkpoint)
-                free_segments = max(0, free_segments - planned_segments)
-                saves += transfers
+
+        step_tokens = output.total_num_scheduled_tokens
+        scheduled = ScheduledRequests.of_step(output)
+        saves = self._plan_requests(scheduled, step_tokens)
         if self._groups.states:
             saves += self._plan_states(output)
-        self._steps.add(Step(time.monotonic(), output.total_num_scheduled_tokens, pairs, len(names)))
-        new_format, self._is_format_sent = None if self._is_format_sent else self._format, self._format is not None
-        return TransferPlan(loads, saves, new_format, self._format is None, is_empty=not output.total_num_scheduled_tokens)
+        self._steps.add(Step(time.monotonic(), step_tokens, scheduled.count_pairs(step_tokens), requests=len(scheduled.names)))
+
+        new_format = None
+        if self._format is not None and not self._is_format_sent:
+            new_format = self._format
+            self._is_format_sent = True
+        return TransferPlan(loads, saves, new_format, needs_registrations=self._format is None, is_empty=step_tokens == 0)
+
+    def _plan_requests(self, scheduled: ScheduledRequests, step_tokens: int) -> list[SegmentTransfer]:
+        """Returns the segments and the windows that all requests save in a step."""
+        saves = []
+        free_segments = self._count_free_segments(step_tokens)
+        for index in scheduled.indices_reaching(self._idle_until_token):
+            tracked = self._requests.get(scheduled.names[index])
+            if tracked is None:
+                continue
+            transfers = self._plan_request(tracked, scheduled.first_tokens[index], scheduled.end_tokens[index], free_segments)
+            planned_segments = sum(len(transfer.keys) for transfer in transfers if not transfer.is_checkpoint)
+            free_segments = max(0, free_segments - planned_segments)
+            saves += transfers
+        return saves
 
     def _count_free_segments(self, step_tokens: int) -> int:
         """Returns how many skipped segments a step may save. They are limited by its size, so that they do not prolong it."""
         if self._format is None:
             return 0
-        return min(self._free_blocks, max(self._batch_blocks, step_tokens // self._block_tokens)) // self._segment_blocks
+        retried_blocks = max(self._retried_blocks_min, step_tokens // self._block_tokens)
+        return min(self._free_blocks, retried_blocks) // self._segment_blocks
 
     def _plan_request(
         self, tracked: TrackedRequest, first_token: int, end_token: int, free_segments: int
     ) -> list[SegmentTransfer]:
         """Records that a step computes some tokens of a request. Returns the segments and the windows to save."""
         request = tracked.request
-        if self._admission.remove(request.request_id):
-            # The request starts, or starts again after a preemption.
-            tracked.checkpoint_queue = None
-            check_adapter_files(request)
-            if not tracked.is_counted:
-                tracked.is_counted = True
-                self._counter.count_prompt(tracked, first_token)
-            if self._weights.is_trained:
-                # Further tokens come from another connector. `tracked.computed` omits the hashes within a block.
-                omitted = self._block_tokens - self._hash_tokens
-                tracked.is_stale |= first_token > max(tracked.computed + omitted, tracked.loaded)
+        has_waited = self._admission.remove(request.request_id)
+        if has_waited:
+            self._record_start(tracked, first_token)
         self._weights.record_prompt(request, is_stale=tracked.is_stale)
         if not self._may_save(tracked):
-            self._idle_tokens[request.request_id] = inf if request.block_hashes and not self._is_producer else 0
+            # An engine that only loads is done with a request once it has recorded the hash of its first block.
+            is_done = not self._is_producer and bool(request.block_hashes)
+            self._idle_until_token[request.request_id] = inf if is_done else 0
             return []
-        segment_tokens, turn = self._geometry.segment_tokens, tracked.turn
-        # The checkpoint follows the segments in a turn.
-        has_checkpoint = 0 < tracked.awaited_checkpoint * self._block_tokens <= end_token
-        is_awaited = turn is not None and self._shared.compute(turn, end_token // segment_tokens + has_checkpoint)
-        is_new = tracked.save_queue is None
-        save_queue = tracked.save_queue = tracked.save_queue or SaveQueue(first_token // segment_tokens)
-        if self._chooses_checkpoints and tracked.checkpoint_queue is None:
-            tracked.checkpoint_queue = self._choose_checkpoints(tracked, first_token // self._block_tokens)
-        if lookup := tracked.cached_lookup:
-            # A request of a prefill engine may have only this step.
-            for call in lookup.calls():
-                self._wait_for(call.job, is_new)
-            if lookup.is_finished():
-                tracked.cached_lookup = None
-                self._repair(tracked, save_queue, lookup)
 
-        end = min(end_token // self._block_tokens, self._hashed(request))
+        is_awaited = self._claim_next_step(tracked, end_token)
+        save_queue = self._prepare_queues(tracked, first_token)
+        end = min(end_token // self._block_tokens, self._hashed_blocks(request))
         transfers = self._plan_saves(tracked, save_queue, end, free_segments)
         if is_awaited:
             transfers = [replace(transfer, is_awaited=True) for transfer in transfers]
-        next_save = (save_queue.end + 1) * self._segment_blocks
+
+        next_save_end = (save_queue.end + 1) * self._segment_blocks
         if tracked.checkpoint_queue:
-            transfers += self._plan_windows(tracked, tracked.checkpoint_queue.take(end))
-            next_save = min(next_save, tracked.checkpoint_queue.next_position)
-        is_busy = save_queue.skipped or tracked.cached_lookup or is_awaited or not request.block_hashes
-        self._idle_tokens[request.request_id] = 0 if is_busy else next_save * self._block_tokens
+            checkpoint_ends = tracked.checkpoint_queue.take(end)
+            transfers += self._plan_windows(tracked, checkpoint_ends)
+            next_save_end = min(next_save_end, tracked.checkpoint_queue.next_position)
+
+        needs_every_step = save_queue.skipped or tracked.cached_lookup or is_awaited or not request.block_hashes
+        self._idle_until_token[request.request_id] = 0 if needs_every_step else next_save_end * self._block_tokens
         return transfers
+
+    def _record_start(self, tracked: TrackedRequest, first_token: int) -> None:
+        """Records that a request starts at a token, or starts again after a preemption."""
+        tracked.checkpoint_queue = None
+        check_adapter_files(tracked.request)
+        if not tracked.is_counted:
+            tracked.is_counted = True
+            self._counter.count_prompt(tracked, first_token)
+
+        if self._weights.is_trained:
+            # `cached_tokens` omits the hashes within a block.
+            cached_end_token = tracked.cached_tokens + self._block_tokens - self._hash_tokens
+            # Further tokens come from another connector, whose blocks may be of other weights.
+            if first_token > max(cached_end_token, tracked.loaded_end_token):
+                tracked.is_stale = True
+
+    def _claim_next_step(self, tracked: TrackedRequest, end_token: int) -> bool:
+        """Moves the claim of a request behind a step that ends at a token. Returns whether others may wait for this step."""
+        if tracked.turn is None:
+            return False
+        computed_keys = end_token // self._geometry.segment_tokens
+        # The checkpoint follows the segments in a turn.
+        if tracked.awaited_checkpoint > 0 and tracked.awaited_checkpoint * self._block_tokens <= end_token:
+            computed_keys += 1
+        return self._shared_prefill.compute(tracked.turn, computed_keys)
+
+    def _prepare_queues(self, tracked: TrackedRequest, first_token: int) -> SaveQueue:
+        """Creates the missing queues of a running request, and adds what the store lacks of its cached blocks once that is
+        known. Returns the queue of its segments.
+        """
+        is_first_step = tracked.save_queue is None
+        if tracked.save_queue is None:
+            tracked.save_queue = SaveQueue(end=first_token // self._geometry.segment_tokens)
+        if self._chooses_checkpoints and tracked.checkpoint_queue is None:
+            tracked.checkpoint_queue = self._choose_checkpoints(tracked, first_token // self._block_tokens)
+
+        lookup = tracked.cached_lookup
+        if lookup is not None:
+            # A request of a prefill engine may have only this step.
+            self._wait_for_lookup(lookup, is_new=is_first_step)
+            if lookup.is_finished():
+                tracked.cached_lookup = None
+                self._repair(tracked, tracked.save_queue, lookup)
+        return tracked.save_queue
 
     def _choose_checkpoints(self, tracked: TrackedRequest, start: int) -> CheckpointQueue:
         """Returns the checkpoints of a request that computes the blocks from `start` on."""
@@ -411,68 +584,98 @@ class Scheduler:
 
     def take_output(self, output: KVConnectorOutput) -> None:
         """Processes the reports of workers: finished and failed loads, stored blocks, and skipped ones."""
-        now, report = time.monotonic(), output.kv_connector_worker_meta
-        is_empty = isinstance(report, WorkerReport) and report.is_empty_step
-        if not is_empty and (finished := self._steps.finish(now)):
-            step, seconds = finished
-            if step.tokens >= STEP_TOKENS_MIN:
-                self._cost.compute.record(step.tokens, step.pairs, seconds)
-                self._counter.record_step(step, seconds)
+        now = time.monotonic()
+        report = output.kv_connector_worker_meta
+        is_empty_step = isinstance(report, WorkerReport) and report.is_empty_step
+        if not is_empty_step:
+            self._finish_step(now)
         if isinstance(report, WorkerReport):
             self._take_report(report)
-        if invalid := output.invalid_block_ids:
+
+        invalid_pages = output.invalid_block_ids
+        if invalid_pages:
             # The load ends with the report of the last worker, possibly several steps later.
-            for each in self._requests.values():
-                each.has_failed |= each.load is not None and not invalid.isdisjoint(each.load.pages)
-        failed = output.failed_recving or set()
+            for tracked in self._requests.values():
+                if tracked.load is not None and not invalid_pages.isdisjoint(tracked.load.pages):
+                    tracked.has_failed = True
+
+        failed_requests = output.failed_recving or set()
         for name in output.finished_recving or ():
+            self._finish_load(name, now, has_failed=name in failed_requests)
+
+    def _finish_step(self, now: float) -> None:
+        """Records the end of the oldest step with tokens, whose duration shows the speed of the engine."""
+        finished = self._steps.finish(now)
+        if finished is None:
+            return
+        step, seconds = finished
+        if step.tokens >= STEP_TOKENS_MIN:
+            self._cost.compute.record(step.tokens, step.pairs, seconds)
+            self._counter.record_step(step, seconds)
+
+    def _finish_load(self, name: str, now: float, *, has_failed: bool) -> None:
+        """Records that the load of a request has ended in all workers. Its duration shows the speed of its tier."""
+        tracked = self._requests.get(name)
+        if tracked is None or tracked.load is None:
             # The load may be that of another connector.
-            if (tracked := self._requests.get(name)) and (load := tracked.load):
-                tracked.has_failed |= name in failed
-                tracked.load = None
-                if load.measured:
-                    # A load is as slow as its slowest worker.
-                    blocks, seconds = min(each.blocks for each in load.measured), max(each.seconds for each in load.measured)
-                    self._cost.record_load(load.tier, blocks, seconds, load.compute_block_seconds, now)
+            return
+        load = tracked.load
+        tracked.load = None
+        if has_failed:
+            tracked.has_failed = True
+        if load.measured:
+            # A load is as slow as its slowest worker.
+            blocks = min(measurement.blocks for measurement in load.measured)
+            seconds = max(measurement.seconds for measurement in load.measured)
+            self._cost.record_load(load.tier, blocks, seconds, load.compute_block_seconds, now)
 
     def _take_report(self, report: WorkerReport) -> None:
+        """Processes the combined report of all workers about one step."""
         self._free_blocks = report.free_blocks
-        self._workers.update((worker.rank, worker) for worker in report.registrations)
+        for worker in report.registrations:
+            self._workers[worker.rank] = worker
         if self._format is None and len(self._workers) == self._worker_count:
             self._use_format([self._workers[rank] for rank in sorted(self._workers)])
+
         if self._stored_events:
             self._stored_events.record_stored(report.stored, self._weights.name)
-        for measured in report.loads:
-            if (tracked := self._requests.get(measured.request)) and tracked.load:
-                tracked.load.measured.append(measured)
-        for (name, end), first in report.skipped.items():
+        for measurement in report.loads:
+            tracked = self._requests.get(measurement.request)
+            if tracked and tracked.load:
+                tracked.load.measured.append(measurement)
+
+        for (name, end_segment), first_segment in report.skipped.items():
             tracked = self._requests.get(name)
             if tracked and tracked.save_queue:
-                tracked.save_queue.put_back(first, end)
-                self._idle_tokens.pop(name, None)
+                # The next step of the request passes these segments to the workers again.
+                tracked.save_queue.put_back(first_segment, end_segment)
+                self._idle_until_token.pop(name, None)
             else:
-                self._count_skipped(end - first)
+                self._count_skipped(end_segment - first_segment)
 
     def _use_format(self, workers: list[WorkerRegistration]) -> None:
         """Derives the format of the engine's segments from the registrations of all workers."""
-        config, settings = self._config, self._settings
         self._format = SegmentFormat.of_workers(workers)
-        blocks = self._segment_blocks = self._format.segment_blocks
-        self._geometry = BlockGeometry(self._hash_tokens, self._block_tokens, blocks)
-        self._batch_blocks = max(blocks, RETRIED_BYTES_MIN // max(worker.block_bytes for worker in workers))
-        step_tokens = config.scheduler_config.max_num_batched_tokens
-        self._shared = SharedPrefill(self._cost, step_tokens, settings.lookup_timeout_ms, blocks)
-        if settings.enable_kv_events and config.kv_events_config is not None and config.kv_events_config.enable_kv_cache_events:
-            self._stored_events = StoredBlockEvents(self._geometry, self._format.segment_parts, settings.locality)
+        self._segment_blocks = self._format.segment_blocks
+        self._geometry = BlockGeometry(self._hash_tokens, self._block_tokens, self._segment_blocks)
+        largest_block_bytes = max(worker.block_bytes for worker in workers)
+        self._retried_blocks_min = max(self._segment_blocks, RETRIED_BYTES_MIN // largest_block_bytes)
+
+        step_tokens = self._config.scheduler_config.max_num_batched_tokens
+        self._shared_prefill = SharedPrefill(self._cost, step_tokens, self._settings.lookup_timeout_ms, self._segment_blocks)
+        if self._settings.enable_kv_events and _publishes_kv_events(self._config):
+            self._stored_events = StoredBlockEvents(self._geometry, self._format.segment_parts, self._settings.locality)
         self._transfers = TransferBuilder(self._geometry, self._groups, self._weights)
         self._shared_loads = SharedLoads(self._geometry, has_checkpoints=self._groups.has_checkpoints)
         self._create_clients(self._format)
+
         # Ranks with equal data count once.
         block_bytes = round(sum(worker.block_bytes / worker.replicas for worker in workers))
         window_bytes = round(sum(worker.window_bytes / worker.replicas for worker in workers))
-        self._checkpoint_interval = count_interval_blocks(window_bytes, block_bytes, blocks)
+        self._checkpoint_interval = count_interval_blocks(window_bytes, block_bytes, self._segment_blocks)
         self._token_bytes = round(block_bytes / self._block_tokens)
         self._stats.count(token_bytes=self._token_bytes)
+
         self._traits = workers[0].traits | {"tokens of a segment": str(self._geometry.segment_tokens)}
         self._register_layout(self._format)
 
@@ -490,22 +693,29 @@ class Scheduler:
 
     def _create_clients(self, segment_format: SegmentFormat) -> None:
         """Creates the clients for the current weights: for all parts, and for the first one."""
-        client_for = partial(segment_format.client_for, self._client, self._weights.name)
-        self._segments, self._first_parts = (client_for(is_checkpoint=False, part=part) for part in (None, 0))
+        weights = self._weights.name
+        self._segments = segment_format.client_for(self._client, weights, is_checkpoint=False)
+        # Segments and checkpoints share their layout, so this client finds the first part of both.
+        self._first_parts = segment_format.client_for(self._client, weights, is_checkpoint=False, part=0)
         if self._groups.has_checkpoints:
-            self._checkpoints = client_for(is_checkpoint=True)
+            self._checkpoints = segment_format.client_for(self._client, weights, is_checkpoint=True)
 
     def _use_new_weights(self) -> None:
         """Switches to the layouts of the current weights. Requests that have pages keep those of the former weights."""
         if self._format:
-            self._used_blocks.demote([self._segments, self._checkpoints] if self._groups.has_checkpoints else [self._segments])
+            former_clients = [self._segments]
+            if self._groups.has_checkpoints:
+                former_clients.append(self._checkpoints)
+            self._used_blocks.demote(former_clients)
             self._create_clients(self._format)
             self._register_layout(self._format)
+
         self._recent_saves.clear()
-        self._idle_tokens.clear()
+        self._idle_until_token.clear()
         for tracked in self._requests.values():
             self._end_waits(tracked)
-            tracked.is_stale, tracked.save_queue = True, None
+            tracked.is_stale = True
+            tracked.save_queue = None
 
     def reset(self) -> None:
         """Processes a reset of the engine's external caches."""
@@ -520,27 +730,34 @@ class Scheduler:
     def forget(self, request: "Request") -> None:
         """Removes the state of a finished request, and executes its hints."""
         self._admission.remove(request.request_id)
-        self._idle_tokens.pop(request.request_id, None)
+        self._idle_until_token.pop(request.request_id, None)
         tracked = self._requests.get(request.request_id)
         if tracked is None:
             return
+
         self._end_waits(tracked)
         if self._format:
             self._shared_loads.remove(tracked)
         if request.num_computed_tokens:
             self._weights.record_prompt(request, is_stale=tracked.is_stale)
         if tracked.hints and self._format and not tracked.is_stale:
-            # The last token is never computed.
-            blocks = min((request.num_tokens - 1) // self._block_tokens, self._hashed(request))
-            keys = self._transfers.segment_keys(tracked, 0, blocks // self._segment_blocks)
-            self._finished_hints.execute(tracked.hints, self._segments, keys, self._geometry.segment_tokens)
-            if self._groups.has_checkpoints:
-                keys = self._transfers.checkpoint_keys(tracked, 0, blocks)
-                sparse = SparseBlocks(self._first_parts, tracked.saved_checkpoint)
-                self._finished_hints.execute(tracked.hints, self._checkpoints, keys, self._block_tokens, 1, sparse)
-        for end, first in tracked.save_queue.skipped.items() if tracked.save_queue else ():
-            self._count_skipped(end - first)
+            self._execute_hints(tracked)
+        if tracked.save_queue:
+            for end_segment, first_segment in tracked.save_queue.skipped.items():
+                self._count_skipped(end_segment - first_segment)
         del self._requests[request.request_id]
+
+    def _execute_hints(self, tracked: TrackedRequest) -> None:
+        """Starts to execute the hints of a finished request for its segments and for its checkpoints."""
+        # The last token is never computed.
+        end = self._blocks_before_last_token(tracked.request)
+        keys = self._transfers.segment_keys(tracked, 0, end // self._segment_blocks)
+        self._finished_hints.execute(tracked.hints, self._segments, keys, self._geometry.segment_tokens)
+        if self._groups.has_checkpoints:
+            keys = self._transfers.checkpoint_keys(tracked, 0, end)
+            sparse = SparseBlocks(self._first_parts, awaited=tracked.saved_checkpoint)
+            # With a group of their own, the keys of checkpoints are remembered apart from those of segments.
+            self._finished_hints.execute(tracked.hints, self._checkpoints, keys, self._block_tokens, group=1, sparse=sparse)
 
     def take_stats(self) -> HearthStats | None:
         """Returns the counters since the last call."""
@@ -555,14 +772,19 @@ class Scheduler:
 
     def _end_waits(self, tracked: TrackedRequest) -> None:
         """Cancels the lookups and the claim of a request."""
-        for lookup in filter(None, (tracked.lookup, tracked.cached_lookup)):
-            for each in lookup.calls():
-                each.cancel()
+        for lookup in (tracked.lookup, tracked.cached_lookup):
+            if lookup is not None:
+                for call in lookup.calls():
+                    call.cancel()
         if tracked.turn:
-            self._shared.end(tracked.turn)
-        tracked.lookup = tracked.cached_lookup = tracked.turn = tracked.awaited_load = None
+            self._shared_prefill.end(tracked.turn)
+        tracked.lookup = None
+        tracked.cached_lookup = None
+        tracked.turn = None
+        tracked.awaited_load = None
 
     def _may_save(self, tracked: TrackedRequest) -> bool:
+        """Returns whether this engine saves blocks, and those of a request belong to the current weights and adapter."""
         is_current = not tracked.is_stale and has_adapter(tracked.request, tracked.adapter)
         return self._is_producer and self._format is not None and is_current
 
@@ -570,10 +792,14 @@ class Scheduler:
         """Returns the segments of a request to save in a step after which the blocks up to `end` are computed.
         `free_segments` limits the skipped segments that are passed to the workers again.
         """
-        computed = min(end // self._segment_blocks, save_queue.end + KEYS_MAX)
+        # Both limits keep each run within one call of the client.
+        computed_segments = min(end // self._segment_blocks, save_queue.end + KEYS_MAX)
+        runs = save_queue.take(computed_segments, min(free_segments, KEYS_MAX))
+
         transfers = []
-        for first, last in save_queue.take(computed, min(free_segments, KEYS_MAX)):
-            run = self._transfers.segments(tracked, self._pages_of(tracked.request.request_id), range(first, last))
+        for first_segment, end_segment in runs:
+            pages = self._pages_of(tracked.request.request_id)
+            run = self._transfers.segments(tracked, pages, range(first_segment, end_segment))
             for transfer in self._without_released_pages(run):
                 transfers += self._plan_run(tracked, transfer)
         return transfers
@@ -583,24 +809,33 @@ class Scheduler:
         if run.has_all_pages():
             return [run]
         self._report_released_pages()
-        complete = []
-        for has_pages, group in groupby(range(len(run.keys)), lambda at: run.cut(at, at + 1).has_all_pages()):
-            positions = list(group)
+
+        has_pages_by_segment = [run.cut(index, index + 1).has_all_pages() for index in range(len(run.keys))]
+        complete_runs = []
+        first = 0
+        for has_pages, alike in groupby(has_pages_by_segment):
+            segment_count = len(list(alike))
             if has_pages:
-                complete.append(run.cut(positions[0], positions[-1] + 1))
+                complete_runs.append(run.cut(first, first + segment_count))
             else:
-                self._count_skipped(len(positions))
-        return complete
+                self._count_skipped(segment_count)
+            first += segment_count
+        return complete_runs
 
     def _plan_run(self, tracked: TrackedRequest, run: SegmentTransfer) -> list[SegmentTransfer]:
         """Records that consecutive segments are saved. Returns a transfer for each retention among them."""
-        first, transfers = run.depth, []
+        first = run.depth
+        transfers = []
         for start, stop, retention in tracked.hints.retentions(first, first + len(run.keys), self._geometry.segment_tokens):
-            transfers.append(replace(run.cut(start - first, stop - first), retention=retention))
+            transfer = run.cut(start - first, stop - first)
+            transfers.append(replace(transfer, retention=retention))
+
         self._used_blocks.add(run.keys)
         if self._stored_events:
-            parent = self._transfers.segment_keys(tracked, first - 1, first)[0] if first else None
-            self._stored_events.expect_segments(tracked.request, first, run.keys, parent)
+            parent_key = None
+            if first > 0:
+                parent_key = self._transfers.segment_keys(tracked, first - 1, first)[0]
+            self._stored_events.expect_segments(tracked.request, first, run.keys, parent_key)
         return transfers
 
     def _repair(self, tracked: TrackedRequest, save_queue: SaveQueue, lookup: RequestLookup) -> None:
@@ -608,22 +843,28 @@ class Scheduler:
         if tracked.checkpoint_queue:
             for end in lookup.missing_checkpoints():
                 tracked.checkpoint_queue.add(end)
-        missing = lookup.missing_segments()
-        if not missing:
+
+        missing_runs = lookup.missing_segments()
+        if not missing_runs:
             return
-        first = missing[0][0]
-        segment = self._transfers.segments(tracked, self._pages_of(tracked.request.request_id), range(first, first + 1))
-        # A model with only windows has no pages behind them.
-        if not segment.has_all_pages() or self._is_being_saved(segment.keys[0]):
+        first = missing_runs[0].start
+        first_segment = self._transfers.segments(tracked, self._pages_of(tracked.request.request_id), range(first, first + 1))
+        if not first_segment.has_all_pages():
+            # A model with only windows has no pages behind them.
             return
-        self._record_save(segment.keys[0])
-        for run in missing:
-            save_queue.put_back(*run)
+        if self._is_being_saved(first_segment.keys[0]):
+            return
+        self._record_save(first_segment.keys[0])
+        for run in missing_runs:
+            save_queue.put_back(run.start, run.stop)
 
     def _is_being_saved(self, key: bytes) -> bool:
-        return time.monotonic() < self._recent_saves.get(key, -inf) + RECENT_SAVE_SECONDS
+        """Returns whether a request has recently started a save that begins with this key."""
+        began = self._recent_saves.get(key)
+        return began is not None and time.monotonic() < began + RECENT_SAVE_SECONDS
 
     def _record_save(self, key: bytes) -> None:
+        """Records the start of a save that begins with this key, so that other requests do not repeat it."""
         if len(self._recent_saves) >= RECENT_SAVES_MAX:
             self._recent_saves.clear()
         self._recent_saves[key] = time.monotonic()
@@ -632,17 +873,22 @@ class Scheduler:
         """Returns the checkpoints of a model without states at some positions, which descend."""
         transfers = []
         for end in ends:
-            checkpoint = self._plan_checkpoint(tracked, {}, end)
-            if checkpoint and not self._is_being_saved(checkpoint[0].keys[0]):
-                self._record_save(checkpoint[0].keys[0])
+            checkpoint = self._plan_checkpoint(tracked, states={}, end=end)
+            if not checkpoint:
+                continue
+            key = checkpoint[0].keys[0]
+            if not self._is_being_saved(key):
+                self._record_save(key)
                 transfers += checkpoint
         if transfers:
+            # The first transfer belongs to the checkpoint at the latest position.
             tracked.saved_checkpoint = transfers[0].keys
         return transfers
 
     def _plan_checkpoint(self, tracked: TrackedRequest, states: dict[int, int], end: int) -> list[SegmentTransfer]:
         """Returns the parts of the checkpoint after `end` blocks; none if the engine has released one of its pages."""
-        checkpoint = self._transfers.checkpoint(tracked, self._pages_of(tracked.request.request_id), states, range(end))
+        pages = self._pages_of(tracked.request.request_id)
+        checkpoint = self._transfers.checkpoint(tracked, pages, states, wanted=range(end))
         if not all(transfer.has_all_pages() for transfer in checkpoint):
             self._report_released_pages()
             return []
@@ -661,47 +907,77 @@ class Scheduler:
         transfers = []
         for name, offered in output.kv_connector_block_state.boundary_state_offloads.items():
             tracked = self._requests.get(name)
-            # With drafts, the page has the state after a rejected token until the step has ended.
-            if tracked is None or not self._may_save(tracked) or output.scheduled_spec_decode_tokens.get(name):
+            if tracked is None or not self._may_save(tracked):
                 continue
-            states: dict[int, dict[int, int]] = {}
-            for group, page, tokens in offered:
-                end, is_within_block = divmod(tokens, self._block_tokens)
-                if page and not is_within_block and tokens > tracked.loaded and end <= self._hashed(tracked.request):
-                    states.setdefault(end, {})[group] = page
-            for end, state_pages in states.items():
-                if checkpoint := self._plan_checkpoint(tracked, state_pages, end):
+            if output.scheduled_spec_decode_tokens.get(name):
+                # With drafts, the page has the state after a rejected token until the step has ended.
+                continue
+            for end, state_pages in self._states_to_save(tracked, offered).items():
+                checkpoint = self._plan_checkpoint(tracked, state_pages, end)
+                if checkpoint:
                     tracked.saved_checkpoint = checkpoint[0].keys
                     transfers += checkpoint
         return transfers
+
+    def _states_to_save(self, tracked: TrackedRequest, offered: Sequence[tuple[int, int, int]]) -> dict[int, dict[int, int]]:
+        """Selects the new states at the ends of blocks among those that vLLM offers. Returns their pages by their position,
+        and then by their group.
+        """
+        states: dict[int, dict[int, int]] = {}
+        for group, page, end_token in offered:
+            is_at_block_end = end_token % self._block_tokens == 0
+            is_loaded = end_token <= tracked.loaded_end_token
+            if not page or not is_at_block_end or is_loaded:
+                continue
+            end = end_token // self._block_tokens
+            if end <= self._hashed_blocks(tracked.request):
+                states.setdefault(end, {})[group] = page
+        return states
 
     def _count_skipped(self, segments: int) -> None:
         """Counts segments that will not be saved."""
         self._stats.count(save_skipped_blocks=segments * self._segment_blocks * self._segments.parts)
 
     def _look_up(self, client: Client, keys: list[bytes], tracked: TrackedRequest, *, is_use: bool = True) -> ChainLookup:
+        """Starts a lookup that belongs to the trace of a request."""
         return ChainLookup(client.with_trace(tracked.traceparent), keys, self._settings.lookup_timeout_ms, is_use=is_use)
 
     def _tracked(self, request: "Request") -> TrackedRequest:
+        """Returns the state of a request, which the first call creates."""
         name = request.request_id
         if name not in self._requests:
-            trace = traceparent_of(name, request.trace_headers)
-            self._requests[name] = TrackedRequest(request, Hints(hints_of(request)), adapter_of(request), trace)
+            traceparent = traceparent_of(name, request.trace_headers)
+            hints = Hints(hints_of(request))
+            self._requests[name] = TrackedRequest(request, hints, adapter_of(request), traceparent)
         return self._requests[name]
 
     def _pages_of(self, request: str) -> list[LazyPageNumbers]:
         """Returns the pages of a request, by group of layers."""
         assert self.cache_manager is not None, "vLLM calls `bind_kv_cache_manager` before the first step"
-        return list(map(LazyPageNumbers, self.cache_manager.get_blocks(request).blocks))
+        return [LazyPageNumbers(group_blocks) for group_blocks in self.cache_manager.get_blocks(request).blocks]
 
-    def _hashed(self, request: "Request") -> int:
+    def _hashed_blocks(self, request: "Request") -> int:
         """Returns the number of blocks whose keys are known."""
         return len(request.block_hashes) * self._hash_tokens // self._block_tokens
+
+    def _blocks_before_last_token(self, request: "Request") -> int:
+        """Returns the number of blocks that end before the last token of a request, as far as their keys are known."""
+        return min((request.num_tokens - 1) // self._block_tokens, self._hashed_blocks(request))
+
+
+def _publishes_kv_events(config: VllmConfig) -> bool:
+    """Returns whether vLLM is configured to publish KV events."""
+    return config.kv_events_config is not None and config.kv_events_config.enable_kv_cache_events
 
 
 def _without_unneeded_start(load: SegmentTransfer) -> SegmentTransfer:
     """Removes the first segments of a load for which the request has no pages, because they are behind all its windows."""
     first = 0
-    while first + 1 < len(load.keys) and not any(map(any, load.cut(first, first + 1).pages)):
+    # The last segment always stays.
+    while first < len(load.keys) - 1:
+        segment = load.cut(first, first + 1)
+        has_a_page = any(any(numbers) for numbers in segment.pages)
+        if has_a_page:
+            break
         first += 1
     return load.cut(first, len(load.keys))

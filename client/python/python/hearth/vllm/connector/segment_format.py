@@ -24,6 +24,9 @@ from ..layout import WorkerRank, WorkerRegistration, with_weights
 CHECKPOINT_PREFIX = b"c"
 """Distinguishes the key of a checkpoint from that of a segment with the same end."""
 
+RanksByPart = dict[tuple[WorkerRank, CacheId], list[WorkerRank]]
+"""The ranks that have the data of each distinct part, by the first of these ranks and the cache."""
+
 
 @dataclass(frozen=True)
 class SegmentFormat:
@@ -46,26 +49,30 @@ class SegmentFormat:
         Raises:
             ConfigError: There are too many parts.
         """
-        # The ranks with each distinct part, by the first rank and the cache.
-        in_segments: dict[tuple[WorkerRank, CacheId], list[WorkerRank]] = {}
-        in_checkpoints: dict[tuple[WorkerRank, CacheId], list[WorkerRank]] = {}
+        in_segments: RanksByPart = {}
+        in_checkpoints: RanksByPart = {}
         for worker in workers:
-            *stage, tensor_rank = worker.rank
-            first_replica = (*stage, tensor_rank - tensor_rank % worker.replicas)
+            first_replica = _first_replica(worker)
             for cache in worker.segment_caches:
                 in_segments.setdefault((first_replica, cache), []).append(worker.rank)
             for cache in worker.window_caches:
                 in_checkpoints.setdefault((first_replica, cache), []).append(worker.rank)
+            # `replicas` concerns only layers with attention, so each worker stores its own states.
             for cache in worker.state_caches:
                 in_checkpoints[worker.rank, cache] = [worker.rank]
         if len(in_segments) + len(in_checkpoints) > PARTS_MAX:
             raise ConfigError(f"the workers have more than {PARTS_MAX} shards, windows and states; use fewer ranks")
         parts = _number_parts(in_segments) | _number_parts(in_checkpoints)
+
         # Pipeline stages may differ in their number of layers.
-        blocks = min(worker.segment_blocks for worker in workers if worker.block_bytes)
-        digest = digest_of([(worker.layout.id.hex(), worker.replicas) for worker in workers])
-        layout = replace(workers[0].layout, block_tokens=blocks * workers[0].layout.block_tokens, page_order=digest)
-        return cls(layout, blocks, len(in_segments), len(in_checkpoints), parts)
+        segment_blocks = min(worker.segment_blocks for worker in workers if worker.block_bytes)
+        # All parts share one layout, which therefore has to identify the layouts of all workers.
+        workers_digest = digest_of([(worker.layout.id.hex(), worker.replicas) for worker in workers])
+        first_layout = workers[0].layout
+        layout = replace(first_layout, block_tokens=segment_blocks * first_layout.block_tokens, page_order=workers_digest)
+        return cls(
+            layout, segment_blocks, segment_parts=len(in_segments), window_and_state_parts=len(in_checkpoints), parts=parts
+        )
 
     @property
     def has_tails(self) -> bool:
@@ -75,7 +82,9 @@ class SegmentFormat:
     @property
     def checkpoint_parts(self) -> int:
         """Number of the parts that a checkpoint uses."""
-        return self.window_and_state_parts + (self.segment_parts if self.has_tails else 0)
+        if self.has_tails:
+            return self.window_and_state_parts + self.segment_parts
+        return self.window_and_state_parts
 
     @property
     def part_count(self) -> int:
@@ -84,14 +93,17 @@ class SegmentFormat:
 
     def client_for(self, client: Client, weights: str, *, is_checkpoint: bool, part: int | None = None) -> Client:
         """Returns a client for one part of the segments or checkpoints of these weights; by default for all parts."""
-        used = range(self.checkpoint_parts if is_checkpoint else self.segment_parts)
         client = client.with_layout(with_weights(self.layout, weights))
-        return client.with_parts(self.part_count, used if part is None else part)
+        if part is not None:
+            return client.with_parts(self.part_count, part)
+        used_parts = self.checkpoint_parts if is_checkpoint else self.segment_parts
+        return client.with_parts(self.part_count, range(used_parts))
 
     def client_for_transfer(self, client: Client, transfer: SegmentTransfer, part: WorkerPart) -> Client:
         """Returns the client with which a worker transfers its part."""
         index = part.index
         if transfer.is_checkpoint and transfer.cache.group == SEGMENT_GROUPS:
+            # In a checkpoint, the parts with the last blocks follow those with windows and states.
             index += self.window_and_state_parts
         client = self.client_for(client, transfer.weights, is_checkpoint=transfer.is_checkpoint, part=index)
         return client.with_trace(transfer.traceparent)
@@ -99,7 +111,7 @@ class SegmentFormat:
     def key_series(self, weights: str) -> list[KeySeries]:
         """Describes the keys of the segments of these weights, and those of the checkpoints if the model has any."""
         layout_id = with_weights(self.layout, weights).id.hex()
-        segments = KeySeries(layout_id, self.layout.block_tokens, self.part_count, self.segment_parts)
+        segments = KeySeries(layout_id, self.layout.block_tokens, parts=self.part_count, stored_parts=self.segment_parts)
         if not self.window_and_state_parts:
             return [segments]
         checkpoints = replace(
@@ -112,11 +124,17 @@ class SegmentFormat:
         return [segments, checkpoints]
 
 
-def _number_parts(
-    ranks_by_part: dict[tuple[WorkerRank, CacheId], list[WorkerRank]],
-) -> dict[tuple[WorkerRank, CacheId], WorkerPart]:
+def _first_replica(worker: WorkerRegistration) -> WorkerRank:
+    """Returns the first of the ranks whose layers with attention have the same data as those of a worker."""
+    *other_ranks, tensor_rank = worker.rank
+    first_tensor_rank = tensor_rank - tensor_rank % worker.replicas
+    return (*other_ranks, first_tensor_rank)
+
+
+def _number_parts(ranks_by_part: RanksByPart) -> dict[tuple[WorkerRank, CacheId], WorkerPart]:
+    """Numbers the distinct parts, and gives each of their ranks its turn to write. Returns the part of each rank and cache."""
     parts = {}
     for index, ((_, cache), ranks) in enumerate(ranks_by_part.items()):
         for turn, rank in enumerate(ranks):
-            parts[rank, cache] = WorkerPart(index, len(ranks), turn)
+            parts[rank, cache] = WorkerPart(index, writers=len(ranks), turn=turn)
     return parts

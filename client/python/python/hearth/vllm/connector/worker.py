@@ -4,7 +4,6 @@ import sys
 from collections import deque
 from dataclasses import replace
 from functools import partial
-from itertools import chain
 from math import ceil
 
 import torch
@@ -47,10 +46,11 @@ class Worker:
         self._stats = HearthStats()
         self._caches: dict[CacheId, CachePages] = {}
         self._format: SegmentFormat | None = None
-        self._needs_registration = self._is_empty_step = False
-        self._loading: set[str] = set()
+        self._needs_registration = False
+        self._is_empty_step = False
+        self._loading_requests: set[str] = set()
         self._unplanned_loads: set[str] = set()
-        self._invalid: set[int] = set()
+        self._invalid_pages: set[int] = set()
         self._has_all_pages = has_all_pages(cache)
         self._measured: list[LoadMeasurement] = []
         # The loader's thread appends to this queue.
@@ -65,10 +65,12 @@ class Worker:
             ConfigError: The model has no attention, a layer is too large, or the staging memory is too small.
         """
         groups = LayerGroups.of_cache(self._config, self._cache)
-        tensors = {group: self._pages_of(group, layers) for group in [*groups.in_segments, *groups.windows, *groups.states]}
+        all_groups = [*groups.in_segments, *groups.windows, *groups.states]
+        tensors = {group: self._pages_of(group, layers) for group in all_groups}
         caches = divide_layers(groups, tensors)
         device = next(iter(caches.values())).device
-        shapes = [[(tuple(each.shape[1:]), each.dtype, memory_order(each)) for each in group] for group in tensors.values()]
+
+        shapes = [_page_shapes(group_tensors) for group_tensors in tensors.values()]
         self.registration: WorkerRegistration = worker_registration(
             self._config,
             self._settings,
@@ -80,8 +82,10 @@ class Worker:
             has_states=bool(groups.states),
         )
         self._describe_caches(groups, caches)
-        cache_bytes = self._cache.num_blocks * max(sum(each[0].nbytes for each in group) for group in tensors.values())
-        self._start_transfers(groups, caches, cache_bytes)
+
+        # The groups share the engine's pages, so the largest page determines the size of its cache.
+        page_bytes = max(_page_bytes(group_tensors) for group_tensors in tensors.values())
+        self._start_transfers(groups, caches, cache_bytes=self._cache.num_blocks * page_bytes)
 
     def _describe_caches(self, groups: LayerGroups, caches: dict[CacheId, CachePages]) -> None:
         """Adds the parts of this worker to its registration."""
@@ -106,7 +110,13 @@ class Worker:
         blocks = count_segment_blocks(
             groups.block_tokens, self.registration.block_bytes, self._settings.segment_tokens, has_checkpoints=bool(groups.states)
         )
-        windows = [window for group in groups.in_segments if (window := window_of(self._cache, group))]
+
+        windows = []
+        for group in groups.in_segments:
+            window = window_of(self._cache, group)
+            if window:
+                windows.append(window)
+        # The engine releases the pages behind a window, so a longer segment would never be complete.
         while blocks > 1 and not all(window.covers_segments(blocks * groups.block_tokens) for window in windows):
             blocks -= 1
         return blocks
@@ -116,30 +126,46 @@ class Worker:
 
         The kernels of a device may divide a page into several. A layer with a state has several tensors.
         """
-        own = (layers[name] for name in self._cache.kv_cache_groups[group].layer_names)
-        tensors = chain(*(layer if isinstance(layer, list | tuple) else [layer] for layer in own))
+        tensors: list[torch.Tensor] = []
+        for name in self._cache.kv_cache_groups[group].layer_names:
+            layer = layers[name]
+            if isinstance(layer, list | tuple):
+                tensors.extend(layer)
+            else:
+                tensors.append(layer)
         return [tensor.unflatten(0, (self._cache.num_blocks, -1)) for tensor in tensors]
 
     def _start_transfers(self, groups: LayerGroups, caches: dict[CacheId, CachePages], cache_bytes: int) -> None:
         """Allocates the staging memory, and starts the loader and the saver."""
-        part_blocks = {}
-        for cache in caches:
-            is_segment = cache.group == SEGMENT_GROUPS
-            part_blocks[cache] = self.registration.segment_blocks if is_segment else groups.checkpoint_pages_max(cache.group)
-        sizes = StagingSizes.of_parts(self._settings, [caches[cache].block_bytes * part_blocks[cache] for cache in caches])
+        # Each cache with the greatest number of its blocks under one key.
+        parts = []
+        for cache, pages in caches.items():
+            if cache.group == SEGMENT_GROUPS:
+                parts.append((pages, self.registration.segment_blocks))
+            else:
+                parts.append((pages, groups.checkpoint_pages_max(cache.group)))
+        part_sizes = [pages.block_bytes * key_blocks for pages, key_blocks in parts]
+        sizes = StagingSizes.of_parts(self._settings, part_sizes)
         sizes = self._fit_saves_to_steps(sizes, groups.block_tokens, cache_bytes)
-        transport = take_transport(self._config, self._settings, next(iter(caches.values())).device)
-        transport.register([(caches[cache], part_blocks[cache]) for cache in caches], self._cache.num_blocks)
+
+        device = next(iter(caches.values())).device
+        transport = take_transport(self._config, self._settings, device)
+        transport.register(parts, self._cache.num_blocks)
         self._transfers = WorkerTransfers(transport, caches, sizes, self._settings)
         self._caches = caches
-        model, rank = self._config.model_config.served_model_name, self._config.parallel_config.data_parallel_index
+
+        model = self._config.model_config.served_model_name
+        rank = self._config.parallel_config.data_parallel_index
         self._transfers.load_client.report_bandwidth(model, engine_id_of(self._config), rank)
 
     def _fit_saves_to_steps(self, sizes: StagingSizes, block_tokens: int, cache_bytes: int) -> StagingSizes:
         """Returns the sizes with which saves take only the memory that the engine's steps need, and one copy for each step."""
         limits = self._config.scheduler_config
-        step_bytes = ceil(limits.max_num_batched_tokens / block_tokens) * self.registration.block_bytes
-        save_bytes = min(sizes.save_bytes, pinned_size(STEPS_IN_FLIGHT * step_bytes + limits.max_num_seqs * sizes.least_bytes))
+        step_blocks = ceil(limits.max_num_batched_tokens / block_tokens)
+        step_bytes = step_blocks * self.registration.block_bytes
+        # Besides, each running request may complete a segment and a checkpoint.
+        needed_bytes = STEPS_IN_FLIGHT * step_bytes + limits.max_num_seqs * sizes.least_bytes
+        save_bytes = min(sizes.save_bytes, pinned_size(needed_bytes))
         # The worker saves only its share of a step.
         own_step_bytes = step_bytes // self.registration.replicas + sizes.least_bytes
         batch_bytes = min(own_step_bytes, cache_bytes // DEVICE_BUFFER_DIVISOR, save_bytes)
@@ -152,26 +178,33 @@ class Worker:
         self._is_empty_step = plan.is_empty
         self._unplanned_loads |= plan.failed_loads
         if plan.loads:
-            self._loading.update(load.request for load in plan.loads)
-            self._transfers.loader.submit(map(self._own_share, plan.loads), self._load_results.append)
+            self._loading_requests.update(load.request for load in plan.loads)
+            own_loads = (self._own_share(load) for load in plan.loads)
+            self._transfers.loader.submit(own_loads, self._load_results.append)
 
     def _own_share(self, load: PlannedLoad) -> tuple[PlannedLoad, list[Client]]:
         """Returns the transfers of a load for this worker's caches, with their clients."""
         assert self._format is not None, "the scheduler plans transfers only after the format"
-        own = self._own_transfers(load.transfers)
-        clients = [self._format.client_for_transfer(self._transfers.load_client, transfer, part) for transfer, part in own]
-        return replace(load, transfers=[transfer for transfer, _ in own]), clients
+        transfers = []
+        clients = []
+        for transfer, part in self._own_transfers(load.transfers):
+            transfers.append(transfer)
+            clients.append(self._format.client_for_transfer(self._transfers.load_client, transfer, part))
+        return replace(load, transfers=transfers), clients
 
     def _own_transfers(self, transfers: list[SegmentTransfer]) -> list[tuple[SegmentTransfer, WorkerPart]]:
         """Returns a transfer and its part for each piece of the layers that this worker has."""
         assert self._format is not None, "the scheduler plans transfers only after the format"
-        own = []
+        own_transfers = []
         for transfer in transfers:
             for cache in self._caches:
-                if cache.group == transfer.cache.group:
-                    of_piece = replace(transfer, cache=cache) if cache.piece else transfer
-                    own.append((of_piece, self._format.parts[self.registration.rank, cache]))
-        return own
+                if cache.group != transfer.cache.group:
+                    continue
+                part = self._format.parts[self.registration.rank, cache]
+                # The scheduler's transfer already names the first piece.
+                piece_transfer = replace(transfer, cache=cache) if cache.piece > 0 else transfer
+                own_transfers.append((piece_transfer, part))
+        return own_transfers
 
     def save(self, plan: TransferPlan) -> None:
         """Saves the blocks that this step has computed."""
@@ -181,7 +214,8 @@ class Worker:
             self._stored += stored
         if plan.saves:
             assert self._format is not None, "the scheduler plans transfers only after the format"
-            saver.save(self._own_transfers(plan.saves), partial(self._format.client_for_transfer, self._transfers.save_client))
+            client_for = partial(self._format.client_for_transfer, self._transfers.save_client)
+            saver.save(self._own_transfers(plan.saves), client_for)
 
     def finished_loads(self, ended_requests: set[str]) -> tuple[set[str], set[str]]:
         """Returns the requests whose loads have finished, and those among them that must be computed from the start. Cancels
@@ -190,50 +224,69 @@ class Worker:
         If all layers attend to all tokens, the engine receives the missing pages and computes only those. Layers with a
         sliding window or a state have no pages for earlier tokens, so their requests cannot continue in the middle.
         """
-        if aborted := self._loading & ended_requests:
+        aborted = self._loading_requests & ended_requests
+        if aborted:
             self._transfers.loader.cancel(aborted)
-        failed, self._unplanned_loads = self._unplanned_loads, set()
+
+        failed = self._unplanned_loads
+        self._unplanned_loads = set()
         finished = set(failed)
         while self._load_results:
             result = self._load_results.popleft()
-            request = result.planned.request
-            by_path = self._transfers.transport.take_loaded_bytes(result.size_bytes)
-            self._stats.count(**{f"loaded_{path}_bytes": size for path, size in by_path.items()})
-            loaded, missing = result.planned.count_blocks(result.keys)
-            self._stats.count(loaded_blocks=loaded, loaded_bytes=result.size_bytes, load_failed_blocks=missing)
-            if self.registration.segment_caches and result.seconds is not None:
-                self._measured.append(LoadMeasurement(request, loaded, result.seconds))
-            finished.add(request)
-            missing_keys = result.planned.key_count - result.keys
-            if missing_keys and self._has_all_pages:
-                # The pieces of the layers are loaded one after the other, so the last one has the fewest segments.
-                last = result.planned.transfers[-1]
-                first_missing = max(0, len(last.keys) - missing_keys)
-                self._invalid.update(filter(None, last.cut(first_missing, len(last.keys)).pages[0]))
-            elif missing_keys:
-                failed.add(request)
-        self._loading -= finished
+            self._count_load(result)
+            finished.add(result.planned.request)
+            if result.keys == result.planned.key_count:
+                continue
+            if self._has_all_pages:
+                self._invalid_pages.update(_missing_pages(result))
+            else:
+                failed.add(result.planned.request)
+
+        self._loading_requests -= finished
         return finished, failed
+
+    def _count_load(self, result: LoadResult) -> None:
+        """Adds a finished load to the metrics, and keeps its duration for the scheduler."""
+        bytes_by_path = self._transfers.transport.take_loaded_bytes(result.size_bytes)
+        self._stats.count(**{f"loaded_{path}_bytes": size for path, size in bytes_by_path.items()})
+        loaded_blocks, missing_blocks = result.planned.count_blocks(result.keys)
+        self._stats.count(loaded_blocks=loaded_blocks, loaded_bytes=result.size_bytes, load_failed_blocks=missing_blocks)
+        if self.registration.segment_caches and result.seconds is not None:
+            self._measured.append(LoadMeasurement(result.planned.request, loaded_blocks, result.seconds))
 
     def take_invalid_pages(self) -> set[int]:
         """Returns the pages whose load has failed since the last call."""
-        invalid, self._invalid = self._invalid, set()
-        return invalid
+        invalid_pages = self._invalid_pages
+        self._invalid_pages = set()
+        return invalid_pages
 
     def take_report(self) -> WorkerReport | None:
         """Returns what the scheduler has to know since the last call."""
         saver = self._transfers.saver
         skipped = saver.take_skipped()
-        stored, self._stored = self._stored, []
-        loads, self._measured = self._measured, []
-        registrations, self._needs_registration = [self.registration] * self._needs_registration, False
+        stored = self._stored
+        self._stored = []
+        loads = self._measured
+        self._measured = []
+        registrations = [self.registration] if self._needs_registration else []
+        self._needs_registration = False
+
+        # The scheduler keeps the free memory of the last report, so an idle saver is reported only once.
         is_still_idle = self._has_reported_idle and saver.is_idle
         self._has_reported_idle = saver.is_idle
-        if is_still_idle and not (skipped or stored or loads or registrations or self._is_empty_step):
+        has_content = bool(skipped or stored or loads or registrations)
+        if is_still_idle and not has_content and not self._is_empty_step:
             return None
-        block_bytes = self.registration.block_bytes
-        free_blocks = saver.free_bytes // block_bytes * self.registration.replicas if block_bytes else sys.maxsize
-        return WorkerReport(skipped, free_blocks, loads, stored, registrations, self._is_empty_step)
+        return WorkerReport(skipped, self._count_free_blocks(), loads, stored, registrations, self._is_empty_step)
+
+    def _count_free_blocks(self) -> int:
+        """Returns the number of the engine's blocks that can be saved now, as far as it depends on this worker."""
+        if self.registration.block_bytes == 0:
+            # This worker stores no segments.
+            return sys.maxsize
+        own_blocks = self._transfers.saver.free_bytes // self.registration.block_bytes
+        # Its replicas store the other blocks.
+        return own_blocks * self.registration.replicas
 
     def take_stats(self) -> HearthStats | None:
         """Returns the counters since the last call."""
@@ -245,3 +298,24 @@ class Worker:
         if self._caches:
             self._caches = {}
             self._transfers.close()
+
+
+def _page_shapes(layers: list[torch.Tensor]) -> list[tuple[tuple[int, ...], torch.dtype, list[int]]]:
+    """Returns the shape, the type and the memory order of each layer's page. The text of these tuples is part of the layout."""
+    return [(tuple(layer.shape[1:]), layer.dtype, memory_order(layer)) for layer in layers]
+
+
+def _page_bytes(layers: list[torch.Tensor]) -> int:
+    """Returns the size of one page in all of these layers together."""
+    return sum(layer[0].nbytes for layer in layers)
+
+
+def _missing_pages(result: LoadResult) -> list[int]:
+    """Returns the pages that an incomplete load has not written in all layers. The model has one group of layers."""
+    # The pieces of the layers are loaded one after the other, so the last one has the fewest segments.
+    last_piece = result.planned.transfers[-1]
+    missing_keys = result.planned.key_count - result.keys
+    first_missing = max(0, len(last_piece.keys) - missing_keys)
+    missing_segments = last_piece.cut(first_missing, len(last_piece.keys))
+    # Page 0 stands for a block that was not to be loaded.
+    return [page for page in missing_segments.pages[0] if page != 0]

@@ -4,8 +4,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import groupby
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from vllm.config import get_current_vllm_config_or_none
@@ -63,6 +62,29 @@ class TierTransfer:
     job: TransferJob
     keys: list[OffloadKey]
     results: dict[OffloadKey, bool] = field(default_factory=dict)
+    """Whether each chunk was transferred, for the jobs of the client that have ended."""
+
+
+class TransferPart(NamedTuple):
+    """The chunks of a transfer that one job of the client has."""
+
+    transfer: TierTransfer
+    keys: list[OffloadKey]
+
+
+class RequestedKeys(NamedTuple):
+    """The chunks of one request whose lookup starts at the end of the step."""
+
+    context: ReqContext
+    keys: list[OffloadKey]
+
+
+class RunningLookup(NamedTuple):
+    """A lookup of some chunks of one request."""
+
+    request: str
+    keys: list[OffloadKey]
+    lookup: RetryingLookup
 
 
 class ChunkStore:
@@ -90,6 +112,7 @@ class ChunkStore:
                 'HearthTier cannot identify the weights of the engine; set "kv_connector_module_path": "hearth.vllm" '
                 'next to "kv_connector": "OffloadingConnector"'
             )
+
         registration = tier_registration(offloading_spec, config, self._settings, self._chunk_bytes)
         self._config = config
         self._layout = registration.layout
@@ -98,15 +121,18 @@ class ChunkStore:
         self._origins: dict[str, RequestOrigin] = {}
         # The number of the engine's resets when the requests in progress last ran.
         self._resets = 0
-        cache, groups = offloading_spec.config.cache, offloading_spec.config.groups
         self._finished_hints = FinishedHints(self._settings.save_timeout_ms)
+
+        cache = offloading_spec.config.cache
+        groups = offloading_spec.config.groups
         self._tokens_per_hash = cache.tokens_per_hash
         # Number of tokens per chunk of each group.
         self._chunk_tokens = {group.group_id: group.tokens_per_block * cache.blocks_per_chunk for group in groups}
         self._block_tokens = max(group.tokens_per_block for group in groups)
+
         self._queue = CompletionQueue()
-        self._lookups: list[tuple[str, list[OffloadKey], RetryingLookup]] = []
-        self._transfers: dict[Job, tuple[TierTransfer, list[OffloadKey]]] = {}
+        self._lookups: list[RunningLookup] = []
+        self._transfers: dict[Job, TransferPart] = {}
         self._failed_loads = FailedLoads()
         self._finished_jobs: list[JobResult] = []
         self._published_chunks: PublishedChunks | None = None
@@ -114,13 +140,11 @@ class ChunkStore:
             self._published_chunks = PublishedChunks(Medium.STORAGE, locality)
         # The lookup results of each request; `None` while a lookup is running.
         self._lookup_results: dict[str, dict[OffloadKey, bool | None]] = {}
-        self._requested_keys: dict[str, tuple[ReqContext, list[OffloadKey]]] = {}
+        self._requested_keys: dict[str, RequestedKeys] = {}
         model = config.model_config.served_model_name
         rank = offloading_spec.config.parallel.data_parallel_index
         self._weights = EngineWeights(config, self._settings, self._use_new_weights, has_host_cache=True)
-        self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir).with_layout(
-            with_weights(self._layout, self._weights.name), block_bytes=self._chunk_bytes
-        )
+        self._client = self._with_current_layout(Client(self._settings.addr, tls_dir=self._settings.tls_dir))
         self._client.report_bandwidth(model, engine_id_of(config), rank)
         self._reporter = start_reports(self._client, config, settings)
         self._register_layout()
@@ -142,7 +166,8 @@ class ChunkStore:
         results = self._lookup_results.setdefault(req_context.req_id, {})
         if key not in results:
             results[key] = None
-            self._requested_keys.setdefault(req_context.req_id, (req_context, []))[1].append(key)
+            requested = self._requested_keys.setdefault(req_context.req_id, RequestedKeys(req_context, []))
+            requested.keys.append(key)
         is_stored = results[key]
         if is_stored is None:
             return LookupResult.RETRY
@@ -152,58 +177,75 @@ class ChunkStore:
         """Starts the lookups that this step has requested, and processes completed jobs."""
         self._restart_after_reset()
         self._process_completions()
-        requested_keys, self._requested_keys = self._requested_keys, {}
-        for request, (context, keys_of_request) in requested_keys.items():
-            for part in key_batches(len(keys_of_request)):
-                keys = keys_of_request[part]
-                salted_keys = self._salted_keys(keys, context)
-                lookup = RetryingLookup(self._client_of(context), salted_keys, self._settings.lookup_timeout_ms)
-                self._lookups.append((request, keys, lookup))
+
+        requested_keys = self._requested_keys
+        self._requested_keys = {}
+        for request, requested in requested_keys.items():
+            for batch in key_batches(len(requested.keys)):
+                keys = requested.keys[batch]
+                salted_keys = self._salted_keys(keys, requested.context)
+                lookup = RetryingLookup(self._client_of(requested.context), salted_keys, self._settings.lookup_timeout_ms)
+                self._lookups.append(RunningLookup(request, keys, lookup))
 
     def submit_load(self, job_metadata: TransferJob) -> None:
         """Starts to load chunks into the host memory."""
-        if job_metadata.req_context.req_id not in self._origins:
+        context = job_metadata.req_context
+        if context.req_id not in self._origins:
             # The request has ended, and the keys of its chunks depend on its adapter.
             self._finished_jobs.append(JobResult(job_metadata.job_id, success=False))
             return
         # vLLM may have cancelled the job, lack the space for it, or have all of its chunks by now.
-        if not claim_chunks(job_metadata) or not job_metadata.keys:
+        has_memory = claim_chunks(job_metadata)
+        if not has_memory or not job_metadata.keys:
             self._finished_jobs.append(JobResult(job_metadata.job_id, success=True))
             return
+
         transfer = TierTransfer(job_metadata, list(job_metadata.keys))
-        context, deadline_ms = job_metadata.req_context, self._settings.load_timeout_ms
-        client, origin = self._client_of(context), self._origins[context.req_id]
+        client = self._client_of(context)
+        origin = self._origins[context.req_id]
         urgency = origin.hints.urgency(origin.request.priority)
-        for run, keys, chunks in self._prepare(job_metadata):
-            job = client.submit_get(keys, chunks, deadline_ms=deadline_ms, urgency=urgency, queue=self._queue)
-            self._transfers[job] = transfer, run.keys
+        for run in chunk_runs(job_metadata, self._chunk_tokens):
+            salted_keys = self._salted_keys(run.keys, context)
+            self._used_blocks.add(salted_keys)
+            buffers = [self._chunks[row] for row in run.rows]
+            job = client.submit_get(
+                salted_keys, buffers, deadline_ms=self._settings.load_timeout_ms, urgency=urgency, queue=self._queue
+            )
+            self._transfers[job] = TransferPart(transfer, run.keys)
 
     def submit_store(self, job_metadata: TransferJob) -> None:
         """Starts to store chunks of the host memory."""
-        if not self._is_current(job_metadata.req_context):
+        context = job_metadata.req_context
+        if not self._is_current(context):
             self._finished_jobs.append(JobResult(job_metadata.job_id, success=False))
             return
-        hints = self._origins[job_metadata.req_context.req_id].hints
+
+        hints = self._origins[context.req_id].hints
         transfer = TierTransfer(job_metadata, list(job_metadata.keys))
-        for run, keys, chunks in self._prepare(job_metadata):
-            tokens = self._chunk_tokens[get_offload_group_idx(run.keys[0])]
-            for first, last, retention in hints.retentions(run.first, run.first + len(keys), tokens):
-                part = slice(first - run.first, last - run.first)
-                job = self._client_of(job_metadata.req_context).submit_put(
-                    keys[part],
-                    chunks[part],
+        for run in chunk_runs(job_metadata, self._chunk_tokens):
+            salted_keys = self._salted_keys(run.keys, context)
+            self._used_blocks.add(salted_keys)
+            buffers = [self._chunks[row] for row in run.rows]
+            chunk_tokens = self._chunk_tokens[get_offload_group_idx(run.keys[0])]
+            # A put has only one retention.
+            for first, end, retention in hints.retentions(run.first, run.first + len(run.keys), chunk_tokens):
+                part = slice(first - run.first, end - run.first)
+                job = self._client_of(context).submit_put(
+                    salted_keys[part],
+                    buffers[part],
                     deadline_ms=self._settings.save_timeout_ms,
                     depth=first,
                     priority=retention.priority,
                     retention_ms=retention.duration_ms,
                     queue=self._queue,
                 )
-                self._transfers[job] = transfer, run.keys[part]
+                self._transfers[job] = TransferPart(transfer, run.keys[part])
 
     def take_finished_jobs(self) -> list[JobResult]:
         """Returns the results of the jobs that have ended since the last call."""
         self._process_completions()
-        finished_jobs, self._finished_jobs = self._finished_jobs, []
+        finished_jobs = self._finished_jobs
+        self._finished_jobs = []
         return finished_jobs
 
     def take_events(self) -> Iterable[OffloadingEvent]:
@@ -214,16 +256,11 @@ class ChunkStore:
         """Removes the state of a finished request, and executes its hints."""
         origin = self._origins.get(req_context.req_id)
         if origin and origin.hits:
-            loaded = min(max(origin.loaded_tokens.values(), default=0), origin.hits.num_external_cached_tokens)
-            cached = origin.hits.num_cached_tokens
-            self._reporter.count_prompt(engine=cached - loaded, hearth=loaded, computed=origin.hits.num_computed_tokens)
-        if self._is_current(req_context) and origin and origin.hints:
-            for group, tokens in self._chunk_tokens.items():
-                hashes = origin.request.block_hashes[tokens // self._tokens_per_hash - 1 :: tokens // self._tokens_per_hash]
-                # The last token is never computed.
-                chunks = [make_offload_key(each, group) for each in hashes[: (origin.request.num_tokens - 1) // tokens]]
-                keys = self._salted_keys(chunks, req_context)
-                self._finished_hints.execute(origin.hints, self._client, keys, tokens, group)
+            self._count_prompt(origin)
+        is_current = self._is_current(req_context)
+        if is_current and origin and origin.hints:
+            self._execute_hints(origin, req_context)
+
         self._origins.pop(req_context.req_id, None)
         self._lookup_results.pop(req_context.req_id, None)
         self._requested_keys.pop(req_context.req_id, None)
@@ -247,6 +284,30 @@ class ChunkStore:
         # vLLM frees the memory after this call.
         del self._chunks
 
+    def _count_prompt(self, origin: RequestOrigin) -> None:
+        """Reports where the tokens of a finished request's prompt came from."""
+        loaded_tokens = max(origin.loaded_tokens.values(), default=0)
+        # Only the loaded tokens that the request has used count.
+        hearth_tokens = min(loaded_tokens, origin.hits.num_external_cached_tokens)
+        engine_tokens = origin.hits.num_cached_tokens - hearth_tokens
+        self._reporter.count_prompt(engine=engine_tokens, hearth=hearth_tokens, computed=origin.hits.num_computed_tokens)
+
+    def _execute_hints(self, origin: RequestOrigin, context: ReqContext) -> None:
+        """Starts to execute the hints of a finished request for the chunks of each group."""
+        for group, chunk_tokens in self._chunk_tokens.items():
+            # A chunk is identified by the last of its hashes.
+            hashes_per_chunk = chunk_tokens // self._tokens_per_hash
+            chunk_hashes = origin.request.block_hashes[hashes_per_chunk - 1 :: hashes_per_chunk]
+            # The last token is never computed.
+            computed_chunks = (origin.request.num_tokens - 1) // chunk_tokens
+            keys = [make_offload_key(chunk_hash, group) for chunk_hash in chunk_hashes[:computed_chunks]]
+            self._finished_hints.execute(origin.hints, self._client, self._salted_keys(keys, context), chunk_tokens, group)
+
+    def _with_current_layout(self, client: Client) -> Client:
+        """Returns a client for the chunks of the current weights, with the connections of `client`."""
+        layout = with_weights(self._layout, self._weights.name)
+        return client.with_layout(layout, block_bytes=self._chunk_bytes)
+
     def _register_layout(self) -> None:
         """Registers the layout of the current weights in the cluster."""
         weights = self._weights.traits()
@@ -268,10 +329,13 @@ class ChunkStore:
     def _use_new_weights(self) -> None:
         """Switches to the layout of the current weights. The requests in progress may have chunks of the former ones."""
         self._used_blocks.demote([self._client])
-        layout = with_weights(self._layout, self._weights.name)
-        self._client = self._client.with_layout(layout, block_bytes=self._chunk_bytes)
+        self._client = self._with_current_layout(self._client)
         self._register_layout()
-        for origin in self._origins.values() if self._resets == self._weights.resets else ():
+
+        if self._resets != self._weights.resets:
+            # The requests have not run since the engine has emptied its caches, so they have no chunks.
+            return
+        for origin in self._origins.values():
             origin.is_stale = True
             self._weights.record_prompt(origin.request, is_stale=True)
 
@@ -280,12 +344,14 @@ class ChunkStore:
         if self._resets != self._weights.resets:
             self._resets = self._weights.resets
             for origin in self._origins.values():
-                origin.is_stale, origin.adapter = False, adapter_of(origin.request)
+                origin.is_stale = False
+                origin.adapter = adapter_of(origin.request)
 
     def _is_current(self, context: ReqContext) -> bool:
         """Returns whether all chunks of a request are of the current weights, and records its prompt as cached."""
         self._restart_after_reset()
-        if (origin := self._origins.get(context.req_id)) is None:
+        origin = self._origins.get(context.req_id)
+        if origin is None:
             # The adapter of this request and the weights of its cached blocks are unknown.
             return False
         self._weights.record_prompt(origin.request, is_stale=origin.is_stale)
@@ -309,26 +375,9 @@ class ChunkStore:
         salt = self._origins[context.req_id].adapter
         return [salt + key for key in keys]
 
-    def _prepare(self, job: TransferJob) -> Iterator[tuple["ChunkRun", list[bytes], list[np.ndarray]]]:
-        """Returns the chunks of a transfer, with their keys and their memory."""
-        for run in chunk_runs(job, self._chunk_tokens):
-            keys = self._salted_keys(run.keys, job.req_context)
-            self._used_blocks.add(keys)
-            yield run, keys, [self._chunks[row] for row in run.rows]
-
     def _process_completions(self) -> None:
         """Processes completed lookups and transfers."""
-        lookups, self._lookups = self._lookups, []
-        for request, keys, lookup in lookups:
-            results = lookup.results()
-            if results is None:
-                self._lookups.append((request, keys, lookup))
-                continue
-            if request in self._lookup_results:
-                self._lookup_results[request].update(zip(keys, results, strict=True))
-            if self._published_chunks:
-                statuses = zip(keys, results.statuses, strict=True)
-                self._published_chunks.record_removed(key for key, status in statuses if status == "not_stored")
+        self._process_lookups()
         for job in self._queue.drain():
             transfer, keys = self._transfers.pop(job)
             if transfer.job.is_promotion:
@@ -337,27 +386,54 @@ class ChunkStore:
             if len(transfer.results) == len(transfer.keys):
                 self._finish(transfer)
 
+    def _process_lookups(self) -> None:
+        """Records the results of the lookups that have ended, and keeps the others."""
+        lookups = self._lookups
+        self._lookups = []
+        for running in lookups:
+            results = running.lookup.results()
+            if results is None:
+                self._lookups.append(running)
+                continue
+            # The request may have ended meanwhile.
+            if running.request in self._lookup_results:
+                self._lookup_results[running.request].update(zip(running.keys, results, strict=True))
+            if self._published_chunks:
+                statuses = zip(running.keys, results.statuses, strict=True)
+                self._published_chunks.record_removed(key for key, status in statuses if status == "not_stored")
+
     def _finish(self, transfer: TierTransfer) -> None:
+        """Records the result of a job from vLLM once all of its chunks have one. vLLM calls a load a promotion."""
         job = transfer.job
-        stored_keys = [key for key in transfer.keys if transfer.results[key]]
-        if job.is_promotion and job.req_context.req_id in self._lookup_results:
-            # The request must not wait for these chunks again, even if a lookup finds them.
-            missing = [key for key in transfer.keys if not transfer.results[key]]
-            self._lookup_results[job.req_context.req_id].update(dict.fromkeys(missing, False))
-        if job.is_promotion and (origin := self._origins.get(job.req_context.req_id)):
-            for group in map(get_offload_group_idx, stored_keys):
-                origin.loaded_tokens[group] += self._chunk_tokens[group]
-        if self._published_chunks and not job.is_promotion:
-            self._published_chunks.record_stored(stored_keys)
-        self._finished_jobs.append(
-            JobResult(
-                job.job_id,
-                success=len(stored_keys) == len(transfer.keys),
-                successful_keys=stored_keys if job.is_promotion else None,
-                transfer_time=time.monotonic() - job.submit_time,
-                transfer_bytes=len(stored_keys) * self._chunk_bytes,
-            )
+        transferred_keys = [key for key in transfer.keys if transfer.results[key]]
+        if job.is_promotion:
+            self._record_load(transfer, transferred_keys)
+        elif self._published_chunks:
+            self._published_chunks.record_stored(transferred_keys)
+
+        result = JobResult(
+            job.job_id,
+            success=len(transferred_keys) == len(transfer.keys),
+            successful_keys=transferred_keys if job.is_promotion else None,
+            transfer_time=time.monotonic() - job.submit_time,
+            transfer_bytes=len(transferred_keys) * self._chunk_bytes,
         )
+        self._finished_jobs.append(result)
+
+    def _record_load(self, transfer: TierTransfer, loaded_keys: list[OffloadKey]) -> None:
+        """Records the loaded and the missing chunks of a transfer for its request, unless that has ended."""
+        request = transfer.job.req_context.req_id
+        if request in self._lookup_results:
+            # The request must not wait for the missing chunks again, even if a lookup finds them.
+            for key in transfer.keys:
+                if not transfer.results[key]:
+                    self._lookup_results[request][key] = False
+
+        origin = self._origins.get(request)
+        if origin:
+            for key in loaded_keys:
+                group = get_offload_group_idx(key)
+                origin.loaded_tokens[group] += self._chunk_tokens[group]
 
 
 @dataclass(frozen=True)
@@ -371,25 +447,47 @@ class ChunkRun:
     """The row of each chunk in vLLM's memory."""
 
 
+class Chunk(NamedTuple):
+    """One chunk of a job. Chunks are ordered by their group, and then by their position."""
+
+    group: int
+    end_token: int
+    """The end of its tokens in the prompt; 0 if that is unknown."""
+    key: OffloadKey
+    row: int
+    """Its row in vLLM's memory."""
+
+
 def chunk_runs(job: TransferJob, chunk_tokens: Mapping[int, int]) -> Iterator[ChunkRun]:
     """Splits the chunks of a job into consecutive runs. Chunks without a known position count as the first ones of the
     prompt.
 
     `chunk_tokens` has the number of tokens per chunk of each group.
     """
-    keys = list(job.keys)
-    ends = [job.req_context.get_offload_key_position(key) or 0 for key in keys]
-    chunks = sorted(zip(map(get_offload_group_idx, keys), ends, keys, job.chunk_ids.tolist(), strict=True))
+    chunks = []
+    for key, row in zip(job.keys, job.chunk_ids.tolist(), strict=True):
+        end_token = job.req_context.get_offload_key_position(key) or 0
+        chunks.append(Chunk(get_offload_group_idx(key), end_token, key, row))
 
-    def begins(numbered: tuple[int, tuple[int, int, OffloadKey, int]]) -> tuple[int, int | None]:
-        """Returns a value that is equal for consecutive chunks."""
-        number, (group, end, *_) = numbered
-        return group, end - number * chunk_tokens[group] if end else None
+    runs: list[list[Chunk]] = []
+    for chunk in sorted(chunks):
+        if runs and _follows(chunk, runs[-1][-1], chunk_tokens[chunk.group]):
+            runs[-1].append(chunk)
+        else:
+            runs.append([chunk])
 
-    for _, run in groupby(enumerate(chunks), begins):
-        members = [chunk for _, chunk in run]
-        group, end, *_ = members[0]
-        first = max(0, end // chunk_tokens[group] - 1)
-        for part in key_batches(len(members)):
-            keys_of, rows_of = zip(*((key, row) for _, _, key, row in members[part]), strict=True)
-            yield ChunkRun(first + part.start, list(keys_of), list(rows_of))
+    for run in runs:
+        first_position = max(0, run[0].end_token // chunk_tokens[run[0].group] - 1)
+        for batch in key_batches(len(run)):
+            keys = [chunk.key for chunk in run[batch]]
+            rows = [chunk.row for chunk in run[batch]]
+            yield ChunkRun(first_position + batch.start, keys, rows)
+
+
+def _follows(chunk: Chunk, previous: Chunk, chunk_tokens: int) -> bool:
+    """Returns whether a chunk continues the run of the previous one. The chunks without a position form one run."""
+    if chunk.group != previous.group:
+        return False
+    if previous.end_token == 0:
+        return chunk.end_token == 0
+    return chunk.end_token == previous.end_token + chunk_tokens

@@ -33,7 +33,8 @@ class IdleTier(tiering.SecondaryTierManager):
         self._open_jobs.add(job_metadata.job_id)
 
     def get_finished_jobs(self) -> Iterable[Any]:
-        results = [tiering.JobResult(job, False) for job in self._open_jobs]
+        # The arguments have no names, so that this substitute also works in a release that has renamed them.
+        results = [tiering.JobResult(job, False) for job in self._open_jobs]  # noqa: FBT003
         self._open_jobs.clear()
         return results
 

@@ -66,17 +66,21 @@ def choose_chunk_length(config: VllmConfig, cache: KVCacheConfig) -> None:
     Pipeline stages might choose different lengths. With a sliding window or a state, longer chunks lose hits. Such engines
     keep one block in a chunk.
     """
-    options, parallel = config.kv_transfer_config.kv_connector_extra_config, config.parallel_config
-    if options.keys() & {"block_size", "blocks_per_chunk"} or parallel.pipeline_parallel_size > 1:
+    options = config.kv_transfer_config.kv_connector_extra_config
+    parallel = config.parallel_config
+    is_chosen_by_user = "block_size" in options or "blocks_per_chunk" in options
+    if is_chosen_by_user or parallel.pipeline_parallel_size > 1 or not begins_with_full_attention(cache):
         return
-    if begins_with_full_attention(cache):
-        offloading = build_offloading_config(config, cache)
-        block_bytes = offloading.worker_kv_bytes_per_block * (1 if offloading.replicated_layout else parallel.world_size)
-        blocks = count_segment_blocks(offloading.groups[0].tokens_per_block, block_bytes)
-        options["blocks_per_chunk"] = blocks
-        # Later, vLLM would refuse to start with an option that it does not know.
-        if build_offloading_config(config, cache).cache.blocks_per_chunk != blocks:
-            raise InterfaceError("the option blocks_per_chunk is missing")
+
+    offloading = build_offloading_config(config, cache)
+    # Data that all workers have in common are stored once.
+    distinct_workers = 1 if offloading.replicated_layout else parallel.world_size
+    block_bytes = offloading.worker_kv_bytes_per_block * distinct_workers
+    chunk_blocks = count_segment_blocks(offloading.groups[0].tokens_per_block, block_bytes)
+    options["blocks_per_chunk"] = chunk_blocks
+    # Later, vLLM would refuse to start with an option that it does not know.
+    if build_offloading_config(config, cache).cache.blocks_per_chunk != chunk_blocks:
+        raise InterfaceError("the option blocks_per_chunk is missing")
 
 
 _current_request: ContextVar[Request | None] = ContextVar("current_request", default=None)

@@ -75,6 +75,7 @@ class HearthTier(IdleTier):
                 self._store.end_step()
 
     def submit_load(self, job_metadata: TransferJob) -> None:
+        # The idle tier records the job, so that it can fail it after an error of the store.
         super().submit_load(job_metadata)
         if self._store:
             with self._guard:
@@ -109,6 +110,7 @@ class HearthTier(IdleTier):
                 self._store.reset()
 
     def shutdown(self) -> None:
-        store, self._store = self._store, None
+        store = self._store
+        self._store = None
         if store:
             store.close()

@@ -20,8 +20,25 @@ class PageDemand:
     """The pages of a request that has not begun to run."""
 
     held: int
+    """The pages that it has."""
     further: int
     """The further pages that it needs to compute its whole prompt."""
+
+
+@dataclass(frozen=True)
+class GroupPages:
+    """How many pages a request needs in one group of layers."""
+
+    page_tokens: int | None
+    """`None` for a state, whose pages do not depend on the length of the prompt."""
+    pages_max: int
+    """Limit of the pages of one request."""
+
+    def pages_for(self, tokens: int) -> int:
+        """Returns the number of pages with which a request computes `tokens` tokens."""
+        if self.page_tokens is None:
+            return self.pages_max
+        return min(self.pages_max, ceil(tokens / self.page_tokens))
 
 
 class LoadAdmission:
@@ -33,25 +50,29 @@ class LoadAdmission:
     def __init__(self, config: VllmConfig, cache: KVCacheConfig) -> None:
         # Page 0 is never allocated.
         self._capacity = cache.num_blocks - 1
-        # The tokens of a page, which are `None` for a state, and the limit of a request's pages, by group.
-        self._groups = [
-            (None if has_state(cache, group) else page_tokens(config, cache, group), request_pages_max(config, cache, group))
-            for group in range(len(cache.kv_cache_groups))
-        ]
+        self._groups: list[GroupPages] = []
+        for group in range(len(cache.kv_cache_groups)):
+            tokens = None if has_state(cache, group) else page_tokens(config, cache, group)
+            self._groups.append(GroupPages(tokens, request_pages_max(config, cache, group)))
         speculative = config.speculative_config
         self._draft_tokens = 2 * (speculative.num_speculative_tokens + 1) if speculative else 0
         self._waiting: dict[str, PageDemand] = {}
 
     def has_capacity(self, tokens: int) -> bool:
         """Returns whether a request with a prompt of `tokens` tokens may start a load now."""
-        waiting = self._waiting.values()
-        reserved = sum(demand.held for demand in waiting) + max((demand.further for demand in waiting), default=0)
-        return not waiting or reserved + self._pages_to_compute(tokens) <= self._capacity
+        if not self._waiting:
+            return True
+        held_pages = sum(demand.held for demand in self._waiting.values())
+        # The waiting requests can be computed one after the other, so only the greatest demand counts.
+        further_pages = max(demand.further for demand in self._waiting.values())
+        return held_pages + further_pages + self._pages_to_compute(tokens) <= self._capacity
 
     def add(self, request: str, tokens: int, pages: Iterable[list[int]]) -> None:
         """Records the pages of a request that may wait for a load, also for that of another connector."""
+        # Page 0 stands for a position without a page.
         held = sum(len(numbers) - numbers.count(0) for numbers in pages)
-        self._waiting[request] = PageDemand(held, max(0, self._pages_to_compute(tokens) - held))
+        further = max(0, self._pages_to_compute(tokens) - held)
+        self._waiting[request] = PageDemand(held, further)
 
     def is_waiting(self, request: str) -> bool:
         """Returns whether a request has pages and has not begun to run."""
@@ -62,5 +83,5 @@ class LoadAdmission:
         return self._waiting.pop(request, None) is not None
 
     def _pages_to_compute(self, tokens: int) -> int:
-        tokens += self._draft_tokens
-        return sum(limit if size is None else min(limit, ceil(tokens / size)) for size, limit in self._groups)
+        """Returns the number of pages in all groups with which a request computes a prompt of `tokens` tokens."""
+        return sum(group.pages_for(tokens + self._draft_tokens) for group in self._groups)

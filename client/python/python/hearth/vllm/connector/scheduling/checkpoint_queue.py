@@ -20,15 +20,21 @@ def count_interval_blocks(window_bytes: int, block_bytes: int, segment_blocks: i
     all windows, and `block_bytes` that of a block in a segment.
     """
     segment_bytes = segment_blocks * block_bytes
-    # A checkpoint repeats its last segment, unless that has only one block.
-    checkpoint_bytes = window_bytes + (segment_bytes if segment_blocks > 1 else 0)
-    return segment_blocks * ceil(INTERVAL_BYTES_FACTOR * checkpoint_bytes / segment_bytes)
+    checkpoint_bytes = window_bytes
+    if segment_blocks > 1:
+        # A checkpoint repeats its last segment, unless that has only one block.
+        checkpoint_bytes += segment_bytes
+    interval_segments = ceil(INTERVAL_BYTES_FACTOR * checkpoint_bytes / segment_bytes)
+    return interval_segments * segment_blocks
 
 
 def is_branch(checkpoint_end: int, stored_end: int, block_tokens: int) -> bool:
     """Returns whether a prompt gets a checkpoint at the end of its stored segments, if it has one at `checkpoint_end`."""
-    gain = stored_end - checkpoint_end
-    return gain > 0 and (gain >= checkpoint_end or gain * block_tokens >= BRANCH_TOKENS_MIN)
+    gained_blocks = stored_end - checkpoint_end
+    if gained_blocks <= 0:
+        return False
+    doubles_the_load = gained_blocks >= checkpoint_end
+    return doubles_the_load or gained_blocks * block_tokens >= BRANCH_TOKENS_MIN
 
 
 class CheckpointQueue:

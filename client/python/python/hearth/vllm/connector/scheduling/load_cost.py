@@ -24,8 +24,10 @@ LOAD_MEMORY = 0.45
 """Weight of the earlier loads after a new one."""
 LOAD_BLOCKS_MIN = 64
 """Smaller loads measure the latency of the store and not its bandwidth, and count as this many blocks."""
-BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.25, 30
-"""The first and the longest time for which an engine avoids an operation that was too slow."""
+BACKOFF_SECONDS_MIN = 0.25
+"""The first time for which an engine avoids an operation that was too slow. A short stall thus has a short effect."""
+BACKOFF_SECONDS_MAX = 30
+"""The longest time for which an engine avoids an operation. After this time without a failure, pauses are short again."""
 
 
 @dataclass
@@ -38,10 +40,14 @@ class Backoff:
 
     def record_failure(self, now: float) -> None:
         """Starts a pause. Failures during a pause have the same cause as the one before it, and are ignored."""
-        if now >= self.until:
-            is_repeated = now < self.until + BACKOFF_SECONDS_MAX
-            self._seconds = min(BACKOFF_SECONDS_MAX, max(BACKOFF_SECONDS_MIN, 2 * self._seconds * is_repeated))
-            self.until = now + self._seconds
+        if now < self.until:
+            return
+        is_repeated = now < self.until + BACKOFF_SECONDS_MAX
+        if is_repeated:
+            self._seconds = min(BACKOFF_SECONDS_MAX, max(BACKOFF_SECONDS_MIN, 2 * self._seconds))
+        else:
+            self._seconds = BACKOFF_SECONDS_MIN
+        self.until = now + self._seconds
 
 
 @dataclass
@@ -51,33 +57,39 @@ class ComputeSpeed:
     """
 
     # Decayed sums of the products of tokens, pairs and seconds, for the least squares.
-    _tt: float = 0
-    _tp: float = 0
-    _pp: float = 0
-    _ts: float = 0
-    _ps: float = 0
+    _tokens_squared: float = 0
+    _pairs_squared: float = 0
+    _tokens_pairs: float = 0
+    _tokens_seconds: float = 0
+    _pairs_seconds: float = 0
 
     def record(self, tokens: int, pairs: int, seconds: float) -> None:
         """Records a step of the engine."""
-        products = tokens * tokens, tokens * pairs, pairs * pairs, tokens * seconds, pairs * seconds
-        sums = self._tt, self._tp, self._pp, self._ts, self._ps
-        self._tt, self._tp, self._pp, self._ts, self._ps = (
-            MEMORY * total + new for total, new in zip(sums, products, strict=True)
-        )
+        self._tokens_squared = MEMORY * self._tokens_squared + tokens * tokens
+        self._pairs_squared = MEMORY * self._pairs_squared + pairs * pairs
+        self._tokens_pairs = MEMORY * self._tokens_pairs + tokens * pairs
+        self._tokens_seconds = MEMORY * self._tokens_seconds + tokens * seconds
+        self._pairs_seconds = MEMORY * self._pairs_seconds + pairs * seconds
 
     def seconds(self, first: int, last: int) -> float | None:
         """Returns the time to compute the tokens from `first` to `last` of a prompt; `None` before the first step."""
-        if not self._tt:
+        if self._tokens_squared == 0:
             return None
-        tokens, pairs = last - first, count_pairs(first, last)
-        determinant = self._tt * self._pp - self._tp**2
-        if determinant > 1e-6 * self._tt * self._pp:
-            per_token = (self._ts * self._pp - self._ps * self._tp) / determinant
-            per_pair = (self._ps * self._tt - self._ts * self._tp) / determinant
-            if per_token >= 0 and per_pair >= 0:
-                return per_token * tokens + per_pair * pairs
-        # All steps were alike.
-        return self._ts / self._tt * tokens
+        tokens = last - first
+        pairs = count_pairs(first, last)
+
+        # Cramer's rule solves the two normal equations of the fit.
+        determinant = self._tokens_squared * self._pairs_squared - self._tokens_pairs**2
+        is_solvable = determinant > 1e-6 * self._tokens_squared * self._pairs_squared
+        if is_solvable:
+            token_seconds = (self._tokens_seconds * self._pairs_squared - self._pairs_seconds * self._tokens_pairs) / determinant
+            pair_seconds = (self._pairs_seconds * self._tokens_squared - self._tokens_seconds * self._tokens_pairs) / determinant
+            if token_seconds >= 0 and pair_seconds >= 0:
+                return token_seconds * tokens + pair_seconds * pairs
+
+        # The steps were too alike to separate the two costs, so only the tokens are fitted.
+        token_seconds = self._tokens_seconds / self._tokens_squared
+        return token_seconds * tokens
 
 
 def count_pairs(first: int, last: int) -> int:
@@ -94,6 +106,7 @@ class TierSpeed:
     late_at: float | None = None
     """End of the first load in a row that was slower than computing."""
     retries: Backoff = field(default_factory=Backoff)
+    """The pause after which the tier is tried again while it is too slow."""
 
     @property
     def block_seconds(self) -> float:
@@ -115,17 +128,23 @@ class LoadCost:
         """Records a load that has delivered `blocks` blocks, of which `tier` is the slowest tier. `compute_block_seconds`
         is the time to compute one of them, if it is known.
 
-        Loads that are slower than computing count only from the second bad moment in a row, and are forgotten after the
-        next fast one.
+        One stall must not make a tier seem slow. So a load that is slower than computing counts only if it began after the
+        end of an earlier such load, with no fast one in between. The next fast load erases the earlier measurements.
         """
-        speed, blocks = self._tiers.setdefault(tier, TierSpeed()), max(blocks, LOAD_BLOCKS_MIN)
-        if compute_block_seconds is None or seconds > compute_block_seconds * blocks:
+        speed = self._tiers.setdefault(tier, TierSpeed())
+        blocks = max(blocks, LOAD_BLOCKS_MIN)
+        is_late = compute_block_seconds is None or seconds > compute_block_seconds * blocks
+        if is_late:
             if speed.late_at is None:
                 speed.late_at = now
-            if now - seconds <= speed.late_at:
+            # The loads that overlap the first late one have suffered from the same stall.
+            began = now - seconds
+            if began <= speed.late_at:
                 return
         elif speed.late_at is not None:
-            speed.seconds, speed.blocks, speed.late_at = 0, 0, None
+            speed.seconds = 0
+            speed.blocks = 0
+            speed.late_at = None
         speed.seconds = LOAD_MEMORY * speed.seconds + seconds
         speed.blocks = LOAD_MEMORY * speed.blocks + blocks
 
@@ -145,8 +164,11 @@ class LoadCost:
         return now < self._slow_lookups.until and seconds > self._lookup_seconds_max(first, last)
 
     def _lookup_seconds_max(self, first: int, last: int) -> float:
-        computed = self.compute.seconds(first * self.block_tokens, last * self.block_tokens)
-        return inf if computed is None else LOOKUP_SHARE * computed
+        """Returns the time that the lookup of the blocks from `first` to `last` is worth."""
+        compute_seconds = self._compute_seconds(first, last)
+        if compute_seconds is None:
+            return inf
+        return LOOKUP_SHARE * compute_seconds
 
     def worthwhile(self, first: int, runs: Sequence[tuple[int, str]], ends: Sequence[int], now: float) -> int:
         """Returns the end of the blocks to load, from `first` on.
@@ -155,28 +177,60 @@ class LoadCost:
         in ascending order, up to the end of the last run. Later tokens take longer to compute, so only the last end within a
         run can be the best.
         """
-        best, most_saved, start, load_seconds = first, 0.0, first, 0.0
+        best_end = first
+        best_saved_seconds = 0.0
+        run_start = first
+        earlier_runs_seconds = 0.0
         for run_end, tier in runs:
             block_seconds = self._tiers[tier].block_seconds if tier in self._tiers else 0
-            count = bisect_right(ends, run_end)
-            if count and (end := ends[count - 1]) > start:
-                computed = self.compute.seconds(first * self.block_tokens, end * self.block_tokens)
-                if computed is None:
+            end = _last_end_within(ends, run_start, run_end)
+            if end is not None:
+                compute_seconds = self._compute_seconds(first, end)
+                if compute_seconds is None:
+                    # Until the engine has measured its speed, it loads everything.
                     return ends[-1]
-                if (saved := computed - load_seconds - block_seconds * (end - start)) >= most_saved:
-                    best, most_saved = end, saved
-            start, load_seconds = run_end, load_seconds + block_seconds * (run_end - start)
-        speeds = (self._tiers[tier] for run_end, tier in runs if run_end > best and tier in self._tiers)
-        slow = max(speeds, key=lambda speed: speed.block_seconds, default=None)
-        if slow and now >= slow.retries.until:
-            slow.retries.record_failure(now)
-            return ends[bisect_left(ends, best + max(1, int(RETRY_SHARE * (ends[-1] - best))))]
-        return best
+                saved_seconds = compute_seconds - earlier_runs_seconds - block_seconds * (end - run_start)
+                if saved_seconds >= best_saved_seconds:
+                    best_end = end
+                    best_saved_seconds = saved_seconds
+            earlier_runs_seconds += block_seconds * (run_end - run_start)
+            run_start = run_end
+        return self._extend_for_retry(best_end, runs, ends, now)
+
+    def _extend_for_retry(self, best_end: int, runs: Sequence[tuple[int, str]], ends: Sequence[int], now: float) -> int:
+        """Returns the end of a load, which is a little after `best_end` if a tier that was too slow is due for a retry. Only
+        a load can show that the tier is fast again.
+        """
+        omitted_tiers = [self._tiers[tier] for run_end, tier in runs if run_end > best_end and tier in self._tiers]
+        if not omitted_tiers:
+            return best_end
+        slowest = max(omitted_tiers, key=lambda speed: speed.block_seconds)
+        if now < slowest.retries.until:
+            return best_end
+
+        # The next pause starts now. It has no effect if the tier turns out to be fast.
+        slowest.retries.record_failure(now)
+        retried_blocks = max(1, int(RETRY_SHARE * (ends[-1] - best_end)))
+        return ends[bisect_left(ends, best_end + retried_blocks)]
 
     def is_store_faster(self, first: int, blocks: int) -> bool:
         """Returns whether `blocks` blocks from `first` on could be loaded from memory in less time than it takes to
         compute them, as far as is known.
         """
-        known = self._tiers.get("host")
-        computed = self.compute.seconds(first * self.block_tokens, (first + blocks) * self.block_tokens)
-        return known is None or computed is None or known.block_seconds * blocks < computed
+        host_speed = self._tiers.get("host")
+        compute_seconds = self._compute_seconds(first, first + blocks)
+        if host_speed is None or compute_seconds is None:
+            return True
+        return host_speed.block_seconds * blocks < compute_seconds
+
+    def _compute_seconds(self, first: int, end: int) -> float | None:
+        """Returns the time to compute the blocks from `first` to `end` of a prompt; `None` before the first step."""
+        return self.compute.seconds(first * self.block_tokens, end * self.block_tokens)
+
+
+def _last_end_within(ends: Sequence[int], run_start: int, run_end: int) -> int | None:
+    """Returns the last of some ascending positions that is after `run_start` and not after `run_end`, if there is one."""
+    count = bisect_right(ends, run_end)
+    if count == 0 or ends[count - 1] <= run_start:
+        return None
+    return ends[count - 1]

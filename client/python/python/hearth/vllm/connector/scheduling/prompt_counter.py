@@ -22,22 +22,30 @@ class PromptCounter:
 
     def count_prompt(self, tracked: TrackedRequest, first_token: int) -> None:
         """Counts a request whose first step begins at `first_token`. That is before the end of a load that has failed."""
-        loaded = max(0, min(first_token, tracked.loaded) - tracked.computed)
-        computed = max(0, tracked.request.num_prompt_tokens - first_token)
-        self._reporter.count_prompt(engine=first_token - loaded, hearth=loaded, computed=computed)
-        if loaded:
-            self._unestimated.append((tracked.computed, tracked.computed + loaded))
+        loaded_end_token = min(first_token, tracked.loaded_end_token)
+        loaded_tokens = max(0, loaded_end_token - tracked.cached_tokens)
+        computed_tokens = max(0, tracked.request.num_prompt_tokens - first_token)
+        self._reporter.count_prompt(engine=first_token - loaded_tokens, hearth=loaded_tokens, computed=computed_tokens)
+        if loaded_tokens:
+            self._unestimated.append((tracked.cached_tokens, loaded_end_token))
             self._estimate_loads()
 
     def record_step(self, step: Step, seconds: float) -> None:
         """Reports a finished step if it has mostly computed prompts. `speed` must include the step already."""
-        if step.tokens - step.requests >= max(STEP_TOKENS_MIN, step.requests):
-            # The single prefill with as many pairs of tokens.
+        # A request that only generates has one token in a step.
+        prompt_tokens = step.tokens - step.requests
+        if prompt_tokens >= max(STEP_TOKENS_MIN, step.requests):
+            # The step is reported as a single prefill, at the position at which that would have the same number of pairs.
             cached_tokens = max(0, step.pairs // step.tokens - step.tokens // 2)
             self._reporter.record_prefill(step.tokens, cached_tokens, seconds)
         self._estimate_loads()
 
     def _estimate_loads(self) -> None:
-        while self._unestimated and (seconds := self._speed.seconds(*self._unestimated[0])) is not None:
+        """Reports the time that the loads have saved, as soon as the engine's speed is known."""
+        while self._unestimated:
+            first_token, end_token = self._unestimated[0]
+            saved_seconds = self._speed.seconds(first_token, end_token)
+            if saved_seconds is None:
+                return
             self._unestimated.popleft()
-            self._reporter.count_saved(seconds)
+            self._reporter.count_saved(saved_seconds)

@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
-from typing import TYPE_CHECKING
+from itertools import groupby, takewhile
+from typing import TYPE_CHECKING, NamedTuple
 
 from ....engine.hints import Hints
 from ....engine.tiers import TIERS_FASTEST_FIRST
@@ -15,6 +15,14 @@ from .shared_prefill import PrefillTurn
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
+
+
+class BlockRun(NamedTuple):
+    """Consecutive blocks with the same result of a lookup. They start at the end of the previous run."""
+
+    end: int
+    outcome: str
+    """The tier that has them, or the reason why they were not found."""
 
 
 @dataclass
@@ -31,73 +39,92 @@ class RequestLookup:
     at `checkpoint_ends`."""
     checkpoint_ends: list[int] | None = None
     began: float = 0
-    planned_steps: int = -1
-    """Number of steps of the engine before it; -1 once its duration is recorded."""
+    planned_steps: int | None = None
+    """Number of steps of the engine before it; `None` once its duration is recorded."""
     chosen_end: int | None = None
     """The end of the blocks to load, once it is known."""
 
     def calls(self) -> list[RetryingLookup]:
         """Returns the calls of all lookups."""
-        return self.segments.calls + (self.checkpoints.calls if self.checkpoints else [])
+        if self.checkpoints is None:
+            return self.segments.calls
+        return self.segments.calls + self.checkpoints.calls
 
     def is_finished(self) -> bool:
         """Returns whether all lookups have results. The following methods need them."""
         return all(call.results() is not None for call in self.calls())
 
-    def runs(self) -> list[tuple[int, str]]:
-        """Returns the end of each run of blocks whose segments have the same status, with that status."""
-        runs, end = [], self.first // self.segment_blocks
-        for status, alike in groupby(self.segments.statuses()):
-            end += len(list(alike))
-            runs.append((end * self.segment_blocks, status))
+    def runs(self) -> list[BlockRun]:
+        """Returns the runs of blocks whose segments have the same status."""
+        runs = []
+        end = self._segments_start()
+        for status, segments in groupby(self.segments.statuses()):
+            end += len(list(segments)) * self.segment_blocks
+            runs.append(BlockRun(end, status))
         return runs
 
-    def stored_runs(self) -> list[tuple[int, str]]:
+    def stored_runs(self) -> list[BlockRun]:
         """Returns the runs before the first missing segment. Their statuses are tiers."""
-        runs = self.runs()
-        return runs[: next((index for index, (_, status) in enumerate(runs) if status not in TIERS_FASTEST_FIRST), len(runs))]
+        return list(takewhile(lambda run: run.outcome in TIERS_FASTEST_FIRST, self.runs()))
 
     def stored_end(self) -> int:
         """Returns the start of the first missing segment."""
         runs = self.stored_runs()
-        return runs[-1][0] if runs else self.first // self.segment_blocks * self.segment_blocks
+        return runs[-1].end if runs else self._segments_start()
 
     def ends(self, dropped_blocks: int) -> Sequence[int]:
         """Returns the positions at which the request could continue after a load, in ascending order. `dropped_blocks` at the
         end of the stored segments cannot be used.
         """
-        blocks, stored_end = self.segment_blocks, self.stored_end()
-        start = self.first // blocks * blocks
+        stored_end = self.stored_end()
         if self.checkpoints is None:
-            end = min(stored_end - dropped_blocks, self.last)
-            return [*range(start + blocks, end, blocks), end] if end > self.first else []
-        # A checkpoint has the blocks of its own segment. If that is complete and missing, the request computes and stores it.
-        reach = stored_end + blocks - 1 if blocks > 1 else stored_end - dropped_blocks
-        positions = range(self.first + 1, self.last + 1) if self.checkpoint_ends is None else self.checkpoint_ends
-        found = zip(positions, self.checkpoints.statuses(), strict=True)
-        return [end for end, status in found if status in TIERS_FASTEST_FIRST and end <= reach]
+            # The request can continue after each segment, and after the last block that it can use.
+            usable_end = min(stored_end - dropped_blocks, self.last)
+            if usable_end <= self.first:
+                return []
+            first_segment_end = self._segments_start() + self.segment_blocks
+            return [*range(first_segment_end, usable_end, self.segment_blocks), usable_end]
 
-    def tiers(self, end: int) -> list[tuple[int, str]]:
+        if self.segment_blocks > 1:
+            # A checkpoint has the blocks of its own segment. If that is complete and missing, the request computes and stores it.
+            usable_end = stored_end + self.segment_blocks - 1
+        else:
+            usable_end = stored_end - dropped_blocks
+        positions = range(self.first + 1, self.last + 1) if self.checkpoint_ends is None else self.checkpoint_ends
+        results = zip(positions, self.checkpoints.statuses(), strict=True)
+        return [end for end, status in results if status in TIERS_FASTEST_FIRST and end <= usable_end]
+
+    def tiers(self, end: int) -> list[BlockRun]:
         """Returns the runs of a load up to block `end`. A checkpoint behind the stored segments counts as in memory."""
-        runs, start = [], self.first
-        for run_end, tier in [*self.stored_runs(), (end, "host")]:
-            if start < end:
-                runs.append((start := min(run_end, end), tier))
+        runs = []
+        covered_end = self.first
+        for run in [*self.stored_runs(), BlockRun(end, "host")]:
+            if covered_end >= end:
+                break
+            covered_end = min(run.end, end)
+            runs.append(BlockRun(covered_end, run.outcome))
         return runs
 
-    def missing_segments(self) -> list[tuple[int, int]]:
-        """Returns the start and the end of each run of segments that the store is known to lack."""
-        runs = self.runs()
-        starts = [self.first, *(end for end, _ in runs)]
-        missing = ((start, end) for start, (end, status) in zip(starts, runs, strict=False) if status == "not_stored")
-        return [(start // self.segment_blocks, end // self.segment_blocks) for start, end in missing]
+    def missing_segments(self) -> list[range]:
+        """Returns the runs of segments that the store is known to lack."""
+        missing = []
+        start = self.first
+        for run in self.runs():
+            if run.outcome == "not_stored":
+                missing.append(range(start // self.segment_blocks, run.end // self.segment_blocks))
+            start = run.end
+        return missing
 
     def missing_checkpoints(self) -> list[int]:
         """Returns those of `checkpoint_ends` at which the store is known to lack a checkpoint."""
         if self.checkpoints is None or self.checkpoint_ends is None:
             return []
-        found = zip(self.checkpoint_ends, self.checkpoints.statuses(), strict=True)
-        return [end for end, status in found if status == "not_stored"]
+        results = zip(self.checkpoint_ends, self.checkpoints.statuses(), strict=True)
+        return [end for end, status in results if status == "not_stored"]
+
+    def _segments_start(self) -> int:
+        """Returns the start of the segment that has block `first`."""
+        return self.first - self.first % self.segment_blocks
 
 
 @dataclass
@@ -137,11 +164,11 @@ class TrackedRequest:
     lookup: RequestLookup | None = None
     cached_lookup: RequestLookup | None = None
     """The lookup of the blocks in the engine's own cache, until those that the store lacks are in `save_queue`."""
-    computed: int = 0
+    cached_tokens: int = 0
     """Tokens in the engine's own cache at the last lookup."""
     deferred_at: float | None = None
     """When its load was first deferred for lack of pages."""
-    loaded: int = 0
+    loaded_end_token: int = 0
     """End of the tokens that were loaded."""
     load: RequestLoad | None = None
     is_counted: bool = False

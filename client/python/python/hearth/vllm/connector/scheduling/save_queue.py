@@ -20,24 +20,36 @@ class SaveQueue:
         Skipped segments come first, as far as `free_segments` allows, and new segments only after them, because a segment is
         useless without those before it.
         """
-        runs = []
-        for end, first in sorted(self.skipped.items()):
-            last = min(end, first + free_segments)
-            # A preempted request is computed again, and has fewer pages until then.
-            if end <= computed and first < last:
-                runs.append((first, last))
-                free_segments -= last - first
-                del self.skipped[end]
-                if last < end:
-                    self.skipped[end] = last
-        if self.end < computed:
-            if self.skipped:
-                self.skipped[computed] = self.skipped.pop(self.end, self.end)
-            else:
-                runs.append((self.end, computed))
-            self.end = computed
+        runs = self._take_skipped(computed, free_segments)
+        if computed <= self.end:
+            return runs
+
+        if self.skipped:
+            # The new segments wait too. They extend the skipped run that ends at their start, if there is one.
+            first = self.skipped.pop(self.end, self.end)
+            self.skipped[computed] = first
+        else:
+            runs.append((self.end, computed))
+        self.end = computed
         return runs
 
     def put_back(self, first: int, end: int) -> None:
         """Records a run that the workers skipped."""
         self.skipped[end] = min(first, self.skipped.get(end, first))
+
+    def _take_skipped(self, computed: int, free_segments: int) -> list[tuple[int, int]]:
+        """Takes up to `free_segments` of the skipped segments, the earliest first. Returns the start and the end of each run."""
+        runs = []
+        for end, first in sorted(self.skipped.items()):
+            # A preempted request is computed again, and has fewer pages until then.
+            if end > computed:
+                continue
+            taken_end = min(end, first + free_segments)
+            if taken_end <= first:
+                continue
+            runs.append((first, taken_end))
+            free_segments -= taken_end - first
+            del self.skipped[end]
+            if taken_end < end:
+                self.skipped[end] = taken_end
+        return runs

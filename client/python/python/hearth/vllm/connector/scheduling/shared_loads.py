@@ -27,7 +27,8 @@ class SharedLoads:
     def add(self, owner: TrackedRequest, first: int, end: int) -> None:
         """Records that a request loads the blocks from `first` to `end`."""
         self.remove(owner)
-        name, first_hash = owner.request.request_id, self._hash_before(owner, first + 1)
+        name = owner.request.request_id
+        first_hash = self._hash_before(owner, first + 1)
         self._first_hashes[name] = first_hash
         self._loads.setdefault(first_hash, {})[name] = SharedLoad(owner, first, end)
 
@@ -45,7 +46,8 @@ class SharedLoads:
         """Returns a load that is worth a wait for a request that would load the blocks from `first` to `end`."""
         if self._has_waited_without_result(tracked, first):
             return None
-        for load in self._loads.get(self._hash_before(tracked, first + 1), {}).values():
+        first_hash = self._hash_before(tracked, first + 1)
+        for load in self._loads.get(first_hash, {}).values():
             is_short = load.end - load.first <= SHARED_LENGTH_FACTOR * (end - first)
             is_urgent = _urgency_rank(load.owner) <= _urgency_rank(tracked)
             if is_loading(load.owner.request) and is_short and is_urgent and self._is_useful(load, tracked, end):
@@ -73,12 +75,16 @@ class SharedLoads:
         if self._has_checkpoints:
             # The load has windows and states only for its own end.
             return load.end <= end and self._have_same_prefix(load, tracked, load.end)
-        return self._have_same_prefix(load, tracked, min(load.first + self._geometry.segment_blocks, load.end, end))
+        # A wait is worthwhile if they have the length of a segment in common, or all that one of them loads.
+        needed_end = min(load.first + self._geometry.segment_blocks, load.end, end)
+        return self._have_same_prefix(load, tracked, needed_end)
 
     def _have_same_prefix(self, load: SharedLoad, tracked: TrackedRequest, end: int) -> bool:
+        """Returns whether a request and the owner of a load have the same blocks up to `end`."""
         return self._hash_before(load.owner, end) == self._hash_before(tracked, end)
 
     def _hash_before(self, tracked: TrackedRequest, end: int) -> bytes:
+        """Returns the hash of a request's blocks up to `end`."""
         (block_hash,) = self._geometry.hashes(tracked.request, end - 1, end)
         return block_hash
 

@@ -25,13 +25,16 @@ CLAIM_SHARE = 0.1
 CLAIM_STEPS = 4
 """A claim ends after the time for this many steps."""
 CLAIM_SECONDS_MIN = 1.0
+"""A claim lasts at least this long, however short the steps are."""
 SLACK = 2
 """The engine that computes may take this many times as long as the one that waits would."""
 ABANDONED_MAX = 64
 """Limit of claims that are remembered for repeated requests."""
-FIRST_TOKEN_SECONDS, FIRST_STEP_SECONDS_MAX = 0.001, 2
-"""The speed that an engine assumes until it has measured its own: a token takes this long, and a step at most this long.
-The assumption is slow, so that the engine waits for another one that has just started too."""
+FIRST_TOKEN_SECONDS = 0.001
+"""The time for a token that an engine assumes until it has measured its own speed. The assumption is slow, so that the engine
+waits for another one that has just started too."""
+FIRST_STEP_SECONDS_MAX = 2
+"""Limit of the time that an engine assumes for a whole step until it has measured its own speed."""
 
 
 @dataclass
@@ -57,8 +60,8 @@ class PrefillTurn:
     is_claimant: bool = False
     """Whether others wait for this request to compute the blocks."""
     load_by: float = 0
-    """When to start with what can be loaded, if this is less than `stored`: other workers store their parts of the blocks a
-    little later."""
+    """Until this time, the request repeats a lookup that finds fewer than `stored` blocks. A claim sees only the first part of
+    a block, and other workers store their parts a little later."""
 
 
 class SharedPrefill:
@@ -81,35 +84,46 @@ class SharedPrefill:
 
     def begin(self, client: Client, request: str, keys: list[bytes], first: int, now: float) -> PrefillTurn:
         """Claims the first of the missing blocks, if that can save time."""
-        # The same claimant receives a claim again.
-        abandoned = self._abandoned.pop(keys[0], None) if keys else None
-        claimant = abandoned or hashlib.sha256(self._engine + request.encode()).digest()
-        turn = PrefillTurn(client, claimant, keys[:KEYS_MAX], first, now)
-        seconds = self._seconds(first, len(keys))
-        is_faster = self._cost.is_store_faster(first * self._segment_blocks, len(keys) * self._segment_blocks)
-        if seconds >= SECONDS_MIN and now >= self._backoff.until and is_faster:
-            turn.job = self._claim(turn, turn.keys, max(self._timeout_ms, int(1_000 * CLAIM_SHARE * seconds)))
+        claimant = self._take_claimant(request, keys)
+        turn = PrefillTurn(client, claimant, keys[:KEYS_MAX], first, began=now)
+
+        compute_seconds = self._compute_seconds(first, len(keys))
+        is_store_faster = self._cost.is_store_faster(first * self._segment_blocks, len(keys) * self._segment_blocks)
+        if compute_seconds >= SECONDS_MIN and now >= self._backoff.until and is_store_faster:
+            deadline_ms = max(self._timeout_ms, int(1_000 * CLAIM_SHARE * compute_seconds))
+            turn.job = self._claim(turn, turn.keys, deadline_ms)
         return turn
 
     def may_start(self, turn: PrefillTurn, now: float) -> bool:
-        """Returns whether the request should now load what is stored and compute the rest."""
+        """Processes the result of a turn's job, and waits again while another engine stores blocks fast enough. Returns
+        whether the request should now load what is stored and compute the rest.
+        """
         if turn.job is None:
             return True
         if not turn.job.done():
             return False
-        statuses, waited = turn.job.result().statuses, now - turn.began
-        stored = statuses.count("stored")
-        # The first job only claims a block, and is too short for new ones.
-        is_fast = not turn.is_waiting or SLACK * self._seconds(turn.first + turn.stored, stored) >= waited
-        turn.stored += stored
-        turn.job, turn.is_claimant = None, "claimed" in statuses
+
+        statuses = turn.job.result().statuses
+        waited_seconds = now - turn.began
+        new_blocks = statuses.count("stored")
+        if turn.is_waiting:
+            is_other_fast = waited_seconds <= SLACK * self._compute_seconds(turn.first + turn.stored, new_blocks)
+        else:
+            # The first job only claims a block, and is too short for new ones.
+            is_other_fast = True
+
+        turn.job = None
+        turn.stored += new_blocks
+        turn.is_claimant = "claimed" in statuses
+        # A claim concerns the first missing block.
         turn.claimed = turn.keys[min(turn.stored, len(turn.keys) - 1)]
+        saved_seconds = self._compute_seconds(turn.first, turn.stored)
         # Without a wait, the blocks are old, and what is missing of them will not be stored.
-        turn.load_by = now + min(CLAIM_SHARE * self._seconds(turn.first, turn.stored), max(waited, SETTLE_SECONDS))
-        if "claimed_by_other" in statuses and is_fast:
-            turn.is_waiting, turn.began = True, now
-            wait_ms = int(1_000 * WAIT_STEPS * self._step_seconds(turn)) + self._timeout_ms
-            turn.job = self._claim(turn, turn.keys[turn.stored :], wait_ms)
+        settle_seconds = max(waited_seconds, SETTLE_SECONDS)
+        turn.load_by = now + min(CLAIM_SHARE * saved_seconds, settle_seconds)
+
+        if "claimed_by_other" in statuses and is_other_fast:
+            self._wait_for_other_engine(turn, now)
             return False
         if statuses[0] not in ("stored", "claimed", "claimed_by_other"):
             self._backoff.record_failure(now)
@@ -121,9 +135,10 @@ class SharedPrefill:
         """
         if not turn.is_claimant:
             return False
-        if following := turn.keys[max(0, end - turn.first) :][:1]:
-            turn.claimed = following[0]
-            self._claim(turn, following, self._timeout_ms)
+        next_index = max(0, end - turn.first)
+        if next_index < len(turn.keys):
+            turn.claimed = turn.keys[next_index]
+            self._claim(turn, [turn.claimed], self._timeout_ms)
         else:
             turn.is_claimant = False
         return True
@@ -136,24 +151,42 @@ class SharedPrefill:
             turn.job.cancel()
         if turn.is_claimant:
             while len(self._abandoned) >= ABANDONED_MAX:
-                del self._abandoned[next(iter(self._abandoned))]
+                oldest_key = next(iter(self._abandoned))
+                del self._abandoned[oldest_key]
             self._abandoned[turn.claimed] = turn.claimant
 
+    def _take_claimant(self, request: str, keys: list[bytes]) -> bytes:
+        """Returns the name under which a request claims blocks."""
+        if keys and keys[0] in self._abandoned:
+            # Only the claimant of the request that has ended receives its claim again.
+            return self._abandoned.pop(keys[0])
+        return hashlib.sha256(self._engine + request.encode()).digest()
+
+    def _wait_for_other_engine(self, turn: PrefillTurn, now: float) -> None:
+        """Starts a claim of the remaining blocks that waits while another engine computes them."""
+        turn.is_waiting = True
+        turn.began = now
+        wait_ms = int(1_000 * WAIT_STEPS * self._step_seconds(turn)) + self._timeout_ms
+        turn.job = self._claim(turn, turn.keys[turn.stored :], wait_ms)
+
     def _claim(self, turn: PrefillTurn, keys: list[bytes], deadline_ms: int) -> Job:
-        ttl_ms = int(1_000 * max(CLAIM_SECONDS_MIN, CLAIM_STEPS * self._step_seconds(turn)))
-        return turn.client.submit_claim(
-            keys, turn.claimant, ttl_ms=min(ttl_ms, DEADLINE_MS_MAX), deadline_ms=min(deadline_ms, DEADLINE_MS_MAX)
-        )
+        """Starts to claim the first missing one of some blocks, for the time of the next few steps."""
+        ttl_seconds = max(CLAIM_SECONDS_MIN, CLAIM_STEPS * self._step_seconds(turn))
+        ttl_ms = min(int(1_000 * ttl_seconds), DEADLINE_MS_MAX)
+        return turn.client.submit_claim(keys, turn.claimant, ttl_ms=ttl_ms, deadline_ms=min(deadline_ms, DEADLINE_MS_MAX))
 
     def _step_seconds(self, turn: PrefillTurn) -> float:
         """Returns the time to compute the next step of the prompt."""
-        blocks = min(len(turn.keys) - turn.stored, max(1, self._step_tokens // self._segment_tokens))
-        return self._seconds(turn.first + turn.stored, blocks)
+        remaining_blocks = len(turn.keys) - turn.stored
+        step_blocks = max(1, self._step_tokens // self._segment_tokens)
+        return self._compute_seconds(turn.first + turn.stored, min(remaining_blocks, step_blocks))
 
-    def _seconds(self, first: int, blocks: int) -> float:
-        """Returns the time to compute blocks."""
-        tokens = self._segment_tokens
-        seconds = self._cost.compute.seconds(first * tokens, (first + blocks) * tokens)
-        if seconds is None:
-            return blocks * tokens * min(FIRST_TOKEN_SECONDS, FIRST_STEP_SECONDS_MAX / self._step_tokens)
-        return seconds
+    def _compute_seconds(self, first: int, blocks: int) -> float:
+        """Returns the time to compute `blocks` blocks of a prompt from block `first` on."""
+        first_token = first * self._segment_tokens
+        tokens = blocks * self._segment_tokens
+        measured_seconds = self._cost.compute.seconds(first_token, first_token + tokens)
+        if measured_seconds is not None:
+            return measured_seconds
+        assumed_token_seconds = min(FIRST_TOKEN_SECONDS, FIRST_STEP_SECONDS_MAX / self._step_tokens)
+        return tokens * assumed_token_seconds

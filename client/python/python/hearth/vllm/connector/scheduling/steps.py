@@ -42,21 +42,26 @@ class EngineSteps:
 
     def add(self, step: Step) -> None:
         """Records a planned step, which may have no tokens."""
-        self.is_idle, self._wait_until = not step.tokens and not self._steps, None
+        self.is_idle = step.tokens == 0 and not self._steps
+        # The next step has a new time to wait.
+        self._wait_until = None
         if step.tokens:
             self.count += 1
             self._steps.append(step)
 
     def finish(self, now: float) -> tuple[Step, float] | None:
         """Records an output. Returns the oldest step with its duration in seconds; `None` if no step has tokens."""
-        finished = None
-        if self._steps:
-            step = self._steps.popleft()
-            # The engine plans a step while the previous one runs.
-            self._durations.append(now - max(step.planned_at, self._output_at))
-            finished = step, self._durations[-1]
+        previous_output_at = self._output_at
         self._output_at = now
-        return finished
+        if not self._steps:
+            return None
+
+        step = self._steps.popleft()
+        # The engine plans a step while the previous one runs.
+        began = max(step.planned_at, previous_output_at)
+        seconds = now - began
+        self._durations.append(seconds)
+        return step, seconds
 
     @property
     def shortest_seconds(self) -> float:
@@ -66,6 +71,8 @@ class EngineSteps:
     def wait_seconds(self, now: float) -> float:
         """Returns how long the scheduler may still wait in the step that it plans. All requests share this time."""
         if self._wait_until is None:
-            busy_seconds = min(WAIT_SECONDS_MAX, WAIT_SHARE * self.shortest_seconds)
-            self._wait_until = now + (IDLE_SECONDS if self.is_idle else busy_seconds)
+            if self.is_idle:
+                self._wait_until = now + IDLE_SECONDS
+            else:
+                self._wait_until = now + min(WAIT_SECONDS_MAX, WAIT_SHARE * self.shortest_seconds)
         return max(0, self._wait_until - now)

@@ -17,18 +17,22 @@ class TransferBuilder:
     """Builds the transfers of one engine. `pages` are a request's page numbers in each group of layers."""
 
     def __init__(self, geometry: BlockGeometry, groups: LayerGroups, weights: EngineWeights) -> None:
-        self._geometry, self._segment_blocks = geometry, geometry.segment_blocks
+        self._geometry = geometry
+        self._segment_blocks = geometry.segment_blocks
         self._groups = groups
         self._weights = weights
 
     def segment_keys(self, tracked: TrackedRequest, first_segment: int, end_segment: int) -> list[bytes]:
         """Returns the keys of segments, as far as they are known."""
         hashes = self._geometry.hashes(tracked.request, first_segment, end_segment, self._segment_blocks)
-        return [tracked.adapter + each for each in hashes] if tracked.adapter else hashes
+        if not tracked.adapter:
+            return hashes
+        return [tracked.adapter + segment_hash for segment_hash in hashes]
 
     def checkpoint_keys(self, tracked: TrackedRequest, first: int, end: int) -> list[bytes]:
         """Returns the keys of the checkpoints after each of the blocks from `first` to `end`."""
-        return list(map((CHECKPOINT_PREFIX + tracked.adapter).__add__, self._geometry.hashes(tracked.request, first, end)))
+        prefix = CHECKPOINT_PREFIX + tracked.adapter
+        return [prefix + block_hash for block_hash in self._geometry.hashes(tracked.request, first, end)]
 
     def segments(
         self, tracked: TrackedRequest, pages: Sequence[PageNumbers], segments: range, wanted: range | None = None
@@ -39,8 +43,8 @@ class TransferBuilder:
             tracked.request.request_id,
             self.segment_keys(tracked, segments.start, segments.stop),
             self._page_numbers(pages, blocks, wanted or blocks),
-            self._segment_blocks,
-            segments.start,
+            key_blocks=self._segment_blocks,
+            depth=segments.start,
             weights=self._weights.name,
             traceparent=tracked.traceparent,
         )
@@ -49,27 +53,33 @@ class TransferBuilder:
         self, tracked: TrackedRequest, pages: Sequence[PageNumbers], states: dict[int, int], wanted: range
     ) -> list[SegmentTransfer]:
         """Returns the transfers of the checkpoint after the `wanted` blocks. `states` has the page of each group with a state."""
-        end, depth = wanted.stop, (wanted.stop - 1) // self._segment_blocks
-        ((*_, retention),) = tracked.hints.retentions(end - 1, end, self._geometry.block_tokens)
-        key = self.checkpoint_keys(tracked, end - 1, end)
-        transfer = partial(
+        end = wanted.stop
+        # A checkpoint has the depth and the retention of its last block.
+        last_segment = (end - 1) // self._segment_blocks
+        _, _, retention = next(tracked.hints.retentions(end - 1, end, self._geometry.block_tokens))
+        new_transfer = partial(
             SegmentTransfer,
-            tracked.request.request_id,
-            key,
-            depth=depth,
+            request=tracked.request.request_id,
+            keys=self.checkpoint_keys(tracked, end - 1, end),
+            depth=last_segment,
             retention=retention,
             is_checkpoint=True,
             weights=self._weights.name,
             traceparent=tracked.traceparent,
         )
-        transfers = [transfer([[page]], cache=CacheId(group)) for group, page in states.items()]
+
+        transfers = []
+        for group, page in states.items():
+            transfers.append(new_transfer(pages=[[page]], cache=CacheId(group)))
         for group in self._groups.windows:
             window = self._groups.window_pages(group, end)
-            numbers = _select(pages[group], window, wanted.start * self._groups.pages_per_block(group), window.stop)
-            transfers.append(transfer([numbers], key_blocks=len(window), cache=CacheId(group)))
+            first_wanted_page = wanted.start * self._groups.pages_per_block(group)
+            numbers = _select(pages[group], window, first_wanted_page, window.stop)
+            transfers.append(new_transfer(pages=[numbers], key_blocks=len(window), cache=CacheId(group)))
         if self._segment_blocks > 1:
-            tail = range(depth * self._segment_blocks, end)
-            transfers.append(transfer(self._page_numbers(pages, tail, wanted), key_blocks=len(tail)))
+            # The last segment may be incomplete, so the checkpoint has its blocks too.
+            tail = range(last_segment * self._segment_blocks, end)
+            transfers.append(new_transfer(pages=self._page_numbers(pages, tail, wanted), key_blocks=len(tail)))
         return transfers
 
     def _page_numbers(self, pages: Sequence[PageNumbers], blocks: range, wanted: range) -> list[Sequence[int]]:
@@ -84,7 +94,9 @@ class TransferBuilder:
 
 def _select(pages: PageNumbers, positions: range, first_wanted: int, end_wanted: int) -> Sequence[int]:
     """Returns the page at each position, and page 0 before `first_wanted` and from `end_wanted` on."""
-    first, end = max(positions.start, first_wanted), min(positions.stop, end_wanted)
-    before, after = [0] * (first - positions.start), [0] * (positions.stop - end)
+    first = max(positions.start, first_wanted)
+    end = min(positions.stop, end_wanted)
+    before = [0] * (first - positions.start)
+    after = [0] * (positions.stop - end)
     # Unlike a list, an array reaches the workers without an object for each number.
     return array("i", before + pages[first:end] + after)
