@@ -164,6 +164,9 @@ pub enum IdentityError {
 impl DataDir {
     /// Locks the data folder and reads its identity. Creates both if they do not exist.
     ///
+    /// `name` and `cluster` are the configured values, if any, and the identity must match them. A new identity without a
+    /// configured name gets `default_name`.
+    ///
     /// # Errors
     /// [`IdentityError`]. The identity is unchanged after an error.
     pub fn open(
@@ -172,30 +175,27 @@ impl DataDir {
         default_name: &str,
         cluster: Option<ClusterId>,
     ) -> Result<Self, IdentityError> {
-        let io = |path: &Path| {
-            let path = path.to_owned();
-            move |source| IdentityError::Io { path, source }
-        };
-        // KV blocks contain the users' prompts, so other users of the machine must not read them.
-        DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(io(root))?;
-        let lock_path = root.join(LOCK_FILE);
-        let lock = File::create(&lock_path).map_err(io(&lock_path))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(IdentityError::InUse { path: root.to_owned() }),
-            Err(TryLockError::Error(source)) => return Err(io(&lock_path)(source)),
-        }
+        let lock = create_and_lock(root)?;
+
         let stored = read_identity(root)?;
-        let is_new = stored.is_none();
-        let mut identity =
-            stored.unwrap_or_else(|| NodeIdentity::new(name.unwrap_or(default_name).to_owned(), Vec::new()));
-        let is_renamed = identity.member.is_none() && name.is_some_and(|name| name != identity.name);
-        if let Some(name) = name.filter(|_| is_renamed) {
+        let mut is_unsaved = stored.is_none();
+        let mut identity = match stored {
+            Some(identity) => identity,
+            None => NodeIdentity::new(name.unwrap_or(default_name).to_owned(), Vec::new()),
+        };
+
+        // A node may change its name as long as it belongs to no cluster.
+        if identity.member.is_none()
+            && let Some(name) = name
+            && name != identity.name
+        {
             name.clone_into(&mut identity.name);
+            is_unsaved = true;
         }
         identity.check_owner(root, name, cluster)?;
+
         let dir = Self { root: root.to_owned(), identity, _lock: lock };
-        if is_new || is_renamed {
+        if is_unsaved {
             dir.save()?;
         }
         Ok(dir)
@@ -267,21 +267,17 @@ impl DataDir {
     /// # Errors
     /// [`IdentityError::Io`] if the folder cannot be written. The call may be repeated.
     pub fn leave_cluster(&mut self, members: Vec<String>) -> Result<(), IdentityError> {
-        let (metadata, old) = (self.root.join("meta"), self.root.join("meta.old"));
-        let set_aside = || -> std::io::Result<()> {
-            if !metadata.exists() {
-                return Ok(());
-            }
-            if old.exists() {
-                std::fs::remove_dir_all(&old)?;
-            }
-            std::fs::rename(&metadata, &old)
+        let metadata = self.root.join("meta");
+        let old_metadata = self.root.join("meta.old");
+        set_aside(&metadata, &old_metadata).map_err(|source| io_error(&metadata, source))?;
+
+        let last_cluster = match self.identity.member {
+            Some(member) => Some(member.cluster_id),
+            // The node has left a cluster before, and has not joined again since.
+            None => self.identity.last_cluster,
         };
-        set_aside().map_err(|source| IdentityError::Io { path: metadata.clone(), source })?;
-        let last_cluster =
-            self.identity.member.map(|member| member.cluster_id).or(self.identity.last_cluster);
-        self.identity =
-            NodeIdentity { last_cluster, ..NodeIdentity::new(self.identity.name.clone(), members) };
+        let name = self.identity.name.clone();
+        self.identity = NodeIdentity { last_cluster, ..NodeIdentity::new(name, members) };
         self.save()
     }
 
@@ -326,18 +322,22 @@ impl DataDir {
         self.save()
     }
 
-    /// Replaces the identity atomically: write a new file, sync it, rename it, sync the folder.
+    /// Writes the identity to its file durably.
     fn save(&self) -> Result<(), IdentityError> {
         let path = self.root.join(IDENTITY_FILE);
-        let write = || -> std::io::Result<()> {
-            let temporary_path = self.root.join("identity.json.new");
-            let mut file = File::create(&temporary_path)?;
-            file.write_all(&serde_json::to_vec_pretty(&self.identity)?)?;
-            file.sync_all()?;
-            std::fs::rename(&temporary_path, &path)?;
-            File::open(&self.root)?.sync_all()
-        };
-        write().map_err(|source| IdentityError::Io { path: path.clone(), source })
+        self.replace_identity_file(&path).map_err(|source| io_error(&path, source))
+    }
+
+    /// Replaces the file atomically, so that a crash leaves either the old identity or the new one.
+    fn replace_identity_file(&self, path: &Path) -> std::io::Result<()> {
+        let temporary_path = self.root.join("identity.json.new");
+        let mut file = File::create(&temporary_path)?;
+        file.write_all(&serde_json::to_vec_pretty(&self.identity)?)?;
+        file.sync_all()?;
+
+        // The rename is durable only once the folder is synced.
+        std::fs::rename(&temporary_path, path)?;
+        File::open(&self.root)?.sync_all()
     }
 }
 
@@ -364,26 +364,60 @@ impl NodeIdentity {
             .expect("the UUID was checked when the identity was read or created")
     }
 
+    /// Checks that the identity has the configured name and cluster, as far as they are given.
     fn check_owner(
         &self,
         root: &Path,
         name: Option<&str>,
         cluster: Option<ClusterId>,
     ) -> Result<(), IdentityError> {
-        if let Some(wanted) = name.filter(|&wanted| wanted != self.name) {
+        if let Some(wanted) = name
+            && wanted != self.name
+        {
             return Err(IdentityError::OtherNode {
                 path: root.to_owned(),
                 found: self.name.clone(),
                 wanted: wanted.to_owned(),
             });
         }
-        match (self.member, cluster) {
-            (Some(member), Some(wanted)) if member.cluster_id != wanted => {
-                Err(IdentityError::OtherCluster { path: root.to_owned(), found: member.cluster_id, wanted })
-            }
-            _ => Ok(()),
+        if let Some(member) = self.member
+            && let Some(wanted) = cluster
+            && wanted != member.cluster_id
+        {
+            return Err(IdentityError::OtherCluster {
+                path: root.to_owned(),
+                found: member.cluster_id,
+                wanted,
+            });
         }
+        Ok(())
     }
+}
+
+/// Creates the data folder if it is missing, and locks it until the returned file is closed.
+fn create_and_lock(root: &Path) -> Result<File, IdentityError> {
+    // KV blocks contain the users' prompts, so other users of the machine must not read them.
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(root);
+    created.map_err(|source| io_error(root, source))?;
+
+    let lock_path = root.join(LOCK_FILE);
+    let lock = File::create(&lock_path).map_err(|source| io_error(&lock_path, source))?;
+    match lock.try_lock() {
+        Ok(()) => Ok(lock),
+        Err(TryLockError::WouldBlock) => Err(IdentityError::InUse { path: root.to_owned() }),
+        Err(TryLockError::Error(source)) => Err(io_error(&lock_path, source)),
+    }
+}
+
+/// Renames a folder to `destination`, and deletes what was there before. Does nothing if the folder is missing.
+fn set_aside(folder: &Path, destination: &Path) -> std::io::Result<()> {
+    if !folder.exists() {
+        return Ok(());
+    }
+    if destination.exists() {
+        std::fs::remove_dir_all(destination)?;
+    }
+    std::fs::rename(folder, destination)
 }
 
 /// Reads `identity.json`. Returns `None` if no node has used the folder.
@@ -391,11 +425,14 @@ fn read_identity(root: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
     let path = root.join(IDENTITY_FILE);
     match std::fs::read(&path) {
         Ok(bytes) => parse_identity(root, &bytes).map(Some),
-        Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
-            Err(IdentityError::Io { path, source })
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            // A new identity must not take over the votes and logs of another one (INV-MEMBER).
+            if root.join("meta/rocksdb/CURRENT").exists() {
+                return Err(IdentityError::IdentityMissing { path });
+            }
+            Ok(None)
         }
-        Err(_) if root.join("meta/rocksdb/CURRENT").exists() => Err(IdentityError::IdentityMissing { path }),
-        Err(_) => Ok(None),
+        Err(source) => Err(IdentityError::Io { path, source }),
     }
 }
 
@@ -407,21 +444,30 @@ fn parse_identity(root: &Path, bytes: &[u8]) -> Result<NodeIdentity, IdentityErr
         /// Builds before the first release have this field instead of `folder_format`, with the values 1 to 4.
         format: Option<IgnoredAny>,
     }
-    let damaged = |problem: String| IdentityError::Damaged { path: root.join(IDENTITY_FILE), problem };
-    let header: Header = serde_json::from_slice(bytes).map_err(|e| damaged(e.to_string()))?;
+
+    let header: Header = serde_json::from_slice(bytes).map_err(|error| damaged_error(root, error))?;
     match header.folder_format {
         Some(DATA_FORMAT) => {}
         Some(found) if found > DATA_FORMAT => {
             return Err(IdentityError::NewerFormat { path: root.to_owned(), found });
         }
         None if header.format.is_some() => return Err(IdentityError::EarlierBuild { path: root.to_owned() }),
-        _ => return Err(damaged("it has no valid folder_format".into())),
+        _ => return Err(damaged_error(root, "it has no valid folder_format")),
     }
-    let identity: NodeIdentity = serde_json::from_slice(bytes).map_err(|e| damaged(e.to_string()))?;
+
+    let identity: NodeIdentity = serde_json::from_slice(bytes).map_err(|error| damaged_error(root, error))?;
     if hex::decode_array::<16>(&identity.node_uuid).is_none() {
-        return Err(damaged("node_uuid is not 32 hexadecimal digits".into()));
+        return Err(damaged_error(root, "node_uuid is not 32 hexadecimal digits"));
     }
     Ok(identity)
+}
+
+fn io_error(path: &Path, source: std::io::Error) -> IdentityError {
+    IdentityError::Io { path: path.to_owned(), source }
+}
+
+fn damaged_error(root: &Path, problem: impl ToString) -> IdentityError {
+    IdentityError::Damaged { path: root.join(IDENTITY_FILE), problem: problem.to_string() }
 }
 
 #[cfg(test)]

@@ -18,13 +18,14 @@ pub(crate) const PROPOSALS_IN_FLIGHT_MAX: usize = 4;
 /// Nodes that may report their inventories to one group at a time. Their reports keep the group busy, and delay other
 /// commands by some milliseconds at most.
 pub(crate) const RESYNCS_MAX: usize = 8;
-/// Time after which a leader admits the next inventory although a node has not finished its own.
+/// Time after which a leader admits the next inventory although a node has not finished its own. Nodes that stall during
+/// their inventory would otherwise hold all [`RESYNCS_MAX`] permits.
 pub(crate) const RESYNC_LEASE: Duration = Duration::from_secs(10);
 /// Flow-control window of a gRPC connection.
 pub(crate) const GRPC_CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// Flow-control window of a gRPC call.
 pub(crate) const GRPC_STREAM_WINDOW_BYTES: u32 = 8 << 20;
-/// Interval of a node's heartbeat to the control leader.
+/// Interval of a node's heartbeat to the control leader. Several intervals fit into `NODE_DOWN_AFTER_MS`.
 pub(crate) const HEARTBEAT_MS: u64 = 500;
 /// Interval of the Raft leader's heartbeat, with the default election timeout. openraft ignores an answer that takes
 /// longer than the interval, so a shorter one would make a busy leader lose its lease.
@@ -39,9 +40,9 @@ const SNAPSHOT_EVERY_ENTRIES: u64 = 1 << 32;
 const SNAPSHOT_KEEP_ENTRIES: u64 = 200;
 /// Interval at which the states of a group's members are compared. Each comparison is one log entry.
 const STATE_CHECK_MS: u64 = 600_000;
-/// Pause between attempts to reach a leader.
+/// Pause between attempts to reach a leader. It is a fraction of an election, so that a caller finds a new leader soon.
 pub(crate) const PROPOSE_RETRY_MS: u64 = 25;
-/// Timeout of one attempt to commit a command.
+/// Timeout of one attempt to commit a command. An attempt includes the wait for a leader, so it outlasts an election.
 pub(crate) const PROPOSE_ATTEMPT_MS: u64 = 5_000;
 /// How long a proposal or a read waits until this node knows a leader. After that it asks other members. Elections have
 /// ended by then.
@@ -52,11 +53,20 @@ pub(crate) const VOTERS_TARGET: usize = 3;
 pub(crate) const CLAIM_WAITERS_MAX: usize = 16_384;
 
 const _: () = {
-    assert!(RAFT_HEARTBEAT_MS * 3 < RAFT_ELECTION_MS_MAX && RAFT_HEARTBEAT_MS < RAFT_ELECTION_MS_MIN);
-    assert!(RAFT_ELECTION_MS_MIN < RAFT_ELECTION_MS_MAX);
-    assert!(HEARTBEAT_MS * 4 <= NODE_DOWN_AFTER_MS);
-    assert!(PROPOSE_RETRY_MS * 4 <= RAFT_ELECTION_MS_MIN);
-    assert!(SNAPSHOT_KEEP_ENTRIES < SNAPSHOT_EVERY_ENTRIES);
+    assert!(RAFT_HEARTBEAT_MS * 3 < RAFT_ELECTION_MS_MAX, "one late heartbeat must not end a leader's lease");
+    assert!(RAFT_HEARTBEAT_MS < RAFT_ELECTION_MS_MIN, "a heartbeat must arrive before an election starts");
+    assert!(RAFT_ELECTION_MS_MIN < RAFT_ELECTION_MS_MAX, "election timeouts are drawn from this range");
+    assert!(HEARTBEAT_MS * 4 <= NODE_DOWN_AFTER_MS, "a node that loses a few heartbeats is not down");
+    assert!(
+        PROPOSE_RETRY_MS * 4 <= RAFT_ELECTION_MS_MIN,
+        "retries must add little to the time of an election"
+    );
+    assert!(
+        RAFT_ELECTION_MS_MAX + RAFT_ELECTION_MS_MIN < QUERY_LEADER_AFTER_MS,
+        "a node must wait for an election before it asks other members for the leader"
+    );
+    assert!(QUERY_LEADER_AFTER_MS < PROPOSE_ATTEMPT_MS, "an attempt must have time to ask for the leader");
+    assert!(SNAPSHOT_KEEP_ENTRIES < SNAPSHOT_EVERY_ENTRIES, "a snapshot must shorten the log");
 };
 
 /// Addresses of a node's services, each as `host:port`.
@@ -123,6 +133,11 @@ impl ClusterConfig {
     pub(crate) fn cluster_label(&self) -> ClusterLabel {
         ClusterLabel { id: self.cluster_id, name: self.cluster_name.clone() }
     }
+
+    /// Extends a time of failure detection by the factor by which the election timeout exceeds its default.
+    fn scale_ms(&self, default_ms: u64) -> u64 {
+        default_ms * self.election_timeout_ms / RAFT_ELECTION_MS_MAX
+    }
 }
 
 /// Limits that tests and simulations change.
@@ -148,11 +163,10 @@ pub(crate) struct Tuning {
 impl Tuning {
     /// The limits for a node in production.
     pub(crate) fn of(config: &ClusterConfig) -> Self {
-        let scaled = |default_ms: u64| default_ms * config.election_timeout_ms / RAFT_ELECTION_MS_MAX;
         Self {
-            election_ms: scaled(RAFT_ELECTION_MS_MIN)..config.election_timeout_ms,
-            raft_heartbeat_ms: scaled(RAFT_HEARTBEAT_MS),
-            node_down_after_ms: scaled(NODE_DOWN_AFTER_MS),
+            election_ms: config.scale_ms(RAFT_ELECTION_MS_MIN)..config.election_timeout_ms,
+            raft_heartbeat_ms: config.scale_ms(RAFT_HEARTBEAT_MS),
+            node_down_after_ms: config.scale_ms(NODE_DOWN_AFTER_MS),
             voter_lost_after_ms: config.voter_lost_after_ms,
             remove_down_after_ms: config.remove_down_after_ms,
             ..Self::default()

@@ -56,9 +56,9 @@ pub(crate) struct ChannelClosed;
 
 /// The clock with which a leader stamps its commands, in milliseconds since 1970.
 pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
     #[cfg(feature = "sim")]
-    let now = now.saturating_add(sim_hooks::clock_ahead_ms());
-    now
+    let now_ms = now_ms.saturating_add(sim_hooks::clock_ahead_ms());
+    now_ms
 }

@@ -28,7 +28,7 @@ struct SimColumnFamilies {
 #[derive(Debug, Default)]
 struct SimDiskState {
     /// What readers see.
-    now: SimColumnFamilies,
+    current: SimColumnFamilies,
     /// What survives every crash.
     synced: SimColumnFamilies,
     /// Batches that were written but not synced, oldest first. A crash keeps or loses each of them as a whole.
@@ -51,29 +51,32 @@ impl SimDisk {
     /// the oldest first. Returns how many were lost.
     pub fn crash(&self, keep: impl FnOnce(usize) -> usize) -> usize {
         let mut disk = self.lock();
-        let unsynced = disk.unsynced.len();
-        let kept = keep(unsynced).min(unsynced);
-        disk.sync(kept);
+        let unsynced_count = disk.unsynced.len();
+        let kept_count = keep(unsynced_count).min(unsynced_count);
+        disk.sync_oldest(kept_count);
         disk.unsynced.clear();
-        disk.now = disk.synced.clone();
-        unsynced - kept
+        disk.current = disk.synced.clone();
+        unsynced_count - kept_count
     }
 
     /// A copy of what is synced, on another disk.
     pub fn copy(&self) -> Self {
         let synced = self.lock().synced.clone();
-        Self(Arc::new(Mutex::new(SimDiskState { now: synced.clone(), synced, ..Default::default() })))
+        Self(Arc::new(Mutex::new(SimDiskState::with_content(synced))))
     }
 
-    /// Replaces the content by that of another disk. No node may use this one.
-    pub fn replace(&self, by: &Self) {
-        let synced = by.lock().synced.clone();
-        *self.lock() = SimDiskState { now: synced.clone(), synced, ..Default::default() };
+    /// Replaces the content by what is synced on another disk. No node may be using the replaced disk.
+    pub fn replace(&self, source: &Self) {
+        let synced = source.lock().synced.clone();
+        *self.lock() = SimDiskState::with_content(synced);
     }
 
+    /// Writes a batch without syncing it. Readers see it at once.
     pub(crate) fn write(&self, batch: Vec<LogChange>) {
         let mut disk = self.lock();
-        batch.iter().for_each(|change| disk.now.apply(change));
+        for change in &batch {
+            disk.current.apply(change);
+        }
         disk.unsynced.push_back(batch);
     }
 
@@ -86,21 +89,24 @@ impl SimDisk {
     /// Syncs the first `written` batches.
     pub(crate) fn sync_to(&self, written: u64) {
         let mut disk = self.lock();
-        let count = written.saturating_sub(disk.synced_count).min(disk.unsynced.len() as u64);
-        disk.sync(count as usize);
+        let missing_count = written.saturating_sub(disk.synced_count);
+        // A crash may have discarded some of these batches.
+        let count = missing_count.min(disk.unsynced.len() as u64);
+        disk.sync_oldest(count as usize);
     }
 
     pub(crate) fn vote(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.lock().now.vote.get(key).cloned()
+        self.lock().current.vote.get(key).cloned()
     }
 
+    /// Calls `visit` with the key and value of each log entry in `from..to`, until it returns false.
     pub(crate) fn visit_log(
         &self,
         from: &[u8],
         to: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> io::Result<bool>,
     ) -> io::Result<()> {
-        for (key, value) in self.lock().now.log.range(from.to_vec()..to.to_vec()) {
+        for (key, value) in self.lock().current.log.range(from.to_vec()..to.to_vec()) {
             if !visit(key, value)? {
                 break;
             }
@@ -108,8 +114,11 @@ impl SimDisk {
         Ok(())
     }
 
+    /// The value of the last log entry in `from..=to`.
     pub(crate) fn last_log(&self, from: &[u8], to: &[u8]) -> Option<Vec<u8>> {
-        self.lock().now.log.range(from.to_vec()..=to.to_vec()).next_back().map(|(_, value)| value.to_vec())
+        let disk = self.lock();
+        let (_, value) = disk.current.log.range(from.to_vec()..=to.to_vec()).next_back()?;
+        Some(value.to_vec())
     }
 
     fn lock(&self) -> MutexGuard<'_, SimDiskState> {
@@ -118,7 +127,13 @@ impl SimDisk {
 }
 
 impl SimDiskState {
-    fn sync(&mut self, count: usize) {
+    /// A disk on which all of `content` is synced.
+    fn with_content(content: SimColumnFamilies) -> Self {
+        Self { current: content.clone(), synced: content, ..Default::default() }
+    }
+
+    /// Syncs the oldest `count` of the unsynced batches.
+    fn sync_oldest(&mut self, count: usize) {
         for change in self.unsynced.drain(..count).flatten() {
             self.synced.apply(&change);
         }
@@ -129,9 +144,15 @@ impl SimDiskState {
 impl SimColumnFamilies {
     fn apply(&mut self, change: &LogChange) {
         match change {
-            LogChange::PutLog(key, value) => drop(self.log.insert(key.clone(), value.clone())),
-            LogChange::PutVote(key, value) => drop(self.vote.insert(key.clone(), value.clone())),
-            LogChange::DeleteVote(key) => drop(self.vote.remove(key)),
+            LogChange::PutLog(key, value) => {
+                self.log.insert(key.clone(), value.clone());
+            }
+            LogChange::PutVote(key, value) => {
+                self.vote.insert(key.clone(), value.clone());
+            }
+            LogChange::DeleteVote(key) => {
+                self.vote.remove(key);
+            }
             LogChange::DeleteLog(from, to) => self.log.retain(|key, _| key < from || key >= to),
         }
     }

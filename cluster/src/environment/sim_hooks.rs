@@ -50,18 +50,22 @@ static HOOKS: OnceLock<Hooks> = OnceLock::new();
 /// # Panics
 /// If functions were installed before.
 pub fn install(hooks: Hooks) {
-    assert!(HOOKS.set(hooks).is_ok(), "one process simulates one history");
+    let installed = HOOKS.set(hooks);
+    assert!(installed.is_ok(), "one process simulates one history");
     hearth_tls::SIMULATED_CONNECT.get_or_init(|| hooks.connect);
 }
 
+/// The simulated disk of a metadata folder. `None` outside a simulation.
 pub(crate) fn disk_of(dir: &Path) -> Option<SimDisk> {
     HOOKS.get().and_then(|hooks| (hooks.disk)(dir))
 }
 
+/// The simulated duration of the next sync. Zero outside a simulation.
 pub(crate) fn sync_duration() -> Duration {
     HOOKS.get().map_or(Duration::ZERO, |hooks| (hooks.sync_duration)())
 }
 
+/// How far the simulated clock of the calling node is ahead. Zero outside a simulation.
 pub(crate) fn clock_ahead_ms() -> u64 {
     HOOKS.get().map_or(0, |hooks| (hooks.clock_ahead_ms)())
 }
@@ -79,11 +83,19 @@ pub(crate) fn applied(
     }
 }
 
-/// Runs blocking work as a task.
+/// Runs blocking work at once, and returns its result after the time that the simulation assigns to the work.
 pub(crate) async fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     let hooks = HOOKS.get().expect("only a simulation runs blocking work as a task");
-    let (mut work, mut result) = (Some(work), None);
-    let duration = (hooks.run_blocking)(&mut || result = work.take().map(|work| work()));
+
+    // The hook takes an `FnMut` without a result, so the work and its result pass through these variables.
+    let mut pending_work = Some(work);
+    let mut result = None;
+    let duration = (hooks.run_blocking)(&mut || {
+        if let Some(work) = pending_work.take() {
+            result = Some(work());
+        }
+    });
+
     if !duration.is_zero() {
         tokio::time::sleep(duration).await;
     }

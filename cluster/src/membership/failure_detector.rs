@@ -2,16 +2,26 @@
 
 use std::time::{Duration, Instant};
 
+use hearth_proto::limits::NODE_DOWN_AFTER_MS;
 use hearth_proto::{Incarnation, NodeId};
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 
 use crate::config::HEARTBEAT_MS;
 
+/// The interval at which heartbeats arrive if none is late.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS);
+/// Longest time between two ticks of a process that was not paused. The leader duties tick once per heartbeat interval.
+const TICK_GAP_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
 /// Number of recent heartbeats over which their delay is averaged.
 const DELAY_SAMPLES: u32 = 32;
 /// Largest factor by which late heartbeats extend the timeout.
 const TIMEOUT_FACTOR_MAX: u32 = 5;
+
+const _: () = assert!(
+    TICK_GAP_MAX.as_millis() + HEARTBEAT_INTERVAL.as_millis() < NODE_DOWN_AFTER_MS as u128,
+    "a pause that the detector does not notice must be too short to make a node look down"
+);
 
 /// Last heartbeat of each node. The table is cleared with each term: a new leader has received no heartbeat yet, and
 /// gives every node the full timeout.
@@ -21,8 +31,8 @@ pub(crate) struct FailureDetector(Mutex<HeartbeatTable>);
 #[derive(Debug, Default)]
 struct HeartbeatTable {
     term: Option<u64>,
-    /// When the timeout began for every node that has sent no heartbeat in this table.
-    since: Option<Instant>,
+    /// The start of the term, or the end of the last pause of this process. No node's timeout begins earlier.
+    timeouts_start: Option<Instant>,
     last_tick: Option<Instant>,
     /// Moving average of the time by which the heartbeats of all nodes exceed their interval.
     mean_delay: Duration,
@@ -41,8 +51,13 @@ impl FailureDetector {
         let mut table = self.lock();
         table.start_term(term, now);
         let previous = table.nodes.insert(node, LastHeartbeat { incarnation, at: now });
-        if let Some(previous) = previous.filter(|previous| previous.incarnation == incarnation) {
-            let delay = now.saturating_duration_since(previous.at + Duration::from_millis(HEARTBEAT_MS));
+
+        // The time between two incarnations of a node is no delay of a heartbeat.
+        if let Some(previous) = previous
+            && previous.incarnation == incarnation
+        {
+            let due_at = previous.at + HEARTBEAT_INTERVAL;
+            let delay = now.saturating_duration_since(due_at);
             table.mean_delay = (table.mean_delay * (DELAY_SAMPLES - 1) + delay) / DELAY_SAMPLES;
         }
     }
@@ -50,7 +65,8 @@ impl FailureDetector {
     /// Starts the timeout of an incarnation that has just registered, whose first heartbeat may still be in flight.
     pub(crate) fn observe(&self, node: NodeId, incarnation: Incarnation, now: Instant) {
         let mut table = self.lock();
-        if table.nodes.get(&node).is_none_or(|last| last.incarnation < incarnation) {
+        let is_new_incarnation = table.nodes.get(&node).is_none_or(|last| last.incarnation < incarnation);
+        if is_new_incarnation {
             table.nodes.insert(node, LastHeartbeat { incarnation, at: now });
         }
     }
@@ -60,8 +76,9 @@ impl FailureDetector {
     ///
     /// *Source*: Dadgar, Phillips and Currey, "Lifeguard: local health awareness for more accurate failure detection", 2018.
     pub(crate) fn adapt(&self, timeout: Duration) -> Duration {
-        let lateness = self.lock().mean_delay.div_duration_f64(Duration::from_millis(HEARTBEAT_MS));
-        timeout.mul_f64((1.0 + lateness).min(TIMEOUT_FACTOR_MAX.into()))
+        let delay_in_intervals = self.lock().mean_delay.div_duration_f64(HEARTBEAT_INTERVAL);
+        let factor = (1.0 + delay_in_intervals).min(TIMEOUT_FACTOR_MAX.into());
+        timeout.mul_f64(factor)
     }
 
     /// Advances the detector at each tick of the leader duties. `term` is `None` if this node does not lead.
@@ -72,11 +89,13 @@ impl FailureDetector {
             return;
         };
         table.start_term(term, now);
+
         // A long time between two ticks means that this process was paused. Missing heartbeats then do not show that
         // other nodes are down.
-        let gap = table.last_tick.map_or(Duration::ZERO, |last| now.saturating_duration_since(last));
-        if gap > Duration::from_millis(HEARTBEAT_MS * 3) {
-            table.since = Some(now);
+        if let Some(last_tick) = table.last_tick
+            && now.saturating_duration_since(last_tick) > TICK_GAP_MAX
+        {
+            table.timeouts_start = Some(now);
         }
         table.last_tick = Some(now);
     }
@@ -90,12 +109,16 @@ impl FailureDetector {
         now: Instant,
     ) -> Duration {
         let table = self.lock();
-        let last = table
-            .nodes
-            .get(&node)
-            .filter(|heartbeat| heartbeat.incarnation >= incarnation)
-            .map(|heartbeat| heartbeat.at);
-        last.max(table.since).map_or(Duration::ZERO, |last| now.saturating_duration_since(last))
+        let mut silent_since = table.timeouts_start;
+        if let Some(heartbeat) = table.nodes.get(&node)
+            && heartbeat.incarnation >= incarnation
+        {
+            silent_since = silent_since.max(Some(heartbeat.at));
+        }
+        match silent_since {
+            Some(since) => now.saturating_duration_since(since),
+            None => Duration::ZERO,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, HeartbeatTable> {
@@ -104,9 +127,10 @@ impl FailureDetector {
 }
 
 impl HeartbeatTable {
+    /// Clears the table if it belongs to another term.
     fn start_term(&mut self, term: u64, now: Instant) {
         if self.term != Some(term) {
-            *self = Self { term: Some(term), since: Some(now), ..Self::default() };
+            *self = Self { term: Some(term), timeouts_start: Some(now), ..Self::default() };
         }
     }
 }
@@ -119,14 +143,20 @@ pub(crate) struct DownNodes(Mutex<FxHashMap<NodeId, Instant>>);
 impl DownNodes {
     /// Replaces the set of nodes that are down. Nodes that were in it before keep their start time.
     pub(crate) fn update(&self, down: impl Iterator<Item = NodeId>, now: Instant) {
-        let mut since = self.0.lock();
-        let before = std::mem::take(&mut *since);
-        since.extend(down.map(|node| (node, before.get(&node).copied().unwrap_or(now))));
+        let mut down_since = self.0.lock();
+        let previously_down = std::mem::take(&mut *down_since);
+        for node in down {
+            let since = previously_down.get(&node).copied().unwrap_or(now);
+            down_since.insert(node, since);
+        }
     }
 
+    /// How long a node has been down. Zero for a node that is not down.
     pub(crate) fn down_for(&self, node: NodeId, now: Instant) -> Duration {
-        let since = self.0.lock();
-        since.get(&node).map_or(Duration::ZERO, |since| now.saturating_duration_since(*since))
+        match self.0.lock().get(&node) {
+            Some(since) => now.saturating_duration_since(*since),
+            None => Duration::ZERO,
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use v1::send_heartbeat_response::Result as HeartbeatReply;
 use super::failure_detector::FailureDetector;
 use super::other_clusters::RecentMember;
 use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, not_leader};
+use crate::state::Control;
 
 /// How far the incarnation of a node may be ahead of the state that this leader has applied.
 const INCARNATION_LEAD_MAX: u64 = 1_000;
@@ -41,39 +42,65 @@ impl HeartbeatReceiver {
     /// Records a heartbeat if this node is the control leader. Otherwise returns the leader that it knows.
     pub(crate) fn receive(&self, heartbeat: &v1::SendHeartbeatRequest) -> HeartbeatReply {
         let Some(term) = self.groups.control().and_then(|group| group.leading_term()) else {
-            return HeartbeatReply::NotLeader(not_leader(self.leaders.leader_with_address(GroupId::CONTROL)));
+            let leader = self.leaders.leader_with_address(GroupId::CONTROL);
+            return HeartbeatReply::NotLeader(not_leader(leader));
         };
-        let id = NodeId(heartbeat.node_id);
-        let incarnation = Incarnation(heartbeat.incarnation);
-        let register_again = HeartbeatReply::RegisterAgain(v1::RegisterAgain {});
         let control = self.control.read();
-        let Some(known) = control.node(id) else { return register_again };
-        if known.state() == v1::NodeState::Removed {
-            // A removed node is notified only after it has lost all its votes, because until then a group may need it.
-            if self.groups.all().iter().any(|group| group.membership().voters.contains(&id)) {
-                return register_again;
-            }
-            return HeartbeatReply::Removed(v1::NodeRemoved {});
-        }
-        let registered = known.incarnation;
-        if registered > incarnation.0 && known.boot_id != heartbeat.boot_id {
-            return HeartbeatReply::Superseded(v1::NodeSuperseded { incarnation: registered });
-        }
-        // A slightly newer incarnation than the registered one was committed, and this leader will apply it.
-        let is_ahead = (1..=INCARNATION_LEAD_MAX).contains(&incarnation.0.saturating_sub(registered));
-        if !is_ahead && control.serving_incarnation(id) != Some(incarnation) {
-            return register_again;
-        }
-        self.failure_detector.record_heartbeat(term, id, incarnation, Instant::now());
+        let sender = match self.check_sender(&control, heartbeat) {
+            Ok(record) => record,
+            Err(reply) => return reply,
+        };
+
+        let node = NodeId(heartbeat.node_id);
+        let incarnation = Incarnation(heartbeat.incarnation);
+        self.failure_detector.record_heartbeat(term, node, incarnation, Instant::now());
+
         if !heartbeat.preceding_member.is_empty() {
             self.preceding_member.set(&heartbeat.preceding_member);
         }
         if heartbeat.lacks_descriptors {
-            self.exhausted_node.set(&known.name);
+            self.exhausted_node.set(&sender.name);
         }
         HeartbeatReply::Ack(v1::HeartbeatAck {
             preceding_member: self.preceding_member.current().unwrap_or_default(),
             exhausted_node: self.exhausted_node.current().unwrap_or_default(),
         })
+    }
+
+    /// Returns the record of the node that has sent a heartbeat.
+    ///
+    /// # Errors
+    /// The reply for a sender that is not up with the incarnation in its heartbeat.
+    fn check_sender<'a>(
+        &self,
+        control: &'a Control,
+        heartbeat: &v1::SendHeartbeatRequest,
+    ) -> Result<&'a v1::NodeRecord, HeartbeatReply> {
+        let node = NodeId(heartbeat.node_id);
+        let register_again = HeartbeatReply::RegisterAgain(v1::RegisterAgain {});
+        let Some(record) = control.node(node) else { return Err(register_again) };
+
+        if record.state() == v1::NodeState::Removed {
+            // A removed node is notified only after it has lost all its votes, because until then a group may need it.
+            let has_vote = self.groups.all().iter().any(|group| group.membership().voters.contains(&node));
+            if has_vote {
+                return Err(register_again);
+            }
+            return Err(HeartbeatReply::Removed(v1::NodeRemoved {}));
+        }
+
+        let is_other_process = record.boot_id != heartbeat.boot_id;
+        if is_other_process && record.incarnation > heartbeat.incarnation {
+            return Err(HeartbeatReply::Superseded(v1::NodeSuperseded { incarnation: record.incarnation }));
+        }
+
+        // A slightly newer incarnation than the registered one was committed, and this leader will apply it.
+        let incarnation_lead = heartbeat.incarnation.saturating_sub(record.incarnation);
+        let is_slightly_ahead = (1..=INCARNATION_LEAD_MAX).contains(&incarnation_lead);
+        let is_serving = control.serving_incarnation(node) == Some(Incarnation(heartbeat.incarnation));
+        if !is_serving && !is_slightly_ahead {
+            return Err(register_again);
+        }
+        Ok(record)
     }
 }

@@ -8,23 +8,40 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
 use hearth_proto::{ClusterName, GroupId, NodeId, v1};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ClusterConfig;
 use crate::error::MemberError;
-use crate::membership::discovery::{Answer, introduce_to};
+use crate::membership::discovery::{Answer, SEED_TIMEOUT, introduce_to};
 use crate::node::{ControlState, Leaders, LocalGroups, NodeParts};
-use crate::raft::{AddressSource, Peers};
+use crate::raft::{AddressSource, INTRODUCTION_VALID, Peers};
 
-/// Pause between two rounds of introductions.
+/// Pause between two rounds of introductions. Each round confirms the addresses that other nodes have learned from it.
 const INTRODUCTION_PAUSE: Duration = Duration::from_secs(1);
 /// Number of rounds without a leader after which the node logs that it has none. An election ends sooner.
 const REPORTED_ROUNDS: u32 = 3;
-/// How long a restarted node waits for the other voters before it votes.
+/// How long a restarted node waits for the other voters before it votes. Some of them may stay down for a long time.
 const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause between two rounds of introductions while the node verifies its folder.
+/// Pause between two rounds of introductions while the node verifies its folder. It is short, because an election may
+/// need the vote of this node.
 const VERIFICATION_PAUSE: Duration = Duration::from_millis(50);
+
+const _: () = {
+    assert!(
+        INTRODUCTION_PAUSE.as_millis() + SEED_TIMEOUT.as_millis() < INTRODUCTION_VALID.as_millis(),
+        "an introduced address must stay valid until the next round, also if a silent seed delays that round"
+    );
+    assert!(
+        RAFT_ELECTION_MS_MAX as u128 * 2 < INTRODUCTION_PAUSE.saturating_mul(REPORTED_ROUNDS).as_millis(),
+        "an ordinary election must not be logged as a missing majority"
+    );
+    assert!(
+        VERIFICATION_PAUSE.as_millis() < VERIFICATION_TIMEOUT.as_millis(),
+        "a restarted node must ask the other voters more than once"
+    );
+};
 
 /// Introduces this node to other members, and answers their introductions.
 #[derive(Debug)]
@@ -66,6 +83,7 @@ impl Introductions {
     /// has no leader. Never returns.
     pub(crate) async fn find_members(&self) {
         self.verify_folder().await;
+
         let mut leaderless_rounds = 0;
         loop {
             tokio::time::sleep(INTRODUCTION_PAUSE).await;
@@ -77,6 +95,7 @@ impl Introductions {
                 self.has_contact.store(!self.is_alone(), Ordering::Relaxed);
                 continue;
             };
+
             leaderless_rounds += 1;
             if leaderless_rounds == REPORTED_ROUNDS {
                 let unreachable = self.leaders.unreachable_voters(group);
@@ -98,49 +117,44 @@ impl Introductions {
 
     /// Introduces this node to its seeds and to the directory nodes. Returns the members that answered.
     pub(crate) async fn introduce_to_all(&self) -> Vec<NodeId> {
-        let own = self.config.node_id;
         let mut addresses = self.config.seeds.clone();
-        let members = self.peers.addresses(self.leaders.other_directory_nodes().into_iter());
-        addresses.extend(members.into_iter().map(|member| member.control_address));
+        let directory_nodes = self.peers.addresses(self.leaders.other_directory_nodes().into_iter());
+        addresses.extend(directory_nodes.into_iter().map(|member| member.control_address));
         let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), ..Default::default() };
 
-        let mut answered = Vec::new();
-        let mut named = Vec::new();
+        let mut answering_members = Vec::new();
+        let mut named_members = Vec::new();
         let mut was_left_behind = false;
         let mut has_leader = false;
         for (_, answer) in introduce_to(&addresses, &request, self.config.tls.as_ref()).await {
             let Answer::Node(response) = answer else { continue };
             let node = response.node.unwrap_or_default();
+            // A recovered cluster has another epoch, so its members would not pass the check below.
             was_left_behind |= response.was_left_behind;
             if !self.is_in_own_cluster(&node) {
                 continue;
             }
+
             has_leader |= response.has_leader;
             if response.has_old_folder {
                 self.old_folder.cancel();
             }
-            answered.push(NodeId(node.node_id));
+            answering_members.push(NodeId(node.node_id));
             self.record_address(&node);
-            for v1::MemberAddress { node_id, control_address, start_count } in response.members {
-                if node_id != own.0 {
-                    self.peers.record_address(
-                        NodeId(node_id),
-                        control_address,
-                        start_count,
-                        AddressSource::Relayed,
-                    );
-                    named.push(NodeId(node_id));
-                }
-            }
+            named_members.extend(self.record_relayed_addresses(response.members));
         }
-        self.has_contact.store(answered.iter().any(|node| *node != own), Ordering::Relaxed);
-        self.leaders.set_named_members(named);
+
+        // This node may be one of its own seeds.
+        let has_contact = answering_members.iter().any(|node| *node != self.config.node_id);
+        self.has_contact.store(has_contact, Ordering::Relaxed);
+        self.leaders.set_named_members(named_members);
+
         // A node that has a leader stays in its cluster: the recovery may have been a mistake, and the other nodes have
         // continued without the node that ran it.
         if was_left_behind && !has_leader {
             self.left_behind.cancel();
         }
-        answered
+        answering_members
     }
 
     /// Resolves once [`Self::find_original`] has found another process.
@@ -153,22 +167,23 @@ impl Introductions {
         }
     }
 
-    /// Returns the error of this process if another one with the same identity runs at the node's registered address.
-    /// This process then has a copy of its folder.
+    /// Returns [`MemberError::CopiedFolder`] if another process with this node's identity runs at the registered address.
+    /// That process is the original, and this one runs on a copy of its data folder.
     pub(crate) async fn find_original(&self) -> Option<MemberError> {
         let own_boot_id = &self.config.boot_id[..];
         let record = self.control.read().node(self.config.node_id).cloned()?;
         if record.boot_id.is_empty() || record.boot_id == own_boot_id {
             return None;
         }
+
         // The request names no caller, so that the original does not record the address of the copy.
         let request = v1::IntroduceNodeRequest::default();
         let addresses = [record.control_address.clone()];
         for (_, answer) in introduce_to(&addresses, &request, self.config.tls.as_ref()).await {
             let Answer::Node(response) = answer else { continue };
             let node = response.node.unwrap_or_default();
-            if self.is_in_own_cluster(&node) && node.node_id == record.node_id && node.boot_id != own_boot_id
-            {
+            let has_own_identity = self.is_in_own_cluster(&node) && node.node_id == record.node_id;
+            if has_own_identity && node.boot_id != own_boot_id {
                 return Some(MemberError::CopiedFolder {
                     node: self.config.node_id,
                     original: record.control_address,
@@ -185,18 +200,20 @@ impl Introductions {
         if !self.is_known_to_serve(caller_id) {
             self.record_address(caller);
         }
+
         let mut response =
             v1::IntroduceNodeResponse { node: Some(self.introduction()), ..Default::default() };
         let is_member = self.is_in_own_cluster(caller);
         // Only members of this cluster receive the addresses of the other members.
         if is_member {
-            response.members =
-                self.peers.addresses_to_pass_on(self.leaders.other_directory_nodes().into_iter());
+            let directory_nodes = self.leaders.other_directory_nodes();
+            response.members = self.peers.addresses_to_pass_on(directory_nodes.into_iter());
             response.has_leader = self.leaders.leaderless_group().is_none();
             let last_entry = self.groups.last_control_entry().await;
             response.last_log_term = last_entry.term;
             response.last_log_index = last_entry.index;
         }
+
         let control = self.control.read();
         response.has_old_folder =
             is_member && control.has_old_folder(caller_id, &caller.boot_id, caller.start_count);
@@ -207,7 +224,7 @@ impl Introductions {
     /// Returns the message with which this node introduces itself to other nodes.
     pub(crate) fn introduction(&self) -> v1::Introduction {
         let config = &self.config;
-        let node_uuid = self.control.read().node(config.node_id).map(|own| own.node_uuid.clone());
+        let node_uuid = self.control.read().node(config.node_id).map(|record| record.node_uuid.clone());
         v1::Introduction {
             node_uuid: node_uuid.unwrap_or_default(),
             name: config.name.clone(),
@@ -243,8 +260,8 @@ impl Introductions {
         self.start_count.store(count, Ordering::Relaxed);
     }
 
-    /// Returns once this node may vote: its data folder contains all votes and entries that it has acknowledged. If the
-    /// folder was replaced by an older copy, the other members know of a later start, and the node never votes.
+    /// Allows this node to vote once its data folder is known to contain all votes and entries that it has acknowledged.
+    /// If the folder was replaced by an older copy, the other members know of a later start, and the node never votes.
     ///
     /// The node waits for a leader, or for the answers of all other voters. Some voters may stay down for a long time,
     /// so the node votes without their answers after [`VERIFICATION_TIMEOUT`].
@@ -252,18 +269,18 @@ impl Introductions {
         let is_restarted = self.config.start_count > 1;
         let deadline = Instant::now() + VERIFICATION_TIMEOUT;
         while is_restarted && self.leaders.leaderless_group().is_some() {
-            let mut silent: BTreeSet<NodeId> =
-                self.groups.all().iter().flat_map(|group| group.membership().voters).collect();
-            silent.remove(&self.config.node_id);
+            let mut silent_voters = self.other_voters();
             // The seeds are asked even if the folder lists no other voters, because an old copy may date from before
             // they joined.
             for node in self.introduce_to_all().await {
-                silent.remove(&node);
+                silent_voters.remove(&node);
             }
-            if self.old_folder.is_cancelled() || self.left_behind.is_cancelled() {
+
+            let is_excluded = self.old_folder.is_cancelled() || self.left_behind.is_cancelled();
+            if is_excluded {
                 return;
             }
-            if silent.is_empty() || Instant::now() > deadline {
+            if silent_voters.is_empty() || Instant::now() > deadline {
                 break;
             }
             tokio::time::sleep(VERIFICATION_PAUSE).await;
@@ -271,6 +288,14 @@ impl Introductions {
         self.groups.allow_votes();
     }
 
+    /// The nodes other than this one that vote in any group of this node.
+    fn other_voters(&self) -> BTreeSet<NodeId> {
+        let groups = self.groups.all();
+        let voters = groups.iter().flat_map(|group| group.membership().voters);
+        voters.filter(|voter| *voter != self.config.node_id).collect()
+    }
+
+    /// Records the address with which another member has introduced itself. Ignores nodes of other clusters.
     fn record_address(&self, node: &v1::Introduction) {
         // The address is empty if the introduction comes from the recovery command, which runs while its node is
         // stopped.
@@ -285,6 +310,26 @@ impl Introductions {
         }
     }
 
+    /// Records the addresses that a member has passed on, except that of this node. Returns the nodes that they belong to.
+    fn record_relayed_addresses(&self, members: Vec<v1::MemberAddress>) -> Vec<NodeId> {
+        let mut nodes = Vec::new();
+        for member in members {
+            let node = NodeId(member.node_id);
+            if node == self.config.node_id {
+                continue;
+            }
+            self.peers.record_address(
+                node,
+                member.control_address,
+                member.start_count,
+                AddressSource::Relayed,
+            );
+            nodes.push(node);
+        }
+        nodes
+    }
+
+    /// Whether a node has the epoch of this one. A node from before or after a recovery has another epoch.
     fn is_in_own_cluster(&self, node: &v1::Introduction) -> bool {
         node.epoch == self.config.epoch.0[..]
     }

@@ -15,6 +15,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::NODE_TEXT_BYTES_MAX;
 use hearth_proto::{ClusterEpoch, ClusterLabel, v1};
 use parking_lot::Mutex;
@@ -23,7 +24,9 @@ use super::introductions::Introductions;
 use crate::config::ClusterConfig;
 use crate::membership::discovery::{Answer, SEED_CALL_INTERVAL, SEED_CALL_VALID, introduce_to};
 use crate::node::{ControlState, NodeParts};
-use crate::planted_bugs::PlantedBug;
+
+/// Longest description of a member that is kept, because its text comes from other nodes (INV-BOUND).
+const DESCRIPTION_CHARS_MAX: usize = 2 * NODE_TEXT_BYTES_MAX;
 
 /// Members of other clusters that a node has met in the last seconds. Each text names the member, its address and its
 /// cluster.
@@ -77,15 +80,17 @@ impl OtherClusters {
     pub(crate) async fn call_seeds(&self, follows_directory_node: impl Fn() -> bool) {
         loop {
             tokio::time::sleep(SEED_CALL_INTERVAL).await;
-            if !follows_directory_node() {
-                futures::future::join_all(self.config.seeds.iter().map(|seed| self.call_seed(seed))).await;
+            if follows_directory_node() {
+                continue;
             }
+            let calls = self.config.seeds.iter().map(|seed| self.call_seed(seed));
+            futures::future::join_all(calls).await;
         }
     }
 
     /// Records a node that has called this one as its seed, if it belongs to another cluster.
     pub(crate) fn record_caller(&self, caller: &v1::Introduction) {
-        self.compare(caller, &self.foreign_caller);
+        self.record_contact(caller, &self.foreign_caller);
     }
 
     /// The members of other clusters that this node has met recently.
@@ -124,64 +129,82 @@ impl OtherClusters {
             caller: Some(self.introductions.introduction()),
             ..Default::default()
         };
-        let mut expected = Vec::new();
+
+        let mut expected_addresses = Vec::new();
         for (address, answer) in introduce_to(std::slice::from_ref(seed), &request, tls).await {
             let Answer::Node(response) = answer else { continue };
             let node = response.node.unwrap_or_default();
-            self.compare(&node, &self.foreign_seed);
-            if node.epoch != self.config.epoch.0[..] && !self.has_released(&node) {
-                expected.push(address);
+            self.record_contact(&node, &self.foreign_seed);
+            let is_outside_cluster = node.epoch != self.config.epoch.0[..];
+            if is_outside_cluster && !self.has_released(&node) {
+                expected_addresses.push(address);
             }
         }
+
         request.is_seed = true;
-        introduce_to(&expected, &request, tls).await;
+        introduce_to(&expected_addresses, &request, tls).await;
     }
 
-    /// Records a node of another cluster as a rival, or as a stranger in `strangers`.
-    fn compare(&self, other: &v1::Introduction, strangers: &RecentMember) {
+    /// Records a node of another cluster as a rival, or as a stranger in `strangers`. Ignores members of this cluster, and
+    /// nodes without a cluster.
+    fn record_contact(&self, other: &v1::Introduction, strangers: &RecentMember) {
         let Some(cluster) = ClusterLabel::from_wire(&other.cluster_id, &other.cluster_name) else { return };
         let Ok(epoch) = ClusterEpoch::try_from(&other.epoch[..]) else { return };
-        let own_epoch = self.config.epoch;
+        let has_own_id = cluster.id == self.config.cluster_id;
         // A node from before a recovery has another epoch too, but joins again by itself.
-        if cluster.id == self.config.cluster_id && epoch.formed_at_ms() == own_epoch.formed_at_ms() {
+        if has_own_id && epoch.formed_at_ms() == self.config.epoch.formed_at_ms() {
             return;
         }
+
         let member = format!("{} at {} in cluster {cluster}", other.name, other.control_address);
         let is_namesake = cluster.name == self.config.cluster_name && !self.has_released(other);
         // Clients cannot distinguish two clusters that have got the same id from --cluster-id.
-        let is_rival = is_namesake || cluster.id == self.config.cluster_id;
-        if !is_rival && !PlantedBug::StrangerTakesPrecedence.is_on() {
-            if strangers.current().is_none() {
-                tracing::warn!(
-                    member,
-                    "--join connects this node with an unrelated cluster; run `hearth doctor`"
-                );
-            }
-            strangers.set(&member);
+        let is_rival = is_namesake || has_own_id;
+        planted_bug!(StrangerTakesPrecedence => let is_rival = true);
+        if is_rival {
+            self.record_rival(other, epoch, &member);
             return;
         }
+
+        if strangers.current().is_none() {
+            tracing::warn!(
+                member,
+                "--join connects this node with an unrelated cluster; run `hearth doctor`"
+            );
+        }
+        strangers.set(&member);
+    }
+
+    /// Records a rival with the description `member`, and suspends this node if the rival takes precedence.
+    fn record_rival(&self, rival: &v1::Introduction, rival_epoch: ClusterEpoch, member: &str) {
         if self.rival.current().is_none() {
             tracing::error!(
                 member,
                 "a seed connects this node with another cluster of its name; run `hearth doctor`"
             );
         }
-        self.rival.set(&member);
+        self.rival.set(member);
+        planted_bug!(OlderClusterIgnored => return);
+
         // An epoch begins with the time at which its cluster has formed.
-        let is_older = epoch.0 < own_epoch.0;
+        let is_rival_older = rival_epoch.0 < self.config.epoch.0;
+        let rival_has_contact = !rival.is_alone;
+        let has_contact = !self.introductions.is_alone();
+        // Contact with other members counts before age, so that one forgotten data folder cannot stop a cluster.
         let takes_precedence =
-            if other.is_alone == self.introductions.is_alone() { is_older } else { !other.is_alone };
-        if !takes_precedence || PlantedBug::OlderClusterIgnored.is_on() {
+            if rival_has_contact == has_contact { is_rival_older } else { rival_has_contact };
+        if !takes_precedence {
             return;
         }
-        self.preceding.set(&member);
-        if is_older && !other.is_alone {
-            self.preceding_all.set(&member);
+
+        self.preceding.set(member);
+        if is_rival_older && rival_has_contact {
+            self.preceding_all.set(member);
         }
     }
 
-    /// Whether this cluster has given up the host of a node outside it. A wrong answer can only spare that node: it is
-    /// then neither stopped nor kept from forming a cluster.
+    /// Whether this cluster has removed the member that had the address or name of `other`, and does not expect it back.
+    /// A wrong `true` can only spare `other`: it is then neither stopped nor kept from forming a cluster.
     fn has_released(&self, other: &v1::Introduction) -> bool {
         let control = self.control.read();
         let Some(former) = control.latest_node_like(&other.name, &other.control_address) else {
@@ -191,14 +214,20 @@ impl OtherClusters {
             return false;
         }
         // A node that was removed without a drain was lost. It should join again when it returns with an empty disk.
-        let is_without_cluster = other.cluster_id.is_empty();
-        former.draining || !is_without_cluster
+        let has_other_cluster = !other.cluster_id.is_empty();
+        former.draining || has_other_cluster
     }
 }
 
 /// The description of a member, which expires unless it is repeated.
 #[derive(Debug, Default)]
-pub(super) struct RecentMember(Mutex<Option<(String, Instant)>>);
+pub(super) struct RecentMember(Mutex<Option<MemberDescription>>);
+
+#[derive(Debug)]
+struct MemberDescription {
+    text: String,
+    set_at: Instant,
+}
 
 impl RecentMember {
     /// Replaces the description. An empty one stands for no member.
@@ -208,11 +237,17 @@ impl RecentMember {
             *recent = None;
             return;
         }
-        *recent = Some((member.chars().take(2 * NODE_TEXT_BYTES_MAX).collect(), Instant::now()));
+        let text = member.chars().take(DESCRIPTION_CHARS_MAX).collect();
+        *recent = Some(MemberDescription { text, set_at: Instant::now() });
     }
 
+    /// The description, unless it has expired.
     pub(super) fn current(&self) -> Option<String> {
         let recent = self.0.lock();
-        recent.as_ref().filter(|(_, at)| at.elapsed() < SEED_CALL_VALID).map(|(member, _)| member.clone())
+        let description = recent.as_ref()?;
+        if description.set_at.elapsed() >= SEED_CALL_VALID {
+            return None;
+        }
+        Some(description.text.clone())
     }
 }

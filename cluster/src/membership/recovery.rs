@@ -4,7 +4,6 @@
 //! return later, learn that from any member and join again as new nodes, with the blocks that they have.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use hearth_proto::v1::command::Body;
 use hearth_proto::{ClusterEpoch, ClusterId, NodeId, v1};
@@ -14,12 +13,9 @@ use tokio::net::TcpStream;
 use crate::config::{DataDir, Member};
 use crate::environment::spawn_blocking;
 use crate::error::{RecoverError, StartError};
-use crate::membership::discovery::{Answer, introduce_to};
+use crate::membership::discovery::{Answer, SEED_TIMEOUT, introduce_to};
 use crate::raft::{Identity, LogPosition, StoredGroups};
 use crate::state::{Control, command};
-
-/// Timeout of connecting to a node that does not answer.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node that can continue its cluster without the others. It does not run, and its data folder is locked.
 #[derive(Debug)]
@@ -57,44 +53,34 @@ impl Survivor {
         let Some(member) = data_dir.identity().member else {
             return Err(RecoverError::NoCluster { path: data_dir.path("") });
         };
+
         let identity = Identity { node: member.node_id, cluster: member.cluster_id };
         let dir = data_dir.path("meta");
         let opening = spawn_blocking(move || StoredGroups::open(&dir, identity));
         let opened = opening.await.map_err(|error| StartError::Io(std::io::Error::other(error)))?;
         let groups = opened.map_err(StartError::from)?;
-        let (own, others) = groups.with_control(|control| {
-            let own = control.node(member.node_id).cloned().unwrap_or_default();
-            let others = control
-                .nodes()
-                .filter(|node| node.node_id != member.node_id.0 && node.state() != v1::NodeState::Removed);
-            let others = others.map(|node| FormerMember {
-                node: NodeId(node.node_id),
-                name: node.name.clone(),
-                address: node.control_address.clone(),
-                is_running: false,
-            });
-            (own, others.collect())
-        });
-        if own.node_id == 0 || own.state() == v1::NodeState::Removed {
-            return Err(RecoverError::NoMember { node: member.node_id });
-        }
-        let control_address = own.control_address.clone();
-        let epoch = groups.epoch().map_err(StartError::from)?.unwrap_or(member.epoch);
+
+        let own_record = groups.with_control(|control| control.node(member.node_id).cloned());
+        let own_record = match own_record {
+            Some(record) if record.state() != v1::NodeState::Removed => record,
+            _ => return Err(RecoverError::NoMember { node: member.node_id }),
+        };
+        let others = groups.with_control(|control| former_members(control, member.node_id));
+        let control_address = own_record.control_address.clone();
+        // The metadata has an epoch of its own only after an earlier recovery.
+        let stored_epoch = groups.epoch().map_err(StartError::from)?;
+        let epoch = stored_epoch.unwrap_or(member.epoch);
+
         let mut survivor = Self { data_dir, groups, member, epoch, control_address, others };
-        survivor.ask_others(&own, seeds, tls).await?;
+        survivor.ask_others(&own_record, seeds, tls).await?;
         Ok(survivor)
     }
 
-    /// Checks with the other nodes that only a recovery helps, and notes which of them run.
-    async fn ask_others(
-        &mut self,
-        own: &v1::NodeRecord,
-        seeds: &[String],
-        tls: Option<&Tls>,
-    ) -> Result<(), RecoverError> {
+    /// The message with which the survivor introduces itself. It has no address, because the node does not run.
+    fn introduction(&self, own_record: &v1::NodeRecord) -> v1::Introduction {
         let identity = self.data_dir.identity();
-        let caller = v1::Introduction {
-            node_uuid: own.node_uuid.clone(),
+        v1::Introduction {
+            node_uuid: own_record.node_uuid.clone(),
             name: identity.name.clone(),
             cluster_id: self.member.cluster_id.0.to_vec().into(),
             epoch: self.epoch.0.to_vec().into(),
@@ -103,19 +89,33 @@ impl Survivor {
             // folder is an old copy.
             start_count: identity.start_count + 1,
             ..Default::default()
-        };
-        let request = v1::IntroduceNodeRequest { caller: Some(caller), ..Default::default() };
+        }
+    }
+
+    /// Checks with the other nodes that only a recovery helps, and notes which of them run.
+    async fn ask_others(
+        &mut self,
+        own_record: &v1::NodeRecord,
+        seeds: &[String],
+        tls: Option<&Tls>,
+    ) -> Result<(), RecoverError> {
+        let request =
+            v1::IntroduceNodeRequest { caller: Some(self.introduction(own_record)), ..Default::default() };
         let mut addresses: Vec<String> = self.others.iter().map(|other| other.address.clone()).collect();
         addresses.extend_from_slice(seeds);
+
         let mut running = BTreeSet::from([self.member.node_id]);
-        let mut newer = None;
+        let mut newer_node_error = None;
         for (address, answer) in introduce_to(&addresses, &request, tls).await {
             let response = match answer {
                 Answer::Node(response) => *response,
-                Answer::Failure(failure) if accepts_connections(&address).await => {
-                    return Err(RecoverError::Unclear { address, detail: failure.detail });
+                Answer::Failure(failure) => {
+                    // A process that listens but cannot be asked may be a running voter.
+                    if accepts_connections(&address).await {
+                        return Err(RecoverError::Unclear { address, detail: failure.detail });
+                    }
+                    continue;
                 }
-                Answer::Failure(_) => continue,
             };
             if response.was_left_behind {
                 return Err(RecoverError::AlreadyRecovered { address });
@@ -130,21 +130,28 @@ impl Survivor {
             if response.has_old_folder {
                 return Err(RecoverError::OldFolder);
             }
+
             running.insert(NodeId(node.node_id));
             let last_entry = LogPosition { term: response.last_log_term, index: response.last_log_index };
             if last_entry > self.groups.last_control_entry() {
-                newer = Some(RecoverError::NewerNode { name: node.name, address });
+                newer_node_error = Some(RecoverError::NewerNode { name: node.name, address });
             }
         }
+
+        // A quorum is reported before a newer node, because no node must recover such a cluster.
         if self.groups.have_quorum(&running) {
             let voters = self.groups.voters();
             let answering = voters.intersection(&running).count();
             return Err(RecoverError::HasQuorum { answering, voters: voters.len() });
         }
+        if let Some(error) = newer_node_error {
+            return Err(error);
+        }
+
         for other in &mut self.others {
             other.is_running = running.contains(&other.node);
         }
-        newer.map_or(Ok(()), Err)
+        Ok(())
     }
 
     /// Makes this node the only member of the cluster. It then has to be started.
@@ -152,17 +159,19 @@ impl Survivor {
     /// # Errors
     /// [`RecoverError::Metadata`] if the disk fails. Nothing has changed then.
     pub fn recover(self) -> Result<(), RecoverError> {
-        let former_epochs = self.groups.with_control(|control| {
-            let record = control.cluster_record();
-            let mut epochs = record.map_or(Vec::new(), |record| record.former_epochs.clone());
-            epochs.push(self.epoch.0.to_vec().into());
-            epochs
+        // By the former epochs, the recovered cluster recognises the nodes that it has left behind.
+        let mut former_epochs = self.groups.with_control(|control| match control.cluster_record() {
+            Some(record) => record.former_epochs.clone(),
+            None => Vec::new(),
         });
+        former_epochs.push(self.epoch.0.to_vec().into());
         let recover = v1::RecoverCluster { node_id: self.member.node_id.0, former_epochs };
         let command = command::new(Body::RecoverCluster(recover));
-        let epoch = ClusterEpoch::new(self.epoch.formed_at_ms(), *uuid::Uuid::new_v4().as_bytes());
+
+        let random_bytes = *uuid::Uuid::new_v4().as_bytes();
+        let new_epoch = ClusterEpoch::new(self.epoch.formed_at_ms(), random_bytes);
         let rewritten =
-            self.groups.make_only_voter(epoch, self.member.node_id, &self.control_address, &command);
+            self.groups.make_only_voter(new_epoch, self.member.node_id, &self.control_address, &command);
         rewritten.map_err(|error| StartError::Io(error).into())
     }
 
@@ -193,7 +202,26 @@ impl Survivor {
     }
 }
 
-/// Whether a process listens at an address, although it cannot be asked.
+/// The nodes that a recovery with `survivor` removes. None of them is marked as running yet.
+fn former_members(control: &Control, survivor: NodeId) -> Vec<FormerMember> {
+    let mut members = Vec::new();
+    for record in control.nodes() {
+        let node = NodeId(record.node_id);
+        if node == survivor || record.state() == v1::NodeState::Removed {
+            continue;
+        }
+        members.push(FormerMember {
+            node,
+            name: record.name.clone(),
+            address: record.control_address.clone(),
+            is_running: false,
+        });
+    }
+    members
+}
+
+/// Whether a process listens at an address.
 async fn accepts_connections(address: &str) -> bool {
-    matches!(tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
+    let connection = tokio::time::timeout(SEED_TIMEOUT, TcpStream::connect(address)).await;
+    matches!(connection, Ok(Ok(_)))
 }

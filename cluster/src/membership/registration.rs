@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
-use hearth_proto::{GroupId, Incarnation, NodeId, v1};
+use hearth_proto::{GroupId, Incarnation, v1};
 use tokio::sync::watch;
 use v1::RefusalReason;
 use v1::send_heartbeat_response::Result as HeartbeatReply;
@@ -20,7 +20,8 @@ use crate::node::{ControlState, Leaders, NodeParts, Proposer, leader_from_wire};
 use crate::raft::{MemberContact, Peers};
 use crate::state::command;
 
-/// Interval at which a directory node advances the start counter in its folder.
+/// Interval at which a directory node advances the start counter in its folder. The cluster recognises a copy of the
+/// folder as old only after the next advance, and each advance costs a log entry.
 const START_COUNT_INTERVAL: Duration = Duration::from_secs(300);
 /// A registered node adds this to its start counter, and a start adds one. An older copy of the folder therefore does
 /// not catch up, even if it restarts every second for months (INV-MEMBER).
@@ -99,42 +100,51 @@ impl Registration {
     /// Registers this node and sends heartbeats until the node must stop. Registers again after the node was declared
     /// down.
     pub(crate) async fn stay_registered(&self) -> MemberError {
-        let mut outdated = None;
+        let node = self.config.node_id;
+        // The incarnation that is still up while this node corrects its record.
+        let mut outdated_incarnation = None;
         loop {
             let registration = tokio::select! {
                 biased;
                 registration = self.register() => registration,
                 copied = self.introductions.watch_for_original() => Err(copied),
-                never = self.stay_up(outdated.take()) => match never {},
+                never = self.stay_up(outdated_incarnation) => match never {},
             };
             let incarnation = match registration {
                 Ok(incarnation) => incarnation,
                 Err(error) => return error,
             };
-            tracing::info!(node = %self.config.node_id, %incarnation, "registered");
+            tracing::info!(%node, %incarnation, "registered");
             self.peers.set_registered();
-            // A notification would restart the reports of all blocks.
-            self.registered.send_if_modified(|known| known.replace(incarnation) != Some(incarnation));
+            self.publish_incarnation(incarnation);
+
             match self.send_heartbeats(incarnation).await {
-                HeartbeatEnd::Superseded(newer) => {
-                    return MemberError::Superseded { node: self.config.node_id, newer };
+                HeartbeatEnd::Superseded(newer) => return MemberError::Superseded { node, newer },
+                HeartbeatEnd::Removed => return MemberError::Removed { node },
+                HeartbeatEnd::Outdated => outdated_incarnation = Some(incarnation),
+                HeartbeatEnd::Down => {
+                    tracing::warn!(%node, %incarnation, "was declared down, registers again");
+                    outdated_incarnation = None;
+                    self.clear();
                 }
-                HeartbeatEnd::Removed => return MemberError::Removed { node: self.config.node_id },
-                HeartbeatEnd::Outdated => {
-                    outdated = Some(incarnation);
-                    continue;
-                }
-                HeartbeatEnd::Down => {}
             }
-            tracing::warn!(node = %self.config.node_id, %incarnation, "was declared down, registers again");
-            self.clear();
         }
+    }
+
+    /// Sets [`Self::incarnation`]. Subscribers are notified only of a change, because a notification restarts the reports
+    /// of all blocks.
+    fn publish_incarnation(&self, incarnation: Incarnation) {
+        self.registered.send_if_modified(|registered| {
+            let previous = registered.replace(incarnation);
+            previous != Some(incarnation)
+        });
     }
 
     /// Implements [`Cluster::advance_start_count`](crate::Cluster::advance_start_count).
     pub(crate) async fn advance_start_count(&self, mut save: impl FnMut(u64) -> bool) -> Infallible {
         let mut registered = self.registered.subscribe();
-        if self.config.start_count <= 1 {
+        let is_first_start = self.config.start_count <= 1;
+        if is_first_start {
             tokio::time::sleep(START_COUNT_INTERVAL).await;
         }
         loop {
@@ -142,9 +152,14 @@ impl Registration {
             let is_registered = registered.wait_for(Option::is_some).await.is_ok();
             // A storage node has no votes to protect, and each new count is a log entry that all nodes receive.
             let has_votes = !self.control.is_storage_node() && !self.config.storage_only;
-            let count = self.introductions.start_count().saturating_add(START_COUNT_STEP);
-            if is_registered && has_votes && save(count) {
-                self.introductions.set_start_count(count);
+            if is_registered && has_votes {
+                // The count is saved before it is registered. After a crash, the folder would otherwise look like an
+                // old copy.
+                let count = self.introductions.start_count().saturating_add(START_COUNT_STEP);
+                let is_saved = save(count);
+                if is_saved {
+                    self.introductions.set_start_count(count);
+                }
             }
             tokio::time::sleep(START_COUNT_INTERVAL).await;
         }
@@ -159,11 +174,13 @@ impl Registration {
         let mut member_position = 0;
         loop {
             interval.tick().await;
-            self.send_heartbeat(&self.heartbeat_request(incarnation), &mut member_position).await;
+            let heartbeat = self.heartbeat_request(incarnation);
+            self.send_heartbeat(&heartbeat, &mut member_position).await;
         }
     }
 
-    async fn register(&self) -> Result<Incarnation, MemberError> {
+    /// The command that registers this process with its current properties.
+    fn registration_command(&self) -> v1::Command {
         let config = &self.config;
         let register = v1::RegisterNode {
             node_id: config.node_id.0,
@@ -179,14 +196,19 @@ impl Registration {
             rdma_address: config.addresses.rdma.clone().unwrap_or_default(),
             start_count: self.introductions.start_count(),
         };
-        let command = command::new(Body::RegisterNode(register));
-        let node = config.node_id;
+        command::new(Body::RegisterNode(register))
+    }
+
+    /// Proposes the registration until it is committed or refused, and returns the incarnation of this process.
+    async fn register(&self) -> Result<Incarnation, MemberError> {
+        let node = self.config.node_id;
+        let command = self.registration_command();
         loop {
             let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
             match self.proposer.propose(GroupId::CONTROL, command.clone(), deadline).await {
                 Ok((_, Kind::Registered(registered))) => return Ok(Incarnation(registered.incarnation)),
-                Ok((_, Kind::Superseded(by))) => {
-                    return Err(MemberError::Superseded { node, newer: Incarnation(by.incarnation) });
+                Ok((_, Kind::Superseded(superseded))) => {
+                    return Err(MemberError::Superseded { node, newer: Incarnation(superseded.incarnation) });
                 }
                 Ok(_) => {
                     let detail = "the registration returned the outcome of another command".into();
@@ -214,9 +236,10 @@ impl Registration {
         let mut member_position = 0;
         loop {
             interval.tick().await;
-            match self.send_heartbeat(&self.heartbeat_request(incarnation), &mut member_position).await {
-                Some(HeartbeatReply::Superseded(by)) => {
-                    return HeartbeatEnd::Superseded(Incarnation(by.incarnation));
+            let heartbeat = self.heartbeat_request(incarnation);
+            match self.send_heartbeat(&heartbeat, &mut member_position).await {
+                Some(HeartbeatReply::Superseded(superseded)) => {
+                    return HeartbeatEnd::Superseded(Incarnation(superseded.incarnation));
                 }
                 Some(HeartbeatReply::RegisterAgain(_)) => return HeartbeatEnd::Down,
                 Some(HeartbeatReply::Removed(_)) => return HeartbeatEnd::Removed,
@@ -237,17 +260,17 @@ impl Registration {
     fn is_registration_outdated(&self, incarnation: Incarnation) -> bool {
         let config = &self.config;
         let control = self.control.read();
-        let Some(known) = control.node(config.node_id) else { return false };
-        let is_wrong = known.name != config.name
-            || known.control_address != config.addresses.control
-            || known.data_address != config.addresses.data
-            || known.rdma_address != config.addresses.rdma.as_deref().unwrap_or_default()
-            || known.host_capacity_bytes != config.host_capacity_bytes
-            || known.nvme_capacity_bytes != config.nvme_capacity_bytes
-            || known.zone != config.zone
-            || known.storage_only != config.storage_only
-            || known.command_version != self.tuning.command_version
-            || known.start_count < self.introductions.start_count();
+        let Some(record) = control.node(config.node_id) else { return false };
+        let is_wrong = record.name != config.name
+            || record.control_address != config.addresses.control
+            || record.data_address != config.addresses.data
+            || record.rdma_address != config.addresses.rdma.as_deref().unwrap_or_default()
+            || record.host_capacity_bytes != config.host_capacity_bytes
+            || record.nvme_capacity_bytes != config.nvme_capacity_bytes
+            || record.zone != config.zone
+            || record.storage_only != config.storage_only
+            || record.command_version != self.tuning.command_version
+            || record.start_count < self.introductions.start_count();
         is_wrong && control.serving_incarnation(self.config.node_id) == Some(incarnation)
     }
 
@@ -261,9 +284,8 @@ impl Registration {
         let mut member_position = 0;
         loop {
             interval.tick().await;
-            if let Some(HeartbeatReply::Removed(_)) =
-                self.send_heartbeat(&heartbeat, &mut member_position).await
-            {
+            let reply = self.send_heartbeat(&heartbeat, &mut member_position).await;
+            if let Some(HeartbeatReply::Removed(_)) = reply {
                 return;
             }
         }
@@ -287,57 +309,56 @@ impl Registration {
         heartbeat: &v1::SendHeartbeatRequest,
         member_position: &mut usize,
     ) -> Option<HeartbeatReply> {
-        let known = self.leaders.leader_with_address(GroupId::CONTROL);
-        match self.send_heartbeat_to(known, heartbeat).await {
-            None => self.send_heartbeat_to(self.leaders.next_member(member_position), heartbeat).await,
-            answered => answered,
+        if let Some(leader) = self.leaders.leader_with_address(GroupId::CONTROL)
+            && let Some(reply) = self.send_with_redirect(leader, heartbeat).await
+        {
+            return Some(reply);
         }
+        let member = self.leaders.next_member(member_position)?;
+        self.send_with_redirect(member, heartbeat).await
     }
 
-    async fn send_heartbeat_to(
+    /// Sends a heartbeat to a member, and once more if that member names another node as the leader. Returns the reply to
+    /// the last heartbeat.
+    async fn send_with_redirect(
         &self,
-        mut leader: Option<MemberContact>,
+        member: MemberContact,
         heartbeat: &v1::SendHeartbeatRequest,
     ) -> Option<HeartbeatReply> {
-        let mut answer = None;
-        for _ in 0..2 {
-            let MemberContact { node: id, address } = leader.take()?;
-            let result = if id == self.config.node_id {
-                self.receiver.receive(heartbeat)
-            } else {
-                self.call_heartbeat(id, &address, heartbeat.clone()).await?
-            };
-            if let HeartbeatReply::NotLeader(other) = &result {
-                leader = leader_from_wire(other.clone());
-            }
-            answer = Some(result);
-            if leader.is_none() {
-                break;
-            }
+        let reply = self.send_to_member(member, heartbeat).await?;
+        if let HeartbeatReply::NotLeader(redirect) = &reply
+            && let Some(leader) = leader_from_wire(redirect.clone())
+        {
+            return self.send_to_member(leader, heartbeat).await;
         }
-        answer
+        Some(reply)
     }
 
-    async fn call_heartbeat(
+    /// Sends a heartbeat to one member, which may be this node. Returns `None` if the member does not answer.
+    async fn send_to_member(
         &self,
-        leader: NodeId,
-        address: &str,
-        heartbeat: v1::SendHeartbeatRequest,
+        member: MemberContact,
+        heartbeat: &v1::SendHeartbeatRequest,
     ) -> Option<HeartbeatReply> {
-        let mut client = self.peers.cluster_client(leader, address).ok()?;
+        if member.node == self.config.node_id {
+            return Some(self.receiver.receive(heartbeat));
+        }
+
+        let mut client = self.peers.cluster_client(member.node, &member.address).ok()?;
         // A busy leader may never see a call that is cancelled, so the timeout is longer than the interval.
-        let limit = Duration::from_millis((self.tuning.node_down_after_ms / 3).min(PROPOSE_ATTEMPT_MS));
+        let timeout_ms = (self.tuning.node_down_after_ms / 3).min(PROPOSE_ATTEMPT_MS);
+        let timeout = Duration::from_millis(timeout_ms);
         let answer = tokio::select! {
-            answer = tokio::time::timeout(limit, client.send_heartbeat(heartbeat)) => answer,
-            () = self.leaders.leader_lost(GroupId::CONTROL, leader) => return None,
+            answer = tokio::time::timeout(timeout, client.send_heartbeat(heartbeat.clone())) => answer,
+            () = self.leaders.leader_lost(GroupId::CONTROL, member.node) => return None,
         };
         match answer {
             Ok(Ok(response)) => response.into_inner().result,
             Ok(Err(status)) => {
-                tracing::debug!(%leader, %status, "a heartbeat failed");
+                tracing::debug!(leader = %member.node, %status, "a heartbeat failed");
                 None
             }
-            Err(_) => None,
+            Err(_elapsed) => None,
         }
     }
 }
@@ -348,7 +369,9 @@ enum HeartbeatEnd {
     Down,
     /// The record of the node differs from its properties. It registers again with the same incarnation.
     Outdated,
+    /// Another process with this identity has registered, with this incarnation.
     Superseded(Incarnation),
+    /// The node was removed, and no group needs its vote any more.
     Removed,
 }
 

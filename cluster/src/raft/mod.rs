@@ -21,7 +21,7 @@ pub(crate) use group::{
 pub(crate) use log::{Database, Identity, OpenError, WalSync};
 #[cfg(feature = "sim")]
 pub(crate) use log::{log_entries, stored_vote};
-pub(crate) use network::{AddressSource, Peers, endpoint};
+pub(crate) use network::{AddressSource, INTRODUCTION_VALID, Peers, endpoint};
 pub(crate) use replicated_state::{LogPosition, MemberContact, Members, ReplicatedState};
 #[cfg(test)]
 pub(crate) use service::forgeries;

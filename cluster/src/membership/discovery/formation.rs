@@ -9,14 +9,21 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use hearth_planted_bugs::planted_bug;
+
 use super::{SEED_CALL_INTERVAL, SeedFailure};
-use crate::planted_bugs::PlantedBug;
 
 /// How long a new node waits for calls before it forms a cluster. Members call their seeds twice in this time, so seeds
 /// that have lost their disks learn of the cluster.
 pub(super) const LISTEN_TIME: Duration = SEED_CALL_INTERVAL.saturating_mul(2);
-/// How long a new node waits for all its seeds. Later, more than half of them suffice.
+/// How long a new node waits for all its seeds, because a silent one may belong to a cluster. Later, more than half of
+/// them suffice.
 pub(super) const ALL_SEEDS_TIME: Duration = Duration::from_secs(10);
+
+const _: () = assert!(
+    LISTEN_TIME.as_millis() < ALL_SEEDS_TIME.as_millis(),
+    "a node must wait longer if a seed is silent than if all seeds answer"
+);
 
 /// A node without a cluster, as it introduced itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +33,7 @@ pub(super) struct FreshNode {
     pub(super) expected_nodes: u32,
     /// Whether the node has promised the asking node to form no cluster for some time.
     pub(super) holds: bool,
+    /// Whether the node has found enough nodes and seeds to form a cluster.
     pub(super) is_candidate: bool,
 }
 
@@ -168,56 +176,101 @@ impl fmt::Display for WaitReason {
 }
 
 fn write_failures(f: &mut fmt::Formatter<'_>, failures: &[SeedFailure]) -> fmt::Result {
-    failures.iter().try_for_each(|failure| write!(f, "; {failure}"))
+    for failure in failures {
+        write!(f, "; {failure}")?;
+    }
+    Ok(())
 }
 
 impl SeedView {
-    pub(super) fn decide(self) -> Decision {
-        let Self { own, fresh, failures, is_seed, waited } = self;
-        let waited = if PlantedBug::ExpectedNodesIgnored.is_on() { Duration::MAX } else { waited };
-        let answered = fresh.len();
-        let mut others: BTreeMap<&[u8], &FreshNode> =
-            fresh.iter().filter(|node| node.uuid != own.uuid).map(|node| (&node.uuid[..], node)).collect();
-        if answered == 0 {
-            return Decision::Wait(WaitReason::NoAnswer(failures));
-        }
-        if own.expected_nodes == 0 {
-            let reason = if others.is_empty() { WaitReason::OnlyItself } else { WaitReason::NoCluster };
+    /// Decides whether this node forms the cluster now, asks for the holds that it needs for that, or waits.
+    pub(super) fn decide(&self) -> Decision {
+        let partners = match self.find_partners() {
+            Ok(partners) => partners,
+            Err(reason) => return Decision::Wait(reason),
+        };
+        if let Err(reason) = self.check_search_is_complete(partners.len()) {
             return Decision::Wait(reason);
         }
+        planted_bug!(NonSeedForms => if !self.is_seed { return Decision::Form; });
+
+        if let Some(candidate) = partners.iter().find(|partner| self.yields_to(partner)) {
+            return Decision::Wait(WaitReason::AnotherForms { name: candidate.name.clone() });
+        }
+        let has_all_holds = self.own.holds && self.fresh.iter().all(|node| node.holds);
+        if has_all_holds { Decision::Form } else { Decision::RequestHolds }
+    }
+
+    /// Returns the other nodes with which this node would form a cluster, ordered by uuid.
+    ///
+    /// # Errors
+    /// The reason to wait if no seed answers, or if the settings of the nodes allow no formation.
+    fn find_partners(&self) -> Result<Vec<&FreshNode>, WaitReason> {
+        if self.fresh.is_empty() {
+            return Err(WaitReason::NoAnswer(self.failures.clone()));
+        }
+
+        // A node may have answered at several addresses.
+        let mut others_by_uuid = BTreeMap::new();
+        for node in &self.fresh {
+            if node.uuid != self.own.uuid {
+                others_by_uuid.insert(&node.uuid, node);
+            }
+        }
+
         // Nodes that expect no number of nodes only join clusters, so they do not take part in forming one.
-        others.retain(|_, node| node.expected_nodes != 0);
-        if let Some(node) = others.values().find(|node| node.expected_nodes != own.expected_nodes) {
-            return Decision::Wait(WaitReason::ExpectedNodesDiffer {
-                own: own.expected_nodes,
+        if self.own.expected_nodes == 0 {
+            let reason =
+                if others_by_uuid.is_empty() { WaitReason::OnlyItself } else { WaitReason::NoCluster };
+            return Err(reason);
+        }
+        let partners: Vec<&FreshNode> =
+            others_by_uuid.into_values().filter(|node| node.expected_nodes != 0).collect();
+
+        if let Some(node) = partners.iter().find(|node| node.expected_nodes != self.own.expected_nodes) {
+            return Err(WaitReason::ExpectedNodesDiffer {
+                own: self.own.expected_nodes,
                 name: node.name.clone(),
                 other: node.expected_nodes,
             });
         }
-        let found = others.len() + 1;
-        if found < own.expected_nodes as usize && !PlantedBug::ExpectedNodesIgnored.is_on() {
-            let reason = match (others.is_empty(), failures.is_empty()) {
-                (true, true) => WaitReason::OnlyItself,
-                _ => WaitReason::TooFewNodes { found, expected: own.expected_nodes, failures },
-            };
-            return Decision::Wait(reason);
+        Ok(partners)
+    }
+
+    /// Checks that enough nodes and seeds have answered, and that an existing cluster has had the time to call.
+    fn check_search_is_complete(&self, partner_count: usize) -> Result<(), WaitReason> {
+        planted_bug!(ExpectedNodesIgnored => return self.check_most_seeds_answer());
+
+        let found = partner_count + 1;
+        let expected = self.own.expected_nodes;
+        if found < expected as usize {
+            if partner_count == 0 && self.failures.is_empty() {
+                return Err(WaitReason::OnlyItself);
+            }
+            return Err(WaitReason::TooFewNodes { found, expected, failures: self.failures.clone() });
         }
-        if answered <= failures.len() || !failures.is_empty() && waited < ALL_SEEDS_TIME {
-            return Decision::Wait(WaitReason::FewSeeds(failures));
+
+        self.check_most_seeds_answer()?;
+        if !self.failures.is_empty() && self.waited < ALL_SEEDS_TIME {
+            return Err(WaitReason::FewSeeds(self.failures.clone()));
         }
-        if waited < LISTEN_TIME {
-            return Decision::Wait(WaitReason::Listening);
+        if self.waited < LISTEN_TIME {
+            return Err(WaitReason::Listening);
         }
-        if !is_seed && PlantedBug::NonSeedForms.is_on() {
-            return Decision::Form;
+        Ok(())
+    }
+
+    /// Checks that more than half of the seeds answer, so that two halves cannot both form a cluster (INV-MEMBER).
+    fn check_most_seeds_answer(&self) -> Result<(), WaitReason> {
+        if self.fresh.len() <= self.failures.len() {
+            return Err(WaitReason::FewSeeds(self.failures.clone()));
         }
-        if let Some(first) =
-            others.values().find(|node| node.is_candidate && (!is_seed || node.uuid < own.uuid))
-        {
-            return Decision::Wait(WaitReason::AnotherForms { name: first.name.clone() });
-        }
-        let has_all = own.holds && fresh.iter().all(|node| node.holds);
-        if has_all { Decision::Form } else { Decision::RequestHolds }
+        Ok(())
+    }
+
+    /// Whether this node leaves the formation to another one. A seed yields only to candidates with a lower uuid.
+    fn yields_to(&self, other: &FreshNode) -> bool {
+        other.is_candidate && (!self.is_seed || other.uuid < self.own.uuid)
     }
 }
 
@@ -327,7 +380,9 @@ mod tests {
     fn a_node_outside_the_seeds_forms_the_cluster_only_if_no_seed_can() {
         let mut seeds = [2, 3].map(|number| node(number, 3, true));
         assert_eq!(waits(decide(1, 3, &seeds, 0)), WaitReason::AnotherForms { name: "n2".into() });
-        seeds.iter_mut().for_each(|seed| seed.is_candidate = false);
+        for seed in &mut seeds {
+            seed.is_candidate = false;
+        }
         assert_eq!(decide(9, 3, &seeds, 0), Decision::Form);
     }
 }

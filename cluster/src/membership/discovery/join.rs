@@ -10,6 +10,7 @@ use tonic::{Code, Request};
 use v1::RefusalReason;
 use v1::join_cluster_response::Result as JoinReply;
 
+use super::seeds::describe_cause;
 use crate::config::{NodeAddresses, PROPOSE_RETRY_MS};
 use crate::error::JoinError;
 use crate::raft::endpoint;
@@ -17,6 +18,11 @@ use crate::state::command;
 
 /// Pause after a refusal whose cause may end by itself. It is long, because each attempt adds an entry to the log.
 pub(super) const REFUSED_PAUSE: Duration = Duration::from_millis(500);
+
+const _: () = assert!(
+    (PROPOSE_RETRY_MS as u128) < REFUSED_PAUSE.as_millis(),
+    "the pauses between attempts to join grow from the first value to the second one"
+);
 
 /// Properties of a node that requests to join.
 #[derive(Clone, Debug)]
@@ -48,6 +54,16 @@ pub struct JoinGrant {
     pub node_id: NodeId,
 }
 
+/// How one attempt to join has ended.
+enum JoinAttempt {
+    /// The node was admitted, or repeating the request would not help.
+    Final(Result<JoinGrant, JoinError>),
+    /// The member was not reached, or could not answer.
+    Failed(JoinError),
+    /// The member has answered that the cluster cannot admit the node yet.
+    Deferred(JoinError),
+}
+
 /// Requests an identity from a member of a cluster, over TLS if certificates are given. Any member can answer, and the
 /// call may be repeated.
 ///
@@ -72,92 +88,106 @@ pub async fn request_join(
         storage_only: request.storage_only,
         zone: request.zone,
     };
-    let mut last = JoinError::Unreachable { seed: seed.to_owned(), detail: "the deadline has passed".into() };
+
+    let mut last_error =
+        JoinError::Unreachable { seed: seed.to_owned(), detail: "the deadline has passed".into() };
     let mut backoff = Duration::from_millis(PROPOSE_RETRY_MS);
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
-            return Err(last);
+            return Err(last_error);
         }
-        // The pause grows, because hundreds of nodes may wait for their admission at the same time.
-        let mut pause = backoff;
-        backoff = (backoff * 2).min(REFUSED_PAUSE);
-        match tokio::time::timeout(remaining, hearth_tls::connect_grpc(&endpoint, tls)).await {
-            Ok(Ok(channel)) => match send_join(seed, channel, message.clone(), deadline).await {
-                Ok(response) => match parse_response(seed, response, expected) {
-                    Err(error @ JoinError::NotAdmittedYet { .. }) => (last, pause) = (error, REFUSED_PAUSE),
-                    result => return result,
-                },
-                Err(error @ JoinError::NotAdmittedYet { .. }) => last = error,
-                Err(error) => return Err(error),
-            },
+        let attempt = match tokio::time::timeout(remaining, hearth_tls::connect_grpc(&endpoint, tls)).await {
+            Ok(Ok(channel)) => attempt_join(seed, channel, message.clone(), expected, deadline).await,
             Ok(Err(error)) => {
-                let cause = std::error::Error::source(&error).map_or(error.to_string(), ToString::to_string);
-                last = JoinError::Unreachable { seed: seed.to_owned(), detail: cause };
+                let detail = describe_cause(&error);
+                JoinAttempt::Failed(JoinError::Unreachable { seed: seed.to_owned(), detail })
             }
-            Err(_) => return Err(last),
-        }
+            Err(_elapsed) => return Err(last_error),
+        };
+
+        let pause = match attempt {
+            JoinAttempt::Final(result) => return result,
+            JoinAttempt::Failed(error) => {
+                last_error = error;
+                backoff
+            }
+            JoinAttempt::Deferred(error) => {
+                last_error = error;
+                REFUSED_PAUSE
+            }
+        };
         let remaining = deadline.saturating_duration_since(Instant::now());
-        tokio::time::sleep(remaining.min(pause)).await;
+        tokio::time::sleep(pause.min(remaining)).await;
+        // The pause grows, because hundreds of nodes may wait for their admission at the same time.
+        backoff = (backoff * 2).min(REFUSED_PAUSE);
     }
 }
 
-async fn send_join(
+/// Sends the request to join once.
+async fn attempt_join(
     seed: &str,
     channel: Channel,
     message: v1::JoinClusterRequest,
+    expected: Option<ClusterId>,
     deadline: Instant,
-) -> Result<v1::JoinClusterResponse, JoinError> {
-    let limit = deadline.saturating_duration_since(Instant::now());
+) -> JoinAttempt {
+    let timeout = deadline.saturating_duration_since(Instant::now());
     let mut request = Request::new(message);
-    request.set_timeout(limit);
-    let not_yet = |detail: String| JoinError::NotAdmittedYet { seed: seed.to_owned(), detail };
-    match tokio::time::timeout(limit, ClusterClient::new(channel).join_cluster(request)).await {
-        Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => match status.code() {
-            Code::Unimplemented | Code::InvalidArgument => {
-                Err(JoinError::Refused { seed: seed.to_owned(), detail: status.message().to_owned() })
-            }
-            _ => Err(not_yet(status.message().to_owned())),
-        },
-        Err(_) => Err(not_yet("no answer in time".into())),
+    request.set_timeout(timeout);
+
+    let mut client = ClusterClient::new(channel);
+    let response = match tokio::time::timeout(timeout, client.join_cluster(request)).await {
+        Ok(Ok(response)) => response.into_inner(),
+        Ok(Err(status)) if matches!(status.code(), Code::Unimplemented | Code::InvalidArgument) => {
+            return JoinAttempt::Final(Err(refused(seed, status.message())));
+        }
+        Ok(Err(status)) => return JoinAttempt::Failed(not_admitted_yet(seed, status.message())),
+        Err(_elapsed) => return JoinAttempt::Failed(not_admitted_yet(seed, "no answer in time")),
+    };
+
+    match parse_response(seed, response, expected) {
+        Err(error @ JoinError::NotAdmittedYet { .. }) => JoinAttempt::Deferred(error),
+        result => JoinAttempt::Final(result),
     }
 }
 
+/// Returns the identity in the answer of a member, unless the member has refused or belongs to an unexpected cluster.
 fn parse_response(
     seed: &str,
     response: v1::JoinClusterResponse,
     expected: Option<ClusterId>,
 ) -> Result<JoinGrant, JoinError> {
-    let refused = |detail: String| JoinError::Refused { seed: seed.to_owned(), detail };
-    let found = ClusterId::try_from(&response.cluster_id[..]).map_err(|error| refused(error.to_string()))?;
+    let cluster_id = ClusterId::try_from(&response.cluster_id[..]).map_err(|error| refused(seed, error))?;
     if let Some(expected) = expected
-        && expected != found
+        && expected != cluster_id
     {
-        return Err(JoinError::OtherCluster { seed: seed.to_owned(), found, expected });
+        return Err(JoinError::OtherCluster { seed: seed.to_owned(), found: cluster_id, expected });
     }
-    match response.result {
-        Some(JoinReply::NodeId(id)) if id != 0 => {
-            let epoch =
-                ClusterEpoch::try_from(&response.epoch[..]).map_err(|error| refused(error.to_string()))?;
-            Ok(JoinGrant {
-                cluster_id: found,
-                cluster_name: response.cluster_name.into(),
-                epoch,
-                node_id: NodeId(id),
-            })
-        }
-        Some(JoinReply::Refused(refusal)) => match refusal.reason() {
-            // Another node is about to bootstrap the cluster.
-            RefusalReason::NotFounded => {
-                Err(JoinError::NotAdmittedYet { seed: seed.to_owned(), detail: refusal.detail })
-            }
-            RefusalReason::NameTaken => Err(JoinError::NameTaken { detail: refusal.detail }),
-            RefusalReason::OldFolder => {
-                Err(JoinError::OldFolder { seed: seed.to_owned(), detail: refusal.detail })
-            }
-            _ => Err(refused(refusal.detail)),
-        },
-        _ => Err(refused("it returned no node id".into())),
+
+    let node_id = match response.result {
+        Some(JoinReply::NodeId(0)) | None => return Err(refused(seed, "it returned no node id")),
+        Some(JoinReply::NodeId(id)) => NodeId(id),
+        Some(JoinReply::Refused(refusal)) => return Err(error_of_refusal(seed, refusal)),
+    };
+    let epoch = ClusterEpoch::try_from(&response.epoch[..]).map_err(|error| refused(seed, error))?;
+    Ok(JoinGrant { cluster_id, cluster_name: response.cluster_name.into(), epoch, node_id })
+}
+
+fn error_of_refusal(seed: &str, refusal: v1::CommandRefused) -> JoinError {
+    match refusal.reason() {
+        // Another node is about to bootstrap the cluster.
+        RefusalReason::NotFounded => not_admitted_yet(seed, refusal.detail),
+        RefusalReason::NameTaken => JoinError::NameTaken { detail: refusal.detail },
+        RefusalReason::OldFolder => JoinError::OldFolder { seed: seed.to_owned(), detail: refusal.detail },
+        _ => refused(seed, refusal.detail),
     }
+}
+
+fn refused(seed: &str, detail: impl ToString) -> JoinError {
+    JoinError::Refused { seed: seed.to_owned(), detail: detail.to_string() }
+}
+
+fn not_admitted_yet(seed: &str, detail: impl ToString) -> JoinError {
+    JoinError::NotAdmittedYet { seed: seed.to_owned(), detail: detail.to_string() }
 }

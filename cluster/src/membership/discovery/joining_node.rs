@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::v1;
 use hearth_proto::v1::discovery_server::{Discovery, DiscoveryServer};
 use hearth_proto::{Classified, ClusterName, ErrorKind};
@@ -13,17 +14,21 @@ use tonic::{Request, Response, Status};
 
 use super::formation::{ALL_SEEDS_TIME, Decision, FreshNode, LISTEN_TIME, SeedView, WaitReason};
 use super::join::{JoinGrant, JoinRequest, REFUSED_PAUSE, request_join};
-use super::seeds::{Answer, SEED_CALL_VALID, SeedFailure, introduce_to};
+use super::seeds::{Answer, SEED_CALL_VALID, SEED_TIMEOUT, SeedFailure, introduce_to};
 use super::wanted_cluster::{Relation, SeedMember, WantedCluster, describe_two_clusters};
 use crate::config::PROPOSE_ATTEMPT_MS;
 use crate::error::JoinError;
-use crate::planted_bugs::PlantedBug;
 
-/// Shortest pause between two rounds of asking all seeds.
+/// Shortest pause between two attempts to find a cluster. Each attempt opens a connection to every seed.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 /// How long a node forms no cluster after another one has asked for that. Within this time the other node has to start
 /// as the member of its new cluster.
-const HOLD: Duration = Duration::from_secs(30);
+const HOLD_DURATION: Duration = Duration::from_secs(30);
+
+const _: () = assert!(
+    2 * SEED_TIMEOUT.as_millis() < HOLD_DURATION.as_millis(),
+    "a hold must outlast the round that requests it, which resolves the seeds and then asks them"
+);
 
 /// A node without a cluster. Clones share their state.
 #[derive(Clone, Debug)]
@@ -46,39 +51,81 @@ struct FormationState {
     hold: Option<Hold>,
     /// The uuid of the last node that has had the hold. If that node calls as a member, its cluster is the wanted one.
     last_holder_uuid: Option<Vec<u8>>,
+    /// Whether any node has called this one as its seed.
     is_seed: bool,
+    /// Whether the last decision about a formation has found enough nodes and seeds.
     is_candidate: bool,
     /// Whether the last round has found a member of a cluster.
     has_found_cluster: bool,
-    /// The last member of the wanted cluster that has called this node as its seed, and the time.
-    calling_member: Option<(SeedMember, Instant)>,
+    /// The last member of the wanted cluster that has called this node as its seed.
+    last_call: Option<MemberCall>,
+}
+
+/// The call of a member that has this node as a seed.
+#[derive(Debug)]
+struct MemberCall {
+    member: SeedMember,
+    received_at: Instant,
 }
 
 /// The promise to consent to the cluster of one node only.
 #[derive(Debug)]
 struct Hold {
     holder_uuid: Vec<u8>,
+    /// The holder's round that has requested the hold.
     round: u64,
     until: Instant,
 }
 
 impl FormationState {
+    /// The member of the wanted cluster that has recently called this node as its seed.
     fn calling_member(&self) -> Option<SeedMember> {
-        let (member, called_at) = self.calling_member.as_ref()?;
-        (called_at.elapsed() < SEED_CALL_VALID).then(|| member.clone())
+        let call = self.last_call.as_ref()?;
+        if call.received_at.elapsed() >= SEED_CALL_VALID {
+            return None;
+        }
+        Some(call.member.clone())
     }
 
-    /// Grants or releases the hold of a node. Returns whether the node has it.
+    /// Records a node that has called this one as its seed. If the caller is a member of the wanted cluster, this node
+    /// forms no second cluster (INV-MEMBER).
+    fn record_seed_call(&mut self, caller: &v1::Introduction, wanted: &WantedCluster) {
+        self.is_seed = true;
+        planted_bug!(CallingMembersIgnored => return);
+
+        let Some(member) = SeedMember::from_introduction(caller.control_address.clone(), caller) else {
+            return;
+        };
+        let has_had_hold = self.last_holder_uuid.as_deref() == Some(&caller.node_uuid[..]);
+        if wanted.accepts_caller(&member, has_had_hold) {
+            self.last_call = Some(MemberCall { member, received_at: Instant::now() });
+        }
+    }
+
+    /// Grants the hold to the node with `uuid` if it is requested and free. Each later round of the holder releases the
+    /// hold, unless it requests the hold again. Returns whether the request was granted.
     fn update_hold(&mut self, uuid: &[u8], round: u64, is_requested: bool) -> bool {
         let now = Instant::now();
-        // A delayed call of an earlier round must not release the hold.
-        self.hold.take_if(|hold| hold.until <= now || hold.holder_uuid == uuid && hold.round < round);
-        if !is_requested || self.has_found_cluster || self.calling_member().is_some() {
+        if let Some(hold) = &self.hold {
+            let has_expired = hold.until <= now;
+            // A delayed call of an earlier round must not release the hold.
+            let is_released = hold.holder_uuid == uuid && hold.round < round;
+            if has_expired || is_released {
+                self.hold = None;
+            }
+        }
+
+        if !is_requested {
             return false;
         }
-        let new = || Hold { holder_uuid: uuid.to_vec(), round, until: now + HOLD };
-        if self.hold.get_or_insert_with(new).holder_uuid != uuid {
+        // A node that knows of a cluster consents to no second one (INV-MEMBER).
+        if self.has_found_cluster || self.calling_member().is_some() {
             return false;
+        }
+        match &self.hold {
+            Some(hold) if hold.holder_uuid != uuid => return false,
+            Some(_) => {}
+            None => self.hold = Some(Hold { holder_uuid: uuid.to_vec(), round, until: now + HOLD_DURATION }),
         }
         self.last_holder_uuid = Some(uuid.to_vec());
         true
@@ -140,32 +187,37 @@ impl JoiningNode {
         &self,
         mut report: impl FnMut(&WaitReason),
     ) -> Result<DiscoveryResult, JoinError> {
-        let (mut last, mut round) = (None, 0);
         // The pauses differ between nodes, so that two candidates do not keep taking a part of the holds.
-        let pause = ROUND_PAUSE + Duration::from_millis(self.0.request.node_uuid[0].into());
+        let jitter = Duration::from_millis(self.0.request.node_uuid[0].into());
+        let pause = ROUND_PAUSE + jitter;
+        let mut reported_reason = None;
+        let mut round = 0;
         loop {
+            // The reason if the attempt ends without all holds.
             let mut reason = WaitReason::AnotherForms { name: "another node".into() };
-            // If another node has some of the holds, the third round releases the others.
-            for requests_hold in [false, true, false] {
+            for purpose in [RoundPurpose::Search, RoundPurpose::RequestHolds, RoundPurpose::ReleaseHolds] {
                 round += 1;
-                match self.ask_seeds(round, requests_hold).await? {
-                    Round::Found(found) => return Ok(found),
-                    Round::RequestHolds => {}
+                match self.ask_seeds(round, purpose).await? {
+                    Round::Found(result) => return Ok(result),
+                    Round::LacksHolds => {}
                     Round::Wait(cause) => {
                         reason = cause;
                         break;
                     }
                 }
             }
-            if last.as_ref() != Some(&reason) {
+
+            if reported_reason.as_ref() != Some(&reason) {
                 report(&reason);
-                last = Some(reason);
+                reported_reason = Some(reason);
             }
             tokio::time::sleep(pause).await;
         }
     }
 
-    async fn ask_seeds(&self, round: u64, requests_hold: bool) -> Result<Round, JoinError> {
+    /// Asks all seeds once. Tries to join if there is a cluster for this node, and otherwise decides whether to form one.
+    async fn ask_seeds(&self, round: u64, purpose: RoundPurpose) -> Result<Round, JoinError> {
+        let requests_hold = purpose == RoundPurpose::RequestHolds;
         let request = v1::IntroduceNodeRequest {
             caller: Some(self.introduction()),
             requests_hold,
@@ -173,74 +225,92 @@ impl JoiningNode {
             is_seed: true,
         };
         let answers = introduce_to(&self.0.seeds, &request, self.0.tls.as_ref()).await;
-        let SeedAnswers { related, unknown, mut refusals, fresh, mut failures } = self.sort_answers(answers);
-        let is_complete = failures.is_empty() && fresh.is_empty();
+        let mut answers = self.sort_answers(answers);
+        if let Some(result) = self.try_existing_cluster(&answers).await? {
+            return Ok(result);
+        }
+
+        // Only another configuration helps if all seeds are strangers.
+        if answers.on_refusal() == OnRefusal::Fail
+            && let Some(stranger) = answers.strangers.pop()
+        {
+            return Err(stranger.error);
+        }
+
+        // For the formation, a stranger counts as a seed that does not answer.
+        let mut failures = answers.failures;
+        for stranger in answers.strangers {
+            failures.push(SeedFailure { seed: stranger.address, detail: stranger.error.to_string() });
+        }
+        Ok(self.decide_formation(answers.fresh, failures, round, requests_hold))
+    }
+
+    /// Tries to join the cluster that this node is most likely meant for. Returns `None` if there is no such cluster.
+    async fn try_existing_cluster(&self, answers: &SeedAnswers) -> Result<Option<Round>, JoinError> {
+        let SeedAnswers { related, unknown, .. } = answers;
+        let on_refusal = answers.on_refusal();
         let calling_member = {
             let mut state = self.0.formation.lock();
             state.has_found_cluster = !related.is_empty() || !unknown.is_empty();
             state.calling_member()
         };
-        if PlantedBug::StrangerJoined.is_on() && !unknown.is_empty() {
-            return self.join_through(&unknown, is_complete).await;
-        }
-        if let Some(reason) = describe_two_clusters(&related) {
-            return Ok(Round::Wait(reason));
+        planted_bug!(StrangerJoined => if !unknown.is_empty() { return self.join(unknown, on_refusal).await.map(Some); });
+
+        // First choice: a seed belongs to the wanted cluster.
+        if let Some(reason) = describe_two_clusters(related) {
+            return Ok(Some(Round::Wait(reason)));
         }
         if !related.is_empty() {
-            return self.join_through(&related, is_complete).await;
+            return self.join(related, on_refusal).await.map(Some);
         }
+
+        // Second choice: the wanted cluster has this node as a seed.
         if let Some(member) = calling_member {
-            return Ok(match self.join_through(std::slice::from_ref(&member), false).await? {
-                Round::Wait(reason) => Round::Wait(WaitReason::ClusterExists {
-                    member: member.address,
-                    detail: reason.to_string(),
-                }),
-                round => round,
-            });
+            return self.join_caller(member).await.map(Some);
         }
-        if let Some(reason) = describe_two_clusters(&unknown) {
-            return Ok(Round::Wait(reason));
+
+        // Last choice: a seed belongs to a cluster about which the settings of this node say nothing.
+        let Some(member) = unknown.first() else { return Ok(None) };
+        if let Some(reason) = describe_two_clusters(unknown) {
+            return Ok(Some(Round::Wait(reason)));
         }
-        if let Some(member) = unknown.first() {
-            if let Some(reason) = self.reason_to_doubt(member, &fresh, &failures) {
-                return Ok(Round::Wait(reason));
+        if let Some(reason) = self.reason_to_doubt(member, answers) {
+            return Ok(Some(Round::Wait(reason)));
+        }
+        self.join(unknown, on_refusal).await.map(Some)
+    }
+
+    /// Asks a member that has called this node as its seed to admit it.
+    async fn join_caller(&self, member: SeedMember) -> Result<Round, JoinError> {
+        match self.join(std::slice::from_ref(&member), OnRefusal::Wait).await? {
+            Round::Wait(reason) => {
+                let detail = reason.to_string();
+                Ok(Round::Wait(WaitReason::ClusterExists { member: member.address, detail }))
             }
-            return self.join_through(&unknown, is_complete).await;
+            admitted => Ok(admitted),
         }
-        if is_complete && let Some((_, error)) = refusals.pop() {
-            return Err(error);
-        }
-        // For the formation, a stranger counts as a seed that does not answer.
-        failures.extend(
-            refusals.into_iter().map(|(seed, error)| SeedFailure { seed, detail: error.to_string() }),
-        );
-        Ok(self.decide_formation(fresh, failures, round, requests_hold))
     }
 
     /// Returns why this node waits before it joins a cluster with other seeds than its own. The member's address may have
     /// passed to that cluster, while the right one still exists.
-    fn reason_to_doubt(
-        &self,
-        member: &SeedMember,
-        fresh: &[FreshNode],
-        failures: &[SeedFailure],
-    ) -> Option<WaitReason> {
+    fn reason_to_doubt(&self, member: &SeedMember, answers: &SeedAnswers) -> Option<WaitReason> {
         let waited = self.0.started_at.elapsed();
-        let is_own_seed = fresh.iter().any(|node| node.uuid == self.0.request.node_uuid);
-        let awaited = match failures.first() {
-            Some(failure) if waited < ALL_SEEDS_TIME => {
-                format!("up to {ALL_SEEDS_TIME:?} for the seed {failure}")
-            }
-            _ if is_own_seed && waited < LISTEN_TIME => {
-                "for calls of a cluster with its own seeds".to_owned()
-            }
-            _ => return None,
+        let is_own_seed = answers.fresh.iter().any(|node| node.uuid == self.0.request.node_uuid);
+        let awaited = if let Some(failure) = answers.failures.first()
+            && waited < ALL_SEEDS_TIME
+        {
+            format!("up to {ALL_SEEDS_TIME:?} for the seed {failure}")
+        } else if is_own_seed && waited < LISTEN_TIME {
+            "for calls of a cluster with its own seeds".to_owned()
+        } else {
+            return None;
         };
         let detail =
             format!("cluster {} has other seeds than this node, which first waits {awaited}", member.cluster);
         Some(WaitReason::NotAdmitted { detail })
     }
 
+    /// Sorts the answers of a round by what the node behind each address is.
     fn sort_answers(&self, answers: Vec<(String, Answer)>) -> SeedAnswers {
         let mut sorted = SeedAnswers::default();
         for (address, answer) in answers {
@@ -252,14 +322,15 @@ impl JoiningNode {
                 }
             };
             let Some(node) = response.node else { continue };
-            if let Some(mut member) = SeedMember::from_introduction(address.clone(), &node)
-                && !PlantedBug::MembersIgnored.is_on()
-            {
+
+            let member = SeedMember::from_introduction(address.clone(), &node);
+            planted_bug!(MembersIgnored => let member = None);
+            if let Some(mut member) = member {
                 member.is_suspended = response.is_suspended;
                 match self.0.wanted.relation_to(&member) {
                     Relation::Related => sorted.related.push(member),
                     Relation::Unknown => sorted.unknown.push(member),
-                    Relation::Stranger(error) => sorted.refusals.push((address, error)),
+                    Relation::Stranger(error) => sorted.strangers.push(StrangerSeed { address, error }),
                 }
             } else if let Some(detail) = self.0.wanted.conflict_with_fresh(&node) {
                 sorted.failures.push(SeedFailure { seed: address, detail });
@@ -276,6 +347,7 @@ impl JoiningNode {
         sorted
     }
 
+    /// Decides whether this node forms a cluster, after a round that has found none to join.
     fn decide_formation(
         &self,
         fresh: Vec<FreshNode>,
@@ -285,31 +357,33 @@ impl JoiningNode {
     ) -> Round {
         let mut state = self.0.formation.lock();
         let uuid = self.0.request.node_uuid.to_vec();
+        // This node needs its own hold too, because it may have consented to the cluster of another node.
+        let holds = state.update_hold(&uuid, round, requests_hold);
         let own = FreshNode {
-            holds: state.update_hold(&uuid, round, requests_hold),
-            is_candidate: state.is_candidate,
             uuid,
             name: self.0.request.name.clone(),
             expected_nodes: self.0.expected_nodes,
+            holds,
+            is_candidate: state.is_candidate,
         };
-        let decision =
-            SeedView { own, fresh, failures, is_seed: state.is_seed, waited: self.0.started_at.elapsed() }
-                .decide();
+
+        let view =
+            SeedView { own, fresh, failures, is_seed: state.is_seed, waited: self.0.started_at.elapsed() };
+        let decision = view.decide();
         state.is_candidate = decision.is_candidate();
         match decision {
             Decision::Form => Round::Found(DiscoveryResult::NoCluster),
-            Decision::RequestHolds => Round::RequestHolds,
+            Decision::RequestHolds => Round::LacksHolds,
             Decision::Wait(reason) => Round::Wait(reason),
         }
     }
 
-    /// Asks one member after the other to admit this node. `is_complete` is true if all seeds are members, so that a
-    /// refusal by all of them is final.
-    async fn join_through(&self, members: &[SeedMember], is_complete: bool) -> Result<Round, JoinError> {
+    /// Asks one member after the other to admit this node. `members` must not be empty.
+    async fn join(&self, members: &[SeedMember], on_refusal: OnRefusal) -> Result<Round, JoinError> {
         let mut refusal = None;
-        let mut delay = None;
+        let mut transient_error = None;
         for member in members {
-            // The address may pass to another cluster between the two calls.
+            // The address may have passed to another cluster since the member answered.
             let request = JoinRequest { expected_cluster: Some(member.cluster.id), ..self.0.request.clone() };
             let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
             match request_join(&member.address, request, self.0.tls.as_ref(), deadline).await {
@@ -320,18 +394,22 @@ impl JoiningNode {
                     return Ok(Round::Wait(WaitReason::NameTaken { detail }));
                 }
                 Err(error) if error.kind() == ErrorKind::FixRequest => refusal = Some(error),
-                Err(error) => delay = Some(error),
+                Err(error) => transient_error = Some(error),
             }
         }
-        match (delay, refusal) {
-            (None, Some(refusal)) if is_complete => Err(refusal),
-            (Some(error), _) | (None, Some(error)) => {
-                Ok(Round::Wait(WaitReason::NotAdmitted { detail: error.to_string() }))
-            }
-            (None, None) => unreachable!("there is at least one member, and each one answers"),
+
+        // A member that has not refused may admit this node later.
+        if let Some(error) = transient_error {
+            return Ok(Round::Wait(WaitReason::NotAdmitted { detail: error.to_string() }));
+        }
+        let refusal = refusal.expect("there is at least one member, and each one has refused");
+        match on_refusal {
+            OnRefusal::Fail => Err(refusal),
+            OnRefusal::Wait => Ok(Round::Wait(WaitReason::NotAdmitted { detail: refusal.to_string() })),
         }
     }
 
+    /// The message with which this node introduces itself. It has no cluster id, which marks a node without a cluster.
     fn introduction(&self) -> v1::Introduction {
         let NewcomerState { request, expected_nodes, wanted, .. } = &*self.0;
         v1::Introduction {
@@ -353,16 +431,47 @@ struct SeedAnswers {
     related: Vec<SeedMember>,
     /// Members of clusters about which the settings of this node say nothing.
     unknown: Vec<SeedMember>,
-    /// The addresses of strangers, each with the reason why this node must not join there.
-    refusals: Vec<(String, JoinError)>,
+    strangers: Vec<StrangerSeed>,
+    /// Nodes without a cluster.
     fresh: Vec<FreshNode>,
     failures: Vec<SeedFailure>,
+}
+
+impl SeedAnswers {
+    /// A refusal is final only if all seeds are members. Any other seed may still lead to a cluster for this node.
+    fn on_refusal(&self) -> OnRefusal {
+        if self.failures.is_empty() && self.fresh.is_empty() { OnRefusal::Fail } else { OnRefusal::Wait }
+    }
+}
+
+/// A seed whose cluster has another id or name than the wanted one.
+struct StrangerSeed {
+    address: String,
+    /// Why this node must not join there.
+    error: JoinError,
+}
+
+/// What a node does if all members that it has asked refuse it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnRefusal {
+    Fail,
+    Wait,
+}
+
+/// The rounds of one attempt to find a cluster. A round follows only if the previous one has lacked nothing but holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RoundPurpose {
+    Search,
+    RequestHolds,
+    /// Another node has some of the holds, so this node releases the ones that it has got.
+    ReleaseHolds,
 }
 
 /// The result of asking all seeds once.
 enum Round {
     Found(DiscoveryResult),
-    RequestHolds,
+    /// This node may form the cluster once it has the holds of all nodes that answer.
+    LacksHolds,
     Wait(WaitReason),
 }
 
@@ -375,18 +484,17 @@ impl Discovery for JoiningNode {
         let v1::IntroduceNodeRequest { caller, requests_hold, round, is_seed } = request.into_inner();
         let caller = caller.unwrap_or_default();
         let node = Some(self.introduction());
+
         let mut state = self.0.formation.lock();
-        state.is_seed |= is_seed;
-        let has_had_hold = state.last_holder_uuid.as_deref() == Some(&caller.node_uuid[..]);
-        if is_seed
-            && let Some(member) = SeedMember::from_introduction(caller.control_address.clone(), &caller)
-            && self.0.wanted.accepts_caller(&member, has_had_hold)
-            && !PlantedBug::CallingMembersIgnored.is_on()
-        {
-            state.calling_member = Some((member, Instant::now()));
+        if is_seed {
+            state.record_seed_call(&caller, &self.0.wanted);
         }
-        let holds =
-            !caller.node_uuid.is_empty() && state.update_hold(&caller.node_uuid, round, requests_hold);
+        // A hold belongs to a uuid, so a caller without one gets none.
+        let holds = if caller.node_uuid.is_empty() {
+            false
+        } else {
+            state.update_hold(&caller.node_uuid, round, requests_hold)
+        };
         Ok(Response::new(v1::IntroduceNodeResponse { node, holds, ..Default::default() }))
     }
 }

@@ -1,8 +1,8 @@
 //! How nodes find each other through seeds: before they belong to a cluster, and after addresses have changed.
 //!
 //! Each node introduces itself to every address of its seeds. A node without a cluster joins the cluster of a member
-//! that answers, or that calls it as a seed, unless that member is a stranger. Only if there is none, and enough nodes without a cluster have found each
-//! other, one of them forms a cluster (INV-MEMBER).
+//! that answers, or that calls it as a seed, unless that member is a stranger. Only if there is no such member, and
+//! enough nodes without a cluster have found each other, one of them forms a cluster (INV-MEMBER).
 
 mod formation;
 mod join;
@@ -14,4 +14,4 @@ pub use self::formation::WaitReason;
 pub use self::join::{JoinGrant, JoinRequest, request_join};
 pub use self::joining_node::{DiscoveryResult, JoiningNode};
 pub use self::seeds::SeedFailure;
-pub(crate) use self::seeds::{Answer, SEED_CALL_INTERVAL, SEED_CALL_VALID, introduce_to};
+pub(crate) use self::seeds::{Answer, SEED_CALL_INTERVAL, SEED_CALL_VALID, SEED_TIMEOUT, introduce_to};

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use futures::future::join_all;
 use hearth_proto::v1;
 use hearth_proto::v1::discovery_client::DiscoveryClient;
 use hearth_tls::Tls;
@@ -11,12 +12,18 @@ use tonic::Request;
 
 use crate::raft::endpoint;
 
-/// Pause between two rounds in which a member calls its seeds.
+/// Pause between two rounds in which a member calls its seeds. A new node listens for these calls before it forms a
+/// cluster, so a longer pause would delay the first start.
 pub(crate) const SEED_CALL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long such a call shows that its cluster exists. The time covers two rounds with silent seeds.
+/// How long the call of a member shows that its cluster exists. The time covers two rounds with silent seeds.
 pub(crate) const SEED_CALL_VALID: Duration = Duration::from_secs(10);
-/// Timeout of resolving one seed, and of asking one address.
-const SEED_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of resolving one seed, and of asking one address. A silent address delays its whole round by this time.
+pub(crate) const SEED_TIMEOUT: Duration = Duration::from_secs(2);
+
+const _: () = assert!(
+    2 * (SEED_CALL_INTERVAL.as_millis() + SEED_TIMEOUT.as_millis()) < SEED_CALL_VALID.as_millis(),
+    "one lost call must not make a seed forget the cluster"
+);
 
 /// What one address of a seed answered.
 #[derive(Debug)]
@@ -47,39 +54,46 @@ pub(crate) async fn introduce_to(
     request: &v1::IntroduceNodeRequest,
     tls: Option<&Tls>,
 ) -> Vec<(String, Answer)> {
-    let mut unresolved = Vec::new();
-    let mut resolved: Vec<Vec<String>> = Vec::new();
-    for (seed, addresses) in seeds.iter().zip(futures::future::join_all(seeds.iter().map(resolve)).await) {
-        match addresses {
-            Ok(addresses) => resolved.push(addresses),
-            Err(detail) => unresolved.push((seed.clone(), failure(seed, &detail))),
+    let resolutions = join_all(seeds.iter().map(resolve)).await;
+    let mut unresolved_seeds = Vec::new();
+    let mut addresses_by_seed: Vec<Vec<String>> = Vec::new();
+    for (seed, resolution) in seeds.iter().zip(resolutions) {
+        match resolution {
+            Ok(addresses) => addresses_by_seed.push(addresses),
+            Err(detail) => unresolved_seeds.push((seed.clone(), failure(seed, &detail))),
         }
     }
-    let addresses: BTreeSet<String> = resolved.iter().flatten().cloned().collect();
-    let asked = addresses.into_iter().map(async |address| {
-        let answer = tokio::time::timeout(SEED_TIMEOUT, ask(&address, request.clone(), tls)).await;
-        let answer = answer.unwrap_or_else(|_| failure(&address, "it does not answer"));
-        (address, answer)
-    });
-    let mut answers: BTreeMap<String, Answer> = futures::future::join_all(asked).await.into_iter().collect();
-    for addresses in resolved {
+
+    let distinct_addresses: BTreeSet<String> = addresses_by_seed.iter().flatten().cloned().collect();
+    let calls = distinct_addresses.iter().map(|address| ask_in_time(address, request, tls));
+    let answers = join_all(calls).await;
+    let mut answers: BTreeMap<String, Answer> = distinct_addresses.into_iter().zip(answers).collect();
+
+    for addresses in addresses_by_seed {
         drop_unused_family(&addresses, &mut answers);
     }
-    unresolved.into_iter().chain(answers).collect()
+    unresolved_seeds.into_iter().chain(answers).collect()
 }
 
 /// Drops the failures of a seed's IPv6 addresses if all that answered are IPv4, and the other way round. A name often has
 /// addresses of both families although its node listens on one.
 fn drop_unused_family(addresses: &[String], answers: &mut BTreeMap<String, Answer>) {
-    let is_v6 = |address: &String| address.starts_with('[');
-    let fails = |address: &String| matches!(answers.get(address), Some(Answer::Failure(_)));
     let (failed, answered): (Vec<&String>, Vec<&String>) =
-        addresses.iter().partition(|address| fails(address));
+        addresses.iter().partition(|address| matches!(answers.get(*address), Some(Answer::Failure(_))));
+    if answered.is_empty() {
+        return;
+    }
     for address in failed {
-        if !answered.is_empty() && answered.iter().all(|other| is_v6(other) != is_v6(address)) {
+        let is_family_used = answered.iter().any(|other| is_ipv6(other) == is_ipv6(address));
+        if !is_family_used {
             answers.remove(address);
         }
     }
+}
+
+/// Whether an address of the form `ip:port` is an IPv6 address, which is written in brackets.
+fn is_ipv6(address: &str) -> bool {
+    address.starts_with('[')
 }
 
 /// Returns the addresses of a seed, as `ip:port`.
@@ -88,15 +102,27 @@ async fn resolve(seed: &String) -> Result<Vec<String>, String> {
     if crate::environment::sim_hooks::is_installed() {
         return Ok(vec![seed.clone()]);
     }
-    let resolved = tokio::time::timeout(SEED_TIMEOUT, tokio::net::lookup_host(seed)).await;
-    let addresses: Vec<String> = resolved
-        .map_err(|_| "the name is not resolved in time".to_owned())?
-        .map_err(|error| format!("the name cannot be resolved ({error})"))?
-        .map(|address| address.to_string())
-        .collect();
-    if addresses.is_empty() { Err("the name has no address".into()) } else { Ok(addresses) }
+    let addresses: Vec<String> = match tokio::time::timeout(SEED_TIMEOUT, tokio::net::lookup_host(seed)).await
+    {
+        Ok(Ok(addresses)) => addresses.map(|address| address.to_string()).collect(),
+        Ok(Err(error)) => return Err(format!("the name cannot be resolved ({error})")),
+        Err(_elapsed) => return Err("the name is not resolved in time".into()),
+    };
+    if addresses.is_empty() {
+        return Err("the name has no address".into());
+    }
+    Ok(addresses)
 }
 
+/// Sends the request to one address, and waits at most [`SEED_TIMEOUT`] for the answer.
+async fn ask_in_time(address: &str, request: &v1::IntroduceNodeRequest, tls: Option<&Tls>) -> Answer {
+    match tokio::time::timeout(SEED_TIMEOUT, ask(address, request.clone(), tls)).await {
+        Ok(answer) => answer,
+        Err(_elapsed) => failure(address, "it does not answer"),
+    }
+}
+
+/// Sends the request to one address, over a new connection.
 async fn ask(address: &str, request: v1::IntroduceNodeRequest, tls: Option<&Tls>) -> Answer {
     let endpoint = match endpoint(address) {
         Ok(endpoint) => endpoint,
@@ -104,14 +130,19 @@ async fn ask(address: &str, request: v1::IntroduceNodeRequest, tls: Option<&Tls>
     };
     let channel = match hearth_tls::connect_grpc(&endpoint, tls).await {
         Ok(channel) => channel,
-        Err(error) => {
-            let cause = std::error::Error::source(&error).map_or(error.to_string(), ToString::to_string);
-            return failure(address, &cause);
-        }
+        Err(error) => return failure(address, &describe_cause(&error)),
     };
     match DiscoveryClient::new(channel).introduce_node(Request::new(request)).await {
         Ok(response) => Answer::Node(Box::new(response.into_inner())),
         Err(status) => failure(address, status.message()),
+    }
+}
+
+/// The text of the source of a connection error, or of the error itself if it has no source.
+pub(super) fn describe_cause(error: &dyn std::error::Error) -> String {
+    match error.source() {
+        Some(source) => source.to_string(),
+        None => error.to_string(),
     }
 }
 

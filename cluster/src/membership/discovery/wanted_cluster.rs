@@ -40,6 +40,7 @@ pub(super) enum Relation {
 }
 
 impl WantedCluster {
+    /// Compares a member's cluster with the wanted one: by id and name if either is known, and otherwise by the seeds.
     pub(super) fn relation_to(&self, member: &SeedMember) -> Relation {
         let seed = member.address.clone();
         let found = &member.cluster;
@@ -58,6 +59,7 @@ impl WantedCluster {
         if self.id.is_some() || self.name.is_some() {
             return Relation::Related;
         }
+
         // The seeds of a cluster may have changed since they gave it its name.
         if found.name == self.seeds_name || member.seeds_name == self.seeds_name {
             return Relation::Related;
@@ -78,22 +80,23 @@ impl WantedCluster {
 
     /// Returns why this node cannot form a cluster together with another node that has none.
     pub(super) fn conflict_with_fresh(&self, node: &v1::Introduction) -> Option<String> {
-        let own = self.name.clone().unwrap_or_default();
-        let other = ClusterName::from(node.cluster_name.clone());
-        if own == other {
+        let own_name = self.name.clone().unwrap_or_default();
+        let other_name = ClusterName::from(node.cluster_name.clone());
+        if own_name == other_name {
             return None;
         }
-        Some(format!("it has --cluster-name \"{other}\", and this node has \"{own}\""))
+        Some(format!("it has --cluster-name \"{other_name}\", and this node has \"{own_name}\""))
     }
 }
 
 impl SeedMember {
-    /// Returns `None` for a node without a cluster.
+    /// The member that has introduced itself at `address`. Returns `None` for a node without a cluster.
     pub(super) fn from_introduction(address: String, node: &v1::Introduction) -> Option<Self> {
         let cluster = ClusterLabel::from_wire(&node.cluster_id, &node.cluster_name)?;
         Some(Self { address, cluster, seeds_name: node.seeds_name.clone().into(), is_suspended: false })
     }
 
+    /// This member's part of the text of [`WaitReason::TwoClusters`].
     fn describe(&self) -> String {
         format!("{} to cluster {}", self.address, self.cluster)
     }

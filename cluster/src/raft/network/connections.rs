@@ -39,7 +39,7 @@ const _: () = assert!(
 const FAILED_CALL_VALID: Duration = Duration::from_millis(RAFT_ELECTION_MS_MAX * 16);
 /// How long an address from an introduction is used without a confirmation. Nodes without a leader repeat their
 /// introductions much more often.
-const INTRODUCTION_VALID: Duration = Duration::from_secs(10);
+pub(crate) const INTRODUCTION_VALID: Duration = Duration::from_secs(10);
 /// Longest pause between two attempts to reach a node that has never registered.
 const UNREGISTERED_PAUSE_MAX: Duration = Duration::from_secs(2);
 

@@ -7,4 +7,4 @@ pub(super) mod plausibility;
 mod tests;
 
 pub(super) use client::{APPEND_TIMEOUT_MIN, Network, PAYLOAD_VERSION};
-pub(crate) use connections::{AddressSource, Peers, endpoint};
+pub(crate) use connections::{AddressSource, INTRODUCTION_VALID, Peers, endpoint};
