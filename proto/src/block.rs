@@ -169,6 +169,17 @@ pub struct BlockDelta {
     pub payload_len: u32,
 }
 
+/// Whether another node has a replica of a block that is at least as durable as a replica on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RemoteDurability {
+    /// Another node has such a replica.
+    Durable,
+    /// No other node is known to have such a replica.
+    NotDurable,
+    /// The answer is being fetched, and a later call returns it.
+    Pending,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

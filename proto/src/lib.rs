@@ -36,7 +36,7 @@ mod retention;
 mod text;
 mod urgency;
 
-pub use block::{BlockDelta, BlockId, BlockKey, PrefixHash};
+pub use block::{BlockDelta, BlockId, BlockKey, PrefixHash, RemoteDurability};
 pub use directory::{DirectoryGroups, DirectoryGroupsError, Fingerprint};
 pub use error::{Classified, ErrorKind};
 pub use ids::{

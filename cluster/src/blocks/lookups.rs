@@ -13,7 +13,7 @@ use crate::node::replicas::{
     has_durable_copy,
 };
 use crate::node::{ControlState, Freshness};
-use crate::roles::Roles;
+use crate::roles::{HintRequests, Roles};
 
 /// Longest time that a lookup with [`Freshness::Any`] waits for a directory node. A slow directory must be a miss for the
 /// engine, and no long delay (INV-HARMLESS).
@@ -139,7 +139,7 @@ impl Lookups {
         let storage_node = self.roles.storage_node();
         let hints = storage_node.hints();
         loop {
-            let (ids, wants_usage) = hints.take_requests().await;
+            let HintRequests { blocks: ids, wants_usage } = hints.take_requests().await;
             let deadline = Instant::now() + HINT_TIMEOUT;
 
             // Without an answer, no block counts as durable elsewhere.

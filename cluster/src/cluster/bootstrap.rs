@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 use hearth_proto::v1::command::Body;
 use hearth_proto::{GroupId, NodeId, v1};
 
+use crate::config::PROPOSE_ATTEMPT_MS;
 use crate::error::{BootstrapError, ProposeError};
 use crate::node::NodeParts;
 use crate::raft::Group;
 use crate::roles::Roles;
 use crate::state::command;
 
-/// Timeout of bootstrapping, which needs an election with one voter and one commit.
-const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout of bootstrapping, which needs an election with one voter and one commit. It allows several attempts.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS).saturating_mul(4);
 
 /// Implements [`Cluster::bootstrap`](super::Cluster::bootstrap).
 pub(super) async fn bootstrap(
@@ -28,22 +29,23 @@ pub(super) async fn bootstrap(
     if has_registered(node) {
         return Ok(());
     }
+
     roles.start_groups().await.map_err(raft_error)?;
     let control_group = node.groups.control().ok_or_else(|| raft_error("the groups have stopped"))?;
     initialize(node, &control_group).await?;
 
     let group = GroupId::CONTROL;
     let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
-    let index = match node.proposer.propose(group, bootstrap_command(node, node_uuid), deadline).await {
+    let command = bootstrap_command(node, node_uuid);
+    let index = match node.proposer.propose(group, command, deadline).await {
         Ok((index, _)) => index,
         // The cluster exists and has removed its first node. Registration reports that, together with the fix.
         Err(ProposeError::Refused { reason: v1::RefusalReason::NodeRemoved, .. }) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
     if node.reads.wait_applied(group, index, deadline).await.is_err() {
-        return Err(
-            ProposeError::Unknown { group, unreachable: node.leaders.unreachable_voters(group) }.into()
-        );
+        let unreachable = node.leaders.unreachable_voters(group);
+        return Err(ProposeError::Unknown { group, unreachable }.into());
     }
     // After a crash, the log may have a registration that this node had not applied at its start.
     if has_registered(node) {
@@ -52,15 +54,17 @@ pub(super) async fn bootstrap(
 
     // The number of groups comes from the control state, because an earlier start may have had another setting.
     roles.start_groups().await.map_err(raft_error)?;
-    let set = node.groups.directory().ok_or_else(|| raft_error("the groups have stopped"))?;
-    for group in &set.groups {
+    let directory = node.groups.directory().ok_or_else(|| raft_error("the groups have stopped"))?;
+    for group in &directory.groups {
         initialize(node, group).await?;
     }
     Ok(())
 }
 
+/// Whether the control state shows that this node has ever registered.
 fn has_registered(node: &NodeParts) -> bool {
-    node.control.read().node(node.config.node_id).is_some_and(|own| own.incarnation > 0)
+    let control = node.control.read();
+    control.node(node.config.node_id).is_some_and(|record| record.incarnation > 0)
 }
 
 /// Makes this node the only voter of a group that has no members yet.
@@ -68,6 +72,7 @@ async fn initialize(node: &NodeParts, group: &Group) -> Result<(), BootstrapErro
     group.initialize(node.config.node_id, &node.config.addresses.control).await.map_err(raft_error)
 }
 
+/// The command that creates the cluster, with this node as its first member.
 fn bootstrap_command(node: &NodeParts, node_uuid: [u8; 16]) -> v1::Command {
     let config = &node.config;
     let first_node = v1::AdmitNode {

@@ -10,16 +10,21 @@ pub(super) fn group_statuses(node: &NodeParts) -> Vec<v1::GroupStatus> {
     let is_storage_node = node.control.is_storage_node();
     let mut statuses = Vec::new();
     for group in node.control.group_ids() {
-        let local = node.groups.find(group);
-        let mut status = match &local {
-            Some(local) if !is_storage_node => local.status(),
+        let local_group = node.groups.find(group);
+        let mut status = match &local_group {
+            Some(local_group) if !is_storage_node => local_group.status(),
             _ => relayed_status(node, group),
         };
-        status.leader = node.leaders.leader(group).map_or(0, |leader| leader.0);
-        status.is_full = group != GroupId::CONTROL && !is_storage_node && node.groups.is_directory_full();
-        if let Some(reason) = local.and_then(|local| local.stopped()) {
+        if let Some(local_group) = &local_group
+            && let Some(reason) = local_group.stopped()
+        {
             status.stopped = reason.to_string();
         }
+
+        // On the wire, zero stands for no leader.
+        status.leader = node.leaders.leader(group).map_or(0, |leader| leader.0);
+        let is_directory_group = group != GroupId::CONTROL;
+        status.is_full = is_directory_group && !is_storage_node && node.groups.is_directory_full();
         statuses.push(status);
     }
     statuses

@@ -43,17 +43,21 @@ impl RunningMember {
     pub(super) async fn start(config: ClusterConfig, tuning: Tuning) -> Result<Arc<Self>, StartError> {
         let node = NodeParts::open(config, tuning).await?;
         let (member, follower) = Self::assemble(Arc::new(node));
+
+        // A node without a log starts its groups later: when it bootstraps the cluster, or a leader adds it.
         if member.node.groups.has_control_log()
             && let Err(error) = member.roles.start_groups().await
         {
             member.shutdown().await;
             return Err(error);
         }
+
         let member = Arc::new(member);
         tokio::spawn(member.clone().stay_connected(follower));
         Ok(member)
     }
 
+    /// Constructs and connects the parts. The caller runs the returned follower.
     fn assemble(node: Arc<NodeParts>) -> (Self, Follower) {
         let failure_detector = Arc::new(FailureDetector::default());
         let introductions = Arc::new(Introductions::new(&node));
@@ -120,6 +124,7 @@ impl RunningMember {
         loop {
             let result = self.work_until_error(source, shutdown).await;
             self.registration.clear();
+
             // A node with an old folder joins again under its name. A copy must not, because it would take over the votes of
             // the original at the next outage.
             if let Err(MemberError::OldFolder { .. }) = result
@@ -127,15 +132,23 @@ impl RunningMember {
             {
                 return Err(copied);
             }
-            let Err(stopped @ MemberError::Stopped { .. }) = result else { return result };
+
+            // Stopped groups are the only failure from which this process can recover (INV-RECOVER).
+            let stopped = match result {
+                Err(error @ MemberError::Stopped { .. }) => error,
+                other => return other,
+            };
             tracing::error!(error = %stopped, "this node serves its blocks, and tries to restart the groups");
-            match shutdown.run_until_cancelled(self.node.groups.restart(stopped)).await {
-                Some(restarted) => restarted?,
+            let restart = self.node.groups.restart(stopped);
+            match shutdown.run_until_cancelled(restart).await {
+                Some(Ok(())) => {}
+                Some(Err(error)) => return Err(error),
                 None => return Ok(()),
             }
         }
     }
 
+    /// Runs the tasks of a member until one of them fails, or `shutdown` is cancelled.
     async fn work_until_error(
         &self,
         source: &Arc<dyn BlockSource>,
@@ -152,6 +165,7 @@ impl RunningMember {
         }
     }
 
+    /// Ends the background tasks and the streams of peers, and stops the groups.
     pub(super) async fn shutdown(&self) {
         self.node.stopping.cancel();
         self.node.groups.stop().await;

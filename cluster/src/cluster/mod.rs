@@ -17,7 +17,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hearth_proto::v1::command::Body;
 use hearth_proto::{
-    BlockId, BlockKey, ClusterId, ClusterLabel, GroupId, Incarnation, NamespaceId, NodeId, Retention, v1,
+    BlockId, BlockKey, ClusterId, ClusterLabel, GroupId, Incarnation, NamespaceId, NodeId, RemoteDurability,
+    Retention, v1,
 };
 use hearth_tls::Tls;
 use tokio_util::sync::CancellationToken;
@@ -128,7 +129,8 @@ impl Cluster {
 
     /// Whether only a restart of the process can make the metadata plane work again.
     pub fn needs_restart(&self) -> bool {
-        self.0.node.groups.all().iter().any(|group| group.stopped() == Some(StopReason::Panicked))
+        let groups = self.0.node.groups.all();
+        groups.iter().any(|group| group.stopped() == Some(StopReason::Panicked))
     }
 
     /// The cluster that this node belongs to.
@@ -169,7 +171,8 @@ impl Cluster {
     /// The connection to the leader of the control group, which all nodes call regularly. Services share it, because
     /// the leader's connections limit the size of a cluster.
     pub fn control_leader_channel(&self) -> Option<Channel> {
-        self.0.node.peers.channel(self.control_leader()?, "").ok()
+        let leader = self.control_leader()?;
+        self.0.node.peers.channel(leader, "").ok()
     }
 
     /// The incarnation under which this process is registered. `None` before the first registration, and from the
@@ -200,8 +203,8 @@ impl Cluster {
             || node.leaders.leaderless_group().is_some()
     }
 
-    /// Why this cluster must not serve: its seeds connect it with one of the same name that takes precedence (INV-MEMBER). `None`
-    /// again some seconds after the last contact.
+    /// Why this cluster must not serve: its seeds connect it with another cluster of the same name that takes precedence
+    /// (INV-MEMBER). The result is `None` again some seconds after the last contact with that cluster.
     pub fn suspension(&self) -> Option<String> {
         self.0.other_clusters.suspension()
     }
@@ -211,14 +214,14 @@ impl Cluster {
         self.0.purges.record_removal(purge_id);
     }
 
-    /// Whether a purge after [`Self::record_removal`] selects the block.
-    pub fn awaits_removal(&self, id: &hearth_proto::BlockId) -> bool {
+    /// Whether the block is selected by a purge that is newer than the last one passed to [`Self::record_removal`].
+    pub fn awaits_removal(&self, id: &BlockId) -> bool {
         self.0.purges.awaits_removal(id)
     }
 
-    /// Whether this node may send a block to another one. It may not if a purge after [`Self::record_removal`] selects the
-    /// block, or if the node may have missed a purge.
-    pub fn may_copy(&self, id: &hearth_proto::BlockId) -> bool {
+    /// Whether this node may send a block to another one. It may not if the block [awaits its
+    /// removal](Self::awaits_removal), or if the node may have missed a purge.
+    pub fn may_copy(&self, id: &BlockId) -> bool {
         self.0.purges.may_copy(id)
     }
 
@@ -345,9 +348,9 @@ impl Cluster {
 
     /// Whether another node that is up and not draining has a replica of the block that is at least as durable as one of
     /// this node: on its disk, or in its memory if this node has no disk. The call never waits: a storage node returns
-    /// `None` until a directory node has answered, and then uses that answer for some seconds.
-    pub fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool> {
-        self.0.roles.current().is_durable_elsewhere(id)
+    /// `Pending` until a directory node has answered, and then uses that answer for some seconds.
+    pub fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
+        self.0.roles.current().remote_durability(id)
     }
 
     /// The nodes that serve blocks, prepared for the assignment of replicas.
@@ -489,11 +492,8 @@ impl Cluster {
         spec: v1::NamespaceSpec,
         deadline: Instant,
     ) -> Result<bool, CommandError> {
-        self.0
-            .node
-            .proposer
-            .change_control(Body::PutNamespace(v1::PutNamespace { spec: Some(spec) }), deadline)
-            .await
+        let put = v1::PutNamespace { spec: Some(spec) };
+        self.0.node.proposer.change_control(Body::PutNamespace(put), deadline).await
     }
 
     /// Deletes a namespace, and starts the purge of its blocks. Returns false if there is no namespace with this name.
@@ -509,10 +509,12 @@ impl Cluster {
     /// # Errors
     /// [`CommandError`]. A repeated call also erases the blocks that were put in between.
     pub async fn start_purge(&self, purge: v1::Purge, deadline: Instant) -> Result<(), CommandError> {
-        self.0.node.proposer.change_control(Body::StartPurge(purge), deadline).await.map(drop)
+        self.0.node.proposer.change_control(Body::StartPurge(purge), deadline).await?;
+        Ok(())
     }
 
-    /// Reports that this node has finished all purges up to `purge_id`. `removed` has the blocks of each.
+    /// Reports that this node has finished all purges up to `purge_id`. `removed` has the number of blocks that each
+    /// purge has erased.
     ///
     /// # Errors
     /// [`CommandError`]. The call may be repeated.
@@ -523,7 +525,8 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<(), CommandError> {
         let report = v1::ReportPurges { node_id: self.node_id().0, purge_id, removed };
-        self.0.node.proposer.change_control(Body::ReportPurges(report), deadline).await.map(drop)
+        self.0.node.proposer.change_control(Body::ReportPurges(report), deadline).await?;
+        Ok(())
     }
 
     /// The purges after this id, according to this node's copy of the control state; `None` if there are none.
@@ -559,7 +562,8 @@ impl Cluster {
     /// [`CommandError`]. The call may be repeated.
     pub async fn put_engine(&self, engine: v1::Engine, deadline: Instant) -> Result<(), CommandError> {
         let put = v1::PutEngine { engine: Some(engine) };
-        self.0.node.proposer.change_control(Body::PutEngine(put), deadline).await.map(drop)
+        self.0.node.proposer.change_control(Body::PutEngine(put), deadline).await?;
+        Ok(())
     }
 
     /// Unregisters an engine. Returns false if it was not registered.
@@ -571,15 +575,16 @@ impl Cluster {
         self.0.node.proposer.change_control(Body::RemoveEngine(remove), deadline).await
     }
 
-    /// The registered engines and the number of their last change, according to this node's copy of the control state.
-    /// `None` if that number is `known_revision`.
+    /// The revision of the list of registered engines, and that list, according to this node's copy of the control state.
+    /// `None` if the revision is still `known_revision`.
     pub fn engines(&self, known_revision: u64) -> Option<(u64, Vec<v1::Engine>)> {
         let control = self.0.node.control.read();
         let revision = control.engine_revision();
         if revision == known_revision {
             return None;
         }
-        Some((revision, control.engines().all().cloned().collect()))
+        let engines = control.engines().all().cloned().collect();
+        Some((revision, engines))
     }
 
     /// Registers a layout of engines, or renews its registration.
@@ -587,7 +592,8 @@ impl Cluster {
     /// # Errors
     /// [`CommandError`]. The call may be repeated.
     pub async fn put_layout(&self, record: v1::LayoutRecord, deadline: Instant) -> Result<(), CommandError> {
-        self.0.node.proposer.change_control(Body::PutLayout(record), deadline).await.map(drop)
+        self.0.node.proposer.change_control(Body::PutLayout(record), deadline).await?;
+        Ok(())
     }
 
     /// The registered layout with this id, according to this node's copy of the control state.
@@ -609,11 +615,8 @@ impl Cluster {
         policy: v1::ClusterPolicy,
         deadline: Instant,
     ) -> Result<bool, CommandError> {
-        self.0
-            .node
-            .proposer
-            .change_control(Body::PutPolicy(v1::PutPolicy { policy: Some(policy) }), deadline)
-            .await
+        let put = v1::PutPolicy { policy: Some(policy) };
+        self.0.node.proposer.change_control(Body::PutPolicy(put), deadline).await
     }
 
     /// The policy of the cluster and the finalized command version, according to this node's copy of the control state.
@@ -642,7 +645,7 @@ impl Cluster {
         self.0.node.control.read().applied_index()
     }
 
-    /// The interval at which each node may do something, so that all nodes that serve do it `per_second` times together.
+    /// The interval at which each node may send a message, so that all serving nodes together send `per_second` of them.
     pub fn paced_interval(&self, per_second: u32) -> Duration {
         self.0.node.control.paced_interval(per_second)
     }
@@ -665,17 +668,17 @@ impl Cluster {
     /// Whether this process is the [router](Self::router). A restarted node does not inherit the role from its previous
     /// process.
     pub fn is_router(&self) -> bool {
-        self.router().is_some_and(|router| {
-            NodeId(router.node_id) == self.node_id()
-                && self.incarnation() == Some(Incarnation(router.incarnation))
-        })
+        let Some(router) = self.router() else { return false };
+        let is_this_node = NodeId(router.node_id) == self.node_id();
+        is_this_node && self.incarnation() == Some(Incarnation(router.incarnation))
     }
 
     /// The directory nodes, the voters first.
     pub fn directory_nodes(&self) -> Vec<v1::Node> {
         let control = self.0.node.control.read();
         let members = control.members();
-        control.describe_nodes(members.all().filter_map(|id| control.node(id)))
+        let records = members.all().filter_map(|id| control.node(id));
+        control.describe_nodes(records)
     }
 
     /// The directory nodes and the number of groups, according to this node's copy of the control state.
@@ -695,21 +698,27 @@ impl Cluster {
     /// # Errors
     /// [`OperateError`]. The call is refused if the number is out of range, or too few nodes can hold the directory.
     pub async fn resize_directory(&self, nodes: u32, deadline: Instant) -> Result<bool, OperateError> {
-        self.0.node.proposer.operate(Body::ResizeDirectory(v1::ResizeDirectory { nodes }), deadline).await
+        let resize = v1::ResizeDirectory { nodes };
+        self.0.node.proposer.operate(Body::ResizeDirectory(resize), deadline).await
     }
 
-    /// Drains a node: other nodes copy the blocks that only this node has. With `undo`, ends that. A drained node loses
-    /// its vote once another node can replace it. Returns whether anything changed.
+    /// Drains a node: other nodes copy the blocks that only this node has. A drained node loses its vote once another
+    /// node can replace it. Returns whether anything changed.
     ///
     /// # Errors
     /// [`OperateError`]. After an error of kind `Retry` the caller repeats the same call.
-    pub async fn drain_node(
-        &self,
-        node: NodeId,
-        undo: bool,
-        deadline: Instant,
-    ) -> Result<bool, OperateError> {
-        self.0.node.proposer.operate(Body::DrainNode(v1::DrainNode { node_id: node.0, undo }), deadline).await
+    pub async fn drain_node(&self, node: NodeId, deadline: Instant) -> Result<bool, OperateError> {
+        let drain = v1::DrainNode { node_id: node.0, undo: false };
+        self.0.node.proposer.operate(Body::DrainNode(drain), deadline).await
+    }
+
+    /// Ends the drain of a node. Returns whether anything changed.
+    ///
+    /// # Errors
+    /// [`OperateError`]. After an error of kind `Retry` the caller repeats the same call.
+    pub async fn undrain_node(&self, node: NodeId, deadline: Instant) -> Result<bool, OperateError> {
+        let undrain = v1::DrainNode { node_id: node.0, undo: true };
+        self.0.node.proposer.operate(Body::DrainNode(undrain), deadline).await
     }
 
     /// Removes a node permanently. The node stops serving, leaves all groups and stops. Neither the node nor another
@@ -724,11 +733,8 @@ impl Cluster {
         force: bool,
         deadline: Instant,
     ) -> Result<bool, OperateError> {
-        self.0
-            .node
-            .proposer
-            .operate(Body::RemoveNode(v1::RemoveNode { node_id: node.0, force }), deadline)
-            .await
+        let remove = v1::RemoveNode { node_id: node.0, force };
+        self.0.node.proposer.operate(Body::RemoveNode(remove), deadline).await
     }
 
     /// Allows commands up to `version` in the logs. Zero stands for the newest version that this node knows. Returns
@@ -741,10 +747,10 @@ impl Cluster {
         &self,
         version: u32,
         deadline: Instant,
-    ) -> Result<(u32, bool), OperateError> {
+    ) -> Result<v1::FinalizeVersionResponse, OperateError> {
         let version = if version == 0 { self.0.node.tuning.command_version } else { version };
         let finalize = Body::FinalizeVersion(v1::FinalizeVersion { version });
         let changed = self.0.node.proposer.operate(finalize, deadline).await?;
-        Ok((version, changed))
+        Ok(v1::FinalizeVersionResponse { version, changed })
     }
 }

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::{GroupId, NodeId, v1};
 
 use crate::config::{ClusterConfig, VOTERS_TARGET};
 use crate::membership::{Introductions, Registration};
-use crate::node::{ControlState, Leaders, NodeParts};
-use crate::planted_bugs::PlantedBug;
+use crate::node::{ControlState, ControlView, Leaders, NodeParts};
 use crate::raft::Members;
 use crate::roles::{Role, Roles};
 use crate::state::{is_retired, is_serving};
@@ -59,9 +59,12 @@ impl Readiness {
         if self.registration.incarnation().is_none() {
             return Some("not registered with a leader of the cluster yet".into());
         }
-        if self.was_complete.load(Ordering::Relaxed) || PlantedBug::MissingVotersIgnored.is_on() {
+
+        // A node that was ready once stays ready when another voter fails.
+        if self.was_complete.load(Ordering::Relaxed) {
             return None;
         }
+        planted_bug!(MissingVotersIgnored => return None);
         let reason = self.incomplete_reason();
         if reason.is_none() {
             self.was_complete.store(true, Ordering::Relaxed);
@@ -74,78 +77,106 @@ impl Readiness {
         // The role is read before the control state is locked, because that lock must not be taken twice.
         let role = self.roles.current();
         let control = self.control.read();
-        let Some(own) = control.node(self.config.node_id) else {
+        let Some(own_record) = control.node(self.config.node_id) else {
             return Some("the metadata of the cluster has not arrived yet".into());
         };
-        if self.introductions.start_count() > own.start_count.max(self.config.start_count) {
+
+        // The counter may have advanced since this process started.
+        let registered_start_count = own_record.start_count.max(self.config.start_count);
+        if self.introductions.start_count() > registered_start_count {
             return Some("the start counter of the data folder is not registered yet".into());
         }
-        let mut memberships = vec![(GroupId::CONTROL, control.members())];
+
+        let mut members_by_group = vec![(GroupId::CONTROL, control.members())];
         if let Role::Directory(node) = &role {
-            memberships
-                .extend(node.groups().groups.iter().map(|group| (group.id(), group.replicated().members())));
+            for group in &node.groups().groups {
+                members_by_group.push((group.id(), group.replicated().members()));
+            }
         }
         let nodes: Vec<&v1::NodeRecord> = control.nodes().collect();
-        for (group, members) in &memberships {
-            if let Some(problem) =
-                find_missing_voters(&nodes, own, members, self.config.expected_nodes as usize)
-            {
+        let expected_nodes = self.config.expected_nodes as usize;
+        for (group, members) in &members_by_group {
+            if let Some(problem) = find_missing_voters(&nodes, own_record, members, expected_nodes) {
                 return Some(format!("group {group} {problem}"));
             }
         }
-        // A retired member does not count. Its replacement would otherwise be ready as a storage node, while a directory
-        // group still lacks the lost voter.
-        let directory_nodes = control.members().all().filter(|member| !control.is_retired(*member)).count();
-        let is_wanted = !own.storage_only && directory_nodes < control.wanted_directory_nodes() as usize;
-        let needs_directory = is_wanted || control.has_member(self.config.node_id);
-        if needs_directory && matches!(role, Role::Storage(_)) {
+
+        if matches!(role, Role::Storage(_)) && needs_directory(&control, own_record) {
             return Some("the directory has not arrived yet".into());
         }
         None
     }
 }
 
-/// Why a group does not have all its voters yet, from the view of the node `own`.
+/// Whether a node is a member of the control group, or can be a directory node while the cluster has too few.
+fn needs_directory(control: &ControlView<'_>, node: &v1::NodeRecord) -> bool {
+    if control.has_member(NodeId(node.node_id)) {
+        return true;
+    }
+    // A retired member does not count. Its replacement would otherwise be ready as a storage node, while a directory
+    // group still lacks the lost voter.
+    let directory_node_count = control.members().all().filter(|member| !control.is_retired(*member)).count();
+    !node.storage_only && directory_node_count < control.wanted_directory_nodes() as usize
+}
+
+/// Why a group does not have all its voters yet, from the view of the node with `own_record`.
 ///
 /// A node that has just joined waits until all voters are up. A node that has restarted waits only for voters that the
 /// leader is about to add: another voter may be down for long.
 fn find_missing_voters(
     nodes: &[&v1::NodeRecord],
-    own: &v1::NodeRecord,
-    Members { voters, joint, .. }: &Members,
+    own_record: &v1::NodeRecord,
+    members: &Members,
     expected_nodes: usize,
 ) -> Option<String> {
-    let has_restarted = own.incarnation > 1;
-    if has_restarted && PlantedBug::RestartedNodeReady.is_on() {
-        return None;
-    }
+    let has_restarted = own_record.incarnation > 1;
+    planted_bug!(RestartedNodeReady => if has_restarted { return None; });
+
     // The leader confirms a registration before this node's replica applies it. Until then, the check below would not
     // count this node as a future voter.
-    if own.state() == v1::NodeState::Down {
+    if own_record.state() == v1::NodeState::Down {
         return Some("has not replicated the registration of this node yet".into());
     }
     // Until the change ends, the previous voters are still needed for a quorum.
-    if *joint {
+    if members.joint {
         return Some("is changing its voters".into());
     }
-    let is_voter = |node: &v1::NodeRecord| voters.contains(&NodeId(node.node_id));
-    let candidates = nodes.iter().filter(|node| match node.state() {
-        _ if is_retired(node) => false,
-        v1::NodeState::Up => !node.storage_only,
-        _ => is_voter(node),
-    });
-    let present = nodes.iter().filter(|node| is_voter(node)).filter(|node| {
-        if has_restarted {
-            return !is_retired(node);
-        }
-        // A voter with the address of this node is the lost node that this one replaces. It may still be listed as up.
-        let is_replaced = node.node_id != own.node_id && node.control_address == own.control_address;
-        is_serving(node) && !is_replaced
-    });
-    let is_forming = !has_restarted && nodes.len() < expected_nodes;
-    let wanted = if is_forming { expected_nodes } else { candidates.count() }.min(VOTERS_TARGET);
-    let present = present.count();
-    (present < wanted).then(|| format!("has {present} of {wanted} voters"))
+
+    let voters = nodes.iter().filter(|node| members.voters.contains(&NodeId(node.node_id)));
+    let present_count = if has_restarted {
+        voters.filter(|voter| !is_retired(voter)).count()
+    } else {
+        voters.filter(|voter| is_serving(voter) && !is_predecessor(voter, own_record)).count()
+    };
+
+    let is_cluster_forming = !has_restarted && nodes.len() < expected_nodes;
+    let candidate_count = if is_cluster_forming {
+        expected_nodes
+    } else {
+        nodes.iter().filter(|node| is_voter_candidate(node, members)).count()
+    };
+    let wanted_count = candidate_count.min(VOTERS_TARGET);
+    if present_count < wanted_count {
+        return Some(format!("has {present_count} of {wanted_count} voters"));
+    }
+    None
+}
+
+/// Whether `node` is the lost node that this one replaces at the same address. The lost node may still be listed as up.
+fn is_predecessor(node: &v1::NodeRecord, own_record: &v1::NodeRecord) -> bool {
+    node.node_id != own_record.node_id && node.control_address == own_record.control_address
+}
+
+/// Whether a node may get a vote, or keeps the one that it has.
+fn is_voter_candidate(node: &v1::NodeRecord, members: &Members) -> bool {
+    if is_retired(node) {
+        return false;
+    }
+    if node.state() == v1::NodeState::Up {
+        return !node.storage_only;
+    }
+    // A node that is down or draining gets no new vote.
+    members.voters.contains(&NodeId(node.node_id))
 }
 
 #[cfg(test)]

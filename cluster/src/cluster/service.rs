@@ -28,6 +28,9 @@ use crate::state::command;
 const GRPC_FRAME_BYTES_MAX: u32 = 1 << 20;
 /// gRPC calls that one connection may have open.
 const GRPC_STREAMS_MAX: u32 = 1_024;
+/// Interval of the server's keep-alives, and how long it waits for each answer. A connection that a partition has cut is
+/// closed after twice this time.
+const GRPC_KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// Passes each call of another node to the part of the member that answers it.
 #[derive(Clone, Debug)]
@@ -39,8 +42,9 @@ pub(super) fn routes(member: &Arc<RunningMember>) -> Routes {
         .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
     let service = ClusterService(member.clone());
+    let cluster = ClusterServer::new(service.clone()).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
     Routes::new(raft)
-        .add_service(ClusterServer::new(service.clone()).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
+        .add_service(cluster)
         .add_service(AnnounceServer::new(service.clone()))
         .add_service(DiscoveryServer::new(service))
 }
@@ -52,12 +56,17 @@ impl ClusterService {
         if let Some(reason) = self.0.other_clusters.suspension() {
             return Err(Status::unavailable(reason));
         }
+
         let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
-        let finalized = node.gate.newest_finalized_version(deadline).await;
-        let finalized = finalized.map_err(|error| Status::unavailable(error.to_string()))?;
-        if let Some(detail) = outdated_build(request.command_version, finalized) {
-            return Ok(JoinReply::Refused(v1::CommandRefused { reason: 0, detail }));
+        let finalized_version = match node.gate.newest_finalized_version(deadline).await {
+            Ok(version) => version,
+            Err(error) => return Err(Status::unavailable(error.to_string())),
+        };
+        if let Some(detail) = outdated_build(request.command_version, finalized_version) {
+            let reason = v1::RefusalReason::Unspecified.into();
+            return Ok(JoinReply::Refused(v1::CommandRefused { reason, detail }));
         }
+
         let admit = command::new(Body::AdmitNode(v1::AdmitNode {
             node_uuid: request.node_uuid,
             name: request.name,
@@ -69,6 +78,7 @@ impl ClusterService {
         match node.proposer.propose(GroupId::CONTROL, admit, deadline).await {
             Ok((_, Kind::Admitted(admitted))) => Ok(JoinReply::NodeId(admitted.node_id)),
             Ok(_) => Err(Status::internal("the admission returned the outcome of another command")),
+            // The new node retries after this status, but gives up after a refusal.
             Err(ProposeError::Refused { reason: v1::RefusalReason::Limit, detail }) => {
                 Err(Status::unavailable(detail))
             }
@@ -88,15 +98,17 @@ impl ClusterRpc for ClusterService {
     ) -> Result<Response<v1::JoinClusterResponse>, Status> {
         let request = request.into_inner();
         let node = &self.0.node;
-        let own = node.config.cluster_id;
+        let cluster_id = node.config.cluster_id;
         let mut response = v1::JoinClusterResponse {
-            cluster_id: own.0.to_vec().into(),
+            cluster_id: cluster_id.0.to_vec().into(),
             epoch: node.peers.epoch_bytes(),
             cluster_name: node.config.cluster_name.to_string(),
             result: None,
         };
+
         // A node that expects another cluster receives only the cluster id. It compares the id with its own and reports both.
-        if request.expected_cluster_id.is_empty() || request.expected_cluster_id[..] == own.0 {
+        let expected_id = &request.expected_cluster_id;
+        if expected_id.is_empty() || expected_id[..] == cluster_id.0 {
             response.result = Some(self.admit(request).await?);
         }
         Ok(Response::new(response))
@@ -206,8 +218,8 @@ impl Announce for ClusterService {
 /// windows and frames are large enough for log entries, and its keep-alive closes connections that a partition has cut.
 pub fn grpc_server() -> tonic::transport::Server {
     tonic::transport::Server::builder()
-        .http2_keepalive_interval(Some(Duration::from_secs(5)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(5)))
+        .http2_keepalive_interval(Some(GRPC_KEEP_ALIVE))
+        .http2_keepalive_timeout(Some(GRPC_KEEP_ALIVE))
         .max_concurrent_streams(Some(GRPC_STREAMS_MAX))
         .initial_connection_window_size(Some(GRPC_CONNECTION_WINDOW_BYTES))
         .initial_stream_window_size(Some(GRPC_STREAM_WINDOW_BYTES))

@@ -22,7 +22,7 @@ use hearth_proto::v1;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::control::ControlState;
+pub(crate) use self::control::{ControlState, ControlView};
 use self::groups::OpenFolder;
 pub(crate) use self::groups::{GroupSet, LocalGroups};
 pub(crate) use self::leaders::{Leaders, RelayedLeader, leader_from_wire, not_leader};

@@ -14,19 +14,22 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use hearth_proto::v1::outcome::Kind;
-use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, NodeId, v1};
+use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, NodeId, RemoteDurability, v1};
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 
 pub(crate) use self::directory_node::{AnnouncedReplica, DirectoryNode};
-pub(crate) use self::storage_node::{Follower, StorageNode};
+pub(crate) use self::storage_node::{Follower, HintRequests, StorageNode};
 use crate::error::{CommandError, ReadError, StartError};
 use crate::membership::Introductions;
 use crate::node::replicas::{LookupResult, ReplicaQuery, ReplicaTotals, fingerprints_of};
 use crate::node::{NodeParts, restart_on_change};
 
-/// Interval at which the role is updated without a change of the control state, and a failed update is repeated.
+/// Interval at which the role is updated without a change of the control state, and a failed update is repeated. The
+/// cause of a failure, such as a full disk, may end without any notification (INV-RECOVER).
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// Stands in a message for a copy whose age is unknown.
+const UNKNOWN_STALENESS_MS: u64 = u64::MAX;
 
 /// The role of this node at one moment.
 pub(crate) enum Role<'a> {
@@ -115,11 +118,11 @@ impl Role<'_> {
         }
     }
 
-    /// Whether another node keeps a block as durably as this one. A storage node returns `None` until it has an answer.
-    pub(crate) fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool> {
+    /// Whether another node keeps a block as durably as this one. A storage node returns `Pending` until it has an answer.
+    pub(crate) fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
         match self {
-            Self::Directory(node) => Some(node.is_durable_elsewhere(id)),
-            Self::Storage(node) => node.hints().is_durable_elsewhere(id),
+            Self::Directory(node) => node.remote_durability(id),
+            Self::Storage(node) => node.hints().remote_durability(id),
         }
     }
 
@@ -172,12 +175,10 @@ impl Roles {
         &self,
         work: impl Fn(Arc<DirectoryNode>) -> F,
     ) -> Infallible {
-        restart_on_change(self.directory_node.subscribe(), |node| {
-            let work = node.map(&work);
-            async {
-                if let Some(work) = work {
-                    work.await;
-                }
+        let work = &work;
+        restart_on_change(self.directory_node.subscribe(), move |node| async move {
+            if let Some(node) = node {
+                work(node).await;
             }
         })
         .await
@@ -194,14 +195,15 @@ impl Roles {
 
     /// Updates the role after each change of the control state, and after the first message of a leader. Never returns.
     pub(crate) async fn keep_updated(&self) {
-        let mut changed = self.parts.control.subscribe();
+        let mut control_changed = self.parts.control.subscribe();
         loop {
             let mut updated = tokio::select! {
                 biased;
                 () = self.parts.groups.needed() => self.start_groups().await,
-                _ = tokio::time::timeout(UPDATE_INTERVAL, changed.changed()) => self.update().await,
+                _ = tokio::time::timeout(UPDATE_INTERVAL, control_changed.changed()) => self.update().await,
             };
             self.parts.groups.record_update(&updated);
+
             while let Err(error) = &updated {
                 tracing::warn!(error = error as &dyn std::error::Error, "cannot update the Raft groups yet");
                 tokio::time::sleep(UPDATE_INTERVAL).await;
@@ -211,18 +213,39 @@ impl Roles {
         }
     }
 
+    /// Starts or stops the directory groups as the control state requires, and changes the role to match.
     async fn update(&self) -> Result<(), StartError> {
         let _updating = self.updating.lock().await;
         let result = self.parts.groups.update().await;
-        match (self.parts.groups.directory(), self.directory_node()) {
-            (Some(set), None) => {
-                self.directory_node.send_replace(Some(Arc::new(DirectoryNode::new(&self.parts, set))));
+
+        // The role follows the groups that run now, even if the update has failed.
+        let has_directory_node = self.directory_node().is_some();
+        match self.parts.groups.directory() {
+            Some(set) if !has_directory_node => {
+                let node = DirectoryNode::new(&self.parts, set);
+                self.directory_node.send_replace(Some(Arc::new(node)));
             }
-            (None, Some(_)) => {
+            None if has_directory_node => {
                 self.directory_node.send_replace(None);
             }
-            (Some(_), Some(_)) | (None, None) => {}
+            Some(_) | None => {}
         }
         result
+    }
+}
+
+/// Encodes the age of a copy in milliseconds, for a message to a storage node. `None` stands for an unknown age.
+fn staleness_to_wire(staleness: Option<Duration>) -> u64 {
+    match staleness {
+        Some(age) => age.as_millis() as u64,
+        None => UNKNOWN_STALENESS_MS,
+    }
+}
+
+/// Decodes the result of [`staleness_to_wire`].
+fn staleness_from_wire(staleness_ms: u64) -> Option<Duration> {
+    match staleness_ms {
+        UNKNOWN_STALENESS_MS => None,
+        age_ms => Some(Duration::from_millis(age_ms)),
     }
 }

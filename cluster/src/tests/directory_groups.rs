@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_proto::{BlockId, BlockKey, DirectoryGroups, GroupId, NamespaceId, NodeId, Tier, v1};
+use hearth_proto::{
+    BlockId, BlockKey, DirectoryGroups, GroupId, NamespaceId, NodeId, RemoteDurability, Tier, v1,
+};
 
 use super::harness::{
     LIMIT, Member, block, declare_down, electing, eventually, join, key, leader_of, sees, start_alone,
@@ -179,7 +181,9 @@ fn a_storage_node_keeps_no_directory_and_restarts_without_seeds() {
         storage.cluster().is_ready() && replica_nodes(&storage, 1) == [2]
     });
     assert!(!runs_groups(&storage));
-    eventually("an answer for eviction", || storage.cluster().is_durable_elsewhere(&block(1)) == Some(true));
+    eventually("an answer for eviction", || {
+        storage.cluster().remote_durability(&block(1)) == RemoteDurability::Durable
+    });
     storage.kill();
     storage.seeds.clear();
     storage.start(2, true);
@@ -238,9 +242,7 @@ fn a_leader_that_becomes_a_storage_node_stays_registered() {
         members.iter().all(|member| members[3].cluster().node(member.id).is_some_and(is_up))
     });
     let former = &members[leader];
-    former
-        .block_on(async |cluster| cluster.drain_node(former.id, false, Instant::now() + LIMIT).await)
-        .unwrap();
+    former.block_on(async |cluster| cluster.drain_node(former.id, Instant::now() + LIMIT).await).unwrap();
     resize(&members[3], 3);
     eventually("the end of the groups", || !runs_groups(former));
     let registration = former.cluster().0.registration.subscribe();

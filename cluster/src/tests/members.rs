@@ -44,7 +44,12 @@ fn is_member(member: &Member, node: u64) -> bool {
 
 fn drain(member: &Member, node: u64, undo: bool) -> Result<bool, OperateError> {
     member.block_on(async |cluster: &Cluster| {
-        cluster.drain_node(NodeId(node), undo, Instant::now() + LIMIT).await
+        let deadline = Instant::now() + LIMIT;
+        if undo {
+            cluster.undrain_node(NodeId(node), deadline).await
+        } else {
+            cluster.drain_node(NodeId(node), deadline).await
+        }
     })
 }
 

@@ -33,7 +33,9 @@ fn propose(member: &Member, version: u32) -> Result<(), ProposeError> {
 }
 
 fn finalize(member: &Member, version: u32) -> Result<(u32, bool), OperateError> {
-    member.block_on(async |cluster| cluster.finalize_version(version, Instant::now() + LIMIT).await)
+    let response =
+        member.block_on(async |cluster| cluster.finalize_version(version, Instant::now() + LIMIT).await)?;
+    Ok((response.version, response.changed))
 }
 
 fn finalized_version(member: &Member) -> u32 {

@@ -26,9 +26,7 @@ impl Operate for OperateService {
     ) -> Result<Response<v1::DrainNodeResponse>, Status> {
         let deadline = deadline_of(request.metadata());
         let node = NodeId(request.into_inner().node_id);
-        let undo = false;
-        let changed =
-            self.cluster.drain_node(node, undo, deadline).await.map_err(|error| status_of(&error))?;
+        let changed = self.cluster.drain_node(node, deadline).await.map_err(|error| status_of(&error))?;
         Ok(Response::new(v1::DrainNodeResponse { changed }))
     }
 
@@ -38,9 +36,7 @@ impl Operate for OperateService {
     ) -> Result<Response<v1::UndrainNodeResponse>, Status> {
         let deadline = deadline_of(request.metadata());
         let node = NodeId(request.into_inner().node_id);
-        let undo = true;
-        let changed =
-            self.cluster.drain_node(node, undo, deadline).await.map_err(|error| status_of(&error))?;
+        let changed = self.cluster.undrain_node(node, deadline).await.map_err(|error| status_of(&error))?;
         Ok(Response::new(v1::UndrainNodeResponse { changed }))
     }
 
@@ -181,8 +177,8 @@ impl Operate for OperateService {
     ) -> Result<Response<v1::FinalizeVersionResponse>, Status> {
         let deadline = deadline_of(request.metadata());
         let finalized = self.cluster.finalize_version(request.into_inner().version, deadline).await;
-        let (version, changed) = finalized.map_err(|error| status_of(&error))?;
-        Ok(Response::new(v1::FinalizeVersionResponse { version, changed }))
+        let response = finalized.map_err(|error| status_of(&error))?;
+        Ok(Response::new(response))
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use hearth_cluster::{BlockSource, Cluster, DeltaStatus, PinTarget};
 use hearth_proto::router_nodes::EvictionRecord;
-use hearth_proto::{BlockDelta, BlockId, router};
+use hearth_proto::{BlockDelta, BlockId, RemoteDurability, router};
 use hearth_router_service::EvictionSource;
 use hearth_store::{PinError, RemoteReplicas, Store};
 
@@ -110,13 +110,13 @@ pub(crate) struct DirectoryCopies {
 }
 
 impl RemoteReplicas for DirectoryCopies {
-    fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool> {
-        let is_listed_elsewhere = self.cluster.is_durable_elsewhere(id)?;
-        if !is_listed_elsewhere {
-            return Some(false);
+    fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
+        let listed = self.cluster.remote_durability(id);
+        if listed != RemoteDurability::Durable {
+            return listed;
         }
         let was_moved_here = self.pool.upgrade().is_some_and(|pool| pool.incoming.was_moved_here(id));
-        Some(!was_moved_here)
+        if was_moved_here { RemoteDurability::NotDurable } else { RemoteDurability::Durable }
     }
 }
 

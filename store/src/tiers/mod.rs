@@ -24,7 +24,7 @@ use std::sync::{Arc, OnceLock};
 
 use deltas::DeltaQueue;
 use evictor::Evictor;
-use hearth_proto::{BlockDelta, BlockId, Generation};
+use hearth_proto::{BlockDelta, BlockId, Generation, RemoteDurability};
 pub(crate) use nvme::{GenerationAllocator, NvmeTier};
 use parking_lot::Mutex;
 use pins::Pins;
@@ -79,9 +79,8 @@ impl TierPolicies {
 
 /// Information about replicas on other nodes.
 pub trait RemoteReplicas: Send + Sync {
-    /// True if another node is known to have a replica of a block that is as durable as one here. Must not block:
-    /// `None` means that the answer is being fetched, and that a later call returns it.
-    fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool>;
+    /// Whether another node is known to have a replica of a block that is as durable as one here. Must not block.
+    fn remote_durability(&self, id: &BlockId) -> RemoteDurability;
 }
 
 impl Core {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hearth_proto::v1::BlockRank;
-use hearth_proto::{BlockId, NamespaceId, Priority, Retention, Tier};
+use hearth_proto::{BlockId, NamespaceId, Priority, RemoteDurability, Retention, Tier};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::nvme::write::WriterMessage;
@@ -394,13 +394,14 @@ impl Core {
 
             // The segment is still complete if another node has the part, or if the part was put here again.
             if let Some(remote_replicas) = self.remote_replicas.get() {
-                let Some(is_elsewhere) = remote_replicas.is_durable_elsewhere(&lost) else {
-                    // The answer is being fetched. A later put asks again.
-                    undecided.push(lost);
-                    continue;
-                };
-                if is_elsewhere {
-                    continue;
+                match remote_replicas.remote_durability(&lost) {
+                    RemoteDurability::Durable => continue,
+                    RemoteDurability::NotDurable => {}
+                    RemoteDurability::Pending => {
+                        // A later put asks again.
+                        undecided.push(lost);
+                        continue;
+                    }
                 }
             }
             if self.index.contains(&lost) {

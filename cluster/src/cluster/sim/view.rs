@@ -8,7 +8,7 @@ use openraft::entry::RaftEntry;
 
 use crate::cluster::Cluster;
 use crate::environment::SimDisk;
-use crate::raft::{LogId, log_entries, stored_vote};
+use crate::raft::{Entry, LogId, log_entries, stored_vote};
 use crate::state::{State, tier_bit};
 
 /// The term of a leader, and its node id.
@@ -84,23 +84,25 @@ impl Cluster {
 
     /// Returns the Raft state of every group on this member, as text for a failure report.
     pub fn describe(&self) -> Vec<String> {
-        let describe =
-            |group: std::sync::Arc<crate::raft::Group>| format!("group {}: {}", group.id(), group.describe());
-        self.0.node.groups.all().into_iter().map(describe).collect()
+        let groups = self.0.node.groups.all();
+        groups.iter().map(|group| format!("group {}: {}", group.id(), group.describe())).collect()
     }
 
     /// The state of every group that runs on this member.
     pub fn observe(&self) -> Vec<GroupView> {
-        let view = |group: std::sync::Arc<crate::raft::Group>| GroupView {
-            group: group.id(),
-            leads: group.leading_term().map(|term| (term, self.node_id().0)),
-            voters: group.membership().voters,
-            applied: group.replicated().applied_id().map(entry_id),
-        };
-        self.0.node.groups.all().into_iter().map(view).collect()
+        let mut views = Vec::new();
+        for group in self.0.node.groups.all() {
+            views.push(GroupView {
+                group: group.id(),
+                leads: group.leading_term().map(|term| (term, self.node_id().0)),
+                voters: group.membership().voters,
+                applied: group.replicated().applied_id().map(entry_id),
+            });
+        }
+        views
     }
 
-    /// The records of a group's state, ordered by key, and the last log entry that they reflect.
+    /// The last log entry that a group's state reflects, and the records of that state, ordered by key.
     pub fn records(&self, group: GroupId) -> (Option<u64>, Vec<RecordBytes>) {
         let Some(group) = self.0.node.groups.find(group) else { return (None, Vec::new()) };
         let replicated = group.replicated();
@@ -109,7 +111,9 @@ impl Cluster {
 
     /// The last log entry that a group's state reflects.
     pub fn records_applied(&self, group: GroupId) -> Option<u64> {
-        self.0.node.groups.find(group)?.replicated().applied_id().map(|id| id.index)
+        let group = self.0.node.groups.find(group)?;
+        let applied_id = group.replicated().applied_id()?;
+        Some(applied_id.index)
     }
 
     /// The nodes with replicas of a block, each with the incarnation that reported them and the tiers. Bit `n` of the
@@ -124,9 +128,7 @@ impl Cluster {
         let State::Directory(directory) = &replicated.state else { return Vec::new() };
         let mut replicas = Vec::new();
         directory.visit_replicas(&[*fingerprint], |_, replica| {
-            let stored = Tier::ALL.into_iter().filter(|tier| replica.tiers & tier_bit(*tier) != 0);
-            let tiers = stored.fold(0, |tiers, tier| tiers | 1 << tier as u8);
-            replicas.push((replica.node, replica.incarnation, tiers));
+            replicas.push((replica.node, replica.incarnation, wire_tier_bits(replica.tiers)));
         });
         replicas.sort_unstable();
         replicas
@@ -152,21 +154,38 @@ impl SimDisk {
     /// A description of the first entry that cannot be read.
     pub fn entries(&self, group: GroupId, from: u64) -> Result<Vec<EntryView>, String> {
         let entries = log_entries(self, group, from).map_err(|error| error.to_string())?;
-        let view = |entry: crate::raft::Entry| {
-            let (index, leader) = entry_id(entry.log_id());
-            let (stamp_ms, command) = match &entry.payload {
-                EntryPayload::Normal(proposal) => (Some(proposal.stamp_ms), Some(proposal.command.0.clone())),
-                EntryPayload::Blank | EntryPayload::Membership(_) => (None, None),
-            };
-            let mut hasher = DefaultHasher::new();
-            format!("{:?}", entry.payload).hash(&mut hasher);
-            (stamp_ms, &command).hash(&mut hasher);
-            EntryView { index, leader, digest: hasher.finish(), command }
-        };
-        Ok(entries.into_iter().map(view).collect())
+        Ok(entries.iter().map(entry_view).collect())
     }
 }
 
+fn entry_view(entry: &Entry) -> EntryView {
+    let (index, leader) = entry_id(entry.log_id());
+    let proposal = match &entry.payload {
+        EntryPayload::Normal(proposal) => Some(proposal),
+        EntryPayload::Blank | EntryPayload::Membership(_) => None,
+    };
+    let stamp_ms = proposal.map(|proposal| proposal.stamp_ms);
+    let command = proposal.map(|proposal| proposal.command.0.clone());
+
+    let mut hasher = DefaultHasher::new();
+    format!("{:?}", entry.payload).hash(&mut hasher);
+    stamp_ms.hash(&mut hasher);
+    command.hash(&mut hasher);
+    EntryView { index, leader, digest: hasher.finish(), command }
+}
+
+/// The index of a log entry, and the leader that created it.
 fn entry_id(id: LogId) -> (u64, LeaderView) {
     (id.index, (id.leader_id.term, id.leader_id.node_id))
+}
+
+/// Converts the directory's bits of tiers to a set in which bit `n` stands for the tier with wire number `n`.
+fn wire_tier_bits(directory_bits: u8) -> u8 {
+    let mut wire_bits = 0;
+    for tier in Tier::ALL {
+        if directory_bits & tier_bit(tier) != 0 {
+            wire_bits |= 1 << tier as u8;
+        }
+    }
+    wire_bits
 }

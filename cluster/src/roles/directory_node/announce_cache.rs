@@ -9,8 +9,7 @@ use rustc_hash::FxHashMap;
 /// Largest number of blocks in one generation, at which a table of 2^18 entries is full.
 const GENERATION_BLOCKS_MAX: usize = 7 << 15;
 /// Lifetime of an announcement. The directory normally contains the block much earlier.
-const ANNOUNCEMENT_TTL_MS: u64 = 5_000;
-const REPLICA_LIFETIME: Duration = Duration::from_millis(ANNOUNCEMENT_TTL_MS);
+const REPLICA_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Announcement of a node that it has put a block into its arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,12 +23,19 @@ pub(crate) struct AnnouncedReplica {
 #[derive(Debug, Default)]
 pub(crate) struct AnnounceCache {
     /// The current generation, then the previous one.
-    generations: [FxHashMap<Fingerprint, (AnnouncedReplica, Instant)>; 2],
+    generations: [FxHashMap<Fingerprint, CachedAnnouncement>; 2],
     /// When the current generation becomes the previous one, unless it is full earlier.
     rotate_at: Option<Instant>,
 }
 
+#[derive(Debug)]
+struct CachedAnnouncement {
+    replica: AnnouncedReplica,
+    expires_at: Instant,
+}
+
 impl AnnounceCache {
+    /// Records that a node has announced blocks. Earlier announcements of these blocks no longer count.
     pub(crate) fn insert(
         &mut self,
         now: Instant,
@@ -37,19 +43,27 @@ impl AnnounceCache {
         blocks: impl Iterator<Item = Fingerprint>,
     ) {
         let expires_at = now + REPLICA_LIFETIME;
-        for id in blocks {
-            if self.generations[0].len() >= GENERATION_BLOCKS_MAX || self.rotate_at <= Some(now) {
-                self.generations.swap(0, 1);
-                self.generations[0].clear();
+        let [current, previous] = &mut self.generations;
+        for fingerprint in blocks {
+            let is_full = current.len() >= GENERATION_BLOCKS_MAX;
+            let is_rotation_due = self.rotate_at.is_none_or(|rotate_at| rotate_at <= now);
+            if is_full || is_rotation_due {
+                // The table of the oldest generation is reused, so that it does not grow and rehash again.
+                std::mem::swap(current, previous);
+                current.clear();
                 self.rotate_at = Some(expires_at);
             }
-            self.generations[0].insert(id, (replica, expires_at));
+            current.insert(fingerprint, CachedAnnouncement { replica, expires_at });
         }
     }
 
-    pub(crate) fn find(&self, now: Instant, id: &Fingerprint) -> Option<AnnouncedReplica> {
-        let (replica, expires_at) = self.generations.iter().find_map(|generation| generation.get(id))?;
-        (now < *expires_at).then_some(*replica)
+    /// The latest announcement of a block, unless it has expired.
+    pub(crate) fn find(&self, now: Instant, fingerprint: &Fingerprint) -> Option<AnnouncedReplica> {
+        let announcement = self.generations.iter().find_map(|generation| generation.get(fingerprint))?;
+        if announcement.expires_at <= now {
+            return None;
+        }
+        Some(announcement.replica)
     }
 }
 

@@ -26,15 +26,23 @@ impl DirectoryNode {
         loop {
             let command = command::new(Body::ClaimPrefill(claim.clone()));
             let (log_index, kind) = self.proposer.commit(group, command, deadline).await?;
+            let outcome = ClaimOutcome { group, log_index, kind };
+            if matches!(outcome.kind, Kind::ClaimGranted(_) | Kind::Refused(_)) {
+                return Ok(outcome);
+            }
+
             // The answer waits until this node has applied its log entry, so that a later wait or lookup on this node
-            // sees the claim.
-            let is_seen = matches!(kind, Kind::ClaimGranted(_) | Kind::Refused(_))
-                || self.reads.wait_applied(group, log_index, deadline).await.is_ok();
+            // sees the other client's claim, or the stored block.
+            let is_applied = self.reads.wait_applied(group, log_index, deadline).await.is_ok();
+            if !is_applied || !matches!(outcome.kind, Kind::BlockPresent(_)) {
+                return Ok(outcome);
+            }
+
             // The block was stored, but possibly only on a node that is dead by now. The claim is then repeated with
             // the new list of dead nodes.
             let dead_nodes = self.find_dead_nodes(&id);
-            if !matches!(kind, Kind::BlockPresent(_)) || !is_seen || dead_nodes == claim.dead_nodes {
-                return Ok(ClaimOutcome { group, log_index, kind });
+            if dead_nodes == claim.dead_nodes {
+                return Ok(outcome);
             }
             claim.dead_nodes = dead_nodes;
         }
@@ -52,8 +60,9 @@ impl DirectoryNode {
         let group = self.set.group_of(&fingerprint);
         let waiter = group.apply_events().claim_waiters.register(id).ok_or(CommandError::TooManyWaiters)?;
         loop {
+            // The future is created before the checks, so that it does not miss a change that happens during them.
             let woken = waiter.woken();
-            if is_stored_here() || !self.lookup(&[fingerprint], None).replicas[0].is_empty() {
+            if is_stored_here() || self.has_valid_replica(fingerprint) {
                 return Ok(Kind::BlockPresent(v1::BlockPresent {}));
             }
             let Some(held) = find_claim(group, &id) else {
@@ -68,6 +77,11 @@ impl DirectoryNode {
         }
     }
 
+    fn has_valid_replica(&self, fingerprint: Fingerprint) -> bool {
+        let result = self.lookup(&[fingerprint], None);
+        !result.replicas[0].is_empty()
+    }
+
     /// The nodes in the directory with a replica of the block that will never serve it again, each with the incarnation
     /// that reported the replica. An incarnation that has ended does not return. Incarnations that this node does not
     /// know yet are left out.
@@ -75,11 +89,12 @@ impl DirectoryNode {
         let control = self.control.read();
         let replicated = self.set.group_of(&Fingerprint::of(id)).replicated();
         let State::Directory(directory) = &replicated.state else { return Vec::new() };
+
         let mut dead = Vec::new();
         for replica in directory.replicas(id) {
-            let known = control.node(replica.node).map_or(0, |node| node.incarnation);
+            let latest_incarnation = control.node(replica.node).map_or(0, |node| node.incarnation);
             let is_serving = control.serving_incarnation(replica.node) == Some(replica.incarnation);
-            if replica.incarnation.0 <= known && !is_serving {
+            if replica.incarnation.0 <= latest_incarnation && !is_serving {
                 dead.push(v1::NodeIncarnation {
                     node_id: replica.node.0,
                     incarnation: replica.incarnation.0,
@@ -90,6 +105,7 @@ impl DirectoryNode {
     }
 }
 
+/// The claim on a block in this node's copy of a group, if there is one.
 fn find_claim(group: &Group, id: &BlockId) -> Option<v1::ClaimHeld> {
     let replicated = group.replicated();
     let State::Directory(directory) = &replicated.state else { return None };

@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use hearth_proto::{BlockId, Fingerprint, GroupId, Incarnation, LogIndex, NodeId, Tier, v1};
+use hearth_planted_bugs::planted_bug;
+use hearth_proto::{
+    BlockId, Fingerprint, GroupId, Incarnation, LogIndex, NodeId, RemoteDurability, Tier, v1,
+};
 use smallvec::SmallVec;
 use v1::NodeState;
 
@@ -14,7 +17,6 @@ use crate::node::replicas::{
     ChainReplicas, LookupResult, ReplicaLocation, ReplicaQuery, copies_by_node, has_durable_copy,
 };
 use crate::node::{Freshness, GroupSet};
-use crate::planted_bugs::PlantedBug;
 use crate::raft::Group;
 use crate::state::{Control, Directory, Replica, State};
 
@@ -39,8 +41,8 @@ impl DirectoryNode {
         Ok(self.lookup(query.fingerprints, query.announced_except))
     }
 
-    /// Searches this node's copy as it is. With `announced_except`, the result includes the blocks that all other nodes
-    /// have announced.
+    /// Searches this node's copy as it is. If `announced_except` names a node, the result includes the blocks that all
+    /// nodes except that one have announced.
     pub(crate) fn lookup(
         &self,
         fingerprints: &[Fingerprint],
@@ -55,20 +57,36 @@ impl DirectoryNode {
         if let Some(caller) = announced_except {
             self.add_announced(&mut result.replicas, &control, fingerprints, caller);
         }
-        if control.has_down_node()
-            && let Some(first) = result.replicas.iter().position(<[_]>::is_empty)
-            && let State::Directory(directory) = &self.set.group_of(&fingerprints[first]).replicated().state
-        {
-            result.is_miss_offline =
-                !find_offline_replicas(&control, directory, &fingerprints[first]).is_empty();
-        }
+        result.is_miss_offline = self.is_first_miss_offline(&control, &result.replicas, fingerprints);
         result
     }
 
-    /// Whether another node keeps a block as durably as this one.
-    pub(crate) fn is_durable_elsewhere(&self, id: &BlockId) -> bool {
-        let found = self.lookup(&[Fingerprint::of(id)], None);
-        has_durable_copy(&self.control, &copies_by_node(&found.replicas[0]))
+    /// Whether the first block of a chain without a valid replica has one on a node that is down.
+    fn is_first_miss_offline(
+        &self,
+        control: &Control,
+        chain: &ChainReplicas,
+        fingerprints: &[Fingerprint],
+    ) -> bool {
+        if !control.has_down_node() {
+            return false;
+        }
+        let Some(first_miss) = chain.iter().position(|replicas| replicas.is_empty()) else { return false };
+        let fingerprint = &fingerprints[first_miss];
+        let replicated = self.set.group_of(fingerprint).replicated();
+        let State::Directory(directory) = &replicated.state else { return false };
+        !find_offline_replicas(control, directory, fingerprint).is_empty()
+    }
+
+    /// Whether another node keeps a block as durably as this one. The result is never `Pending`.
+    pub(crate) fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
+        let result = self.lookup(&[Fingerprint::of(id)], None);
+        let copies = copies_by_node(&result.replicas[0]);
+        if has_durable_copy(&self.control, &copies) {
+            RemoteDurability::Durable
+        } else {
+            RemoteDurability::NotDurable
+        }
     }
 
     /// The payload length and the offline replicas of each block.
@@ -76,13 +94,15 @@ impl DirectoryNode {
         let control = self.control.read();
         let mut details = Vec::with_capacity(fingerprints.len());
         for fingerprint in fingerprints {
-            details.push(match &self.set.group_of(fingerprint).replicated().state {
+            let replicated = self.set.group_of(fingerprint).replicated();
+            let block = match &replicated.state {
                 State::Directory(directory) => v1::BlockDetails {
                     payload_len: directory.payload_len(fingerprint),
                     offline: find_offline_replicas(&control, directory, fingerprint),
                 },
                 State::Control(_) => v1::BlockDetails::default(),
-            });
+            };
+            details.push(block);
         }
         details
     }
@@ -95,20 +115,13 @@ impl DirectoryNode {
         fingerprints: &[Fingerprint],
         caller: NodeId,
     ) {
-        let now = Instant::now();
-        let cache = self.announced.lock();
-        let mut announced = Vec::with_capacity(fingerprints.len());
-        for (fingerprint, listed) in fingerprints.iter().zip(chain.iter()) {
-            // Searching the announcements for listed blocks too would take longer than the lookup itself.
-            let is_unlisted = listed.iter().all(|replica| replica.node == caller);
-            announced.push(if is_unlisted { cache.find(now, fingerprint) } else { None });
-        }
-        drop(cache);
-        if announced.iter().all(Option::is_none) {
+        let announcements = self.find_announcements(chain, fingerprints, caller);
+        if announcements.iter().all(Option::is_none) {
             return;
         }
+
         let mut merged = ChainReplicas::with_capacity(fingerprints.len());
-        for (listed, announced) in chain.iter().zip(announced) {
+        for (listed, announced) in chain.iter().zip(announcements) {
             if let Some(AnnouncedReplica { node, incarnation }) = announced
                 && node != caller
                 && control.serving_incarnation(node) == Some(incarnation)
@@ -120,8 +133,28 @@ impl DirectoryNode {
         }
         *chain = merged;
     }
+
+    /// Returns for each block its announcement, or `None` if the directory lists it on another node than `caller`.
+    fn find_announcements(
+        &self,
+        chain: &ChainReplicas,
+        fingerprints: &[Fingerprint],
+        caller: NodeId,
+    ) -> Vec<Option<AnnouncedReplica>> {
+        let now = Instant::now();
+        let cache = self.announced.lock();
+        let mut announcements = Vec::with_capacity(fingerprints.len());
+        for (fingerprint, listed) in fingerprints.iter().zip(chain.iter()) {
+            // Searching the announcements for listed blocks too would take longer than the lookup itself.
+            let is_listed_elsewhere = listed.iter().any(|replica| replica.node != caller);
+            let announcement = if is_listed_elsewhere { None } else { cache.find(now, fingerprint) };
+            announcements.push(announcement);
+        }
+        announcements
+    }
 }
 
+/// Finds blocks in several groups, in their order. Each group is locked and searched once.
 fn lookup_in_groups(
     result: &mut LookupResult,
     control: &Control,
@@ -129,31 +162,31 @@ fn lookup_in_groups(
     fingerprints: &[Fingerprint],
 ) -> ChainReplicas {
     let partitioning = set.partitioning;
-    let mut shares: Vec<Vec<Fingerprint>> = vec![Vec::new(); set.groups.len()];
+    let mut fingerprints_by_group: Vec<Vec<Fingerprint>> = vec![Vec::new(); set.groups.len()];
     for fingerprint in fingerprints {
-        shares[partitioning.position_of_fingerprint(fingerprint)].push(*fingerprint);
+        let group_position = partitioning.position_of_fingerprint(fingerprint);
+        fingerprints_by_group[group_position].push(*fingerprint);
     }
-    let mut found = Vec::with_capacity(shares.len());
-    for (group, share) in set.groups.iter().zip(&shares) {
+
+    let mut replicas_by_group = Vec::with_capacity(set.groups.len());
+    for (group, group_fingerprints) in set.groups.iter().zip(&fingerprints_by_group) {
         // A group that is not searched does not count for the age of the result.
-        if share.is_empty() {
-            found.push(ChainReplicas::default());
+        if group_fingerprints.is_empty() {
+            replicas_by_group.push(ChainReplicas::default());
         } else {
-            found.push(lookup_in_group(result, control, group, share));
+            replicas_by_group.push(lookup_in_group(result, control, group, group_fingerprints));
         }
     }
-    let mut found: Vec<_> = found.iter().map(ChainReplicas::iter).collect();
-    let mut replicas = ChainReplicas::with_capacity(fingerprints.len());
+
+    // Each group has kept the order of its blocks, so a block's replicas are the next ones of its group.
+    let mut unread_by_group: Vec<_> = replicas_by_group.iter().map(ChainReplicas::iter).collect();
+    let mut chain = ChainReplicas::with_capacity(fingerprints.len());
     for fingerprint in fingerprints {
-        replicas.push(
-            found[partitioning.position_of_fingerprint(fingerprint)]
-                .next()
-                .unwrap_or_default()
-                .iter()
-                .copied(),
-        );
+        let group_position = partitioning.position_of_fingerprint(fingerprint);
+        let replicas = unread_by_group[group_position].next().unwrap_or_default();
+        chain.push(replicas.iter().copied());
     }
-    replicas
+    chain
 }
 
 /// Finds blocks in one group, in their order, and records in the result how new the group's state is.
@@ -164,10 +197,14 @@ fn lookup_in_group(
     fingerprints: &[Fingerprint],
 ) -> ChainReplicas {
     let replicated = group.replicated();
-    let applied = replicated.applied_index();
-    let staleness = group.staleness(applied);
-    result.staleness = result.staleness.zip(staleness).map(|(others, this)| others.max(this));
-    result.applied.push((group.id(), LogIndex(applied)));
+    let applied_index = replicated.applied_index();
+    result.applied.push((group.id(), LogIndex(applied_index)));
+    // A result is as old as its oldest group, and its age is unknown if that of any group is.
+    result.staleness = match (result.staleness, group.staleness(applied_index)) {
+        (Some(of_other_groups), Some(of_this_group)) => Some(of_other_groups.max(of_this_group)),
+        _ => None,
+    };
+
     match &replicated.state {
         State::Directory(directory) => find_replicas(control, directory, fingerprints),
         State::Control(_) => ChainReplicas::none(fingerprints.len()),
@@ -176,38 +213,55 @@ fn lookup_in_group(
 
 /// The valid replicas: those of nodes that are up with the incarnation that reported the replica.
 fn find_replicas(control: &Control, directory: &Directory, fingerprints: &[Fingerprint]) -> ChainReplicas {
-    let count = fingerprints.len();
-    let mut chain = ChainReplicas::with_capacity(count);
-    // The incarnations are cached, because the blocks of a chain are usually on few nodes.
-    let mut known: SmallVec<[(NodeId, Option<Incarnation>); INCARNATION_CACHE_SIZE]> = SmallVec::new();
+    let mut chain = ChainReplicas::with_capacity(fingerprints.len());
+    let mut incarnations = IncarnationCache::default();
     directory.visit_replicas(fingerprints, |position, replica| {
         let Replica { node, incarnation, mut tiers } = replica;
-        let serving = match known.iter().find(|(known, _)| *known == node) {
-            Some((_, serving)) => *serving,
-            None => {
-                let serving = control.serving_incarnation(node);
-                if known.len() < INCARNATION_CACHE_SIZE {
-                    known.push((node, serving));
-                }
-                serving
-            }
-        };
-        if serving != Some(incarnation) && !PlantedBug::LookupIgnoresIncarnation.is_on() {
+        let is_valid = incarnations.serving_incarnation(control, node) == Some(incarnation);
+        planted_bug!(LookupIgnoresIncarnation => let is_valid = true);
+        if !is_valid {
             return;
         }
-        // Blocks are visited in their order.
+
+        // Blocks are visited in their order, so the earlier ones are complete.
         chain.close_until(position);
         while tiers != 0 {
-            let tier = Tier::ALL[tiers.trailing_zeros() as usize];
-            chain.add_to_open_block(ReplicaLocation { node, incarnation, tier });
+            chain.add_to_open_block(ReplicaLocation { node, incarnation, tier: fastest_tier(tiers) });
+            // Clears the lowest bit, which is that of the fastest tier.
             tiers &= tiers - 1;
         }
     });
-    chain.close_until(count);
+    chain.close_until(fingerprints.len());
     chain
 }
 
-/// The replicas of nodes that are down, with the last incarnation of each.
+/// The serving incarnations of the first nodes that a lookup meets. The blocks of a chain are usually on few nodes.
+#[derive(Default)]
+struct IncarnationCache(SmallVec<[(NodeId, Option<Incarnation>); INCARNATION_CACHE_SIZE]>);
+
+impl IncarnationCache {
+    /// Returns [`Control::serving_incarnation`] of a node, from the cache if possible.
+    #[inline]
+    fn serving_incarnation(&mut self, control: &Control, node: NodeId) -> Option<Incarnation> {
+        if let Some((_, incarnation)) = self.0.iter().find(|(cached_node, _)| *cached_node == node) {
+            return *incarnation;
+        }
+        let incarnation = control.serving_incarnation(node);
+        if self.0.len() < INCARNATION_CACHE_SIZE {
+            self.0.push((node, incarnation));
+        }
+        incarnation
+    }
+}
+
+/// The fastest tier in [`Replica::tiers`].
+#[inline]
+fn fastest_tier(tiers: u8) -> Tier {
+    debug_assert_ne!(tiers, 0, "an empty set has no fastest tier");
+    Tier::ALL[tiers.trailing_zeros() as usize]
+}
+
+/// The replicas that nodes which are down have reported in their last incarnation, each on its fastest tier.
 fn find_offline_replicas(
     control: &Control,
     directory: &Directory,
@@ -216,9 +270,10 @@ fn find_offline_replicas(
     let mut offline = Vec::new();
     directory.visit_replicas(std::slice::from_ref(fingerprint), |_, Replica { node, incarnation, tiers }| {
         let Some(record) = control.node(node) else { return };
-        if record.state() == NodeState::Down && record.incarnation == incarnation.0 && tiers != 0 {
-            let tier = Tier::ALL[tiers.trailing_zeros() as usize];
-            offline.push(ReplicaLocation { node, incarnation, tier }.to_wire());
+        let is_offline = record.state() == NodeState::Down && record.incarnation == incarnation.0;
+        if is_offline && tiers != 0 {
+            let location = ReplicaLocation { node, incarnation, tier: fastest_tier(tiers) };
+            offline.push(location.to_wire());
         }
     });
     offline

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_proto::limits::CHAIN_BLOCKS_MAX;
+use hearth_proto::limits::{CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::v1::query_directory_request::Query;
 use hearth_proto::{BlockId, BlockKey, Fingerprint, GroupId, LogIndex, NamespaceId, NodeId, v1};
@@ -12,10 +12,11 @@ use super::DirectoryNode;
 use crate::error::CommandError;
 use crate::node::Freshness;
 use crate::node::replicas::{ChainReplicas, LookupResult, ReplicaLocation, ReplicaQuery, fingerprints_of};
+use crate::roles::staleness_to_wire;
 use crate::state::command::unpack_keys;
 
-/// Longest time that a directory node works on one query. A storage node that waits longer asks again.
-const QUERY_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+/// Longest time that a directory node works on one query: the longest deadline that a client's call may have.
+const QUERY_TIMEOUT_MAX: Duration = Duration::from_millis(CALL_DEADLINE_MS_MAX);
 
 impl DirectoryNode {
     /// Answers a storage node.
@@ -23,38 +24,34 @@ impl DirectoryNode {
         &self,
         request: v1::QueryDirectoryRequest,
     ) -> Result<v1::QueryDirectoryResponse, Status> {
-        let deadline = Instant::now() + Duration::from_millis(request.timeout_ms).min(QUERY_TIMEOUT_MAX);
+        let timeout = Duration::from_millis(request.timeout_ms).min(QUERY_TIMEOUT_MAX);
+        let deadline = Instant::now() + timeout;
         let namespace = NamespaceId(request.namespace_id);
+        let query = request.query.ok_or_else(malformed)?;
+
         let mut answer = v1::QueryDirectoryResponse::default();
-        match request.query.ok_or_else(malformed)? {
+        match query {
             Query::Replicas(query) => {
-                let found = self.answer_lookup(namespace, NodeId(request.node_id), query, deadline).await?;
-                answer.is_miss_offline = found.is_miss_offline;
-                answer.runs = runs_of(&found.replicas);
+                let result = self.answer_lookup(namespace, NodeId(request.node_id), query, deadline).await?;
+                answer.is_miss_offline = result.is_miss_offline;
+                answer.runs = runs_of(&result.replicas);
                 answer.applied =
-                    found.applied.into_iter().map(|(group, index)| group_index(group, index)).collect();
-                answer.staleness_ms = found.staleness.map_or(u64::MAX, |age| age.as_millis() as u64);
+                    result.applied.into_iter().map(|(group, index)| group_index(group, index)).collect();
+                answer.staleness_ms = staleness_to_wire(result.staleness);
             }
             Query::Details(keys) => {
                 let keys = unpack_keys(&keys).ok_or_else(malformed)?;
                 answer.details = self.block_details(&fingerprints_of(namespace, &keys));
             }
             Query::Claim(claim) => {
-                let outcome =
-                    self.claim(read_key(&claim.key)?, claim, deadline).await.map_err(unavailable)?;
+                let key = read_key(&claim.key)?;
+                let outcome = self.claim(key, claim, deadline).await.map_err(unavailable)?;
                 answer.applied = vec![group_index(outcome.group, outcome.log_index)];
                 answer.outcome = Some(v1::Outcome { kind: Some(outcome.kind) });
             }
             Query::WatchClaim(key) => {
                 let id = BlockId { namespace, key: read_key(&key)? };
-                let kind = match self.watch_claim(id, deadline, || false).await {
-                    Ok(kind) => kind,
-                    Err(error @ CommandError::TooManyWaiters) => Kind::Refused(v1::CommandRefused {
-                        reason: v1::RefusalReason::Limit.into(),
-                        detail: error.to_string(),
-                    }),
-                    Err(error) => return Err(unavailable(error)),
-                };
+                let kind = self.answer_claim_watch(id, deadline).await?;
                 answer.outcome = Some(v1::Outcome { kind: Some(kind) });
             }
             Query::Usage(_) => {
@@ -74,6 +71,21 @@ impl DirectoryNode {
         Ok(answer)
     }
 
+    /// Waits for a storage node until a block is stored or its claim has ended.
+    async fn answer_claim_watch(&self, id: BlockId, deadline: Instant) -> Result<Kind, Status> {
+        // This node cannot look into the caller's store, so only the directory shows that the block is stored.
+        match self.watch_claim(id, deadline, || false).await {
+            Ok(kind) => Ok(kind),
+            // The caller would repeat its query after an error status, but not after a refusal.
+            Err(error @ CommandError::TooManyWaiters) => Ok(Kind::Refused(v1::CommandRefused {
+                reason: v1::RefusalReason::Limit.into(),
+                detail: error.to_string(),
+            })),
+            Err(error) => Err(unavailable(error)),
+        }
+    }
+
+    /// Decodes the lookup of the storage node `caller`, and searches this node's copy.
     async fn answer_lookup(
         &self,
         namespace: NamespaceId,
@@ -81,17 +93,16 @@ impl DirectoryNode {
         query: v1::ReplicaQuery,
         deadline: Instant,
     ) -> Result<LookupResult, Status> {
-        let (encoded, rest) = query.fingerprints.as_chunks();
-        if !rest.is_empty() || encoded.len() > CHAIN_BLOCKS_MAX {
+        let (encoded, trailing_bytes) = query.fingerprints.as_chunks();
+        if !trailing_bytes.is_empty() || encoded.len() > CHAIN_BLOCKS_MAX {
             return Err(malformed());
         }
         let fingerprints: Vec<Fingerprint> =
             encoded.iter().map(|bytes| Fingerprint::from_bytes(namespace, bytes)).collect();
-        let query = ReplicaQuery {
-            fingerprints: &fingerprints,
-            freshness: &Freshness::from_wire(query.freshness).ok_or_else(malformed)?,
-            announced_except: query.with_announced.then_some(caller),
-        };
+        let freshness = Freshness::from_wire(query.freshness).ok_or_else(malformed)?;
+        let announced_except = if query.with_announced { Some(caller) } else { None };
+
+        let query = ReplicaQuery { fingerprints: &fingerprints, freshness: &freshness, announced_except };
         self.find_replicas(query, deadline).await.map_err(unavailable)
     }
 }

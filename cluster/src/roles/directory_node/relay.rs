@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::BoxStream;
+use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
 use hearth_proto::{GroupId, NodeId, v1};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -14,6 +15,7 @@ use tonic::Status;
 
 use crate::config::Tuning;
 use crate::node::{ControlState, GroupSet, Leaders, LocalGroups, NodeParts};
+use crate::roles::staleness_to_wire;
 
 /// Bytes of the control state in one message.
 const STATE_PART_BYTES: usize = 1 << 20;
@@ -21,6 +23,11 @@ const STATE_PART_BYTES: usize = 1 << 20;
 const ENTRY_LINGER: Duration = Duration::from_millis(5);
 /// Messages with entries that all storage nodes together receive per second.
 const ENTRY_MESSAGES_PER_SECOND: u32 = 20_000;
+
+const _: () = assert!(
+    ENTRY_LINGER.as_millis() <= RAFT_ELECTION_MS_MAX as u128 / 2,
+    "the shortest pause between two messages must not exceed the longest one, `Tuning::relay_interval`"
+);
 
 /// Sends the control state and the leaders to the storage nodes that follow this directory node.
 #[derive(Debug)]
@@ -39,13 +46,15 @@ pub(crate) struct RelaySender {
 struct UpdateStream {
     sender: Arc<RelaySender>,
     follower: NodeId,
+    /// Whether the follower may have logs of groups, and therefore needs to know which groups it has left.
     may_have_logs: bool,
-    /// The last entry that the follower has received, or will have with `state`.
-    index: u64,
-    /// The part of the control state that is still to be sent.
-    state: Bytes,
+    /// The last entry that the follower has received, or will have with `unsent_state`.
+    sent_index: u64,
+    /// The part of the encoded control state that is still to be sent.
+    unsent_state: Bytes,
     control_changed: watch::Receiver<()>,
     leaders_changed: watch::Receiver<()>,
+    /// Whether the previous message has contained entries.
     has_sent_entries: bool,
 }
 
@@ -71,21 +80,27 @@ impl RelaySender {
         if request.holds_directory && self.control.read().has_member(follower) {
             return Err(Status::failed_precondition("the caller is a directory node"));
         }
+
         let mut stream = UpdateStream {
             sender: self.clone(),
             follower,
             may_have_logs: request.may_have_logs,
-            index: request.applied_index,
-            state: Bytes::new(),
+            sent_index: request.applied_index,
+            unsent_state: Bytes::new(),
             control_changed: self.control.subscribe(),
             leaders_changed: self.leaders_changed.subscribe(),
             has_sent_entries: false,
         };
         self.check_roles(follower)?;
+        // The first message is due at once, because the follower does not know the leaders yet.
         stream.leaders_changed.mark_changed();
-        let updates =
-            futures::stream::try_unfold(stream, async |mut stream| Ok(Some((stream.next().await?, stream))));
-        Ok(updates.take_until(self.stopping.clone().cancelled_owned()).boxed())
+
+        let updates = futures::stream::try_unfold(stream, async |mut stream| {
+            let update = stream.next().await?;
+            Ok(Some((update, stream)))
+        });
+        let stopped = self.stopping.clone().cancelled_owned();
+        Ok(updates.take_until(stopped).boxed())
     }
 
     /// Signals each change of a leader to the streams. Never returns.
@@ -96,7 +111,8 @@ impl RelaySender {
 
     async fn watch_leader(&self, group: GroupId) {
         loop {
-            self.leaders.leader_changed(group, self.leaders.leader(group)).await;
+            let leader = self.leaders.leader(group);
+            self.leaders.leader_changed(group, leader).await;
             self.leaders_changed.send_replace(());
         }
     }
@@ -125,17 +141,22 @@ impl RelaySender {
 impl UpdateStream {
     /// Waits until a message is due, and returns it.
     async fn next(&mut self) -> Result<v1::ControlUpdate, Status> {
-        if std::mem::take(&mut self.has_sent_entries) {
-            let linger = self.sender.control.paced_interval(ENTRY_MESSAGES_PER_SECOND);
-            tokio::time::sleep(linger.clamp(ENTRY_LINGER, self.sender.tuning.relay_interval())).await;
+        if self.has_sent_entries {
+            self.has_sent_entries = false;
+            let paced_interval = self.sender.control.paced_interval(ENTRY_MESSAGES_PER_SECOND);
+            let linger = paced_interval.clamp(ENTRY_LINGER, self.sender.tuning.relay_interval());
+            tokio::time::sleep(linger).await;
         }
+
+        // The mark is set before the check, so that the wait does not miss a change that follows the check.
         self.control_changed.mark_unchanged();
-        if !self.is_behind() && self.state.is_empty() {
+        if !self.is_behind() && self.unsent_state.is_empty() {
             self.wait_for_change().await;
         } else {
             // This message has the current leaders, so a change until now needs no message of its own.
             self.leaders_changed.mark_unchanged();
         }
+
         self.sender.check_roles(self.follower)?;
         let mut update = v1::ControlUpdate::default();
         self.add_control_state(&mut update)?;
@@ -143,28 +164,38 @@ impl UpdateStream {
         Ok(update)
     }
 
+    /// Whether this node has applied control entries that the follower has not received.
     fn is_behind(&self) -> bool {
-        self.index < self.sender.control.read().applied_index()
+        self.sent_index < self.sender.control.read().applied_index()
     }
 
     /// Adds the next entries, or the next part of the whole state if the follower lags too far.
     fn add_control_state(&mut self, update: &mut v1::ControlUpdate) -> Result<(), Status> {
-        let control = &self.sender.control;
-        if self.state.is_empty() && self.is_behind() {
-            if self.index > 0 {
-                update.entries = control.events().applied_entries.after(self.index);
+        if self.unsent_state.is_empty() {
+            if !self.is_behind() {
+                return Ok(());
             }
-            self.index += update.entries.len() as u64;
-            self.has_sent_entries = !update.entries.is_empty();
-            if update.entries.is_empty() {
-                let encoded =
-                    control.copies().encode().map_err(|error| Status::internal(error.to_string()))?;
-                self.index = encoded.applied_index;
-                self.state = encoded.bytes.into();
+
+            let control = &self.sender.control;
+            let follower_has_state = self.sent_index > 0;
+            if follower_has_state {
+                update.entries = control.events().applied_entries.after(self.sent_index);
             }
+            if !update.entries.is_empty() {
+                self.sent_index += update.entries.len() as u64;
+                self.has_sent_entries = true;
+                return Ok(());
+            }
+
+            // The follower has no state, or this node no longer has the entries that follow it.
+            let encoded = control.copies().encode().map_err(|error| Status::internal(error.to_string()))?;
+            self.sent_index = encoded.applied_index;
+            self.unsent_state = encoded.bytes.into();
         }
-        update.state_part = self.state.split_to(self.state.len().min(STATE_PART_BYTES));
-        update.ends_state = !update.state_part.is_empty() && self.state.is_empty();
+
+        let part_bytes = self.unsent_state.len().min(STATE_PART_BYTES);
+        update.state_part = self.unsent_state.split_to(part_bytes);
+        update.ends_state = part_bytes > 0 && self.unsent_state.is_empty();
         Ok(())
     }
 
@@ -183,11 +214,11 @@ impl UpdateStream {
                 }
             }
         }
-        update.staleness_ms =
-            sender.groups.control_staleness().map_or(u64::MAX, |age| age.as_millis() as u64);
+        update.staleness_ms = staleness_to_wire(sender.groups.control_staleness());
         update.time_ms = sender.control.time_ms();
     }
 
+    /// Waits until a leader or the control state changes, but no longer than the follower may be without a message.
     async fn wait_for_change(&mut self) {
         tokio::select! {
             biased;

@@ -13,7 +13,7 @@ use crate::node::GroupSet;
 use crate::node::replicas::assignment::{NodeReplica, ReplicaAssignment};
 use crate::node::replicas::{ReplicaTotals, ReplicationPolicy, assignment_of};
 use crate::raft::Group;
-use crate::state::{Directory, ListedRun, Replica, State, tier_bit};
+use crate::state::{ListedRun, Replica, State, tier_bit};
 
 /// Pages of a group in which missing replicas are counted: 4 million blocks. The result for a larger group is extrapolated.
 const SAMPLE_PAGES: usize = 16_384;
@@ -21,15 +21,17 @@ const SAMPLE_PAGES: usize = 16_384;
 impl DirectoryNode {
     /// Payload bytes of each node's replicas on its most durable tier, as the node reported them.
     pub(crate) fn used_bytes(&self) -> FxHashMap<NodeId, u64> {
-        let mut tiers = Vec::new();
+        let mut durable_tiers = Vec::new();
         for node in self.control.read().nodes() {
             let tier = if node.nvme_capacity_bytes > 0 { Tier::Nvme } else { Tier::Host };
-            tiers.push((NodeId(node.node_id), tier));
+            durable_tiers.push((NodeId(node.node_id), tier));
         }
+
         let mut used_bytes = FxHashMap::default();
         for group in &self.set.groups {
-            let State::Directory(directory) = &group.replicated().state else { continue };
-            for (node, tier) in &tiers {
+            let replicated = group.replicated();
+            let State::Directory(directory) = &replicated.state else { continue };
+            for (node, tier) in &durable_tiers {
                 *used_bytes.entry(*node).or_default() += directory.replica_bytes(*node, *tier);
             }
         }
@@ -42,21 +44,30 @@ impl DirectoryNode {
         let assignment = assignment_of(&self.control, &self.used_bytes());
         let policy = ReplicationPolicy::of(&self.control.read());
         let scan = DirectoryScan { assignment, policy, serving: self.serving_incarnations() };
+
         let set = self.set.clone();
         let scanned = spawn_blocking(move || scan.totals(&set)).await;
-        match scanned.map_err(|error| ReadError::NoDirectory { detail: error.to_string() })? {
-            // A node that was demoted meanwhile may have scanned an empty copy.
-            Some(totals) if self.is_whole() => Ok(totals),
-            _ => {
-                Err(ReadError::NoDirectory { detail: "this node's copy was replaced during the scan".into() })
-            }
+        let scanned = scanned.map_err(|error| ReadError::NoDirectory { detail: error.to_string() })?;
+        // A node that was demoted meanwhile may have scanned an empty copy.
+        if let Ok(totals) = scanned
+            && self.is_whole()
+        {
+            return Ok(totals);
         }
+        Err(ReadError::NoDirectory { detail: "this node's copy was replaced during the scan".into() })
     }
 
+    /// The incarnation of each node whose replicas are valid.
     fn serving_incarnations(&self) -> FxHashMap<NodeId, Incarnation> {
         let control = self.control.read();
-        let nodes = control.nodes().map(|node| NodeId(node.node_id));
-        nodes.filter_map(|node| Some((node, control.serving_incarnation(node)?))).collect()
+        let mut incarnations = FxHashMap::default();
+        for record in control.nodes() {
+            let node = NodeId(record.node_id);
+            if let Some(incarnation) = control.serving_incarnation(node) {
+                incarnations.insert(node, incarnation);
+            }
+        }
+        incarnations
     }
 }
 
@@ -67,86 +78,122 @@ struct DirectoryScan {
     serving: FxHashMap<NodeId, Incarnation>,
 }
 
+/// A snapshot has replaced the copy of a group during a scan.
+struct CopyReplaced;
+
 impl DirectoryScan {
-    /// Returns `None` if a snapshot has replaced the copy of a group meanwhile.
-    fn totals(&self, set: &GroupSet) -> Option<ReplicaTotals> {
-        let draining = self.serving.keys().filter(|node| !self.assignment.keeps_blocks(**node));
-        let only_on_draining =
-            draining.map(|node| v1::NodeTotals { node_id: node.0, ..Default::default() }).collect();
-        let mut totals = ReplicaTotals { only_on_draining, ..Default::default() };
+    /// Counts in all groups the missing replicas, and the blocks that only draining nodes have.
+    fn totals(&self, set: &GroupSet) -> Result<ReplicaTotals, CopyReplaced> {
+        let mut totals = ReplicaTotals::default();
+        for node in self.serving.keys() {
+            let is_draining = !self.assignment.keeps_blocks(*node);
+            if is_draining {
+                totals.only_on_draining.push(v1::NodeTotals { node_id: node.0, ..Default::default() });
+            }
+        }
+
         for group in &set.groups {
             self.add_missing(group, &mut totals.missing)?;
-            totals
-                .only_on_draining
-                .iter_mut()
-                .try_for_each(|remaining| self.add_remaining(group, remaining))?;
+            for remaining in &mut totals.only_on_draining {
+                self.add_remaining(group, remaining)?;
+            }
         }
         totals.only_on_draining.retain(|remaining| remaining.blocks > 0);
-        Some(totals)
+        Ok(totals)
     }
 
-    fn add_missing(&self, group: &Group, missing: &mut v1::NodeTotals) -> Option<()> {
-        let mut stride = 1;
-        let mut blocks = 0;
-        let mut bytes = 0;
-        let sample = |directory: &Directory| {
-            stride = directory.page_count().div_ceil(SAMPLE_PAGES).max(1);
-            (0..directory.page_count()).step_by(stride).collect()
-        };
-        self.visit_pages(group, sample, |run, copies| {
-            let replicas = self.policy.replicas_of(run.first.namespace);
-            if let Some(shortage) = self.assignment.find_shortage(&run.first, copies, replicas) {
-                blocks += run.blocks;
-                bytes += run.blocks * u64::from(run.payload_len) * shortage.missing as u64;
+    /// Adds the blocks of a group that lack replicas, and the bytes of those replicas. A large group is sampled.
+    fn add_missing(&self, group: &Group, missing: &mut v1::NodeTotals) -> Result<(), CopyReplaced> {
+        let sample = PageSelection::sample(group)?;
+        let mut sampled_blocks = 0;
+        let mut sampled_bytes = 0;
+        self.visit_runs(group, &sample, |run, copies| {
+            let wanted_replicas = self.policy.replicas_of(run.first.namespace);
+            if let Some(shortage) = self.assignment.find_shortage(&run.first, copies, wanted_replicas) {
+                sampled_blocks += run.blocks;
+                sampled_bytes += run.blocks * u64::from(run.payload_len) * shortage.missing as u64;
             }
         })?;
-        missing.blocks += blocks * stride as u64;
-        missing.bytes += bytes * stride as u64;
-        Some(())
+
+        missing.blocks += sampled_blocks * sample.stride as u64;
+        missing.bytes += sampled_bytes * sample.stride as u64;
+        Ok(())
     }
 
-    /// Counts the blocks that would be lost with a draining node, including those for which no other node has space.
-    fn add_remaining(&self, group: &Group, remaining: &mut v1::NodeTotals) -> Option<()> {
+    /// Adds the blocks that would be lost with a draining node, including those for which no other node has space.
+    fn add_remaining(&self, group: &Group, remaining: &mut v1::NodeTotals) -> Result<(), CopyReplaced> {
         let node = NodeId(remaining.node_id);
-        let count = |run: &ListedRun, copies: &[NodeReplica]| {
-            if copies.iter().any(|copy| copy.node == node) && self.assignment.is_only_on_draining(copies) {
+        let pages = PageSelection::of_node(group, node)?;
+        self.visit_runs(group, &pages, |run, copies| {
+            let is_on_node = copies.iter().any(|copy| copy.node == node);
+            if is_on_node && self.assignment.is_only_on_draining(copies) {
                 remaining.blocks += run.blocks;
                 remaining.bytes += run.blocks * u64::from(run.payload_len);
             }
-        };
-        self.visit_pages(group, |directory| directory.pages_of(node), count)
+        })
     }
 
     /// Calls `visit` with each run of the selected pages and its valid replicas.
-    fn visit_pages(
+    fn visit_runs(
         &self,
         group: &Group,
-        select: impl FnOnce(&Directory) -> Vec<usize>,
+        selection: &PageSelection,
         mut visit: impl FnMut(&ListedRun, &[NodeReplica]),
-    ) -> Option<()> {
-        let (pages, restored_index) = {
+    ) -> Result<(), CopyReplaced> {
+        for &page in &selection.pages {
+            // The lock is taken for each page, so that the group can apply entries during the scan.
             let replicated = group.replicated();
-            let State::Directory(directory) = &replicated.state else { return None };
-            (select(directory), replicated.restored_index)
-        };
-        let is_valid = |replica: &&Replica| self.serving.get(&replica.node) == Some(&replica.incarnation);
-        for page in pages {
-            let replicated = group.replicated();
-            let State::Directory(directory) = &replicated.state else { return None };
-            if replicated.restored_index != restored_index || page >= directory.page_count() {
-                return None;
+            let State::Directory(directory) = &replicated.state else { return Err(CopyReplaced) };
+            if replicated.restored_index != selection.restored_index || page >= directory.page_count() {
+                return Err(CopyReplaced);
             }
+
             directory.for_each_run(page, |run| {
-                let copies: SmallVec<[_; 4]> =
-                    run.replicas.iter().filter(is_valid).map(node_replica).collect();
+                let valid_replicas = run.replicas.iter().filter(|replica| self.is_valid(replica));
+                let copies: SmallVec<[_; 4]> = valid_replicas.map(node_replica).collect();
                 visit(&run, &copies);
             });
         }
-        Some(())
+        Ok(())
+    }
+
+    /// Whether a replica's node is up with the incarnation that has reported it (INV-FENCE).
+    fn is_valid(&self, replica: &Replica) -> bool {
+        self.serving.get(&replica.node) == Some(&replica.incarnation)
+    }
+}
+
+/// The pages of one group that a scan visits.
+struct PageSelection {
+    pages: Vec<usize>,
+    /// Number of pages that each selected page stands for.
+    stride: usize,
+    /// Identifies the copy of the group in which the numbers of the pages are valid.
+    restored_index: u64,
+}
+
+impl PageSelection {
+    /// Selects at most [`SAMPLE_PAGES`] pages, at equal distances.
+    fn sample(group: &Group) -> Result<Self, CopyReplaced> {
+        let replicated = group.replicated();
+        let State::Directory(directory) = &replicated.state else { return Err(CopyReplaced) };
+        let stride = directory.page_count().div_ceil(SAMPLE_PAGES).max(1);
+        let pages = (0..directory.page_count()).step_by(stride).collect();
+        Ok(Self { pages, stride, restored_index: replicated.restored_index })
+    }
+
+    /// Selects all pages that may have replicas of a node.
+    fn of_node(group: &Group, node: NodeId) -> Result<Self, CopyReplaced> {
+        let replicated = group.replicated();
+        let State::Directory(directory) = &replicated.state else { return Err(CopyReplaced) };
+        Ok(Self { pages: directory.pages_of(node), stride: 1, restored_index: replicated.restored_index })
     }
 }
 
 fn node_replica(replica: &Replica) -> NodeReplica {
-    let on = |tier| replica.tiers & tier_bit(tier) != 0;
-    NodeReplica { node: replica.node, host: on(Tier::Host), nvme: on(Tier::Nvme) }
+    NodeReplica {
+        node: replica.node,
+        host: replica.tiers & tier_bit(Tier::Host) != 0,
+        nvme: replica.tiers & tier_bit(Tier::Nvme) != 0,
+    }
 }

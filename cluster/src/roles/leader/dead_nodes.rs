@@ -23,25 +23,29 @@ pub(crate) struct DeadNode {
 /// The replicas of a node that is down are kept for a long time, because most of them are valid when it returns. If the
 /// node is up again with a later incarnation, that incarnation compares them with its inventory.
 pub(crate) fn dead_nodes(control: &Control, directory: &Directory, now_ms: u64) -> Vec<DeadNode> {
-    let is_dead = |node: &v1::NodeRecord| match node.state() {
-        NodeState::Removed => true,
-        // A node that never registered has reported nothing.
-        NodeState::Down if node.incarnation == 0 => false,
-        NodeState::Down => node.changed_at_ms.saturating_add(OFFLINE_REPLICAS_MS) < now_ms,
-        _ => false,
-    };
-    let dead = directory.replica_nodes().filter_map(|(node, incarnation, claims)| {
-        // This copy of the control state may not know the replica's incarnation yet, and then the node is not dead. An
-        // earlier purge leaves an incarnation that is greater by one, as a fence against late reports.
-        let known = control.node(node)?;
-        let removed = known.state() == NodeState::Removed;
+    let mut dead = Vec::new();
+    for (node, listed_incarnation, replica_count) in directory.replica_nodes() {
+        // This copy of the control state may not know the node or its listed incarnation yet, and then the node is not
+        // dead. An earlier purge leaves an incarnation that is greater by one, as a fence against late reports.
+        let Some(record) = control.node(node) else { continue };
+        if listed_incarnation.0 > record.incarnation.saturating_add(1) {
+            continue;
+        }
+
         // A removed node is purged even without replicas, so that the directory forgets it.
-        let is_due = (claims > 0 || removed) && is_dead(known);
-        (is_due && incarnation.0 <= known.incarnation.saturating_add(1)).then_some(DeadNode {
-            node,
-            incarnation: Incarnation(known.incarnation),
-            removed,
-        })
-    });
-    dead.collect()
+        let removed = record.state() == NodeState::Removed;
+        if removed || (replica_count > 0 && is_down_too_long(record, now_ms)) {
+            dead.push(DeadNode { node, incarnation: Incarnation(record.incarnation), removed });
+        }
+    }
+    dead
+}
+
+/// Whether a node has been down for longer than its replicas are kept.
+fn is_down_too_long(node: &v1::NodeRecord, now_ms: u64) -> bool {
+    // A node that never registered has reported nothing.
+    if node.state() != NodeState::Down || node.incarnation == 0 {
+        return false;
+    }
+    node.changed_at_ms.saturating_add(OFFLINE_REPLICAS_MS) < now_ms
 }

@@ -12,14 +12,16 @@ use crate::config::PROPOSE_ATTEMPT_MS;
 use crate::raft::{Group, ProposalResult};
 use crate::state::command;
 
-/// The longest pause between two checks for expired entries.
+/// The longest pause between two checks for expired entries. A new entry or a new leadership does not end the pause, so
+/// this is how late the leader may notice either.
 pub(crate) const EXPIRY_INTERVAL_MS_MAX: u64 = 500;
-/// The shortest pause between two checks for expired entries.
+/// The shortest pause between two checks for expired entries, so that a group that accepts no proposals is not asked in
+/// a tight loop.
 const EXPIRY_INTERVAL_MS_MIN: u64 = 10;
 
 const _: () = {
-    assert!(EXPIRY_INTERVAL_MS_MIN <= CLAIM_TTL_MS_MIN);
-    assert!(EXPIRY_INTERVAL_MS_MIN < EXPIRY_INTERVAL_MS_MAX);
+    assert!(EXPIRY_INTERVAL_MS_MIN <= CLAIM_TTL_MS_MIN, "the pause must not outlast the shortest claim");
+    assert!(EXPIRY_INTERVAL_MS_MIN < EXPIRY_INTERVAL_MS_MAX, "each pause lies between these limits");
 };
 
 /// Expires the entries of each of these groups while this node leads it.
@@ -27,31 +29,32 @@ pub(super) async fn expire_entries(groups: Vec<Arc<Group>>) {
     futures::future::join_all(groups.iter().map(|group| expire_group_entries(group))).await;
 }
 
+/// Advances the time of a group whenever an entry is due and this node leads. Never returns.
 async fn expire_group_entries(group: &Group) {
-    let interval_max = Duration::from_millis(EXPIRY_INTERVAL_MS_MAX);
     loop {
         if group.leading_term().is_none() {
-            tokio::time::sleep(interval_max).await;
+            tokio::time::sleep(Duration::from_millis(EXPIRY_INTERVAL_MS_MAX)).await;
             continue;
         }
+
         let next_expiry_ms = group.replicated().state.next_expiry_ms();
         let now_ms = group.stamp_ms();
-        let wait = match next_expiry_ms {
-            None => interval_max,
+        let pause_ms = match next_expiry_ms {
+            None => EXPIRY_INTERVAL_MS_MAX,
             Some(expires_at_ms) if expires_at_ms > now_ms => {
-                Duration::from_millis(expires_at_ms - now_ms).min(interval_max)
+                (expires_at_ms - now_ms).clamp(EXPIRY_INTERVAL_MS_MIN, EXPIRY_INTERVAL_MS_MAX)
             }
             Some(_) => {
-                advance(group).await;
-                Duration::ZERO
+                advance_time(group).await;
+                EXPIRY_INTERVAL_MS_MIN
             }
         };
-        // The pause has a lower limit, so that a group that accepts no proposals is not asked in a tight loop.
-        tokio::time::sleep(wait.max(Duration::from_millis(EXPIRY_INTERVAL_MS_MIN))).await;
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
     }
 }
 
-async fn advance(group: &Group) {
+/// Proposes a command whose only effect is its timestamp. After a failure, the next check proposes it again.
+async fn advance_time(group: &Group) {
     let command = command::new(Body::AdvanceTime(v1::AdvanceTime {}));
     let proposal = group.propose(&command);
     match tokio::time::timeout(Duration::from_millis(PROPOSE_ATTEMPT_MS), proposal).await {

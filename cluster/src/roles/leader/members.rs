@@ -15,9 +15,10 @@ use crate::node::{ControlState, LocalGroups, NodeParts, removal_risk};
 use crate::raft::{Group, GroupError};
 use crate::state::{PENDING_NODES_MAX, is_pending, is_retired};
 
-/// How long a node may take to register after it was admitted.
+/// How long a node may take to register after it was admitted. Until then it is listed as down, so it gets the time that
+/// a voter which is down has to return.
 const REGISTRATION_LIMIT: Duration = Duration::from_millis(VOTER_LOST_AFTER_MS);
-/// How long one change of members may delay the other leader duties.
+/// How long one change of members may delay the other leader duties: as long as a proposal may.
 const MEMBER_CHANGE_LIMIT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
 
 /// Adds, promotes and removes the members of the groups that this node leads.
@@ -56,11 +57,13 @@ impl MemberChanges {
     pub(super) async fn remove_lost_node(&self, control_group: &Group) {
         let Some(node) = self.find_lost_node() else { return };
         let remove = v1::RemoveNode { node_id: node.0, force: true };
-        if propose_to_group(control_group, Body::RemoveNode(remove)).await {
+        let is_applied = propose_to_group(control_group, Body::RemoveNode(remove)).await;
+        if is_applied {
             tracing::warn!(%node, "removed: it was down for longer than --remove-down-after-s");
         }
     }
 
+    /// The first node that has been down for too long, and whose removal endangers no group.
     fn find_lost_node(&self) -> Option<NodeId> {
         let now = Instant::now();
         let remove_after = Duration::from_millis(self.tuning.remove_down_after_ms);
@@ -87,55 +90,44 @@ impl MemberChanges {
 
     /// Takes the next step towards the intended members, if there is one.
     pub(super) async fn advance(&self, group: &Group) {
-        let (candidates, wanted_members) = self.candidates(group.id());
+        let GroupCandidates { candidates, wanted_members } = self.candidates(group.id());
         let members = group.membership();
-        let step = MembershipView {
+        let view = MembershipView {
             leader: self.control.node_id(),
             candidates: &candidates,
             members: &members,
             wanted_members,
             is_caught_up: |node| group.is_caught_up(node),
-        }
-        .next_step();
-        let Some(step) = step else { return };
-        let change = async {
-            match &step {
-                MembershipStep::FinishChange => group.finish_change().await,
-                MembershipStep::TransferLeadership(to) => group.transfer_leadership(*to).await,
-                MembershipStep::AddLearner(node, address) => group.add_learner(*node, address).await,
-                MembershipStep::RemoveLearner(node) => group.remove_learner(*node).await,
-                MembershipStep::ChangeVoters { add, remove } => group.change_voters(*add, *remove).await,
-            }
         };
-        let result: Result<(), GroupError> = match tokio::time::timeout(MEMBER_CHANGE_LIMIT, change).await {
-            Ok(result) => result,
-            Err(_) => {
+        let Some(step) = view.next_step() else { return };
+
+        match tokio::time::timeout(MEMBER_CHANGE_LIMIT, take_step(group, &step)).await {
+            Ok(Ok(())) => tracing::info!(group = %group.id(), ?step, "members changed"),
+            Ok(Err(error)) => tracing::debug!(group = %group.id(), ?step, %error, "members not changed yet"),
+            Err(_elapsed) => {
                 tracing::debug!(group = %group.id(), ?step, "a change of members has not ended in time");
-                return;
             }
-        };
-        match result {
-            Ok(()) => tracing::info!(group = %group.id(), ?step, "members changed"),
-            Err(error) => tracing::debug!(group = %group.id(), ?step, %error, "members not changed yet"),
         }
     }
 
-    /// The nodes that may be or are members of a group, and the wanted number of members. The control leader chooses the
-    /// directory nodes, and the directory groups follow its choice.
-    fn candidates(&self, group: GroupId) -> (Vec<VoterCandidate>, usize) {
+    /// Reads from the control state which nodes a group could have, and how many it should have.
+    fn candidates(&self, group: GroupId) -> GroupCandidates {
         let now = Instant::now();
         let lost_after = Duration::from_millis(self.tuning.voter_lost_after_ms);
         let is_control = group == GroupId::CONTROL;
-        let mut other_voters = Vec::new();
+        let mut directory_voters = Vec::new();
         if is_control && let Some(set) = self.groups.directory() {
-            other_voters.extend(set.groups.iter().flat_map(|other| other.membership().voters));
+            directory_voters.extend(set.groups.iter().flat_map(|other| other.membership().voters));
         }
+
         let control = self.control.read();
         let directory_nodes = control.members();
         let mut candidates = Vec::new();
         for node in control.nodes() {
             let id = NodeId(node.node_id);
             let serving = control.serving_incarnation(id).is_some();
+            // The control leader chooses the directory nodes, and the directory groups follow its choice.
+            let may_be_member = is_control || directory_nodes.contains(id);
             candidates.push(VoterCandidate {
                 node: id,
                 address: node.control_address.clone(),
@@ -143,12 +135,31 @@ impl MemberChanges {
                 serving,
                 draining: node.draining,
                 removed: is_retired(node),
-                storage_only: node.storage_only || !is_control && !directory_nodes.contains(id),
-                votes_elsewhere: other_voters.contains(&id),
+                storage_only: node.storage_only || !may_be_member,
+                votes_elsewhere: directory_voters.contains(&id),
                 lost: !serving && self.down_nodes.down_for(id, now) > lost_after,
             });
         }
-        let wanted = if is_control { control.wanted_directory_nodes() as usize } else { usize::MAX };
-        (candidates, wanted)
+
+        // A directory group takes every node that may be its member.
+        let wanted_members = if is_control { control.wanted_directory_nodes() as usize } else { usize::MAX };
+        GroupCandidates { candidates, wanted_members }
+    }
+}
+
+/// The nodes from which a leader chooses the members of a group.
+struct GroupCandidates {
+    candidates: Vec<VoterCandidate>,
+    /// Number of voters and learners that the group should have.
+    wanted_members: usize,
+}
+
+async fn take_step(group: &Group, step: &MembershipStep) -> Result<(), GroupError> {
+    match step {
+        MembershipStep::FinishChange => group.finish_change().await,
+        MembershipStep::TransferLeadership(successor) => group.transfer_leadership(*successor).await,
+        MembershipStep::AddLearner(node, address) => group.add_learner(*node, address).await,
+        MembershipStep::RemoveLearner(node) => group.remove_learner(*node).await,
+        MembershipStep::ChangeVoters { add, remove } => group.change_voters(*add, *remove).await,
     }
 }

@@ -63,11 +63,13 @@ impl LeaderDuties {
         }
     }
 
+    /// At each tick, checks the groups of this node. The control leader also declares silent nodes down.
     async fn watch_nodes(&self) -> MemberError {
         let mut ticks = self.ticks();
         loop {
             ticks.tick().await;
             let control_group = self.groups.wait_for_control().await;
+
             let groups = self.groups.all();
             for group in &groups {
                 if let Err(error) = check_health(group) {
@@ -76,21 +78,25 @@ impl LeaderDuties {
             }
             join_all(groups.iter().map(|group| group.snapshot_if_due())).await;
             self.groups.check_directory_memory();
+
             let term = control_group.leading_term();
             self.failure_detector.tick(term, Instant::now());
             if term.is_some() {
-                // In parallel: the nodes of a rack fail together.
-                let silent = self.find_silent_nodes();
-                join_all(
-                    silent
-                        .into_iter()
-                        .map(|(node, incarnation)| declare_down(&control_group, node, incarnation)),
-                )
-                .await;
+                self.declare_silent_nodes_down(&control_group).await;
             }
         }
     }
 
+    async fn declare_silent_nodes_down(&self, control_group: &Group) {
+        let silent_nodes = self.find_silent_nodes();
+        // In parallel: the nodes of a rack fail together.
+        let declarations = silent_nodes
+            .into_iter()
+            .map(|(node, incarnation)| declare_down(control_group, node, incarnation));
+        join_all(declarations).await;
+    }
+
+    /// At each tick, maintains the groups that this node leads. The control leader also removes lost nodes.
     async fn maintain_groups(&self) -> Infallible {
         let mut ticks = self.ticks();
         loop {
@@ -105,14 +111,18 @@ impl LeaderDuties {
         }
     }
 
+    /// If this node leads the group: changes its members, has their states compared, and purges the replicas of dead nodes.
     async fn maintain(&self, group: &Group) {
         if group.leading_term().is_none() {
             return;
         }
         self.member_changes.advance(group).await;
-        if group.begin_state_check_if_due(Duration::from_millis(self.tuning.state_check_ms)) {
+
+        let check_interval = Duration::from_millis(self.tuning.state_check_ms);
+        if group.begin_state_check_if_due(check_interval) {
             propose_to_group(group, Body::CheckState(v1::CheckState {})).await;
         }
+
         if group.id() != GroupId::CONTROL {
             self.purge_dead_replicas(group).await;
         }
@@ -126,7 +136,7 @@ impl LeaderDuties {
 
     /// The nodes that are listed as up although their heartbeats are missing.
     fn find_silent_nodes(&self) -> Vec<(NodeId, Incarnation)> {
-        let limit = self.failure_detector.adapt(Duration::from_millis(self.tuning.node_down_after_ms));
+        let timeout = self.failure_detector.adapt(Duration::from_millis(self.tuning.node_down_after_ms));
         let now = Instant::now();
         let control = self.control.read();
         let mut silent = Vec::new();
@@ -134,7 +144,7 @@ impl LeaderDuties {
             let node = NodeId(record.node_id);
             let Some(incarnation) = control.serving_incarnation(node) else { continue };
             self.failure_detector.observe(node, incarnation, now);
-            if self.failure_detector.time_since_heartbeat(node, incarnation, now) > limit {
+            if self.failure_detector.time_since_heartbeat(node, incarnation, now) > timeout {
                 silent.push((node, incarnation));
             }
         }
@@ -145,7 +155,8 @@ impl LeaderDuties {
         let now_ms = self.control.time_ms();
         let dead = {
             let control = self.control.read();
-            let State::Directory(directory) = &group.replicated().state else { return };
+            let replicated = group.replicated();
+            let State::Directory(directory) = &replicated.state else { return };
             dead_nodes(&control, directory, now_ms)
         };
         for DeadNode { node, incarnation, removed } in dead {
@@ -171,7 +182,8 @@ fn check_health(group: &Group) -> Result<(), MemberError> {
 
 async fn declare_down(control_group: &Group, node: NodeId, incarnation: Incarnation) {
     let down = v1::NodeDown { node_id: node.0, incarnation: incarnation.0 };
-    if propose_to_group(control_group, Body::NodeDown(down)).await {
+    let is_applied = propose_to_group(control_group, Body::NodeDown(down)).await;
+    if is_applied {
         tracing::warn!(%node, %incarnation, "declared down: its heartbeats are missing");
     }
 }

@@ -25,10 +25,14 @@ use crate::state::{PeerCommand, ProcessAddress, State};
 /// How far the sequence number of a report may be ahead of the directory. Reports of other incarnations advance the
 /// number too, so the limit allows for decades of them.
 const SEQUENCE_LEAD_MAX: u64 = 1 << 40;
-/// How long the leader waits for the answer of a process that registers.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS / 2);
-/// How long the leader works on one call.
+/// How long the leader works on one call: as long as its caller waits for one attempt.
 const CALL_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
+/// How long the leader waits for the answer of a process. One registration may need two probes: of the new process, and
+/// of the one that it replaces.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS / 2);
+/// How long a node's heartbeats must be missing before the leader accepts from a peer that the node is down. One late
+/// heartbeat must not suffice, because the peer may be faulty.
+const DOWN_SILENCE_MIN: Duration = Duration::from_millis(HEARTBEAT_MS).saturating_mul(3);
 
 /// Answers the calls that other nodes send to the leader of a group.
 #[derive(Debug)]
@@ -77,7 +81,9 @@ impl PeerProposals {
             request.command.ok_or_else(|| Status::invalid_argument("the request has no command"))?;
         check_size(command.encoded_len())?;
         self.check_command(&group, &command).await?;
-        Ok(peer_response(self.gate.propose(&group, &command, CALL_TIMEOUT).await))
+
+        let result = self.gate.propose(&group, &command, CALL_TIMEOUT).await;
+        Ok(peer_response(result))
     }
 
     /// Commits a stream of block reports in their order.
@@ -85,11 +91,16 @@ impl PeerProposals {
         self: &Arc<Self>,
         proposals: impl Stream<Item = Result<v1::OrderedProposal, Status>> + Send + 'static,
     ) -> BoxStream<'static, Result<v1::ProposeCommandResponse, Status>> {
+        let proposals = proposals.take_until(self.stopping.clone().cancelled_owned());
+
+        // The proposals enter the log one after the other, which keeps their order.
         let this = self.clone();
-        let started = proposals.take_until(self.stopping.clone().cancelled_owned()).then(move |proposal| {
+        let started = proposals.then(move |proposal| {
             let this = this.clone();
             async move { this.begin_ordered(proposal?).await }
         });
+
+        // Several of them then wait for their commit at the same time.
         let responses = started.map(|started: Result<PendingProposal, Status>| async {
             let outcome = started?.outcome().await;
             Ok(peer_response(outcome))
@@ -112,17 +123,21 @@ impl PeerProposals {
     }
 
     /// Returns a stream whose only message admits the inventory of a node. Nodes are admitted in the order of their calls.
+    /// The node has its permit until it closes the stream, but at most for [`RESYNC_LEASE`].
     pub(crate) fn admit_resync(
         &self,
         request: &v1::AdmitResyncRequest,
     ) -> Result<BoxStream<'static, Result<v1::AdmitResyncResponse, Status>>, Status> {
         let group = self.called_group(&request.epoch, request.group_id)?;
-        let admitted = stream::once(Arc::clone(&group.resync_permits).acquire_owned()).flat_map(|permit| {
+        let acquisition = Arc::clone(&group.resync_permits).acquire_owned();
+        let admitted = stream::once(acquisition).flat_map(|permit| {
             let lease = async move {
                 tokio::time::sleep(RESYNC_LEASE).await;
                 drop(permit);
             };
-            stream::iter([Ok(v1::AdmitResyncResponse {})]).chain(stream::pending().take_until(lease))
+            let admission = stream::iter([Ok(v1::AdmitResyncResponse {})]);
+            let silence_during_lease = stream::pending().take_until(lease);
+            admission.chain(silence_during_lease)
         });
         Ok(admitted.take_until(self.stopping.clone().cancelled_owned()).boxed())
     }
@@ -135,6 +150,7 @@ impl PeerProposals {
             .ok_or_else(|| Status::not_found("this node does not have the group"))
     }
 
+    /// Checks one block report of a stream, and hands it to the log without waiting for its commit.
     async fn begin_ordered(&self, proposal: v1::OrderedProposal) -> Result<PendingProposal, Status> {
         let group = self.called_group(&proposal.epoch, proposal.group_id)?;
         let mut command = read_command(&proposal.command)?;
@@ -149,6 +165,9 @@ impl PeerProposals {
             Err(error) => return Err(Status::unavailable(error.to_string())),
         }
         self.check_command(&group, &command).await?;
+
+        // The leader marks the report, so that all members apply it in the same way whatever their own memory is. Other
+        // reports enter the log as they were received, without being encoded again.
         if let Some(Body::BlockReport(report)) = &mut command.body
             && self.groups.is_directory_full()
         {
@@ -161,6 +180,7 @@ impl PeerProposals {
     /// Refuses a command that a correct node would not propose.
     async fn check_command(&self, group: &Group, command: &v1::Command) -> Result<(), Status> {
         check_sequence(group, command)?;
+
         let mut checked = self.control.read().check_peer_command(command);
         if let PeerCommand::Implausible(_) = checked {
             // The check is repeated on the newest control state, because this node's copy may lack the latest
@@ -169,6 +189,7 @@ impl PeerProposals {
             refreshed.map_err(|error| Status::unavailable(error.to_string()))?;
             checked = self.control.read().check_peer_command(command);
         }
+
         match checked {
             PeerCommand::Plausible => Ok(()),
             PeerCommand::Implausible(detail) => {
@@ -176,8 +197,8 @@ impl PeerProposals {
                 Err(Status::invalid_argument(detail))
             }
             PeerCommand::Down { node, incarnation } => {
-                let silent = self.failure_detector.time_since_heartbeat(node, incarnation, Instant::now());
-                if silent <= Duration::from_millis(HEARTBEAT_MS * 3) {
+                let silence = self.failure_detector.time_since_heartbeat(node, incarnation, Instant::now());
+                if silence <= DOWN_SILENCE_MIN {
                     return Err(Status::unavailable(format!(
                         "node {node} sends heartbeats, so it is not down"
                     )));
@@ -201,6 +222,7 @@ impl PeerProposals {
             let detail = format!("another process with this identity runs at {address}; stop it first");
             return Err(Status::unavailable(detail));
         }
+
         // The address is verified first, because leaders connect to it repeatedly. A forged address would
         // direct that traffic at another service.
         let deadline = tokio::time::Instant::now() + PROBE_TIMEOUT;
@@ -223,18 +245,20 @@ impl PeerProposals {
             ..Default::default()
         };
         let addresses = [process.control_address.clone()];
-        let answers = introduce_to(&addresses, &request, self.config.tls.as_ref());
-        let answers = tokio::time::timeout(PROBE_TIMEOUT, answers).await.unwrap_or_default();
-        answers.iter().any(|(_, answer)| match answer {
-            Answer::Node(response) => response.node.as_ref().is_some_and(|node| {
-                node.cluster_id == self.config.cluster_id.0[..]
-                    && node.node_id == process.node.0
-                    && node.boot_id == process.boot_id
-                    && node.control_address == process.control_address
-                    && node.start_count >= process.start_count
-            }),
-            Answer::Failure(_) => false,
-        })
+        let probe = introduce_to(&addresses, &request, self.config.tls.as_ref());
+        let Ok(answers) = tokio::time::timeout(PROBE_TIMEOUT, probe).await else { return false };
+        answers.iter().any(|(_, answer)| self.is_answer_of(answer, process))
+    }
+
+    /// Whether an answer to an introduction comes from the given process of this cluster.
+    fn is_answer_of(&self, answer: &Answer, process: &ProcessAddress) -> bool {
+        let Answer::Node(response) = answer else { return false };
+        let Some(node) = &response.node else { return false };
+        node.cluster_id == self.config.cluster_id.0[..]
+            && node.node_id == process.node.0
+            && node.boot_id == process.boot_id
+            && node.control_address == process.control_address
+            && node.start_count >= process.start_count
     }
 }
 
@@ -249,19 +273,22 @@ fn check_sequence(group: &Group, command: &v1::Command) -> Result<(), Status> {
     if sequence <= SEQUENCE_LEAD_MAX {
         return Ok(());
     }
-    let State::Directory(directory) = &group.replicated().state else { return Ok(()) };
-    let next = directory.next_sequence(NodeId(node), Incarnation(incarnation));
-    if sequence - SEQUENCE_LEAD_MAX > next {
+
+    let replicated = group.replicated();
+    let State::Directory(directory) = &replicated.state else { return Ok(()) };
+    let next_sequence = directory.next_sequence(NodeId(node), Incarnation(incarnation));
+    if sequence - SEQUENCE_LEAD_MAX > next_sequence {
         return Err(Status::invalid_argument(format!(
-            "the next report of node {node} is {next}, not {sequence}"
+            "the next report of node {node} is {next_sequence}, not {sequence}"
         )));
     }
     Ok(())
 }
 
-fn check_size(size: usize) -> Result<(), Status> {
-    if size > COMMAND_BYTES_MAX {
-        let detail = format!("a command of {size} bytes is over the limit of {COMMAND_BYTES_MAX}");
+/// Refuses a command that is too large for a log entry.
+fn check_size(size_bytes: usize) -> Result<(), Status> {
+    if size_bytes > COMMAND_BYTES_MAX {
+        let detail = format!("a command of {size_bytes} bytes is over the limit of {COMMAND_BYTES_MAX}");
         return Err(Status::invalid_argument(detail));
     }
     Ok(())

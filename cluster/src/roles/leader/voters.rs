@@ -1,16 +1,15 @@
 //! Choice of members and voters: a pure function that returns the next step towards those that a group should have.
 //!
 //! Every new member is a learner first. A group has up to `VOTERS_TARGET` voters, spread over zones. A node that is
-//! draining, or down for long, remains a member only until another node can replace it.
-//! No step is taken
-//! after which a majority of the voters would not be up. Equal inputs give equal steps.
+//! draining, or down for long, remains a member only until another node can replace it. No step is taken after which a
+//! majority of the voters would not be up. Equal inputs give equal steps.
 
 use std::collections::BTreeMap;
 
+use hearth_planted_bugs::planted_bug;
 use hearth_proto::NodeId;
 
 use crate::config::VOTERS_TARGET;
-use crate::planted_bugs::PlantedBug;
 use crate::raft::Members;
 
 /// A node, with the properties that decide whether it should vote.
@@ -24,6 +23,7 @@ pub(super) struct VoterCandidate {
     pub(super) draining: bool,
     /// Whether the node was removed, or replaced by a node with its name.
     pub(super) removed: bool,
+    /// Whether the node must not be a member: by its own setting, or because the control leader has not chosen it.
     pub(super) storage_only: bool,
     /// Whether the node has been down for so long that another node should vote in its place.
     pub(super) lost: bool,
@@ -37,15 +37,24 @@ impl VoterCandidate {
         self.serving && !self.draining && !self.removed && !self.storage_only
     }
 
+    /// Whether the node must not be a member of the group, not even a learner.
+    fn is_excluded(&self) -> bool {
+        self.removed || self.storage_only
+    }
+
     /// Why another node should vote instead of this one; `None` if this node may continue.
     fn disqualification(&self) -> Option<Disqualification> {
-        match self {
-            Self { removed: true, .. } if PlantedBug::RemovedVoterKept.is_on() => None,
-            Self { removed: true, .. } => Some(Disqualification::Removed),
-            Self { storage_only: true, .. } => Some(Disqualification::StorageOnly),
-            Self { lost: true, .. } => Some(Disqualification::Lost),
-            Self { draining: true, .. } => Some(Disqualification::Draining),
-            _ => None,
+        if self.removed {
+            planted_bug!(RemovedVoterKept => return None);
+            Some(Disqualification::Removed)
+        } else if self.storage_only {
+            Some(Disqualification::StorageOnly)
+        } else if self.lost {
+            Some(Disqualification::Lost)
+        } else if self.draining {
+            Some(Disqualification::Draining)
+        } else {
+            None
         }
     }
 }
@@ -73,6 +82,7 @@ pub(super) enum MembershipStep {
     FinishChange,
     /// Transfers leadership to another voter.
     TransferLeadership(NodeId),
+    /// Adds the node at this address as a learner.
     AddLearner(NodeId, String),
     RemoveLearner(NodeId),
     /// Adds and removes voters in one joint change.
@@ -100,8 +110,9 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
         if self.members.joint {
             return Some(MembershipStep::FinishChange);
         }
+        // The rules in the order of their priority. The first one that has a step decides.
         self.transfer_leadership()
-            .or_else(|| self.remove_removed_learner())
+            .or_else(|| self.remove_excluded_learner())
             .or_else(|| self.add_missing_learner())
             .or_else(|| self.replace_disqualified())
             .or_else(|| self.add_voter())
@@ -111,122 +122,145 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
 
     /// A leader that should not vote transfers leadership before it is removed, which keeps the interruption short.
     fn transfer_leadership(&self) -> Option<MembershipStep> {
-        self.candidate(self.leader)?.disqualification()?;
-        let successor = self
-            .voters()
-            .find(|voter| voter.node != self.leader && voter.is_fit() && (self.is_caught_up)(voter.node))?;
+        let leader = self.candidate(self.leader)?;
+        let should_leave = leader.disqualification().is_some();
+        if !should_leave {
+            return None;
+        }
+        let successor =
+            self.voters().find(|voter| voter.node != self.leader && self.is_ready_to_vote(voter))?;
         Some(MembershipStep::TransferLeadership(successor.node))
     }
 
-    fn remove_removed_learner(&self) -> Option<MembershipStep> {
-        let learners =
-            self.candidates.iter().filter(|candidate| self.members.learners.contains(&candidate.node));
-        learners
-            .into_iter()
-            .find(|candidate| {
-                candidate.disqualification().is_some_and(Disqualification::is_final) || candidate.removed
-            })
-            .map(|candidate| MembershipStep::RemoveLearner(candidate.node))
+    fn remove_excluded_learner(&self) -> Option<MembershipStep> {
+        let excluded = self.learners().find(|learner| learner.is_excluded())?;
+        Some(MembershipStep::RemoveLearner(excluded.node))
     }
 
     /// Adds a node if the group has too few members, too few that may remain, or no member in the node's zone.
     fn add_missing_learner(&self) -> Option<MembershipStep> {
-        let remaining: Vec<_> =
+        let member_count = self.members.all().count();
+        let remaining_members: Vec<&VoterCandidate> =
             self.member_nodes().filter(|member| member.disqualification().is_none()).collect();
-        let in_zone = |zone: &str| remaining.iter().filter(|member| member.zone == zone).count();
-        let (count, lacks_zone) = (self.members.all().count(), self.zone_counts(None).len() < VOTERS_TARGET);
-        let is_needed = |candidate: &VoterCandidate| {
-            let adds_zone = lacks_zone && count == self.wanted_members && in_zone(&candidate.zone) == 0;
-            count < self.wanted_members
-                || candidate.is_fit() && (remaining.len() < self.wanted_members || adds_zone)
-        };
-        let outside = self.candidates.iter().filter(|candidate| {
-            !candidate.removed
-                && !candidate.storage_only
-                && !candidate.address.is_empty()
-                && !self.members.contains(candidate.node)
-        });
-        let best = outside
-            .filter(|candidate| is_needed(candidate))
-            .min_by_key(|candidate| (!candidate.is_fit(), in_zone(&candidate.zone), candidate.node))?;
+        let lacks_member = member_count < self.wanted_members;
+        let lacks_replacement = remaining_members.len() < self.wanted_members;
+        let voters_lack_zone = self.voters_by_zone(None).len() < VOTERS_TARGET;
+        // For another zone, the group exceeds its size by one member at most.
+        let may_add_zone = voters_lack_zone && member_count == self.wanted_members;
+
+        let mut useful_nodes = Vec::new();
+        for candidate in self.candidates {
+            if candidate.is_excluded()
+                || candidate.address.is_empty()
+                || self.members.contains(candidate.node)
+            {
+                continue;
+            }
+            let adds_zone = may_add_zone && count_in_zone(&remaining_members, &candidate.zone) == 0;
+            let improves_group = candidate.is_fit() && (lacks_replacement || adds_zone);
+            if lacks_member || improves_group {
+                useful_nodes.push(candidate);
+            }
+        }
+
+        // Fit nodes come first, then those in the zone with the fewest members, then the lowest id.
+        let best = useful_nodes.into_iter().min_by_key(|candidate| {
+            (!candidate.is_fit(), count_in_zone(&remaining_members, &candidate.zone), candidate.node)
+        })?;
         Some(MembershipStep::AddLearner(best.node, best.address.clone()))
     }
 
     /// Removes the least useful learner of a group with too many members, once the others have caught up.
     fn remove_surplus_learner(&self) -> Option<MembershipStep> {
-        let learners = || self.member_nodes().filter(|member| self.members.learners.contains(&member.node));
-        let is_settled = learners().all(|learner| !learner.is_fit() || (self.is_caught_up)(learner.node));
-        if self.members.all().count() <= self.wanted_members || !is_settled {
+        let is_catching_up =
+            self.learners().any(|learner| learner.is_fit() && !(self.is_caught_up)(learner.node));
+        if is_catching_up || self.members.all().count() <= self.wanted_members {
             return None;
         }
-        let in_zone = |zone: &str| self.member_nodes().filter(|member| member.zone == zone).count();
-        let surplus = learners().max_by_key(|learner| {
-            (learner.disqualification().is_some(), !learner.serving, in_zone(&learner.zone), learner.node)
+
+        // Disqualified learners leave first, then those that are down, then those in the zone with the most members.
+        let members: Vec<&VoterCandidate> = self.member_nodes().collect();
+        let surplus = self.learners().max_by_key(|learner| {
+            let is_disqualified = learner.disqualification().is_some();
+            (is_disqualified, !learner.serving, count_in_zone(&members, &learner.zone), learner.node)
         })?;
+
         // The replacement of a draining node may need minutes to receive the directory (INV-ACK).
-        let is_needed = surplus.draining && surplus.serving && surplus.votes_elsewhere;
-        (!is_needed).then_some(MembershipStep::RemoveLearner(surplus.node))
+        if surplus.draining && surplus.serving && surplus.votes_elsewhere {
+            return None;
+        }
+        Some(MembershipStep::RemoveLearner(surplus.node))
     }
 
-    fn member_nodes(&self) -> impl Iterator<Item = &VoterCandidate> {
-        self.candidates.iter().filter(|candidate| self.members.contains(candidate.node))
-    }
-
+    /// Takes the vote from the voter with the most important disqualification, and gives it to a learner if one is ready.
     fn replace_disqualified(&self) -> Option<MembershipStep> {
-        let mut disqualified: Vec<_> = self
-            .voters()
-            .filter_map(|candidate| Some((candidate.disqualification()?, candidate.node)))
-            .collect();
-        disqualified.sort_unstable();
-        disqualified.into_iter().find_map(|(disqualification, node)| {
-            let add = self.best_learner(Some(node)).map(|candidate| candidate.node);
+        let mut disqualified_voters = Vec::new();
+        for voter in self.voters() {
+            if let Some(disqualification) = voter.disqualification() {
+                disqualified_voters.push((disqualification, voter.node));
+            }
+        }
+        disqualified_voters.sort_unstable();
+
+        for (disqualification, voter) in disqualified_voters {
+            let remove = Some(voter);
+            let add = self.best_learner(remove).map(|learner| learner.node);
             let may_remove = add.is_some() || disqualification.is_final();
-            (may_remove && self.keeps_quorum(add, Some(node)))
-                .then_some(MembershipStep::ChangeVoters { add, remove: Some(node) })
-        })
+            if may_remove && self.keeps_quorum(add, remove) {
+                return Some(MembershipStep::ChangeVoters { add, remove });
+            }
+        }
+        None
     }
 
+    /// Promotes a learner if the group has too few voters.
     fn add_voter(&self) -> Option<MembershipStep> {
         if self.members.voters.len() >= VOTERS_TARGET {
             return None;
         }
-        let add = self.best_learner(None)?.node;
-        Some(MembershipStep::ChangeVoters { add: Some(add), remove: None })
+        let learner = self.best_learner(None)?;
+        Some(MembershipStep::ChangeVoters { add: Some(learner.node), remove: None })
     }
 
     /// Replaces one of several voters in a zone by a learner from a zone without voters.
     fn spread_over_zones(&self) -> Option<MembershipStep> {
-        let counts = self.zone_counts(None);
-        let add =
-            self.best_learner(None).filter(|candidate| !counts.contains_key(candidate.zone.as_str()))?;
-        let (zone, _) =
-            counts.iter().filter(|(_, count)| **count > 1).max_by_key(|(zone, count)| (**count, **zone))?;
-        let remove = self
-            .voters()
-            .filter(|candidate| candidate.zone == *zone && candidate.node != self.leader)
-            .last()?
-            .node;
-        self.keeps_quorum(Some(add.node), Some(remove))
-            .then_some(MembershipStep::ChangeVoters { add: Some(add.node), remove: Some(remove) })
+        let voters_by_zone = self.voters_by_zone(None);
+        let learner = self.best_learner(None)?;
+        if voters_by_zone.contains_key(learner.zone.as_str()) {
+            return None;
+        }
+
+        let (fullest_zone, voter_count) =
+            voters_by_zone.into_iter().max_by_key(|&(zone, count)| (count, zone))?;
+        if voter_count <= 1 {
+            return None;
+        }
+        let voter =
+            self.voters().filter(|voter| voter.zone == fullest_zone && voter.node != self.leader).last()?;
+
+        let add = Some(learner.node);
+        let remove = Some(voter.node);
+        if !self.keeps_quorum(add, remove) {
+            return None;
+        }
+        Some(MembershipStep::ChangeVoters { add, remove })
     }
 
     /// Returns the learner that should vote next: the learner with the lowest id in the zone with the fewest voters.
-    /// The voter `without` is not counted.
-    fn best_learner(&self, without: Option<NodeId>) -> Option<&VoterCandidate> {
-        let counts = self.zone_counts(without);
-        let fit = self.candidates.iter().filter(|candidate| {
-            self.members.learners.contains(&candidate.node)
-                && candidate.is_fit()
-                && (self.is_caught_up)(candidate.node)
-        });
-        fit.min_by_key(|candidate| {
-            (counts.get(candidate.zone.as_str()).copied().unwrap_or(0), candidate.node)
+    /// The voter `leaving` is not counted.
+    fn best_learner(&self, leaving: Option<NodeId>) -> Option<&VoterCandidate> {
+        let voters_by_zone = self.voters_by_zone(leaving);
+        let ready_learners = self.learners().filter(|learner| self.is_ready_to_vote(learner));
+        ready_learners.min_by_key(|learner| {
+            let voters_in_zone = voters_by_zone.get(learner.zone.as_str()).copied().unwrap_or(0);
+            (voters_in_zone, learner.node)
         })
     }
 
-    fn zone_counts(&self, without: Option<NodeId>) -> BTreeMap<&str, usize> {
+    /// The number of voters in each zone that has any. The voter `leaving` is not counted.
+    fn voters_by_zone(&self, leaving: Option<NodeId>) -> BTreeMap<&str, usize> {
         let mut counts = BTreeMap::new();
-        for voter in self.voters().filter(|candidate| Some(candidate.node) != without) {
+        for voter in self.voters().filter(|voter| Some(voter.node) != leaving) {
             *counts.entry(voter.zone.as_str()).or_default() += 1;
         }
         counts
@@ -234,23 +268,37 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
 
     /// Whether a majority of the voters is up after a change.
     fn keeps_quorum(&self, add: Option<NodeId>, remove: Option<NodeId>) -> bool {
-        let after = || {
-            let kept = self.members.voters.iter().copied().filter(|node| Some(*node) != remove);
-            kept.chain(add)
-        };
-        let up = after().filter(|node| {
-            self.candidate(*node).is_some_and(|candidate| candidate.serving && !candidate.removed)
-        });
-        up.count() > after().count() / 2
+        let kept_voters = self.members.voters.iter().copied().filter(|voter| Some(*voter) != remove);
+        let new_voters: Vec<NodeId> = kept_voters.chain(add).collect();
+        let known_voters = new_voters.iter().filter_map(|voter| self.candidate(*voter));
+        let up_count = known_voters.filter(|voter| voter.serving && !voter.removed).count();
+        up_count > new_voters.len() / 2
+    }
+
+    /// Whether a member may vote, is up, and has a log close to the leader's.
+    fn is_ready_to_vote(&self, member: &VoterCandidate) -> bool {
+        member.is_fit() && (self.is_caught_up)(member.node)
+    }
+
+    fn member_nodes(&self) -> impl Iterator<Item = &VoterCandidate> {
+        self.candidates.iter().filter(|candidate| self.members.contains(candidate.node))
     }
 
     fn voters(&self) -> impl Iterator<Item = &VoterCandidate> {
         self.candidates.iter().filter(|candidate| self.members.voters.contains(&candidate.node))
     }
 
+    fn learners(&self) -> impl Iterator<Item = &VoterCandidate> {
+        self.candidates.iter().filter(|candidate| self.members.learners.contains(&candidate.node))
+    }
+
     fn candidate(&self, node: NodeId) -> Option<&VoterCandidate> {
         self.candidates.iter().find(|candidate| candidate.node == node)
     }
+}
+
+fn count_in_zone(nodes: &[&VoterCandidate], zone: &str) -> usize {
+    nodes.iter().filter(|node| node.zone == zone).count()
 }
 
 #[cfg(test)]

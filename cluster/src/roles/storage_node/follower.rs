@@ -13,7 +13,8 @@ use tonic::{Code, Streaming};
 use crate::config::{PROPOSE_RETRY_MS, Tuning};
 use crate::membership::Introductions;
 use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, RelayedLeader};
-use crate::raft::Peers;
+use crate::raft::{MemberContact, Peers};
+use crate::roles::staleness_from_wire;
 
 /// Shortest interval at which the control state is saved. A restarted node begins with the saved state, so that it knows
 /// the directory nodes, the namespaces and the pins even if it reaches no other node.
@@ -36,15 +37,22 @@ pub(crate) struct Follower {
     leaders: Arc<Leaders>,
     peers: Peers,
     introductions: Arc<Introductions>,
+    /// The directory node to which queries go. `None` after none of them has answered.
     followed: watch::Sender<Option<NodeId>>,
-    /// Index of the control state that was saved last, and when.
-    saved: Option<(u64, Instant)>,
-    /// Number of attempts since the last message.
-    failures: usize,
+    last_save: Option<ControlSave>,
+    /// Number of streams that this node has tried to open since the last message.
+    attempts_without_message: usize,
     /// Directory nodes that are skipped until all have been tried.
     tried: Vec<NodeId>,
     /// Whether the last stream has ended only because another directory node is preferred.
     is_rebalancing: bool,
+}
+
+/// One write of the relayed control state to the disk.
+struct ControlSave {
+    /// The last log entry that the saved state reflects.
+    index: u64,
+    saved_at: Instant,
 }
 
 impl Follower {
@@ -62,8 +70,8 @@ impl Follower {
             peers: parts.peers.clone(),
             introductions,
             followed,
-            saved: None,
-            failures: 0,
+            last_save: None,
+            attempts_without_message: 0,
             tried: Vec::new(),
             is_rebalancing: false,
         }
@@ -75,32 +83,21 @@ impl Follower {
             if self.groups.has_whole_directory() {
                 self.leaders.set_relayed(BTreeMap::new());
                 // A node that the leader has removed from the group receives no notice of that, only silence.
-                if self.groups.control_staleness().is_some_and(|age| age < self.stale_after()) {
+                let has_contact = self.groups.control_staleness().is_some_and(|age| age < self.stale_after());
+                if has_contact {
                     tokio::time::sleep(self.tuning.relay_interval()).await;
                     continue;
                 }
-            } else if self.leaders.next_member(&mut 0).is_none() {
+            } else if !self.knows_directory_node() {
                 self.introductions.introduce_to_all().await;
             }
-            let candidates = self.leaders.other_directory_nodes().len();
-            if self.preferred_directory_node(&self.tried).is_none() {
-                self.tried.clear();
-            }
-            if let Some((node, address)) = self.preferred_directory_node(&self.tried) {
-                // After a voluntary change, lookups use the previous directory node until the new one answers.
-                if !self.is_rebalancing {
-                    self.set_followed((self.failures < candidates).then_some(node));
-                }
-                self.is_rebalancing = false;
-                self.tried.push(node);
-                self.failures += 1;
-                if let Err(error) = self.follow(node, &address).await {
-                    tracing::debug!(%node, %error, "this node no longer follows a directory node");
-                }
-            }
-            // The last changes before an outage are followed by no message.
+
+            let directory_node_count = self.leaders.other_directory_nodes().len();
+            self.follow_next(directory_node_count).await;
+            // Messages save the state only at intervals, and no message follows the last changes before an outage.
             self.save_control().await;
-            let has_tried_all = self.failures >= candidates;
+
+            let has_tried_all = self.attempts_without_message >= directory_node_count;
             let pause = if has_tried_all {
                 self.tuning.relay_interval()
             } else {
@@ -110,23 +107,62 @@ impl Follower {
         }
     }
 
-    /// The directory node to follow, and its address. Rendezvous hashing spreads the storage nodes evenly, also those
-    /// of a directory node that has failed.
-    fn preferred_directory_node(&self, tried: &[NodeId]) -> Option<(NodeId, String)> {
+    /// Whether this node has the address of any directory node.
+    fn knows_directory_node(&self) -> bool {
+        let directory_nodes = self.leaders.other_directory_nodes();
+        !self.peers.addresses(directory_nodes.into_iter()).is_empty()
+    }
+
+    /// Follows the preferred one of the directory nodes that were not tried yet, until its stream ends.
+    async fn follow_next(&mut self, directory_node_count: usize) {
+        // Once all directory nodes were tried, each of them gets another turn.
+        if self.preferred_directory_node(&self.tried).is_none() {
+            self.tried.clear();
+        }
+        let Some(MemberContact { node, address }) = self.preferred_directory_node(&self.tried) else {
+            return;
+        };
+
+        if self.is_rebalancing {
+            // After a voluntary change, lookups use the previous directory node until the new one answers.
+            self.is_rebalancing = false;
+        } else if self.attempts_without_message < directory_node_count {
+            self.set_followed(Some(node));
+        } else {
+            // No directory node has answered. Lookups miss at once until one of them sends a message (INV-HARMLESS).
+            self.set_followed(None);
+        }
+
+        self.tried.push(node);
+        self.attempts_without_message += 1;
+        if let Err(error) = self.follow(node, &address).await {
+            tracing::debug!(%node, %error, "this node no longer follows a directory node");
+        }
+    }
+
+    /// The directory node to follow among those that are not in `tried`. Nodes that are up come first. Rendezvous hashing
+    /// spreads the storage nodes evenly, also those of a directory node that has failed.
+    fn preferred_directory_node(&self, tried: &[NodeId]) -> Option<MemberContact> {
         let untried = self.leaders.other_directory_nodes().into_iter().filter(|node| !tried.contains(node));
         let members = self.peers.addresses(untried);
+        let own_id = self.control.node_id();
+        let hasher = BuildHasherDefault::<DefaultHasher>::new();
+
         let control = self.control.read();
         let preferred = members.into_iter().max_by_key(|member| {
             let is_up = control.serving_incarnation(NodeId(member.node_id)).is_some();
-            let draw = BuildHasherDefault::<DefaultHasher>::new()
-                .hash_one((self.control.node_id().0, member.node_id));
-            (is_up, draw)
+            let rendezvous_hash = hasher.hash_one((own_id.0, member.node_id));
+            (is_up, rendezvous_hash)
         })?;
-        Some((NodeId(preferred.node_id), preferred.control_address))
+        Some(MemberContact { node: NodeId(preferred.node_id), address: preferred.control_address })
     }
 
+    /// Directs queries to a directory node. Queries in flight are notified only of a change, because they then start again.
     fn set_followed(&self, node: Option<NodeId>) {
-        self.followed.send_if_modified(|followed| std::mem::replace(followed, node) != node);
+        self.followed.send_if_modified(|followed| {
+            let previous = std::mem::replace(followed, node);
+            previous != node
+        });
     }
 
     /// Time without contact with a leader after which a node counts as cut off.
@@ -143,24 +179,31 @@ impl Follower {
         let mut rebalance_at = opened_at + REBALANCE_INTERVAL;
         let mut state_parts = Vec::new();
         loop {
-            let update = tokio::time::timeout(timeout, updates.message()).await?;
-            let update = update.map_err(io::Error::other)?.ok_or(io::ErrorKind::UnexpectedEof)?;
-            let staleness = Duration::from_millis(update.staleness_ms);
+            let received = tokio::time::timeout(timeout, updates.message()).await?;
+            let Some(update) = received.map_err(io::Error::other)? else {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            };
+            let staleness = staleness_from_wire(update.staleness_ms).unwrap_or(Duration::MAX);
             self.apply_update(update, &mut state_parts)?;
-            self.failures = 0;
+            self.attempts_without_message = 0;
             self.set_followed(Some(node));
             self.save_control().await;
             if self.groups.has_whole_directory() {
                 return Ok(());
             }
-            if staleness.min(opened_at.elapsed()) > self.stale_after() {
+
+            // A directory node without a leader still answers lookups, so it is followed for a while before the next one.
+            if staleness > self.stale_after() && opened_at.elapsed() > self.stale_after() {
                 return Err(io::Error::other("it has no contact with a leader"));
             }
+            // This directory node works. If it fails, all others are tried before it.
             if staleness < timeout {
                 self.tried.retain(|tried| *tried == node);
             }
+
             if Instant::now() >= rebalance_at {
-                if self.preferred_directory_node(&[]).is_some_and(|(preferred, _)| preferred != node) {
+                let preferred = self.preferred_directory_node(&[]);
+                if preferred.is_some_and(|preferred| preferred.node != node) {
                     self.tried.clear();
                     self.is_rebalancing = true;
                     return Ok(());
@@ -170,6 +213,7 @@ impl Follower {
         }
     }
 
+    /// Asks a directory node for its updates, and records whether that node is reachable.
     async fn open_stream(&self, node: NodeId, address: &str) -> io::Result<Streaming<v1::ControlUpdate>> {
         let request = v1::FollowControlRequest {
             epoch: self.peers.epoch_bytes(),
@@ -180,6 +224,7 @@ impl Follower {
         };
         let mut client = self.peers.cluster_client(node, address).map_err(io::Error::other)?;
         let opened = tokio::time::timeout(self.tuning.relay_timeout(), client.follow_control(request)).await;
+
         let has_answered = match &opened {
             Ok(Ok(_)) => true,
             // The node refuses with this code if it is no directory node.
@@ -187,23 +232,30 @@ impl Follower {
             Err(_) => false,
         };
         self.peers.record_call(node, has_answered);
-        Ok(opened?.map_err(io::Error::other)?.into_inner())
+
+        let response = opened?.map_err(io::Error::other)?;
+        Ok(response.into_inner())
     }
 
+    /// Applies one message. `state_parts` collects the parts of a control state that spans several messages.
     fn apply_update(&self, update: v1::ControlUpdate, state_parts: &mut Vec<u8>) -> io::Result<()> {
         if state_parts.len() + update.state_part.len() > STATE_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
         state_parts.extend_from_slice(&update.state_part);
         if update.ends_state {
-            self.control.install_relayed(&std::mem::take(state_parts))?;
+            let whole_state = std::mem::take(state_parts);
+            self.control.install_relayed(&whole_state)?;
         }
         for entry in &update.entries {
             self.control.apply_relayed(entry)?;
         }
+
         self.control.observe_time(update.time_ms);
         self.record_leaders(&update);
         self.groups.record_left_groups(update.left_groups);
+
+        // The entries may have changed the directory nodes, and a storage node needs connections only to those.
         let members = self.control.read().members();
         if !update.entries.is_empty() && !members.contains(self.control.node_id()) {
             self.peers.retain_connections(|node| members.contains(node));
@@ -213,36 +265,41 @@ impl Follower {
 
     /// Records the leaders of the groups in which this node is no member.
     fn record_leaders(&self, update: &v1::ControlUpdate) {
-        let own = self.control.node_id();
-        let is_directory_node = self.control.read().has_member(own);
-        let confirmed_at = match update.staleness_ms {
-            u64::MAX => None,
-            staleness_ms => Instant::now().checked_sub(Duration::from_millis(staleness_ms)),
-        };
+        let own_id = self.control.node_id();
+        let is_directory_node = self.control.read().has_member(own_id);
+        let staleness = staleness_from_wire(update.staleness_ms);
+        let confirmed_at = staleness.and_then(|age| Instant::now().checked_sub(age));
+
         let mut relayed = BTreeMap::new();
         for group in self.control.group_ids() {
-            if is_directory_node
-                && self.groups.find(group).is_some_and(|local| local.membership().contains(own))
-            {
+            let is_member = is_directory_node
+                && self.groups.find(group).is_some_and(|local| local.membership().contains(own_id));
+            if is_member {
                 continue;
             }
-            let leader = update.leaders.iter().find(|leader| leader.group_id == group.0);
-            relayed.insert(
-                group,
-                RelayedLeader { leader: leader.map(|leader| NodeId(leader.node_id)), confirmed_at },
-            );
+            let reported = update.leaders.iter().find(|leader| leader.group_id == group.0);
+            let leader = reported.map(|leader| NodeId(leader.node_id));
+            relayed.insert(group, RelayedLeader { leader, confirmed_at });
         }
         self.leaders.set_relayed(relayed);
     }
 
+    /// Saves the relayed control state if it has changed, at most once per [`SAVE_INTERVAL`].
     async fn save_control(&mut self) {
         let index = self.control.copies().relayed_index();
-        if index == 0 || self.saved.is_some_and(|(saved, at)| saved == index || at.elapsed() < SAVE_INTERVAL)
+        let has_state = index > 0;
+        if !has_state {
+            return;
+        }
+        if let Some(last_save) = &self.last_save
+            && (last_save.index == index || last_save.saved_at.elapsed() < SAVE_INTERVAL)
         {
             return;
         }
-        if self.groups.save_relayed_control().await {
-            self.saved = Some((index, Instant::now()));
+
+        let is_saved = self.groups.save_relayed_control().await;
+        if is_saved {
+            self.last_save = Some(ControlSave { index, saved_at: Instant::now() });
         }
     }
 }

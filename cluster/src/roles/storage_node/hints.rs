@@ -3,14 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_proto::{BlockId, NodeId};
+use hearth_proto::{BlockId, NodeId, RemoteDurability};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
 use crate::state::BlockMap;
 
-/// How long the answer about a block is used.
+/// How long the answer about a block is used. It is then requested again, because the other node may have lost the block.
 const HINT_LIFETIME: Duration = Duration::from_secs(5);
 /// Blocks with an answer or a request.
 const HINTS_MAX: usize = 65_536;
@@ -26,54 +26,77 @@ pub(crate) struct DirectoryHints {
 
 #[derive(Debug, Default)]
 struct HintTable {
-    /// Whether a block is durable on another node, which is `None` until the answer, and when that was requested.
-    durable_elsewhere: BlockMap<(Option<bool>, Instant)>,
-    requested_blocks: Vec<BlockId>,
+    blocks: BlockMap<BlockHint>,
     used_bytes: FxHashMap<NodeId, u64>,
     usage_requested_at: Option<Instant>,
-    is_usage_requested: bool,
+    /// The requests that were not sent yet.
+    requests: HintRequests,
+}
+
+#[derive(Debug)]
+struct BlockHint {
+    /// `Pending` until the directory has answered.
+    durability: RemoteDurability,
+    requested_at: Instant,
+}
+
+/// The answers that callers have missed.
+#[derive(Debug, Default)]
+pub(crate) struct HintRequests {
+    /// The blocks whose durability on other nodes is requested.
+    pub(crate) blocks: Vec<BlockId>,
+    /// Whether the used bytes of the nodes are requested.
+    pub(crate) wants_usage: bool,
 }
 
 impl DirectoryHints {
-    pub(crate) fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool> {
+    /// The recent answer about a block. Without one, requests it and returns `Pending`.
+    pub(crate) fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
         let mut table = self.table.lock();
-        if let Some((answer, _)) =
-            table.durable_elsewhere.get(id).filter(|(_, at)| at.elapsed() < HINT_LIFETIME)
+        if let Some(hint) = table.blocks.get(id)
+            && hint.requested_at.elapsed() < HINT_LIFETIME
         {
-            return *answer;
+            return hint.durability;
         }
-        if table.durable_elsewhere.len() >= HINTS_MAX {
-            table.durable_elsewhere.clear();
+
+        // Expired hints are not removed one by one, so a full table starts again (INV-BOUND).
+        if table.blocks.len() >= HINTS_MAX {
+            table.blocks.clear();
         }
-        if table.requested_blocks.len() < HINTS_MAX {
-            table.durable_elsewhere.insert(*id, (None, Instant::now()));
-            table.requested_blocks.push(*id);
+        if table.requests.blocks.len() < HINTS_MAX {
+            let hint = BlockHint { durability: RemoteDurability::Pending, requested_at: Instant::now() };
+            table.blocks.insert(*id, hint);
+            table.requests.blocks.push(*id);
             self.requested.notify_one();
         }
-        None
+        RemoteDurability::Pending
     }
 
-    /// The payload bytes on each node's most durable tier.
+    /// The payload bytes on each node's most durable tier, as last received. Requests them again if they are old.
     pub(crate) fn used_bytes(&self) -> FxHashMap<NodeId, u64> {
         let mut table = self.table.lock();
         let lifetime = USAGE_LIFETIME_PER_NODE * table.used_bytes.len() as u32;
-        if table.usage_requested_at.is_none_or(|at| at.elapsed() > lifetime) {
-            (table.usage_requested_at, table.is_usage_requested) = (Some(Instant::now()), true);
+        let is_outdated =
+            table.usage_requested_at.is_none_or(|requested_at| requested_at.elapsed() > lifetime);
+        if is_outdated {
+            table.usage_requested_at = Some(Instant::now());
+            table.requests.wants_usage = true;
             self.requested.notify_one();
         }
         table.used_bytes.clone()
     }
 
-    /// Waits for requests. Returns the requested blocks, and whether the usage of the nodes is requested.
-    pub(crate) async fn take_requests(&self) -> (Vec<BlockId>, bool) {
+    /// Waits for requests, and returns all that were not sent yet.
+    pub(crate) async fn take_requests(&self) -> HintRequests {
         self.requested.notified().await;
-        let mut table = self.table.lock();
-        (std::mem::take(&mut table.requested_blocks), std::mem::take(&mut table.is_usage_requested))
+        std::mem::take(&mut self.table.lock().requests)
     }
 
+    /// Records the directory's answer about a block, unless the request was dropped meanwhile.
     pub(crate) fn set_durable_elsewhere(&self, id: &BlockId, is_durable: bool) {
-        if let Some((answer, _)) = self.table.lock().durable_elsewhere.get_mut(id) {
-            *answer = Some(is_durable);
+        if let Some(hint) = self.table.lock().blocks.get_mut(id) {
+            hint.durability =
+                if is_durable { RemoteDurability::Durable } else { RemoteDurability::NotDurable };
         }
     }
 

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Latency above which lookups are spaced further apart: a quarter of their timeout.
+/// Latency above which lookups are spaced further apart: about a quarter of the time that a lookup of any age waits.
 const TARGET_LATENCY: Duration = Duration::from_millis(60);
 /// The longest interval divided by the shortest one. Below the shortest interval, lookups are not paced.
 const INTERVAL_RANGE: u32 = 16;
@@ -22,15 +22,26 @@ pub(crate) struct LookupPacer {
 impl LookupPacer {
     /// Reserves the time at which a lookup may start. Returns `None` if that would be after `latest`.
     pub(crate) fn reserve(&mut self, now: Instant, latest: Instant) -> Option<Instant> {
-        let start = self.last_start.map_or(now, |last| now.max(last + self.interval));
-        (start <= latest).then(|| *self.last_start.insert(start))
+        let start = match self.last_start {
+            Some(last_start) => now.max(last_start + self.interval),
+            None => now,
+        };
+        if start > latest {
+            return None;
+        }
+        self.last_start = Some(start);
+        Some(start)
     }
 
     /// Adapts the interval to the time that a lookup has taken, by a factor of two at most.
     pub(crate) fn record(&mut self, latency: Duration, interval_max: Duration) {
         let interval_min = interval_max / INTERVAL_RANGE;
-        let factor = latency.div_duration_f64(TARGET_LATENCY).sqrt().clamp(0.5, 2.0);
-        let interval = self.interval.max(interval_min).mul_f64(factor).min(interval_max);
+        let latency_ratio = latency.div_duration_f64(TARGET_LATENCY);
+        let factor = latency_ratio.sqrt().clamp(0.5, 2.0);
+
+        // An interval of zero could not grow by a factor, so pacing begins at the shortest interval.
+        let previous_interval = self.interval.max(interval_min);
+        let interval = previous_interval.mul_f64(factor).min(interval_max);
         self.interval = if interval < interval_min { Duration::ZERO } else { interval };
     }
 }

@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, watch};
 
 pub(crate) use self::follower::Follower;
 use self::hints::DirectoryHints;
+pub(crate) use self::hints::HintRequests;
 use self::lookup_pacer::LookupPacer;
 use crate::membership::Introductions;
 use crate::node::{ControlState, LocalGroups, NodeParts, Reads};
@@ -59,7 +60,7 @@ impl StorageNode {
         (node, Follower::new(parts, introductions, followed_sender))
     }
 
-    /// Whether this node has tried all directory nodes without an answer since.
+    /// Whether this node follows no directory node: it knows none yet, or has tried all of them without an answer.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.followed.borrow().is_none()
     }

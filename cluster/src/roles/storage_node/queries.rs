@@ -15,10 +15,11 @@ use crate::config::PROPOSE_RETRY_MS;
 use crate::error::{CommandError, ReadError};
 use crate::node::Freshness;
 use crate::node::replicas::{ChainReplicas, LookupResult, ReplicaLocation, ReplicaQuery, ReplicaTotals};
-use crate::roles::ClaimOutcome;
+use crate::roles::{ClaimOutcome, staleness_from_wire};
 use crate::state::command::pack_keys;
 
-/// Longest time before its deadline at which a directory node ends a query that waits.
+/// Longest time before the caller's deadline at which a directory node ends a query that waits, so that its answer still
+/// arrives in time.
 const ANSWER_RESERVE_MAX: Duration = Duration::from_millis(50);
 /// Lookups that all storage nodes together may send per second, however late the answers are.
 const LOOKUPS_PER_SECOND_MIN: u32 = 2_000;
@@ -30,8 +31,10 @@ impl StorageNode {
         query: ReplicaQuery<'_>,
         deadline: Instant,
     ) -> Result<LookupResult, ReadError> {
-        let is_any = *query.freshness == Freshness::Any;
-        let _permit = if is_any { Some(self.admit_lookup(deadline).await?) } else { None };
+        // Only lookups of any age are paced. The others may wait for a leader, so their latency shows no overload.
+        let accepts_any_age = *query.freshness == Freshness::Any;
+        let _permit = if accepts_any_age { Some(self.admit_lookup(deadline).await?) } else { None };
+
         let mut result = LookupResult {
             replicas: ChainReplicas::with_capacity(query.fingerprints.len()),
             applied: Vec::new(),
@@ -45,15 +48,17 @@ impl StorageNode {
                 freshness: query.freshness.to_wire(),
                 with_announced: query.announced_except.is_some(),
             };
+
             let sent_at = Instant::now();
             let answer = self.query(part[0].namespace, Query::Replicas(message), deadline).await;
-            if is_any {
+            if accepts_any_age {
                 let interval_max = self.control.paced_interval(LOOKUPS_PER_SECOND_MIN);
                 self.pacer.lock().record(sent_at.elapsed(), interval_max);
             }
+
             let answer = answer?;
             append_answer(&mut result, &answer, part.len())?;
-            if !is_any {
+            if !accepts_any_age {
                 // The caller needs the addresses of the nodes in the answer.
                 self.reads.wait_applied(GroupId::CONTROL, LogIndex(answer.control_index), deadline).await?;
             }
@@ -68,7 +73,8 @@ impl StorageNode {
         keys: &[BlockKey],
         deadline: Instant,
     ) -> Result<Vec<v1::BlockDetails>, ReadError> {
-        Ok(self.query(namespace, Query::Details(pack_keys(keys)), deadline).await?.details)
+        let answer = self.query(namespace, Query::Details(pack_keys(keys)), deadline).await?;
+        Ok(answer.details)
     }
 
     /// Lets a directory node commit a claim.
@@ -78,8 +84,12 @@ impl StorageNode {
         deadline: Instant,
     ) -> Result<ClaimOutcome, ReadError> {
         let answer = self.query(NamespaceId(claim.namespace_id), Query::Claim(claim), deadline).await?;
-        let at = answer.applied.first().copied().unwrap_or_default();
-        Ok(ClaimOutcome { group: GroupId(at.group_id), log_index: LogIndex(at.index), kind: kind_of(answer) })
+        let entry = answer.applied.first().copied().unwrap_or_default();
+        Ok(ClaimOutcome {
+            group: GroupId(entry.group_id),
+            log_index: LogIndex(entry.index),
+            kind: kind_of(answer),
+        })
     }
 
     /// Waits on a directory node until a block is stored or its claim has ended.
@@ -106,15 +116,17 @@ impl StorageNode {
         if self.is_cut_off() {
             return Err(no_directory("none is reachable"));
         }
+
         // A lookup that starts late would cost the directory node its time, and still miss the deadline.
         let now = Instant::now();
-        let latest = now + deadline.saturating_duration_since(now) / 4;
-        let reserved = self.pacer.lock().reserve(now, latest);
+        let latest_start = now + deadline.saturating_duration_since(now) / 4;
+        let reserved = self.pacer.lock().reserve(now, latest_start);
         let start = reserved.ok_or_else(|| no_directory("the directory node is overloaded"))?;
         if start > Instant::now() {
             tokio::time::sleep_until(start.into()).await;
         }
-        match tokio::time::timeout_at(latest.into(), self.lookups.acquire()).await {
+
+        match tokio::time::timeout_at(latest_start.into(), self.lookups.acquire()).await {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) | Err(_) => Err(no_directory("too many lookups are in flight")),
         }
@@ -131,35 +143,49 @@ impl StorageNode {
         query: Query,
         deadline: Instant,
     ) -> Result<v1::QueryDirectoryResponse, ReadError> {
-        let mut followed = self.followed.clone();
-        let mut detail = "none is reachable".to_owned();
-        let attempts = async {
-            loop {
-                let mut target = *followed.borrow_and_update();
-                if self.groups.has_whole_directory() {
-                    target = Some(self.control.node_id());
-                }
-                if let Some(mut client) = target.and_then(|node| self.peers.cluster_client(node, "").ok()) {
-                    detail = "the deadline has passed".into();
-                    tokio::select! {
-                        answer = client.query_directory(self.request(namespace, &query, deadline)) => match answer {
-                            Ok(answer) => return answer.into_inner(),
-                            Err(status) => detail = status.message().to_owned(),
-                        },
-                        // A stopped directory node does not answer, but its connection stays open.
-                        Ok(()) = followed.changed() => continue,
-                    }
-                }
-                tokio::select! {
-                    () = tokio::time::sleep(Duration::from_millis(PROPOSE_RETRY_MS)) => {}
-                    Ok(()) = followed.changed() => {}
-                }
-            }
-        };
+        let mut last_failure = "none is reachable".to_owned();
+        let attempts = self.repeat_query(namespace, &query, deadline, &mut last_failure);
         let answer = tokio::time::timeout_at(deadline.into(), attempts).await;
-        answer.map_err(|_| ReadError::NoDirectory { detail })
+        answer.map_err(|_elapsed| ReadError::NoDirectory { detail: last_failure })
     }
 
+    /// Repeats a query until it is answered. `last_failure` always has the cause to report if the caller stops waiting.
+    async fn repeat_query(
+        &self,
+        namespace: NamespaceId,
+        query: &Query,
+        deadline: Instant,
+        last_failure: &mut String,
+    ) -> v1::QueryDirectoryResponse {
+        let mut followed = self.followed.clone();
+        loop {
+            let followed_node = *followed.borrow_and_update();
+            let target =
+                if self.groups.has_whole_directory() { Some(self.control.node_id()) } else { followed_node };
+
+            if let Some(node) = target
+                && let Ok(mut client) = self.peers.cluster_client(node, "")
+            {
+                *last_failure = "the deadline has passed".into();
+                let request = self.request(namespace, query, deadline);
+                tokio::select! {
+                    answer = client.query_directory(request) => match answer {
+                        Ok(answer) => return answer.into_inner(),
+                        Err(status) => *last_failure = status.message().to_owned(),
+                    },
+                    // A stopped directory node does not answer, but its connection stays open.
+                    Ok(()) = followed.changed() => continue,
+                }
+            }
+
+            tokio::select! {
+                () = tokio::time::sleep(Duration::from_millis(PROPOSE_RETRY_MS)) => {}
+                Ok(()) = followed.changed() => {}
+            }
+        }
+    }
+
+    /// The request for one attempt of a query, with the time that remains until the deadline.
     fn request(
         &self,
         namespace: NamespaceId,
@@ -167,11 +193,12 @@ impl StorageNode {
         deadline: Instant,
     ) -> Request<v1::QueryDirectoryRequest> {
         let timeout = deadline.saturating_duration_since(Instant::now());
+        // The directory node ends its work earlier, because the answer needs time to arrive.
+        let answer_reserve = (timeout / 8).min(ANSWER_RESERVE_MAX);
         let mut request = Request::new(v1::QueryDirectoryRequest {
             epoch: self.peers.epoch_bytes(),
             namespace_id: namespace.0,
-            // The rest of the time is for the answer's way back.
-            timeout_ms: (timeout - (timeout / 8).min(ANSWER_RESERVE_MAX)).as_millis() as u64,
+            timeout_ms: (timeout - answer_reserve).as_millis() as u64,
             query: Some(query.clone()),
             node_id: self.control.node_id().0,
         });
@@ -180,32 +207,40 @@ impl StorageNode {
     }
 }
 
-/// Adds the answer about the next `blocks` blocks of a chain to the result.
+/// Adds the answer about the next `block_count` blocks of a chain to the result.
 fn append_answer(
     result: &mut LookupResult,
     answer: &v1::QueryDirectoryResponse,
-    blocks: usize,
+    block_count: usize,
 ) -> Result<(), ReadError> {
-    if answer.runs.iter().map(|run| u64::from(run.blocks)).sum::<u64>() != blocks as u64 {
+    let answered_count: u64 = answer.runs.iter().map(|run| u64::from(run.blocks)).sum();
+    if answered_count != block_count as u64 {
         return Err(no_directory("the answer has another number of blocks"));
     }
+
     // The flag is about the first missing block of the whole chain.
-    if !result.replicas.iter().any(<[_]>::is_empty) {
+    let has_earlier_miss = result.replicas.iter().any(|replicas| replicas.is_empty());
+    if !has_earlier_miss {
         result.is_miss_offline |= answer.is_miss_offline;
     }
+
     for run in &answer.runs {
         for _ in 0..run.blocks {
             result.replicas.push(run.replicas.iter().filter_map(ReplicaLocation::from_wire));
         }
     }
-    result.applied = answer.applied.iter().map(|at| (GroupId(at.group_id), LogIndex(at.index))).collect();
-    result.staleness = (answer.staleness_ms != u64::MAX).then(|| Duration::from_millis(answer.staleness_ms));
+    result.applied =
+        answer.applied.iter().map(|entry| (GroupId(entry.group_id), LogIndex(entry.index))).collect();
+    result.staleness = staleness_from_wire(answer.staleness_ms);
     Ok(())
 }
 
 /// The outcome in the answer of a directory node. A missing one becomes an outcome that no caller expects.
 fn kind_of(answer: v1::QueryDirectoryResponse) -> Kind {
-    answer.outcome.and_then(|outcome| outcome.kind).unwrap_or(Kind::Done(v1::Done::default()))
+    match answer.outcome {
+        Some(v1::Outcome { kind: Some(kind) }) => kind,
+        _ => Kind::Done(v1::Done::default()),
+    }
 }
 
 fn no_directory(detail: &str) -> ReadError {
