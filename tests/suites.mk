@@ -99,7 +99,7 @@ test-vllm: vllm-environment
 test-soak: vllm-environment
 	export SOAK_SECONDS=$(or $(SOAK_SECONDS),3600) && $(VLLM_TESTS) test_faults.py -k soak -s -o faulthandler_timeout=0
 
-# Runs the connector on a model of a host with eight GPUs (docs/internals/gpu-host-model.md).
+# Runs the connector on a model of a host with eight GPUs (docs/internals/adapters.md).
 test-gpu-host: vllm-newest-environment
 	$(VLLM_NEWEST_TESTS) gpu_host $(PYTEST_FLAGS)
 

@@ -34,8 +34,8 @@
 //!
 //! # Threads
 //!
-//! A node has three tokio runtimes, so that no kind of work delays another: one for gRPC, Raft and HTTP, one for block
-//! data (`hearth-data`), and one for the router's events (`hearth-router`).
+//! A node has several tokio runtimes, so that no kind of work delays another: the main one for gRPC and Raft, and others
+//! for block data (`hearth-data`), the router's events (`hearth-router`) and HTTP (`hearth-http`, `hearth-handler`).
 //!
 //! # Cancel safety
 //!

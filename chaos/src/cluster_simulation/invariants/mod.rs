@@ -1,6 +1,6 @@
 //! The invariants that are checked throughout a history, one file for each.
 //!
-//! docs/architecture.md lists those with an id (`INV-…`).
+//! docs/internals/invariants.md lists those with an id (`INV-…`).
 
 mod applied_log;
 mod directory;

@@ -1,5 +1,5 @@
 //! Deadlines of calls: every call returns or is cancelled by its deadline, despite faults of leaders, links and clocks
-//! (INV-DEADLINE in docs/architecture.md).
+//! (INV-DEADLINE in docs/internals/invariants.md).
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
 //! Pin quotas: no pin exceeds the quota of its namespace, and none within the quota is refused. Every node counts the
 //! same pinned bytes (INV-PIN, INV-TENANT).
 //!
-//! *Source*: docs/architecture.md, Invariants; `proto/proto/hearth/v1/command.proto`, NamespaceSpec.
+//! *Source*: docs/internals/invariants.md; `proto/proto/hearth/v1/command.proto`, NamespaceSpec.
 
 use std::collections::BTreeMap;
 

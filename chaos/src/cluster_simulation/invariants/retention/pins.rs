@@ -1,7 +1,7 @@
 //! Lifetime of pins: an acknowledged pin exists on every node until it is removed or expires by replicated time, and on
 //! none afterwards, despite crashes and snapshots (INV-PIN).
 //!
-//! *Source*: docs/architecture.md, Invariants; `proto/proto/hearth/v1/command.proto`, PinBlocks.
+//! *Source*: docs/internals/invariants.md; `proto/proto/hearth/v1/command.proto`, PinBlocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
