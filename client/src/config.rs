@@ -9,7 +9,7 @@ use hearth_proto::{ClusterId, NamespaceId};
 use hearth_tls::Tls;
 
 /// How long an extra TCP connection may be idle, and the pause after a failed attempt to open one. It can be short, because
-/// extra connections are opened in the background and no call waits for them (ADR 21).
+/// extra connections are opened in the background and no call waits for them.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Configuration of a [`Client`](crate::Client).

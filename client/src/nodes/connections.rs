@@ -11,7 +11,8 @@ use tokio::task::JoinSet;
 /// Load of a connection, in bytes, above which calls prefer another connection. Below it calls share one connection,
 /// because sending small blocks together takes fewer system calls.
 const BUSY_BYTES: u64 = 1 << 20;
-/// Limit of TCP connections to one node. More than four did not shorten small gets beside large ones (ADR 21).
+/// Limit of TCP connections to one node. With several, a small get does not wait behind all blocks of a large one. More
+/// than four did not shorten it further.
 const TCP_CONNECTIONS_MAX: usize = 4;
 
 /// The transport of a connection, and its address if there may be several.

@@ -26,7 +26,7 @@ const COPY_BUFFER_BYTES: usize = 256 << 10;
 thread_local! {
     /// Payloads are read into this buffer and copied from there while their checksum is computed. Reading them into the
     /// caller's buffer and computing the checksum there takes longer, because no cache holds that memory
-    /// (`bench/results/fabric.md`).
+    /// (ADR 20).
     static COPY_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; COPY_BUFFER_BYTES].into());
 }
 
