@@ -1,8 +1,9 @@
 //! The certificates in a folder of this host.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use hearth_server::config::Config;
 use hearth_server::findings::{CERTIFICATE_WARNING, format_validity};
 use hearth_tls::{CertificateRole, NODE_DNS_NAME, Tls};
 use x509_parser::extensions::GeneralName;
@@ -12,6 +13,15 @@ use x509_parser::prelude::X509Certificate;
 use super::finding::Finding;
 
 const RENEW: &str = "issue a new certificate, and replace tls.crt and tls.key; no restart is needed";
+
+/// The program that uses a certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CertificateUser {
+    /// `hearthd`, which needs the role and the name of a node.
+    Node,
+    /// This program, for which any role is valid.
+    Client,
+}
 
 #[derive(Debug)]
 pub(super) struct CertificateFacts {
@@ -31,26 +41,12 @@ struct Certificate {
 
 impl CertificateFacts {
     pub(super) fn read(dir: PathBuf) -> Self {
-        let read_pem = |name| -> Vec<Pem> {
-            let bytes = std::fs::read(dir.join(name)).unwrap_or_default();
-            Pem::iter_from_buffer(&bytes).map_while(Result::ok).collect()
-        };
-        let certificate = Tls::read(&dir).map_err(|error| error.to_string()).and_then(|tls| {
-            let (own, authorities) = (read_pem("tls.crt"), read_pem("ca.crt"));
-            let own = own.iter().find_map(|pem| pem.parse_x509().ok());
-            let authorities = authorities.iter().filter_map(|pem| pem.parse_x509().ok());
-            let certificate = Certificate {
-                role: tls.role(),
-                has_node_name: own.is_some_and(|own| has_node_name(&own)),
-                expires_at: tls.expires_at(),
-                authority_expires_at: authorities.map(|authority| expiry(&authority)).max(),
-            };
-            tls.problem().map_or(Ok(certificate), Err)
-        });
+        let certificate = read_certificate(&dir);
         Self { dir, certificate }
     }
 
-    pub(super) fn finding(&self, is_for_node: bool, now: SystemTime) -> Finding {
+    /// Reports the most serious problem of the certificate, or else when it expires.
+    pub(super) fn finding(&self, user: CertificateUser, now: SystemTime) -> Finding {
         let dir = self.dir.display();
         let certificate = match &self.certificate {
             Ok(certificate) => certificate,
@@ -60,9 +56,10 @@ impl CertificateFacts {
                 return Finding::error("certificates", problem, fix);
             }
         };
-        let (role, left) = (certificate.role.name(), format_remaining(certificate.expires_at, now));
+
+        let role = certificate.role.name();
         let fits_node = certificate.has_node_name && certificate.role == CertificateRole::Node;
-        if is_for_node && !fits_node {
+        if user == CertificateUser::Node && !fits_node {
             return Finding::error(
                 "certificates",
                 format!("the certificate in {dir} (role {role}) is not that of a node"),
@@ -70,12 +67,18 @@ impl CertificateFacts {
                  of a client, unset it and pass --tls-dir instead",
             );
         }
-        let message = format!("the certificate in {dir} (role {role}) expires in {left}");
-        if certificate.expires_at < now + CERTIFICATE_WARNING {
+
+        let warn_before = now + CERTIFICATE_WARNING;
+        let remaining = format_remaining(certificate.expires_at, now);
+        let message = format!("the certificate in {dir} (role {role}) expires in {remaining}");
+        if certificate.expires_at < warn_before {
             return Finding::warning("certificates", message, RENEW);
         }
-        if let Some(end) = certificate.authority_expires_at.filter(|end| *end < now + CERTIFICATE_WARNING) {
-            let message = format!("the authority in {dir}/ca.crt expires in {}", format_remaining(end, now));
+        if let Some(expires_at) = certificate.authority_expires_at
+            && expires_at < warn_before
+        {
+            let message =
+                format!("the authority in {dir}/ca.crt expires in {}", format_remaining(expires_at, now));
             let fix = "add a new authority to ca.crt on all hosts, then issue new certificates with it";
             return Finding::warning("certificates", message, fix);
         }
@@ -83,17 +86,44 @@ impl CertificateFacts {
     }
 }
 
-pub(super) fn finding_without_tls(is_exposed: bool) -> Finding {
-    if !is_exposed {
+/// Returns the finding for a node without `--tls-dir`.
+pub(super) fn finding_without_tls(config: &Config) -> Finding {
+    if !config.is_exposed() {
         return Finding::skipped("certificates", "no TLS; the node listens only on loopback");
     }
     let message = "no TLS: every host that reaches the node can read and write all blocks";
     Finding::warning("certificates", message, "set --tls-dir, or keep the ports in a trusted network")
 }
 
+/// Reads the certificate in a folder, or returns why it is unusable or refused.
+fn read_certificate(dir: &Path) -> Result<Certificate, String> {
+    let tls = Tls::read(dir).map_err(|error| error.to_string())?;
+    if let Some(problem) = tls.problem() {
+        return Err(problem);
+    }
+
+    let chain_blocks = read_pem_blocks(&dir.join("tls.crt"));
+    let leaf = chain_blocks.iter().find_map(|pem| pem.parse_x509().ok());
+    let authority_blocks = read_pem_blocks(&dir.join("ca.crt"));
+    let authorities = authority_blocks.iter().filter_map(|pem| pem.parse_x509().ok());
+    Ok(Certificate {
+        role: tls.role(),
+        has_node_name: leaf.is_some_and(|leaf| has_node_name(&leaf)),
+        expires_at: tls.expires_at(),
+        authority_expires_at: authorities.map(|authority| expiry(&authority)).max(),
+    })
+}
+
+/// Returns the blocks of a PEM file up to the first malformed one; none if the file cannot be read.
+fn read_pem_blocks(path: &Path) -> Vec<Pem> {
+    let bytes = std::fs::read(path).unwrap_or_default();
+    Pem::iter_from_buffer(&bytes).map_while(Result::ok).collect()
+}
+
+/// Whether a certificate has the DNS name that clients expect of every node.
 fn has_node_name(certificate: &X509Certificate<'_>) -> bool {
-    let names = certificate.subject_alternative_name().ok().flatten();
-    names.is_some_and(|names| names.value.general_names.contains(&GeneralName::DNSName(NODE_DNS_NAME)))
+    let Ok(Some(names)) = certificate.subject_alternative_name() else { return false };
+    names.value.general_names.contains(&GeneralName::DNSName(NODE_DNS_NAME))
 }
 
 fn expiry(certificate: &X509Certificate<'_>) -> SystemTime {
@@ -108,6 +138,7 @@ fn format_remaining(end: SystemTime, now: SystemTime) -> String {
 #[cfg(test)]
 mod tests {
     use super::super::finding::{Level, assert_only};
+    use super::CertificateUser::{Client, Node};
     use super::*;
 
     const DAY: Duration = Duration::from_secs(86_400);
@@ -122,17 +153,17 @@ mod tests {
             authority_expires_at: Some(now + DAY * 14),
         };
         let operator = || Certificate { role: CertificateRole::Operator, ..node() };
-        for (certificate, is_for_node, level, text) in [
-            (Ok(node()), true, Level::Ok, "(role node) expires in 14 days"),
-            (Ok(operator()), false, Level::Ok, "role operator"),
-            (Ok(operator()), true, Level::Error, "not that of a node"),
-            (Ok(Certificate { has_node_name: false, ..node() }), true, Level::Error, "DNS:hearth"),
-            (Ok(Certificate { expires_at: now + DAY, ..node() }), true, Level::Warning, "in 24 h"),
-            (Ok(Certificate { authority_expires_at: Some(now), ..node() }), true, Level::Warning, "ca.crt"),
-            (Err("has expired".into()), false, Level::Error, "has expired"),
+        for (certificate, user, level, text) in [
+            (Ok(node()), Node, Level::Ok, "(role node) expires in 14 days"),
+            (Ok(operator()), Client, Level::Ok, "role operator"),
+            (Ok(operator()), Node, Level::Error, "not that of a node"),
+            (Ok(Certificate { has_node_name: false, ..node() }), Node, Level::Error, "DNS:hearth"),
+            (Ok(Certificate { expires_at: now + DAY, ..node() }), Node, Level::Warning, "in 24 h"),
+            (Ok(Certificate { authority_expires_at: Some(now), ..node() }), Node, Level::Warning, "ca.crt"),
+            (Err("has expired".into()), Client, Level::Error, "has expired"),
         ] {
             let facts = CertificateFacts { dir: "/tls".into(), certificate };
-            assert_only([facts.finding(is_for_node, now)], level, text);
+            assert_only([facts.finding(user, now)], level, text);
         }
     }
 }

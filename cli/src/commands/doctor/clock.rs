@@ -14,47 +14,80 @@ use super::finding::{Finding, list};
 const OFFSET_SECONDS_MAX: u64 = 2;
 const FIX: &str = "enable NTP: `timedatectl set-ntp true`, or install chrony and check `chronyc tracking`";
 
-/// Returns whether the kernel considers its clock synchronized, by any NTP or PTP service; `None` without systemd.
-pub(super) async fn is_synchronized(timeout: Duration) -> Option<bool> {
-    let mut command = tokio::process::Command::new("timedatectl");
-    command.args(["show", "--property=NTPSynchronized", "--value"]).kill_on_drop(true);
-    let output = tokio::time::timeout(timeout, command.output()).await.ok()?.ok()?;
-    output.status.success().then(|| output.stdout.starts_with(b"yes"))
+/// Whether the kernel considers its clock synchronized, by any NTP or PTP service.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Synchronization {
+    Synchronized,
+    NotSynchronized,
+    /// `timedatectl` has not answered, as on a host without systemd.
+    Unknown,
 }
 
-pub(super) fn synchronization_finding(is_synchronized: Option<bool>) -> Finding {
-    match is_synchronized {
-        Some(true) => Finding::ok("clock", "the clock of this host is synchronized"),
-        Some(false) => Finding::warning("clock", "the clock of this host is not synchronized", FIX),
-        None => Finding::skipped("clock", "`timedatectl` does not work here, as in a container"),
+impl Synchronization {
+    pub(super) fn finding(self) -> Finding {
+        match self {
+            Self::Synchronized => Finding::ok("clock", "the clock of this host is synchronized"),
+            Self::NotSynchronized => {
+                Finding::warning("clock", "the clock of this host is not synchronized", FIX)
+            }
+            Self::Unknown => Finding::skipped("clock", "`timedatectl` does not work here, as in a container"),
+        }
+    }
+}
+
+/// Asks `timedatectl` whether the clock of this host is synchronized.
+pub(super) async fn read_synchronization(timeout: Duration) -> Synchronization {
+    let mut command = tokio::process::Command::new("timedatectl");
+    command.args(["show", "--property=NTPSynchronized", "--value"]).kill_on_drop(true);
+    let Ok(Ok(output)) = tokio::time::timeout(timeout, command.output()).await else {
+        return Synchronization::Unknown;
+    };
+
+    if !output.status.success() {
+        Synchronization::Unknown
+    } else if output.stdout.starts_with(b"yes") {
+        Synchronization::Synchronized
+    } else {
+        Synchronization::NotSynchronized
     }
 }
 
 /// Returns by how many seconds the clock of a node is ahead, from the `Date` header of a gRPC response.
 pub(super) async fn measure_offset(address: &str, tls: Option<&Tls>) -> Option<i64> {
-    let channel = hearth_tls::connect_grpc(&hearth_tls::grpc_endpoint(address).ok()?, tls).await.ok()?;
+    let endpoint = hearth_tls::grpc_endpoint(address).ok()?;
+    let channel = hearth_tls::connect_grpc(&endpoint, tls).await.ok()?;
+
     let sent = SystemTime::now();
     let response = DirectoryClient::new(channel).list_nodes(ListNodesRequest {}).await.ok()?;
-    let date = httpdate::parse_http_date(response.metadata().get("date")?.to_str().ok()?).ok()?;
-    Some(least_offset_seconds(sent, date, SystemTime::now()))
+    let received = SystemTime::now();
+
+    let header = response.metadata().get("date")?.to_str().ok()?;
+    let date = httpdate::parse_http_date(header).ok()?;
+    Some(least_offset_seconds(sent, date, received))
 }
 
 /// Returns the smallest offset that explains a date, so that a slow response does not look like a wrong clock.
 fn least_offset_seconds(sent: SystemTime, date: SystemTime, received: SystemTime) -> i64 {
-    let seconds = |later: SystemTime, earlier| later.duration_since(earlier).unwrap_or_default().as_secs();
-    seconds(date, received) as i64 - seconds(sent, date) as i64
+    // Both are zero if the date is within the time of the call.
+    let ahead = date.duration_since(received).unwrap_or_default();
+    let behind = sent.duration_since(date).unwrap_or_default();
+    ahead.as_secs() as i64 - behind.as_secs() as i64
 }
 
-/// `offsets` has the name of each node that answered, and its offset in seconds.
+/// Reports the nodes whose clocks differ from that of this host. `offsets` has the name of each node that answered, and
+/// its offset in seconds.
 pub(super) fn skew_finding(offsets: &[(String, i64)]) -> Finding {
-    let wrong = offsets.iter().filter(|(_, seconds)| seconds.unsigned_abs() > OFFSET_SECONDS_MAX);
-    match list(wrong.map(|(node, seconds)| format!("{node} by {seconds:+} s"))) {
-        Some(wrong) => Finding::warning(
+    if offsets.is_empty() {
+        return Finding::skipped("clock-skew", "no node reported its time");
+    }
+
+    let skewed = offsets.iter().filter(|(_, seconds)| seconds.unsigned_abs() > OFFSET_SECONDS_MAX);
+    match list(skewed.map(|(node, seconds)| format!("{node} by {seconds:+} s"))) {
+        Some(nodes) => Finding::warning(
             "clock-skew",
-            format!("clocks differ from that of this host: {wrong}; new certificates may be refused"),
+            format!("clocks differ from that of this host: {nodes}; new certificates may be refused"),
             format!("on these hosts and on this one, {FIX}"),
         ),
-        None if offsets.is_empty() => Finding::skipped("clock-skew", "no node reported its time"),
         None => {
             Finding::ok("clock-skew", format!("all clocks are within {OFFSET_SECONDS_MAX} s of this host"))
         }

@@ -33,72 +33,76 @@ struct NodeFacts {
 }
 
 impl ClusterFacts {
-    pub(super) async fn gather(client: &Client) -> Result<Self, DiscoveryError> {
-        let members = client.nodes().await?.nodes.into_iter().filter(|node| !node.is_retired());
-        let nodes = stream::iter(members).map(|node| NodeFacts::gather(client, node));
+    /// Connects to a cluster, and gathers the facts of its nodes.
+    pub(super) async fn gather(client_config: ClientConfig) -> Result<Self, DiscoveryError> {
+        let client = crate::connect::connect(client_config).await?;
+        let listed = client.nodes().await?;
+        let members = listed.nodes.into_iter().filter(|node| !node.is_retired());
+
+        let checks = stream::iter(members).map(|node| NodeFacts::gather(&client, node));
         // In any order, so that a silent node does not delay the nodes after it.
-        let mut nodes: Vec<NodeFacts> = nodes.buffer_unordered(NODES_IN_FLIGHT_MAX).collect().await;
+        let mut nodes: Vec<NodeFacts> = checks.buffer_unordered(NODES_IN_FLIGHT_MAX).collect().await;
         nodes.sort_by_key(|facts| facts.node.node_id);
         Ok(Self { client: client.config().clone(), nodes })
     }
 
     pub(super) fn findings(&self) -> Vec<Finding> {
+        let mut clock_offsets = Vec::new();
+        let mut transports = Vec::new();
+        for facts in &self.nodes {
+            if let Some(offset_seconds) = facts.clock_offset_seconds {
+                clock_offsets.push((facts.node.name.clone(), offset_seconds));
+            }
+            if let Some(node_transports) = &facts.transports {
+                transports.push((facts.node.name.clone(), node_transports));
+            }
+        }
+
         let mut findings = self.status_findings();
-        findings.push(clock::skew_finding(&self.by_name(|facts| facts.clock_offset_seconds)));
-        findings.extend(transport::findings(&self.by_name(|facts| facts.transports.as_ref()), &self.client));
+        findings.push(clock::skew_finding(&clock_offsets));
+        findings.extend(transport::findings(&transports, &self.client));
         findings
     }
 
-    /// Returns the findings of the nodes, and a line for each main check that has none.
+    /// Returns the findings that the nodes have reported. The checks `nodes`, `raft` and `versions` always get a line if
+    /// a node has answered.
     fn status_findings(&self) -> Vec<Finding> {
         let answers: Vec<StatusAnswer<'_>> = self.nodes.iter().filter_map(NodeFacts::answer).collect();
         if answers.is_empty() {
-            return vec![Finding::skipped(
-                "nodes",
-                "the status needs a certificate of an operator or reader",
-            )];
+            let reason = "the status needs a certificate of an operator or reader";
+            return vec![Finding::skipped("nodes", reason)];
         }
+
         let mut findings: Vec<Finding> = summarize(&answers).into_iter().map(Finding::from).collect();
-        let Some(status) = answers.iter().find_map(|(_, answer)| answer.as_ref().ok()) else {
+        let Some(any_status) = answers.iter().find_map(|(_, answer)| answer.as_ref().ok()) else {
             return findings;
         };
-        for passed in [
+
+        let default_findings = [
             Finding::ok("nodes", format!("{0} of {0} nodes are up", self.nodes.len())),
             raft_finding(&answers),
-            own_version_finding(&status.version),
-        ] {
-            if findings.iter().all(|finding| finding.check != passed.check) {
-                findings.push(passed);
+            own_version_finding(&any_status.version),
+        ];
+        for default_finding in default_findings {
+            let is_reported = findings.iter().any(|finding| finding.check == default_finding.check);
+            if !is_reported {
+                findings.push(default_finding);
             }
         }
         findings
-    }
-
-    /// Returns a fact of each node that has it, with the name of the node.
-    fn by_name<'a, T>(&'a self, fact: impl Fn(&'a NodeFacts) -> Option<T>) -> Vec<(String, T)> {
-        self.nodes.iter().filter_map(|facts| Some((facts.node.name.clone(), fact(facts)?))).collect()
     }
 }
 
 impl NodeFacts {
     async fn gather(client: &Client, node: v1::Node) -> Self {
         let config = client.config();
-        let role = config.tls.as_ref().map(Tls::role);
-        let status = async {
-            match role {
-                Some(CertificateRole::Tenant(_)) if node.state() == v1::NodeState::Down => {
-                    Some(Err("the leader declared it down".to_owned()))
-                }
-                Some(CertificateRole::Tenant(_)) => None,
-                _ => Some(client.node_status(&node).await.map_err(|error| error.problem)),
-            }
-        };
-        let transports = async {
-            let is_allowed = role != Some(CertificateRole::Reader);
-            if is_allowed { Some(TransportFacts::gather(client, &node).await) } else { None }
-        };
         let offset = clock::measure_offset(&node.control_address, config.tls.as_ref());
-        let (status, transports, offset) = tokio::join!(status, transports, timeout(config.deadline, offset));
+        let (status, transports, offset) = tokio::join!(
+            read_status(client, &node),
+            check_transports(client, &node),
+            timeout(config.deadline, offset)
+        );
+
         // One error is enough for a node that does not answer. Another node may have its address.
         if matches!(status, Some(Err(_))) {
             return Self { node, status, ..Self::default() };
@@ -106,9 +110,40 @@ impl NodeFacts {
         Self { node, status, clock_offset_seconds: offset.ok().flatten(), transports }
     }
 
+    /// Returns the status as the input of [`summarize`].
     fn answer(&self) -> Option<StatusAnswer<'_>> {
-        Some((&self.node, self.status.as_ref()?.as_ref().map_err(String::clone)))
+        let answer = match self.status.as_ref()? {
+            Ok(status) => Ok(status),
+            Err(problem) => Err(problem.clone()),
+        };
+        Some((&self.node, answer))
     }
+}
+
+/// Asks a node for its status. A tenant may not do that: it gets an error for a node that is listed as down, and otherwise
+/// `None`.
+async fn read_status(client: &Client, node: &v1::Node) -> Option<Result<v1::ReadStatusResponse, String>> {
+    if matches!(certificate_role(client), Some(CertificateRole::Tenant(_))) {
+        if node.state() == v1::NodeState::Down {
+            return Some(Err("the leader declared it down".to_owned()));
+        }
+        return None;
+    }
+    let answer = client.node_status(node).await;
+    Some(answer.map_err(|error| error.problem))
+}
+
+/// Connects to a node over each transport. Returns `None` for the role reader, which may not transfer blocks.
+async fn check_transports(client: &Client, node: &v1::Node) -> Option<TransportFacts> {
+    if certificate_role(client) == Some(CertificateRole::Reader) {
+        return None;
+    }
+    Some(TransportFacts::gather(client, node).await)
+}
+
+/// Returns the role of the client's certificate; `None` without TLS.
+fn certificate_role(client: &Client) -> Option<CertificateRole> {
+    client.config().tls.as_ref().map(Tls::role)
 }
 
 /// Returns the line of the check `raft` if no node has a finding for it.

@@ -16,11 +16,14 @@ use rustix::fs::{Access, OFlags, access, fcntl_setfl, statfs, statvfs};
 use super::finding::Finding;
 use crate::output::format_bytes;
 
-/// Size of a transfer of the speed test, and their largest number.
+/// Size of a read or write of the speed test.
 const TRANSFER_BYTES: usize = 4 << 20;
+/// Largest number of writes of the speed test, and of reads.
 const TRANSFERS_MAX: u64 = 16;
+/// Largest number of syncs whose duration is measured.
 const SYNCS_MAX: u64 = 8;
-/// Time after which each of the three parts of the speed test begins no further operation.
+/// Time after which each of the three parts of the speed test begins no further operation, so that the test also ends
+/// soon on a slow disk.
 const PART_DURATION: Duration = Duration::from_secs(1);
 /// Disk read speed below which `hearth doctor` warns. Every NVMe device is faster, and a GPU recomputes the blocks of
 /// most models at about this rate.
@@ -29,16 +32,29 @@ const READ_BYTES_PER_SECOND_MIN: f64 = 500e6;
 /// part of the election timeout.
 const SYNC_MAX: Duration = Duration::from_millis(50);
 
-/// File systems that do not suit a node, by their magic number, with the effect. *Source*: statfs(2).
-const UNSUITABLE: [(u32, &str, &str); 7] = [
-    (0x0102_1994, "tmpfs", "takes memory and is empty after a reboot"),
-    (0x794c_7630, "overlayfs", "is deleted with its container"),
-    (0x0000_6969, "NFS", "sends every block over the network"),
-    (0x0bd0_0bd0, "Lustre", "sends every block over the network"),
-    (0x4750_4653, "GPFS", "sends every block over the network"),
-    (0x1983_0326, "BeeGFS", "sends every block over the network"),
-    (0x00c3_6400, "CephFS", "sends every block over the network"),
+/// File systems that do not suit a node. *Source*: statfs(2).
+const UNSUITABLE_TYPES: [UnsuitableType; 7] = [
+    UnsuitableType {
+        magic: 0x0102_1994,
+        name: "tmpfs",
+        drawback: "takes memory and is empty after a reboot",
+    },
+    UnsuitableType { magic: 0x794c_7630, name: "overlayfs", drawback: "is deleted with its container" },
+    UnsuitableType { magic: 0x0000_6969, name: "NFS", drawback: NETWORK_DRAWBACK },
+    UnsuitableType { magic: 0x0bd0_0bd0, name: "Lustre", drawback: NETWORK_DRAWBACK },
+    UnsuitableType { magic: 0x4750_4653, name: "GPFS", drawback: NETWORK_DRAWBACK },
+    UnsuitableType { magic: 0x1983_0326, name: "BeeGFS", drawback: NETWORK_DRAWBACK },
+    UnsuitableType { magic: 0x00c3_6400, name: "CephFS", drawback: NETWORK_DRAWBACK },
 ];
+const NETWORK_DRAWBACK: &str = "sends every block over the network";
+
+/// A type of file system that does not suit a node.
+struct UnsuitableType {
+    /// `f_type` of statfs(2).
+    magic: u32,
+    name: &'static str,
+    drawback: &'static str,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct DiskFacts {
@@ -55,8 +71,9 @@ struct FileSystem {
     magic: u32,
     free_bytes: u64,
     total_bytes: u64,
-    /// Capacity of its slab files, and the part of it that they have allocated.
+    /// Configured capacity of the slab files in this file system.
     capacity_bytes: u64,
+    /// Space that these files have allocated already.
     allocated_bytes: u64,
 }
 
@@ -69,14 +86,17 @@ impl DiskFacts {
             facts.unusable.push((existing, error));
             return facts;
         }
+
         let mut slabs = config.disk.slabs.clone();
         if slabs.is_empty() {
             slabs = NvmeConfig::one_file(config.data_dir.join("blocks"), config.nvme_capacity_bytes).slabs;
         }
         for slab in slabs {
-            let folder = match slab.path.starts_with(&config.data_dir) {
-                true => existing_folder(&slab.path),
-                false => Path::new(".").join(&slab.path).with_file_name(""),
+            let folder = if slab.path.starts_with(&config.data_dir) {
+                existing_folder(&slab.path)
+            } else {
+                // Elsewhere, the slab's own folder must exist. Without the ".", that of a bare file name would be empty.
+                Path::new(".").join(&slab.path).with_file_name("")
             };
             if let Err(error) = facts.add_slab(&slab.path, &folder, slab.capacity_bytes) {
                 facts.unusable.push((slab.path, error));
@@ -85,23 +105,27 @@ impl DiskFacts {
         facts
     }
 
+    /// Adds the capacity of a slab file to the file system of `folder`. For a block device, only checks the access.
     fn add_slab(&mut self, path: &Path, folder: &Path, capacity_bytes: u64) -> io::Result<()> {
-        let metadata = std::fs::metadata(path).ok();
-        if let Some(metadata) = &metadata {
+        let mut allocated_bytes = 0;
+        if let Ok(metadata) = std::fs::metadata(path) {
             access(path, Access::READ_OK | Access::WRITE_OK)?;
             if metadata.file_type().is_block_device() {
                 return Ok(());
             }
+            // stat(2) counts blocks of 512 bytes.
+            allocated_bytes = metadata.blocks() * 512;
         } else if path.starts_with("/dev") && !path.starts_with("/dev/shm") {
             return Err(io::Error::new(io::ErrorKind::NotFound, "there is no such device"));
         }
+
         let file_system = self.add_folder(folder)?;
         file_system.capacity_bytes = file_system.capacity_bytes.saturating_add(capacity_bytes);
-        // stat(2) counts blocks of 512 bytes.
-        file_system.allocated_bytes += metadata.map_or(0, |metadata| metadata.blocks() * 512);
+        file_system.allocated_bytes += allocated_bytes;
         Ok(())
     }
 
+    /// Checks that this user can write to a folder, and returns the entry of its file system, which is added if it is new.
     fn add_folder(&mut self, folder: &Path) -> io::Result<&mut FileSystem> {
         access(folder, Access::WRITE_OK | Access::EXEC_OK)?;
         let space = statvfs(folder)?;
@@ -112,54 +136,78 @@ impl DiskFacts {
             total_bytes: space.f_blocks.saturating_mul(space.f_frsize),
             ..FileSystem::default()
         };
-        Ok(self.file_systems.entry(std::fs::metadata(folder)?.dev()).or_insert(file_system))
+        let device_number = std::fs::metadata(folder)?.dev();
+        Ok(self.file_systems.entry(device_number).or_insert(file_system))
     }
 
     /// Returns a folder of each file system in which a speed test leaves the node its reserve.
     pub(super) fn folders_to_measure(&self) -> Vec<PathBuf> {
         let test_bytes = TRANSFERS_MAX * TRANSFER_BYTES as u64;
-        let has_space = |fs: &&FileSystem| fs.free_bytes >= fs.reserve_bytes() + test_bytes;
-        self.file_systems.values().filter(has_space).map(|fs| fs.folder.clone()).collect()
+        let mut folders = Vec::new();
+        for file_system in self.file_systems.values() {
+            if file_system.free_bytes >= file_system.reserve_bytes() + test_bytes {
+                folders.push(file_system.folder.clone());
+            }
+        }
+        folders
     }
 
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let unusable = self.unusable.iter().map(|(path, error)| {
-            Finding::error(
+        let mut findings = Vec::new();
+        for (path, error) in &self.unusable {
+            findings.push(Finding::error(
                 "disk",
                 format!("cannot write to {}: {error}", path.display()),
                 "mount or create the path and `chown` it to the user of the node, or correct --data-dir or --nvme-slab. If \
                  the node has another user, run this command as that user or as root",
-            )
-        });
-        unusable.chain(self.file_systems.values().flat_map(FileSystem::findings)).collect()
+            ));
+        }
+        for file_system in self.file_systems.values() {
+            findings.extend(file_system.findings());
+        }
+        findings
     }
 }
 
 impl FileSystem {
     /// Space that the store leaves for metadata, as in `store/src/nvme/growth.rs`.
     fn reserve_bytes(&self) -> u64 {
-        (self.total_bytes / 4).clamp(64 << 20, 512 << 20).max(self.total_bytes / 128)
+        let for_logs_bytes = (self.total_bytes / 4).clamp(64 << 20, 512 << 20);
+        let for_index_bytes = self.total_bytes / 128;
+        for_logs_bytes.max(for_index_bytes)
     }
 
-    fn findings(&self) -> impl Iterator<Item = Finding> {
-        let (folder, free) = (self.folder.display(), format_bytes(self.free_bytes));
-        let fitting = (self.free_bytes + self.allocated_bytes).saturating_sub(self.reserve_bytes());
-        let capacity = format_bytes(self.capacity_bytes);
-        let space = if fitting < self.capacity_bytes || self.free_bytes < self.reserve_bytes() / 2 {
-            let fitting = fitting - fitting % EXTENT_BYTES as u64;
-            Finding::warning(
-                "disk",
-                format!("{folder} has {free} free, too little for {capacity} of blocks and the metadata"),
-                format!("free some space, or lower --nvme-capacity or --nvme-slab to {}MiB", fitting >> 20),
-            )
-        } else {
-            Finding::ok("disk", format!("{folder} has {free} free, enough for {capacity} of blocks"))
-        };
-        let kind = UNSUITABLE.iter().find(|(magic, ..)| *magic == self.magic).map(|(_, name, effect)| {
+    fn findings(&self) -> Vec<Finding> {
+        let mut findings = vec![self.space_finding()];
+        if let Some(unsuitable) = UNSUITABLE_TYPES.iter().find(|unsuitable| unsuitable.magic == self.magic) {
+            let UnsuitableType { name, drawback, .. } = unsuitable;
+            let message = format!("{} is on {name}, which {drawback}", self.folder.display());
             let fix = "put --data-dir and --nvme-slab on a local NVMe device with ext4 or XFS";
-            Finding::warning("file-system", format!("{folder} is on {name}, which {effect}"), fix)
-        });
-        [space].into_iter().chain(kind)
+            findings.push(Finding::warning("file-system", message, fix));
+        }
+        findings
+    }
+
+    /// Checks that the slabs can grow to their capacity, and that at least half of the reserve is still free.
+    fn space_finding(&self) -> Finding {
+        let folder = self.folder.display();
+        let free = format_bytes(self.free_bytes);
+        let capacity = format_bytes(self.capacity_bytes);
+        let fitting_bytes = (self.free_bytes + self.allocated_bytes).saturating_sub(self.reserve_bytes());
+        if fitting_bytes >= self.capacity_bytes && self.free_bytes >= self.reserve_bytes() / 2 {
+            return Finding::ok("disk", format!("{folder} has {free} free, enough for {capacity} of blocks"));
+        }
+
+        // A slab grows by whole extents.
+        let proposed_bytes = fitting_bytes - fitting_bytes % EXTENT_BYTES as u64;
+        Finding::warning(
+            "disk",
+            format!("{folder} has {free} free, too little for {capacity} of blocks and the metadata"),
+            format!(
+                "free some space, or lower --nvme-capacity or --nvme-slab to {}MiB",
+                proposed_bytes >> 20
+            ),
+        )
     }
 }
 
@@ -182,63 +230,74 @@ impl DiskSpeed {
     /// Longest duration of a measurement, without the last operation of each part.
     pub(super) const DURATION: Duration = PART_DURATION.saturating_mul(3);
 
+    /// Writes, reads and syncs a temporary file in `folder`.
     pub(super) fn measure(folder: &Path) -> io::Result<Self> {
         let file = tempfile::tempfile_in(folder)?;
         let has_direct_io = fcntl_setfl(&file, OFlags::DIRECT).is_ok();
+
+        // Direct I/O needs a buffer that is aligned to a sector.
         let mut memory = vec![0; TRANSFER_BYTES + SECTOR_BYTES];
         let start = memory.as_ptr().align_offset(SECTOR_BYTES);
         let buffer = &mut memory[start..start + TRANSFER_BYTES];
-        // Some disks skip or compress zeros.
+        // The content is pseudo-random, because some disks skip or compress zeros.
         blake3::Hasher::new().finalize_xof().fill(buffer);
-        let offset = |index| index * TRANSFER_BYTES as u64;
-        let (written, write) = repeat(TRANSFERS_MAX, |index| file.write_all_at(buffer, offset(index)))?;
+
+        let transfer_bytes = TRANSFER_BYTES as u64;
+        let writes = repeat(TRANSFERS_MAX, |index| file.write_all_at(buffer, index * transfer_bytes))?;
         file.sync_data()?;
-        let (_, read) = repeat(written, |index| file.read_exact_at(buffer, offset(index)))?;
-        let sector = &buffer[..SECTOR_BYTES];
-        let (_, sync) = repeat(SYNCS_MAX, |_| file.write_all_at(sector, 0).and_then(|()| file.sync_data()))?;
-        let rate = |time: Duration| TRANSFER_BYTES as f64 / time.as_secs_f64();
+        let reads = repeat(writes.count, |index| file.read_exact_at(buffer, index * transfer_bytes))?;
+        let syncs = repeat(SYNCS_MAX, |_| {
+            file.write_all_at(&buffer[..SECTOR_BYTES], 0)?;
+            file.sync_data()
+        })?;
+
         Ok(Self {
             has_direct_io,
-            write_bytes_per_second: rate(write),
-            read_bytes_per_second: rate(read),
-            sync,
+            write_bytes_per_second: transfer_bytes as f64 / writes.mean_duration.as_secs_f64(),
+            read_bytes_per_second: transfer_bytes as f64 / reads.mean_duration.as_secs_f64(),
+            sync: syncs.mean_duration,
         })
     }
 }
 
-/// Repeats an operation at least once, and at most `count_max` times or for [`PART_DURATION`]. Returns the number of
-/// operations and their mean duration.
-fn repeat(count_max: u64, mut operation: impl FnMut(u64) -> io::Result<()>) -> io::Result<(u64, Duration)> {
-    let (started, mut count) = (Instant::now(), 0);
-    while count == 0 || (count < count_max && started.elapsed() < PART_DURATION) {
-        operation(count)?;
-        count += 1;
-    }
-    Ok((count, started.elapsed() / count as u32))
+/// How often an operation was repeated, and how long it took.
+struct Repetitions {
+    count: u64,
+    mean_duration: Duration,
 }
 
+/// Repeats an operation at least once, and at most `count_max` times or for [`PART_DURATION`]. The operation gets the
+/// index of its repetition.
+fn repeat(count_max: u64, mut operation: impl FnMut(u64) -> io::Result<()>) -> io::Result<Repetitions> {
+    let started = Instant::now();
+    let mut count = 0;
+    loop {
+        operation(count)?;
+        count += 1;
+        if count >= count_max || started.elapsed() >= PART_DURATION {
+            return Ok(Repetitions { count, mean_duration: started.elapsed() / count as u32 });
+        }
+    }
+}
+
+/// Rates the result of the speed test in a folder: its support of direct I/O, its reads and its syncs.
 pub(super) fn speed_findings(folder: &Path, speed: &io::Result<DiskSpeed>) -> Vec<Finding> {
     let folder = folder.display();
     let speed = match speed {
         Ok(speed) => speed,
         Err(error) => {
             let fix = "check the load of the device (`iostat -x`) and its errors (`dmesg`, `smartctl -a`)";
-            return vec![Finding::warning(
-                "disk-speed",
-                format!("the test in {folder} failed: {error}"),
-                fix,
-            )];
+            let message = format!("the test in {folder} failed: {error}");
+            return vec![Finding::warning("disk-speed", message, fix)];
         }
     };
     if !speed.has_direct_io {
         // Reads would come from the page cache, so their speed has no meaning.
         let message = format!("{folder} does not support O_DIRECT, so blocks also fill the page cache");
-        return vec![Finding::warning(
-            "direct-io",
-            message,
-            "use ext4, XFS, or a whole device with --nvme-slab",
-        )];
+        let fix = "use ext4, XFS, or a whole device with --nvme-slab";
+        return vec![Finding::warning("direct-io", message, fix)];
     }
+
     let message = format!(
         "{folder} reads {:.0} MB/s, writes {:.0} MB/s and syncs in {:.1} ms",
         speed.read_bytes_per_second / 1e6,

@@ -82,7 +82,11 @@ impl fmt::Display for Finding {
             Level::Error => "ERROR",
         };
         write!(f, "{level:<8} {:<14} {}", self.check, self.message)?;
-        self.fix.iter().try_for_each(|fix| write!(f, "\n{:<23} fix: {fix}", ""))
+        if let Some(fix) = &self.fix {
+            // The fix begins below the message.
+            write!(f, "\n{:<23} fix: {fix}", "")?;
+        }
+        Ok(())
     }
 }
 

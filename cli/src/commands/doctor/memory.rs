@@ -24,23 +24,28 @@ pub(super) struct MemoryFacts {
     huge_page_bytes: u64,
     /// Mode of transparent huge pages for shared memory; empty if the kernel has none.
     transparent_mode: String,
+    /// Major and minor version of Linux.
     kernel: (u32, u32),
     page_bytes: usize,
 }
 
 impl MemoryFacts {
     pub(super) fn read(node_pid: Option<u32>) -> Self {
-        let count = if node_pid.is_some() { "nr_hugepages" } else { "free_hugepages" };
-        let pages = read_text(format!("{HUGE_PAGE_FOLDER}/{count}"));
+        let is_running = node_pid.is_some();
+        // The huge pages that a running node has taken are no longer free.
+        let count_file = if is_running { "nr_hugepages" } else { "free_hugepages" };
+        let huge_pages: u64 = read_text(format!("{HUGE_PAGE_FOLDER}/{count_file}")).parse().unwrap_or(0);
+
+        // The file lists all modes, with the active one in brackets: "always advise [never]".
         let modes = read_text("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
-        let release = rustix::system::uname().release().to_string_lossy().into_owned();
-        let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0));
+        let active_mode = modes.split(['[', ']']).nth(1).unwrap_or_default();
+
         Self {
-            is_running: node_pid.is_some(),
+            is_running,
             system: SystemMemory::read(node_pid.unwrap_or_else(std::process::id)),
-            huge_page_bytes: pages.parse().unwrap_or(0) * HUGE_PAGE_BYTES,
-            transparent_mode: modes.split(['[', ']']).nth(1).unwrap_or_default().to_owned(),
-            kernel: (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)),
+            huge_page_bytes: huge_pages * HUGE_PAGE_BYTES,
+            transparent_mode: active_mode.to_owned(),
+            kernel: kernel_version(),
             page_bytes: rustix::param::page_size(),
         }
     }
@@ -49,29 +54,41 @@ impl MemoryFacts {
         [self.capacity_finding(config), self.huge_page_finding(config.host_capacity_bytes)]
     }
 
+    /// Compares the memory that the node needs with the limit and, unless the node runs, with the free memory.
     fn capacity_finding(&self, config: &Config) -> Finding {
         let plan = MemoryPlan::of(config);
-        let message = |needed| {
-            let limit = format_bytes(self.system.limit_bytes);
-            format!("the node needs {}; the host or its control group has {limit}", format_bytes(needed))
+        let needed_bytes = match plan.needed_bytes(&self.system) {
+            Ok(needed_bytes) => needed_bytes,
+            Err(shortage) => {
+                return Finding::error("memory", self.describe_need(plan.total_bytes()), shortage.fix());
+            }
         };
-        match plan.needed_bytes(&self.system) {
-            Err(shortage) => Finding::error("memory", message(plan.total_bytes()), shortage.fix()),
-            Ok(needed) if !self.is_running && self.system.free_bytes < needed => Finding::warning(
+
+        let message = self.describe_need(needed_bytes);
+        if !self.is_running && self.system.free_bytes < needed_bytes {
+            return Finding::warning(
                 "memory",
-                format!("{}, but only {} is free", message(needed), format_bytes(self.system.free_bytes)),
+                format!("{message}, but only {} is free", format_bytes(self.system.free_bytes)),
                 "lower --host-capacity or stop other programs; otherwise the kernel may kill the node",
-            ),
-            Ok(needed) => Finding::ok("memory", message(needed)),
+            );
         }
+        Finding::ok("memory", message)
     }
 
+    fn describe_need(&self, needed_bytes: u64) -> String {
+        let needed = format_bytes(needed_bytes);
+        let limit = format_bytes(self.system.limit_bytes);
+        format!("the node needs {needed}; the host or its control group has {limit}")
+    }
+
+    /// Checks that the arena gets large pages: reserved huge pages, large base pages, or transparent huge pages.
     fn huge_page_finding(&self, arena_bytes: u64) -> Finding {
         if self.huge_page_bytes >= arena_bytes {
             return Finding::ok("huge-pages", "reserved huge pages cover --host-capacity");
         }
-        let reserve =
-            format!("`echo {} > {HUGE_PAGE_FOLDER}/nr_hugepages`", arena_bytes.div_ceil(HUGE_PAGE_BYTES));
+
+        let needed_pages = arena_bytes.div_ceil(HUGE_PAGE_BYTES);
+        let reserve_command = format!("`echo {needed_pages} > {HUGE_PAGE_FOLDER}/nr_hugepages`");
         if self.huge_page_bytes > 0 {
             let reserved = format_bytes(self.huge_page_bytes);
             return Finding::warning(
@@ -79,26 +96,40 @@ impl MemoryFacts {
                 format!(
                     "{reserved} of reserved huge pages are less than --host-capacity, so the node uses none"
                 ),
-                format!("reserve enough with {reserve}, or release them if no other program needs them"),
+                format!(
+                    "reserve enough with {reserve_command}, or release them if no other program needs them"
+                ),
             );
         }
+
         if self.page_bytes >= LARGE_PAGE_BYTES {
             return Finding::ok("huge-pages", "the host's pages are large enough without huge pages");
         }
-        let is_transparent = match &*self.transparent_mode {
+        let has_transparent_pages = match &*self.transparent_mode {
             "" | "deny" => false,
             "never" => self.kernel >= COLLAPSE_SINCE,
             _ => true,
         };
-        if is_transparent {
+        if has_transparent_pages {
             return Finding::ok("huge-pages", "the node can use transparent huge pages");
         }
         Finding::warning(
             "huge-pages",
             "the node gets no huge pages, so large transfers take up to twice as long",
-            format!("run {reserve}, or `echo advise > /sys/kernel/mm/transparent_hugepage/shmem_enabled`"),
+            format!(
+                "run {reserve_command}, or `echo advise > /sys/kernel/mm/transparent_hugepage/shmem_enabled`"
+            ),
         )
     }
+}
+
+/// Returns the major and minor version of Linux, from a release such as "6.8.0-45-generic".
+fn kernel_version() -> (u32, u32) {
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|digits| digits.parse().unwrap_or(0));
+    let major = numbers.next().unwrap_or(0);
+    let minor = numbers.next().unwrap_or(0);
+    (major, minor)
 }
 
 #[cfg(test)]

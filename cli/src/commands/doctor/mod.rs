@@ -15,8 +15,9 @@ mod rdma;
 mod seeds;
 mod transport;
 
+use std::ffi::OsString;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -25,7 +26,7 @@ use hearth_cluster::DataDir;
 use hearth_server::config::Config;
 use serde_json::json;
 
-use self::certificates::CertificateFacts;
+use self::certificates::{CertificateFacts, CertificateUser};
 use self::cluster::ClusterFacts;
 use self::disk::{DiskFacts, DiskSpeed};
 use self::finding::{Finding, Level};
@@ -47,26 +48,36 @@ pub(crate) async fn doctor(
 ) -> anyhow::Result<ExitStatus> {
     let timeout = Duration::from_millis(connection.deadline_ms);
     let mut examination = Examination { timeout, findings: Vec::new() };
-    let (mut node, mut is_running) = (None, false);
-    if args.only != Some(DoctorScope::Cluster) {
-        node = examination.read_settings(&args).await;
-    }
-    if let Some(config) = &node {
-        is_running = examination.check_host(config).await;
+    let mut node = None;
+    if args.only != Some(DoctorScope::Cluster)
+        && let Some(config) = examination.read_settings(&args).await
+    {
+        node = Some(examination.check_host(config).await);
     }
     if args.only != Some(DoctorScope::Host) {
-        examination.check_cluster(connection, node.as_deref(), is_running).await;
+        examination.check_cluster(connection, node.as_ref()).await;
     }
+
     let findings = examination.findings;
-    let count = |level| findings.iter().filter(|finding| finding.level == level).count();
-    let (errors, warnings) = (count(Level::Error), count(Level::Warning));
+    let errors = findings.iter().filter(|finding| finding.level == Level::Error).count();
+    let warnings = findings.iter().filter(|finding| finding.level == Level::Warning).count();
     if format == OutputFormat::Json {
         output::print_json(&json!({ "findings": findings, "errors": errors, "warnings": warnings }))?;
     } else {
-        findings.iter().for_each(output::print_line);
+        for finding in &findings {
+            output::print_line(finding);
+        }
         output::print_line(format_args!("\nerrors: {errors}, warnings: {warnings}"));
     }
-    Ok(if errors > 0 || (args.strict && warnings > 0) { ExitStatus::Failed } else { ExitStatus::Done })
+
+    let has_failed = errors > 0 || (args.strict && warnings > 0);
+    Ok(if has_failed { ExitStatus::Failed } else { ExitStatus::Done })
+}
+
+/// The node whose settings were checked on this host.
+struct CheckedNode {
+    config: Arc<Config>,
+    is_running: bool,
 }
 
 /// The findings so far, and the time limit of each probe.
@@ -76,118 +87,164 @@ struct Examination {
 }
 
 impl Examination {
-    /// Resolves the settings in the same way as `hearthd`.
+    /// Resolves the settings in the same way as `hearthd`. Returns `None` and adds an error if that fails.
     async fn read_settings(&mut self, args: &DoctorArgs) -> Option<Arc<Config>> {
-        let file = args.config.iter().flat_map(|file| ["--config".into(), file.clone().into_os_string()]);
-        let words: Vec<_> = ["hearthd".into()].into_iter().chain(file).chain(args.flags.clone()).collect();
-        let resolve = move || Config::from_arguments(words).map_err(|error| error.to_string());
-        match self.probe("settings", resolve).await? {
-            Ok(config) => {
-                let file = args.config.as_ref();
-                let source = file.map_or("no --config".into(), |file| file.display().to_string());
-                let message = format!("valid ({source}); the data folder is {}", config.data_dir.display());
-                self.findings.push(Finding::ok("settings", message));
-                Some(Arc::new(config))
-            }
+        let mut command_line = vec![OsString::from("hearthd")];
+        if let Some(file) = &args.config {
+            command_line.push("--config".into());
+            command_line.push(file.into());
+        }
+        command_line.extend_from_slice(&args.flags);
+
+        let resolved = self
+            .probe("settings", move || {
+                Config::from_arguments(command_line).map_err(|error| error.to_string())
+            })
+            .await?;
+        let config = match resolved {
+            Ok(config) => config,
             Err(problem) => {
                 let fix = "correct the setting (`hearthd --help` lists all), then check this host again";
                 self.findings.push(Finding::error("settings", problem, fix));
-                None
+                return None;
             }
-        }
+        };
+
+        let source = match &args.config {
+            Some(file) => file.display().to_string(),
+            None => "no --config".into(),
+        };
+        let message = format!("valid ({source}); the data folder is {}", config.data_dir.display());
+        self.findings.push(Finding::ok("settings", message));
+        Some(Arc::new(config))
     }
 
-    /// Checks that this host can run a node with these settings. Returns whether that node runs.
-    async fn check_host(&mut self, config: &Arc<Config>) -> bool {
-        let process = self.probe_node("process", config, ProcessFacts::read).await;
-        let pid = process.as_ref().and_then(|process| process.node_pid);
-        self.findings.extend(process.iter().flat_map(|facts| facts.findings(config)));
-        let memory = self.probe("memory", move || MemoryFacts::read(pid)).await;
-        self.findings.extend(memory.iter().flat_map(|facts| facts.findings(config)));
-        let format = self.probe_node("data-folder", config, |config| DataDir::check_format(&config.data_dir));
-        if let Some(Err(error)) = format.await {
+    /// Checks that this host can run a node with these settings, and finds out whether that node runs.
+    async fn check_host(&mut self, config: Arc<Config>) -> CheckedNode {
+        let mut node_pid = None;
+        if let Some(process) = self.probe_node("process", &config, ProcessFacts::read).await {
+            node_pid = process.node_pid;
+            self.findings.extend(process.findings(&config));
+        }
+        let is_running = node_pid.is_some();
+
+        if let Some(memory) = self.probe("memory", move || MemoryFacts::read(node_pid)).await {
+            self.findings.extend(memory.findings(&config));
+        }
+        self.check_data_folder(&config).await;
+        if let Some(disks) = self.probe_node("disk", &config, DiskFacts::read).await {
+            self.findings.extend(disks.findings());
+            for folder in disks.folders_to_measure() {
+                self.check_disk_speed(&folder).await;
+            }
+        }
+        if let Some(network) = self.probe_node("ports", &config, NetworkFacts::read).await {
+            self.findings.extend(network.findings(&config, is_running));
+        }
+        self.check_rdma(&config).await;
+        self.check_gpu_workers(&config).await;
+        let synchronization = clock::read_synchronization(self.timeout).await;
+        self.findings.push(synchronization.finding());
+        match &config.tls_dir {
+            Some(dir) => self.check_certificates(dir.clone(), CertificateUser::Node).await,
+            None => self.findings.push(certificates::finding_without_tls(&config)),
+        }
+
+        CheckedNode { config, is_running }
+    }
+
+    /// Checks that this version of `hearthd` can read the format of the data folder.
+    async fn check_data_folder(&mut self, config: &Arc<Config>) {
+        let checked =
+            self.probe_node("data-folder", config, |config| DataDir::check_format(&config.data_dir)).await;
+        if let Some(Err(error)) = checked {
             let fix =
                 "hearthd does not start with this folder: follow the advice above, or use another --data-dir";
             self.findings.push(Finding::error("data-folder", error.to_string(), fix));
         }
-        if let Some(disks) = self.probe_node("disk", config, DiskFacts::read).await {
-            self.findings.extend(disks.findings());
-            for folder in disks.folders_to_measure() {
-                self.check_disk_speed(folder).await;
-            }
-        }
-        let network = self.probe_node("ports", config, NetworkFacts::read).await;
-        self.findings.extend(network.iter().flat_map(|facts| facts.findings(config, pid.is_some())));
-        let rdma = self.probe_node("rdma", config, RdmaFacts::read).await;
-        self.findings.extend(rdma.iter().map(RdmaFacts::finding));
-        if config.is_rdma_untrusted() {
-            let fix = "set --rdma-trusted if only hosts that may read and write the blocks of all tenants can reach the RDMA network";
-            self.findings.push(Finding::warning(
-                "rdma",
-                "RDMA has no TLS, so this node does not use it",
-                fix,
-            ));
-        }
-        let workers =
-            self.probe_node("gpu", config, |config| config.socket_dir.as_deref().map(GpuWorker::read_all));
-        let workers = workers.await.flatten().unwrap_or_default();
-        self.findings.extend(workers.into_iter().map(GpuWorker::finding));
-        self.findings.push(clock::synchronization_finding(clock::is_synchronized(self.timeout).await));
-        match &config.tls_dir {
-            Some(dir) => self.check_certificates(dir.clone(), true).await,
-            None => self.findings.push(certificates::finding_without_tls(config.is_exposed())),
-        }
-        pid.is_some()
     }
 
-    async fn check_disk_speed(&mut self, folder: PathBuf) {
-        let path = folder.clone();
-        let measurement = tokio::task::spawn_blocking(move || DiskSpeed::measure(&path));
+    async fn check_rdma(&mut self, config: &Arc<Config>) {
+        if let Some(rdma) = self.probe_node("rdma", config, RdmaFacts::read).await {
+            self.findings.push(rdma.finding());
+        }
+        if config.is_rdma_untrusted() {
+            let message = "RDMA has no TLS, so this node does not use it";
+            let fix = "set --rdma-trusted if only hosts that may read and write the blocks of all tenants can reach the \
+                       RDMA network";
+            self.findings.push(Finding::warning("rdma", message, fix));
+        }
+    }
+
+    /// Adds the results of the self-tests of the engines that run on this host.
+    async fn check_gpu_workers(&mut self, config: &Config) {
+        let Some(socket_dir) = config.socket_dir.clone() else { return };
+        if let Some(workers) = self.probe("gpu", move || GpuWorker::read_all(&socket_dir)).await {
+            self.findings.extend(workers.into_iter().map(GpuWorker::finding));
+        }
+    }
+
+    /// Measures the file system of a folder. The time limit is added to the regular duration of the measurement.
+    async fn check_disk_speed(&mut self, folder: &Path) {
+        let owned_folder = folder.to_owned();
+        let measurement = tokio::task::spawn_blocking(move || DiskSpeed::measure(&owned_folder));
         let speed = match tokio::time::timeout(self.timeout + DiskSpeed::DURATION, measurement).await {
             Ok(Ok(speed)) => speed,
             _ => Err(std::io::ErrorKind::TimedOut.into()),
         };
-        self.findings.extend(disk::speed_findings(&folder, &speed));
+        self.findings.extend(disk::speed_findings(folder, &speed));
     }
 
-    async fn check_certificates(&mut self, dir: PathBuf, is_for_node: bool) {
-        let facts = self.probe("certificates", move || CertificateFacts::read(dir)).await;
-        self.findings.extend(facts.map(|facts| facts.finding(is_for_node, SystemTime::now())));
+    async fn check_certificates(&mut self, dir: PathBuf, user: CertificateUser) {
+        if let Some(facts) = self.probe("certificates", move || CertificateFacts::read(dir)).await {
+            self.findings.push(facts.finding(user, SystemTime::now()));
+        }
     }
 
     /// Checks the seeds of `node`, and the cluster of `--addr`, of the running node or of the seeds.
-    async fn check_cluster(&mut self, connection: &ConnectionArgs, node: Option<&Config>, is_running: bool) {
-        let node_tls_dir = node.and_then(|node| node.tls_dir.clone());
-        if let Some(dir) = connection.tls_dir.clone().filter(|dir| Some(dir) != node_tls_dir.as_ref()) {
-            self.check_certificates(dir, false).await;
+    async fn check_cluster(&mut self, connection: &ConnectionArgs, node: Option<&CheckedNode>) {
+        // The certificates of the node were checked with the host.
+        let node_tls_dir = node.and_then(|node| node.config.tls_dir.clone());
+        if let Some(dir) = &connection.tls_dir
+            && connection.tls_dir != node_tls_dir
+        {
+            self.check_certificates(dir.clone(), CertificateUser::Client).await;
         }
-        let mut config = ClientConfig::new(connection.addresses());
-        (config.deadline, config.cluster) = (self.timeout, connection.cluster_id);
+
+        let mut client_config = ClientConfig::new(connection.addresses());
+        client_config.deadline = self.timeout;
+        client_config.cluster = connection.cluster_id;
         if let Some(dir) = connection.tls_dir.clone().or(node_tls_dir) {
             let Some(Ok(tls)) = self.probe("certificates", move || Tls::read(&dir)).await else {
-                return self.findings.push(Finding::skipped("cluster", "the certificates are unusable"));
+                self.findings.push(Finding::skipped("cluster", "the certificates are unusable"));
+                return;
             };
-            config.tls = Some(tls);
+            client_config.tls = Some(tls);
         }
+
         if let Some(node) = node {
-            let seeds = SeedFacts::gather(node, &config, is_running).await;
-            self.findings.extend(seeds.finding(node));
+            let seeds = SeedFacts::gather(&node.config, &client_config, node.is_running).await;
+            self.findings.extend(seeds.finding(&node.config));
             if connection.addr.is_empty() {
-                config.seeds = if is_running { vec![local_address(node.listen)] } else { seeds.members() };
+                client_config.seeds =
+                    if node.is_running { vec![local_address(node.config.listen)] } else { seeds.members() };
             }
         }
-        if config.seeds.is_empty() {
+        if client_config.seeds.is_empty() {
             let reason = "no node runs with these settings and no seed answers; --addr names another cluster";
-            return self.findings.push(Finding::skipped("cluster", reason));
+            self.findings.push(Finding::skipped("cluster", reason));
+            return;
         }
-        let addresses = config.seeds.join(", ");
-        let facts = match crate::connect::connect(config).await {
-            Ok(client) => ClusterFacts::gather(&client).await,
-            Err(error) => Err(error),
-        };
-        match facts {
+        self.check_nodes(client_config).await;
+    }
+
+    /// Connects to a cluster and checks its nodes. Adds one error if no node is usable.
+    async fn check_nodes(&mut self, client_config: ClientConfig) {
+        let addresses = client_config.seeds.join(", ");
+        match ClusterFacts::gather(client_config).await {
             Ok(facts) => self.findings.extend(facts.findings()),
             Err(error) => {
+                let message = format!("no node is usable at {addresses}: {error}");
                 let fix = match error {
                     DiscoveryError::TwoClusters(_) => "check each cluster with its own --addr",
                     _ => {
@@ -195,15 +252,12 @@ impl Examination {
                          certificate of its authority"
                     }
                 };
-                self.findings.push(Finding::error(
-                    "cluster",
-                    format!("no node is usable at {addresses}: {error}"),
-                    fix,
-                ));
+                self.findings.push(Finding::error("cluster", message, fix));
             }
         }
     }
 
+    /// Runs [`Self::probe`] with a function of the node's settings.
     async fn probe_node<T: Send + 'static>(
         &mut self,
         check: &'static str,
@@ -214,34 +268,44 @@ impl Examination {
         self.probe(check, move || read(&config)).await
     }
 
-    /// Runs blocking calls on another thread, because they never return on a file system that hangs. Adds an error if they
-    /// exceed the time limit.
+    /// Runs blocking calls on another thread, because they never return on a file system that hangs. If they exceed the
+    /// time limit, adds an error for `check` and returns `None`.
     async fn probe<T: Send + 'static>(
         &mut self,
         check: &'static str,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let result = tokio::time::timeout(self.timeout, tokio::task::spawn_blocking(read)).await;
-        if !matches!(result, Ok(Ok(_))) {
-            let message = format!("the check did not finish within {} ms", self.timeout.as_millis());
-            let fix = "look for a mount or a device that hangs (`dmesg`), or raise --deadline-ms";
-            self.findings.push(Finding::error(check, message, fix));
+        let task = tokio::task::spawn_blocking(read);
+        if let Ok(Ok(facts)) = tokio::time::timeout(self.timeout, task).await {
+            return Some(facts);
         }
-        result.ok()?.ok()
+        let message = format!("the check did not finish within {} ms", self.timeout.as_millis());
+        let fix = "look for a mount or a device that hangs (`dmesg`), or raise --deadline-ms";
+        self.findings.push(Finding::error(check, message, fix));
+        None
     }
 }
 
 /// Returns the address at which this host reaches a listener of its own.
 fn local_address(mut listen: SocketAddr) -> String {
     if listen.ip().is_unspecified() {
-        listen.set_ip(if listen.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+        let loopback = if listen.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+        listen.set_ip(loopback);
     }
     listen.to_string()
 }
 
 /// Reads a small file of procfs or sysfs. The text is empty if the file is missing.
-fn read_text(path: impl AsRef<std::path::Path>) -> String {
+fn read_text(path: impl AsRef<Path>) -> String {
     std::fs::read_to_string(path).unwrap_or_default().trim().to_owned()
+}
+
+/// Returns the sorted paths of the entries of a folder; none if it cannot be read.
+fn folder_entries(folder: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = std::fs::read_dir(folder) else { return Vec::new() };
+    let mut paths: Vec<PathBuf> = entries.filter_map(Result::ok).map(|entry| entry.path()).collect();
+    paths.sort();
+    paths
 }
 
 /// Returns the settings of a node with these flags.

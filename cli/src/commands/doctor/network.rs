@@ -1,7 +1,7 @@
 //! The listeners of the node: its TCP ports, and the socket for engines on the same host.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 
 use hearth_fabric::socket_path;
 use hearth_server::config::Config;
@@ -22,73 +22,92 @@ pub(super) struct NetworkFacts {
 
 impl NetworkFacts {
     pub(super) fn read(config: &Config) -> Self {
-        let listeners = [
-            ("--listen", Some(config.listen)),
-            ("--data-listen", Some(config.data_listen)),
-            ("--http-listen", Some(config.http_listen)),
-            ("--probe-listen", config.probe_listen),
-        ];
-        // The sockets stay open until the end, so that two settings with the same port conflict.
-        let bind = |(flag, address): (&str, Option<SocketAddr>)| {
-            address.map(|address| (format!("{flag} {address}"), TcpListener::bind(address)))
+        let is_socket_dir_writable = match &config.socket_dir {
+            Some(dir) => access(existing_folder(dir), Access::WRITE_OK | Access::EXEC_OK).is_ok(),
+            None => false,
         };
-        let bound: Vec<_> = listeners.into_iter().filter_map(bind).collect();
-        let is_writable = |dir| access(existing_folder(dir), Access::WRITE_OK | Access::EXEC_OK).is_ok();
-        Self {
-            unbound: bound
-                .into_iter()
-                .filter_map(|(name, bound)| Some((name, bound.err()?.kind())))
-                .collect(),
-            is_socket_dir_writable: config.socket_dir.as_deref().is_some_and(is_writable),
-        }
+        Self { unbound: try_listeners(config), is_socket_dir_writable }
     }
 
     pub(super) fn findings(&self, config: &Config, is_running: bool) -> [Finding; 2] {
         [self.port_finding(is_running), self.socket_finding(config)]
     }
 
+    /// Reports listeners that cannot be bound. Ports that are in use are no problem if the node runs.
     fn port_finding(&self, is_running: bool) -> Finding {
-        let (used, refused): (Vec<_>, Vec<_>) =
-            self.unbound.iter().partition(|(_, cause)| *cause == io::ErrorKind::AddrInUse);
-        if let Some(refused) = list(refused.iter().map(|(name, cause)| format!("{name} ({cause})"))) {
+        let mut in_use = Vec::new();
+        let mut refused = Vec::new();
+        for (setting, cause) in &self.unbound {
+            if *cause == io::ErrorKind::AddrInUse {
+                in_use.push(setting.clone());
+            } else {
+                refused.push(format!("{setting} ({cause})"));
+            }
+        }
+
+        if let Some(refused) = list(refused) {
             let fix = "use an address of this host (`ip -brief address`) or 0.0.0.0, and a port above 1023";
             return Finding::error("ports", format!("cannot listen on {refused}"), fix);
         }
-        match list(used.iter().map(|(name, _)| name.clone())) {
+        match list(in_use) {
             None => Finding::ok("ports", "all ports are free"),
             Some(_) if is_running => Finding::ok("ports", "the running node uses its ports"),
-            Some(used) => Finding::error(
+            Some(in_use) => Finding::error(
                 "ports",
-                format!("already in use: {used}"),
+                format!("already in use: {in_use}"),
                 "choose other ports, or stop the process that `ss -ltnp` shows. If that is the node to check, run this \
                  command as its user and with its settings: `hearth doctor --config FILE` or `hearth doctor -- FLAGS`",
             ),
         }
     }
 
+    /// Checks that the node can create the socket through which engines on this host get shared memory.
     fn socket_finding(&self, config: &Config) -> Finding {
-        let problem = match &config.socket_dir {
-            None => "the node has no --socket-dir".into(),
-            Some(dir) if !self.is_socket_dir_writable => {
-                format!("this user cannot write to {}", dir.display())
-            }
-            Some(dir) => {
-                let host =
-                    config.advertise_host.clone().unwrap_or_else(|| config.data_listen.ip().to_string());
-                let socket = socket_path(dir, &format!("{host}:{}", config.data_listen.port()));
-                if socket.as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
-                    return Finding::ok("shared-memory", format!("the socket belongs in {}", dir.display()));
-                }
-                format!("{} is too long for a socket", socket.display())
-            }
-        };
-        Finding::warning(
-            "shared-memory",
-            format!("{problem}, so engines on this host read blocks over TCP"),
-            "set HEARTH_SOCKET_DIR of the node and the engines to a short, writable path such as /run/hearth \
-             (RuntimeDirectory=hearth in a systemd unit)",
-        )
+        let Some(dir) = &config.socket_dir else { return socket_warning("the node has no --socket-dir") };
+        if !self.is_socket_dir_writable {
+            return socket_warning(&format!("this user cannot write to {}", dir.display()));
+        }
+
+        let host = config.advertise_host.clone().unwrap_or_else(|| config.data_listen.ip().to_string());
+        let data_address = format!("{host}:{}", config.data_listen.port());
+        let socket = socket_path(dir, &data_address);
+        if socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
+            return socket_warning(&format!("{} is too long for a socket", socket.display()));
+        }
+        Finding::ok("shared-memory", format!("the socket belongs in {}", dir.display()))
     }
+}
+
+/// Binds all TCP listeners of the node for a moment. Returns the flag and address of each one that fails, with the cause.
+fn try_listeners(config: &Config) -> Vec<(String, io::ErrorKind)> {
+    let mut listeners = vec![
+        ("--listen", config.listen),
+        ("--data-listen", config.data_listen),
+        ("--http-listen", config.http_listen),
+    ];
+    if let Some(address) = config.probe_listen {
+        listeners.push(("--probe-listen", address));
+    }
+
+    // The sockets stay open until the end, so that two settings with the same port conflict.
+    let mut open_sockets = Vec::new();
+    let mut unbound = Vec::new();
+    for (flag, address) in listeners {
+        match TcpListener::bind(address) {
+            Ok(socket) => open_sockets.push(socket),
+            Err(error) => unbound.push((format!("{flag} {address}"), error.kind())),
+        }
+    }
+    unbound
+}
+
+fn socket_warning(problem: &str) -> Finding {
+    Finding::warning(
+        "shared-memory",
+        format!("{problem}, so engines on this host read blocks over TCP"),
+        "set HEARTH_SOCKET_DIR of the node and the engines to a short, writable path such as /run/hearth \
+         (RuntimeDirectory=hearth in a systemd unit)",
+    )
 }
 
 #[cfg(test)]

@@ -32,28 +32,34 @@ pub(super) struct ProcessFacts {
 impl ProcessFacts {
     pub(super) fn read(config: &Config) -> Self {
         let node_pid = find_node(&config.data_dir);
-        let folder = node_pid.map_or("/proc/self".into(), |pid| format!("/proc/{pid}"));
-        let (limits, status) = (read_text(format!("{folder}/limits")), read_text(format!("{folder}/status")));
-        let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-        let capabilities = capabilities.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
-        let may_lock_all = capabilities.is_some_and(|bits| bits & CAP_IPC_LOCK != 0);
+        let proc_folder = match node_pid {
+            Some(pid) => format!("/proc/{pid}"),
+            None => "/proc/self".into(),
+        };
+        let limits = read_text(format!("{proc_folder}/limits"));
+        let status = read_text(format!("{proc_folder}/status"));
+
+        let [_, open_files_hard] = parse_limits(&limits, "Max open files");
+        let [locked_bytes_soft, _] = parse_limits(&limits, "Max locked memory");
+        let may_lock_all = effective_capabilities(&status) & CAP_IPC_LOCK != 0;
+        // 1 disables io_uring for unprivileged processes, and 2 for all.
+        let io_uring_disabled = read_text("/proc/sys/kernel/io_uring_disabled");
         Self {
             node_pid,
-            open_files: parse_limits(&limits, "Max open files")[1],
-            locked_bytes: if may_lock_all { u64::MAX } else { parse_limits(&limits, "Max locked memory")[0] },
+            open_files: open_files_hard,
+            locked_bytes: if may_lock_all { u64::MAX } else { locked_bytes_soft },
             io_uring: io_uring::IoUring::new(8).map(drop),
-            is_io_uring_disabled: matches!(&*read_text("/proc/sys/kernel/io_uring_disabled"), "1" | "2"),
+            is_io_uring_disabled: matches!(io_uring_disabled.as_str(), "1" | "2"),
         }
     }
 
     pub(super) fn findings(&self, config: &Config) -> [Finding; 4] {
-        let process = match self.node_pid {
+        let message = match self.node_pid {
             Some(pid) => format!("the node runs as process {pid}, whose limits are checked"),
             None => "no node runs with this data folder; the limits of this shell are checked".into(),
         };
-        let process = Finding::ok("process", process);
         [
-            process,
+            Finding::ok("process", message),
             self.open_files_finding(),
             self.locked_memory_finding(config),
             self.io_uring_finding(config),
@@ -76,14 +82,17 @@ impl ProcessFacts {
     fn locked_memory_finding(&self, config: &Config) -> Finding {
         // Each RDMA device registers the whole arena twice: for clients, and for copies to other nodes. The kernel counts
         // every registration, although the pages are the same.
-        let needed = config.host_capacity_bytes.saturating_mul(2 * config.rdma_listen.len() as u64);
-        if needed == 0 {
+        let registrations = 2 * config.rdma_listen.len() as u64;
+        let needed_bytes = config.host_capacity_bytes.saturating_mul(registrations);
+        if needed_bytes == 0 {
             return Finding::skipped("locked-memory", "the node does not use RDMA");
         }
-        if self.locked_bytes >= needed {
-            return Finding::ok("locked-memory", format!("the node may lock {}", format_bytes(needed)));
+
+        let needed = format_bytes(needed_bytes);
+        if self.locked_bytes >= needed_bytes {
+            return Finding::ok("locked-memory", format!("the node may lock {needed}"));
         }
-        let (limit, needed) = (format_bytes(self.locked_bytes), format_bytes(needed));
+        let limit = format_bytes(self.locked_bytes);
         Finding::warning(
             "locked-memory",
             format!("the node may lock {limit} but needs {needed} to register its memory, so RDMA fails"),
@@ -97,15 +106,17 @@ impl ProcessFacts {
             return Finding::skipped("io-uring", "unused without a disk tier or with threads");
         }
         let Err(error) = &self.io_uring else { return Finding::ok("io-uring", "the kernel created a ring") };
-        let fix = match Errno::from_io_error(error) {
-            _ if self.is_io_uring_disabled => "run `sysctl kernel.io_uring_disabled=0`",
-            Some(Errno::NOMEM) => "raise the limit of locked memory (`ulimit -l`, LimitMEMLOCK)",
-            _ => {
-                "allow io_uring_setup, io_uring_enter and io_uring_register in the seccomp profile of the container or \
-                 service, on Linux 5.10 or later; or accept the cost with --disk-driver threads"
-            }
+
+        let fix = if self.is_io_uring_disabled {
+            "run `sysctl kernel.io_uring_disabled=0`"
+        } else if Errno::from_io_error(error) == Some(Errno::NOMEM) {
+            "raise the limit of locked memory (`ulimit -l`, LimitMEMLOCK)"
+        } else {
+            "allow io_uring_setup, io_uring_enter and io_uring_register in the seccomp profile of the container or \
+             service, on Linux 5.10 or later; or accept the cost with --disk-driver threads"
         };
         let message = format!("the kernel refuses a ring: {error}");
+        // Unless the settings demand io_uring, the node falls back to threads.
         match config.disk.driver {
             DiskDriver::IoUring => Finding::error("io-uring", message, fix),
             _ => Finding::warning("io-uring", format!("{message}; threads take more CPU time"), fix),
@@ -120,24 +131,43 @@ fn wants_io_uring(config: &Config) -> bool {
 /// Returns the process that has locked the data folder. Taking the lock to test it could stop a node that is starting.
 fn find_node(data_dir: &Path) -> Option<u32> {
     let inode = std::fs::metadata(data_dir.join("lock")).ok()?.ino();
-    // The device is not compared, because btrfs reports another one in /proc/locks than in stat(2).
-    let is_hearth = |pid: &u32| read_text(format!("/proc/{pid}/cmdline")).contains("hearth");
-    lock_owners(&read_text("/proc/locks"), inode).into_iter().find(is_hearth)
+    // The device is not compared, because btrfs reports another one in /proc/locks than in stat(2). A file on another
+    // device may have the same inode, so the command line has to match too.
+    let owners = lock_owners(&read_text("/proc/locks"), inode);
+    owners.into_iter().find(|pid| read_text(format!("/proc/{pid}/cmdline")).contains("hearth"))
 }
 
-/// *Source*: proc_locks(5).
+/// Returns the processes that hold a `flock` on a file with this inode, from the text of `/proc/locks`.
+///
+/// *Source*: proc_locks(5). A line reads `3: FLOCK ADVISORY WRITE PID MAJOR:MINOR:INODE 0 EOF`.
 fn lock_owners(locks: &str, inode: u64) -> Vec<u32> {
-    let owner = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [_, "FLOCK", _, _, pid, file, ..] if file.ends_with(&format!(":{inode}")) => pid.parse().ok(),
-        _ => None,
-    };
-    locks.lines().filter_map(owner).collect()
+    let inode_suffix = format!(":{inode}");
+    let mut owners = Vec::new();
+    for line in locks.lines() {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        if let [_, "FLOCK", _, _, pid, file, ..] = fields[..]
+            && file.ends_with(&inode_suffix)
+            && let Ok(pid) = pid.parse()
+        {
+            owners.push(pid);
+        }
+    }
+    owners
 }
 
-/// Returns the soft and the hard limit from the text of `/proc/PID/limits`.
+/// Returns the bits of the effective capabilities from the text of `/proc/PID/status`; none if they are unknown.
+fn effective_capabilities(status: &str) -> u64 {
+    let Some(digits) = status.lines().find_map(|line| line.strip_prefix("CapEff:")) else { return 0 };
+    u64::from_str_radix(digits.trim(), 16).unwrap_or(0)
+}
+
+/// Returns the soft and the hard limit from the text of `/proc/PID/limits`. An unlimited or unknown one is `u64::MAX`.
 fn parse_limits(limits: &str, name: &str) -> [u64; 2] {
-    let values = limits.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-    [0, 1].map(|index| values.split_whitespace().nth(index).and_then(|n| n.parse().ok()).unwrap_or(u64::MAX))
+    let columns = limits.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+    let mut values = columns.split_whitespace().map(|word| word.parse().unwrap_or(u64::MAX));
+    let soft = values.next().unwrap_or(u64::MAX);
+    let hard = values.next().unwrap_or(u64::MAX);
+    [soft, hard]
 }
 
 #[cfg(test)]

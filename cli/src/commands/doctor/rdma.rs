@@ -3,13 +3,13 @@
 //! *Source*: `Documentation/ABI/stable/sysfs-class-infiniband` of Linux.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use hearth_fabric::{RdmaListener, VerbsError};
 use hearth_server::config::Config;
 
 use super::finding::{Finding, list};
-use super::read_text;
+use super::{folder_entries, read_text};
 
 #[derive(Debug)]
 pub(super) struct RdmaFacts {
@@ -32,93 +32,131 @@ struct RdmaPort {
 
 impl RdmaFacts {
     pub(super) fn read(config: &Config) -> Self {
-        // Port 0 is free even if the node runs.
-        let listen = |address: &SocketAddr| {
-            (address.ip(), RdmaListener::bind(SocketAddr::new(address.ip(), 0)).map(drop))
-        };
-        let listeners = config.rdma_listen.iter().map(listen).collect();
+        let mut listeners = Vec::new();
+        for address in &config.rdma_listen {
+            // Port 0 is free even if the node runs.
+            let result = RdmaListener::bind(SocketAddr::new(address.ip(), 0)).map(drop);
+            listeners.push((address.ip(), result));
+        }
         Self { ports: read_ports(Path::new("/sys/class/infiniband")), listeners }
     }
 
+    /// Reports the first reason why the node cannot listen on `--rdma-listen`, or else the active ports.
     pub(super) fn finding(&self) -> Finding {
-        let active: Vec<&RdmaPort> = self.ports.iter().filter(|port| port.is_active).collect();
-        let described = list(active.iter().map(|port| port.describe()));
+        let active_ports: Vec<&RdmaPort> = self.ports.iter().filter(|port| port.is_active).collect();
+        let active_text = list(active_ports.iter().map(|port| port.describe()));
         if self.listeners.is_empty() {
-            return match described {
+            return match active_text {
                 Some(ports) => Finding::ok("rdma", format!("unused, but --rdma-listen could use {ports}")),
                 None => Finding::skipped("rdma", "no --rdma-listen, and no active RDMA port"),
             };
         }
-        let warning =
-            |problem: String, fix: &str| Finding::warning("rdma", format!("{problem}; clients use TCP"), fix);
-        let Some(all) = list(self.ports.iter().map(|port| port.name.clone())) else {
+
+        let Some(port_names) = list(self.ports.iter().map(|port| port.name.clone())) else {
             let fix = "load the driver of the network card (`modprobe mlx5_ib`), or remove --rdma-listen";
-            return warning("this host has no RDMA device".into(), fix);
+            return fallback_warning("this host has no RDMA device", fix);
         };
-        let Some(described) = described else {
+        let Some(active_text) = active_text else {
             let fix = "check the cable and `ip link set DEVICE up`; InfiniBand also needs a subnet manager";
-            return warning(format!("no RDMA port is active: {all}"), fix);
+            return fallback_warning(&format!("no RDMA port is active: {port_names}"), fix);
         };
-        for (ip, listener) in &self.listeners {
-            let serves = |port: &&RdmaPort| {
-                !port.is_roce || port.addresses.iter().any(|address| address == ip || ip.is_unspecified())
-            };
-            if !active.iter().any(serves) {
+
+        for (ip, result) in &self.listeners {
+            if !active_ports.iter().any(|port| port.may_serve(*ip)) {
                 let fix = "set --rdma-listen to one of these addresses, or give the network interface of the \
                            device an IP address (`rdma link`, `ip address add`)";
-                return warning(format!("no RoCE v2 GID matches {ip}; active are {described}"), fix);
+                return fallback_warning(
+                    &format!("no RoCE v2 GID matches {ip}; active are {active_text}"),
+                    fix,
+                );
             }
-            let Err(error) = listener else { continue };
-            let fix = match error {
-                VerbsError::NotInstalled => "install rdma-core (Debian: librdmacm1 and ibverbs-providers)",
-                VerbsError::NoKernelSupport(_) => "run `modprobe rdma_ucm`; give a container /dev/infiniband",
-                VerbsError::NoDevice => "install ibverbs-providers; give a container /dev/infiniband",
-                VerbsError::Registration { .. } => "raise the limit of locked memory",
-                VerbsError::Call { .. } => "use the address of the network interface that `rdma link` shows",
-            };
-            return warning(format!("cannot listen on {ip}: {error}"), fix);
+            if let Err(error) = result {
+                return fallback_warning(&format!("cannot listen on {ip}: {error}"), fix_for(error));
+            }
         }
-        Finding::ok("rdma", format!("the node can listen; active are {described}"))
+        Finding::ok("rdma", format!("the node can listen; active are {active_text}"))
     }
 }
 
 impl RdmaPort {
+    /// Reads the folder of a port below the folder of its device.
+    fn read(device: &Path, port: &Path) -> Self {
+        // iWARP also runs over Ethernet.
+        let is_iwarp = read_text(device.join("node_type")).ends_with("RNIC");
+        let gid_files = folder_entries(&port.join("gids"));
+        Self {
+            name: format!("{}/{}", file_name(device), file_name(port)),
+            is_active: read_text(port.join("state")).ends_with(": ACTIVE"),
+            is_roce: read_text(port.join("link_layer")) == "Ethernet" && !is_iwarp,
+            rate: read_text(port.join("rate")),
+            addresses: gid_files.iter().filter_map(|gid_file| read_gid_address(port, gid_file)).collect(),
+        }
+    }
+
+    /// Whether a listener on `ip` may use this port. Only the GIDs of RoCE can rule that out.
+    fn may_serve(&self, ip: IpAddr) -> bool {
+        if !self.is_roce {
+            return true;
+        }
+        if ip.is_unspecified() {
+            return !self.addresses.is_empty();
+        }
+        self.addresses.contains(&ip)
+    }
+
     fn describe(&self) -> String {
-        let gids = list(self.addresses.iter().map(IpAddr::to_string));
-        let gids = gids.map_or(String::new(), |gids| format!(" with RoCE v2 GIDs of {gids}"));
-        format!("{} at {}{gids}", self.name, self.rate)
+        let mut text = format!("{} at {}", self.name, self.rate);
+        if let Some(addresses) = list(self.addresses.iter().map(IpAddr::to_string)) {
+            text += &format!(" with RoCE v2 GIDs of {addresses}");
+        }
+        text
     }
 }
 
+/// Returns the warning for a problem that makes clients fall back to TCP.
+fn fallback_warning(problem: &str, fix: &str) -> Finding {
+    Finding::warning("rdma", format!("{problem}; clients use TCP"), fix)
+}
+
+fn fix_for(error: &VerbsError) -> &'static str {
+    match error {
+        VerbsError::NotInstalled => "install rdma-core (Debian: librdmacm1 and ibverbs-providers)",
+        VerbsError::NoKernelSupport(_) => "run `modprobe rdma_ucm`; give a container /dev/infiniband",
+        VerbsError::NoDevice => "install ibverbs-providers; give a container /dev/infiniband",
+        VerbsError::Registration { .. } => "raise the limit of locked memory",
+        VerbsError::Call { .. } => "use the address of the network interface that `rdma link` shows",
+    }
+}
+
+/// Reads the ports of all devices in a folder such as `/sys/class/infiniband`.
 fn read_ports(class: &Path) -> Vec<RdmaPort> {
-    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut ports = Vec::new();
-    for device in entries(class) {
-        for port in entries(&device.join("ports")) {
-            let address = |gid: PathBuf| {
-                // Unused entries of the table have no readable type.
-                let is_v2 = read_text(port.join("gid_attrs/types").join(name(&gid))) == "RoCE v2";
-                let address: Ipv6Addr = is_v2.then(|| read_text(&gid))?.parse().ok()?;
-                (!address.is_unicast_link_local()).then(|| address.to_canonical())
-            };
-            let is_iwarp = read_text(device.join("node_type")).ends_with("RNIC");
-            ports.push(RdmaPort {
-                name: format!("{}/{}", name(&device), name(&port)),
-                is_active: read_text(port.join("state")).ends_with(": ACTIVE"),
-                is_roce: read_text(port.join("link_layer")) == "Ethernet" && !is_iwarp,
-                rate: read_text(port.join("rate")),
-                addresses: entries(&port.join("gids")).into_iter().filter_map(address).collect(),
-            });
+    for device in folder_entries(class) {
+        for port in folder_entries(&device.join("ports")) {
+            ports.push(RdmaPort::read(&device, &port));
         }
     }
     ports
 }
 
-fn entries(folder: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-    paths.sort();
-    paths
+/// Returns the IP address in an entry of a port's GID table, if the entry is for RoCE v2 and not link-local.
+fn read_gid_address(port: &Path, gid_file: &Path) -> Option<IpAddr> {
+    // Unused entries of the table have no readable type.
+    let type_file = port.join("gid_attrs/types").join(file_name(gid_file));
+    if read_text(type_file) != "RoCE v2" {
+        return None;
+    }
+
+    let gid: Ipv6Addr = read_text(gid_file).parse().ok()?;
+    if gid.is_unicast_link_local() {
+        return None;
+    }
+    // The GID of an IPv4 address is that address mapped to IPv6.
+    Some(gid.to_canonical())
+}
+
+fn file_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
 #[cfg(test)]

@@ -11,7 +11,10 @@ use hearth_server::config::Config;
 use super::finding::{Finding, list};
 
 #[derive(Debug)]
-pub(super) struct SeedFacts(Vec<(String, SeedAnswer)>);
+pub(super) struct SeedFacts {
+    /// The address of each seed, with its answer.
+    answers: Vec<(String, SeedAnswer)>,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum SeedAnswer {
@@ -19,99 +22,123 @@ enum SeedAnswer {
     Member(String),
     /// The seed is the node itself, which does not run.
     Stopped,
+    /// The name of the seed does not resolve.
     UnknownName,
+    /// The seed does not answer, for this reason.
     Unreachable(String),
     /// The seed refuses the certificate, or belongs to another cluster than the configured one.
     Refused(String),
 }
 
 impl SeedFacts {
+    /// Asks all seeds of `node` concurrently, with the deadline and the certificates of `client`.
     pub(super) async fn gather(node: &Config, client: &ClientConfig, is_running: bool) -> Self {
-        let ask = async |seed: &String| {
-            let resolved = tokio::time::timeout(client.deadline, tokio::net::lookup_host(seed)).await;
-            let Ok(Ok(addresses)) = resolved else { return (seed.clone(), SeedAnswer::UnknownName) };
-            let is_own = addresses.into_iter().all(|address| is_own_listener(address, node.listen));
-            let config =
-                ClientConfig { seeds: vec![seed.clone()], cluster: node.cluster_id, ..client.clone() };
-            let answer = match async { Client::new(config)?.nodes().await }.await {
-                Ok(nodes) => member_answer(node, seed, &nodes),
-                Err(DiscoveryError::Unreachable(_)) if is_own && !is_running => SeedAnswer::Stopped,
-                Err(DiscoveryError::Unreachable(failures)) => {
-                    SeedAnswer::Unreachable(failures.first().cause.to_string())
-                }
-                Err(error) => SeedAnswer::Refused(error.to_string()),
-            };
-            (seed.clone(), answer)
-        };
-        Self(join_all(node.join.iter().map(ask)).await)
+        let calls = node.join.iter().map(|seed| ask_seed(seed, node, client, is_running));
+        let answers = join_all(calls).await;
+        Self { answers: node.join.iter().cloned().zip(answers).collect() }
     }
 
     /// Returns the seeds that belong to a cluster.
     pub(super) fn members(&self) -> Vec<String> {
-        let members = self.0.iter().filter(|(_, answer)| matches!(answer, SeedAnswer::Member(_)));
+        let members = self.answers.iter().filter(|(_, answer)| matches!(answer, SeedAnswer::Member(_)));
         members.map(|(seed, _)| seed.clone()).collect()
     }
 
-    /// `None` for a node without seeds.
+    /// Reports the most serious problem of the seeds, or else how many answer. `None` for a node without seeds.
     pub(super) fn finding(&self, node: &Config) -> Option<Finding> {
-        let (mut clusters, mut members, mut refused, mut silent) = (BTreeSet::new(), vec![], vec![], vec![]);
-        for (seed, answer) in &self.0 {
+        if self.answers.is_empty() {
+            return None;
+        }
+        if node.listen.ip().is_loopback() && node.join.iter().any(|seed| is_remote_address(seed)) {
+            let message = format!("the node listens on {}, which the seeds cannot reach", node.listen);
+            let fix = "set --listen and --data-listen to an address of this host";
+            return Some(Finding::error("seeds", message, fix));
+        }
+
+        let mut clusters = BTreeSet::new();
+        let mut members = Vec::new();
+        let mut refusals = Vec::new();
+        let mut silent_seeds = Vec::new();
+        for (seed, answer) in &self.answers {
             match answer {
                 SeedAnswer::Member(cluster) => {
                     clusters.insert(cluster);
                     members.push(format!("{seed} in {cluster}"));
                 }
                 SeedAnswer::Stopped => {}
-                SeedAnswer::UnknownName => silent.push(format!("{seed} (the name does not resolve)")),
-                SeedAnswer::Unreachable(problem) => silent.push(format!("{seed} ({problem})")),
-                SeedAnswer::Refused(problem) => refused.push(problem.clone()),
+                SeedAnswer::UnknownName => silent_seeds.push(format!("{seed} (the name does not resolve)")),
+                SeedAnswer::Unreachable(problem) => silent_seeds.push(format!("{seed} ({problem})")),
+                SeedAnswer::Refused(problem) => refusals.push(problem.clone()),
             }
         }
-        let is_remote = |seed: &String| seed.parse().is_ok_and(|seed: SocketAddr| !seed.ip().is_loopback());
-        let answering = format!("{} of {} seeds answer", members.len(), self.0.len());
-        let finding = if node.listen.ip().is_loopback() && node.join.iter().any(is_remote) {
-            let message = format!("the node listens on {}, which the seeds cannot reach", node.listen);
-            Finding::error("seeds", message, "set --listen and --data-listen to an address of this host")
-        } else if let Some(refused) = list(refused) {
-            Finding::error(
-                "seeds",
-                refused,
-                "correct --join, --cluster-id, --cluster-name, or the certificates of --tls-dir",
-            )
-        } else if clusters.len() > 1 {
-            let message = format!("the seeds belong to different clusters: {}", list(members)?);
+
+        if let Some(refusals) = list(refusals) {
+            let fix = "correct --join, --cluster-id, --cluster-name, or the certificates of --tls-dir";
+            return Some(Finding::error("seeds", refusals, fix));
+        }
+        if clusters.len() > 1 {
+            let message =
+                format!("the seeds belong to different clusters: {}", list(members).unwrap_or_default());
             let fix = "keep only nodes of one cluster in --join. To move a node that formed a cluster alone, delete \
                        its data folder and start it with --join";
-            Finding::error("seeds", message, fix)
-        } else if let Some(silent) = list(silent) {
-            let message = format!("{answering}; no answer from {silent}");
-            let fix = "start these nodes, and check DNS, the firewall, and that all nodes or none use TLS; remove \
-                       former nodes from --join";
-            // With --expect, the nodes of a new cluster wait for each other.
-            match members.is_empty() && node.expected_nodes.is_none() {
-                true => Finding::error("seeds", message, fix),
-                false => Finding::warning("seeds", message, fix),
-            }
-        } else {
-            Finding::ok("seeds", answering)
-        };
-        (!self.0.is_empty()).then_some(finding)
-    }
-}
-
-fn member_answer(node: &Config, seed: &str, listed: &v1::ListNodesResponse) -> SeedAnswer {
-    let found = &listed.cluster_name;
-    match &node.cluster_name {
-        Some(wanted) if wanted.as_str() != found => {
-            SeedAnswer::Refused(format!("{seed} belongs to the cluster {found}, not to {wanted}"))
+            return Some(Finding::error("seeds", message, fix));
         }
-        _ => SeedAnswer::Member(format!("{} ({found})", hex::encode(&listed.cluster_id))),
+
+        let summary = format!("{} of {} seeds answer", members.len(), self.answers.len());
+        let Some(silent_seeds) = list(silent_seeds) else { return Some(Finding::ok("seeds", summary)) };
+        let message = format!("{summary}; no answer from {silent_seeds}");
+        let fix = "start these nodes, and check DNS, the firewall, and that all nodes or none use TLS; remove \
+                   former nodes from --join";
+        // With --expect, the nodes of a new cluster wait for each other.
+        if members.is_empty() && node.expected_nodes.is_none() {
+            return Some(Finding::error("seeds", message, fix));
+        }
+        Some(Finding::warning("seeds", message, fix))
     }
 }
 
+/// Resolves the name of one seed of `node`, and asks the seed for its cluster. `is_running` is whether `node` runs.
+async fn ask_seed(seed: &str, node: &Config, client: &ClientConfig, is_running: bool) -> SeedAnswer {
+    let resolved = tokio::time::timeout(client.deadline, tokio::net::lookup_host(seed)).await;
+    let Ok(Ok(mut addresses)) = resolved else { return SeedAnswer::UnknownName };
+    let is_node_itself = addresses.all(|address| is_own_listener(address, node.listen));
+
+    let config = ClientConfig { seeds: vec![seed.to_owned()], cluster: node.cluster_id, ..client.clone() };
+    match list_nodes(config).await {
+        Ok(listed) => member_answer(node, seed, &listed),
+        Err(DiscoveryError::Unreachable(_)) if is_node_itself && !is_running => SeedAnswer::Stopped,
+        Err(DiscoveryError::Unreachable(failures)) => {
+            SeedAnswer::Unreachable(failures.first().cause.to_string())
+        }
+        Err(error) => SeedAnswer::Refused(error.to_string()),
+    }
+}
+
+async fn list_nodes(config: ClientConfig) -> Result<v1::ListNodesResponse, DiscoveryError> {
+    let client = Client::new(config)?;
+    client.nodes().await
+}
+
+/// Returns the answer of a seed that has listed its cluster: a member, unless `--cluster-name` names another cluster.
+fn member_answer(node: &Config, seed: &str, listed: &v1::ListNodesResponse) -> SeedAnswer {
+    let name = &listed.cluster_name;
+    if let Some(wanted_name) = &node.cluster_name
+        && wanted_name.as_str() != name
+    {
+        return SeedAnswer::Refused(format!("{seed} belongs to the cluster {name}, not to {wanted_name}"));
+    }
+    SeedAnswer::Member(format!("{} ({name})", hex::encode(&listed.cluster_id)))
+}
+
+/// Whether a seed is given as an IP address that is not a loopback address. Names do not count.
+fn is_remote_address(seed: &str) -> bool {
+    seed.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_loopback())
+}
+
+/// Whether a connection to `address` would reach the listener of this host that is bound to `listen`.
 fn is_own_listener(address: SocketAddr, listen: SocketAddr) -> bool {
-    let is_covered = listen.ip().is_unspecified() && super::transport::is_local(address.ip());
-    address.port() == listen.port() && (address.ip() == listen.ip() || is_covered)
+    let is_covered_by_wildcard = listen.ip().is_unspecified() && super::transport::is_local(address.ip());
+    address.port() == listen.port() && (address.ip() == listen.ip() || is_covered_by_wildcard)
 }
 
 #[cfg(test)]
@@ -134,7 +161,8 @@ mod tests {
             ([member("1"), Refused("expired".into())], "", Level::Error, "expired"),
             ([member("1"), member("1")], "--join 10.0.0.1:7400", Level::Error, "listens on 127.0.0.1:7400"),
         ] {
-            let facts = SeedFacts(["a:7400", "b:7400"].map(String::from).into_iter().zip(answers).collect());
+            let answers = ["a:7400", "b:7400"].map(String::from).into_iter().zip(answers).collect();
+            let facts = SeedFacts { answers };
             assert_only(facts.finding(&test_config(flags)), level, text);
         }
     }

@@ -13,6 +13,7 @@ use rustix::fs::{Mode, OFlags};
 use serde::Deserialize;
 
 use super::finding::{Finding, list};
+use super::folder_entries;
 
 #[derive(Debug)]
 pub(super) struct TransportFacts {
@@ -24,25 +25,38 @@ pub(super) struct TransportFacts {
 
 impl TransportFacts {
     pub(super) async fn gather(client: &Client, node: &v1::Node) -> Self {
-        let lookup =
+        let resolving =
             tokio::time::timeout(client.config().deadline, tokio::net::lookup_host(&node.data_address));
-        let (addresses, connections) = tokio::join!(lookup, client.check_transports(node));
-        let describe = |error| format!("{:#}", anyhow::Error::new(error));
-        Self {
-            is_local: addresses.into_iter().flatten().flatten().any(|address| is_local(address.ip())),
-            connections: connections
-                .into_iter()
-                .map(|(kind, result)| (kind, result.map_err(describe)))
-                .collect(),
+        let (resolved, attempts) = tokio::join!(resolving, client.check_transports(node));
+
+        let is_local = match resolved {
+            Ok(Ok(mut addresses)) => addresses.any(|address| is_local(address.ip())),
+            _ => false,
+        };
+        let mut connections = Vec::new();
+        for (kind, result) in attempts {
+            // anyhow prints an error with all of its causes.
+            let result = result.map_err(|error| format!("{:#}", anyhow::Error::new(error)));
+            connections.push((kind, result));
         }
+        Self { is_local, connections }
     }
 
+    /// Returns the transport that an engine uses: the first one that works.
     fn selected(&self) -> Option<TransportKind> {
         self.connections.iter().find(|(_, result)| result.is_ok()).map(|(kind, _)| *kind)
     }
 
+    /// Returns why connecting over a transport has failed; `None` if it works or was not tried.
     fn failure(&self, wanted: TransportKind) -> Option<&String> {
-        self.connections.iter().find_map(|(kind, result)| result.as_ref().err().filter(|_| *kind == wanted))
+        for (kind, result) in &self.connections {
+            if *kind == wanted
+                && let Err(problem) = result
+            {
+                return Some(problem);
+            }
+        }
+        None
     }
 }
 
@@ -64,90 +78,138 @@ impl GpuWorker {
     /// Limit of a worker's file.
     const FILE_BYTES_MAX: u64 = 64 << 10;
 
+    /// Reads the files of all workers that run on this host.
     pub(super) fn read_all(socket_dir: &Path) -> Vec<Self> {
-        let read = |path: &Path| {
-            // Opening a named pipe would block.
-            let file =
-                rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
-            let file = file
-                .ok()
-                .map(File::from)
-                .filter(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))?;
-            serde_json::from_reader(file.take(Self::FILE_BYTES_MAX)).ok()
-        };
-        let paths = std::fs::read_dir(socket_dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        let files = paths.filter(|path| path.extension().is_some_and(|extension| extension == "gpu"));
-        let mut workers: Vec<Self> = files.filter_map(|path| read(&path)).collect();
+        let mut workers = Vec::new();
+        for path in folder_entries(socket_dir) {
+            if path.extension().is_some_and(|extension| extension == "gpu")
+                && let Some(worker) = Self::read_if_running(&path)
+            {
+                workers.push(worker);
+            }
+        }
         workers.sort_by_key(|worker| (worker.device.clone(), worker.pid));
         workers
     }
 
+    /// Reads the file of one worker. Returns `None` if the file is unusable, or if no process has locked it.
+    fn read_if_running(path: &Path) -> Option<Self> {
+        // Without `NONBLOCK`, opening a named pipe would block.
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);
+
+        let is_running = matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
+        if !is_running {
+            return None;
+        }
+        serde_json::from_reader(file.take(Self::FILE_BYTES_MAX)).ok()
+    }
+
     pub(super) fn finding(self) -> Finding {
-        let with_rate = |path: &String| match self.bytes_per_second.get(path) {
-            Some(rate) => format!("{path} ({:.1} GB/s)", rate / 1e9),
-            None => path.clone(),
+        let paths = match list(self.paths.iter().map(|path| self.describe_path(path))) {
+            Some(paths) => paths,
+            None => "paths that no node could confirm at its start".to_owned(),
         };
-        let paths = list(self.paths.iter().map(with_rate))
-            .unwrap_or_else(|| "paths that no node could confirm at its start".to_owned());
         let message = format!("the worker {} on {} loads through {paths}", self.pid, self.device);
-        // Every engine on the host can write such a file.
-        let printable = |text: String| text.replace(char::is_control, " ");
         match self.problem {
-            None => Finding::ok("gpu", printable(message)),
-            Some(problem) => Finding::warning("gpu", printable(message), printable(problem)),
+            None => Finding::ok("gpu", printable(&message)),
+            Some(problem) => Finding::warning("gpu", printable(&message), printable(&problem)),
+        }
+    }
+
+    /// Returns the name of a path, with its rate if the self-test has measured one.
+    fn describe_path(&self, path: &str) -> String {
+        match self.bytes_per_second.get(path) {
+            Some(rate) => format!("{path} ({:.1} GB/s)", rate / 1e9),
+            None => path.to_owned(),
         }
     }
 }
 
-/// Whether an address belongs to this host.
+/// Replaces the control characters in a text from a worker's file. Every engine on the host can write such a file.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+/// Whether an address belongs to this host. A socket can be bound only to such an address.
 pub(super) fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// `nodes` has the name of each node with its facts.
+/// Reports the transport that an engine uses for each node, and the transports that fail. `nodes` has the name of each
+/// node with its facts.
 pub(super) fn findings(nodes: &[(String, &TransportFacts)], client: &ClientConfig) -> Vec<Finding> {
-    let failures = |kind| {
-        list(nodes.iter().filter_map(|(node, facts)| Some(format!("{node} ({})", facts.failure(kind)?))))
-    };
-    let mut selected: BTreeMap<TransportKind, Vec<String>> = BTreeMap::new();
-    for (node, facts) in nodes {
+    let mut names_by_transport: BTreeMap<TransportKind, Vec<String>> = BTreeMap::new();
+    for (name, facts) in nodes {
         if let Some(kind) = facts.selected() {
-            selected.entry(kind).or_default().push(node.clone());
+            names_by_transport.entry(kind).or_default().push(name.clone());
         }
     }
     let mut findings = Vec::new();
-    for (kind, names) in selected {
-        let message =
-            format!("an engine here uses {} for {}", kind.as_str(), list(names).unwrap_or_default());
-        findings.push(Finding::ok("transport", message));
+    for (kind, names) in names_by_transport {
+        let names = list(names).unwrap_or_default();
+        findings.push(Finding::ok("transport", format!("an engine here uses {} for {names}", kind.as_str())));
     }
-    findings.extend(failures(TransportKind::Tcp).map(|nodes| {
+
+    if let Some(failures) = list_failures(nodes, TransportKind::Tcp) {
         let fix = "open the port of --data-listen in the firewall; if `hearth nodes` shows a wrong data address, set \
                    --advertise-host on the node";
-        Finding::error("transport", format!("no TCP connection for blocks to {nodes}"), fix)
-    }));
-    findings.extend(failures(TransportKind::Rdma).map(|nodes| {
+        findings.push(Finding::error(
+            "transport",
+            format!("no TCP connection for blocks to {failures}"),
+            fix,
+        ));
+    }
+    if let Some(failures) = list_failures(nodes, TransportKind::Rdma) {
         let fix = "check `ulimit -l` and the route to the node's --rdma-listen; HEARTH_RDMA=ADDRESS selects the \
                    interface of this host";
-        Finding::warning("transport", format!("no RDMA connection to {nodes}"), fix)
-    }));
-    // Certificates of tenants exclude shared memory.
-    let is_tenant = client.tls.as_ref().is_some_and(|tls| tls.role().tenant().is_some());
-    let unshared = nodes.iter().filter(|(_, facts)| {
-        !is_tenant && facts.is_local && facts.selected().is_some_and(|kind| kind != TransportKind::Shm)
-    });
-    let unshared =
-        unshared.map(|(node, facts)| match (facts.failure(TransportKind::Shm), &client.socket_dir) {
-            (Some(failure), _) => format!("{node} ({failure})"),
-            (None, Some(dir)) => format!("{node} (this user finds no socket in {})", dir.display()),
-            (None, None) => format!("{node} (HEARTH_SOCKET_DIR is off or not set)"),
-        });
-    findings.extend(list(unshared).map(|nodes| {
+        findings.push(Finding::warning("transport", format!("no RDMA connection to {failures}"), fix));
+    }
+    if let Some(failures) = list_without_shared_memory(nodes, client) {
+        let message = format!("no shared memory with a node on this host: {failures}");
         let fix = "set HEARTH_SOCKET_DIR of the engines to the node's --socket-dir, and run them as a user who may \
                    write to the socket";
-        Finding::warning("transport", format!("no shared memory with a node on this host: {nodes}"), fix)
-    }));
+        findings.push(Finding::warning("transport", message, fix));
+    }
     findings
+}
+
+/// Lists the nodes to which a transport has failed, each with the reason; `None` if there are none.
+fn list_failures(nodes: &[(String, &TransportFacts)], kind: TransportKind) -> Option<String> {
+    let mut entries = Vec::new();
+    for (name, facts) in nodes {
+        if let Some(failure) = facts.failure(kind) {
+            entries.push(format!("{name} ({failure})"));
+        }
+    }
+    list(entries)
+}
+
+/// Lists the nodes on this host that an engine reaches over another transport than shared memory, each with the reason;
+/// `None` if there are none.
+fn list_without_shared_memory(nodes: &[(String, &TransportFacts)], client: &ClientConfig) -> Option<String> {
+    // Certificates of tenants exclude shared memory.
+    let is_tenant = client.tls.as_ref().is_some_and(|tls| tls.role().tenant().is_some());
+    if is_tenant {
+        return None;
+    }
+
+    let mut entries = Vec::new();
+    for (name, facts) in nodes {
+        let uses_other_transport = facts.selected().is_some_and(|kind| kind != TransportKind::Shm);
+        if !facts.is_local || !uses_other_transport {
+            continue;
+        }
+        let reason = if let Some(failure) = facts.failure(TransportKind::Shm) {
+            failure.clone()
+        } else if let Some(dir) = &client.socket_dir {
+            format!("this user finds no socket in {}", dir.display())
+        } else {
+            "HEARTH_SOCKET_DIR is off or not set".to_owned()
+        };
+        entries.push(format!("{name} ({reason})"));
+    }
+    list(entries)
 }
 
 #[cfg(test)]
