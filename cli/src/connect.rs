@@ -6,8 +6,10 @@ use hearth_client::{Client, ClientConfig, DiscoveryError, FailureCause};
 
 /// Longest wait for a node that is starting. A command for a node that does not run fails after this time.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two attempts.
+/// Pause between two attempts. A command is delayed by up to this time after the node has started.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+const _: () = assert!(RETRY_DELAY.as_millis() < START_TIMEOUT.as_millis(), "the wait must allow a retry");
 
 /// Connects to a cluster. If a seed may be starting, retries for [`START_TIMEOUT`] or the deadline of `config`,
 /// whichever is shorter.
@@ -29,9 +31,12 @@ pub(crate) async fn connect(config: ClientConfig) -> Result<Client, DiscoveryErr
             Err(DiscoveryError::Unreachable(_)) if has_reported_wait => true,
             Err(error) => may_be_starting(error),
         };
-        if !is_starting || Instant::now() + RETRY_DELAY >= deadline {
-            return listed.map(|_| client);
+        let is_last_attempt = Instant::now() + RETRY_DELAY >= deadline;
+        if !is_starting || is_last_attempt {
+            listed?;
+            return Ok(client);
         }
+
         if !has_reported_wait {
             eprintln!("hearth: waiting up to {timeout:?} for a node at {}", config.seeds.join(", "));
             has_reported_wait = true;

@@ -31,27 +31,23 @@ pub(crate) const HELP: &str = "Exit status:\n  0  done\n  1  failed, not every n
 pub(crate) struct BadRequest(pub(crate) String);
 
 impl ExitStatus {
-    /// Returns the exit status for an error, by its most specific cause.
+    /// Returns the exit status for an error. The outermost of its causes that has a known type decides.
     pub(crate) fn from_error(error: &anyhow::Error) -> Self {
         for cause in error.chain() {
-            if let Some(discover) = cause.downcast_ref::<DiscoveryError>() {
-                return match discover {
+            if let Some(discovery_error) = cause.downcast_ref::<DiscoveryError>() {
+                return match discovery_error {
                     DiscoveryError::Unreachable(_) => Self::Unreachable,
                     _ => Self::BadRequest,
                 };
             }
-            let call = cause.downcast_ref::<CallError>().map(Classified::kind);
-            if let Some(kind) = call.or_else(|| cause.downcast_ref::<RouteError>().map(Classified::kind)) {
-                return match kind {
-                    ErrorKind::FixRequest => Self::BadRequest,
-                    _ => Self::Failed,
-                };
+            if let Some(call_error) = cause.downcast_ref::<CallError>() {
+                return Self::from_kind(call_error.kind());
             }
-            if let Some(recover) = cause.downcast_ref::<RecoverError>() {
-                return match recover.kind() {
-                    ErrorKind::FixRequest => Self::BadRequest,
-                    _ => Self::Failed,
-                };
+            if let Some(route_error) = cause.downcast_ref::<RouteError>() {
+                return Self::from_kind(route_error.kind());
+            }
+            if let Some(recover_error) = cause.downcast_ref::<RecoverError>() {
+                return Self::from_kind(recover_error.kind());
             }
             if cause.is::<StatusError>() {
                 return Self::Unreachable;
@@ -66,6 +62,13 @@ impl ExitStatus {
             }
         }
         Self::Failed
+    }
+
+    fn from_kind(kind: ErrorKind) -> Self {
+        match kind {
+            ErrorKind::FixRequest => Self::BadRequest,
+            _ => Self::Failed,
+        }
     }
 }
 

@@ -17,25 +17,24 @@ mod reference_tests;
 
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
+use clap_complete::Shell;
 use hearth_client::{Client, ClientConfig, NODE_HEALTH_TARGET, Tls};
+use tracing_subscriber::EnvFilter;
 
-use crate::args::{Arguments, Command, FabricCommand, OutputFormat};
+use crate::args::{Arguments, Command, ConnectionArgs, FabricCommand, OutputFormat};
 use crate::exit::ExitStatus;
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    // Commands report the failures of nodes themselves, if these affect the result.
-    let filter = tracing_subscriber::EnvFilter::try_from_env("HEARTH_LOG")
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(format!("warn,{NODE_HEALTH_TARGET}=off")));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    start_logging();
     if let Command::Completion { shell } = arguments.command {
-        let mut script = Vec::new();
-        clap_complete::generate(shell, &mut Arguments::command(), "hearth", &mut script);
-        output::print_line(String::from_utf8_lossy(&script).trim_end());
+        print_completion_script(shell);
         return ExitCode::SUCCESS;
     }
+
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -46,8 +45,9 @@ fn main() -> ExitCode {
     let result = runtime.block_on(run(arguments));
     // Dropping the runtime would wait for blocking calls that exceeded their deadline, such as a name lookup.
     runtime.shutdown_background();
+
     match result {
-        Ok(exit) => exit.into(),
+        Ok(status) => status.into(),
         Err(error) => {
             eprintln!("hearth: {error:#}");
             ExitStatus::from_error(&error).into()
@@ -55,29 +55,41 @@ fn main() -> ExitCode {
     }
 }
 
+/// Sends the log to standard error: the events that `HEARTH_LOG` selects, or else warnings and errors.
+fn start_logging() {
+    let filter = match EnvFilter::try_from_env("HEARTH_LOG") {
+        Ok(filter) => filter,
+        // Commands report the failures of nodes themselves, if these affect the result.
+        Err(_) => EnvFilter::new(format!("warn,{NODE_HEALTH_TARGET}=off")),
+    };
+    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+}
+
+fn print_completion_script(shell: Shell) {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Arguments::command(), "hearth", &mut script);
+    output::print_line(String::from_utf8_lossy(&script).trim_end());
+}
+
+/// Runs a command, and connects to the cluster first if the command needs that.
 async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
     let Arguments { connection, output, mut command } = arguments;
+    let tls_dir = connection.tls_dir.as_deref();
+
     // These commands need no running node.
     match command {
         Command::Doctor(doctor) => return commands::doctor(output, doctor, &connection).await,
         Command::Size(size) => return commands::size(output, &size),
-        Command::Recover(recover) => {
-            return commands::recover(output, recover, connection.tls_dir.as_deref()).await;
-        }
+        Command::Recover(recover) => return commands::recover(output, recover, tls_dir).await,
         _ => {}
     }
-    let mut config = ClientConfig::new(connection.addresses());
-    config.cluster = connection.cluster_id;
-    config.deadline = std::time::Duration::from_millis(connection.deadline_ms);
-    config.tls = connection.tls_dir.as_deref().map(Tls::read).transpose()?;
-    if let Some(problem) = config.tls.as_ref().and_then(Tls::problem) {
-        eprintln!("hearth: warning: {problem}");
-    }
-    let client = connect::connect(config).await?;
+
+    let client = connect::connect(client_config(&connection)?).await?;
     if let Some((layout, hashes)) = command.blocks_mut() {
         commands::select_served_model(&client, layout, hashes).await?;
     }
-    let status = run_with_client(&client, output, command, connection.tls_dir.as_deref()).await?;
+
+    let status = run_with_client(&client, output, command, tls_dir).await?;
     if status == ExitStatus::Missed {
         // The result of a block names only the kind of its failure, such as `unreachable`.
         for failure in client.failures() {
@@ -85,6 +97,21 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
         }
     }
     Ok(status)
+}
+
+/// Returns the settings of the client. Prints a warning if its certificate has a problem.
+fn client_config(connection: &ConnectionArgs) -> anyhow::Result<ClientConfig> {
+    let mut config = ClientConfig::new(connection.addresses());
+    config.cluster = connection.cluster_id;
+    config.deadline = Duration::from_millis(connection.deadline_ms);
+    if let Some(dir) = &connection.tls_dir {
+        let tls = Tls::read(dir)?;
+        if let Some(problem) = tls.problem() {
+            eprintln!("hearth: warning: {problem}");
+        }
+        config.tls = Some(tls);
+    }
+    Ok(config)
 }
 
 async fn run_with_client(
@@ -118,6 +145,7 @@ async fn run_with_client(
         Command::EngineConfig(command) => commands::engine_config(client, output, command, tls_dir).await,
         Command::Verify(verify) => commands::verify(client, output, verify).await,
         Command::Upgrade(command) => commands::upgrade(client, output, command).await,
+        // `main` and `run` handle these commands before they connect.
         Command::Doctor(_) | Command::Size(_) | Command::Recover(_) | Command::Completion { .. } => {
             Ok(ExitStatus::Done)
         }

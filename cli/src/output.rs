@@ -16,7 +16,8 @@ pub(crate) fn print_json(value: &impl Serialize) -> anyhow::Result<()> {
 /// Prints rows under a header.
 pub(crate) fn print_table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
     let mut table = Table::new();
-    table.load_style(presets::UTF8_HORIZONTAL_ONLY).set_content_arrangement(ContentArrangement::Dynamic);
+    table.load_style(presets::UTF8_HORIZONTAL_ONLY);
+    table.set_content_arrangement(ContentArrangement::Dynamic);
     table.set_header(header.iter().map(Cell::new));
     for row in rows {
         table.add_row(row);
@@ -26,22 +27,28 @@ pub(crate) fn print_table(header: &[&str], rows: impl IntoIterator<Item = Vec<St
 
 /// Prints one line. If the reader has closed the pipe, as `head` does, the program ends with success.
 pub(crate) fn print_line(text: impl std::fmt::Display) {
-    let Err(error) = writeln!(std::io::stdout(), "{text}") else { return };
-    if error.kind() == ErrorKind::BrokenPipe {
-        std::process::exit(ExitStatus::Done as i32);
+    match writeln!(std::io::stdout(), "{text}") {
+        Ok(()) => {}
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(ExitStatus::Done as i32),
+        Err(error) => {
+            eprintln!("hearth: cannot write to standard output: {error}");
+            std::process::exit(ExitStatus::Failed as i32);
+        }
     }
-    eprintln!("hearth: cannot write to standard output: {error}");
-    std::process::exit(ExitStatus::Failed as i32);
 }
 
 /// Formats a number of bytes with a binary unit.
-pub(crate) fn format_bytes(count: u64) -> String {
+pub(crate) fn format_bytes(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut value = count as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
+    if bytes < 1024 {
+        return format!("{bytes} B");
     }
-    if unit == 0 { format!("{count} B") } else { format!("{value:.1} {}", UNITS[unit]) }
+
+    let mut value = bytes as f64;
+    let mut unit_index = 0;
+    while value >= 1024.0 && unit_index + 1 < UNITS.len() {
+        value /= 1024.0;
+        unit_index += 1;
+    }
+    format!("{value:.1} {}", UNITS[unit_index])
 }

@@ -169,9 +169,11 @@ impl fmt::Display for EngineUrl {
 /// What `verify` needs to know about a prompt that an engine has computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SavedPrompt {
-    /// The prompt follows from this number.
+    /// The random number from which the tokens of the prompt are derived.
     pub(crate) seed: u64,
+    /// Digest of the text that the engine has generated after the prompt.
     pub(crate) answer_digest: u64,
+    /// Duration of the request that computed the prompt.
     pub(crate) computed_ms: u64,
 }
 

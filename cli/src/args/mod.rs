@@ -323,26 +323,30 @@ pub(crate) struct LayoutArgs {
 const RAW_MODEL: &str = "raw";
 
 impl LayoutArgs {
-    /// Returns the name that may be that of a served model.
+    /// Returns the name of `--model`, which may be that of a served model. `None` with `--layout` or the default name.
     pub(crate) fn model(&self) -> Option<&str> {
-        (self.layout.is_none() && self.model != RAW_MODEL).then_some(self.model.as_str())
+        if self.layout.is_some() || self.model == RAW_MODEL {
+            return None;
+        }
+        Some(&self.model)
     }
 
-    /// Selects the segments of a served model. Each hash is repeated for each part, because the parts are blocks.
+    /// Selects the segments of a served model, and replaces `hashes` by the prefix hashes of their blocks. Each stored part
+    /// of a segment is a block, so each hash is repeated for each part.
     pub(crate) fn select_segments(
         &mut self,
         segments: KeySeries,
         hashes: &mut Vec<PrefixHash>,
     ) -> Result<(), IdError> {
         self.layout = Some(hex::encode(&segments.layout_id).parse()?);
-        let mut repeated = Vec::new();
+
+        let mut block_hashes = Vec::new();
         for hash in hashes.iter() {
-            let hash = PrefixHash::new(
-                &[&segments.key_prefix[..], hash.as_bytes(), &segments.key_suffix[..]].concat(),
-            )?;
-            repeated.extend(std::iter::repeat_n(hash, segments.stored_parts as usize));
+            let segment_key = [&segments.key_prefix[..], hash.as_bytes(), &segments.key_suffix[..]].concat();
+            let segment_hash = PrefixHash::new(&segment_key)?;
+            block_hashes.extend(std::iter::repeat_n(segment_hash, segments.stored_parts as usize));
         }
-        *hashes = repeated;
+        *hashes = block_hashes;
         self.segments = Some(segments);
         Ok(())
     }
@@ -352,15 +356,18 @@ impl LayoutArgs {
         self.segments.as_ref().map_or(1, |segments| segments.stored_parts as usize)
     }
 
+    /// Returns the key of each block. For a served model, `hashes` are those that [`Self::select_segments`] has set.
     pub(crate) fn keys(&self, hashes: &[PrefixHash]) -> Vec<BlockKey> {
         let layout = self.layout.unwrap_or_else(|| raw_layout(&self.model));
-        let count = self.segments.as_ref().map_or(1, |segments| segments.parts as u16);
-        let parts = (0..self.stored_parts() as u16).cycle();
-        hashes
-            .iter()
-            .zip(parts)
-            .map(|(hash, part)| BlockKey::derive(layout, hash).part(part, count))
-            .collect()
+        let part_count = self.segments.as_ref().map_or(1, |segments| segments.parts as u16);
+        // The repetitions of a hash are the parts 0, 1, 2, ... of its segment.
+        let part_indices = (0..self.stored_parts() as u16).cycle();
+
+        let mut keys = Vec::new();
+        for (hash, part_index) in hashes.iter().zip(part_indices) {
+            keys.push(BlockKey::derive(layout, hash).part(part_index, part_count));
+        }
+        keys
     }
 }
 

@@ -72,6 +72,7 @@ pub(crate) struct ModelArgs {
     pub(crate) tensor_parallel: u32,
 }
 
+/// Returns a parser that refuses zero.
 fn positive() -> RangedI64ValueParser<u32> {
     value_parser!(u32).range(1..)
 }

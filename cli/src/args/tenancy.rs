@@ -175,8 +175,9 @@ impl std::str::FromStr for PinId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        hex::decode_array(text)
-            .map(Self)
-            .ok_or_else(|| format!("{text:?} is not a pin id; use 32 hexadecimal digits"))
+        match hex::decode_array(text) {
+            Some(id) => Ok(Self(id)),
+            None => Err(format!("{text:?} is not a pin id; use 32 hexadecimal digits")),
+        }
     }
 }

@@ -1,7 +1,6 @@
 //! `put`, `get` and `locate`.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
@@ -9,8 +8,8 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use hearth_client::{
-    BlockBuf, Chain, Client, Freshness, GetOptions, GetResult, LookupResult, MissReason, NotStoredReason,
-    PutBlock, PutOptions, PutResult,
+    BlockBuf, Chain, Client, Freshness, GetOptions, GetResult, LookupResult, LookupSource, MissReason,
+    NotStoredReason, PutBlock, PutOptions, PutResult,
 };
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::{AckLevel, NodeId, PrefixHash, Priority, Retention, Tier};
@@ -21,24 +20,28 @@ use crate::commands::sink::Sink;
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output;
 
-/// Makes the `hashes` of a command name the segments of an engine, if its `--model` is a served name.
+/// Largest total size of the blocks in one put. Each put has its own deadline, which a slow disk must be able to meet.
+const PUT_BATCH_BYTES: usize = 32 << 20;
+/// Size of the first buffer for a block. It grows until the block fits.
+const BUFFER_BYTES_FIRST: usize = 1 << 20;
+/// Time limit of the lookup of `locate`, which may have to wait for a leader. It replaces `--deadline-ms` for that call.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// If `--model` is the served name of a model, changes `layout` and `hashes` so that they name the segments of that
+/// model's newest layout. Otherwise changes nothing.
 pub(crate) async fn select_served_model(
     client: &Client,
     layout: &mut LayoutArgs,
     hashes: &mut Vec<PrefixHash>,
 ) -> anyhow::Result<()> {
     let Some(model) = layout.model() else { return Ok(()) };
-    let newest = client.layouts(model).await?.into_iter().next();
-    if let Some(segments) = newest.and_then(|layout| layout.series.into_iter().next()) {
+    let served_layouts = client.layouts(model).await?;
+    let Some(newest_layout) = served_layouts.into_iter().next() else { return Ok(()) };
+    if let Some(segments) = newest_layout.series.into_iter().next() {
         layout.select_segments(segments, hashes)?;
     }
     Ok(())
 }
-
-/// Largest total size of the blocks in one put. Each put has its own deadline, which a slow disk must be able to meet.
-const PUT_BATCH_BYTES: usize = 32 << 20;
-/// Size of the first buffer for a block. It grows until the block fits.
-const BUFFER_BYTES_FIRST: usize = 1 << 20;
 
 /// Stores a file as a chain of blocks.
 pub(crate) async fn put(client: &Client, format: OutputFormat, args: PutArgs) -> anyhow::Result<ExitStatus> {
@@ -49,122 +52,153 @@ pub(crate) async fn put(client: &Client, format: OutputFormat, args: PutArgs) ->
         );
         return Err(BadRequest(problem).into());
     }
+
+    let blocks = read_blocks(&args, block_bytes)?;
+    let hashes = prefix_hashes(&args, &blocks)?;
+    refuse_served_model(client, &args.layout).await?;
+    let chain = Chain::from_keys(args.layout.keys(&hashes))?;
+
+    let options = PutOptions { ack: args.ack, timeout: None };
+    let blocks_per_batch = (PUT_BATCH_BYTES / block_bytes).max(1);
+    let mut results = Vec::with_capacity(blocks.len());
+    for batch in blocks.chunks(blocks_per_batch) {
+        let batch_results = client.put(&chain, batch, options).await?;
+        results.extend(batch_results);
+    }
+
+    if format == OutputFormat::Json {
+        print_put_json(&hashes, &blocks, &results)?;
+    } else {
+        print_put_table(&hashes, &blocks, &results);
+    }
+    print_put_advice(client, args.ack, &results).await;
+
+    let stored_count = results.iter().filter(|result| matches!(result, PutResult::Stored { .. })).count();
+    Ok(if stored_count == blocks.len() { ExitStatus::Done } else { ExitStatus::Missed })
+}
+
+/// Reads the file of a put, and divides it into blocks with the requested retention.
+fn read_blocks(args: &PutArgs, block_bytes: usize) -> anyhow::Result<Vec<PutBlock>> {
     let retention = Retention {
         priority: Priority::new(args.priority)?,
         duration_ms: args.ttl.map(|seconds| seconds.saturating_mul(1_000)),
     };
     let content = read_all(&args.file)?;
-    let blocks: Vec<PutBlock> = content
-        .chunks(block_bytes)
-        .enumerate()
-        .map(|(index, part)| PutBlock { retention, ..PutBlock::new(index, content.slice_ref(part)) })
-        .collect();
-    let hashes = prefix_hashes(&args, &blocks)?;
-    if let Some(model) = args.layout.model()
-        && !client.layouts(model).await?.is_empty()
-    {
-        return Err(BadRequest(format!(
-            "engines serve {model:?}, and would load these blocks; use another --model"
-        ))
-        .into());
+
+    let mut blocks = Vec::new();
+    for (index, chunk) in content.chunks(block_bytes).enumerate() {
+        let payload = content.slice_ref(chunk);
+        blocks.push(PutBlock { retention, ..PutBlock::new(index, payload) });
     }
-    let chain = Chain::from_keys(args.layout.keys(&hashes))?;
-    let options = PutOptions { ack: args.ack, timeout: None };
-    let mut results = Vec::with_capacity(blocks.len());
-    for batch in blocks.chunks((PUT_BATCH_BYTES / block_bytes).max(1)) {
-        results.extend(client.put(&chain, batch, options).await?);
+    Ok(blocks)
+}
+
+/// Fails if `--model` is the served name of a model.
+async fn refuse_served_model(client: &Client, layout: &LayoutArgs) -> anyhow::Result<()> {
+    let Some(model) = layout.model() else { return Ok(()) };
+    let served_layouts = client.layouts(model).await?;
+    if !served_layouts.is_empty() {
+        let problem = format!("engines serve {model:?}, and would load these blocks; use another --model");
+        return Err(BadRequest(problem).into());
     }
-    let stored = results.iter().filter(|r| matches!(r, PutResult::Stored { .. })).count();
-    print_put(format, &hashes, &blocks, &results)?;
+    Ok(())
+}
+
+/// Prints what the user can do about blocks that were refused or not acknowledged.
+async fn print_put_advice(client: &Client, ack: AckLevel, results: &[PutResult]) {
     let has_failed = results.contains(&PutResult::NotStored(NotStoredReason::Failed));
-    if has_failed && args.ack == AckLevel::Durable && !has_disks(client).await {
+    let was_full = results.contains(&PutResult::NotStored(NotStoredReason::Full));
+    if has_failed && ack == AckLevel::Durable && is_without_disks(client).await {
         eprintln!(
             "hearth: no node has a disk, so blocks cannot become durable; use --ack host to store them in memory"
         );
-    } else if has_failed || results.contains(&PutResult::NotStored(NotStoredReason::Full)) {
+    } else if has_failed || was_full {
         eprintln!(
             "hearth: nodes have refused blocks; `hearth doctor` names failed drives and nodes that do not serve"
         );
     }
+
     if results.contains(&PutResult::NotStored(NotStoredReason::Unknown)) {
         eprintln!(
             "hearth: some blocks were not acknowledged in time and may still be stored; repeat the command with a larger --deadline-ms"
         );
     }
-    Ok(if stored == blocks.len() { ExitStatus::Done } else { ExitStatus::Missed })
 }
 
-/// Whether any node stores blocks on disk. True if that is unknown.
-async fn has_disks(client: &Client) -> bool {
-    let nodes = client.nodes().await;
-    nodes.map_or(true, |answer| answer.nodes.iter().any(|node| node.nvme_capacity_bytes > 0))
+/// Whether the cluster is known to have no node that stores blocks on disk.
+async fn is_without_disks(client: &Client) -> bool {
+    match client.nodes().await {
+        Ok(listed) => listed.nodes.iter().all(|node| node.nvme_capacity_bytes == 0),
+        Err(_) => false,
+    }
 }
 
-/// Returns the given hashes, or digests that each cover all content up to the end of their block.
+/// Returns the prefix hash of each block: those of `--hash`, or else digests of the content.
 fn prefix_hashes(args: &PutArgs, blocks: &[PutBlock]) -> anyhow::Result<Vec<PrefixHash>> {
-    if blocks.len() > CHAIN_BLOCKS_MAX {
+    let block_count = blocks.len();
+    if block_count > CHAIN_BLOCKS_MAX {
         let problem = format!(
-            "the file has {} blocks and the limit is {CHAIN_BLOCKS_MAX}; use larger --block-bytes",
-            blocks.len()
+            "the file has {block_count} blocks and the limit is {CHAIN_BLOCKS_MAX}; use larger --block-bytes"
         );
         return Err(BadRequest(problem).into());
     }
-    if !args.hashes.is_empty() {
-        if args.hashes.len() != blocks.len() {
-            let (given, made) = (args.hashes.len(), blocks.len());
-            let problem = format!("{given} hashes were given for {made} blocks; pass one --hash per block");
-            return Err(BadRequest(problem).into());
-        }
-        return Ok(args.hashes.clone());
+    if args.hashes.is_empty() {
+        return content_hashes(blocks);
     }
-    let mut parent = [0u8; 32];
-    blocks
-        .iter()
-        .map(|block| {
-            let mut hasher = blake3::Hasher::new_derive_key("hearth.v1 prefix hash of raw content");
-            hasher.update(&parent);
-            hasher.update(&block.payload);
-            parent = *hasher.finalize().as_bytes();
-            Ok(PrefixHash::new(&parent)?)
-        })
-        .collect()
+
+    let hash_count = args.hashes.len();
+    if hash_count != block_count {
+        let problem =
+            format!("{hash_count} hashes were given for {block_count} blocks; pass one --hash per block");
+        return Err(BadRequest(problem).into());
+    }
+    Ok(args.hashes.clone())
 }
 
-fn print_put(
-    format: OutputFormat,
-    hashes: &[PrefixHash],
-    blocks: &[PutBlock],
-    results: &[PutResult],
-) -> anyhow::Result<()> {
-    let rows = hashes.iter().zip(blocks).zip(results);
-    if format == OutputFormat::Json {
-        let blocks: Vec<_> = rows
-            .map(|((hash, block), result)| {
-                let (hash, bytes) = (hash.to_string(), block.payload.len());
-                match result {
-                    PutResult::Stored { node, existed, .. } => {
-                        json!({"hash": hash, "bytes": bytes, "node_id": node, "existed": existed})
-                    }
-                    PutResult::NotStored(reason) => {
-                        json!({"hash": hash, "bytes": bytes, "not_stored": reason.as_str()})
-                    }
-                }
-            })
-            .collect();
-        return output::print_json(&json!({ "blocks": blocks }));
+/// Returns for each block a digest of all content up to the end of that block.
+fn content_hashes(blocks: &[PutBlock]) -> anyhow::Result<Vec<PrefixHash>> {
+    let mut hashes = Vec::new();
+    let mut prefix_digest = [0u8; 32];
+    for block in blocks {
+        let mut hasher = blake3::Hasher::new_derive_key("hearth.v1 prefix hash of raw content");
+        hasher.update(&prefix_digest);
+        hasher.update(&block.payload);
+        prefix_digest = *hasher.finalize().as_bytes();
+        hashes.push(PrefixHash::new(&prefix_digest)?);
     }
-    output::print_table(
-        &["BLOCK", "BYTES", "NODE", "HASH"],
-        rows.map(|((hash, block), result)| {
-            let stored = match result {
-                PutResult::Stored { node, existed: false, .. } => format!("node {node}"),
-                PutResult::Stored { node, existed: true, .. } => format!("node {node} (existed)"),
-                PutResult::NotStored(reason) => format!("not stored: {}", reason.as_str()),
-            };
-            vec![block.index.to_string(), block.payload.len().to_string(), stored, hash.to_string()]
-        }),
-    );
-    Ok(())
+    Ok(hashes)
+}
+
+fn print_put_json(hashes: &[PrefixHash], blocks: &[PutBlock], results: &[PutResult]) -> anyhow::Result<()> {
+    let mut entries = Vec::new();
+    for (block, result) in blocks.iter().zip(results) {
+        let hash = hashes[block.index].to_string();
+        let bytes = block.payload.len();
+        let entry = match result {
+            PutResult::Stored { node, existed } => {
+                json!({ "hash": hash, "bytes": bytes, "node_id": node, "existed": existed })
+            }
+            PutResult::NotStored(reason) => {
+                json!({ "hash": hash, "bytes": bytes, "not_stored": reason.as_str() })
+            }
+        };
+        entries.push(entry);
+    }
+    output::print_json(&json!({ "blocks": entries }))
+}
+
+fn print_put_table(hashes: &[PrefixHash], blocks: &[PutBlock], results: &[PutResult]) {
+    let mut rows = Vec::new();
+    for (block, result) in blocks.iter().zip(results) {
+        let outcome = match result {
+            PutResult::Stored { node, existed: false } => format!("node {node}"),
+            PutResult::Stored { node, existed: true } => format!("node {node} (existed)"),
+            PutResult::NotStored(reason) => format!("not stored: {}", reason.as_str()),
+        };
+        let hash = hashes[block.index].to_string();
+        rows.push(vec![block.index.to_string(), block.payload.len().to_string(), outcome, hash]);
+    }
+    output::print_table(&["BLOCK", "BYTES", "NODE", "HASH"], rows);
 }
 
 /// Reads blocks and writes their concatenated bytes.
@@ -174,88 +208,101 @@ pub(crate) async fn get(client: &Client, format: OutputFormat, args: GetArgs) ->
     if let Some(problem) = lookup.error() {
         return Err(problem.clone().into());
     }
+
     let mut sink = args.out.as_deref().map(Sink::open).transpose()?;
-    let mut fetched = Vec::with_capacity(chain.len());
-    let mut missed = 0;
+    let mut outcomes = Vec::with_capacity(chain.len());
+    let mut miss_count = 0;
     for index in 0..chain.len() {
         match fetch(client, &lookup, index).await? {
             GetResult::Hit(hit) => {
                 // Nothing is written after a missing block, because the bytes would be at the wrong offset.
-                if let Some(sink) = sink.as_mut().filter(|_| missed == 0) {
+                if miss_count == 0
+                    && let Some(sink) = &mut sink
+                {
                     sink.write(hit.buffer.as_slice())?;
                 }
-                fetched.push(Ok((hit.buffer.len(), hit.node, hit.tier)));
+                outcomes.push(GetOutcome::Hit { bytes: hit.buffer.len(), node: hit.node, tier: hit.tier });
             }
             GetResult::Miss { reason, .. } => {
-                missed += 1;
-                fetched.push(Err(reason));
+                miss_count += 1;
+                outcomes.push(GetOutcome::Miss(reason));
             }
         }
     }
-    print_get(format, &args, &fetched)?;
-    match sink {
-        Some(sink) if missed == 0 => sink.finish()?,
-        Some(sink) => {
-            let (count, kept) = (chain.len(), sink.abandon());
-            eprintln!("hearth: {missed} of {count} blocks are missing; {kept}");
+
+    // On standard output, the report would be mixed with the bytes of the blocks.
+    if args.out.as_deref() != Some(Path::new("-")) {
+        match format {
+            OutputFormat::Json => print_get_json(&args.hashes, &outcomes)?,
+            OutputFormat::Table => print_get_table(&args.hashes, &outcomes),
         }
-        None => {}
     }
-    Ok(if missed == 0 { ExitStatus::Done } else { ExitStatus::Missed })
+
+    if miss_count > 0 {
+        if let Some(sink) = sink {
+            let output_state = sink.abandon();
+            eprintln!("hearth: {miss_count} of {} blocks are missing; {output_state}", chain.len());
+        }
+        return Ok(ExitStatus::Missed);
+    }
+    if let Some(sink) = sink {
+        sink.finish()?;
+    }
+    Ok(ExitStatus::Done)
 }
 
 /// Reads one block, with a buffer that grows until the block fits.
 async fn fetch(client: &Client, lookup: &LookupResult, index: usize) -> anyhow::Result<GetResult> {
-    let mut capacity = BUFFER_BYTES_FIRST;
+    let mut buffer_bytes = BUFFER_BYTES_FIRST;
     loop {
-        let mut result = None;
-        client
-            .get(lookup, vec![(index, BlockBuf::with_capacity(capacity))], GetOptions::default(), |_, r| {
-                result = Some(r);
-            })
-            .await?;
-        match result.context("every block of a get completes")? {
-            GetResult::Miss { reason: MissReason::BufferTooSmall, .. } if capacity < BLOCK_BYTES_MAX => {
-                capacity = (capacity * 4).min(BLOCK_BYTES_MAX);
-            }
-            result => return Ok(result),
+        let buffers = vec![(index, BlockBuf::with_capacity(buffer_bytes))];
+        let mut completed = None;
+        client.get(lookup, buffers, GetOptions::default(), |_, result| completed = Some(result)).await?;
+        let result = completed.context("every block of a get completes")?;
+
+        let is_too_small = matches!(result, GetResult::Miss { reason: MissReason::BufferTooSmall, .. });
+        if !is_too_small || buffer_bytes >= BLOCK_BYTES_MAX {
+            return Ok(result);
         }
+        buffer_bytes = (buffer_bytes * 4).min(BLOCK_BYTES_MAX);
     }
 }
 
-/// Length, node and tier of a block, or the reason why it is missing.
-type Fetched = Result<(usize, NodeId, Tier), MissReason>;
+/// What the report of `get` shows about a block.
+enum GetOutcome {
+    Hit { bytes: usize, node: NodeId, tier: Tier },
+    Miss(MissReason),
+}
 
-fn print_get(format: OutputFormat, args: &GetArgs, fetched: &[Fetched]) -> anyhow::Result<()> {
-    if args.out.as_deref() == Some(Path::new("-")) {
-        return Ok(());
+fn print_get_json(hashes: &[PrefixHash], outcomes: &[GetOutcome]) -> anyhow::Result<()> {
+    let mut entries = Vec::new();
+    for (hash, outcome) in hashes.iter().zip(outcomes) {
+        let hash = hash.to_string();
+        let entry = match outcome {
+            GetOutcome::Hit { bytes, node, tier } => {
+                json!({ "hash": hash, "bytes": bytes, "node_id": node, "tier": tier })
+            }
+            GetOutcome::Miss(reason) => json!({ "hash": hash, "miss": reason.as_str() }),
+        };
+        entries.push(entry);
     }
-    let rows = args.hashes.iter().zip(fetched);
-    if format == OutputFormat::Json {
-        let blocks: Vec<_> = rows
-            .map(|(hash, fetched)| {
-                let hash = hash.to_string();
-                match fetched {
-                    Ok((len, node, tier)) => {
-                        json!({"hash": hash, "bytes": len, "node_id": node, "tier": tier})
-                    }
-                    Err(reason) => json!({"hash": hash, "miss": reason.as_str()}),
-                }
-            })
-            .collect();
-        return output::print_json(&json!({ "blocks": blocks }));
+    output::print_json(&json!({ "blocks": entries }))
+}
+
+fn print_get_table(hashes: &[PrefixHash], outcomes: &[GetOutcome]) {
+    let mut rows = Vec::new();
+    for (hash, outcome) in hashes.iter().zip(outcomes) {
+        let row = match outcome {
+            GetOutcome::Hit { bytes, node, tier } => {
+                vec![bytes.to_string(), format!("node {node}"), tier.as_str().to_owned(), hash.to_string()]
+            }
+            GetOutcome::Miss(reason) => {
+                vec!["0".into(), format!("miss: {}", reason.as_str()), "none".into(), hash.to_string()]
+            }
+        };
+        rows.push(row);
     }
-    output::print_table(
-        &["BYTES", "NODE", "TIER", "HASH"],
-        rows.map(|(hash, fetched)| {
-            let (len, from, tier) = match fetched {
-                Ok((len, node, tier)) => (*len, format!("node {node}"), tier.as_str()),
-                Err(reason) => (0, format!("miss: {}", reason.as_str()), "none"),
-            };
-            vec![len.to_string(), from, tier.to_owned(), hash.to_string()]
-        }),
-    );
-    Ok(())
+    output::print_table(&["BYTES", "NODE", "TIER", "HASH"], rows);
 }
 
 /// Shows the replicas of each block.
@@ -266,74 +313,115 @@ pub(crate) async fn locate(
 ) -> anyhow::Result<ExitStatus> {
     let chain = Chain::from_keys(args.layout.keys(&args.hashes))?;
     let freshness = if args.linearizable { Freshness::Linearizable } else { Freshness::Any };
-    let lookup = client.lookup_fresh(&chain, &freshness, Some(Duration::from_secs(5))).await?;
+    let lookup = client.lookup_fresh(&chain, &freshness, Some(LOCATE_TIMEOUT)).await?;
     let source = lookup.source().expect("a lookup without an error has a source");
-    let names: BTreeMap<u64, String> =
-        client.nodes().await?.nodes.into_iter().map(|node| (node.node_id, node.name)).collect();
-    let name = |id: u64| names.get(&id).cloned().unwrap_or_default();
-    let rows = args.hashes.iter().zip(lookup.replicas());
-    if format == OutputFormat::Json {
-        let blocks: Vec<_> = rows
-            .map(|(hash, replicas)| {
-                let replicas: Vec<_> = replicas
-                    .iter()
-                    .map(|r| {
-                        json!({"node_id": r.node, "node_name": name(r.node.0), "tier": r.tier,
-                               "incarnation": r.incarnation})
-                    })
-                    .collect();
-                json!({"hash": hash.to_string(), "replicas": replicas})
-            })
-            .collect();
-        let applied: Vec<_> =
-            source.applied.iter().map(|(group, index)| json!({"group_id": group, "index": index})).collect();
-        output::print_json(&json!({
-            "answered_by": source.node, "applied": applied,
-            "staleness_ms": source.staleness.map(|staleness| staleness.as_millis() as u64),
-            "held_prefix": lookup.held_prefix(), "blocks": blocks,
-        }))?;
-    } else {
-        output::print_table(
-            &["HASH", "REPLICAS"],
-            rows.map(|(hash, replicas)| {
-                let places: Vec<String> =
-                    replicas.iter().map(|r| format!("{} {} ({})", r.node, name(r.node.0), r.tier)).collect();
-                let places = if places.is_empty() { "none".to_owned() } else { places.join(", ") };
-                vec![hash.to_string(), places]
-            }),
-        );
-        let applied: Vec<_> = match source.applied.as_slice() {
-            [(_, index)] => vec![index.to_string()],
-            several => several.iter().map(|(group, index)| format!("{group}:{index}")).collect(),
-        };
-        let origin = match source.staleness {
-            _ if applied.is_empty() => "from its own blocks, because it reaches no directory node".to_owned(),
-            Some(staleness) => {
-                format!("at directory index {}, {} ms stale", applied.join(", "), staleness.as_millis())
-            }
-            None => format!(
-                "at directory index {}, without contact with a leader since its start",
-                applied.join(", ")
-            ),
-        };
-        let (held, all) = (lookup.held_prefix(), lookup.chain().len());
-        output::print_line(format_args!(
-            "the first {held} of {all} blocks are stored; node {} answered {origin}",
-            source.node
-        ));
+
+    let nodes = client.nodes().await?.nodes;
+    let node_names = nodes.into_iter().map(|node| (NodeId(node.node_id), node.name)).collect();
+    let report = LocateReport { hashes: &args.hashes, lookup: &lookup, source, node_names };
+    match format {
+        OutputFormat::Json => output::print_json(&report.to_json())?,
+        OutputFormat::Table => report.print_table(),
     }
-    let all_held = lookup.replicas().iter().all(|replicas| !replicas.is_empty());
-    Ok(if all_held { ExitStatus::Done } else { ExitStatus::Missed })
+
+    let are_all_stored = lookup.replicas().iter().all(|replicas| !replicas.is_empty());
+    Ok(if are_all_stored { ExitStatus::Done } else { ExitStatus::Missed })
 }
 
-fn read_all(path: &Path) -> anyhow::Result<Bytes> {
-    let mut content = Vec::new();
-    if path == Path::new("-") {
-        std::io::stdin().read_to_end(&mut content).context("cannot read standard input")?;
-    } else {
-        File::open(path)
-            .and_then(|mut file| file.read_to_end(&mut content))
-            .with_context(|| format!("cannot read {}", path.display()))?;
+/// What `locate` prints.
+struct LocateReport<'a> {
+    hashes: &'a [PrefixHash],
+    lookup: &'a LookupResult,
+    source: &'a LookupSource,
+    node_names: BTreeMap<NodeId, String>,
+}
+
+impl LocateReport<'_> {
+    fn to_json(&self) -> serde_json::Value {
+        let mut blocks = Vec::new();
+        for (hash, replicas) in self.hashes.iter().zip(self.lookup.replicas()) {
+            let mut entries = Vec::new();
+            for replica in replicas {
+                entries.push(json!({
+                    "node_id": replica.node,
+                    "node_name": self.node_name(replica.node),
+                    "tier": replica.tier,
+                    "incarnation": replica.incarnation,
+                }));
+            }
+            blocks.push(json!({ "hash": hash.to_string(), "replicas": entries }));
+        }
+
+        let source = self.source;
+        let applied: Vec<_> = source
+            .applied
+            .iter()
+            .map(|(group, index)| json!({ "group_id": group, "index": index }))
+            .collect();
+        json!({
+            "answered_by": source.node,
+            "applied": applied,
+            "staleness_ms": source.staleness.map(|staleness| staleness.as_millis() as u64),
+            "held_prefix": self.lookup.held_prefix(),
+            "blocks": blocks,
+        })
     }
+
+    fn print_table(&self) {
+        let mut rows = Vec::new();
+        for (hash, replicas) in self.hashes.iter().zip(self.lookup.replicas()) {
+            let mut locations = Vec::new();
+            for replica in replicas {
+                locations.push(format!(
+                    "{} {} ({})",
+                    replica.node,
+                    self.node_name(replica.node),
+                    replica.tier
+                ));
+            }
+            let locations = if locations.is_empty() { "none".to_owned() } else { locations.join(", ") };
+            rows.push(vec![hash.to_string(), locations]);
+        }
+        output::print_table(&["HASH", "REPLICAS"], rows);
+
+        output::print_line(format_args!(
+            "the first {} of {} blocks are stored; node {} answered {}",
+            self.lookup.held_prefix(),
+            self.lookup.chain().len(),
+            self.source.node,
+            describe_freshness(self.source)
+        ));
+    }
+
+    /// Returns the name of a node, or an empty text if the cluster does not list it.
+    fn node_name(&self, node: NodeId) -> &str {
+        self.node_names.get(&node).map_or("", String::as_str)
+    }
+}
+
+/// Describes the state of the directory from which a node has answered a lookup.
+fn describe_freshness(source: &LookupSource) -> String {
+    let log_position = match source.applied.as_slice() {
+        [] => return "from its own blocks, because it reaches no directory node".to_owned(),
+        [(_, index)] => index.to_string(),
+        groups => {
+            let indices: Vec<_> = groups.iter().map(|(group, index)| format!("{group}:{index}")).collect();
+            indices.join(", ")
+        }
+    };
+    match source.staleness {
+        Some(staleness) => format!("at directory index {log_position}, {} ms stale", staleness.as_millis()),
+        None => format!("at directory index {log_position}, without contact with a leader since its start"),
+    }
+}
+
+/// Reads a whole file. `-` is standard input.
+fn read_all(path: &Path) -> anyhow::Result<Bytes> {
+    if path == Path::new("-") {
+        let mut content = Vec::new();
+        std::io::stdin().read_to_end(&mut content).context("cannot read standard input")?;
+        return Ok(content.into());
+    }
+    let content = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     Ok(content.into())
 }

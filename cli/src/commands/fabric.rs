@@ -9,6 +9,9 @@ use crate::args::{OutputFormat, ProbeArgs};
 use crate::exit::ExitStatus;
 use crate::output;
 
+/// Shortest time limit of a measurement, also with a shorter `--deadline-ms`, because each consists of several calls.
+const MEASUREMENT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
 /// Measures every transport to each node. Fails if an available transport does not work.
 pub(crate) async fn probe(
     client: &Client,
@@ -18,20 +21,23 @@ pub(crate) async fn probe(
     let options = ProbeOptions {
         block_bytes: usize::try_from(args.block_bytes)?,
         blocks: args.blocks,
-        // At least one second, because each measurement consists of several calls.
-        timeout: client.config().deadline.max(Duration::from_secs(1)),
+        timeout: client.config().deadline.max(MEASUREMENT_TIMEOUT_MIN),
     };
     let probes = client.probe(options).await?;
+
     if format == OutputFormat::Json {
-        output::print_json(&json!({ "transports": probes.iter().map(probe_json).collect::<Vec<_>>() }))?;
+        let transports: Vec<_> = probes.iter().map(probe_json).collect();
+        output::print_json(&json!({ "transports": transports }))?;
     } else {
         let header = ["NODE", "ADDRESS", "TRANSPORT", "ROUND TRIP", "PUT", "GET"];
-        output::print_table(&header, probes.iter().map(row));
+        output::print_table(&header, probes.iter().map(probe_row));
     }
-    Ok(if probes.iter().any(|probe| probe.speed.is_err()) { ExitStatus::Failed } else { ExitStatus::Done })
+
+    let has_failure = probes.iter().any(|probe| probe.speed.is_err());
+    Ok(if has_failure { ExitStatus::Failed } else { ExitStatus::Done })
 }
 
-fn row(probe: &TransportProbe) -> Vec<String> {
+fn probe_row(probe: &TransportProbe) -> Vec<String> {
     let transport = match &probe.device {
         Some(device) => format!("{} from {device}", probe.transport.as_str()),
         None => probe.transport.as_str().to_owned(),
@@ -40,9 +46,8 @@ fn row(probe: &TransportProbe) -> Vec<String> {
     match &probe.speed {
         Ok(TransportSpeed { round_trip, put_bytes_per_second, get_bytes_per_second }) => {
             cells.push(format!("{} us", round_trip.as_micros()));
-            cells.extend(
-                [put_bytes_per_second, get_bytes_per_second].map(|rate| format!("{:.2} GB/s", rate / 1e9)),
-            );
+            cells.push(format!("{:.2} GB/s", put_bytes_per_second / 1e9));
+            cells.push(format!("{:.2} GB/s", get_bytes_per_second / 1e9));
         }
         Err(error) => cells.push(error.to_string()),
     }

@@ -12,6 +12,8 @@ mod sink;
 mod size;
 mod tenancy;
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 pub(crate) use blocks::{get, locate, put, select_served_model};
 pub(crate) use cluster::purge::purge;
 pub(crate) use cluster::{directory, nodes, status};
@@ -23,3 +25,9 @@ pub(crate) use recover::recover;
 pub(crate) use router::{complete, explain, lookup, place};
 pub(crate) use size::size;
 pub(crate) use tenancy::{demote, namespace, pin, pins, policy, prefetch, retain, unpin};
+
+/// Returns the time of this host in milliseconds since the Unix epoch, or 0 if its clock is before that.
+fn now_ms() -> u64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    since_epoch.as_millis() as u64
+}

@@ -11,10 +11,13 @@ use crate::args::{NodeCommand, OutputFormat, UpgradeCommand};
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output;
 
-/// Interval at which the progress of a drain is polled.
+/// Interval at which the progress of a drain is polled. Each poll prints a line.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the progress may be unavailable before waiting fails.
+/// How long the progress of a drain may be unavailable before waiting fails. It has to cover the election of a leader.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+
+const _: () =
+    assert!(POLL_INTERVAL.as_millis() < PROGRESS_TIMEOUT.as_millis(), "a failed poll must be retried");
 
 /// Drains or removes a node, cancels a drain, or shows the progress of drains.
 pub(crate) async fn node(
@@ -22,29 +25,44 @@ pub(crate) async fn node(
     format: OutputFormat,
     command: NodeCommand,
 ) -> anyhow::Result<ExitStatus> {
-    let (name, done, unchanged) = match &command {
-        NodeCommand::Drain { node, .. } => (node, "is being drained", "was being drained already"),
-        NodeCommand::Undrain { node } => (node, "is no longer being drained", "was not being drained"),
-        NodeCommand::Remove { node, .. } => (node, "is removed", "was removed already"),
-        NodeCommand::Progress => return progress(client, format).await,
-    };
-    let node_id = find_node_id(client, name).await?;
-    let (changed, wait) = match command {
-        NodeCommand::Drain { wait, .. } => (client.drain_node(node_id).await?, wait),
-        NodeCommand::Undrain { .. } => (client.undrain_node(node_id).await?, false),
-        NodeCommand::Remove { force, .. } => (client.remove_node(node_id, force).await?, false),
-        NodeCommand::Progress => return Ok(ExitStatus::Done),
-    };
-    if format == OutputFormat::Table || !wait {
-        print_change(format, node_id, changed, if changed { done } else { unchanged })?;
-    }
-    if wait {
-        wait_until_drained(client, format, node_id).await?;
-        print_change(format, node_id, changed, "is drained; other nodes have all of its blocks")?;
+    match command {
+        NodeCommand::Drain { node, wait } => {
+            let node_id = find_node_id(client, &node).await?;
+            let changed = client.drain_node(node_id).await?;
+            // The JSON output is one document, so with `--wait` it is printed only at the end.
+            if format == OutputFormat::Table || !wait {
+                let text = if changed { "is being drained" } else { "was being drained already" };
+                print_change(format, node_id, changed, text)?;
+            }
+            if wait {
+                wait_until_drained(client, format, node_id).await?;
+                print_change(format, node_id, changed, "is drained; other nodes have all of its blocks")?;
+            }
+        }
+        NodeCommand::Undrain { node } => {
+            let node_id = find_node_id(client, &node).await?;
+            let changed = client.undrain_node(node_id).await?;
+            let text = if changed { "is no longer being drained" } else { "was not being drained" };
+            print_change(format, node_id, changed, text)?;
+        }
+        NodeCommand::Remove { node, force } => {
+            let node_id = find_node_id(client, &node).await?;
+            let changed = client.remove_node(node_id, force).await?;
+            let text = if changed { "is removed" } else { "was removed already" };
+            print_change(format, node_id, changed, text)?;
+        }
+        NodeCommand::Progress => {
+            let progress = client.progress().await?;
+            match format {
+                OutputFormat::Json => output::print_json(&progress_json(&progress))?,
+                OutputFormat::Table => print_progress(&progress),
+            }
+        }
     }
     Ok(ExitStatus::Done)
 }
 
+/// Prints the result of a change of a node: `changed` in JSON, and otherwise a sentence that ends with `text`.
 fn print_change(format: OutputFormat, node_id: u64, changed: bool, text: &str) -> anyhow::Result<()> {
     if format == OutputFormat::Json {
         return output::print_json(&json!({ "node_id": node_id, "changed": changed }));
@@ -56,93 +74,101 @@ fn print_change(format: OutputFormat, node_id: u64, changed: bool, text: &str) -
 /// Waits until a node is drained, without a time limit. Fails if the drain is cancelled.
 async fn wait_until_drained(client: &Client, format: OutputFormat, node_id: u64) -> anyhow::Result<()> {
     let started = Instant::now();
-    let (mut was_listed, mut failing_since) = (false, None);
+    let mut was_listed = false;
     loop {
-        match client.progress().await {
-            Ok(answer) => {
-                failing_since = None;
-                let of_node = |drain: &&v1::DrainProgress| {
-                    drain.node.as_ref().is_some_and(|node| node.node_id == node_id)
-                };
-                match answer.drains.iter().find(of_node) {
-                    Some(drain) if drain.remaining_blocks == 0 && !drain.unconfirmed => return Ok(()),
-                    Some(drain) => {
-                        was_listed = true;
-                        if format == OutputFormat::Table {
-                            output::print_line(format_args!("node {node_id}: {}", describe_remaining(drain)));
-                        }
-                    }
-                    // The node that answers may learn of the drain a little later.
-                    None if !was_listed && started.elapsed() < PROGRESS_TIMEOUT => {}
-                    None => bail!("the drain of node {node_id} was cancelled"),
+        let progress = read_progress_with_retries(client).await?;
+        let drain = progress.drains.iter().find(|drain| drained_node_id(drain) == Some(node_id));
+        match drain {
+            Some(drain) if drain.remaining_blocks == 0 && !drain.unconfirmed => return Ok(()),
+            Some(drain) => {
+                was_listed = true;
+                if format == OutputFormat::Table {
+                    output::print_line(format_args!("node {node_id}: {}", describe_remaining(drain)));
                 }
             }
-            // The cluster may be without a leader for a moment, while the drain continues.
-            Err(error) => {
-                let since = *failing_since.get_or_insert_with(Instant::now);
-                if since.elapsed() > PROGRESS_TIMEOUT {
-                    return Err(error.into());
-                }
-            }
+            // The node that answers may learn of the drain a little later.
+            None if !was_listed && started.elapsed() < PROGRESS_TIMEOUT => {}
+            None => bail!("the drain of node {node_id} was cancelled"),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Shows the remaining blocks of draining nodes, and the missing replicas.
-async fn progress(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
-    let answer = client.progress().await?;
-    if format == OutputFormat::Json {
-        let drain = |drain: &v1::DrainProgress| {
-            json!({
-                "node_id": drain.node.as_ref().map(|node| node.node_id),
-                "remaining_blocks": drain.remaining_blocks,
-                "remaining_bytes": drain.remaining_bytes,
-                "confirmed": !drain.unconfirmed,
-                "eta_seconds": Some(drain.eta_seconds).filter(|eta| *eta > 0 || drain.remaining_blocks == 0),
-            })
+/// Reads the progress, and retries for [`PROGRESS_TIMEOUT`] after the first failure. The cluster may be without a leader
+/// for a moment, while a drain continues.
+async fn read_progress_with_retries(client: &Client) -> anyhow::Result<v1::ReadProgressResponse> {
+    let mut first_failure_at = None;
+    loop {
+        let error = match client.progress().await {
+            Ok(progress) => return Ok(progress),
+            Err(error) => error,
         };
-        output::print_json(&json!({
-            "drains": answer.drains.iter().map(drain).collect::<Vec<_>>(),
-            "missing_blocks": answer.missing_blocks,
-            "missing_bytes": answer.missing_bytes,
-        }))?;
-        return Ok(ExitStatus::Done);
+        let failing_since = *first_failure_at.get_or_insert_with(Instant::now);
+        if failing_since.elapsed() > PROGRESS_TIMEOUT {
+            return Err(error.into());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    if answer.drains.is_empty() {
-        output::print_line("no node is being drained");
-    }
-    for drain in &answer.drains {
-        let node = drain.node.clone().unwrap_or_default();
-        output::print_line(format_args!(
-            "node {} {}: {}",
-            node.node_id,
-            node.name,
-            describe_remaining(drain)
-        ));
-    }
-    let (blocks, size) = (answer.missing_blocks, output::format_bytes(answer.missing_bytes));
-    output::print_line(format_args!("replicas missing: {blocks} blocks, {size}"));
-    Ok(ExitStatus::Done)
 }
 
+fn drained_node_id(drain: &v1::DrainProgress) -> Option<u64> {
+    drain.node.as_ref().map(|node| node.node_id)
+}
+
+fn progress_json(progress: &v1::ReadProgressResponse) -> serde_json::Value {
+    let drains: Vec<_> = progress.drains.iter().map(drain_json).collect();
+    json!({
+        "drains": drains,
+        "missing_blocks": progress.missing_blocks,
+        "missing_bytes": progress.missing_bytes,
+    })
+}
+
+fn drain_json(drain: &v1::DrainProgress) -> serde_json::Value {
+    // While blocks remain, an estimate of zero means that the time is unknown.
+    let is_eta_unknown = drain.eta_seconds == 0 && drain.remaining_blocks > 0;
+    let eta_seconds = if is_eta_unknown { None } else { Some(drain.eta_seconds) };
+    json!({
+        "node_id": drained_node_id(drain),
+        "remaining_blocks": drain.remaining_blocks,
+        "remaining_bytes": drain.remaining_bytes,
+        "confirmed": !drain.unconfirmed,
+        "eta_seconds": eta_seconds,
+    })
+}
+
+/// Prints the remaining blocks of draining nodes, and the missing replicas.
+fn print_progress(progress: &v1::ReadProgressResponse) {
+    if progress.drains.is_empty() {
+        output::print_line("no node is being drained");
+    }
+    for drain in &progress.drains {
+        let node = drain.node.clone().unwrap_or_default();
+        let remaining = describe_remaining(drain);
+        output::print_line(format_args!("node {} {}: {remaining}", node.node_id, node.name));
+    }
+
+    let missing_size = output::format_bytes(progress.missing_bytes);
+    output::print_line(format_args!("replicas missing: {} blocks, {missing_size}", progress.missing_blocks));
+}
+
+/// Describes the blocks and the time that remain until a drain is complete.
 fn describe_remaining(drain: &v1::DrainProgress) -> String {
     if drain.unconfirmed {
         return "other nodes have all known blocks; waiting for the node to confirm this".into();
     }
-    let left = match (drain.remaining_blocks, drain.eta_seconds) {
-        (0, _) => return "drained; other nodes have all of its blocks".into(),
-        (_, 0) => {
-            "remaining time unknown (if that lasts, `hearth doctor` reports full nodes or a full directory)"
-                .into()
-        }
-        (_, eta) => format!("about {eta} s"),
+    if drain.remaining_blocks == 0 {
+        return "drained; other nodes have all of its blocks".into();
+    }
+
+    let remaining_time = if drain.eta_seconds == 0 {
+        "remaining time unknown (if that lasts, `hearth doctor` reports full nodes or a full directory)"
+            .into()
+    } else {
+        format!("about {} s", drain.eta_seconds)
     };
-    format!(
-        "{} blocks, {} to move, {left}",
-        drain.remaining_blocks,
-        output::format_bytes(drain.remaining_bytes)
-    )
+    let remaining_size = output::format_bytes(drain.remaining_bytes);
+    format!("{} blocks, {remaining_size} to move, {remaining_time}", drain.remaining_blocks)
 }
 
 /// Allows the newest command version that every node supports in the Raft logs.
@@ -155,9 +181,10 @@ pub(crate) async fn upgrade(
     let v1::FinalizeVersionResponse { version, changed } = client.finalize_version(version).await?;
     if format == OutputFormat::Json {
         output::print_json(&json!({ "version": version, "changed": changed }))?;
+    } else if changed {
+        output::print_line(format_args!("the cluster is at version {version}"));
     } else {
-        let was = if changed { "is" } else { "was already" };
-        output::print_line(format_args!("the cluster {was} at version {version}"));
+        output::print_line(format_args!("the cluster was already at version {version}"));
     }
     Ok(ExitStatus::Done)
 }
@@ -167,17 +194,25 @@ async fn find_node_id(client: &Client, name: &str) -> anyhow::Result<u64> {
     if let Ok(id) = name.parse() {
         return Ok(id);
     }
+
     let mut nodes = client.nodes().await?.nodes;
     // The name of a removed node may be used again.
     nodes.retain(|node| node.name == name && node.state() != v1::NodeState::Removed);
+    // The name means a replaced node only if no current node has that name.
     if nodes.iter().any(|node| !node.is_replaced) {
         nodes.retain(|node| !node.is_replaced);
     }
+
     let ids: Vec<u64> = nodes.iter().map(|node| node.node_id).collect();
     match ids[..] {
         [id] => Ok(id),
-        [] => Err(BadRequest(format!("no node is called {name:?}; see `hearth nodes`")))
-            .context("cannot find the node"),
-        _ => Err(BadRequest(format!("several nodes are called {name:?}: {ids:?}; use the id")).into()),
+        [] => {
+            let problem = format!("no node is called {name:?}; see `hearth nodes`");
+            Err(BadRequest(problem)).context("cannot find the node")
+        }
+        _ => {
+            let problem = format!("several nodes are called {name:?}: {ids:?}; use the id");
+            Err(BadRequest(problem).into())
+        }
     }
 }

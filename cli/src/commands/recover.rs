@@ -15,55 +15,45 @@ use crate::output;
 /// Shows what the recovery loses, and recovers the cluster if the operator has agreed.
 pub(crate) async fn recover(
     format: OutputFormat,
-    RecoverArgs { data_dir, join, yes }: RecoverArgs,
+    args: RecoverArgs,
     tls_dir: Option<&Path>,
 ) -> anyhow::Result<ExitStatus> {
-    check_owner(&data_dir)?;
+    check_owner(&args.data_dir)?;
     let tls = tls_dir.map(Tls::read).transpose()?;
-    let data_dir = DataDir::open_existing(&data_dir)?;
-    let survivor = Survivor::open(data_dir, &join, tls.as_ref()).await?;
+    let data_dir = DataDir::open_existing(&args.data_dir)?;
+    let survivor = Survivor::open(data_dir, &args.join, tls.as_ref()).await?;
+
     if format == OutputFormat::Table {
         print_losses(&survivor)?;
     }
-    let report = json!({
-        "cluster_id": survivor.cluster_id().to_string(),
-        "node_id": survivor.node_id().0,
-        "removed_nodes": survivor.others().iter().map(|other| json!({
-            "node_id": other.node.0,
-            "name": other.name,
-            "address": other.address,
-            "is_running": other.is_running,
-        })).collect::<Vec<_>>(),
-        "last_change_ms": survivor.last_change_ms(),
-        "recovered": yes,
-    });
-    if yes {
+    // The recovery consumes the survivor, so the report is built first.
+    let mut report = losses_json(&survivor);
+    report["recovered"] = json!(args.yes);
+    if args.yes {
         survivor.recover()?;
     }
-    match format {
-        OutputFormat::Json => output::print_json(&report)?,
-        OutputFormat::Table if yes => {
-            output::print_line("The cluster is recovered. Start hearthd on this node, then the others.");
-        }
-        OutputFormat::Table => {
-            output::print_line(
-                "Nothing was changed. To recover the cluster, run this command again with --yes.",
-            );
-        }
+
+    if format == OutputFormat::Json {
+        output::print_json(&report)?;
+    } else if args.yes {
+        output::print_line("The cluster is recovered. Start hearthd on this node, then the others.");
+    } else {
+        output::print_line("Nothing was changed. To recover the cluster, run this command again with --yes.");
     }
     Ok(ExitStatus::Done)
 }
 
-/// Files that root creates in the folder could not be opened by hearthd afterwards.
+/// Checks that this process runs as the owner of the data folder. hearthd could not open the files that another user,
+/// such as root, creates there.
 fn check_owner(data_dir: &Path) -> Result<(), BadRequest> {
-    let file = data_dir.join("identity.json");
-    let path = file.display();
-    let found = std::fs::metadata(&file).map_err(|error| {
+    let identity_file = data_dir.join("identity.json");
+    let path = identity_file.display();
+    let metadata = std::fs::metadata(&identity_file).map_err(|error| {
         BadRequest(format!("--data-dir is not the data folder of a node: {path}: {error}"))
     })?;
-    let user = rustix::process::geteuid().as_raw();
-    if found.uid() != user {
-        let owner = found.uid();
+
+    let owner = metadata.uid();
+    if owner != rustix::process::geteuid().as_raw() {
         return Err(BadRequest(format!(
             "{path} belongs to user {owner}; run this command as that user (sudo -u '#{owner}')"
         )));
@@ -71,10 +61,32 @@ fn check_owner(data_dir: &Path) -> Result<(), BadRequest> {
     Ok(())
 }
 
+/// Returns the nodes that the recovery removes, and the time of the last change that it keeps.
+fn losses_json(survivor: &Survivor) -> serde_json::Value {
+    let mut removed_nodes = Vec::new();
+    for other in survivor.others() {
+        removed_nodes.push(json!({
+            "node_id": other.node.0,
+            "name": other.name,
+            "address": other.address,
+            "is_running": other.is_running,
+        }));
+    }
+    json!({
+        "cluster_id": survivor.cluster_id().to_string(),
+        "node_id": survivor.node_id().0,
+        "removed_nodes": removed_nodes,
+        "last_change_ms": survivor.last_change_ms(),
+    })
+}
+
 fn print_losses(survivor: &Survivor) -> anyhow::Result<()> {
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64;
     let age_seconds = now_ms.saturating_sub(survivor.last_change_ms()) / 1_000;
-    let (cluster, node, name) = (survivor.cluster_id(), survivor.node_id(), survivor.name());
+    let cluster = survivor.cluster_id();
+    let node = survivor.node_id();
+    let name = survivor.name();
+
     output::print_line(format_args!("Cluster {cluster} continues with node {node} {name} alone. It loses:"));
     for other in survivor.others() {
         let outcome =

@@ -32,19 +32,31 @@ impl Sink {
         if path == Path::new("-") {
             return Ok(Self::Stream { stream: Box::new(std::io::stdout()), name: "standard output".into() });
         }
-        let name = path.display().to_string();
-        let error_context = || format!("cannot write {name}");
+        Self::open_path(path).with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Opens a pipe or a device directly. For a regular or a new file, creates the temporary file.
+    fn open_path(path: &Path) -> std::io::Result<Self> {
         // Resolves symbolic links, so that the rename replaces the target and not the link.
-        let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        if fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
-            let file = File::options().write(true).open(&path).with_context(error_context)?;
-            return Ok(Self::Stream { stream: Box::new(file), name });
+        let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let is_stream = fs::metadata(&target).is_ok_and(|metadata| !metadata.is_file());
+        if is_stream {
+            let file = File::options().write(true).open(&target)?;
+            return Ok(Self::Stream { stream: Box::new(file), name: path.display().to_string() });
         }
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+
+        let folder = match target.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            _ => Path::new("."),
+        };
+        // The mode of any new file. By default, only the owner could read a temporary file.
         let permissions = fs::Permissions::from_mode(0o666);
-        let mut named = tempfile::Builder::new();
-        let named = named.prefix(".hearth-get-").suffix(".part").permissions(permissions);
-        Ok(Self::TempFile { file: named.tempfile_in(folder).with_context(error_context)?, path })
+        let file = tempfile::Builder::new()
+            .prefix(".hearth-get-")
+            .suffix(".part")
+            .permissions(permissions)
+            .tempfile_in(folder)?;
+        Ok(Self::TempFile { file, path: target })
     }
 
     /// Writes the next bytes.

@@ -1,15 +1,18 @@
 //! `namespace`, `pin`, `unpin`, `pins`, `retain`, `demote`, `prefetch` and `policy`.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::Context;
+use bytes::Bytes;
 use hearth_client::{Chain, ChangeResult, Client, Freshness, PrefetchResult, PrefetchTarget};
 use hearth_proto::{BlockKey, NodeId, Priority, Retention, Tier, hex, v1};
 use serde_json::json;
 
+use super::cluster::purge;
+use super::now_ms;
 use crate::args::{
     DemoteArgs, NamespaceCommand, NamespacePutArgs, OutputFormat, PinArgs, PinId, PolicyCommand,
-    PolicySetArgs, PrefetchArgs, PrefetchTier, RetainArgs,
+    PolicySetArgs, PrefetchArgs, PrefetchTier, PurgeWaitArgs, RetainArgs,
 };
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output;
@@ -21,85 +24,121 @@ pub(crate) async fn namespace(
     command: NamespaceCommand,
 ) -> anyhow::Result<ExitStatus> {
     match command {
-        NamespaceCommand::Put(args) => {
-            let known = client.namespaces().await?.into_iter().filter_map(|known| known.spec);
-            let known = known.into_iter().find(|spec| spec.name == args.name);
-            let changed = client.put_namespace(changed_namespace(known, args)).await?;
-            print_change(
-                format,
-                changed,
-                "the namespace was created or updated",
-                "the namespace has these settings already",
-            )
-        }
-        NamespaceCommand::List => list_namespaces(&client.namespaces().await?, format),
-        NamespaceCommand::Delete { name, wait } => {
-            if !client.delete_namespace(&name).await? {
-                let problem = format!("there is no namespace {name:?}; `hearth namespace list` shows all");
-                return Err(BadRequest(problem).into());
-            }
-            if format != OutputFormat::Json {
-                output::print_line("the namespace was deleted");
-            }
-            super::cluster::purge::follow(client, format, &[bytes::Bytes::new()], &wait).await
-        }
+        NamespaceCommand::Put(args) => put_namespace(client, format, args).await,
+        NamespaceCommand::List => list_namespaces(client, format).await,
+        NamespaceCommand::Delete { name, wait } => delete_namespace(client, format, &name, &wait).await,
     }
 }
 
-fn changed_namespace(known: Option<v1::NamespaceSpec>, args: NamespacePutArgs) -> v1::NamespaceSpec {
-    let new = v1::NamespaceSpec {
-        default_priority: u32::from(Priority::DEFAULT.value()),
-        name: args.name,
-        ..Default::default()
+/// Creates a namespace, or changes the given settings of an existing one and keeps its other settings.
+async fn put_namespace(
+    client: &Client,
+    format: OutputFormat,
+    args: NamespacePutArgs,
+) -> anyhow::Result<ExitStatus> {
+    let namespaces = client.namespaces().await?;
+    let existing =
+        namespaces.into_iter().filter_map(|namespace| namespace.spec).find(|spec| spec.name == args.name);
+    let mut spec = match existing {
+        Some(spec) => spec,
+        None => v1::NamespaceSpec {
+            name: args.name.clone(),
+            default_priority: u32::from(Priority::DEFAULT.value()),
+            ..Default::default()
+        },
     };
-    let mut spec = known.unwrap_or(new);
-    spec.quota_bytes = args.quota.unwrap_or(spec.quota_bytes);
-    // A quota below the present pin quota lowers that too. A quota of 0 is unlimited.
-    let pin_bytes_max = args.quota.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
-    spec.pin_quota_bytes = args.pin_quota.unwrap_or(spec.pin_quota_bytes.min(pin_bytes_max));
-    spec.default_priority = args.priority.map_or(spec.default_priority, u32::from);
-    spec.default_duration_ms =
-        args.ttl.map_or(spec.default_duration_ms, |seconds| seconds.saturating_mul(1_000));
-    spec.replicas = args.replicas.unwrap_or(spec.replicas);
-    spec
+    apply_namespace_flags(&mut spec, &args);
+
+    let changed = client.put_namespace(spec).await?;
+    print_change(
+        format,
+        changed,
+        "the namespace was created or updated",
+        "the namespace has these settings already",
+    )
 }
 
-fn list_namespaces(namespaces: &[v1::NamespaceUse], format: OutputFormat) -> anyhow::Result<ExitStatus> {
-    let rows = namespaces.iter().filter_map(|used| Some((used.spec.as_ref()?, used.pinned_bytes)));
+fn apply_namespace_flags(spec: &mut v1::NamespaceSpec, args: &NamespacePutArgs) {
+    if let Some(quota_bytes) = args.quota {
+        spec.quota_bytes = quota_bytes;
+        // A quota below the present pin quota lowers that too. A quota of 0 is unlimited.
+        if quota_bytes > 0 {
+            spec.pin_quota_bytes = spec.pin_quota_bytes.min(quota_bytes);
+        }
+    }
+    if let Some(pin_quota_bytes) = args.pin_quota {
+        spec.pin_quota_bytes = pin_quota_bytes;
+    }
+    if let Some(priority) = args.priority {
+        spec.default_priority = u32::from(priority);
+    }
+    if let Some(ttl_seconds) = args.ttl {
+        spec.default_duration_ms = ttl_seconds.saturating_mul(1_000);
+    }
+    if let Some(replicas) = args.replicas {
+        spec.replicas = replicas;
+    }
+}
+
+/// Deletes a namespace, and waits until the nodes have erased its blocks.
+async fn delete_namespace(
+    client: &Client,
+    format: OutputFormat,
+    name: &str,
+    wait: &PurgeWaitArgs,
+) -> anyhow::Result<ExitStatus> {
+    let has_existed = client.delete_namespace(name).await?;
+    if !has_existed {
+        let problem = format!("there is no namespace {name:?}; `hearth namespace list` shows all");
+        return Err(BadRequest(problem).into());
+    }
+    if format == OutputFormat::Table {
+        output::print_line("the namespace was deleted");
+    }
+
+    // The purge of deleted namespaces has the empty tag.
+    purge::follow(client, format, &[Bytes::new()], wait).await
+}
+
+async fn list_namespaces(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
+    let namespaces = client.namespaces().await?;
     if format == OutputFormat::Json {
-        let rows: Vec<_> = rows
-            .map(|(spec, pinned_bytes)| {
-                json!({
-                    "namespace_id": spec.namespace_id, "name": spec.name, "quota_bytes": spec.quota_bytes,
-                    "pin_quota_bytes": spec.pin_quota_bytes,
-                    "pinned_bytes": pinned_bytes, "default_priority": spec.default_priority,
-                    "default_duration_ms": spec.default_duration_ms, "replicas": spec.replicas,
-                })
-            })
-            .collect();
-        output::print_json(&json!({ "namespaces": rows }))?;
+        let entries: Vec<_> = namespaces.iter().filter_map(namespace_json).collect();
+        output::print_json(&json!({ "namespaces": entries }))?;
     } else {
         let header = ["ID", "NAME", "QUOTA", "PINNED", "PIN QUOTA", "PRIORITY", "REPLICAS"];
-        output::print_table(
-            &header,
-            rows.map(|(spec, pinned_bytes)| {
-                vec![
-                    spec.namespace_id.to_string(),
-                    spec.name.clone(),
-                    if spec.quota_bytes == 0 {
-                        "none".into()
-                    } else {
-                        output::format_bytes(spec.quota_bytes)
-                    },
-                    output::format_bytes(pinned_bytes),
-                    output::format_bytes(spec.pin_quota_bytes),
-                    spec.default_priority.to_string(),
-                    if spec.replicas == 0 { "policy".into() } else { spec.replicas.to_string() },
-                ]
-            }),
-        );
+        output::print_table(&header, namespaces.iter().filter_map(namespace_cells));
     }
     Ok(ExitStatus::Done)
+}
+
+fn namespace_json(namespace: &v1::NamespaceUse) -> Option<serde_json::Value> {
+    let spec = namespace.spec.as_ref()?;
+    Some(json!({
+        "namespace_id": spec.namespace_id,
+        "name": spec.name,
+        "quota_bytes": spec.quota_bytes,
+        "pin_quota_bytes": spec.pin_quota_bytes,
+        "pinned_bytes": namespace.pinned_bytes,
+        "default_priority": spec.default_priority,
+        "default_duration_ms": spec.default_duration_ms,
+        "replicas": spec.replicas,
+    }))
+}
+
+fn namespace_cells(namespace: &v1::NamespaceUse) -> Option<Vec<String>> {
+    let spec = namespace.spec.as_ref()?;
+    let quota = if spec.quota_bytes == 0 { "none".into() } else { output::format_bytes(spec.quota_bytes) };
+    let replicas = if spec.replicas == 0 { "policy".into() } else { spec.replicas.to_string() };
+    Some(vec![
+        spec.namespace_id.to_string(),
+        spec.name.clone(),
+        quota,
+        output::format_bytes(namespace.pinned_bytes),
+        output::format_bytes(spec.pin_quota_bytes),
+        spec.default_priority.to_string(),
+        replicas,
+    ])
 }
 
 /// Pins blocks, so that they are not evicted until the pin ends.
@@ -108,10 +147,13 @@ pub(crate) async fn pin(client: &Client, format: OutputFormat, args: PinArgs) ->
     let PinId(id) = args.id.unwrap_or_else(|| digest_pin_id(&keys));
     let chain = Chain::from_keys(keys)?;
     let pinned = client.pin(id, &chain, Duration::from_secs(args.ttl), None).await?;
+
     if format == OutputFormat::Json {
         output::print_json(&json!({
-            "pin_id": hex::encode(&id), "expires_at_ms": pinned.expires_at_ms,
-            "pinned_bytes": pinned.pinned_bytes, "pin_quota_bytes": pinned.pin_quota_bytes,
+            "pin_id": hex::encode(&id),
+            "expires_at_ms": pinned.expires_at_ms,
+            "pinned_bytes": pinned.pinned_bytes,
+            "pin_quota_bytes": pinned.pin_quota_bytes,
             "absent_blocks": pinned.absent_blocks,
         }))?;
     } else {
@@ -144,42 +186,50 @@ pub(crate) async fn unpin(
 
 /// Lists the pins.
 pub(crate) async fn pins(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
-    let answer = client.pins(None).await?;
-    // The replicated time does not advance while the cluster is idle.
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
-    let now_ms = now_ms.max(answer.time_ms);
-    if format == OutputFormat::Json {
-        let pins: Vec<_> = answer
-            .pins
-            .iter()
-            .map(|pin| {
-                json!({"pin_id": hex::encode(&pin.pin_id), "blocks": pin.blocks,
-                       "size_bytes": pin.size_bytes, "expires_at_ms": pin.expires_at_ms})
-            })
-            .collect();
-        output::print_json(&json!({
-            "pins": pins, "pinned_bytes": answer.pinned_bytes, "pin_quota_bytes": answer.pin_quota_bytes,
-            "time_ms": answer.time_ms,
-        }))?;
-    } else {
-        output::print_table(
-            &["PIN", "BLOCKS", "SIZE", "EXPIRES IN"],
-            answer.pins.iter().map(|pin| {
-                vec![
-                    hex::encode(&pin.pin_id),
-                    pin.blocks.to_string(),
-                    output::format_bytes(pin.size_bytes),
-                    format!("{} s", pin.expires_at_ms.saturating_sub(now_ms).div_ceil(1_000)),
-                ]
-            }),
-        );
-        output::print_line(format_args!(
-            "{} of {} are pinned",
-            output::format_bytes(answer.pinned_bytes),
-            output::format_bytes(answer.pin_quota_bytes)
-        ));
+    let listed = client.pins(None).await?;
+    match format {
+        OutputFormat::Json => output::print_json(&pins_json(&listed))?,
+        OutputFormat::Table => print_pins(&listed),
     }
     Ok(ExitStatus::Done)
+}
+
+fn pins_json(listed: &v1::ListPinsResponse) -> serde_json::Value {
+    let mut pins = Vec::new();
+    for pin in &listed.pins {
+        pins.push(json!({
+            "pin_id": hex::encode(&pin.pin_id),
+            "blocks": pin.blocks,
+            "size_bytes": pin.size_bytes,
+            "expires_at_ms": pin.expires_at_ms,
+        }));
+    }
+    json!({
+        "pins": pins,
+        "pinned_bytes": listed.pinned_bytes,
+        "pin_quota_bytes": listed.pin_quota_bytes,
+        "time_ms": listed.time_ms,
+    })
+}
+
+fn print_pins(listed: &v1::ListPinsResponse) {
+    // The replicated time does not advance while the cluster is idle, so the clock of this host counts if it is later.
+    let time_ms = now_ms().max(listed.time_ms);
+    let mut rows = Vec::new();
+    for pin in &listed.pins {
+        let remaining_seconds = pin.expires_at_ms.saturating_sub(time_ms).div_ceil(1_000);
+        rows.push(vec![
+            hex::encode(&pin.pin_id),
+            pin.blocks.to_string(),
+            output::format_bytes(pin.size_bytes),
+            format!("{remaining_seconds} s"),
+        ]);
+    }
+    output::print_table(&["PIN", "BLOCKS", "SIZE", "EXPIRES IN"], rows);
+
+    let pinned = output::format_bytes(listed.pinned_bytes);
+    let pin_quota = output::format_bytes(listed.pin_quota_bytes);
+    output::print_line(format_args!("{pinned} of {pin_quota} are pinned"));
 }
 
 /// Marks blocks as no longer needed.
@@ -189,23 +239,25 @@ pub(crate) async fn demote(
     args: DemoteArgs,
 ) -> anyhow::Result<ExitStatus> {
     let chain = Chain::from_keys(args.layout.keys(&args.hashes))?;
-    let results =
-        client.demote(&chain, args.first_block.saturating_mul(args.layout.stored_parts()), None).await;
-    let count = |wanted| results.iter().filter(|result| **result == wanted).count();
-    let demoted = count(ChangeResult::Changed);
-    let (missing, unknown) = (count(ChangeResult::NotStored), count(ChangeResult::Unknown));
+    // `--first-block` counts the hashes on the command line, and the chain has a block for each of their parts.
+    let first_block = args.first_block.saturating_mul(args.layout.stored_parts());
+    let results = client.demote(&chain, first_block, None).await;
+
+    let demoted = count_of(&results, ChangeResult::Changed);
+    let missing = count_of(&results, ChangeResult::NotStored);
+    let unknown = count_of(&results, ChangeResult::Unknown);
     if format == OutputFormat::Json {
-        output::print_json(&json!({"demoted": demoted, "not_stored": missing, "unknown": unknown}))?;
+        output::print_json(&json!({ "demoted": demoted, "not_stored": missing, "unknown": unknown }))?;
     } else {
         output::print_line(format_args!(
             "{demoted} blocks are demoted, {missing} are not stored, {unknown} are unknown"
         ));
     }
-    Ok(match (unknown, missing) {
-        (0, 0) => ExitStatus::Done,
-        (0, _) => ExitStatus::Missed,
-        _ => ExitStatus::Failed,
-    })
+
+    if unknown > 0 {
+        return Ok(ExitStatus::Failed);
+    }
+    Ok(if missing > 0 { ExitStatus::Missed } else { ExitStatus::Done })
 }
 
 /// Brings blocks to memory or to another node.
@@ -221,10 +273,11 @@ pub(crate) async fn prefetch(
     };
     let target = PrefetchTarget { node: args.node.map(NodeId), tier };
     let results = client.prefetch(&chain, target, None).await?;
-    let count = |wanted| results.iter().filter(|result| **result == wanted).count();
-    let ready = count(PrefetchResult::Ready);
-    let [missing, full, unknown] =
-        [PrefetchResult::NotStored, PrefetchResult::Full, PrefetchResult::Unknown].map(count);
+
+    let ready = count_of(&results, PrefetchResult::Ready);
+    let missing = count_of(&results, PrefetchResult::NotStored);
+    let full = count_of(&results, PrefetchResult::Full);
+    let unknown = count_of(&results, PrefetchResult::Unknown);
     if format == OutputFormat::Json {
         output::print_json(
             &json!({"ready": ready, "not_stored": missing, "full": full, "unknown": unknown}),
@@ -240,11 +293,16 @@ pub(crate) async fn prefetch(
             output::print_line(format_args!("{missing} are not stored, {unknown} are unknown"));
         }
     }
-    Ok(match (unknown + full, missing) {
-        (0, 0) => ExitStatus::Done,
-        (0, _) => ExitStatus::Missed,
-        _ => ExitStatus::Failed,
-    })
+
+    if unknown > 0 || full > 0 {
+        return Ok(ExitStatus::Failed);
+    }
+    Ok(if missing > 0 { ExitStatus::Missed } else { ExitStatus::Done })
+}
+
+/// Returns how many of the results are equal to `wanted`.
+fn count_of<T: PartialEq>(results: &[T], wanted: T) -> usize {
+    results.iter().filter(|result| **result == wanted).count()
 }
 
 /// Changes the eviction priority of blocks on all nodes. Blocks that are not stored make the command exit with "missed".
@@ -259,9 +317,12 @@ pub(crate) async fn retain(
         duration_ms: args.ttl.map(|seconds| seconds.saturating_mul(1_000)),
     };
     client.set_retention(&chain, retention, None).await?;
+
+    // The priority is also set for blocks that are not stored, so only a lookup reveals a wrong hash.
     let lookup = client.lookup_fresh(&chain, &Freshness::Any, None).await;
     let lookup = lookup.context("the priority was set, but it is unknown whether the blocks are stored")?;
     let missing = lookup.replicas().iter().filter(|replicas| replicas.is_empty()).count();
+
     if format == OutputFormat::Json {
         output::print_json(&json!({ "changed": true, "not_stored": missing }))?;
     } else if missing == 0 {
@@ -282,62 +343,81 @@ pub(crate) async fn policy(
     format: OutputFormat,
     command: PolicyCommand,
 ) -> anyhow::Result<ExitStatus> {
-    let known = client.policy().await?;
-    let policy = known.policy.unwrap_or_default();
+    let current = client.policy().await?;
     match command {
-        PolicyCommand::Set(PolicySetArgs { replicas, transfer_rate, ramp }) => {
-            let changed = client
-                .put_policy(v1::ClusterPolicy {
-                    replicas: replicas.unwrap_or(policy.replicas),
-                    transfer_bytes_per_second: transfer_rate.unwrap_or(policy.transfer_bytes_per_second),
-                    ramp_ms: ramp.map_or(policy.ramp_ms, |seconds| seconds.saturating_mul(1_000)),
-                })
-                .await?;
+        PolicyCommand::Set(args) => {
+            let mut policy = current.policy.unwrap_or_default();
+            apply_policy_flags(&mut policy, &args);
+            let changed = client.put_policy(policy).await?;
             print_change(format, changed, "the policy was changed", "the policy has these settings already")
         }
-        PolicyCommand::Show if format == OutputFormat::Json => {
-            output::print_json(&json!({
-                "replicas": policy.replicas, "transfer_bytes_per_second": policy.transfer_bytes_per_second,
-                "ramp_ms": policy.ramp_ms, "finalized_version": known.finalized_version,
-            }))?;
-            Ok(ExitStatus::Done)
-        }
         PolicyCommand::Show => {
-            let or_default = |is_set: bool, text: String| if is_set { text } else { "default".into() };
-            let rate = format!("{}/s", output::format_bytes(policy.transfer_bytes_per_second));
-            output::print_table(
-                &["REPLICAS", "TRANSFER RATE PER NODE", "RAMP", "COMMAND VERSION"],
-                [vec![
-                    policy.replicas.max(1).to_string(),
-                    or_default(policy.transfer_bytes_per_second != 0, rate),
-                    or_default(policy.ramp_ms != 0, format!("{} s", policy.ramp_ms / 1_000)),
-                    known.finalized_version.to_string(),
-                ]],
-            );
+            print_policy(format, &current)?;
             Ok(ExitStatus::Done)
         }
     }
 }
 
+fn apply_policy_flags(policy: &mut v1::ClusterPolicy, args: &PolicySetArgs) {
+    if let Some(replicas) = args.replicas {
+        policy.replicas = replicas;
+    }
+    if let Some(bytes_per_second) = args.transfer_rate {
+        policy.transfer_bytes_per_second = bytes_per_second;
+    }
+    if let Some(ramp_seconds) = args.ramp {
+        policy.ramp_ms = ramp_seconds.saturating_mul(1_000);
+    }
+}
+
+fn print_policy(format: OutputFormat, current: &v1::ReadPolicyResponse) -> anyhow::Result<()> {
+    let policy = current.policy.unwrap_or_default();
+    if format == OutputFormat::Json {
+        return output::print_json(&json!({
+            "replicas": policy.replicas,
+            "transfer_bytes_per_second": policy.transfer_bytes_per_second,
+            "ramp_ms": policy.ramp_ms,
+            "finalized_version": current.finalized_version,
+        }));
+    }
+
+    let transfer_rate = match policy.transfer_bytes_per_second {
+        0 => "default".into(),
+        bytes_per_second => format!("{}/s", output::format_bytes(bytes_per_second)),
+    };
+    let ramp = match policy.ramp_ms {
+        0 => "default".into(),
+        ramp_ms => format!("{} s", ramp_ms / 1_000),
+    };
+    let row =
+        vec![policy.replicas.max(1).to_string(), transfer_rate, ramp, current.finalized_version.to_string()];
+    output::print_table(&["REPLICAS", "TRANSFER RATE PER NODE", "RAMP", "COMMAND VERSION"], [row]);
+    Ok(())
+}
+
+/// Prints whether a command has changed anything. Both outcomes are a success.
 fn print_change(
     format: OutputFormat,
     changed: bool,
-    done: &str,
-    unchanged: &str,
+    changed_text: &str,
+    unchanged_text: &str,
 ) -> anyhow::Result<ExitStatus> {
     if format == OutputFormat::Json {
         output::print_json(&json!({ "changed": changed }))?;
+    } else if changed {
+        output::print_line(changed_text);
     } else {
-        output::print_line(if changed { done } else { unchanged });
+        output::print_line(unchanged_text);
     }
     Ok(ExitStatus::Done)
 }
 
+/// Derives the id of a pin from its blocks, so that pinning the same blocks again renews the pin.
 fn digest_pin_id(keys: &[BlockKey]) -> PinId {
     let mut hasher = blake3::Hasher::new_derive_key("hearth cli pin of blocks");
-    keys.iter().for_each(|key| {
-        hasher.update(&key.0);
-    });
+    for BlockKey(bytes) in keys {
+        hasher.update(bytes);
+    }
     let mut id = [0; 16];
     id.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
     PinId(id)

@@ -39,7 +39,8 @@ async fn main() -> anyhow::Result<()> {
 
     let blocks = [vec![1_u8; BLOCK_BYTES], vec![2_u8; BLOCK_BYTES]];
     let puts = [PutBlock::new(0, blocks[0].clone()), PutBlock::new(1, blocks[1].clone())];
-    for (index, result) in client.put(&chain, &puts, PutOptions::default()).await?.iter().enumerate() {
+    let results = client.put(&chain, &puts, PutOptions::default()).await?;
+    for (index, result) in results.iter().enumerate() {
         match result {
             PutResult::Stored { node, .. } => println!("block {index} is stored on node {node}"),
             PutResult::NotStored(reason) => bail!("block {index} is not stored: {reason:?}"),
@@ -47,10 +48,10 @@ async fn main() -> anyhow::Result<()> {
     }
 
     let results = client.get_chain(&chain, BLOCK_BYTES, GetOptions::default()).await;
-    for (index, (result, block)) in results.iter().zip(&blocks).enumerate() {
+    for (index, result) in results.iter().enumerate() {
         match result {
             GetResult::Hit(hit) => {
-                ensure!(hit.buffer.as_slice() == block.as_slice(), "block {index} has other bytes");
+                ensure!(hit.buffer.as_slice() == blocks[index], "block {index} has other bytes");
                 println!("block {index} was read over {}", hit.transport.as_str());
             }
             GetResult::Miss { reason, .. } => bail!("block {index} was not read: {}", reason.as_str()),

@@ -9,7 +9,7 @@ use hearth_proto::json::Hash64;
 use hearth_proto::{LayoutId, PrefixHash, hex, router};
 use serde_json::{Map, Value, json};
 
-use self::number_file::{read_numbers, read_text};
+use self::number_file::{InputText, read_numbers, read_text};
 use super::{EngineUrl, raw_layout};
 use crate::exit::BadRequest;
 
@@ -148,16 +148,17 @@ impl ChainArgs {
     /// # Errors
     /// [`BadRequest`] with the name of the file and the problem.
     pub(crate) fn tokenize_request(&self) -> Result<Option<Value>, BadRequest> {
-        let mut request = match (&self.prompt.text, &self.prompt.request) {
-            (Some(text), _) => json!({ "prompt": text }),
-            (None, Some(path)) => {
-                let (name, text) = read_text(path)?;
-                let fields = serde_json::from_str::<Map<_, _>>(&text);
-                fields.map_err(|error| BadRequest(format!("{name} is no JSON object: {error}")))?.into()
-            }
-            (None, None) => return Ok(None),
+        let mut request = if let Some(text) = &self.prompt.text {
+            json!({ "prompt": text })
+        } else if let Some(path) = &self.prompt.request {
+            read_json_object(path)?
+        } else {
+            return Ok(None);
         };
-        request["model"] = json!(if self.lora.is_empty() { &self.model } else { &self.lora });
+
+        // An engine serves a LoRA adapter as a model with the adapter's name.
+        let served_name = if self.lora.is_empty() { &self.model } else { &self.lora };
+        request["model"] = json!(served_name);
         Ok(Some(request))
     }
 
@@ -174,23 +175,29 @@ impl ChainArgs {
     /// # Errors
     /// [`BadRequest`] with the name of the file and the problem.
     pub(crate) fn chain(self) -> Result<router::Chain, BadRequest> {
-        let stored = self.layout.map(|LayoutName(layout)| router::StoredChain {
-            layout_id: layout.0.to_vec().into(),
-            prefix_hashes: self.prefix_hashes.iter().map(|hash| hash.as_bytes().to_vec().into()).collect(),
-        });
+        let stored = self.stored_chain();
         let prompt = self.prompt;
+        let token_ids = values_or_file(prompt.tokens, prompt.tokens_file.as_deref())?;
+        let seq_hashes = values_or_file(prompt.hashes, prompt.seq_hashes_file.as_deref())?;
         Ok(router::Chain {
             model: self.model,
             tenant: self.tenant,
             lora: self.lora,
             block_size: self.block_size,
             additional_salt: self.additional_salt,
-            token_ids: values_or_file(prompt.tokens, prompt.tokens_file.as_deref())?,
-            seq_hashes: hash_bits(values_or_file(prompt.hashes, prompt.seq_hashes_file.as_deref())?),
+            token_ids,
+            seq_hashes: hash_bits(seq_hashes),
             block_hashes: hash_bits(prompt.block_hashes),
             cache_salt: self.cache_salt,
             stored,
         })
+    }
+
+    /// Returns the layout and the prefix hashes under which the nodes store the blocks, if `--layout` is given.
+    fn stored_chain(&self) -> Option<router::StoredChain> {
+        let LayoutName(LayoutId(layout_id)) = self.layout?;
+        let prefix_hashes = self.prefix_hashes.iter().map(|hash| hash.as_bytes().to_vec().into()).collect();
+        Some(router::StoredChain { layout_id: layout_id.to_vec().into(), prefix_hashes })
     }
 }
 
@@ -214,11 +221,23 @@ impl PlaceArgs {
     }
 }
 
+fn read_json_object(path: &Path) -> Result<Value, BadRequest> {
+    let InputText { name, text } = read_text(path)?;
+    match serde_json::from_str::<Map<String, Value>>(&text) {
+        Ok(fields) => Ok(Value::Object(fields)),
+        Err(error) => Err(BadRequest(format!("{name} is no JSON object: {error}"))),
+    }
+}
+
+/// Returns the numbers in `file` if there is one, or else the `values` of the command line.
 fn values_or_file<T>(values: Vec<T>, file: Option<&Path>) -> Result<Vec<T>, BadRequest>
 where
     T: std::str::FromStr<Err: std::fmt::Display> + serde::de::DeserializeOwned,
 {
-    file.map_or(Ok(values), read_numbers)
+    match file {
+        Some(path) => read_numbers(path),
+        None => Ok(values),
+    }
 }
 
 fn hash_bits(hashes: Vec<Hash64>) -> Vec<u64> {
@@ -255,9 +274,10 @@ impl std::str::FromStr for RequestId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        hex::decode_array::<16>(text)
-            .map(|id| Self(hex::encode(&id)))
-            .ok_or_else(|| format!("{text:?} is not a request id; use 32 hexadecimal digits"))
+        match hex::decode_array::<16>(text) {
+            Some(id) => Ok(Self(hex::encode(&id))),
+            None => Err(format!("{text:?} is not a request id; use 32 hexadecimal digits")),
+        }
     }
 }
 
@@ -269,7 +289,10 @@ impl std::str::FromStr for LayoutName {
     type Err = std::convert::Infallible;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Ok(Self(text.parse().unwrap_or_else(|_| raw_layout(text))))
+        match text.parse::<LayoutId>() {
+            Ok(id) => Ok(Self(id)),
+            Err(_) => Ok(Self(raw_layout(text))),
+        }
     }
 }
 

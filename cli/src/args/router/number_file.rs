@@ -11,6 +11,13 @@ use serde::de::DeserializeOwned;
 
 use crate::exit::BadRequest;
 
+/// The content of a file or of standard input.
+pub(super) struct InputText {
+    /// Name of the source, for messages.
+    pub(super) name: String,
+    pub(super) text: String,
+}
+
 /// Reads numbers from a file with a JSON array, or with text separated by spaces or commas. `-` is standard
 /// input.
 ///
@@ -21,7 +28,7 @@ pub(super) fn read_numbers<T>(path: &Path) -> Result<Vec<T>, BadRequest>
 where
     T: FromStr<Err: Display> + DeserializeOwned,
 {
-    let (name, text) = read_text(path)?;
+    let InputText { name, text } = read_text(path)?;
     match parse(&text) {
         Ok(numbers) if numbers.is_empty() => Err(BadRequest(format!("{name} has no numbers"))),
         Ok(numbers) => Ok(numbers),
@@ -29,32 +36,33 @@ where
     }
 }
 
-/// Returns the name of a file for messages, and its text. `-` is standard input.
+/// Reads a text file. `-` is standard input.
 ///
 /// # Errors
 /// [`BadRequest`] if the file cannot be read, or exceeds the size limit of requests.
-pub(super) fn read_text(path: &Path) -> Result<(String, String), BadRequest> {
-    let (name, read) = if path == Path::new("-") {
-        ("standard input".to_owned(), read(std::io::stdin()))
-    } else {
-        (path.display().to_string(), File::open(path).and_then(read))
-    };
-    let text = read.map_err(|error| BadRequest(format!("cannot read {name}: {error}")))?;
+pub(super) fn read_text(path: &Path) -> Result<InputText, BadRequest> {
+    let is_stdin = path == Path::new("-");
+    let name = if is_stdin { "standard input".to_owned() } else { path.display().to_string() };
+    let result =
+        if is_stdin { read_bounded(std::io::stdin()) } else { File::open(path).and_then(read_bounded) };
+    let text = result.map_err(|error| BadRequest(format!("cannot read {name}: {error}")))?;
+
     if text.len() > ROUTER_REQUEST_BYTES_MAX {
         return Err(BadRequest(format!(
             "{name} has more than {ROUTER_REQUEST_BYTES_MAX} bytes; use a shorter prompt"
         )));
     }
-    Ok((name, text))
+    Ok(InputText { name, text })
 }
 
 /// Reads at most one byte more than the limit, so that the caller can detect an oversized file.
-fn read(from: impl Read) -> std::io::Result<String> {
+fn read_bounded(source: impl Read) -> std::io::Result<String> {
     let mut text = String::new();
-    from.take(ROUTER_REQUEST_BYTES_MAX as u64 + 1).read_to_string(&mut text)?;
+    source.take(ROUTER_REQUEST_BYTES_MAX as u64 + 1).read_to_string(&mut text)?;
     Ok(text)
 }
 
+/// Parses a JSON array, or numbers that are separated by spaces or commas.
 fn parse<T>(text: &str) -> Result<Vec<T>, String>
 where
     T: FromStr<Err: Display> + DeserializeOwned,
@@ -62,8 +70,14 @@ where
     if text.trim_start().starts_with('[') {
         return serde_json::from_str(text).map_err(|error| error.to_string());
     }
+
     let words = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
-    words.map(|word| word.parse().map_err(|error| format!("{word:?}: {error}"))).collect()
+    let mut numbers = Vec::new();
+    for word in words {
+        let number = word.parse().map_err(|error| format!("{word:?}: {error}"))?;
+        numbers.push(number);
+    }
+    Ok(numbers)
 }
 
 #[cfg(test)]

@@ -15,10 +15,12 @@ use crate::exit::ExitStatus;
 use crate::output;
 
 fn role_name(node: &v1::Node) -> &'static str {
-    match (node.voter, node.directory) {
-        (true, _) => "voter",
-        (false, true) => "directory",
-        (false, false) => "storage",
+    if node.voter {
+        "voter"
+    } else if node.directory {
+        "directory"
+    } else {
+        "storage"
     }
 }
 
@@ -34,27 +36,28 @@ fn state_name(node: &v1::Node) -> &'static str {
 }
 
 fn format_cluster_id(bytes: &[u8]) -> String {
-    ClusterId::try_from(bytes).map_or_else(|_| "?".into(), |id| id.to_string())
+    match ClusterId::try_from(bytes) {
+        Ok(id) => id.to_string(),
+        Err(_) => "?".into(),
+    }
 }
 
 /// Lists the nodes as the cluster's control group knows them.
 pub(crate) async fn nodes(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
-    let answer = client.nodes().await?;
+    let listed = client.nodes().await?;
+    let cluster_id = format_cluster_id(&listed.cluster_id);
+
     if format == OutputFormat::Json {
-        let nodes: Vec<_> = answer.nodes.iter().map(node_json).collect();
+        let nodes: Vec<_> = listed.nodes.iter().map(node_json).collect();
         output::print_json(&json!({
-            "cluster_id": format_cluster_id(&answer.cluster_id),
-            "cluster_name": answer.cluster_name,
-            "applied_index": answer.applied_index,
+            "cluster_id": cluster_id,
+            "cluster_name": listed.cluster_name,
+            "applied_index": listed.applied_index,
             "nodes": nodes,
         }))?;
     } else {
-        output::print_line(format_args!(
-            "cluster {} ({})",
-            format_cluster_id(&answer.cluster_id),
-            answer.cluster_name
-        ));
-        print_nodes(&answer.nodes);
+        output::print_line(format_args!("cluster {cluster_id} ({})", listed.cluster_name));
+        print_nodes(&listed.nodes);
     }
     Ok(ExitStatus::Done)
 }
@@ -73,23 +76,22 @@ pub(super) fn print_nodes(nodes: &[v1::Node]) {
         "HOST",
         "NVME",
     ];
-    output::print_table(
-        &header,
-        nodes.iter().map(|node| {
-            vec![
-                node.node_id.to_string(),
-                node.name.clone(),
-                state_name(node).into(),
-                role_name(node).into(),
-                node.zone.clone(),
-                node.incarnation.to_string(),
-                node.control_address.clone(),
-                node.data_address.clone(),
-                output::format_bytes(node.host_capacity_bytes),
-                output::format_bytes(node.nvme_capacity_bytes),
-            ]
-        }),
-    );
+    output::print_table(&header, nodes.iter().map(node_cells));
+}
+
+fn node_cells(node: &v1::Node) -> Vec<String> {
+    vec![
+        node.node_id.to_string(),
+        node.name.clone(),
+        state_name(node).into(),
+        role_name(node).into(),
+        node.zone.clone(),
+        node.incarnation.to_string(),
+        node.control_address.clone(),
+        node.data_address.clone(),
+        output::format_bytes(node.host_capacity_bytes),
+        output::format_bytes(node.nvme_capacity_bytes),
+    ]
 }
 
 pub(super) fn node_json(node: &v1::Node) -> serde_json::Value {

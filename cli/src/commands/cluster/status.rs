@@ -7,7 +7,7 @@ use futures::{StreamExt, stream};
 use hearth_client::{CallError, Client, StatusError};
 use hearth_pool::PoolSummary;
 use hearth_proto::router::{PromptTokens, ServedModel};
-use hearth_proto::v1;
+use hearth_proto::{GroupId, v1};
 use hearth_server::findings::{self, StatusAnswer};
 use serde_json::json;
 
@@ -29,26 +29,27 @@ struct NodeRow<'a> {
 /// Prints the status. A member that does not answer is shown as such, and makes the command exit with "failed".
 pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
     let listed = client.nodes().await?;
-    let calls = stream::iter(&listed.nodes).map(|node| NodeRow::ask(client, node));
-    // In any order, so that a silent node does not delay the nodes after it.
-    let rows = calls.buffer_unordered(NODES_IN_FLIGHT_MAX).collect::<Vec<NodeRow<'_>>>();
-    let (mut rows, mut models) = tokio::join!(rows, client.served_models());
+    let (rows, mut models) = tokio::join!(ask_nodes(client, &listed.nodes), client.served_models());
     if let Ok(models) = &mut models {
         models.retain(|model| !model.is_alias);
     }
-    rows.sort_by_key(|row| row.node.node_id);
 
-    let cache = PoolSummary::of(rows.iter().filter_map(|row| row.status()?.pool.as_ref()));
+    let pools = rows.iter().filter_map(NodeRow::status).filter_map(|status| status.pool.as_ref());
+    let cache = PoolSummary::of(pools);
     let answers: Vec<StatusAnswer<'_>> = rows.iter().filter_map(NodeRow::to_answer).collect();
     let findings = findings::summarize(&answers);
+
     if format == OutputFormat::Json {
+        let models: Option<Vec<_>> = models.ok().map(|models| models.iter().map(model_json).collect());
+        let nodes: Vec<_> = rows.iter().map(NodeRow::to_json).collect();
+        let findings: Vec<_> = findings.iter().map(findings::to_json).collect();
         output::print_json(&json!({
             "cluster_id": format_cluster_id(&listed.cluster_id),
             "cluster_name": listed.cluster_name,
-            "models": models.ok().map(|models| models.iter().map(model_json).collect::<Vec<_>>()),
+            "models": models,
             "cache": cache,
-            "nodes": rows.iter().map(NodeRow::to_json).collect::<Vec<_>>(),
-            "findings": findings.iter().map(findings::to_json).collect::<Vec<_>>(),
+            "nodes": nodes,
+            "findings": findings,
         }))?;
     } else {
         print_models(&models);
@@ -59,8 +60,18 @@ pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Res
             output::print_line(format_args!("{}: {}\n  fix: {}", finding.title, finding.facts, finding.fix));
         }
     }
+
     let have_all_answered = answers.iter().all(|(_, answer)| answer.is_ok());
     Ok(if have_all_answered { ExitStatus::Done } else { ExitStatus::Failed })
+}
+
+/// Asks the nodes for their status. Returns their rows in the order of their ids.
+async fn ask_nodes<'a>(client: &Client, nodes: &'a [v1::Node]) -> Vec<NodeRow<'a>> {
+    let calls = stream::iter(nodes).map(|node| NodeRow::ask(client, node));
+    // In any order, so that a silent node does not delay the nodes after it.
+    let mut rows: Vec<NodeRow<'a>> = calls.buffer_unordered(NODES_IN_FLIGHT_MAX).collect().await;
+    rows.sort_by_key(|row| row.node.node_id);
+    rows
 }
 
 impl<'a> NodeRow<'a> {
@@ -72,14 +83,18 @@ impl<'a> NodeRow<'a> {
     }
 
     fn status(&self) -> Option<&v1::ReadStatusResponse> {
-        self.answer.as_ref()?.as_ref().ok()
+        match &self.answer {
+            Some(Ok(status)) => Some(status),
+            Some(Err(_)) | None => None,
+        }
     }
 
     fn store(&self) -> Option<&v1::StoreStatus> {
         self.status()?.store.as_ref()
     }
 
-    /// The cluster lists a failed node as up for some seconds, and without a leader for ever.
+    /// Returns the name of the node's state, or "unreachable" for a node that should answer and does not. The cluster lists
+    /// a failed node as up for some seconds, and without a leader for ever.
     fn state(&self) -> &'static str {
         let is_listed_as_serving = matches!(self.node.state(), v1::NodeState::Up | v1::NodeState::Draining);
         if is_listed_as_serving && self.status().is_none() {
@@ -88,8 +103,13 @@ impl<'a> NodeRow<'a> {
         state_name(self.node)
     }
 
+    /// Returns the answer as the input of [`findings::summarize`]; `None` for a node that was not asked.
     fn to_answer(&self) -> Option<StatusAnswer<'_>> {
-        Some((self.node, self.answer.as_ref()?.as_ref().map_err(|error| error.problem.clone())))
+        let answer = match self.answer.as_ref()? {
+            Ok(status) => Ok(status),
+            Err(error) => Err(error.problem.clone()),
+        };
+        Some((self.node, answer))
     }
 
     fn to_json(&self) -> serde_json::Value {
@@ -103,7 +123,7 @@ impl<'a> NodeRow<'a> {
                 "version": status.version,
                 "uptime_ms": status.uptime_ms,
                 "store": status.store.map(store_json),
-                "groups": groups_json(status),
+                "groups": status.groups.iter().map(group_json).collect::<Vec<_>>(),
                 "drive_faults": status.drive_faults,
                 "is_router": status.is_router,
             }),
@@ -139,12 +159,17 @@ impl<'a> NodeRow<'a> {
 /// Shows where the prompt tokens of each model came from, and of all models together.
 fn print_models(models: &Result<Vec<ServedModel>, CallError>) {
     let models = match models {
-        Ok(models) if models.is_empty() => {
-            return output::print_line(format_args!("{:<14}none; see `hearth engine-config`", "engines"));
-        }
         Ok(models) => models,
-        Err(error) => return output::print_line(format_args!("{:<14}unknown: {error}", "engines")),
+        Err(error) => {
+            print_field("engines", &format!("unknown: {error}"));
+            return;
+        }
     };
+    if models.is_empty() {
+        print_field("engines", "none; see `hearth engine-config`");
+        return;
+    }
+
     let mut rows = Vec::new();
     let mut all_tokens = PromptTokens::default();
     for model in models {
@@ -157,8 +182,10 @@ fn print_models(models: &Result<Vec<ServedModel>, CallError>) {
         all_tokens.add(&tokens);
     }
     if models.len() > 1 {
-        rows.push(model_cells("all".into(), models.iter().map(|model| model.engines).sum(), &all_tokens));
+        let all_engines = models.iter().map(|model| model.engines).sum();
+        rows.push(model_cells("all".into(), all_engines, &all_tokens));
     }
+
     let header = [
         "MODEL",
         "ENGINES",
@@ -172,29 +199,49 @@ fn print_models(models: &Result<Vec<ServedModel>, CallError>) {
 }
 
 fn model_cells(name: String, engines: u32, tokens: &PromptTokens) -> Vec<String> {
-    let with_share =
-        |count: u64| format!("{count} tokens ({})", percent(count as f64 / tokens.total().max(1) as f64));
-    let saved = match tokens.saved_ms {
-        0 if tokens.hearth > 0 => "not measured".into(),
-        ..10_000 => format!("{:.1} s", tokens.saved_ms as f64 / 1e3),
-        saved_ms => format_duration(saved_ms as f64 / 1e3),
+    let hit_rate = match tokens.hit_rate() {
+        Some(share) => percent(share),
+        None => "-".into(),
     };
     vec![
         name,
         engines.to_string(),
-        tokens.hit_rate().map_or_else(|| "-".into(), percent),
-        with_share(tokens.engine),
-        with_share(tokens.hearth),
-        with_share(tokens.computed),
-        saved,
+        hit_rate,
+        format_token_share(tokens.engine, tokens.total()),
+        format_token_share(tokens.hearth, tokens.total()),
+        format_token_share(tokens.computed, tokens.total()),
+        format_saved_time(tokens),
     ]
+}
+
+/// Formats a number of tokens with its share of all tokens.
+fn format_token_share(count: u64, total: u64) -> String {
+    let share = count as f64 / total.max(1) as f64;
+    format!("{count} tokens ({})", percent(share))
+}
+
+/// Formats the estimated time of prefill that loads from Hearth have saved.
+fn format_saved_time(tokens: &PromptTokens) -> String {
+    let saved_seconds = tokens.saved_ms as f64 / 1e3;
+    if tokens.saved_ms == 0 && tokens.hearth > 0 {
+        "not measured".into()
+    } else if tokens.saved_ms < 10_000 {
+        format!("{saved_seconds:.1} s")
+    } else {
+        format_duration(saved_seconds)
+    }
 }
 
 fn model_json(model: &ServedModel) -> serde_json::Value {
     let tokens = model.tokens.unwrap_or_default();
     json!({
-        "name": model.name, "namespace": model.namespace, "engines": model.engines, "hit_rate": tokens.hit_rate(),
-        "engine_tokens": tokens.engine, "hearth_tokens": tokens.hearth, "computed_tokens": tokens.computed,
+        "name": model.name,
+        "namespace": model.namespace,
+        "engines": model.engines,
+        "hit_rate": tokens.hit_rate(),
+        "engine_tokens": tokens.engine,
+        "hearth_tokens": tokens.hearth,
+        "computed_tokens": tokens.computed,
         "estimated_saved_ms": tokens.saved_ms,
     })
 }
@@ -203,75 +250,95 @@ fn percent(share: f64) -> String {
     format!("{:.1}%", 100.0 * share)
 }
 
+/// Prints the figures of the whole cache, one in each line.
 fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary, rows: &[NodeRow<'_>]) {
-    // During a takeover, no node or two nodes may report this role.
-    let routers = rows.iter().filter(|row| row.status().is_some_and(|status| status.is_router));
-    let routers: Vec<&str> = routers.map(|row| row.node.name.as_str()).collect();
-    let members = listed.nodes.iter().filter(|node| !node.is_retired()).count();
-    let used = percent(cache.used_bytes as f64 / cache.capacity_bytes.max(1) as f64);
-    let age = cache.eviction_age_s.map(|seconds| format!("{} after the last use", format_duration(seconds)));
-    let slow = listed.nodes.iter().filter(|node| cache.slow_node_ids.contains(&node.node_id));
-    let slow = slow.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
-    for (label, text) in [
-        (
-            "capacity",
-            format!("{} on {} of {members} nodes", output::format_bytes(cache.capacity_bytes), cache.nodes),
-        ),
-        ("used", format!("{} ({used})", output::format_bytes(cache.used_bytes))),
-        ("eviction age", age.unwrap_or_else(|| "no recent evictions".into())),
-        ("drive wear", format_wear(rows)),
-        ("write budget", format_write_budget(rows)),
-        ("slow nodes", slow),
-        ("router", if routers.is_empty() { "none answers".into() } else { routers.join(", ") }),
-        ("cluster", format!("{} ({})", format_cluster_id(&listed.cluster_id), listed.cluster_name)),
-    ] {
-        if !text.is_empty() {
-            output::print_line(format_args!("{label:<14}{text}"));
-        }
+    let capacity = output::format_bytes(cache.capacity_bytes);
+    let member_count = listed.nodes.iter().filter(|node| !node.is_retired()).count();
+    print_field("capacity", &format!("{capacity} on {} of {member_count} nodes", cache.nodes));
+
+    let used = output::format_bytes(cache.used_bytes);
+    let used_share = cache.used_bytes as f64 / cache.capacity_bytes.max(1) as f64;
+    print_field("used", &format!("{used} ({})", percent(used_share)));
+
+    let eviction_age = match cache.eviction_age_s {
+        Some(seconds) => format!("{} after the last use", format_duration(seconds)),
+        None => "no recent evictions".into(),
+    };
+    print_field("eviction age", &eviction_age);
+    print_field("drive wear", &format_wear(rows));
+    print_field("write budget", &format_write_budget(rows));
+
+    let slow_nodes = listed.nodes.iter().filter(|node| cache.slow_node_ids.contains(&node.node_id));
+    let slow_names: Vec<&str> = slow_nodes.map(|node| node.name.as_str()).collect();
+    print_field("slow nodes", &slow_names.join(", "));
+
+    print_field("router", &format_routers(rows));
+    print_field("cluster", &format!("{} ({})", format_cluster_id(&listed.cluster_id), listed.cluster_name));
+}
+
+/// Prints a line with a label and a text, unless the text is empty.
+fn print_field(label: &str, text: &str) {
+    if !text.is_empty() {
+        output::print_line(format_args!("{label:<14}{text}"));
     }
+}
+
+/// Names the node that is the router. During a takeover, no node or two nodes may report this role.
+fn format_routers(rows: &[NodeRow<'_>]) -> String {
+    let routers = rows.iter().filter(|row| row.status().is_some_and(|status| status.is_router));
+    let names: Vec<&str> = routers.map(|row| row.node.name.as_str()).collect();
+    if names.is_empty() { "none answers".into() } else { names.join(", ") }
 }
 
 /// Describes the wear of the node whose drives wear fastest.
 fn format_wear(rows: &[NodeRow<'_>]) -> String {
-    let stores = rows.iter().filter_map(|row| Some((row.node, row.store()?)));
-    let with_disks = stores.filter(|(_, store)| store.nvme_capacity_bytes > 0);
-    let highest =
-        with_disks.max_by(|(_, a), (_, b)| a.drive_writes_per_day.total_cmp(&b.drive_writes_per_day));
-    match highest {
-        Some((node, store)) => {
-            format!("up to {:.1} drive writes per day ({})", store.drive_writes_per_day, node.name)
+    let mut wear_by_node = Vec::new();
+    for row in rows {
+        if let Some(store) = row.store()
+            && store.nvme_capacity_bytes > 0
+        {
+            wear_by_node.push((&row.node.name, store.drive_writes_per_day));
         }
+    }
+    match wear_by_node.iter().max_by(|(_, wear), (_, other_wear)| wear.total_cmp(other_wear)) {
+        Some((name, wear)) => format!("up to {wear:.1} drive writes per day ({name})"),
         None => "no disks".into(),
     }
 }
 
-/// Describes the budgets of all nodes together, and their cost.
+/// Describes the write budgets of all nodes together, and the blocks that these budgets have kept from the disks.
 fn format_write_budget(rows: &[NodeRow<'_>]) -> String {
-    let mut nodes = 0;
+    let mut nodes_with_budget = 0;
     let mut total_bytes: u64 = 0;
     let mut deferred_blocks = 0;
     let mut unwritten_blocks = 0;
     for store in rows.iter().filter_map(NodeRow::store) {
         let Some(budget_bytes) = store.write_budget_bytes else { continue };
-        nodes += 1;
+        nodes_with_budget += 1;
         total_bytes = total_bytes.saturating_add(budget_bytes);
         deferred_blocks += store.deferred_blocks;
         unwritten_blocks += store.unwritten_blocks;
     }
-    if nodes == 0 {
+    if nodes_with_budget == 0 {
         return "none".into();
     }
+
     let total = output::format_bytes(total_bytes);
+    let member_count = rows.iter().filter(|row| !row.node.is_retired()).count();
     format!(
-        "{total} per day on {nodes} of {} nodes; {deferred_blocks} blocks wait in memory, {unwritten_blocks} were never written",
-        rows.iter().filter(|row| !row.node.is_retired()).count()
+        "{total} per day on {nodes_with_budget} of {member_count} nodes; {deferred_blocks} blocks wait in memory, \
+         {unwritten_blocks} were never written"
     )
 }
 
+/// Formats a duration in the largest unit of which it has at least two.
 fn format_duration(seconds: f64) -> String {
-    let units = [(86_400.0, "days"), (3_600.0, "h"), (60.0, "min")];
-    let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2.0 * size).unwrap_or((1.0, "s"));
-    format!("{:.0} {unit}", seconds / size)
+    for (unit_seconds, unit) in [(86_400.0, "days"), (3_600.0, "h"), (60.0, "min")] {
+        if seconds >= 2.0 * unit_seconds {
+            return format!("{:.0} {unit}", seconds / unit_seconds);
+        }
+    }
+    format!("{seconds:.0} s")
 }
 
 fn print_node_table(rows: &[NodeRow<'_>]) {
@@ -292,78 +359,104 @@ fn print_node_table(rows: &[NodeRow<'_>]) {
     output::print_table(&header, rows.iter().map(NodeRow::to_cells));
 }
 
-/// Shows each group as the directory node with its latest state knows it. Storage nodes have no log that could lag.
+/// Prints one row for each Raft group. Only directory nodes count, because storage nodes have no log that could lag.
 fn print_group_table(rows: &[NodeRow<'_>]) {
-    let mut groups: BTreeMap<u32, Vec<&v1::GroupStatus>> = BTreeMap::new();
+    let mut views_by_group: BTreeMap<u32, Vec<&v1::GroupStatus>> = BTreeMap::new();
     for status in rows.iter().filter(|row| row.node.directory).filter_map(NodeRow::status) {
         for group in &status.groups {
-            groups.entry(group.group_id).or_default().push(group);
+            views_by_group.entry(group.group_id).or_default().push(group);
         }
     }
-    output::print_table(
-        &["GROUP", "LEADER", "TERM", "APPLIED", "LARGEST LAG", "VOTERS", "LEARNERS", "BLOCKS", "MEMORY"],
-        groups.values().filter_map(|views| {
-            let group = views
-                .iter()
-                .max_by_key(|group| (group.stopped.is_empty(), group.term, group.applied_index))?;
-            let lag =
-                views.iter().map(|other| group.applied_index.saturating_sub(other.applied_index)).max()?;
-            Some(vec![
-                group.group_id.to_string(),
-                format_leader(group),
-                group.term.to_string(),
-                group.applied_index.to_string(),
-                lag.to_string(),
-                format!("{:?}", group.voters),
-                format!("{:?}", group.learners),
-                if group.group_id == 0 { "-".into() } else { group.blocks.to_string() },
-                format_memory(group, views.iter().any(|view| view.is_full)),
-            ])
-        }),
-    );
+
+    let header =
+        ["GROUP", "LEADER", "TERM", "APPLIED", "LARGEST LAG", "VOTERS", "LEARNERS", "BLOCKS", "MEMORY"];
+    output::print_table(&header, views_by_group.values().filter_map(|views| group_cells(views)));
+}
+
+/// Returns the row of a group from the views that the directory nodes have of it; `None` without any view.
+///
+/// The row shows the latest view. A view in which the group has stopped is shown only if there is no other.
+fn group_cells(views: &[&v1::GroupStatus]) -> Option<Vec<String>> {
+    let latest = views.iter().max_by_key(|view| (view.stopped.is_empty(), view.term, view.applied_index))?;
+    let lowest_applied_index = views.iter().map(|view| view.applied_index).min()?;
+    let largest_lag = latest.applied_index - lowest_applied_index;
+
+    let mut cells = vec![
+        latest.group_id.to_string(),
+        format_leader(latest),
+        latest.term.to_string(),
+        latest.applied_index.to_string(),
+        largest_lag.to_string(),
+        format!("{:?}", latest.voters),
+        format!("{:?}", latest.learners),
+    ];
+    if GroupId(latest.group_id) == GroupId::CONTROL {
+        // The control group has no blocks.
+        cells.extend(["-".into(), "-".into()]);
+        return Some(cells);
+    }
+
+    let mut memory = output::format_bytes(latest.memory_bytes);
+    if views.iter().any(|view| view.is_full) {
+        memory += " (full)";
+    }
+    cells.extend([latest.blocks.to_string(), memory]);
+    Some(cells)
 }
 
 fn format_usage(used_bytes: u64, capacity_bytes: u64) -> String {
     format!("{} of {}", output::format_bytes(used_bytes), output::format_bytes(capacity_bytes))
 }
 
-fn format_memory(group: &v1::GroupStatus, is_full: bool) -> String {
-    match output::format_bytes(group.memory_bytes) {
-        _ if group.group_id == 0 => "-".into(),
-        size if is_full => format!("{size} (full)"),
-        size => size,
-    }
-}
-
 fn format_leader(group: &v1::GroupStatus) -> String {
-    match group.leader {
-        _ if !group.stopped.is_empty() => "stopped".into(),
-        0 => "none".into(),
-        leader => leader.to_string(),
+    if !group.stopped.is_empty() {
+        "stopped".into()
+    } else if group.leader == 0 {
+        "none".into()
+    } else {
+        group.leader.to_string()
     }
 }
 
-fn groups_json(status: &v1::ReadStatusResponse) -> Vec<serde_json::Value> {
-    let group = |g: &v1::GroupStatus| {
-        json!({
-            "group_id": g.group_id, "leader": g.leader, "term": g.term, "last_log_index": g.last_log_index,
-            "applied_index": g.applied_index, "voters": g.voters, "learners": g.learners, "blocks": g.blocks,
-            "stopped": g.stopped, "memory_bytes": g.memory_bytes, "is_full": g.is_full,
-        })
-    };
-    status.groups.iter().map(group).collect()
+fn group_json(group: &v1::GroupStatus) -> serde_json::Value {
+    json!({
+        "group_id": group.group_id,
+        "leader": group.leader,
+        "term": group.term,
+        "last_log_index": group.last_log_index,
+        "applied_index": group.applied_index,
+        "voters": group.voters,
+        "learners": group.learners,
+        "blocks": group.blocks,
+        "stopped": group.stopped,
+        "memory_bytes": group.memory_bytes,
+        "is_full": group.is_full,
+    })
 }
 
-fn store_json(s: v1::StoreStatus) -> serde_json::Value {
+fn store_json(store: v1::StoreStatus) -> serde_json::Value {
     json!({
-        "host_capacity_bytes": s.host_capacity_bytes, "host_used_bytes": s.host_used_bytes,
-        "host_blocks": s.host_blocks, "nvme_capacity_bytes": s.nvme_capacity_bytes,
-        "nvme_used_bytes": s.nvme_used_bytes, "nvme_blocks": s.nvme_blocks, "gets_host": s.gets_host,
-        "gets_nvme": s.gets_nvme, "gets_missed": s.gets_missed, "puts": s.puts, "put_bytes": s.put_bytes,
-        "evicted_host": s.evicted_host, "evicted_nvme": s.evicted_nvme, "corrupt_blocks": s.corrupt_blocks,
-        "io_errors": s.io_errors, "pending_writes": s.pending_writes, "failed_extents": s.failed_extents,
-        "nvme_written_bytes": s.nvme_written_bytes, "drive_writes_per_day": s.drive_writes_per_day,
-        "write_budget_bytes": s.write_budget_bytes, "deferred_blocks": s.deferred_blocks,
-        "unwritten_blocks": s.unwritten_blocks,
+        "host_capacity_bytes": store.host_capacity_bytes,
+        "host_used_bytes": store.host_used_bytes,
+        "host_blocks": store.host_blocks,
+        "nvme_capacity_bytes": store.nvme_capacity_bytes,
+        "nvme_used_bytes": store.nvme_used_bytes,
+        "nvme_blocks": store.nvme_blocks,
+        "gets_host": store.gets_host,
+        "gets_nvme": store.gets_nvme,
+        "gets_missed": store.gets_missed,
+        "puts": store.puts,
+        "put_bytes": store.put_bytes,
+        "evicted_host": store.evicted_host,
+        "evicted_nvme": store.evicted_nvme,
+        "corrupt_blocks": store.corrupt_blocks,
+        "io_errors": store.io_errors,
+        "pending_writes": store.pending_writes,
+        "failed_extents": store.failed_extents,
+        "nvme_written_bytes": store.nvme_written_bytes,
+        "drive_writes_per_day": store.drive_writes_per_day,
+        "write_budget_bytes": store.write_budget_bytes,
+        "deferred_blocks": store.deferred_blocks,
+        "unwritten_blocks": store.unwritten_blocks,
     })
 }

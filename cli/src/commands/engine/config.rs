@@ -35,6 +35,36 @@ const DYNAMO_ADVICE: &str =
     "every worker loads what any worker has stored, but Dynamo's router does not see which blocks Hearth has";
 /// Advice on the engines that use an LMCache server.
 const LMCACHE_ADVICE: &str = "to connect engines to this server, use `hearth engine-config vllm --lmcache`";
+/// SGLang waits for a prefetch from the store for a base time, and for a further time for each 1,024 tokens. Fast engines
+/// compute these tokens in that time, so a slow store does not delay requests much. SGLang's defaults are 1 s and 0.25 s.
+const SGLANG_PREFETCH_BASE_SECONDS: f64 = 0.1;
+/// The time for each 1,024 tokens that SGLang adds to [`SGLANG_PREFETCH_BASE_SECONDS`].
+const SGLANG_PREFETCH_SECONDS_PER_1024_TOKENS: f64 = 0.1;
+
+/// A flag on the command line of an engine.
+struct EngineFlag {
+    /// The name with underscores, as in the JSON output.
+    name: &'static str,
+    value: Value,
+}
+
+impl EngineFlag {
+    fn new(name: &'static str, value: impl Into<Value>) -> Self {
+        Self { name, value: value.into() }
+    }
+
+    /// Formats the flag as arguments for a shell.
+    fn to_shell_words(&self) -> String {
+        let name = self.name.replace('_', "-");
+        let text = match &self.value {
+            Value::Bool(true) => return format!("--{name}"),
+            Value::String(text) => text.clone(),
+            other => other.to_string(),
+        };
+        let escaped = text.replace('\'', r"'\''");
+        format!("--{name} '{escaped}'")
+    }
+}
 
 /// Prints the configuration with which an engine uses this cluster.
 pub(crate) async fn engine_config(
@@ -43,7 +73,9 @@ pub(crate) async fn engine_config(
     command: EngineCommand,
     tls_dir: Option<&Path>,
 ) -> anyhow::Result<ExitStatus> {
-    let mut store = json!({ "addr": addresses(client).await? });
+    let addresses = addresses(client).await?;
+    // The settings of Hearth's adapter. Each engine adds its own, and passes them to the adapter in one of its flags.
+    let mut store = json!({ "addr": addresses });
     if let Some(dir) = tls_dir {
         store["tls_dir"] = json!(std::path::absolute(dir)?);
     }
@@ -53,47 +85,42 @@ pub(crate) async fn engine_config(
         EngineCommand::Sglang(args) => (sglang(&args, store), SGLANG_ADVICE),
         EngineCommand::Lmcache(args) => (lmcache(args, store), LMCACHE_ADVICE),
     };
+
     if format == OutputFormat::Json {
-        output::print_json(&flags.into_iter().collect::<Map<_, _>>())?;
+        let document: Map<_, _> = flags.into_iter().map(|flag| (flag.name.to_owned(), flag.value)).collect();
+        output::print_json(&document)?;
     } else {
         eprintln!("hearth: {advice}");
-        output::print_line(flags.iter().map(flag).collect::<Vec<_>>().join(" \\\n"));
+        let lines: Vec<String> = flags.iter().map(EngineFlag::to_shell_words).collect();
+        output::print_line(lines.join(" \\\n"));
     }
     Ok(ExitStatus::Done)
 }
 
-/// Formats a flag with shell quoting.
-fn flag((name, value): &(String, Value)) -> String {
-    let name = name.replace('_', "-");
-    let quoted = |text: &str| format!("--{name} '{}'", text.replace('\'', r"'\''"));
-    match value {
-        Value::Bool(true) => format!("--{name}"),
-        Value::String(text) => quoted(text),
-        value => quoted(&value.to_string()),
-    }
-}
-
 /// Returns the addresses of the cluster's nodes, starting with the configured ones.
 async fn addresses(client: &Client) -> anyhow::Result<Vec<String>> {
-    let nodes = client.nodes().await?.nodes.into_iter();
-    let listed =
-        nodes.filter(|node| matches!(node.state(), NodeState::Up | NodeState::Down) && !node.is_replaced);
-    let mut addresses: Vec<String> = listed.map(|node| node.control_address).collect();
+    let mut addresses = Vec::new();
+    for node in client.nodes().await?.nodes {
+        if matches!(node.state(), NodeState::Up | NodeState::Down) && !node.is_replaced {
+            addresses.push(node.control_address);
+        }
+    }
+
+    let seeds = &client.config().seeds;
     if addresses.is_empty() {
         // The first node of the cluster has not registered yet.
-        addresses.clone_from(&client.config().seeds);
+        addresses.clone_from(seeds);
     }
-    addresses.sort_by_key(|address| !client.config().seeds.contains(address));
+    // `false` sorts before `true`, so the seeds come first.
+    addresses.sort_by_key(|address| !seeds.contains(address));
     addresses.truncate(ADDRESSES_MAX);
     Ok(addresses)
 }
 
-/// Flags for `vllm serve` with their values. A failed load is always recomputed, so that it never fails a
-/// request.
+/// Returns the flags for `vllm serve`.
 ///
-/// *Source*: `KVTransferConfig`, `KVEventsConfig` and `LMCacheMPConnector` of vLLM 0.32.
-fn vllm(args: &VllmArgs, mut store: Value) -> Vec<(String, Value)> {
-    let mut transfer = json!({ "kv_role": "kv_both", "kv_load_failure_policy": "recompute" });
+/// *Source*: `KVEventsConfig` of vLLM 0.32.
+fn vllm(args: &VllmArgs, mut store: Value) -> Vec<EngineFlag> {
     if let Some(revision) = &args.revision {
         store["revision"] = json!(revision);
     }
@@ -106,47 +133,60 @@ fn vllm(args: &VllmArgs, mut store: Value) -> Vec<(String, Value)> {
     if args.preset == Some(EnginePreset::Chat) {
         store["segment_tokens"] = json!(CHAT_SEGMENT_TOKENS);
     }
+
+    let mut transfer = vllm_transfer_config(args, store);
+    if let Some(role) = args.role {
+        transfer = beside_nixl(transfer, role);
+    }
+
+    let mut flags = vec![EngineFlag::new("kv_transfer_config", transfer)];
+    if args.lmcache.is_none() {
+        // The router can compute these hashes from tokens. vLLM's default depends on Python's pickle format.
+        flags.push(EngineFlag::new("prefix_caching_hash_algo", "sha256_cbor"));
+    }
+    if let Some(mut events) = kv_events_flag(&args.events) {
+        events.value["enable_kv_cache_events"] = json!(true);
+        flags.push(events);
+    }
+    flags
+}
+
+/// Returns the configuration of the connector through which vLLM reaches Hearth: that of LMCache, that of vLLM's own cache
+/// in host memory, or Hearth's. A failed load is always recomputed, so that it never fails a request.
+///
+/// *Source*: `KVTransferConfig` and `LMCacheMPConnector` of vLLM 0.32.
+fn vllm_transfer_config(args: &VllmArgs, mut store: Value) -> Value {
+    let mut transfer = json!({ "kv_role": "kv_both", "kv_load_failure_policy": "recompute" });
     if let Some(port) = args.lmcache {
         transfer["kv_connector"] = json!("LMCacheMPConnector");
         transfer["kv_connector_extra_config"] = json!({ "lmcache.mp.port": port });
-    } else if let Some(bytes) = args.host_memory {
+    } else if let Some(host_memory_bytes) = args.host_memory {
         // A subclass of vLLM's connector that passes the served model to the tier.
         transfer["kv_connector"] = json!("OffloadingConnector");
         transfer["kv_connector_module_path"] = json!(VLLM_PACKAGE);
         store["type"] = json!("HearthTier");
         store["module_path"] = json!(VLLM_PACKAGE);
         transfer["kv_connector_extra_config"] = json!({
-            "spec_name": "TieringOffloadingSpec", "cpu_bytes_to_use": bytes, "secondary_tiers": [store],
+            "spec_name": "TieringOffloadingSpec",
+            "cpu_bytes_to_use": host_memory_bytes,
+            "secondary_tiers": [store],
         });
     } else {
         transfer["kv_connector"] = json!("HearthConnector");
         transfer["kv_connector_module_path"] = json!(VLLM_PACKAGE);
         transfer["kv_connector_extra_config"] = store;
     }
-    if let Some(role) = args.role {
-        transfer = beside_nixl(transfer, role);
-    }
-    let mut events = kv_events_flag(&args.events);
-    if let Some((_, events)) = &mut events {
-        events["enable_kv_cache_events"] = json!(true);
-    }
-    let mut flags = vec![("kv_transfer_config".to_owned(), transfer)];
-    if args.lmcache.is_none() {
-        // The router can compute these hashes from tokens. vLLM's default depends on Python's pickle format.
-        flags.push(("prefix_caching_hash_algo".to_owned(), json!("sha256_cbor")));
-    }
-    flags.extend(events);
-    flags
+    transfer
 }
 
 /// Flags for Dynamo's workers, which accept those of vLLM.
 ///
 /// *Source*: `dynamo.vllm` 1.6.1.
-fn dynamo(args: &VllmArgs, store: Value) -> Vec<(String, Value)> {
+fn dynamo(args: &VllmArgs, store: Value) -> Vec<EngineFlag> {
     let mut flags = vllm(args, store);
     match args.role {
-        Some(EngineRole::Prefill) => flags.push(("disaggregation_mode".to_owned(), json!("prefill"))),
-        Some(EngineRole::Decode) => flags.push(("disaggregation_mode".to_owned(), json!("decode"))),
+        Some(EngineRole::Prefill) => flags.push(EngineFlag::new("disaggregation_mode", "prefill")),
+        Some(EngineRole::Decode) => flags.push(EngineFlag::new("disaggregation_mode", "decode")),
         None => {}
     }
     flags
@@ -156,14 +196,24 @@ fn dynamo(args: &VllmArgs, store: Value) -> Vec<(String, Value)> {
 ///
 /// *Source*: `MultiConnector` and `NixlConnector` of vLLM 0.32.
 fn beside_nixl(mut hearth: Value, role: EngineRole) -> Value {
-    let (nixl_role, hearth_role) = match role {
-        EngineRole::Prefill => ("kv_producer", "kv_both"),
-        EngineRole::Decode => ("kv_consumer", "kv_consumer"),
+    // Only prefill engines store blocks in Hearth.
+    hearth["kv_role"] = match role {
+        EngineRole::Prefill => json!("kv_both"),
+        EngineRole::Decode => json!("kv_consumer"),
     };
-    hearth["kv_role"] = json!(hearth_role);
-    let nixl = json!({ "kv_connector": "NixlConnector", "kv_role": nixl_role, "kv_load_failure_policy": "recompute" });
+    let nixl_role = match role {
+        EngineRole::Prefill => "kv_producer",
+        EngineRole::Decode => "kv_consumer",
+    };
+    let nixl = json!({
+        "kv_connector": "NixlConnector",
+        "kv_role": nixl_role,
+        "kv_load_failure_policy": "recompute",
+    });
     json!({
-        "kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_load_failure_policy": "recompute",
+        "kv_connector": "MultiConnector",
+        "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
         "kv_connector_extra_config": { "connectors": [nixl, hearth] },
     })
 }
@@ -171,75 +221,77 @@ fn beside_nixl(mut hearth: Value, role: EngineRole) -> Value {
 /// Flags for `sglang serve`.
 ///
 /// *Source*: `HiCacheStorageConfig` and `KVEventsConfig` of SGLang 0.5.23.
-fn sglang(args: &SglangArgs, mut store: Value) -> Vec<(String, Value)> {
+fn sglang(args: &SglangArgs, mut store: Value) -> Vec<EngineFlag> {
     if let Some(run) = &args.run {
         store["run"] = json!(run);
     }
     if let Some(instance) = &args.instance {
         store["instance"] = json!(instance);
     }
+
     let store_flags = if args.linker { sglang_linker(store) } else { sglang_hicache(store) };
-    let mut flags = vec![("page_size".to_owned(), json!(args.page_size))];
-    flags.extend(store_flags.map(|(name, value)| (name.to_owned(), value)));
+    let mut flags = vec![EngineFlag::new("page_size", args.page_size)];
+    flags.extend(store_flags);
     flags.extend(kv_events_flag(&args.events));
     flags
 }
 
 /// The flags that select Hearth as the storage backend of SGLang's hierarchical cache.
-fn sglang_hicache(mut store: Value) -> [(&'static str, Value); 3] {
-    for (name, value) in
-        [("backend_name", "hearth"), ("module_path", "hearth.sglang"), ("class_name", "HearthHiCache")]
-    {
-        store[name] = json!(value);
-    }
+fn sglang_hicache(mut store: Value) -> Vec<EngineFlag> {
+    store["backend_name"] = json!("hearth");
+    store["module_path"] = json!("hearth.sglang");
+    store["class_name"] = json!("HearthHiCache");
     store["interface_v1"] = json!(1);
     // The store needs the keys of the preceding pages to determine the eviction order.
     store["hicache_storage_pass_prefix_keys"] = json!(true);
-    // SGLang waits this many seconds, and this many for each 1024 tokens. Fast engines compute them in that time, so a slow
-    // store does not delay requests much. Its defaults are 1 and 0.25.
-    store["prefetch_timeout_base"] = json!(0.1);
-    store["prefetch_timeout_per_ki_token"] = json!(0.1);
-    [
-        ("enable_hierarchical_cache", json!(true)),
-        ("hicache_storage_backend", json!("dynamic")),
-        ("hicache_storage_backend_extra_config", store),
+    store["prefetch_timeout_base"] = json!(SGLANG_PREFETCH_BASE_SECONDS);
+    store["prefetch_timeout_per_ki_token"] = json!(SGLANG_PREFETCH_SECONDS_PER_1024_TOKENS);
+    vec![
+        EngineFlag::new("enable_hierarchical_cache", true),
+        EngineFlag::new("hicache_storage_backend", "dynamic"),
+        EngineFlag::new("hicache_storage_backend_extra_config", store),
     ]
 }
 
 /// The flags that select Hearth as SGLang's external linker.
 ///
 /// *Source*: `UnifiedCacheLinkerConfig` of SGLang 1.0.
-fn sglang_linker(store: Value) -> [(&'static str, Value); 3] {
+fn sglang_linker(store: Value) -> Vec<EngineFlag> {
     let mut config = json!({ "linker": "HearthLinker", "linker_module_path": "hearth.sglang" });
     config["linker_extra_config"] = store;
-    [
-        ("enable_unified_cache_external_linker", json!(true)),
-        ("unified_cache_external_linker_backend", json!("dynamic")),
-        ("unified_cache_external_linker_config", config),
+    vec![
+        EngineFlag::new("enable_unified_cache_external_linker", true),
+        EngineFlag::new("unified_cache_external_linker_backend", "dynamic"),
+        EngineFlag::new("unified_cache_external_linker_config", config),
     ]
 }
 
 /// The flag for `lmcache server`.
 ///
 /// *Source*: `PluginL2AdapterConfig` of LMCache 0.5.
-fn lmcache(args: LmcacheArgs, mut store: Value) -> Vec<(String, Value)> {
+fn lmcache(args: LmcacheArgs, mut store: Value) -> Vec<EngineFlag> {
     // LMCache's chunk names do not identify the weights. The revision is part of Hearth's keys and separates them.
     // Without one, a server shares nothing.
     if let Some(revision) = args.revision {
         store["revision"] = json!(revision);
     }
     let adapter = json!({
-        "type": "plugin", "module_path": "hearth.lmcache", "class_name": "HearthL2Adapter", "adapter_params": store,
+        "type": "plugin",
+        "module_path": "hearth.lmcache",
+        "class_name": "HearthL2Adapter",
+        "adapter_params": store,
     });
-    vec![("l2_adapter".to_owned(), adapter)]
+    vec![EngineFlag::new("l2_adapter", adapter)]
 }
 
-/// The flag with which an engine publishes KV events.
-fn kv_events_flag(args: &KvEventsArgs) -> Option<(String, Value)> {
+/// The flag with which an engine publishes KV events; `None` without `--kv-events-port`.
+fn kv_events_flag(args: &KvEventsArgs) -> Option<EngineFlag> {
     let port = args.kv_events_port?;
+    let replay_port = port + 1;
     let events = json!({
         "publisher": "zmq",
-        "endpoint": format!("tcp://*:{port}"), "replay_endpoint": format!("tcp://*:{}", port + 1),
+        "endpoint": format!("tcp://*:{port}"),
+        "replay_endpoint": format!("tcp://*:{replay_port}"),
     });
-    Some(("kv_events_config".to_owned(), events))
+    Some(EngineFlag::new("kv_events_config", events))
 }

@@ -11,11 +11,15 @@ use serde_json::{Value, json};
 
 use crate::args::EngineUrl;
 
+/// Longest time to connect to an engine, so that a wrong address fails long before [`ANSWER_TIMEOUT`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest time for an answer. A busy engine queues requests.
+/// Longest time for an answer, including the connection. It is long because a busy engine queues requests.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Characters of an engine's error that a message includes.
 const ERROR_CHARS_MAX: usize = 300;
+
+const _: () =
+    assert!(CONNECT_TIMEOUT.as_millis() < ANSWER_TIMEOUT.as_millis(), "connecting is part of a request");
 
 /// A connection to an engine. It uses no proxy from the environment, because a proxy would see the prompts.
 pub(crate) struct HttpEngine {
@@ -59,7 +63,8 @@ impl HttpEngine {
         struct Tokenized {
             tokens: Vec<u32>,
         }
-        Ok(self.call::<Tokenized>(Method::POST, "/tokenize", Some(request)).await?.tokens)
+        let answer: Tokenized = self.call(Method::POST, "/tokenize", Some(request)).await?;
+        Ok(answer.tokens)
     }
 
     /// Returns the served models. Adapters follow their base model.
@@ -68,7 +73,8 @@ impl HttpEngine {
         struct ModelList {
             data: Vec<ListedModel>,
         }
-        Ok(self.call::<ModelList>(Method::GET, "/v1/models", None).await?.data)
+        let answer: ModelList = self.call(Method::GET, "/v1/models", None).await?;
+        Ok(answer.data)
     }
 
     /// Generates the most probable `output_tokens` tokens after a prompt.
@@ -79,12 +85,18 @@ impl HttpEngine {
         output_tokens: usize,
     ) -> anyhow::Result<Completion> {
         let request = json!({
-            "model": model, "prompt": prompt, "max_tokens": output_tokens, "temperature": 0, "ignore_eos": true,
+            "model": model,
+            "prompt": prompt,
+            "max_tokens": output_tokens,
+            "temperature": 0,
+            "ignore_eos": true,
         });
         let started = Instant::now();
         let answer: Value = self.call(Method::POST, "/v1/completions", Some(&request)).await?;
+
+        let text = answer["choices"][0]["text"].as_str().context("the answer has no text")?;
         Ok(Completion {
-            text: answer["choices"][0]["text"].as_str().context("the answer has no text")?.to_owned(),
+            text: text.to_owned(),
             cached_tokens: answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64(),
             duration: started.elapsed(),
         })
@@ -99,7 +111,10 @@ impl HttpEngine {
                 continue;
             }
             self.check_status(path, status, &body)?;
-            if serde_json::from_str::<Value>(&body).is_ok_and(|answer| answer["success"] == false) {
+
+            let is_refused =
+                serde_json::from_str::<Value>(&body).is_ok_and(|answer| answer["success"] == false);
+            if is_refused {
                 bail!(
                     "{} has kept its cache, because requests are running; repeat the command when it is idle",
                     self.url
@@ -110,17 +125,18 @@ impl HttpEngine {
         bail!("{} has neither /reset_prefix_cache nor /flush_cache", self.url)
     }
 
-    /// Returns the bytes that Hearth's connector has loaded, by their path. Other integrations report none.
+    /// Returns the bytes that Hearth's connector has loaded, by the path of the transfer, such as `shm`. The map is empty
+    /// for other integrations, and if the engine does not answer.
     pub(super) async fn loaded_bytes(&self) -> BTreeMap<String, u64> {
-        let metrics =
-            self.send(Method::GET, "/metrics", None).await.map(|(_, body)| body).unwrap_or_default();
-        let mut paths = BTreeMap::new();
+        let Ok((_, metrics)) = self.send(Method::GET, "/metrics", None).await else { return BTreeMap::new() };
+        let mut bytes_by_path = BTreeMap::new();
         for (path, bytes) in metrics.lines().filter_map(parse_loaded_bytes) {
-            *paths.entry(path.to_owned()).or_default() += bytes;
+            *bytes_by_path.entry(path.to_owned()).or_default() += bytes;
         }
-        paths
+        bytes_by_path
     }
 
+    /// Sends a request, and parses the JSON of a successful answer.
     async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -140,6 +156,7 @@ impl HttpEngine {
         Ok(())
     }
 
+    /// Sends a request, and returns the status and the body of the answer, also if the status is an error.
     async fn send(
         &self,
         method: Method,
@@ -154,12 +171,17 @@ impl HttpEngine {
             request = request.json(body);
         }
         let response = request.send().await.with_context(|| format!("{} does not answer", self.url))?;
-        Ok((response.status(), response.text().await?))
+        let status = response.status();
+        let text = response.text().await?;
+        Ok((status, text))
     }
 }
 
-/// Parses a line such as `vllm:hearth_loaded_shm_bytes_total{engine="0"} 4096.0`.
+/// Returns the path and the bytes from a line such as `vllm:hearth_loaded_shm_bytes_total{engine="0"} 4096.0`.
 fn parse_loaded_bytes(line: &str) -> Option<(&str, u64)> {
-    let (path, rest) = line.strip_prefix("vllm:hearth_loaded_")?.split_once("_bytes_total")?;
-    Some((path, rest.rsplit(' ').next()?.parse::<f64>().ok()? as u64))
+    let after_prefix = line.strip_prefix("vllm:hearth_loaded_")?;
+    let (path, labels_and_value) = after_prefix.split_once("_bytes_total")?;
+    let value = labels_and_value.rsplit(' ').next()?;
+    let bytes: f64 = value.parse().ok()?;
+    Some((path, bytes as u64))
 }

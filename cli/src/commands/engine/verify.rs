@@ -8,7 +8,7 @@ use hearth_client::{Client, RouteError};
 use hearth_proto::router::{Chain, LookupPrefixResponse};
 use serde::Serialize;
 
-use super::http::{Completion, HttpEngine};
+use super::http::{Completion, HttpEngine, ListedModel};
 use crate::args::{OutputFormat, SavedPrompt, VerifyArgs};
 use crate::exit::ExitStatus;
 use crate::output;
@@ -16,13 +16,19 @@ use crate::output;
 /// Length of a prompt, unless the model's context is shorter: eight usual segments and one token. An engine then
 /// continues at the same token after a load and after a hit in its own cache, so the answers have the same rounding.
 const PROMPT_TOKENS: usize = 8 * SEGMENT_TOKENS + 1;
+/// The usual length of a segment.
 const SEGMENT_TOKENS: usize = 256;
+/// Length of the answers that are compared.
 const OUTPUT_TOKENS: usize = 8;
 /// Length of the random pattern that a prompt repeats. Models continue a pattern with confidence.
 const PATTERN_TOKENS: usize = 32;
-/// Longest wait for a save, and for the report of an engine.
+/// Longest wait for a save, and for an engine's report of a load. It has to exceed the interval at which engines report
+/// to the router, which is a second and grows with the number of engines.
 const WAIT_MAX: Duration = Duration::from_secs(20);
+/// Interval at which a save or a load is polled. A save counts as complete when nothing has arrived for one interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+const _: () = assert!(2 * POLL_INTERVAL.as_millis() < WAIT_MAX.as_millis(), "a save needs two equal lookups");
 
 const ENGINE_FIX: &str = "check the address and the engine's log; with an API key, set --api-key";
 const CONFIG_FIX: &str = "start the engine with the flags of `hearth engine-config`, with addresses of this cluster, and \
@@ -36,6 +42,13 @@ struct StepFailure {
     step: &'static str,
     problem: String,
     fix: &'static str,
+}
+
+impl StepFailure {
+    /// Returns the failure of a step whose request to an engine has failed.
+    fn of_request(step: &'static str, error: &anyhow::Error) -> Self {
+        Self { step, problem: format!("{error:#}"), fix: ENGINE_FIX }
+    }
 }
 
 /// What the steps have shown so far.
@@ -64,10 +77,18 @@ pub(crate) async fn verify(
     format: OutputFormat,
     args: VerifyArgs,
 ) -> anyhow::Result<ExitStatus> {
-    let first = HttpEngine::new(&args.engine, args.api_key.as_deref())?;
-    let second = args.second.as_ref().map(|url| HttpEngine::new(url, args.api_key.as_deref())).transpose()?;
+    let api_key = args.api_key.as_deref();
+    let first = HttpEngine::new(&args.engine, api_key)?;
+    let second = match &args.second {
+        Some(url) => Some(HttpEngine::new(url, api_key)?),
+        None => None,
+    };
+
     let mut result = Verification::default();
-    result.failure = run_steps(client, &args, &first, second.as_ref(), &mut result).await.err();
+    if let Err(failure) = run_steps(client, &args, &first, second.as_ref(), &mut result).await {
+        result.failure = Some(failure);
+    }
+
     if format == OutputFormat::Json {
         output::print_json(&result)?;
     } else {
@@ -76,6 +97,8 @@ pub(crate) async fn verify(
     Ok(if result.failure.is_some() { ExitStatus::Failed } else { ExitStatus::Done })
 }
 
+/// Lets `first` compute a prompt, waits for the save, lets an engine load the prompt, and compares the two answers. Each
+/// step records its figures in `result`.
 async fn run_steps(
     client: &Client,
     args: &VerifyArgs,
@@ -83,20 +106,22 @@ async fn run_steps(
     second: Option<&HttpEngine>,
     result: &mut Verification,
 ) -> Result<(), StepFailure> {
-    let context_tokens = choose_model(first, args.model.as_deref(), result).await?;
-    let segments = context_tokens.saturating_sub(OUTPUT_TOKENS + 2) / SEGMENT_TOKENS;
-    if segments == 0 {
-        let problem =
-            format!("a context of {context_tokens} tokens has no space for a segment of {SEGMENT_TOKENS}");
-        return Err(StepFailure { step: "engine", problem, fix: "start the engine with a longer context" });
-    }
-    result.prompt_tokens = PROMPT_TOKENS.min(segments.saturating_mul(SEGMENT_TOKENS).saturating_add(1));
-    let seed = args.resume.map_or_else(|| RandomState::new().hash_one(0), |saved| saved.seed);
+    let model = choose_model(first, args.model.as_deref()).await?;
+    result.model = model.id;
+    result.prompt_tokens = choose_prompt_length(model.max_model_len.unwrap_or(usize::MAX))?;
+    let seed = match args.resume {
+        Some(saved) => saved.seed,
+        // The keys of a new `RandomState` are random, and so is any hash.
+        None => RandomState::new().hash_one(0),
+    };
     let prompt = prompt_of(seed, result.prompt_tokens);
 
     let saved = match args.resume {
         Some(saved) => saved,
-        None => compute(first, &result.model, &prompt, seed).await?,
+        None => {
+            let computed = compute(first, &result.model, &prompt, seed).await;
+            computed.map_err(|error| StepFailure::of_request("compute", &error))?
+        }
     };
     result.computed_ms = saved.computed_ms;
     if let Err(mut failure) = wait_until_stored(client, &prompt, result).await {
@@ -107,58 +132,48 @@ async fn run_steps(
         return Err(failure);
     }
 
+    // A load needs an engine that lacks the prompt: one with an emptied cache, a second one, or a restarted one.
     if args.reset_cache {
-        let fix =
-            "start vLLM with VLLM_SERVER_DEV_MODE=1, or use --second, or restart the engine and use --resume";
-        first.reset_cache().await.map_err(failure("reset", fix))?;
+        reset_cache(first).await?;
     } else if second.is_none() && args.resume.is_none() {
         result.resume = Some(saved.to_string());
         return Ok(());
     }
     let answer = load(client, second.unwrap_or(first), &prompt, result).await?;
-    if digest_of(&answer.text) != saved.answer_digest {
-        return Err(StepFailure {
-            step: "compare",
-            problem: format!(
-                "the answer {:?} differs from that of the engine that computed the prompt",
-                answer.text
-            ),
-            fix: "run the command again, because engines on GPUs round differently in different batches. If the answers \
-                  always differ, stop using Hearth with these engines, and report the bug",
-        });
-    }
-    Ok(())
+    compare_answers(&answer, &saved)
 }
 
-/// Sets the served name, and returns the length of the model's context.
-async fn choose_model(
-    engine: &HttpEngine,
-    wanted: Option<&str>,
-    result: &mut Verification,
-) -> Result<usize, StepFailure> {
-    let models = engine.models().await.map_err(failure("engine", ENGINE_FIX))?;
-    let Some(model) = models.iter().find(|model| wanted.is_none_or(|wanted| wanted == model.id)) else {
-        let names: Vec<&str> = models.iter().map(|model| model.id.as_str()).collect();
-        let problem = format!("{} serves only these models: {names:?}", engine.url());
-        return Err(StepFailure { step: "engine", problem, fix: "correct or omit --model" });
-    };
-    result.model.clone_from(&model.id);
-    Ok(model.max_model_len.unwrap_or(usize::MAX))
+/// Returns the engine's model with the served name `wanted`, or without a name its first model.
+async fn choose_model(engine: &HttpEngine, wanted: Option<&str>) -> Result<ListedModel, StepFailure> {
+    let models = engine.models().await.map_err(|error| StepFailure::of_request("engine", &error))?;
+    let mut other_names = Vec::new();
+    for model in models {
+        if wanted.is_none_or(|name| name == model.id) {
+            return Ok(model);
+        }
+        other_names.push(model.id);
+    }
+    let problem = format!("{} serves only these models: {other_names:?}", engine.url());
+    Err(StepFailure { step: "engine", problem, fix: "correct or omit --model" })
+}
+
+/// Returns the length of the prompt: whole segments and one token, as far as they fit into the context with the answer.
+fn choose_prompt_length(context_tokens: usize) -> Result<usize, StepFailure> {
+    let fitting_segments = context_tokens.saturating_sub(OUTPUT_TOKENS + 2) / SEGMENT_TOKENS;
+    if fitting_segments == 0 {
+        let problem =
+            format!("a context of {context_tokens} tokens has no space for a segment of {SEGMENT_TOKENS}");
+        return Err(StepFailure { step: "engine", problem, fix: "start the engine with a longer context" });
+    }
+    let fitting_tokens = fitting_segments.saturating_mul(SEGMENT_TOKENS).saturating_add(1);
+    Ok(fitting_tokens.min(PROMPT_TOKENS))
 }
 
 /// Lets an engine compute a new prompt. The answer to compare is the second one, which comes from the engine's own cache.
-async fn compute(
-    engine: &HttpEngine,
-    model: &str,
-    prompt: &[u32],
-    seed: u64,
-) -> Result<SavedPrompt, StepFailure> {
-    let answers = async {
-        warm_up(engine, model).await?;
-        let computed = engine.complete(model, prompt, OUTPUT_TOKENS).await?;
-        anyhow::Ok((computed, engine.complete(model, prompt, OUTPUT_TOKENS).await?))
-    };
-    let (computed, cached) = answers.await.map_err(failure("compute", ENGINE_FIX))?;
+async fn compute(engine: &HttpEngine, model: &str, prompt: &[u32], seed: u64) -> anyhow::Result<SavedPrompt> {
+    warm_up(engine, model).await?;
+    let computed = engine.complete(model, prompt, OUTPUT_TOKENS).await?;
+    let cached = engine.complete(model, prompt, OUTPUT_TOKENS).await?;
     Ok(SavedPrompt {
         seed,
         answer_digest: digest_of(&cached.text),
@@ -168,7 +183,9 @@ async fn compute(
 
 /// Sends a short prompt, because the first request of an engine is slow.
 async fn warm_up(engine: &HttpEngine, model: &str) -> anyhow::Result<()> {
-    engine.complete(model, &prompt_of(0, PATTERN_TOKENS), 1).await.map(drop)
+    let prompt = prompt_of(0, PATTERN_TOKENS);
+    engine.complete(model, &prompt, 1).await?;
+    Ok(())
 }
 
 /// Waits until the directory has most of the prompt, and no more of it arrives.
@@ -181,54 +198,60 @@ async fn wait_until_stored(
     let deadline = Instant::now() + WAIT_MAX;
     let mut previous_tokens = 0;
     loop {
-        let found = client.routing().lookup(chain.clone(), None).await;
-        let tokens = found.as_ref().map_or(0, stored_tokens);
-        if let Ok(found) = &found
-            && tokens == previous_tokens
-            && tokens > prompt.len() as u64 / 2
-        {
+        let answer = client.routing().lookup(chain.clone(), None).await;
+        let tokens = answer.as_ref().map_or(0, stored_tokens);
+        let is_complete = tokens == previous_tokens && tokens > prompt.len() as u64 / 2;
+        if is_complete && let Ok(lookup) = &answer {
             result.stored_tokens = tokens;
-            result.stored_on = describe_nodes(found);
+            result.stored_on = describe_nodes(lookup);
             return Ok(());
         }
+
         if Instant::now() >= deadline {
-            return Err(explain_missing_save(found, prompt.len()));
+            return Err(explain_missing_save(answer, prompt.len()));
         }
         previous_tokens = tokens;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+/// Returns the most specific reason why a prompt is not stored, from the last answer to its lookup.
 fn explain_missing_save(
-    found: Result<LookupPrefixResponse, RouteError>,
+    answer: Result<LookupPrefixResponse, RouteError>,
     prompt_tokens: usize,
 ) -> StepFailure {
-    let unregistered = || {
-        StepFailure {
-        step: "register",
-        problem: "the engine has registered no layout for this model in the default namespace; vLLM registers only its first \
-                  served name".into(),
-        fix: CONFIG_FIX,
-    }
-    };
-    let found = match found {
-        Ok(found) => found,
-        Err(RouteError::Unknown { .. }) => return unregistered(),
+    let lookup = match answer {
+        Ok(lookup) if !lookup.layouts.is_empty() => lookup,
+        Ok(_) | Err(RouteError::Unknown { .. }) => {
+            let problem = "the engine has registered no layout for this model in the default namespace; vLLM \
+                           registers only its first served name";
+            return StepFailure { step: "register", problem: problem.into(), fix: CONFIG_FIX };
+        }
         Err(error) => return StepFailure { step: "save", problem: error.to_string(), fix: CLUSTER_FIX },
     };
-    if found.layouts.is_empty() {
-        return unregistered();
-    }
-    if let Some(layout) = found.layouts.iter().find(|layout| !layout.problem.is_empty()) {
+    if let Some(layout) = lookup.layouts.iter().find(|layout| !layout.problem.is_empty()) {
         let problem = format!("the router cannot find the blocks of this model: {}", layout.problem);
         return StepFailure { step: "register", problem, fix: CONFIG_FIX };
     }
     StepFailure {
         step: "save",
-        problem: format!("{} of {prompt_tokens} tokens are stored after {WAIT_MAX:?}", stored_tokens(&found)),
+        problem: format!(
+            "{} of {prompt_tokens} tokens are stored after {WAIT_MAX:?}",
+            stored_tokens(&lookup)
+        ),
         fix: "search the engine's log for warnings of `hearth`, and `hearth status` for findings. An engine with the role \
               decode stores nothing",
     }
+}
+
+async fn reset_cache(engine: &HttpEngine) -> Result<(), StepFailure> {
+    let fix =
+        "start vLLM with VLLM_SERVER_DEV_MODE=1, or use --second, or restart the engine and use --resume";
+    engine.reset_cache().await.map_err(|error| StepFailure {
+        step: "reset",
+        problem: format!("{error:#}"),
+        fix,
+    })
 }
 
 /// Sends the prompt to an engine that lacks it, and waits until the engine has reported the load.
@@ -238,29 +261,34 @@ async fn load(
     prompt: &[u32],
     result: &mut Verification,
 ) -> Result<Completion, StepFailure> {
-    warm_up(engine, &result.model).await.map_err(failure("load", ENGINE_FIX))?;
-    let tokens_before = tokens_from_hearth(client, &result.model).await?;
+    warm_up(engine, &result.model).await.map_err(|error| StepFailure::of_request("load", &error))?;
+    let total_before = tokens_from_hearth(client, &result.model).await?;
     let bytes_before = engine.loaded_bytes().await;
-    let answer =
-        engine.complete(&result.model, prompt, OUTPUT_TOKENS).await.map_err(failure("load", ENGINE_FIX))?;
+    let answer = engine.complete(&result.model, prompt, OUTPUT_TOKENS).await;
+    let answer = answer.map_err(|error| StepFailure::of_request("load", &error))?;
 
-    // The total includes the loads of other engines. The engine's own figures limit it, if it has any.
+    // The router's total includes the loads of other engines. So it counts only up to the cached tokens that this engine
+    // reports, and only after this engine's own counters have grown, if it has these figures.
+    let loaded_tokens_max = answer.cached_tokens.unwrap_or(u64::MAX).min(result.stored_tokens);
+    let has_own_counters = !bytes_before.is_empty();
     let deadline = Instant::now() + WAIT_MAX;
-    let tokens_max = answer.cached_tokens.unwrap_or(u64::MAX).min(result.stored_tokens);
-    let mut tokens = 0;
-    while tokens < tokens_max / 2 && Instant::now() < deadline {
+    let mut loaded_tokens = 0;
+    while loaded_tokens < loaded_tokens_max / 2 && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
-        result.paths = used_paths(&bytes_before, engine.loaded_bytes().await);
-        if bytes_before.is_empty() || !result.paths.is_empty() {
-            let total = tokens_from_hearth(client, &result.model).await?;
-            tokens = total.saturating_sub(tokens_before).min(tokens_max);
+        let bytes_after = engine.loaded_bytes().await;
+        result.paths = used_paths(&bytes_before, bytes_after);
+        if has_own_counters && result.paths.is_empty() {
+            continue;
         }
+        let total_after = tokens_from_hearth(client, &result.model).await?;
+        loaded_tokens = total_after.saturating_sub(total_before).min(loaded_tokens_max);
     }
-    if tokens < result.stored_tokens / 2 {
+
+    if loaded_tokens < result.stored_tokens / 2 {
         return Err(StepFailure {
             step: "load",
             problem: format!(
-                "{} has loaded {tokens} of {} stored tokens",
+                "{} has loaded {loaded_tokens} of {} stored tokens",
                 engine.url(),
                 result.stored_tokens
             ),
@@ -270,85 +298,108 @@ async fn load(
         });
     }
     result.loaded_ms = Some(answer.duration.as_millis() as u64);
-    result.loaded_tokens = Some(tokens);
+    result.loaded_tokens = Some(loaded_tokens);
     Ok(answer)
 }
 
-/// Returns the tokens that all engines of a model have loaded.
+/// Checks that the answer after a load is that of the engine which computed the prompt (INV-SAME).
+fn compare_answers(answer: &Completion, saved: &SavedPrompt) -> Result<(), StepFailure> {
+    if digest_of(&answer.text) == saved.answer_digest {
+        return Ok(());
+    }
+    Err(StepFailure {
+        step: "compare",
+        problem: format!(
+            "the answer {:?} differs from that of the engine that computed the prompt",
+            answer.text
+        ),
+        fix: "run the command again, because engines on GPUs round differently in different batches. If the answers \
+              always differ, stop using Hearth with these engines, and report the bug",
+    })
+}
+
+/// Returns the tokens that all engines of a model in the default namespace have loaded from Hearth.
 async fn tokens_from_hearth(client: &Client, model: &str) -> Result<u64, StepFailure> {
-    let failed = |error: hearth_client::CallError| StepFailure {
-        step: "load",
-        problem: error.to_string(),
-        fix: CLUSTER_FIX,
+    let served_models = match client.served_models().await {
+        Ok(served_models) => served_models,
+        Err(error) => return Err(StepFailure { step: "load", problem: error.to_string(), fix: CLUSTER_FIX }),
     };
-    let models = client.served_models().await.map_err(failed)?;
-    Ok(models
-        .iter()
-        .filter(|served| served.name == model && served.namespace == "default")
-        .filter_map(|model| model.tokens)
-        .map(|tokens| tokens.hearth)
-        .sum())
+    let matching =
+        served_models.iter().filter(|served| served.name == model && served.namespace == "default");
+    Ok(matching.map(|served| served.tokens.unwrap_or_default().hearth).sum())
 }
 
+/// Returns the paths whose counters of loaded bytes have grown.
 fn used_paths(before: &BTreeMap<String, u64>, after: BTreeMap<String, u64>) -> Vec<String> {
-    let has_grown = |(path, bytes): &(String, u64)| *bytes > before.get(path).copied().unwrap_or(0);
-    after.into_iter().filter(has_grown).map(|(path, _)| path).collect()
+    let mut paths = Vec::new();
+    for (path, bytes_after) in after {
+        let bytes_before = before.get(&path).copied().unwrap_or(0);
+        if bytes_after > bytes_before {
+            paths.push(path);
+        }
+    }
+    paths
 }
 
-fn stored_tokens(found: &LookupPrefixResponse) -> u64 {
-    found.cluster.map_or(0, |cluster| u64::from(cluster.disk_blocks) * u64::from(found.block_size))
+/// Returns the length in tokens of the prefix that the nodes have together, on any tier.
+fn stored_tokens(lookup: &LookupPrefixResponse) -> u64 {
+    let Some(cluster) = lookup.cluster else { return 0 };
+    u64::from(cluster.disk_blocks) * u64::from(lookup.block_size)
 }
 
-fn describe_nodes(found: &LookupPrefixResponse) -> Vec<String> {
-    let is_in_memory = found.cluster.is_some_and(|cluster| cluster.host_blocks == cluster.disk_blocks);
+/// Names the nodes that have blocks of the prompt. The tier is "memory" only if the whole prefix is in memory.
+fn describe_nodes(lookup: &LookupPrefixResponse) -> Vec<String> {
+    let is_in_memory = lookup.cluster.is_some_and(|cluster| cluster.host_blocks == cluster.disk_blocks);
     let tier = if is_in_memory { "memory" } else { "disk" };
-    found.nodes.iter().map(|node| format!("{} ({tier})", node.name)).collect()
+    lookup.nodes.iter().map(|node| format!("{} ({tier})", node.name)).collect()
 }
 
-/// Returns a prompt that repeats a random pattern. Every vocabulary has these token ids, usually for single characters.
+/// Returns a prompt of `tokens` tokens that repeats a pattern, which is derived from `seed`.
 fn prompt_of(seed: u64, tokens: usize) -> Vec<u32> {
-    let pattern: [u8; PATTERN_TOKENS] = *blake3::hash(&seed.to_le_bytes()).as_bytes();
-    pattern.iter().cycle().take(tokens).map(|byte| 32 + u32::from(byte % 60)).collect()
+    let random_bytes: [u8; PATTERN_TOKENS] = *blake3::hash(&seed.to_le_bytes()).as_bytes();
+    // Every vocabulary has the token ids from 32 to 91, usually for single characters.
+    let pattern = random_bytes.map(|byte| 32 + u32::from(byte % 60));
+    pattern.into_iter().cycle().take(tokens).collect()
 }
 
 fn digest_of(answer: &str) -> u64 {
-    u64::from_le_bytes(
-        *blake3::hash(answer.as_bytes()).as_bytes().first_chunk().expect("a digest has 32 bytes"),
-    )
+    let digest = blake3::hash(answer.as_bytes());
+    let first_bytes = digest.as_bytes().first_chunk().expect("a digest has 32 bytes");
+    u64::from_le_bytes(*first_bytes)
 }
 
-/// Returns a function that turns an error into the failure of a step.
-fn failure(step: &'static str, fix: &'static str) -> impl Fn(anyhow::Error) -> StepFailure {
-    move |error| StepFailure { step, problem: format!("{error:#}"), fix }
-}
-
+/// Prints a line for each step that has succeeded, and then the failure or the conclusion.
 fn print_result(result: &Verification, args: &VerifyArgs) {
-    let print = |label: &str, text: String| output::print_line(format_args!("{label:<10}{text}"));
     if result.computed_ms > 0 {
         let Verification { model, prompt_tokens, computed_ms, .. } = result;
-        print(
-            "computed",
-            format!("{prompt_tokens} tokens of {model} on {} in {computed_ms} ms", args.engine),
-        );
+        let engine = &args.engine;
+        print_step("computed", &format!("{prompt_tokens} tokens of {model} on {engine} in {computed_ms} ms"));
     }
     if result.stored_tokens > 0 {
-        print("stored", format!("{} tokens on {}", result.stored_tokens, result.stored_on.join(", ")));
+        print_step("stored", &format!("{} tokens on {}", result.stored_tokens, result.stored_on.join(", ")));
     }
-    if let (Some(tokens), Some(loaded_ms)) = (result.loaded_tokens, result.loaded_ms) {
+    if let Some(tokens) = result.loaded_tokens
+        && let Some(loaded_ms) = result.loaded_ms
+    {
         let engine = args.second.as_ref().unwrap_or(&args.engine);
-        print("loaded", format!("{tokens} tokens on {engine} in {loaded_ms} ms"));
+        print_step("loaded", &format!("{tokens} tokens on {engine} in {loaded_ms} ms"));
         if !result.paths.is_empty() {
-            print("path", result.paths.join(", "));
+            print_step("path", &result.paths.join(", "));
         }
     }
-    match (&result.failure, &result.resume) {
-        (Some(StepFailure { step, problem, fix }), _) => {
-            print("FAILED", format!("step {step}: {problem}"));
-            print("fix", (*fix).to_owned());
-        }
-        (None, Some(resume)) => output::print_line(format_args!(
+
+    if let Some(StepFailure { step, problem, fix }) = &result.failure {
+        print_step("FAILED", &format!("step {step}: {problem}"));
+        print_step("fix", fix);
+    } else if let Some(resume) = &result.resume {
+        output::print_line(format_args!(
             "The save works. To prove the load, use --second or --reset-cache, or restart the engine and add --resume {resume}"
-        )),
-        (None, None) => print("compared", "the answers are equal".to_owned()),
+        ));
+    } else {
+        print_step("compared", "the answers are equal");
     }
+}
+
+fn print_step(label: &str, text: &str) {
+    output::print_line(format_args!("{label:<10}{text}"));
 }

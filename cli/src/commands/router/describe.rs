@@ -39,11 +39,13 @@ pub(super) fn describe_plan(plan: &LoadPlan) -> String {
     if plan.resident_blocks > 0 {
         parts.push(format!("has {} blocks", plan.resident_blocks));
     }
+
     let loads: Vec<String> =
         plan.loads.iter().map(|step| format!("{} from {}", step.blocks, describe_source(*step))).collect();
     if !loads.is_empty() {
         parts.push(format!("loads {}", loads.join(" and ")));
     }
+
     let mut computes = format!("computes {} tokens", plan.new_tokens);
     if plan.not_worth_loading_blocks > 0 {
         computes += &format!(", including {} blocks that are slower to load", plan.not_worth_loading_blocks);
@@ -53,13 +55,13 @@ pub(super) fn describe_plan(plan: &LoadPlan) -> String {
 }
 
 fn describe_source(step: LoadStep) -> &'static str {
-    match (step.is_local, step.tier()) {
-        (true, Tier::Host) => "local memory",
-        (true, Tier::Nvme) => "local disk",
-        (false, Tier::Host) => "remote memory",
-        (false, Tier::Nvme) => "remote disks",
-        (_, Tier::Gpu) => "a GPU",
-        (_, Tier::Remote | Tier::Unspecified) => "another tier",
+    match step.tier() {
+        Tier::Host if step.is_local => "local memory",
+        Tier::Host => "remote memory",
+        Tier::Nvme if step.is_local => "local disk",
+        Tier::Nvme => "remote disks",
+        Tier::Gpu => "a GPU",
+        Tier::Remote | Tier::Unspecified => "another tier",
     }
 }
 
@@ -72,9 +74,12 @@ pub(super) fn describe_miss(miss: &Miss, now_ms: u64) -> String {
 /// The reason why the cached prefix of a worker or node ends, or why one of its later blocks cannot be used.
 pub(super) fn describe_end(end: &Miss, now_ms: u64) -> String {
     if is_unusable(end.reason()) {
-        return describe_reason(end, &format!("block {}", end.block), &end.holder, now_ms);
+        let block = format!("block {}", end.block);
+        return describe_reason(end, &block, &end.holder, now_ms);
     }
-    format!("{} {}: {}", end.holder, describe_prefix(end.block), describe_reason(end, "it", "", now_ms))
+    // The sentence begins with the name of the worker or node, so the reason does not repeat it.
+    let reason = describe_reason(end, "it", "", now_ms);
+    format!("{} {}: {reason}", end.holder, describe_prefix(end.block))
 }
 
 /// Whether the block is cached, but not usable for the request.
@@ -97,7 +102,8 @@ pub(super) fn describe_prefix(blocks: u32) -> String {
     }
 }
 
-/// The reason as a sentence about `block`. An empty `holder` is unknown, or named elsewhere in the text.
+/// Returns the reason of a miss as a sentence. `block` is the subject of the sentence, such as "it" or "block 3". `holder`
+/// is the worker or node to name; with an empty one, the sentence names none.
 fn describe_reason(miss: &Miss, block: &str, holder: &str, now_ms: u64) -> String {
     let age = format_age(miss.at_ms, now_ms);
     let on = if holder.is_empty() { String::new() } else { format!(" on {holder}") };
@@ -112,9 +118,7 @@ fn describe_reason(miss: &Miss, block: &str, holder: &str, now_ms: u64) -> Strin
         MissReason::Evicted => format!("{block} was evicted{}{on}{age}", tier_suffix(miss.tier())),
         MissReason::Expired => format!("{block} was dropped{on} when its retention ended{age}"),
         MissReason::StateLost => format!("the record of cached blocks{on} was lost{age}"),
-        MissReason::LayoutDiffers => {
-            format!("{block} is cached{on} in another layout")
-        }
+        MissReason::LayoutDiffers => format!("{block} is cached{on} in another layout"),
         // The other tenant's nodes are not disclosed.
         MissReason::NamespaceDiffers => return format!("{block} is cached for another tenant"),
         MissReason::Corrupt => format!("{block} was corrupt{on}{age}"),
@@ -136,16 +140,19 @@ fn tier_suffix(tier: Tier) -> &'static str {
     }
 }
 
-/// The time since an event; empty if the event has no timestamp.
+/// Formats the time since an event with a leading space, in the largest unit of which it has at least two. The text is
+/// empty if the event has no timestamp.
 fn format_age(at_ms: u64, now_ms: u64) -> String {
-    let seconds = now_ms.saturating_sub(at_ms) / 1_000;
-    match (at_ms, seconds) {
-        (0, _) => String::new(),
-        (_, ..120) => format!(" {seconds} s ago"),
-        (_, ..7_200) => format!(" {} min ago", seconds / 60),
-        (_, ..172_800) => format!(" {} h ago", seconds / 3_600),
-        _ => format!(" {} days ago", seconds / 86_400),
+    if at_ms == 0 {
+        return String::new();
     }
+    let seconds = now_ms.saturating_sub(at_ms) / 1_000;
+    for (unit_seconds, unit) in [(86_400, "days"), (3_600, "h"), (60, "min")] {
+        if seconds >= 2 * unit_seconds {
+            return format!(" {} {unit} ago", seconds / unit_seconds);
+        }
+    }
+    format!(" {seconds} s ago")
 }
 
 #[cfg(test)]

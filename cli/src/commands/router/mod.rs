@@ -2,8 +2,6 @@
 
 mod describe;
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use hearth_client::Client;
 use hearth_proto::{hex, router};
 
@@ -11,6 +9,7 @@ use self::describe::{
     describe_end, describe_miss, describe_plan, describe_prefix, describe_terms, format_ms, worker_name,
 };
 use super::engine::HttpEngine;
+use super::now_ms;
 use crate::args::{ChainArgs, CompleteArgs, ExplainArgs, LookupArgs, OutputFormat, PlaceArgs, RequestId};
 use crate::exit::ExitStatus;
 use crate::output;
@@ -39,20 +38,19 @@ pub(crate) async fn place(
 ) -> anyhow::Result<ExitStatus> {
     tokenize(&mut args.chain).await?;
     let request = args.request()?;
-    let (is_dry, explains) = (request.dry_run, request.explain);
+    let is_dry_run = request.dry_run;
+    let shows_candidates = request.explain;
     let placed = client.routing().place(request, None).await?;
     if format == OutputFormat::Json {
         output::print_json(&placed)?;
         return Ok(ExitStatus::Done);
     }
-    let takes = if is_dry { "would take it" } else { "takes it" };
+
+    let worker = worker_name(&placed.instance, placed.dp_rank);
+    let verb = if is_dry_run { "would take it" } else { "takes it" };
     let terms = placed.terms.unwrap_or_default();
-    output::print_line(format_args!(
-        "{} {takes}: {} ms = {}",
-        worker_name(&placed.instance, placed.dp_rank),
-        format_ms(terms.total_s),
-        describe_terms(&terms)
-    ));
+    let total_ms = format_ms(terms.total_s);
+    output::print_line(format_args!("{worker} {verb}: {total_ms} ms = {}", describe_terms(&terms)));
     output::print_line(format_args!("it {}", describe_plan(&placed.plan.unwrap_or_default())));
     if placed.is_overloaded {
         output::print_line("this worker is full or has a long queue, but no other one costs less");
@@ -60,19 +58,21 @@ pub(crate) async fn place(
     if let Some(miss) = &placed.miss {
         output::print_line(describe_miss(miss, now_ms()));
     }
-    let id = &placed.request_id;
-    match (is_dry, placed.is_reserved) {
-        (true, _) => output::print_line("nothing is reserved; use --reserve to reserve the worker"),
-        (false, true) => output::print_line(format_args!(
+
+    if is_dry_run {
+        output::print_line("nothing is reserved; use --reserve to reserve the worker");
+    } else if placed.is_reserved {
+        let id = &placed.request_id;
+        output::print_line(format_args!(
             "reserved; when the request has finished, run: hearth complete {id}"
-        )),
-        (false, false) => {
-            output::print_line(
-                "not reserved: the request id is in use already, or the router is at its limit of reservations",
-            );
-        }
+        ));
+    } else {
+        output::print_line(
+            "not reserved: the request id is in use already, or the router is at its limit of reservations",
+        );
     }
-    if explains {
+
+    if shows_candidates {
         print_candidates(&placed.candidates);
     }
     Ok(ExitStatus::Done)
@@ -87,29 +87,33 @@ pub(crate) async fn explain(
     tokenize(&mut args.chain).await?;
     let answer = client.routing().explain(args.chain.chain()?, None).await?;
     let lookup = answer.lookup.clone().unwrap_or_default();
-    if format == OutputFormat::Json {
-        output::print_json(&answer)?;
-        return Ok(exit_status(&lookup));
+    match format {
+        OutputFormat::Json => output::print_json(&answer)?,
+        OutputFormat::Table => print_explanation(&answer, &lookup),
     }
+    Ok(exit_status(&lookup))
+}
+
+fn print_explanation(answer: &router::ExplainMissResponse, lookup: &router::LookupPrefixResponse) {
     if lookup.blocks == 0 {
         output::print_line(format_args!(
             "the prompt is shorter than a block of {} tokens, and is always computed",
             lookup.block_size
         ));
-        return Ok(exit_status(&lookup));
+        return;
     }
-    output::print_line(describe_request(&lookup));
-    for line in describe_ends(&answer, now_ms()) {
+
+    output::print_line(describe_request(lookup));
+    for line in describe_ends(answer, now_ms()) {
         output::print_line(line);
     }
-    print_store(&lookup);
-    print_miss(&lookup);
+    print_store(lookup);
+    print_miss(lookup);
     for node in &answer.unresponsive_nodes {
         output::print_line(format_args!(
             "{node} did not answer in time, so its information about these blocks is missing"
         ));
     }
-    Ok(exit_status(&lookup))
 }
 
 /// Reports that a request has finished, or its prefill.
@@ -119,69 +123,73 @@ pub(crate) async fn complete(
     args: CompleteArgs,
 ) -> anyhow::Result<ExitStatus> {
     let RequestId(id) = args.request;
-    let (stage, done) = if args.prefill_done {
-        (router::Stage::PrefillDone, "recorded the end of the prefill")
-    } else {
-        (router::Stage::Complete, "recorded the end of the request")
-    };
+    let stage = if args.prefill_done { router::Stage::PrefillDone } else { router::Stage::Complete };
     let changed = client.routing().complete(&id, stage, None).await?;
+
     if format == OutputFormat::Json {
         output::print_json(&router::ReportCompletionResponse { changed })?;
+    } else if !changed {
+        output::print_line("no change: this was recorded already, or the request is not reserved");
+    } else if args.prefill_done {
+        output::print_line("recorded the end of the prefill");
     } else {
-        output::print_line(if changed {
-            done
-        } else {
-            "no change: this was recorded already, or the request is not reserved"
-        });
+        output::print_line("recorded the end of the request");
     }
     Ok(ExitStatus::Done)
 }
 
-/// Converts a prompt that is text or a request to tokens.
+/// If the prompt is text or a request, lets the engine of `--engine` convert it to tokens, and sets these in `chain`.
 async fn tokenize(chain: &mut ChainArgs) -> anyhow::Result<()> {
-    if let (Some(request), Some(url)) = (chain.tokenize_request()?, &chain.engine) {
-        let tokens = HttpEngine::new(url, chain.api_key.as_deref())?.tokenize(&request).await?;
-        chain.set_tokens(&request, tokens);
-    }
+    let Some(request) = chain.tokenize_request()? else { return Ok(()) };
+    let Some(url) = &chain.engine else { return Ok(()) };
+    let engine = HttpEngine::new(url, chain.api_key.as_deref())?;
+    let tokens = engine.tokenize(&request).await?;
+    chain.set_tokens(&request, tokens);
     Ok(())
 }
 
-/// The exit status is "missed" if any block of the chain is not cached, and could be.
+/// Returns "missed" if a block of the chain is not cached. Blocks after the last complete segment do not count, because
+/// they are always computed.
 fn exit_status(lookup: &router::LookupPrefixResponse) -> ExitStatus {
-    if held_blocks(lookup) < lookup.blocks && !is_stored(lookup) {
-        ExitStatus::Missed
-    } else {
-        ExitStatus::Done
-    }
+    let are_all_cached = longest_cached_prefix(lookup) >= lookup.blocks;
+    if are_all_cached || are_all_segments_stored(lookup) { ExitStatus::Done } else { ExitStatus::Missed }
 }
 
 /// Whether the nodes have all complete segments of the chain.
-fn is_stored(lookup: &router::LookupPrefixResponse) -> bool {
-    lookup.miss.is_none()
-        && !lookup.layouts.is_empty()
-        && lookup.cluster.is_some_and(|all| all.disk_blocks > 0)
+fn are_all_segments_stored(lookup: &router::LookupPrefixResponse) -> bool {
+    let has_stored_blocks = lookup.cluster.is_some_and(|cluster| cluster.disk_blocks > 0);
+    has_stored_blocks && lookup.miss.is_none() && !lookup.layouts.is_empty()
 }
 
-/// Length of the longest cached prefix, in blocks.
-fn held_blocks(lookup: &router::LookupPrefixResponse) -> u32 {
-    let workers = lookup.workers.iter().map(|worker| worker.disk_blocks);
-    workers.chain(lookup.cluster.map(|cluster| cluster.disk_blocks)).max().unwrap_or(0)
+/// Returns the length in blocks of the longest prefix that one worker has cached, or all nodes together.
+fn longest_cached_prefix(lookup: &router::LookupPrefixResponse) -> u32 {
+    // The figure of the disk includes the faster tiers.
+    let on_workers = lookup.workers.iter().map(|worker| worker.disk_blocks).max().unwrap_or(0);
+    let on_nodes = lookup.cluster.map_or(0, |cluster| cluster.disk_blocks);
+    on_workers.max(on_nodes)
 }
 
 /// Prints the first block that is not cached, with the reason if it is known.
 fn print_miss(lookup: &router::LookupPrefixResponse) {
-    let is_store_unknown = !lookup.layouts.is_empty() && lookup.cluster.is_none();
-    if let Some(miss) = &lookup.miss
-        && is_store_unknown
-        && miss.reason() == router::MissReason::NeverStored
-    {
-        output::print_line(format_args!("no engine has reported block {} in its own cache", miss.block));
-    } else if let Some(miss) = &lookup.miss {
-        output::print_line(describe_miss(miss, now_ms()));
-    } else if held_blocks(lookup) < lookup.blocks && is_stored(lookup) {
+    if let Some(miss) = &lookup.miss {
+        // If the router cannot look the blocks up on the nodes, "never stored" is only known of the engines' own caches.
+        let is_store_unknown = !lookup.layouts.is_empty() && lookup.cluster.is_none();
+        if is_store_unknown && miss.reason() == router::MissReason::NeverStored {
+            output::print_line(format_args!("no engine has reported block {} in its own cache", miss.block));
+        } else {
+            output::print_line(describe_miss(miss, now_ms()));
+        }
+        return;
+    }
+
+    let cached_blocks = longest_cached_prefix(lookup);
+    if cached_blocks >= lookup.blocks {
+        return;
+    }
+    if are_all_segments_stored(lookup) {
         output::print_line("the remaining blocks are less than a segment, and are always computed");
-    } else if held_blocks(lookup) < lookup.blocks {
-        output::print_line(format_args!("block {} is not cached", held_blocks(lookup)));
+    } else {
+        output::print_line(format_args!("block {cached_blocks} is not cached"));
     }
 }
 
@@ -190,21 +198,24 @@ fn print_lookup(lookup: &router::LookupPrefixResponse) {
         "{}; length of the cached prefix in blocks, on each tier or a faster one:",
         describe_request(lookup)
     ));
+
     if lookup.workers.is_empty() {
         output::print_line("no worker is registered");
     } else {
-        output::print_table(
-            &["WORKER", "RANK", "GPU", "HOST", "DISK", "TOKENS", "TOKENS IN HEARTH"],
-            worker_rows(lookup),
-        );
+        let header = ["WORKER", "RANK", "GPU", "HOST", "DISK", "TOKENS", "TOKENS IN HEARTH"];
+        output::print_table(&header, worker_rows(lookup));
     }
+
     if !lookup.nodes.is_empty() {
         output::print_table(&["NODE", "NAME", "HOST", "DISK", "TOKENS"], node_rows(lookup));
-        output::print_line(match lookup.staleness_ms {
-            Some(staleness_ms) => format!("the data about nodes is at most {staleness_ms} ms old"),
-            None => "the age of the data about nodes is unknown".into(),
-        });
+        match lookup.staleness_ms {
+            Some(staleness_ms) => {
+                output::print_line(format_args!("the data about nodes is at most {staleness_ms} ms old"));
+            }
+            None => output::print_line("the age of the data about nodes is unknown"),
+        }
     }
+
     print_store(lookup);
     print_miss(lookup);
 }
@@ -214,12 +225,15 @@ fn print_store(lookup: &router::LookupPrefixResponse) {
     for layout in &lookup.layouts {
         let id = hex::encode(&layout.layout_id);
         let in_layout = if lookup.layouts.len() > 1 { format!(" in layout {id}") } else { String::new() };
-        output::print_line(match layout.cluster {
-            Some(all) => {
-                format!("Hearth has the first {} tokens{in_layout}", prefix_tokens(lookup, all.disk_blocks))
+        match layout.cluster {
+            Some(cluster) => {
+                let tokens = format_tokens(lookup, cluster.disk_blocks);
+                output::print_line(format_args!("Hearth has the first {tokens} tokens{in_layout}"));
             }
-            None => format!("what Hearth has{in_layout} is unknown: {}", layout.problem),
-        });
+            None => {
+                output::print_line(format_args!("what Hearth has{in_layout} is unknown: {}", layout.problem));
+            }
+        }
     }
 }
 
@@ -235,48 +249,65 @@ fn worker_rows(lookup: &router::LookupPrefixResponse) -> impl Iterator<Item = Ve
             worker.gpu_blocks.to_string(),
             worker.host_blocks.to_string(),
             worker.disk_blocks.to_string(),
-            prefix_tokens(lookup, worker.disk_blocks),
-            prefix_tokens(lookup, worker.stored_blocks),
+            format_tokens(lookup, worker.disk_blocks),
+            format_tokens(lookup, worker.stored_blocks),
         ]
     })
 }
 
 /// One row per node, and one for all nodes together. The tokens of a node include those after a gap.
 fn node_rows(lookup: &router::LookupPrefixResponse) -> impl Iterator<Item = Vec<String>> {
-    let row = |id: String, name: &str, host_blocks: u32, disk_blocks: u32, total_blocks: u32| {
-        let [host, disk] = [host_blocks, disk_blocks].map(|blocks| blocks.to_string());
-        vec![id, name.to_owned(), host, disk, prefix_tokens(lookup, total_blocks)]
-    };
-    let node_row = move |node: &router::NodeMatch| {
-        row(node.node_id.to_string(), &node.name, node.host_blocks, node.disk_blocks, node.total_blocks)
-    };
-    let total = lookup
-        .cluster
-        .map(|all| row("all".into(), "together", all.host_blocks, all.disk_blocks, all.disk_blocks));
-    lookup.nodes.iter().map(node_row).chain(total)
+    let mut rows = Vec::new();
+    for node in &lookup.nodes {
+        rows.push(vec![
+            node.node_id.to_string(),
+            node.name.clone(),
+            node.host_blocks.to_string(),
+            node.disk_blocks.to_string(),
+            format_tokens(lookup, node.total_blocks),
+        ]);
+    }
+    if let Some(cluster) = lookup.cluster {
+        rows.push(vec![
+            "all".into(),
+            "together".into(),
+            cluster.host_blocks.to_string(),
+            cluster.disk_blocks.to_string(),
+            format_tokens(lookup, cluster.disk_blocks),
+        ]);
+    }
+    rows.into_iter()
 }
 
-fn prefix_tokens(lookup: &router::LookupPrefixResponse, blocks: u32) -> String {
+/// Formats the number of tokens in `blocks` blocks.
+fn format_tokens(lookup: &router::LookupPrefixResponse, blocks: u32) -> String {
     (u64::from(blocks) * u64::from(lookup.block_size)).to_string()
 }
 
 /// Describes the end of each cached prefix, with the reason if it is known.
 fn describe_ends(answer: &router::ExplainMissResponse, now_ms: u64) -> Vec<String> {
     let lookup = answer.lookup.clone().unwrap_or_default();
-    let workers = lookup
-        .workers
-        .iter()
-        .map(|worker| (worker.disk_blocks, worker_name(&worker.instance, worker.dp_rank)));
-    let nodes = lookup.nodes.iter().map(|node| (node.disk_blocks, node.name.clone()));
-    let is_explained = |holder: &str| answer.prefix_ends.iter().any(|end| end.holder == holder);
-    let unexplained = workers.chain(nodes).filter_map(|(blocks, holder)| {
+    let mut prefix_lengths = Vec::new();
+    for worker in &lookup.workers {
+        prefix_lengths.push((worker_name(&worker.instance, worker.dp_rank), worker.disk_blocks));
+    }
+    for node in &lookup.nodes {
+        prefix_lengths.push((node.name.clone(), node.disk_blocks));
+    }
+
+    let mut lines = Vec::new();
+    for (name, blocks) in prefix_lengths {
+        let has_known_reason = answer.prefix_ends.iter().any(|end| end.holder == name);
         if blocks >= lookup.blocks {
-            Some(format!("{holder} holds all blocks"))
-        } else {
-            (!is_explained(&holder)).then(|| format!("{holder} {}", describe_prefix(blocks)))
+            lines.push(format!("{name} holds all blocks"));
+        } else if !has_known_reason {
+            lines.push(format!("{name} {}", describe_prefix(blocks)));
         }
-    });
-    unexplained.chain(answer.prefix_ends.iter().map(|end| describe_end(end, now_ms))).collect()
+    }
+    for end in &answer.prefix_ends {
+        lines.push(describe_end(end, now_ms));
+    }
+    lines
 }
 
 fn print_candidates(candidates: &[router::Candidate]) {
@@ -287,21 +318,24 @@ fn print_candidates(candidates: &[router::Candidate]) {
 }
 
 fn candidate_row(candidate: &router::Candidate) -> Vec<String> {
-    let mut row = vec![candidate.instance.clone(), candidate.dp_rank.to_string()];
-    if candidate.excluded.is_empty() {
-        let router::CostTerms { queue_s, load_s, compute_s, decode_s, eviction_s, affinity_s, total_s } =
-            candidate.terms.unwrap_or_default();
-        row.extend([queue_s, load_s, compute_s, decode_s, eviction_s, -affinity_s, total_s].map(format_ms));
-        row.push(describe_plan(&candidate.plan.clone().unwrap_or_default()));
-    } else {
-        row.extend(std::iter::repeat_n(String::new(), 7));
-        row.push(format!("excluded: {}", candidate.excluded));
-    }
-    row
-}
+    /// The columns from "QUEUE MS" to "TOTAL".
+    const COST_COLUMNS: usize = 7;
 
-fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    let mut row = vec![candidate.instance.clone(), candidate.dp_rank.to_string()];
+    if !candidate.excluded.is_empty() {
+        row.extend(std::iter::repeat_n(String::new(), COST_COLUMNS));
+        row.push(format!("excluded: {}", candidate.excluded));
+        return row;
+    }
+
+    let router::CostTerms { queue_s, load_s, compute_s, decode_s, eviction_s, affinity_s, total_s } =
+        candidate.terms.unwrap_or_default();
+    // The affinity lowers the total, so it is shown as a negative cost.
+    let costs_s: [f64; COST_COLUMNS] =
+        [queue_s, load_s, compute_s, decode_s, eviction_s, -affinity_s, total_s];
+    row.extend(costs_s.map(format_ms));
+    row.push(describe_plan(&candidate.plan.clone().unwrap_or_default()));
+    row
 }
 
 #[cfg(test)]

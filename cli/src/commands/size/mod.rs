@@ -3,6 +3,8 @@
 mod model;
 mod wear;
 
+use std::path::Path;
+
 use hearth_proto::limits::{
     BLOCK_BYTES_MAX, CONNECTIONS_MAX, DIRECTORY_NODES_DEFAULT, RECORD_FOOTER_BYTES, SECTOR_BYTES,
 };
@@ -15,8 +17,9 @@ use crate::args::{ModelArgs, OutputFormat, SizeArgs};
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output::{self, format_bytes};
 
-/// The usual length of vLLM's segments, and the size of a shard at which they become shorter (ADR 40).
+/// The usual length of vLLM's segments (ADR 40).
 const SEGMENT_TOKENS: u32 = 256;
+/// Size of a segment on one shard above which vLLM's segments become shorter (ADR 40).
 const SEGMENT_BYTES_MAX: f64 = 32.0 * 1_024.0 * 1_024.0;
 /// The default block size of vLLM.
 const PAGE_TOKENS: u32 = 16;
@@ -26,14 +29,16 @@ const FILL_RATIO: f64 = 0.93;
 const INDEX_BLOCK_BYTES: f64 = 117.0;
 /// Memory on a directory node for each block of the cluster, on agent workloads (`hearth-bench directory`).
 const DIRECTORY_BLOCK_BYTES: f64 = 16.0;
-/// That memory with several replicas. Each block has its own replica nodes then, and shares no run with its neighbours.
+/// Memory on a directory node for each block if blocks have several replicas. Each block has its own replica nodes then,
+/// and shares no run with its neighbours.
 const REPLICATED_BLOCK_BYTES: f64 = 45.0;
 /// Memory on every node for the control state of each node of the cluster.
 const CONTROL_NODE_BYTES: f64 = 1_024.0;
 /// Number of nodes whose connections one directory node accepts. Each opens one, and half remain for routers and clients.
 const CONNECTED_NODES_MAX: u32 = CONNECTIONS_MAX as u32 / 2;
-/// Memory in the router for each block that an engine holds, and the default of `--router-memory`.
+/// Memory in the router for each block that an engine holds.
 const ROUTER_BLOCK_BYTES: f64 = 55.0;
+/// The default of `--router-memory`.
 const ROUTER_BYTES_MIN: u64 = 256 << 20;
 /// Largest amount of stored data that the estimate accepts: one exbibyte. Below this limit, sums of sizes cannot
 /// overflow.
@@ -74,9 +79,43 @@ struct Sizing {
     storage_node_flags: String,
 }
 
+/// The size of a token's keys and values.
+#[derive(Debug, Clone, Copy)]
+struct TokenSize {
+    /// On all tensor-parallel ranks together.
+    bytes: f64,
+    /// Number of ranks whose data differs. Each of them stores blocks of its own.
+    shards: u32,
+}
+
+/// The blocks that the sessions of a workload store, and the nodes that share them.
+struct Workload {
+    active_sessions: f64,
+    /// The active sessions, and those that have ended within the retention time.
+    stored_sessions: f64,
+    /// Blocks of one session, on all shards.
+    session_blocks: f64,
+    block_bytes: f64,
+    /// Space that the store takes for a block: with its footer, in whole sectors.
+    record_bytes: f64,
+    /// Share of the active sessions that is in the memory of the nodes.
+    memory_share: f64,
+    nodes: f64,
+    replicas: f64,
+}
+
+/// The capacities of one node, from which its memory, its disk and its flags follow.
+struct NodeCapacity {
+    arena_bytes: u64,
+    nvme_bytes: u64,
+    expected_block_kib: u64,
+    /// The index of the node's blocks and the control state, without the directory.
+    metadata_bytes: f64,
+}
+
 /// Prints what a workload needs.
 pub(crate) fn size(format: OutputFormat, args: &SizeArgs) -> anyhow::Result<ExitStatus> {
-    let sizing = Sizing::new(token_bytes(&args.model)?, args)?;
+    let sizing = Sizing::new(token_size(&args.model)?, args)?;
     if format == OutputFormat::Json {
         output::print_json(&sizing)?;
     } else {
@@ -85,143 +124,123 @@ pub(crate) fn size(format: OutputFormat, args: &SizeArgs) -> anyhow::Result<Exit
     Ok(ExitStatus::Done)
 }
 
-/// Returns the size of a token on all ranks, and the number of distinct shards.
-fn token_bytes(model: &ModelArgs) -> Result<(f64, u32), BadRequest> {
-    let shape = match (&model.model_config, model.layers, model.kv_heads, model.head_size) {
-        (Some(path), ..) => {
-            let refuse = |problem: String| {
-                let fix = "name the config.json of a model with attention only, or pass --bytes-per-token";
-                BadRequest(format!("--model-config {}: {problem}; {fix}", path.display()))
-            };
-            let text = std::fs::read(path).map_err(|error| refuse(error.to_string()))?;
-            let config = serde_json::from_slice(&text).map_err(|error| refuse(error.to_string()))?;
-            KvShape::from_config(&config).map_err(refuse)?
-        }
-        (None, Some(layers), Some(kv_heads), Some(head_size)) => {
-            KvShape { layers, kv_heads, head_values: 2 * u64::from(head_size) }
-        }
-        _ => {
-            let bytes = model
-                .bytes_per_token
-                .filter(|bytes| *bytes > 0)
-                .map(|bytes| (bytes as f64, model.tensor_parallel));
-            return bytes.ok_or_else(|| BadRequest("--bytes-per-token must be more than 0".into()));
-        }
-    };
-    Ok((shape.token_bytes(model.value_bytes), model.tensor_parallel.min(shape.kv_heads)))
+/// Returns the size of a token from `--model-config`, from the flags of the shape, or from `--bytes-per-token`.
+fn token_size(model: &ModelArgs) -> Result<TokenSize, BadRequest> {
+    if let Some(shape) = model_shape(model)? {
+        // With more ranks than heads, several ranks have the same head.
+        let shards = model.tensor_parallel.min(shape.kv_heads);
+        return Ok(TokenSize { bytes: shape.token_bytes(model.value_bytes), shards });
+    }
+    match model.bytes_per_token {
+        Some(bytes) if bytes > 0 => Ok(TokenSize { bytes: bytes as f64, shards: model.tensor_parallel }),
+        _ => Err(BadRequest("--bytes-per-token must be more than 0".into())),
+    }
+}
+
+/// Returns the shape of the KV cache; `None` if the arguments give only the size of a token.
+fn model_shape(model: &ModelArgs) -> Result<Option<KvShape>, BadRequest> {
+    if let Some(path) = &model.model_config {
+        let fix = "name the config.json of a model with attention only, or pass --bytes-per-token";
+        return match read_model_config(path) {
+            Ok(shape) => Ok(Some(shape)),
+            Err(problem) => Err(BadRequest(format!("--model-config {}: {problem}; {fix}", path.display()))),
+        };
+    }
+    if let Some(layers) = model.layers
+        && let Some(kv_heads) = model.kv_heads
+        && let Some(head_size) = model.head_size
+    {
+        return Ok(Some(KvShape { layers, kv_heads, head_values: 2 * u64::from(head_size) }));
+    }
+    Ok(None)
+}
+
+fn read_model_config(path: &Path) -> Result<KvShape, String> {
+    let content = std::fs::read(path).map_err(|error| error.to_string())?;
+    let config = serde_json::from_slice(&content).map_err(|error| error.to_string())?;
+    KvShape::from_config(&config)
 }
 
 impl Sizing {
-    fn new((token_bytes, shards): (f64, u32), args: &SizeArgs) -> Result<Self, BadRequest> {
-        let [sessions, nodes, replicas] = [args.sessions, args.nodes, args.replicas].map(f64::from);
-        let [session_seconds, turn_seconds] = [args.session_seconds, args.turn_seconds].map(f64::from);
-        let [in_memory, reloaded] = [args.memory_percent, args.reload_percent].map(|p| f64::from(p) / 100.0);
-        let shards = f64::from(shards);
-        let segment_tokens =
-            ((SEGMENT_BYTES_MAX * shards / token_bytes) as u32).clamp(PAGE_TOKENS, SEGMENT_TOKENS);
-        let block_tokens = args.block_tokens.unwrap_or(segment_tokens / PAGE_TOKENS * PAGE_TOKENS);
-        let block_bytes = (token_bytes * f64::from(block_tokens) / shards).ceil();
-        if block_bytes > BLOCK_BYTES_MAX as f64 {
-            let (found, limit) = (format_bytes(block_bytes as u64), format_bytes(BLOCK_BYTES_MAX as u64));
-            return Err(BadRequest(format!(
-                "a block has {found} and the limit is {limit}; lower --block-tokens"
-            )));
-        }
-        if replicas > nodes {
-            return Err(BadRequest(format!("{replicas} replicas need as many nodes; raise --nodes")));
-        }
-        let record_bytes = (block_bytes as usize + RECORD_FOOTER_BYTES).next_multiple_of(SECTOR_BYTES) as f64;
-        let session_blocks = f64::from(args.context_tokens.div_ceil(block_tokens)) * shards;
-        // Routers know the engine's own blocks.
-        let context_blocks =
-            f64::from(args.context_tokens.div_ceil(args.block_tokens.unwrap_or(PAGE_TOKENS)));
-        let session_bytes = session_blocks * block_bytes;
-        // Little's law: a session is stored while it is active, and for the retention time after that.
-        let stored_sessions = sessions * (1.0 + f64::from(args.retention_seconds) / session_seconds);
-        let stored_blocks = stored_sessions * session_blocks;
-        let node_blocks = stored_blocks * replicas / nodes;
-        if stored_blocks * replicas * record_bytes > STORED_BYTES_MAX {
-            return Err(BadRequest("the workload needs more than an exbibyte; check the units".into()));
-        }
+    fn new(token: TokenSize, args: &SizeArgs) -> Result<Self, BadRequest> {
+        let workload = Workload::new(token, args)?;
+        let Workload { active_sessions, memory_share, nodes, replicas, .. } = workload;
+        let session_bytes = workload.session_blocks * workload.block_bytes;
+        let stored_blocks = workload.stored_blocks();
+        let node = NodeCapacity::new(&workload);
 
-        let nvme = whole_gib(node_blocks * record_bytes / FILL_RATIO);
-        let arena = whole_gib(sessions * in_memory * session_blocks * record_bytes / nodes / FILL_RATIO);
-        let router = ((sessions * context_blocks * ROUTER_BLOCK_BYTES) as u64).max(ROUTER_BYTES_MIN);
-        let router = router.next_multiple_of(1 << 20);
-        let directory =
-            stored_blocks * if replicas > 1.0 { REPLICATED_BLOCK_BYTES } else { DIRECTORY_BLOCK_BYTES };
-        let metadata = node_blocks * INDEX_BLOCK_BYTES + nodes * CONTROL_NODE_BYTES;
-        let block_kib = (block_bytes as u64).div_ceil(1 << 10);
-        let needed = |router| MemoryPlan::new(arena, 0, 0, router).total_bytes() as f64 + metadata;
-        // A node estimates its metadata from its own disk, and does not start with less memory than that estimate.
-        let required = |router| MemoryPlan::new(arena, nvme, block_kib << 10, router).total_bytes() as f64;
-        // The store leaves 1/128 of the file system free, and the metadata is on disk too.
-        let disk = |metadata: f64| whole_gib((nvme as f64 + 2.0 * metadata) * 128.0 / 127.0) + (1 << 30);
-
-        let new_rate = sessions * session_bytes / session_seconds / nodes;
-        // The context grows during a session, so the mean turn loads half of it.
-        let load_rate = sessions * reloaded * session_bytes / 2.0 / turn_seconds / nodes;
-        let (arena_gib, nvme_gib, router_mib) = (arena >> 30, nvme >> 30, router >> 20);
+        let directory_block_bytes =
+            if replicas > 1.0 { REPLICATED_BLOCK_BYTES } else { DIRECTORY_BLOCK_BYTES };
+        let directory_bytes = stored_blocks * directory_block_bytes;
         // The estimate is for long chains. Short ones need up to twice the memory for each block.
-        let directory_gib = whole_gib(2.0 * directory) >> 30;
-        let flags = format!(
-            "--host-capacity {arena_gib}GiB --nvme-capacity {nvme_gib}GiB --expected-block-size {block_kib}KiB"
-        );
+        let directory_memory_bytes = 2.0 * directory_bytes;
+        let router_bytes = router_memory_bytes(args);
+
+        // All rates are in bytes per second on one node.
+        let new_rate = active_sessions * session_bytes / f64::from(args.session_seconds) / nodes;
+        let write_rate = new_rate * replicas;
+        let reload_share = f64::from(args.reload_percent) / 100.0;
+        // The context grows during a session, so the mean turn loads half of it.
+        let load_rate =
+            active_sessions * reload_share * session_bytes / 2.0 / f64::from(args.turn_seconds) / nodes;
+        // The engines run on the hosts of the nodes, so one node's share of the loads needs no network.
+        let remote_load_rate = load_rate * (1.0 - 1.0 / nodes);
+        let replication_rate = new_rate * (replicas - 1.0);
+
+        let directory_gib = whole_gib(directory_memory_bytes) >> 30;
         Ok(Self {
-            bytes_per_token: token_bytes as u64,
-            block_bytes: block_bytes as u64,
+            bytes_per_token: token.bytes as u64,
+            block_bytes: workload.block_bytes as u64,
             session_bytes: session_bytes as u64,
-            stored_sessions: stored_sessions.ceil() as u64,
+            stored_sessions: workload.stored_sessions.ceil() as u64,
             stored_blocks: stored_blocks as u64,
-            stored_bytes: (stored_blocks * block_bytes) as u64,
-            host_capacity_bytes: arena,
-            memory_bytes: whole_gib(needed(ROUTER_BYTES_MIN).max(required(ROUTER_BYTES_MIN))),
-            nvme_capacity_bytes: nvme,
-            disk_bytes: disk(metadata),
-            disk_write_bytes_per_second: (new_rate * replicas) as u64,
-            disk_read_bytes_per_second: (load_rate * (1.0 - in_memory)) as u64,
-            wear: WearEstimate::new(new_rate * replicas, nvme, args.nodes),
-            network_bytes_per_second: (load_rate * (1.0 - 1.0 / nodes) + new_rate * (replicas - 1.0)) as u64,
+            stored_bytes: (stored_blocks * workload.block_bytes) as u64,
+            host_capacity_bytes: node.arena_bytes,
+            memory_bytes: node.memory_bytes(ROUTER_BYTES_MIN, 0.0),
+            nvme_capacity_bytes: node.nvme_bytes,
+            disk_bytes: node.disk_bytes(0.0),
+            disk_write_bytes_per_second: write_rate as u64,
+            disk_read_bytes_per_second: (load_rate * (1.0 - memory_share)) as u64,
+            wear: WearEstimate::new(write_rate, node.nvme_bytes, args.nodes),
+            network_bytes_per_second: (remote_load_rate + replication_rate) as u64,
             directory_nodes: args.nodes.min(DIRECTORY_NODES_DEFAULT),
-            directory_bytes: directory as u64,
-            directory_node_memory_bytes: whole_gib((needed(router) + 2.0 * directory).max(required(router))),
-            directory_node_disk_bytes: disk(metadata + directory),
+            directory_bytes: directory_bytes as u64,
+            directory_node_memory_bytes: node.memory_bytes(router_bytes, directory_memory_bytes),
+            directory_node_disk_bytes: node.disk_bytes(directory_bytes),
             next_limit: next_limit(args.nodes),
-            hearthd_flags: format!(
-                "{flags} --router-memory {router_mib}MiB --directory-memory {directory_gib}GiB"
-            ),
-            storage_node_flags: format!(
-                "{flags} --router-memory {}MiB --storage-only",
-                ROUTER_BYTES_MIN >> 20
-            ),
+            hearthd_flags: format!("{} --directory-memory {directory_gib}GiB", node.flags(router_bytes)),
+            storage_node_flags: format!("{} --storage-only", node.flags(ROUTER_BYTES_MIN)),
         })
     }
 
     fn print(&self, args: &SizeArgs) {
-        let rate = |bytes: u64| format!("{:.2} GB/s", bytes as f64 / 1e9);
-        let network = self.network_bytes_per_second;
         let stored = format_bytes(self.stored_bytes);
-        for (name, value) in [
-            ("token", format_bytes(self.bytes_per_token)),
-            ("block", format_bytes(self.block_bytes)),
-            ("session", format_bytes(self.session_bytes)),
-            ("stored", format!("{stored}: {} sessions, {} blocks", self.stored_sessions, self.stored_blocks)),
-            ("\nEach node", String::new()),
-            ("memory", format_bytes(self.memory_bytes)),
-            ("  for blocks", format_bytes(self.host_capacity_bytes)),
-            ("disk", format_bytes(self.disk_bytes)),
-            ("  reads", rate(self.disk_read_bytes_per_second)),
-            ("  writes", rate(self.disk_write_bytes_per_second)),
-            ("  wear", self.wear.summary()),
-            ("network", format!("{} ({:.1} Gbit/s) in each direction", rate(network), network as f64 * 8e-9)),
-            ("\nEach directory node", format!(" {} of the {} nodes", self.directory_nodes, args.nodes)),
-            ("memory", format_bytes(self.directory_node_memory_bytes)),
-            ("  for the directory", format_bytes(self.directory_bytes)),
-            ("disk", format_bytes(self.directory_node_disk_bytes)),
-            ("next limit", self.next_limit.clone()),
-        ] {
-            output::print_line(format!("{name:<21}{value}").trim_end());
-        }
+        print_figure("token", &format_bytes(self.bytes_per_token));
+        print_figure("block", &format_bytes(self.block_bytes));
+        print_figure("session", &format_bytes(self.session_bytes));
+        print_figure(
+            "stored",
+            &format!("{stored}: {} sessions, {} blocks", self.stored_sessions, self.stored_blocks),
+        );
+
+        let network_rate = format_rate(self.network_bytes_per_second);
+        let network_gbit = self.network_bytes_per_second as f64 * 8e-9;
+        output::print_line("\nEach node");
+        print_figure("memory", &format_bytes(self.memory_bytes));
+        print_figure("  for blocks", &format_bytes(self.host_capacity_bytes));
+        print_figure("disk", &format_bytes(self.disk_bytes));
+        print_figure("  reads", &format_rate(self.disk_read_bytes_per_second));
+        print_figure("  writes", &format_rate(self.disk_write_bytes_per_second));
+        print_figure("  wear", &self.wear.summary());
+        print_figure("network", &format!("{network_rate} ({network_gbit:.1} Gbit/s) in each direction"));
+
+        output::print_line("");
+        print_figure("Each directory node", &format!("{} of the {} nodes", self.directory_nodes, args.nodes));
+        print_figure("memory", &format_bytes(self.directory_node_memory_bytes));
+        print_figure("  for the directory", &format_bytes(self.directory_bytes));
+        print_figure("disk", &format_bytes(self.directory_node_disk_bytes));
+        print_figure("next limit", &self.next_limit);
+
         output::print_line(format_args!("\nhearthd {}", self.hearthd_flags));
         if args.nodes > self.directory_nodes {
             output::print_line(format_args!("hearthd {}", self.storage_node_flags));
@@ -233,6 +252,119 @@ impl Sizing {
     }
 }
 
+impl Workload {
+    /// Derives the blocks of a workload, and refuses a workload that no cluster can store.
+    fn new(token: TokenSize, args: &SizeArgs) -> Result<Self, BadRequest> {
+        let shards = f64::from(token.shards);
+        let block_tokens = args.block_tokens.unwrap_or(segment_tokens(token));
+        let block_bytes = (token.bytes * f64::from(block_tokens) / shards).ceil();
+        if block_bytes > BLOCK_BYTES_MAX as f64 {
+            let size = format_bytes(block_bytes as u64);
+            let limit = format_bytes(BLOCK_BYTES_MAX as u64);
+            return Err(BadRequest(format!(
+                "a block has {size} and the limit is {limit}; lower --block-tokens"
+            )));
+        }
+        if args.replicas > args.nodes {
+            return Err(BadRequest(format!("{} replicas need as many nodes; raise --nodes", args.replicas)));
+        }
+
+        let active_sessions = f64::from(args.sessions);
+        // Little's law: a session is stored while it is active, and for the retention time after that.
+        let ended_per_active = f64::from(args.retention_seconds) / f64::from(args.session_seconds);
+        let workload = Self {
+            active_sessions,
+            stored_sessions: active_sessions * (1.0 + ended_per_active),
+            session_blocks: f64::from(args.context_tokens.div_ceil(block_tokens)) * shards,
+            block_bytes,
+            record_bytes: (block_bytes as usize + RECORD_FOOTER_BYTES).next_multiple_of(SECTOR_BYTES) as f64,
+            memory_share: f64::from(args.memory_percent) / 100.0,
+            nodes: f64::from(args.nodes),
+            replicas: f64::from(args.replicas),
+        };
+        if workload.stored_blocks() * workload.replicas * workload.record_bytes > STORED_BYTES_MAX {
+            return Err(BadRequest("the workload needs more than an exbibyte; check the units".into()));
+        }
+        Ok(workload)
+    }
+
+    /// Returns the blocks in the whole cluster, without replicas.
+    fn stored_blocks(&self) -> f64 {
+        self.stored_sessions * self.session_blocks
+    }
+}
+
+impl NodeCapacity {
+    /// Returns the capacities with which a node holds its share of a workload.
+    fn new(workload: &Workload) -> Self {
+        let Workload { record_bytes, nodes, .. } = *workload;
+        let node_blocks = workload.stored_blocks() * workload.replicas / nodes;
+        let cluster_memory_blocks =
+            workload.active_sessions * workload.memory_share * workload.session_blocks;
+        Self {
+            arena_bytes: whole_gib(cluster_memory_blocks * record_bytes / nodes / FILL_RATIO),
+            nvme_bytes: whole_gib(node_blocks * record_bytes / FILL_RATIO),
+            expected_block_kib: (workload.block_bytes as u64).div_ceil(1 << 10),
+            metadata_bytes: node_blocks * INDEX_BLOCK_BYTES + nodes * CONTROL_NODE_BYTES,
+        }
+    }
+
+    /// Returns all memory of the process, if it has this memory for the router and for the directory.
+    fn memory_bytes(&self, router_bytes: u64, directory_bytes: f64) -> u64 {
+        let plan_without_metadata = MemoryPlan::new(self.arena_bytes, 0, 0, router_bytes);
+        let used_bytes = plan_without_metadata.total_bytes() as f64 + self.metadata_bytes + directory_bytes;
+
+        // A node estimates its metadata from its own disk, and does not start with less memory than that estimate.
+        let block_bytes = self.expected_block_kib << 10;
+        let plan_at_start = MemoryPlan::new(self.arena_bytes, self.nvme_bytes, block_bytes, router_bytes);
+        whole_gib(used_bytes.max(plan_at_start.total_bytes() as f64))
+    }
+
+    /// Returns the size of the file system, if the node holds a directory of this size.
+    fn disk_bytes(&self, directory_bytes: f64) -> u64 {
+        // The metadata is on disk too.
+        let used_bytes = self.nvme_bytes as f64 + 2.0 * (self.metadata_bytes + directory_bytes);
+        // The store leaves 1/128 of the file system free.
+        whole_gib(used_bytes * 128.0 / 127.0) + (1 << 30)
+    }
+
+    /// Returns the flags of `hearthd` for these capacities, and for this memory of the router.
+    fn flags(&self, router_bytes: u64) -> String {
+        format!(
+            "--host-capacity {}GiB --nvme-capacity {}GiB --expected-block-size {}KiB --router-memory {}MiB",
+            self.arena_bytes >> 30,
+            self.nvme_bytes >> 30,
+            self.expected_block_kib,
+            router_bytes >> 20
+        )
+    }
+}
+
+/// Returns the length of vLLM's segments for tokens of this size: whole pages, within [`SEGMENT_BYTES_MAX`] if possible.
+fn segment_tokens(token: TokenSize) -> u32 {
+    let fitting_tokens = (SEGMENT_BYTES_MAX * f64::from(token.shards) / token.bytes) as u32;
+    let pages = fitting_tokens.clamp(PAGE_TOKENS, SEGMENT_TOKENS) / PAGE_TOKENS;
+    pages * PAGE_TOKENS
+}
+
+/// Returns the `--router-memory` for the active sessions, in whole MiB.
+fn router_memory_bytes(args: &SizeArgs) -> u64 {
+    // The router knows the engine's own blocks, and not the segments.
+    let engine_block_tokens = args.block_tokens.unwrap_or(PAGE_TOKENS);
+    let context_blocks = f64::from(args.context_tokens.div_ceil(engine_block_tokens));
+    let needed_bytes = (f64::from(args.sessions) * context_blocks * ROUTER_BLOCK_BYTES) as u64;
+    needed_bytes.max(ROUTER_BYTES_MIN).next_multiple_of(1 << 20)
+}
+
+fn print_figure(label: &str, value: &str) {
+    output::print_line(format_args!("{label:<21}{value}"));
+}
+
+fn format_rate(bytes_per_second: u64) -> String {
+    format!("{:.2} GB/s", bytes_per_second as f64 / 1e9)
+}
+
+/// Describes the limit that a growing cluster reaches first, and what to do if `nodes` exceeds it.
 fn next_limit(nodes: u32) -> String {
     let limit = format!(
         "about {CONNECTED_NODES_MAX} nodes, because a directory node accepts {CONNECTIONS_MAX} connections"
@@ -243,6 +375,7 @@ fn next_limit(nodes: u32) -> String {
     }
 }
 
+/// Rounds a size up to whole GiB, and to at least one. The result is in bytes.
 fn whole_gib(bytes: f64) -> u64 {
     (bytes.ceil() as u64).max(1).next_multiple_of(1 << 30)
 }
@@ -259,7 +392,7 @@ mod tests {
     fn calculate(flags: &str) -> Result<Sizing, BadRequest> {
         let words = ["hearth", "size"].into_iter().chain(flags.split_whitespace());
         let Command::Size(args) = Arguments::parse_from(words).command else { panic!("{flags}") };
-        Sizing::new(token_bytes(&args.model)?, &args)
+        Sizing::new(token_size(&args.model)?, &args)
     }
 
     #[test]

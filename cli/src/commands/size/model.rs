@@ -17,33 +17,35 @@ pub(super) struct KvShape {
 }
 
 impl KvShape {
+    /// Reads the shape from the content of a `config.json`.
+    ///
     /// # Errors
     /// The reason why the shape is unknown.
     pub(super) fn from_config(config: &Value) -> Result<Self, String> {
         // Multimodal models nest their language model.
         let config = config.get("text_config").unwrap_or(config);
-        let mut keys = config.as_object().into_iter().flatten().map(|(key, _)| key.as_str());
-        let mut layers = config["layer_types"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let unsupported = keys.find(|key| UNSUPPORTED_KEYS.iter().any(|start| key.starts_with(start)));
-        if let Some(name) = unsupported.or_else(|| layers.find(|kind| !ATTENTION_LAYERS.contains(kind))) {
+        if let Some(name) = find_unsupported(config) {
             return Err(format!("the model has {name:?}, so the size of its cache depends on the engine"));
         }
-        let number = |key: &str| u32::try_from(config[key].as_u64()?).ok().filter(|number| *number > 0);
-        let required = |key: &str, alias: &str| {
-            number(key).or_else(|| number(alias)).ok_or_else(|| format!("{key:?} is not a positive number"))
-        };
-        let layers = required("num_hidden_layers", "n_layer")?;
-        if let Some(latent) = number("kv_lora_rank") {
-            let head_values = u64::from(latent) + u64::from(number("qk_rope_head_dim").unwrap_or(0));
+        let layers = required_number(config, "num_hidden_layers", "n_layer")?;
+
+        // Latent attention stores one vector for all heads.
+        if let Some(latent_rank) = positive_number(config, "kv_lora_rank") {
+            let rotary_size = positive_number(config, "qk_rope_head_dim").unwrap_or(0);
+            let head_values = u64::from(latent_rank) + u64::from(rotary_size);
             return Ok(Self { layers, kv_heads: 1, head_values });
         }
-        let heads = required("num_attention_heads", "n_head")?;
-        let head_size = match number("head_dim") {
+
+        let heads = required_number(config, "num_attention_heads", "n_head")?;
+        let head_size = match positive_number(config, "head_dim") {
             Some(size) => size,
-            None => required("hidden_size", "n_embd")?.div_ceil(heads),
+            None => required_number(config, "hidden_size", "n_embd")?.div_ceil(heads),
         };
-        let unlisted = if config["multi_query"] == true { 1 } else { heads };
-        let kv_heads = number("num_key_value_heads").unwrap_or(unlisted);
+        let kv_heads = match positive_number(config, "num_key_value_heads") {
+            Some(kv_heads) => kv_heads,
+            None if config["multi_query"] == true => 1,
+            None => heads,
+        };
         Ok(Self { layers, kv_heads, head_values: 2 * u64::from(head_size) })
     }
 
@@ -51,6 +53,30 @@ impl KvShape {
     pub(super) fn token_bytes(&self, value_bytes: u8) -> f64 {
         f64::from(self.layers) * f64::from(self.kv_heads) * self.head_values as f64 * f64::from(value_bytes)
     }
+}
+
+/// Returns the first key or type of layer which shows that the model caches more than keys and values.
+fn find_unsupported(config: &Value) -> Option<&str> {
+    for key in config.as_object()?.keys() {
+        if UNSUPPORTED_KEYS.iter().any(|start| key.starts_with(start)) {
+            return Some(key);
+        }
+    }
+    let layer_types = config["layer_types"].as_array()?;
+    layer_types.iter().filter_map(Value::as_str).find(|layer_type| !ATTENTION_LAYERS.contains(layer_type))
+}
+
+/// Returns the positive number under `key`, or else under `alias`, which other families of models use.
+fn required_number(config: &Value, key: &str, alias: &str) -> Result<u32, String> {
+    if let Some(number) = positive_number(config, key) {
+        return Ok(number);
+    }
+    positive_number(config, alias).ok_or_else(|| format!("{key:?} is not a positive number"))
+}
+
+fn positive_number(config: &Value, key: &str) -> Option<u32> {
+    let number = u32::try_from(config[key].as_u64()?).ok()?;
+    if number > 0 { Some(number) } else { None }
 }
 
 #[cfg(test)]

@@ -39,11 +39,15 @@ impl WearEstimate {
         let daily_bytes = write_bytes_per_second * SECONDS_PER_DAY;
         let drive_writes_per_day = daily_bytes / capacity_bytes as f64;
         let writes_per_block = if nodes > 1 { MOVED_BLOCK_WRITES } else { 1.0 };
-        let needs_budget = drive_writes_per_day > DRIVE_WRITES_PER_DAY_MAX;
+        let write_budget = if drive_writes_per_day > DRIVE_WRITES_PER_DAY_MAX {
+            Some(BudgetProposal::new(daily_bytes, capacity_bytes))
+        } else {
+            None
+        };
         Self {
             drive_writes_per_day,
             drive_writes_per_day_with_moves: drive_writes_per_day * writes_per_block,
-            write_budget: needs_budget.then(|| BudgetProposal::new(daily_bytes, capacity_bytes)),
+            write_budget,
         }
     }
 
