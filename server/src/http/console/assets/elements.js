@@ -23,65 +23,87 @@ export function update(parent, ...children) {
 
 /** A section with a title, the nodes that its numbers cover, and a sentence about them. */
 export function card({ id, title, scope, note, isWide }, ...content) {
+  const titleId = `${id}-title`;
+  const heading = element(
+    "div.heading",
+    {},
+    element("h2", { id: titleId }, title),
+    scope && element("span.scope", {}, scope),
+  );
   return element(
     isWide ? "section.card.wide" : "section.card",
-    { id, "aria-labelledby": `${id}-title` },
-    element("div.heading", {}, element("h2", { id: `${id}-title` }, title), scope && element("span.scope", {}, scope)),
+    { id, "aria-labelledby": titleId },
+    heading,
     note && element("p", {}, note),
     ...content,
   );
 }
 
-/** A table, or the text `empty` if it has no rows. A column is its title, its classes, and a function for its cell. */
-export function table(label, rows, columns, empty) {
+/**
+ * A table, or the text `empty` if it has no rows. Each column has a `title`, a function `cell` that returns its content
+ * for a row, and possibly `classes`, such as ".number.optional".
+ */
+export function table({ label, rows, columns, empty }) {
   if (rows.length === 0) return element("p.empty", {}, empty);
-  const cell =
-    (row) =>
-    ([, classes, content], index) =>
-      index === 0 ? element("th", { scope: "row" }, content(row)) : element(`td${classes}`, {}, content(row));
+
+  const titles = columns.map(({ title, classes = "" }) => element(`th${classes}`, { scope: "col" }, title));
+  const head = element("thead", {}, element("tr", {}, titles));
+  const bodyRows = rows.map((row) => tableRow(row, columns));
+  const body = element("tbody", {}, bodyRows);
   return element(
     "div.scroll",
     { tabindex: 0, role: "group", "aria-label": label },
-    element(
-      "table",
-      { "aria-label": label },
-      element(
-        "thead",
-        {},
-        element(
-          "tr",
-          {},
-          columns.map(([title, classes]) => element(`th${classes}`, { scope: "col" }, title)),
-        ),
-      ),
-      element(
-        "tbody",
-        {},
-        rows.map((row) => element("tr", {}, columns.map(cell(row)))),
-      ),
-    ),
+    element("table", { "aria-label": label }, head, body),
   );
+}
+
+/** A row of a table. Its first cell is the header of the row. */
+function tableRow(row, columns) {
+  const [firstColumn, ...otherColumns] = columns;
+  const header = element("th", { scope: "row" }, firstColumn.cell(row));
+  const cells = otherColumns.map(({ classes = "", cell }) => element(`td${classes}`, {}, cell(row)));
+  return element("tr", {}, header, cells);
 }
 
 /** A bar that repeats a number next to it, and is therefore hidden from screen readers. */
 export function meter(fraction) {
-  return element(
-    "span.meter",
-    { "aria-hidden": "true" },
-    element("span", { style: `width: ${100 * (fraction || 0)}%` }),
-  );
+  // An unknown fraction is NaN, and leaves the bar empty.
+  const widthPercent = 100 * (fraction || 0);
+  return element("span.meter", { "aria-hidden": "true" }, element("span", { style: `width: ${widthPercent}%` }));
 }
 
-export const gauge = (fraction, text) => element("span.gauge", {}, meter(fraction), element("span", {}, text));
-export const command = (text) => element("code.command", {}, text);
-export const small = (...text) => element("small", {}, ...text);
-/** A text of this page, in which `backticks` enclose code. */
-export const prose = (text = "") =>
-  text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
-/** A name of any length, in one line. */
-export const name = (text) => element("span.name", { title: text }, text);
+/** A bar with a text next to it. */
+export function gauge(fraction, text) {
+  return element("span.gauge", {}, meter(fraction), element("span", {}, text));
+}
 
-const isPresent = (value) => value != null && value !== false;
+/** A command for a shell. */
+export function command(text) {
+  return element("code.command", {}, text);
+}
+
+export function small(...text) {
+  return element("small", {}, ...text);
+}
+
+export function paragraph(...text) {
+  return element("p", {}, ...text);
+}
+
+/** A text of this page, in which `backticks` enclose code. */
+export function prose(text = "") {
+  // Every second part is between two backticks.
+  return text.split("`").map((part, index) => (index % 2 === 1 ? element("code", {}, part) : part));
+}
+
+/** A name of any length, in one line. */
+export function name(text) {
+  return element("span.name", { title: text }, text);
+}
+
+function isPresent(value) {
+  return value !== null && value !== undefined && value !== false;
+}
 
 function setAttribute(node, name, value) {
   // The content security policy refuses the attribute `style`, but allows the property.
@@ -89,20 +111,26 @@ function setAttribute(node, name, value) {
   else node.setAttribute(name, value);
 }
 
+/** Makes the children of `parent` equal to those of `wanted`. Nodes without a counterpart are moved out of `wanted`. */
 function patchChildren(parent, wanted) {
-  const ids = new Set([...wanted.children].map((child) => child.id));
+  // Children whose id has disappeared are removed first, so that the children after them meet their counterparts.
+  const wantedIds = new Set([...wanted.children].map((child) => child.id));
   for (const child of [...parent.children]) {
-    if (child.id && !ids.has(child.id)) child.remove();
+    if (child.id && !wantedIds.has(child.id)) child.remove();
   }
-  const children = [...wanted.childNodes];
-  children.forEach((child, index) => {
-    const present = parent.childNodes[index] ?? null;
-    if (present?.nodeName === child.nodeName && present.id === child.id) patch(present, child);
-    else parent.insertBefore(child, present);
-  });
-  while (parent.childNodes.length > children.length) parent.lastChild.remove();
+
+  const wantedChildren = [...wanted.childNodes];
+  for (const [index, wantedChild] of wantedChildren.entries()) {
+    const existing = parent.childNodes[index] ?? null;
+    const isCounterpart = existing?.nodeName === wantedChild.nodeName && existing.id === wantedChild.id;
+    if (isCounterpart) patch(existing, wantedChild);
+    else parent.insertBefore(wantedChild, existing);
+  }
+
+  while (parent.childNodes.length > wantedChildren.length) parent.lastChild.remove();
 }
 
+/** Makes the text, the attributes and the children of `node` equal to those of `wanted`. */
 function patch(node, wanted) {
   if (node.nodeType === Node.TEXT_NODE) {
     if (node.data !== wanted.data) node.data = wanted.data;
@@ -114,6 +142,7 @@ function patch(node, wanted) {
   for (const { name, value } of wanted.attributes) {
     if (node.getAttribute(name) !== value) setAttribute(node, name, value);
   }
+  // After the viewer has changed an input, its value no longer follows the attribute.
   if (node.nodeName === "INPUT") node.value = wanted.value;
   patchChildren(node, wanted);
 }

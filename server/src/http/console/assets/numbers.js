@@ -2,34 +2,69 @@
 
 const UNKNOWN = "–";
 const BYTE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+/** The units of durations above seconds, the largest one first. */
+const TIME_UNITS = [
+  { name: "days", seconds: 86_400 },
+  { name: "h", seconds: 3_600 },
+  { name: "min", seconds: 60 },
+];
 
-const format = (options) => {
-  const formatter = new Intl.NumberFormat("en", options);
-  return (value) => (Number.isFinite(value) ? formatter.format(value) : UNKNOWN);
-};
+const COUNT_FORMAT = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const DECIMAL_FORMAT = new Intl.NumberFormat("en", { minimumFractionDigits: 1, maximumFractionDigits: 1 });
+const PERCENT_FORMAT = new Intl.NumberFormat("en", { style: "percent", minimumFractionDigits: 1 });
 
-export const count = format({ maximumFractionDigits: 0 });
-export const decimal = format({ minimumFractionDigits: 1, maximumFractionDigits: 1 });
-export const percent = format({ style: "percent", minimumFractionDigits: 1 });
-export const plural = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
-export const sum = (items, value) => items.reduce((total, item) => total + value(item), 0);
-export const clock = (timeMs) => new Date(timeMs).toLocaleTimeString("en-GB");
-
-export function bytes(value, suffix = "") {
-  if (!Number.isFinite(value)) return UNKNOWN;
-  const power = Math.min(Math.floor(Math.log2(Math.max(value, 1)) / 10), BYTE_UNITS.length - 1);
-  const scaled = value / 1024 ** power;
-  return `${Number(scaled.toFixed(power > 0 && scaled < 100 ? 1 : 0))} ${BYTE_UNITS[power]}${suffix}`;
+function formatNumber(format, value) {
+  return Number.isFinite(value) ? format.format(value) : UNKNOWN;
 }
 
+export function count(value) {
+  return formatNumber(COUNT_FORMAT, value);
+}
+
+export function decimal(value) {
+  return formatNumber(DECIMAL_FORMAT, value);
+}
+
+export function percent(share) {
+  return formatNumber(PERCENT_FORMAT, share);
+}
+
+/** Formats a count with its noun, such as "1 node" or "2 nodes". */
+export function plural(value, noun) {
+  const ending = value === 1 ? "" : "s";
+  return `${count(value)} ${noun}${ending}`;
+}
+
+/** Adds the numbers that `valueOf` returns for the items. */
+export function sum(items, valueOf) {
+  return items.reduce((total, item) => total + valueOf(item), 0);
+}
+
+/** Formats a time of day in the viewer's time zone, with 24 hours. */
+export function clock(timeMs) {
+  return new Date(timeMs).toLocaleTimeString("en-GB");
+}
+
+/** Formats a number of bytes with a binary unit. `suffix` follows the unit, such as "/s". */
+export function bytes(value, suffix = "") {
+  if (!Number.isFinite(value)) return UNKNOWN;
+
+  const powerOf1024 = Math.floor(Math.log2(Math.max(value, 1)) / 10);
+  const unitIndex = Math.min(powerOf1024, BYTE_UNITS.length - 1);
+  const scaled = value / 1024 ** unitIndex;
+  const decimals = unitIndex > 0 && scaled < 100 ? 1 : 0;
+  // The conversion back to a number drops a decimal of zero.
+  const rounded = Number(scaled.toFixed(decimals));
+  return `${rounded} ${BYTE_UNITS[unitIndex]}${suffix}`;
+}
+
+/** Formats a duration in the largest unit of which it has at least two. A negative duration is shown as zero. */
 export function duration(seconds) {
   if (!Number.isFinite(seconds)) return UNKNOWN;
-  const [size, unit] = [
-    [86400, "days"],
-    [3600, "h"],
-    [60, "min"],
-  ].find(([size]) => seconds >= 2 * size) ?? [1, "s"];
-  return `${Math.floor(Math.max(seconds, 0) / size)} ${unit}`;
+  for (const unit of TIME_UNITS) {
+    if (seconds >= 2 * unit.seconds) return `${Math.floor(seconds / unit.seconds)} ${unit.name}`;
+  }
+  return `${Math.floor(Math.max(seconds, 0))} s`;
 }
 
 /** The samples of a node's counters, oldest first. The last one is the present. */
@@ -53,21 +88,22 @@ export class History {
 
   /** The index of the latest sample that is at least `spanMs` older than sample `to`, or else of the first one. */
   before(to, spanMs) {
-    return Math.max(
-      this.agesMs.findLastIndex((age) => age >= this.agesMs[to] + spanMs),
-      0,
-    );
+    const ageMinMs = this.agesMs[to] + spanMs;
+    const index = this.agesMs.findLastIndex((ageMs) => ageMs >= ageMinMs);
+    return index === -1 ? 0 : index;
   }
 
-  /** The increase per second in the time before a sample. */
+  /** The increase of a counter per second in the `spanMs` before sample `to`. It is NaN for the first sample. */
   rate(counter, to, spanMs) {
     const from = this.before(to, spanMs);
-    return this.increase(counter, from, to) / ((this.agesMs[from] - this.agesMs[to]) / 1000);
+    const elapsedSeconds = (this.agesMs[from] - this.agesMs[to]) / 1000;
+    return this.increase(counter, from, to) / elapsedSeconds;
   }
 
-  /** The share that some counters have in the increase of `all`, in the time before a sample. */
-  share(some, all, to, spanMs) {
-    const rate = (counters) => sum(counters, (counter) => this.rate(counter, to, spanMs));
-    return rate(some) / rate(all);
+  /** The share of `someCounters` in the increase of `allCounters`, in the `spanMs` before sample `to`. */
+  share(someCounters, allCounters, to, spanMs) {
+    const partialRate = sum(someCounters, (counter) => this.rate(counter, to, spanMs));
+    const totalRate = sum(allCounters, (counter) => this.rate(counter, to, spanMs));
+    return partialRate / totalRate;
   }
 }

@@ -16,15 +16,19 @@ export function connectionProblem({ status, message }) {
       fix: "Open the page under the IP address of the node, or correct what the message names. With TLS, use a certificate with the role reader or operator.",
     };
   }
+
+  // Only an error from an answer of the node has an HTTP status.
+  const cause = status ? sentence(message) : "The node has stopped, or the network to it has failed.";
   return {
     isError: true,
     title: "This node does not answer",
-    detail: `${status ? sentence(message) : "The node has stopped, or the network to it has failed."} The page retries by itself.`,
+    detail: `${cause} The page retries by itself.`,
     fix: "Open the console of another node. On the host of this one, read its log.",
     command: "journalctl -u hearthd -n 50",
   };
 }
 
+/** Returns a text with a capital letter at its start and a full stop at its end. */
 function sentence(text) {
   const trimmed = text.trim().replace(/\.$/, "");
   return `${trimmed.charAt(0).toUpperCase()}${trimmed.slice(1)}.`;
