@@ -125,8 +125,14 @@ impl DataPeer {
         }
     }
 
-    /// Locks the measurements of this node's transfers.
-    pub(crate) fn speed(&self) -> MutexGuard<'_, NodeSpeed> {
+    /// Returns a copy of the measurements of this node's transfers.
+    pub(crate) fn speed(&self) -> NodeSpeed {
+        *self.speed.lock()
+    }
+
+    /// Locks the measurements for a change. The caller takes no other lock meanwhile, because a lookup reads the
+    /// measurements while it holds the lock of the topology.
+    pub(crate) fn lock_speed(&self) -> MutexGuard<'_, NodeSpeed> {
         self.speed.lock()
     }
 

@@ -370,7 +370,7 @@ impl KnownNodes {
             if !node.is_up() || self.distance(id) == Distance::OwnHost {
                 continue;
             }
-            let speed = *node.data_peer.speed();
+            let speed = node.data_peer.speed();
             if speed.rate > 0.0 {
                 measured.push(MeasuredNode { id, zone: &node.description.zone, speed });
             }

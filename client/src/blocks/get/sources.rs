@@ -156,7 +156,7 @@ impl RoundNodes {
             && peer.admits(now)
         {
             let source =
-                ReadSource { speed: *peer.speed(), distance: topology.distance(node), is_on_disk: false };
+                ReadSource { speed: peer.speed(), distance: topology.distance(node), is_on_disk: false };
             self.reachable.insert(node, ReachableNode { peer, source });
         } else {
             self.unreachable.insert(node);
@@ -198,7 +198,7 @@ impl RoundProbes {
         alternatives: impl Iterator<Item = &'a Arc<DataPeer>>,
         now: Instant,
     ) {
-        let is_due = *self.is_due.entry(peer.node).or_insert_with(|| peer.speed().begin_probe(now));
+        let is_due = *self.is_due.entry(peer.node).or_insert_with(|| peer.lock_speed().begin_probe(now));
         if !is_due {
             return;
         }
@@ -232,7 +232,7 @@ fn batch_of<'a>(batches: &'a mut BatchesByNode, replica: &Replica, peer: &Arc<Da
 impl<'a> MeasuredTransfer<'a> {
     /// Starts the measurement, and adds the blocks to the node's blocks in flight.
     pub(super) fn begin(peer: &'a DataPeer, blocks: &[PendingBlock]) -> Self {
-        let mut speed = peer.speed();
+        let mut speed = peer.lock_speed();
         speed.in_flight_blocks += blocks.len();
         Self {
             peer,
@@ -246,7 +246,7 @@ impl<'a> MeasuredTransfer<'a> {
 
     /// Records a block of `len` bytes that has arrived.
     pub(super) fn record_block(&mut self, len: usize) {
-        let mut speed = self.peer.speed();
+        let mut speed = self.peer.lock_speed();
         debug_assert!(speed.in_flight_blocks >= self.missing_blocks, "`begin` has counted the blocks");
         speed.in_flight_blocks -= 1;
         speed.delivered_bytes += len as u64;
@@ -257,7 +257,7 @@ impl<'a> MeasuredTransfer<'a> {
 
     /// Checks whether one of the `alternatives` is much faster than this transfer, even if its next block arrived now.
     pub(super) fn check_progress(&mut self, alternatives: &[Arc<DataPeer>]) {
-        let speeds = alternatives.iter().map(|peer| *peer.speed());
+        let speeds = alternatives.iter().map(|peer| peer.speed());
         let Some(fastest) = speeds.max_by(|one, other| one.rate.total_cmp(&other.rate)) else { return };
 
         let next_block_bytes = if self.block_bytes > 0 { self.block_bytes } else { fastest.block_bytes };
@@ -279,7 +279,7 @@ impl<'a> MeasuredTransfer<'a> {
     /// Records the rate of the transfer. A transfer without blocks counts only if it `has_stalled`, because misses do not show
     /// that a node is slow.
     pub(super) fn end(self, has_stalled: bool) {
-        let mut speed = self.peer.speed();
+        let mut speed = self.peer.lock_speed();
         let bytes = speed.delivered_bytes - self.delivered_bytes_before;
         if bytes > 0 || has_stalled {
             speed.record(bytes, self.started_at.elapsed(), Instant::now());
@@ -289,6 +289,6 @@ impl<'a> MeasuredTransfer<'a> {
 
 impl Drop for MeasuredTransfer<'_> {
     fn drop(&mut self) {
-        self.peer.speed().in_flight_blocks -= self.missing_blocks;
+        self.peer.lock_speed().in_flight_blocks -= self.missing_blocks;
     }
 }
