@@ -201,7 +201,9 @@ impl QueuePair {
         let result = post(request_id);
         if result.is_err() {
             // A refused request gets no completion.
-            self.posted.lock().by_id.remove(&request_id);
+            let refused_work = self.posted.lock().by_id.remove(&request_id);
+            // Dropping it may deregister memory, which is too slow to do under the lock that completions need.
+            drop(refused_work);
         }
         result
     }
