@@ -155,7 +155,10 @@ impl WorkingSets {
     /// Removes a session, whether it is active or not, and returns its latest request.
     fn remove(&mut self, session: u64) -> Option<SessionUse> {
         let latest = self.sessions.remove(&session)?;
-        self.requests.remove(&latest.request);
+        // If the request is complete, another session may use its id by now.
+        if self.requests.get(&latest.request) == Some(&session) {
+            self.requests.remove(&latest.request);
+        }
         let was_inactive = self.inactive.remove(&(latest.end_ms, session));
         if !was_inactive {
             self.deactivate(session, latest);
@@ -220,6 +223,19 @@ mod tests {
         sets.complete(RequestId(1), 0);
         sets.expire(3_600_000);
         assert_eq!((sets.tokens(WorkerId(1)), sets.pause_count), (50, 1));
+    }
+
+    #[test]
+    fn a_request_completes_although_another_session_has_used_its_id() {
+        let mut sets = WorkingSets::default();
+        sets.record(7, &reservation(1, 1, 100), 0);
+        sets.complete(RequestId(1), 0);
+        sets.record(8, &reservation(1, 2, 100), 0);
+        sets.record(7, &reservation(2, 1, 100), 0);
+
+        sets.complete(RequestId(1), 0);
+        sets.expire(3_600_000);
+        assert_eq!(sets.tokens(WorkerId(2)), 0);
     }
 
     #[test]
