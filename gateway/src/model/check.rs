@@ -90,7 +90,7 @@ struct EngineProbe<'a> {
     engine: &'a Engine,
     model: &'a str,
     runtime: Handle,
-    /// Whether the last failed request has timed out, or was refused by an overloaded engine.
+    /// Whether a request has timed out, or was refused by an overloaded engine.
     has_timed_out: bool,
 }
 
@@ -104,7 +104,7 @@ impl EngineProbe<'_> {
         match self.runtime.block_on(self.engine.tokenize(self.model, &input.to_json(), fields)) {
             Ok(tokens) => Some(tokens),
             Err(error) => {
-                self.has_timed_out = error.kind == ErrorKind::Overloaded;
+                self.has_timed_out |= error.kind == ErrorKind::Overloaded;
                 None
             }
         }
@@ -115,7 +115,7 @@ impl EngineProbe<'_> {
         match self.runtime.block_on(self.engine.detokenize(self.model, tokens)) {
             Ok(text) => Some(text),
             Err(error) => {
-                self.has_timed_out = error.kind == ErrorKind::Overloaded;
+                self.has_timed_out |= error.kind == ErrorKind::Overloaded;
                 None
             }
         }
