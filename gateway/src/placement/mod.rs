@@ -24,7 +24,7 @@ use crate::protocols::hints::{EngineChoice, RequestHints};
 use crate::tenants::Tenant;
 pub use filter::EngineFilter;
 pub use prefills::Prefill;
-use prefills::{PLAN_TIME, PrefillPlan, Prefills};
+use prefills::{PLAN_TIME, PLAN_TIME_PER_TOKEN, PrefillPlan, Prefills};
 pub use queue::Turn;
 use queue::{FairQueue, QueuedRequest};
 
@@ -34,8 +34,6 @@ const _: () = assert!(
     PLACE_TIMEOUT.as_millis() < PLAN_TIME.as_millis(),
     "a prompt has a plan only after the router's answer or timeout"
 );
-/// Addition to [`PLACE_TIMEOUT`] for each token, which the router has to receive and hash: 64 ms for 128,000 tokens.
-const PLACE_TIMEOUT_PER_TOKEN: Duration = Duration::from_nanos(500);
 /// Timeout of one report of a request's progress to the router. It can be long, because no request waits for the report.
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Attempts to report the end of a request. Without the report, it counts as load of its engine for ten minutes.
@@ -181,7 +179,7 @@ impl Placement {
 
     fn router_timeout(&self, chain: &router::Chain) -> Duration {
         let token_count = chain.token_ids.len() as u32;
-        *self.router_timeout.read() + PLACE_TIMEOUT_PER_TOKEN * token_count
+        *self.router_timeout.read() + PLAN_TIME_PER_TOKEN * token_count
     }
 
     /// Returns the engines that serve the model.

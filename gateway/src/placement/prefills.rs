@@ -20,6 +20,8 @@ use crate::engines::EngineRank;
 const SHARED_TOKENS_MIN: usize = 1_024;
 /// Time after its registration for which other prompts wait for the plan of a prompt. The router usually answers within it.
 pub(super) const PLAN_TIME: Duration = Duration::from_millis(25);
+/// Time that the router gets in addition for each token, which it has to receive and hash: 64 ms for 128,000 tokens.
+pub(super) const PLAN_TIME_PER_TOKEN: Duration = Duration::from_nanos(500);
 /// Shortest wait for another prompt, which is the resolution of the runtime's timer.
 const WAIT_MIN: Duration = Duration::from_millis(1);
 /// Limit of prompts that are compared with a new one.
@@ -248,7 +250,7 @@ impl RunningPrefill {
         }
 
         let (until, expected_time) = match plan {
-            None => (AwaitedEvent::Planned, PLAN_TIME),
+            None => (AwaitedEvent::Planned, PLAN_TIME + PLAN_TIME_PER_TOKEN * self.tokens.len() as u32),
             Some(plan) => (AwaitedEvent::Done, self.time_for_prefix(plan, common_tokens, newcomer)?),
         };
         let elapsed = self.began.get()?.elapsed();
