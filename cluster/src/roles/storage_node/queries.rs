@@ -231,7 +231,12 @@ fn append_answer(
     }
     result.applied =
         answer.applied.iter().map(|entry| (GroupId(entry.group_id), LogIndex(entry.index))).collect();
-    result.staleness = staleness_from_wire(answer.staleness_ms);
+
+    // The result is as old as its oldest part. `None` is an unknown age.
+    result.staleness = match (result.staleness, staleness_from_wire(answer.staleness_ms)) {
+        (Some(earlier_parts), Some(this_part)) => Some(earlier_parts.max(this_part)),
+        _ => None,
+    };
     Ok(())
 }
 
