@@ -93,7 +93,10 @@ impl Purger {
     ) -> Result<Arc<Self>, EraseError> {
         let formed_at_ms = member.epoch.formed_at_ms();
         let stored_mark = read_mark(&path);
-        let own_mark = stored_mark.filter(|mark| mark.formed_at_ms == formed_at_ms);
+        let own_mark = match stored_mark {
+            Ok(Some(mark)) if mark.formed_at_ms == formed_at_ms => Some(mark),
+            _ => None,
+        };
         let empty_mark = PurgeMark { formed_at_ms, ..PurgeMark::default() };
         let purger = Arc::new(Self {
             cluster,
@@ -105,13 +108,20 @@ impl Purger {
             progress: Mutex::default(),
         });
 
-        if stored_mark.is_none() {
+        if let Ok(None) = stored_mark {
             // The file records to which cluster the blocks belong, even before the first purge.
             purger.save(|mark| mark.removed_id = 0).await;
         } else if own_mark.is_none() {
-            tracing::warn!(
-                "the blocks are from another cluster: only those of the default namespace are kept"
-            );
+            match stored_mark {
+                // The blocks may be from another cluster, and must not reach this one's tenants (INV-TENANT).
+                Err(error) => tracing::warn!(
+                    %error,
+                    "purged.json cannot be read: only the blocks of the default namespace are kept"
+                ),
+                Ok(_) => tracing::warn!(
+                    "the blocks are from another cluster: only those of the default namespace are kept"
+                ),
+            }
             purger.blocking(|this| this.store.remove_all(|id| id.namespace != NamespaceId::DEFAULT)).await?;
             purger.save(|mark| mark.removed_id = FOREIGN_BLOCKS_PURGE_ID).await;
         }
@@ -339,10 +349,13 @@ impl Purger {
     }
 }
 
-/// Reads the mark in a file; `None` if the file is missing or invalid.
-fn read_mark(path: &Path) -> Option<PurgeMark> {
-    let bytes = std::fs::read(path).ok()?;
-    serde_json::from_slice(&bytes).ok()
+/// Reads the mark in a file. Returns `None` if the file is missing, and an error if it is unreadable or damaged.
+fn read_mark(path: &Path) -> std::io::Result<Option<PurgeMark>> {
+    match std::fs::read(path) {
+        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 /// Replaces the file of the mark atomically, so that a crash leaves the old mark or the new one.

@@ -58,6 +58,28 @@ async fn a_deleted_namespace_leaves_no_bytes_and_other_tenants_keep_theirs() {
     delete().assert_refused("there is no namespace");
 }
 
+/// If `purged.json` is damaged, a node cannot know which cluster's tenants its blocks belong to (INV-TENANT).
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_a_damaged_record_of_purges_erases_the_blocks_of_tenants() {
+    let authority = CertificateAuthority::new().expect("keys");
+    let folder = tempfile::tempdir().expect("a folder");
+    let certificate = authority.issue_role("hearth", "hearth://node").expect("a certificate is issued");
+    let mut node = start_alone(folder.path(), certificate.path()).await;
+    let tls = format!("--tls-dir={}", certificate.path().display());
+    hearth_ok(&node.control_address(), &[&tls, "namespace", "put", "alice"]);
+    let of_tenant = authority.issue_to_tenant("alice").expect("a certificate is issued");
+    let client = Client::connect(config(&node, Some(of_tenant.path()))).await.expect("the node answers");
+    let blocks = chain(0, 20);
+    put_all(&client, &blocks, BLOCK, AckLevel::Durable).await.expect("stored");
+    assert!(has_traces(&node, &blocks));
+
+    node.kill().expect("the node runs");
+    std::fs::write(node.data_dir().join("purged.json"), "{").expect("the folder is writable");
+    node.launch().expect("the node starts");
+
+    wait_until("the blocks are erased", async || !has_traces(&node, &blocks)).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_layouts_and_prompts_of_a_tenant_are_its_own_but_an_operator_can_erase_them() {
     let authority = CertificateAuthority::new().expect("keys");
