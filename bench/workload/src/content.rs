@@ -7,8 +7,12 @@
 
 use hearth_proto::{BlockKey, Classified, ErrorKind};
 
+/// Number of interleaved generators.
 const LANES: usize = 8;
+/// Bytes that all generators produce in one step: a word of 64 bits each.
 const STEP_BYTES: usize = LANES * 8;
+/// The constant that SplitMix64 adds to its state in each step.
+const SPLITMIX_INCREMENT: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Bytes that do not match the key of their block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,14 +52,15 @@ pub fn fill(key: &BlockKey, bytes: &mut [u8]) {
     let mut stream = ContentStream::new(key);
     let mut steps = bytes.chunks_exact_mut(STEP_BYTES);
     for step in &mut steps {
-        let words = stream.next();
+        let words = stream.next_words();
         for (slot, word) in step.chunks_exact_mut(8).zip(words) {
             slot.copy_from_slice(&word.to_le_bytes());
         }
     }
-    let rest = steps.into_remainder();
-    let tail = stream.next_bytes();
-    rest.copy_from_slice(&tail[..rest.len()]);
+
+    let tail = steps.into_remainder();
+    let last_step = stream.next_bytes();
+    tail.copy_from_slice(&last_step[..tail.len()]);
 }
 
 /// Checks every byte of the block `key`, without allocating memory.
@@ -66,60 +71,68 @@ pub fn verify(key: &BlockKey, expected_len: usize, bytes: &[u8]) -> Result<(), W
     if bytes.len() != expected_len {
         return Err(WrongBytes::Length { key: *key, expected: expected_len, found: bytes.len() });
     }
+
+    // The loop only collects the bits that differ and has no branch, so that it can become vector code.
     let mut stream = ContentStream::new(key);
     let mut steps = bytes.chunks_exact(STEP_BYTES);
     let mut differences = [0u64; LANES];
     for step in &mut steps {
-        let words = stream.next();
+        let words = stream.next_words();
         for lane in 0..LANES {
             let mut read = [0; 8];
             read.copy_from_slice(&step[lane * 8..lane * 8 + 8]);
             differences[lane] |= u64::from_le_bytes(read) ^ words[lane];
         }
     }
-    let rest = steps.remainder();
-    if differences == [0; LANES] && stream.next_bytes()[..rest.len()] == *rest {
-        return Ok(());
+
+    let tail = steps.remainder();
+    let last_step = stream.next_bytes();
+    if differences != [0; LANES] || *tail != last_step[..tail.len()] {
+        return Err(first_difference(key, bytes));
     }
-    Err(first_difference(key, bytes))
+    Ok(())
 }
 
+/// Locates the first wrong byte of a block that has at least one.
 #[cold]
 fn first_difference(key: &BlockKey, bytes: &[u8]) -> WrongBytes {
     let mut stream = ContentStream::new(key);
-    for (step, read) in bytes.chunks(STEP_BYTES).enumerate() {
-        let made = stream.next_bytes();
-        if let Some(at) = read.iter().zip(made).position(|(&found, expected)| found != expected) {
-            let offset = step * STEP_BYTES + at;
-            return WrongBytes::Byte { key: *key, offset, expected: made[at], found: read[at] };
+    for (step, found_bytes) in bytes.chunks(STEP_BYTES).enumerate() {
+        let expected_bytes = stream.next_bytes();
+        for (index, &found) in found_bytes.iter().enumerate() {
+            let expected = expected_bytes[index];
+            if found != expected {
+                return WrongBytes::Byte { key: *key, offset: step * STEP_BYTES + index, expected, found };
+            }
         }
     }
     unreachable!("called only for bytes that differ from the stream of their key")
 }
 
+/// The endless sequence of bytes that belongs to a block key.
 struct ContentStream {
+    /// The state of each generator.
     lanes: [u64; LANES],
 }
 
 impl ContentStream {
     fn new(key: &BlockKey) -> Self {
-        let mut words = [0u64; 4];
-        for (word, bytes) in words.iter_mut().zip(key.0.chunks_exact(8)) {
-            let mut array = [0; 8];
-            array.copy_from_slice(bytes);
-            *word = u64::from_le_bytes(array);
+        let (key_words, _) = key.0.as_chunks::<8>();
+        let mut lanes = [0; LANES];
+        let mut key_hash = 0;
+        for (lane, word) in lanes.iter_mut().zip(key_words.iter().cycle()) {
+            key_hash = mix(key_hash ^ u64::from_le_bytes(*word)).wrapping_add(SPLITMIX_INCREMENT);
+            *lane = key_hash;
         }
-        // Every lane depends on the whole key. The state of a xorshift generator must not be zero.
-        let mut state = 0u64;
-        let lanes = std::array::from_fn(|lane| {
-            state = mix(state ^ words[lane % 4]).wrapping_add(0x9e37_79b9_7f4a_7c15);
-            state
-        });
-        Self { lanes: lanes.map(|lane| mix(lane ^ state) | 1) }
+
+        // The final hash makes every lane depend on the whole key. The lowest bit is set, because the state of a
+        // xorshift generator must not be zero.
+        Self { lanes: lanes.map(|lane| mix(lane ^ key_hash) | 1) }
     }
 
+    /// Advances all generators by one step and returns their words.
     #[inline(always)]
-    fn next(&mut self) -> [u64; LANES] {
+    fn next_words(&mut self) -> [u64; LANES] {
         for lane in &mut self.lanes {
             *lane ^= *lane << 13;
             *lane ^= *lane >> 7;
@@ -128,9 +141,10 @@ impl ContentStream {
         self.lanes
     }
 
+    /// Advances all generators by one step and returns their words as little-endian bytes.
     fn next_bytes(&mut self) -> [u8; STEP_BYTES] {
         let mut bytes = [0; STEP_BYTES];
-        for (slot, word) in bytes.chunks_exact_mut(8).zip(self.next()) {
+        for (slot, word) in bytes.chunks_exact_mut(8).zip(self.next_words()) {
             slot.copy_from_slice(&word.to_le_bytes());
         }
         bytes

@@ -34,6 +34,8 @@ pub async fn worker_clients(client: &Client) -> Result<Vec<Client>, DiscoveryErr
         .filter(|node| node.state() == v1::NodeState::Up)
         .map(|node| node.control_address)
         .collect();
+
+    // The first seed of a client is its own node, so each client gets another rotation of the addresses.
     let mut clients = Vec::new();
     for _ in 0..addresses.len() {
         let config = ClientConfig { seeds: addresses.clone(), ..client.config().clone() };
@@ -51,13 +53,39 @@ impl HearthStore {
 
     /// Returns a buffer for one block, if possible a recycled one.
     fn take_buffer(&self) -> BlockBuf {
-        self.spare_buffers.lock().pop().unwrap_or_else(|| BlockBuf::with_capacity(self.block_bytes))
+        match self.spare_buffers.lock().pop() {
+            Some(buffer) => buffer,
+            None => BlockBuf::with_capacity(self.block_bytes),
+        }
     }
 
     fn recycle_buffer(&self, buffer: BlockBuf) {
         let mut spare_buffers = self.spare_buffers.lock();
         if spare_buffers.len() < SPARE_BUFFERS_MAX {
             spare_buffers.push(buffer);
+        }
+    }
+
+    /// Passes the result of a get for one block to `sink`, and then recycles the buffer of the block.
+    fn deliver(
+        &self,
+        index: usize,
+        result: GetResult,
+        latency: Duration,
+        sink: &mut (dyn FnMut(ReadBlock<'_>) + Send),
+    ) {
+        match result {
+            GetResult::Hit(hit) => {
+                let bytes = hit.buffer.as_slice();
+                sink(ReadBlock { index, bytes: Some(bytes), failure: None, tier: Some(hit.tier), latency });
+                self.recycle_buffer(hit.buffer);
+            }
+            GetResult::Miss { reason, buffer } => {
+                sink(ReadBlock { index, bytes: None, failure: failure_of(reason), tier: None, latency });
+                if let Some(buffer) = buffer {
+                    self.recycle_buffer(buffer);
+                }
+            }
         }
     }
 }
@@ -87,27 +115,15 @@ impl BlockStore for HearthStore {
         sink: &mut (dyn FnMut(ReadBlock<'_>) + Send),
     ) -> Result<(), StoreErrorKind> {
         let began = Instant::now();
-        let first = range.start;
-        let wanted = range.map(|index| (index, self.take_buffer())).collect();
-        let done = |index: usize, result: GetResult| {
-            let (index, latency) = (index - first, began.elapsed());
-            match result {
-                GetResult::Hit(hit) => {
-                    let (bytes, tier) = (Some(hit.buffer.as_slice()), Some(hit.tier));
-                    sink(ReadBlock { index, bytes, failure: None, tier, latency });
-                    self.recycle_buffer(hit.buffer);
-                }
-                GetResult::Miss { reason, buffer } => {
-                    let failure = failure_of(reason);
-                    sink(ReadBlock { index, bytes: None, failure, tier: None, latency });
-                    buffer.into_iter().for_each(|buffer| self.recycle_buffer(buffer));
-                }
-            }
-        };
-        self.client
-            .get(locations, wanted, GetOptions::with_timeout(deadline), done)
-            .await
-            .map_err(|_| StoreErrorKind::BadRequest)
+        let first_index = range.start;
+        let buffers = range.map(|index| (index, self.take_buffer())).collect();
+
+        // The client counts blocks from the start of the chain, and `sink` from the start of the range.
+        let call =
+            self.client.get(locations, buffers, GetOptions::with_timeout(deadline), |index, result| {
+                self.deliver(index - first_index, result, began.elapsed(), sink);
+            });
+        call.await.map_err(|_| StoreErrorKind::BadRequest)
     }
 
     async fn put(
@@ -117,38 +133,42 @@ impl BlockStore for HearthStore {
         sink: &mut (dyn FnMut(WrittenBlock) + Send),
     ) -> Result<(), StoreErrorKind> {
         let began = Instant::now();
-        let depth = blocks.first().map_or(0, |block| u32::try_from(block.depth).unwrap_or(u32::MAX));
-        let keys = blocks.iter().map(|block| block.key).collect();
-        let chain = Chain::from_keys(keys).map_err(|_| StoreErrorKind::BadRequest)?.starting_at(depth);
-        let payload: Vec<hearth_client::PutBlock> = blocks
-            .iter()
-            .enumerate()
-            .map(|(index, block)| hearth_client::PutBlock {
-                retention: block.retention,
-                ..hearth_client::PutBlock::new(index, block.bytes.clone())
-            })
-            .collect();
-        let options = PutOptions { ack: AckLevel::Host, timeout: Some(deadline) };
-        let done = |index: usize, result: PutResult| {
-            sink(WrittenBlock { index, outcome: outcome_of(result), latency: began.elapsed() });
+        let first_depth = match blocks.first() {
+            Some(block) => u32::try_from(block.depth).unwrap_or(u32::MAX),
+            None => 0,
         };
-        self.client.put_each(&chain, &payload, options, done).await.map_err(|_| StoreErrorKind::BadRequest)
+        let keys = blocks.iter().map(|block| block.key).collect();
+        let chain = Chain::from_keys(keys).map_err(|_| StoreErrorKind::BadRequest)?.starting_at(first_depth);
+
+        let mut payloads = Vec::with_capacity(blocks.len());
+        for (index, block) in blocks.iter().enumerate() {
+            let mut payload = hearth_client::PutBlock::new(index, block.bytes.clone());
+            payload.retention = block.retention;
+            payloads.push(payload);
+        }
+
+        let options = PutOptions { ack: AckLevel::Host, timeout: Some(deadline) };
+        let call = self.client.put_each(&chain, &payloads, options, |index, result| {
+            sink(WrittenBlock { index, outcome: outcome_of(result), latency: began.elapsed() });
+        });
+        call.await.map_err(|_| StoreErrorKind::BadRequest)
     }
 }
 
 /// Maps the reason of a miss to a failure. A block that is not stored is not a failure.
 fn failure_of(reason: MissReason) -> Option<StoreErrorKind> {
-    Some(match reason {
-        MissReason::NotStored => return None,
-        MissReason::Deadline => StoreErrorKind::Deadline,
-        MissReason::Unreachable => StoreErrorKind::Unreachable,
-        MissReason::Corrupt => StoreErrorKind::Corrupt,
-        MissReason::Overloaded => StoreErrorKind::Overloaded,
-        MissReason::BufferTooSmall => StoreErrorKind::BadRequest,
-        MissReason::Failed => StoreErrorKind::Other,
-    })
+    match reason {
+        MissReason::NotStored => None,
+        MissReason::Deadline => Some(StoreErrorKind::Deadline),
+        MissReason::Unreachable => Some(StoreErrorKind::Unreachable),
+        MissReason::Corrupt => Some(StoreErrorKind::Corrupt),
+        MissReason::Overloaded => Some(StoreErrorKind::Overloaded),
+        MissReason::BufferTooSmall => Some(StoreErrorKind::BadRequest),
+        MissReason::Failed => Some(StoreErrorKind::Other),
+    }
 }
 
+/// Maps the client's result of a put to the outcomes that a report distinguishes.
 fn outcome_of(result: PutResult) -> PutOutcome {
     match result {
         PutResult::Stored { existed: false, .. } => PutOutcome::Stored,

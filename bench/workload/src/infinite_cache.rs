@@ -13,40 +13,48 @@ use crate::sessions::{BlockTree, ChainTip};
 #[derive(Clone, Debug)]
 pub struct InfiniteCache {
     /// One bit for each block. The ancestors of a cached block are cached, too.
-    held: Vec<u64>,
+    cached_bits: Vec<u64>,
 }
 
 impl InfiniteCache {
     /// Creates an empty cache for the blocks of `tree`.
     pub fn new(tree: &BlockTree) -> Self {
-        let mut held = vec![0; (tree.block_count() + 1).div_ceil(64)];
-        held[0] = 1; // The root is always cached, so that walks from a block to the root end.
-        Self { held }
+        let bit_count = tree.block_count() + 1;
+        let mut cache = Self { cached_bits: vec![0; bit_count.div_ceil(64)] };
+        // The root is always cached, so that walks from a block to the root end.
+        cache.insert(ChainTip::ROOT);
+        cache
     }
 
     /// Returns how many blocks of the prompt are cached, contiguous from its start. Then adds all blocks up
     /// to `output`, which must be `prompt` or a descendant of it.
     pub fn observe(&mut self, tree: &BlockTree, prompt: ChainTip, output: ChainTip) -> usize {
-        let hits = self.held_prefix(tree, prompt);
-        let mut at = output;
-        while !self.contains(at) {
-            self.held[at.index() / 64] |= 1 << (at.index() % 64);
-            at = tree.parent(at);
+        let hit_blocks = self.held_prefix(tree, prompt);
+        let mut block = output;
+        while !self.contains(block) {
+            self.insert(block);
+            block = tree.parent(block);
         }
-        hits
+        hit_blocks
     }
 
     /// Returns how many blocks of the prompt are cached, contiguous from its start.
     pub fn held_prefix(&self, tree: &BlockTree, prompt: ChainTip) -> usize {
-        let mut at = prompt;
-        while !self.contains(at) {
-            at = tree.parent(at);
+        let mut block = prompt;
+        while !self.contains(block) {
+            block = tree.parent(block);
         }
-        tree.depth(at)
+        tree.depth(block)
     }
 
-    fn contains(&self, tip: ChainTip) -> bool {
-        self.held[tip.index() / 64] >> (tip.index() % 64) & 1 == 1
+    fn contains(&self, block: ChainTip) -> bool {
+        let mask = 1 << (block.index() % 64);
+        self.cached_bits[block.index() / 64] & mask != 0
+    }
+
+    fn insert(&mut self, block: ChainTip) {
+        let mask = 1 << (block.index() % 64);
+        self.cached_bits[block.index() / 64] |= mask;
     }
 }
 

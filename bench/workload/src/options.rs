@@ -123,7 +123,8 @@ Every byte that is read is verified. This cannot be disabled.";
 impl ReplayArgs {
     /// Sessions to generate.
     pub(crate) fn agent_count(&self) -> usize {
-        self.agents.unwrap_or(if self.quick { AGENTS_QUICK } else { AGENTS_DEFAULT })
+        let default_count = if self.quick { AGENTS_QUICK } else { AGENTS_DEFAULT };
+        self.agents.unwrap_or(default_count)
     }
 
     /// The part of the workload that is replayed.
@@ -139,17 +140,18 @@ impl ReplayArgs {
 
 /// Parses a block size and checks its range.
 fn parse_block_bytes(text: &str) -> Result<usize, String> {
-    usize::try_from(hearth_proto::size::parse(text)?)
-        .ok()
-        .filter(|bytes| (1..=BLOCK_BYTES_MAX).contains(bytes))
-        .ok_or_else(|| format!("the size must be 1 to {BLOCK_BYTES_MAX} bytes"))
+    let size = hearth_proto::size::parse(text)?;
+    match usize::try_from(size) {
+        Ok(bytes @ 1..=BLOCK_BYTES_MAX) => Ok(bytes),
+        _ => Err(format!("the size must be 1 to {BLOCK_BYTES_MAX} bytes")),
+    }
 }
 
 fn parse_positive(text: &str) -> Result<usize, String> {
-    text.parse()
-        .ok()
-        .filter(|number| *number > 0)
-        .ok_or_else(|| "expected an integer of at least 1".to_owned())
+    match text.parse() {
+        Ok(number) if number > 0 => Ok(number),
+        _ => Err("expected an integer of at least 1".to_owned()),
+    }
 }
 
 fn parse_concurrency(text: &str) -> Result<usize, String> {
@@ -160,12 +162,13 @@ fn parse_concurrency(text: &str) -> Result<usize, String> {
     Ok(number)
 }
 
+/// Parses a factor such as `100` or `100x`, and checks its range.
 fn parse_speed(text: &str) -> Result<f64, String> {
-    let range = 0.001..=1e6;
-    let speed = text.trim_end_matches(['x', 'X']).parse::<f64>().ok();
-    speed
-        .filter(|speed| range.contains(speed))
-        .ok_or_else(|| "expected a factor from 0.001 to 1000000".to_owned())
+    let number = text.trim_end_matches(['x', 'X']);
+    match number.parse() {
+        Ok(speed) if (0.001..=1e6).contains(&speed) => Ok(speed),
+        _ => Err("expected a factor from 0.001 to 1000000".to_owned()),
+    }
 }
 
 #[cfg(test)]

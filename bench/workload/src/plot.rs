@@ -97,15 +97,23 @@ fn draw_page(root: &Area<'_>, title: &str, lines: &[String], panels: &[Panel]) -
     root.fill(&WHITE)?;
     let (header, charts) = root.split_vertically(HEADER_HEIGHT_PX);
     header.draw_text(title, &(FONT, 25).into_text_style(root), (28, 16))?;
-    for (line, y) in lines.iter().zip((50..).step_by(18)) {
-        header.draw_text(line, &(FONT, 16).into_text_style(root), (28, y))?;
+    for (index, line) in lines.iter().enumerate() {
+        let top_px = 50 + 18 * index as i32;
+        header.draw_text(line, &(FONT, 16).into_text_style(root), (28, top_px))?;
     }
-    for (panel, area) in panels.iter().zip(charts.split_evenly((panels.len(), 1))) {
-        let x = panel.curves.iter().flat_map(|curve| &curve.points).map(|point| point.0);
+
+    let areas = charts.split_evenly((panels.len(), 1));
+    for (panel, area) in panels.iter().zip(areas) {
+        let x_values = panel.points().map(|(x, _)| x);
         match panel.x_scale {
-            Scale::Linear => panel.draw(&area, RangedCoordf64::from(0.0..highest(x)))?,
+            Scale::Linear => {
+                let x_axis = RangedCoordf64::from(0.0..axis_end(x_values));
+                panel.draw(&area, x_axis)?;
+            }
             Scale::Logarithmic(base) => {
-                panel.draw(&area, LogCoord::<f64>::from(powers_around(x, base).log_scale().base(base)))?;
+                let x_range = powers_around(x_values, base);
+                let x_axis = LogCoord::<f64>::from(x_range.log_scale().base(base));
+                panel.draw(&area, x_axis)?;
             }
         }
     }
@@ -113,46 +121,58 @@ fn draw_page(root: &Area<'_>, title: &str, lines: &[String], panels: &[Panel]) -
 }
 
 impl Panel {
-    fn draw<X>(&self, area: &Area<'_>, x: X) -> Result<(), DrawError>
+    /// Returns the points of all curves.
+    fn points(&self) -> impl Iterator<Item = (f64, f64)> {
+        self.curves.iter().flat_map(|curve| &curve.points).copied()
+    }
+
+    /// Draws the axes, the curves and the legend into `area`.
+    fn draw<X>(&self, area: &Area<'_>, x_axis: X) -> Result<(), DrawError>
     where
         X: Ranged<ValueType = f64> + ValueFormatter<f64>,
     {
-        let points = self.curves.iter().flat_map(|curve| &curve.points);
-        let y_range = self.y_range.clone().unwrap_or_else(|| 0.0..highest(points.map(|point| point.1)));
+        let y_range = match &self.y_range {
+            Some(range) => range.clone(),
+            None => 0.0..axis_end(self.points().map(|(_, y)| y)),
+        };
         let mut chart = ChartBuilder::on(area)
             .caption(&self.title, (FONT, 19))
             .margin(10)
             .margin_right(30)
             .x_label_area_size(46)
             .y_label_area_size(64)
-            .build_cartesian_2d(x, y_range)?;
+            .build_cartesian_2d(x_axis, y_range)?;
         chart
             .configure_mesh()
             .x_labels(LABELS_MAX)
             .y_labels(LABELS_MAX)
             .max_light_lines(0)
-            .x_label_formatter(&label)
-            .y_label_formatter(&label)
+            .x_label_formatter(&format_label)
+            .y_label_formatter(&format_label)
             .x_desc(self.x_label)
             .y_desc(self.y_label)
             .label_style((FONT, 15))
             .draw()?;
+
         for curve in &self.curves {
             let line = curve.colour.stroke_width(2);
             let points = curve.points.iter().copied();
-            let series = match curve.points.as_slice() {
+            let series = if let [point] = curve.points[..] {
                 // A line through one point would be invisible.
-                [point] => chart.draw_series(iter::once(Circle::new(*point, 4, curve.colour.filled())))?,
-                _ if curve.dashed => {
-                    chart.draw_series(DashedLineSeries::new(points, DASH_PX, DASH_PX, line))?
-                }
-                _ => chart.draw_series(LineSeries::new(points, line))?,
+                chart.draw_series(iter::once(Circle::new(point, 4, curve.colour.filled())))?
+            } else if curve.dashed {
+                chart.draw_series(DashedLineSeries::new(points, DASH_PX, DASH_PX, line))?
+            } else {
+                chart.draw_series(LineSeries::new(points, line))?
             };
+
+            // In the legend, a solid line consists of dashes without gaps.
             let gap_px = if curve.dashed { DASH_PX } else { 0 };
             series.label(curve.name.as_str()).legend(move |(x, y)| {
                 DashedPathElement::new([(x, y), (x + 3 * DASH_PX, y)], DASH_PX, gap_px, line)
             });
         }
+
         chart
             .configure_series_labels()
             .position(self.legend.clone())
@@ -162,26 +182,37 @@ impl Panel {
     }
 }
 
-/// Returns the end of an axis that starts at zero.
-fn highest(values: impl Iterator<Item = f64>) -> f64 {
+/// Returns the end of an axis that starts at zero: the highest value, or 1 if no value is positive.
+fn axis_end(values: impl Iterator<Item = f64>) -> f64 {
     let highest = values.fold(0.0, f64::max);
     if highest > 0.0 { highest } else { 1.0 }
 }
 
 /// Returns the range between the powers of `base` that enclose the positive values.
 fn powers_around(values: impl Iterator<Item = f64>, base: f64) -> Range<f64> {
-    let exponents = values.filter(|value| *value > 0.0).map(|value| value.log(base));
-    let (low, high) =
-        exponents.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), at| (low.min(at), high.max(at)));
-    let (low, high) = if low <= high { (low, high) } else { (0.0, 1.0) };
+    let mut lowest_exponent = f64::INFINITY;
+    let mut highest_exponent = f64::NEG_INFINITY;
+    for value in values.filter(|value| *value > 0.0) {
+        let exponent = value.log(base);
+        lowest_exponent = lowest_exponent.min(exponent);
+        highest_exponent = highest_exponent.max(exponent);
+    }
+    let has_no_value = lowest_exponent > highest_exponent;
+    if has_no_value {
+        lowest_exponent = 0.0;
+        highest_exponent = 1.0;
+    }
+
     // Logarithms of powers are rounded. Without some tolerance a power at an end would lose its label.
-    let low = (low + 1e-9).floor();
-    let high = (high - 1e-9).ceil().max(low + 1.0);
-    base.powf(low) * 0.999..base.powf(high) * 1.001
+    let start_exponent = (lowest_exponent + 1e-9).floor();
+    let end_exponent = (highest_exponent - 1e-9).ceil().max(start_exponent + 1.0);
+    let start = base.powf(start_exponent) * 0.999;
+    let end = base.powf(end_exponent) * 1.001;
+    start..end
 }
 
 /// Formats a value on an axis, without digits that rounding errors caused.
-fn label(value: &f64) -> String {
+fn format_label(value: &f64) -> String {
     format!("{}", (value * 1e6).round() / 1e6)
 }
 

@@ -5,8 +5,11 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
+/// Time between updates of the bar. It is short, because each update replaces the previous one.
 const BAR_INTERVAL: Duration = Duration::from_millis(200);
+/// Time between lines of text. It is long, because every line stays in the log.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between updates that show nothing. The timer of a replay needs an interval even then.
 const SILENT_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Counters of a running replay.
@@ -15,7 +18,9 @@ pub(crate) struct ProgressSnapshot {
     pub(crate) requests: u64,
     pub(crate) blocks: u64,
     pub(crate) hit_blocks: u64,
+    /// Blocks that an infinite cache would have hit.
     pub(crate) bound_blocks: u64,
+    /// Bytes read.
     pub(crate) bytes: u64,
     pub(crate) wrong_blocks: u64,
     pub(crate) elapsed: Duration,
@@ -24,7 +29,7 @@ pub(crate) struct ProgressSnapshot {
 /// A progress display.
 pub struct Progress {
     display: ProgressDisplay,
-    total: u64,
+    total_requests: u64,
 }
 
 enum ProgressDisplay {
@@ -45,29 +50,31 @@ impl Progress {
         let style = ProgressStyle::with_template(
             "{spinner:.cyan} {bar:32.cyan/blue} {pos}/{len} requests  {msg}  {elapsed} elapsed, {eta} left",
         );
-        bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("━╸─"));
-        Self { display: ProgressDisplay::Bar(bar), total: 0 }
+        let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
+        bar.set_style(style.progress_chars("━╸─"));
+        Self { display: ProgressDisplay::Bar(bar), total_requests: 0 }
     }
 
     /// A line of text every few seconds, for logs.
     pub fn lines(output: impl Write + Send + 'static) -> Self {
-        Self { display: ProgressDisplay::Lines(Box::new(output)), total: 0 }
+        Self { display: ProgressDisplay::Lines(Box::new(output)), total_requests: 0 }
     }
 
     /// No output.
     pub fn silent() -> Self {
-        Self { display: ProgressDisplay::Silent, total: 0 }
+        Self { display: ProgressDisplay::Silent, total_requests: 0 }
     }
 
     /// Shows the current step while there are no requests to count, such as reading a trace.
-    pub(crate) fn set_status(&mut self, what: &str) {
+    pub(crate) fn set_status(&mut self, status: &str) {
         match &mut self.display {
             ProgressDisplay::Silent => {}
-            ProgressDisplay::Bar(bar) => bar.set_message(what.to_owned()),
-            ProgressDisplay::Lines(output) => drop(writeln!(output, "{what}")),
+            ProgressDisplay::Bar(bar) => bar.set_message(status.to_owned()),
+            ProgressDisplay::Lines(output) => write_line(output, status),
         }
     }
 
+    /// Returns the time between two calls of [`Progress::update`].
     pub(crate) fn interval(&self) -> Duration {
         match self.display {
             ProgressDisplay::Silent => SILENT_INTERVAL,
@@ -76,65 +83,74 @@ impl Progress {
         }
     }
 
-    pub(crate) fn begin(&mut self, requests: u64) {
-        self.total = requests;
+    /// Starts to show the progress of a replay that has `total_requests`.
+    pub(crate) fn begin(&mut self, total_requests: u64) {
+        self.total_requests = total_requests;
         if let ProgressDisplay::Bar(bar) = &self.display {
-            bar.set_length(requests);
+            bar.set_length(total_requests);
             bar.reset_elapsed();
         }
     }
 
-    pub(crate) fn update(&mut self, now: &ProgressSnapshot) {
-        let state = now.describe();
+    pub(crate) fn update(&mut self, snapshot: &ProgressSnapshot) {
         match &mut self.display {
             ProgressDisplay::Silent => {}
             ProgressDisplay::Bar(bar) => {
-                bar.set_position(now.requests);
-                bar.set_message(state);
+                bar.set_position(snapshot.requests);
+                bar.set_message(snapshot.describe_reads());
             }
-            // A failed write to the log must not end the measurement.
-            ProgressDisplay::Lines(output) => {
-                let left = now
-                    .time_left(self.total)
-                    .map_or_else(String::new, |left| format!(", about {left} s left"));
-                drop(writeln!(
-                    output,
-                    "{:>4} s  {}/{} requests  {state}{left}",
-                    now.elapsed.as_secs(),
-                    now.requests,
-                    self.total
-                ));
-            }
+            ProgressDisplay::Lines(output) => write_line(output, &snapshot.log_line(self.total_requests)),
         }
     }
 
-    pub(crate) fn end(&mut self, now: &ProgressSnapshot) {
+    /// Removes the bar, or writes the last line.
+    pub(crate) fn end(&mut self, snapshot: &ProgressSnapshot) {
         match &self.display {
             ProgressDisplay::Bar(bar) => bar.finish_and_clear(),
-            ProgressDisplay::Silent | ProgressDisplay::Lines(_) => self.update(now),
+            ProgressDisplay::Silent | ProgressDisplay::Lines(_) => self.update(snapshot),
         }
     }
 }
 
+fn write_line(output: &mut impl Write, line: &str) {
+    // A failed write to the log must not end the measurement.
+    let _ = writeln!(output, "{line}");
+}
+
 impl ProgressSnapshot {
-    fn describe(&self) -> String {
-        let share = |part: u64| 100.0 * part as f64 / self.blocks.max(1) as f64;
-        let rate = self.bytes as f64 / 1e9 / self.elapsed.as_secs_f64().max(1e-9);
-        let wrong_blocks = if self.wrong_blocks > 0 {
-            format!("  {} WRONG BLOCKS", self.wrong_blocks)
-        } else {
-            String::new()
-        };
-        format!(
-            "hit {:.1}% (bound {:.1}%)  {rate:.2} GB/s read{wrong_blocks}",
-            share(self.hit_blocks),
-            share(self.bound_blocks)
-        )
+    /// Formats the time, the requests and the reads as one line.
+    fn log_line(&self, total_requests: u64) -> String {
+        let elapsed_s = self.elapsed.as_secs();
+        let reads = self.describe_reads();
+        let mut line = format!("{elapsed_s:>4} s  {}/{total_requests} requests  {reads}", self.requests);
+        if let Some(remaining_s) = self.estimate_remaining_s(total_requests) {
+            line.push_str(&format!(", about {remaining_s} s left"));
+        }
+        line
     }
 
-    fn time_left(&self, total: u64) -> Option<u64> {
-        let left = total.checked_sub(self.requests).filter(|left| *left > 0 && self.requests > 0)?;
-        Some((self.elapsed.as_secs_f64() * left as f64 / self.requests as f64) as u64)
+    /// Formats the hit rate, the read rate and, if there are any, the number of wrong blocks.
+    fn describe_reads(&self) -> String {
+        let requested_blocks = self.blocks.max(1) as f64;
+        let hit_percent = 100.0 * self.hit_blocks as f64 / requested_blocks;
+        let bound_percent = 100.0 * self.bound_blocks as f64 / requested_blocks;
+        let gb_per_s = self.bytes as f64 / 1e9 / self.elapsed.as_secs_f64().max(1e-9);
+
+        let mut text = format!("hit {hit_percent:.1}% (bound {bound_percent:.1}%)  {gb_per_s:.2} GB/s read");
+        if self.wrong_blocks > 0 {
+            text.push_str(&format!("  {} WRONG BLOCKS", self.wrong_blocks));
+        }
+        text
+    }
+
+    /// Extrapolates from the rate so far. Returns `None` before the first request is done, and after the last.
+    fn estimate_remaining_s(&self, total_requests: u64) -> Option<u64> {
+        if self.requests == 0 || self.requests >= total_requests {
+            return None;
+        }
+        let remaining_requests = total_requests - self.requests;
+        let remaining_s = self.elapsed.as_secs_f64() * remaining_requests as f64 / self.requests as f64;
+        Some(remaining_s as u64)
     }
 }
 

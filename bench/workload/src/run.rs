@@ -1,7 +1,7 @@
 //! Execution of a replay, from its options to the report and the charts.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,6 +67,7 @@ pub async fn run<S: BlockStore>(
     if workload.request_count() == 0 {
         return Err(RunError::Empty);
     }
+
     let settings = ReplaySettings {
         block_bytes: args.block_bytes,
         layout: replay_layout(workload.block_tokens, args.block_bytes),
@@ -77,11 +78,14 @@ pub async fn run<S: BlockStore>(
     };
     let outcome = engine::replay(workload.clone(), stores, settings, &mut progress).await;
     let report = ReplayReport::new(&workload, &settings, &outcome);
+
     if let Some(file) = &args.json {
-        map_write_error(file, report.to_bench_report("replay").write_json(file))?;
+        let bench_report = report.to_bench_report("replay");
+        bench_report.write_json(file).map_err(|source| RunError::Write { file: file.clone(), source })?;
     }
     if let Some(file) = &args.plot {
-        map_write_error(file, std::fs::write(file, report.to_svg()))?;
+        std::fs::write(file, report.to_svg())
+            .map_err(|source| RunError::Write { file: file.clone(), source })?;
     }
     Ok(report)
 }
@@ -89,20 +93,23 @@ pub async fn run<S: BlockStore>(
 /// Reads or generates the workload. This takes seconds of computation and therefore runs on a blocking
 /// thread.
 async fn load_workload(args: &ReplayArgs, progress: &mut Progress) -> Result<Workload, RunError> {
-    progress.set_status(if args.trace.is_some() { "reading the trace" } else { "generating the sessions" });
+    let status = if args.trace.is_some() { "reading the trace" } else { "generating the sessions" };
+    progress.set_status(status);
+
     let args = args.clone();
-    let work = move || match &args.trace {
-        Some(trace) => Ok(read_trace(trace, args.slice())?.1),
-        None => Ok(generate(&args.shape.params(), args.agent_count(), args.seed)?.slice(args.slice())),
-    };
-    match tokio::task::spawn_blocking(work).await {
-        Ok(loaded) => loaded,
+    match tokio::task::spawn_blocking(move || read_or_generate(&args)).await {
+        Ok(result) => result,
         Err(failure) => std::panic::resume_unwind(failure.into_panic()),
     }
 }
 
-fn map_write_error(file: &Path, result: io::Result<()>) -> Result<(), RunError> {
-    result.map_err(|source| RunError::Write { file: file.to_owned(), source })
+fn read_or_generate(args: &ReplayArgs) -> Result<Workload, RunError> {
+    if let Some(trace) = &args.trace {
+        let (_format, workload) = read_trace(trace, args.slice())?;
+        return Ok(workload);
+    }
+    let workload = generate(&args.shape.params(), args.agent_count(), args.seed)?;
+    Ok(workload.slice(args.slice()))
 }
 
 /// Returns the layout of replayed blocks. No engine uses this layout, so no engine can load a replayed block.

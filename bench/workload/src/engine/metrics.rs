@@ -11,7 +11,7 @@ use super::store::{PutOutcome, StoreErrorKind};
 pub(crate) const LATENCY_UNIT_NS: u64 = 100;
 /// The longest latency that can be recorded, an hour. Longer ones are recorded as an hour.
 const LATENCY_MAX_UNITS: u64 = 3_600 * 1_000_000_000 / LATENCY_UNIT_NS;
-/// Maximum length of a time series. Later events are added to the last second.
+/// Maximum length of a time series, a day, which bounds its memory. Later events are added to the last second.
 const SERIES_SECONDS_MAX: usize = 86_400;
 /// Descriptions of wrong blocks that are kept. The counter includes the others.
 const WRONG_EXAMPLES_MAX: usize = 16;
@@ -50,7 +50,8 @@ impl LatencyHistogram {
 
     pub(crate) fn record(&mut self, latency: Duration) {
         let units = latency.as_nanos() / u128::from(LATENCY_UNIT_NS);
-        self.0.saturating_record(u64::try_from(units).unwrap_or(u64::MAX).max(1));
+        let units = u64::try_from(units).unwrap_or(u64::MAX);
+        self.0.saturating_record(units.max(1));
     }
 
     fn add(&mut self, other: &Self) {
@@ -58,12 +59,13 @@ impl LatencyHistogram {
     }
 }
 
-/// The measurements of one worker. [`WorkerMetrics::add`] sums them up for the whole replay.
+/// The measurements of one worker. [`WorkerMetrics::add`] combines them for the whole replay.
 #[derive(Clone, Debug)]
 pub(crate) struct WorkerMetrics {
     pub(crate) requests: u64,
     pub(crate) blocks: u64,
     pub(crate) hit_blocks: u64,
+    /// Blocks that an infinite cache would have hit.
     pub(crate) bound_blocks: u64,
     /// Blocks that an infinite cache would have hit, but that another request was still computing.
     pub(crate) raced_blocks: u64,
@@ -91,6 +93,7 @@ pub(crate) struct WorkerMetrics {
     pub(crate) put_block: LatencyHistogram,
     pub(crate) put_chain: LatencyHistogram,
     pub(crate) request: LatencyHistogram,
+    /// The events of each second since the start of the replay.
     pub(crate) series: Vec<SecondCounts>,
 }
 
@@ -141,7 +144,13 @@ impl WorkerMetrics {
     pub(crate) fn record_read(&mut self, bytes: u64, tier: Option<Tier>) {
         self.blocks_read += 1;
         self.bytes_read += bytes;
-        self.bytes_by_tier[tier.map_or(Tier::ALL.len(), |tier| tier as usize - 1)] += bytes;
+
+        let tier_index = match tier {
+            // Tiers are numbered from 1.
+            Some(tier) => tier as usize - 1,
+            None => Tier::ALL.len(),
+        };
+        self.bytes_by_tier[tier_index] += bytes;
     }
 
     pub(crate) fn record_write(&mut self, bytes: u64, outcome: PutOutcome) {
@@ -156,6 +165,7 @@ impl WorkerMetrics {
         }
     }
 
+    /// Returns the counts of the second that contains `elapsed`. Extends the series up to that second.
     pub(crate) fn counts_at(&mut self, elapsed: Duration) -> &mut SecondCounts {
         let index = (elapsed.as_secs() as usize).min(SERIES_SECONDS_MAX - 1);
         if self.series.len() <= index {
@@ -164,6 +174,7 @@ impl WorkerMetrics {
         &mut self.series[index]
     }
 
+    /// Adds all measurements of another worker.
     pub(crate) fn add(&mut self, other: &Self) {
         self.requests += other.requests;
         self.blocks += other.blocks;
@@ -182,46 +193,59 @@ impl WorkerMetrics {
         self.blocks_refused += other.blocks_refused;
         self.wrong_blocks += other.wrong_blocks;
         self.verify_time += other.verify_time;
-        let sum = |to: &mut [u64], from: &[u64]| to.iter_mut().zip(from).for_each(|(to, from)| *to += from);
-        sum(&mut self.bytes_by_tier, &other.bytes_by_tier);
-        sum(&mut self.errors, &other.errors);
-        let remaining = WRONG_EXAMPLES_MAX.saturating_sub(self.wrong_examples.len());
-        self.wrong_examples.extend(other.wrong_examples.iter().take(remaining).cloned());
+
+        for (bytes, other_bytes) in self.bytes_by_tier.iter_mut().zip(other.bytes_by_tier) {
+            *bytes += other_bytes;
+        }
+        for (count, other_count) in self.errors.iter_mut().zip(other.errors) {
+            *count += other_count;
+        }
+        self.wrong_examples.extend_from_slice(&other.wrong_examples);
+        self.wrong_examples.truncate(WRONG_EXAMPLES_MAX);
+
         self.lookup.add(&other.lookup);
         self.get_block.add(&other.get_block);
         self.get_chain.add(&other.get_chain);
         self.put_block.add(&other.put_block);
         self.put_chain.add(&other.put_chain);
         self.request.add(&other.request);
+
         if self.series.len() < other.series.len() {
             self.series.resize(other.series.len(), SecondCounts::default());
         }
-        self.series.iter_mut().zip(&other.series).for_each(|(to, from)| to.add(from));
+        for (second, other_second) in self.series.iter_mut().zip(&other.series) {
+            second.add(other_second);
+        }
     }
 }
 
 /// Wall time during which at least one call of a kind was in progress.
 #[derive(Debug, Default)]
 pub(crate) struct BusyClock {
-    in_progress: usize,
-    since: Option<Instant>,
+    calls_in_flight: usize,
+    /// Start of the current busy period; `None` while no call is in flight.
+    busy_since: Option<Instant>,
+    /// Total length of the busy periods that have ended.
     busy: Duration,
 }
 
 impl BusyClock {
+    /// Records the start of a call.
     pub(crate) fn enter(&mut self, now: Instant) {
-        if self.in_progress == 0 {
-            self.since = Some(now);
+        if self.calls_in_flight == 0 {
+            self.busy_since = Some(now);
         }
-        self.in_progress += 1;
+        self.calls_in_flight += 1;
     }
 
+    /// Records the end of a call.
     pub(crate) fn leave(&mut self, now: Instant) {
-        self.in_progress -= 1;
-        if self.in_progress == 0
-            && let Some(since) = self.since.take()
-        {
-            self.busy += now.saturating_duration_since(since);
+        self.calls_in_flight -= 1;
+        if self.calls_in_flight > 0 {
+            return;
+        }
+        if let Some(busy_since) = self.busy_since.take() {
+            self.busy += now.saturating_duration_since(busy_since);
         }
     }
 
@@ -257,7 +281,9 @@ mod tests {
         b.record_read(10, Some(Tier::Nvme));
         b.record_read(7, None);
         b.record_error(StoreErrorKind::Overdue);
-        (0..40).for_each(|number| b.record_wrong_block(number.to_string()));
+        for number in 0..40 {
+            b.record_wrong_block(number.to_string());
+        }
         b.lookup.record(Duration::from_millis(3));
         a.add(&b);
         assert_eq!(a.series.iter().map(|second| second.requests).collect::<Vec<_>>(), [0, 2, 0, 5]);

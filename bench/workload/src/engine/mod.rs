@@ -50,14 +50,17 @@ pub struct ReplaySettings {
 impl ReplaySettings {
     /// Maximum number of blocks in one call.
     fn batch_blocks(&self) -> usize {
-        (REPLAY_BATCH_BYTES_MAX / self.block_bytes.max(1)).clamp(1, CHAIN_BLOCKS_MAX)
+        let fitting_blocks = REPLAY_BATCH_BYTES_MAX / self.block_bytes.max(1);
+        fitting_blocks.clamp(1, CHAIN_BLOCKS_MAX)
     }
 }
 
 /// Measurements of a replay, from which the report is made.
 pub(crate) struct ReplayOutcome {
     pub(crate) workers: Vec<WorkerMetrics>,
+    /// Time during which at least one get was in flight.
     pub(crate) get_busy: Duration,
+    /// Time during which at least one put was in flight.
     pub(crate) put_busy: Duration,
     pub(crate) elapsed: Duration,
     /// True if the time limit ended the replay before all requests were sent.
@@ -67,7 +70,9 @@ pub(crate) struct ReplayOutcome {
 /// State that all sessions of a replay share.
 struct ReplayState<S> {
     workload: Arc<Workload>,
+    /// The key of every block, by its index in the workload's tree.
     keys: Vec<BlockKey>,
+    /// The store of each worker.
     stores: Vec<Arc<S>>,
     settings: ReplaySettings,
     /// Updated when a request is sent. Its hits are the upper bound.
@@ -77,6 +82,7 @@ struct ReplayState<S> {
     worker_metrics: Vec<Mutex<WorkerMetrics>>,
     get_clock: Mutex<BusyClock>,
     put_clock: Mutex<BusyClock>,
+    /// Index of the first session that no task has taken yet.
     next_session: AtomicUsize,
     truncated: AtomicBool,
     counters: ProgressCounters,
@@ -119,16 +125,20 @@ pub(crate) async fn replay<S: BlockStore>(
         settings,
         workload,
     });
-    let mut sessions = JoinSet::new();
-    for _ in 0..settings.concurrency.clamp(1, shared.workload.sessions.len().max(1)) {
-        sessions.spawn(run_sessions(shared.clone()));
+
+    let session_count = shared.workload.sessions.len();
+    let task_count = settings.concurrency.min(session_count).max(1);
+    let mut tasks = JoinSet::new();
+    for _ in 0..task_count {
+        tasks.spawn(run_sessions(shared.clone()));
     }
+
     progress.begin(shared.workload.request_count() as u64);
-    let first = tokio::time::Instant::now() + progress.interval();
-    let mut ticks = tokio::time::interval_at(first, progress.interval());
+    let first_tick = tokio::time::Instant::now() + progress.interval();
+    let mut ticks = tokio::time::interval_at(first_tick, progress.interval());
     loop {
         tokio::select! {
-            joined = sessions.join_next() => match joined {
+            joined = tasks.join_next() => match joined {
                 None => break,
                 Some(Ok(())) => {}
                 Some(Err(failure)) => std::panic::resume_unwind(failure.into_panic()),
@@ -136,6 +146,7 @@ pub(crate) async fn replay<S: BlockStore>(
             _ = ticks.tick() => progress.update(&shared.snapshot()),
         }
     }
+
     let elapsed = shared.started.elapsed();
     progress.end(&shared.snapshot());
     ReplayOutcome {
@@ -151,18 +162,20 @@ pub(crate) async fn replay<S: BlockStore>(
 async fn run_sessions<S: BlockStore>(shared: Arc<ReplayState<S>>) {
     let mut handler = RequestHandler::new(shared.clone());
     loop {
-        let number = shared.next_session.fetch_add(1, Ordering::Relaxed);
-        let Some(session) = shared.workload.sessions.get(number) else { return };
+        let session_index = shared.next_session.fetch_add(1, Ordering::Relaxed);
+        let Some(session) = shared.workload.sessions.get(session_index) else { return };
         let session_start = shared.session_start(session);
         for (turn, request) in session.requests.iter().enumerate() {
             let Some(due) = shared.wait_until_due(session_start, request).await else { return };
-            let worker = (number + turn) % shared.stores.len();
+            // Each request goes to the next worker, so that a worker reads what another one wrote.
+            let worker = (session_index + turn) % shared.stores.len();
             handler.serve(worker, request, due).await;
         }
     }
 }
 
 impl<S> ReplayState<S> {
+    /// Returns the recorded start of `session` at the speed of the replay, or the current time if either is missing.
     fn session_start(&self, session: &Session) -> Instant {
         match (session.start, self.settings.speed) {
             (Some(start), Some(speed)) => self.started + start.div_f64(speed),
@@ -172,14 +185,20 @@ impl<S> ReplayState<S> {
 
     /// Waits until `request` is due and returns that time, or `None` after the time limit.
     async fn wait_until_due(&self, session_start: Instant, request: &Request) -> Option<Instant> {
-        let due =
-            self.settings.speed.map_or_else(Instant::now, |speed| session_start + request.at.div_f64(speed));
-        let limit_at = self.settings.time_limit.map(|limit| self.started + limit);
-        let until = limit_at.map_or(due, |limit_at| due.min(limit_at));
-        if until > Instant::now() {
-            tokio::time::sleep_until(until.into()).await;
+        let due = match self.settings.speed {
+            Some(speed) => session_start + request.at.div_f64(speed),
+            None => Instant::now(),
+        };
+        let replay_end = self.settings.time_limit.map(|limit| self.started + limit);
+        let wake_at = match replay_end {
+            Some(replay_end) => due.min(replay_end),
+            None => due,
+        };
+        if wake_at > Instant::now() {
+            tokio::time::sleep_until(wake_at.into()).await;
         }
-        if limit_at.is_some_and(|limit_at| Instant::now() >= limit_at) {
+
+        if replay_end.is_some_and(|replay_end| Instant::now() >= replay_end) {
             self.truncated.store(true, Ordering::Relaxed);
             return None;
         }
@@ -187,14 +206,14 @@ impl<S> ReplayState<S> {
     }
 
     fn snapshot(&self) -> ProgressSnapshot {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let counters = &self.counters;
         ProgressSnapshot {
-            requests: read(&self.counters.requests),
-            blocks: read(&self.counters.blocks),
-            hit_blocks: read(&self.counters.hit_blocks),
-            bound_blocks: read(&self.counters.bound_blocks),
-            bytes: read(&self.counters.bytes),
-            wrong_blocks: read(&self.counters.wrong_blocks),
+            requests: counters.requests.load(Ordering::Relaxed),
+            blocks: counters.blocks.load(Ordering::Relaxed),
+            hit_blocks: counters.hit_blocks.load(Ordering::Relaxed),
+            bound_blocks: counters.bound_blocks.load(Ordering::Relaxed),
+            bytes: counters.bytes.load(Ordering::Relaxed),
+            wrong_blocks: counters.wrong_blocks.load(Ordering::Relaxed),
             elapsed: self.started.elapsed(),
         }
     }

@@ -13,75 +13,108 @@ use parking_lot::Mutex;
 
 use super::ReplayState;
 use super::metrics::{BusyClock, WorkerMetrics};
-use super::store::{BlockStore, HeldPrefix, PutBlock, PutOutcome, ReadBlock, StoreErrorKind, WrittenBlock};
+use super::store::{BlockStore, HeldPrefix, PutBlock, ReadBlock, StoreErrorKind, WrittenBlock};
 use crate::content;
 use crate::sessions::{ChainTip, Request};
 
 /// Serves requests one at a time and reuses its buffers.
 pub(super) struct RequestHandler<S> {
     shared: Arc<ReplayState<S>>,
-    tips: Vec<ChainTip>,
-    statuses: Vec<ReadStatus>,
+    /// The blocks of the current request: its prompt, then its answer.
+    chain: Vec<ChainTip>,
+    /// The status of each block of the current get.
+    read_statuses: Vec<ReadStatus>,
     records: CallRecords,
-    buffer: BytesMut,
+    /// Memory for the payloads of the next put.
+    put_buffer: BytesMut,
 }
 
 /// Status of one block of a get.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadStatus {
+    /// The store has not reported the block.
     Pending,
+    /// The store reported a miss, or returned wrong bytes.
     Missing,
-    Complete,
+    /// The store returned the correct bytes.
+    Intact,
 }
 
 /// Results of a call, recorded by its callback. They are added to the metrics after the call, because no lock
 /// may be held while the call runs.
 #[derive(Default)]
 struct CallRecords {
-    read: Vec<(Duration, u64, Option<Tier>)>,
-    written: Vec<(Duration, PutOutcome)>,
+    reads: Vec<ReadRecord>,
+    writes: Vec<WrittenBlock>,
     wrong_examples: Vec<String>,
     errors: Vec<StoreErrorKind>,
     lost_blocks: u64,
     verify_time: Duration,
 }
 
+/// A block whose bytes arrived, whether or not they were correct.
+struct ReadRecord {
+    latency: Duration,
+    bytes: u64,
+    tier: Option<Tier>,
+}
+
+/// How many blocks of one prompt were reused.
+struct PromptReuse {
+    blocks: u64,
+    hit_blocks: u64,
+    /// Blocks that an infinite cache would have hit.
+    bound_blocks: u64,
+    /// Missed blocks of the bound that no request had finished computing when this one was sent.
+    raced_blocks: u64,
+}
+
 impl CallRecords {
-    /// Moves the results into the metrics of the worker.
+    /// Moves the results into the metrics of the worker. `elapsed` is the time since the start of the replay.
     fn move_into(&mut self, metrics: &mut WorkerMetrics, elapsed: Duration, block_bytes: u64) {
-        let (read_before, written_before) = (metrics.bytes_read, metrics.bytes_written);
-        for (latency, bytes, tier) in self.read.drain(..) {
-            metrics.record_read(bytes, tier);
-            metrics.get_block.record(latency);
+        let bytes_read_before = metrics.bytes_read;
+        let bytes_written_before = metrics.bytes_written;
+
+        for read in self.reads.drain(..) {
+            metrics.record_read(read.bytes, read.tier);
+            metrics.get_block.record(read.latency);
         }
-        for (latency, outcome) in self.written.drain(..) {
-            metrics.record_write(block_bytes, outcome);
-            metrics.put_block.record(latency);
+        for write in self.writes.drain(..) {
+            metrics.record_write(block_bytes, write.outcome);
+            metrics.put_block.record(write.latency);
         }
-        self.wrong_examples.drain(..).for_each(|example| metrics.record_wrong_block(example));
-        self.errors.drain(..).for_each(|kind| metrics.record_error(kind));
+        for example in self.wrong_examples.drain(..) {
+            metrics.record_wrong_block(example);
+        }
+        for kind in self.errors.drain(..) {
+            metrics.record_error(kind);
+        }
         metrics.lost_blocks += std::mem::take(&mut self.lost_blocks);
         metrics.verify_time += std::mem::take(&mut self.verify_time);
-        let (read, written) = (metrics.bytes_read - read_before, metrics.bytes_written - written_before);
+
+        let bytes_read = metrics.bytes_read - bytes_read_before;
+        let bytes_written = metrics.bytes_written - bytes_written_before;
         let second = metrics.counts_at(elapsed);
-        second.bytes_read += read;
-        second.bytes_written += written;
+        second.bytes_read += bytes_read;
+        second.bytes_written += bytes_written;
     }
 }
 
 /// Counts a call in a [`BusyClock`] until the guard is dropped.
-struct BusyGuard<'a>(&'a Mutex<BusyClock>);
+struct BusyGuard<'a> {
+    clock: &'a Mutex<BusyClock>,
+}
 
 impl<'a> BusyGuard<'a> {
     fn new(clock: &'a Mutex<BusyClock>) -> Self {
         clock.lock().enter(Instant::now());
-        Self(clock)
+        Self { clock }
     }
 }
 
 impl Drop for BusyGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock().leave(Instant::now());
+        self.clock.lock().leave(Instant::now());
     }
 }
 
@@ -89,10 +122,10 @@ impl<S: BlockStore> RequestHandler<S> {
     pub(super) fn new(shared: Arc<ReplayState<S>>) -> Self {
         Self {
             shared,
-            tips: Vec::new(),
-            statuses: Vec::new(),
+            chain: Vec::new(),
+            read_statuses: Vec::new(),
             records: CallRecords::default(),
-            buffer: BytesMut::new(),
+            put_buffer: BytesMut::new(),
         }
     }
 
@@ -101,241 +134,297 @@ impl<S: BlockStore> RequestHandler<S> {
         let shared = self.shared.clone();
         let tree = &shared.workload.tree;
         let prompt_blocks = tree.depth(request.prompt);
-        tree.chain_into(request.output, &mut self.tips);
-        let keys: Vec<BlockKey> = self.tips.iter().map(|tip| shared.keys[tip.index()]).collect();
-        let bound = shared.infinite_cache.lock().observe(tree, request.prompt, request.output);
-        let completed = shared.completed_cache.lock().held_prefix(tree, request.prompt);
+        tree.chain_into(request.output, &mut self.chain);
+        let keys: Vec<BlockKey> = self.chain.iter().map(|block| shared.keys[block.index()]).collect();
+        let bound_blocks = shared.infinite_cache.lock().observe(tree, request.prompt, request.output);
+        let completed_blocks = shared.completed_cache.lock().held_prefix(tree, request.prompt);
 
-        let parts = self.lookup(worker, &keys[..prompt_blocks], due).await;
-        let hits = self.get(worker, &keys, &parts).await;
-        drop(parts);
-        self.put(worker, &keys, hits, request).await;
+        let lookups = self.lookup(worker, &keys[..prompt_blocks], due).await;
+        let hit_blocks = self.get(worker, &keys, &lookups).await;
+        drop(lookups);
+        self.put(worker, &keys, hit_blocks, request).await;
         shared.completed_cache.lock().observe(tree, request.prompt, request.output);
-        // Blocks of the bound that no request had finished computing when this one was sent.
-        let raced = bound.saturating_sub(completed.max(hits));
-        self.record_request(worker, request, due, [prompt_blocks, hits, bound, raced]);
+
+        // A block can be a hit before the request that puts it is done.
+        let available_blocks = completed_blocks.max(hit_blocks);
+        let reuse = PromptReuse {
+            blocks: prompt_blocks as u64,
+            hit_blocks: hit_blocks as u64,
+            bound_blocks: bound_blocks as u64,
+            raced_blocks: bound_blocks.saturating_sub(available_blocks) as u64,
+        };
+        self.record_request(worker, request, due, &reuse);
     }
 
-    /// Looks up the chain. Returns one element for each call; there is a further call only if all blocks of
-    /// the previous one are cached. Latency is measured from `due`.
+    /// Looks up `keys` in parts of [`CHAIN_BLOCKS_MAX`] blocks, until a call fails or a block is missing. Returns
+    /// the result of each successful call. Latency is measured from `due`.
     async fn lookup(
         &mut self,
         worker: usize,
-        chain: &[BlockKey],
+        keys: &[BlockKey],
         due: Instant,
     ) -> Vec<HeldPrefix<S::Locations>> {
         let shared = self.shared.clone();
-        let mut parts = Vec::new();
-        for part in chain.chunks(CHAIN_BLOCKS_MAX) {
-            let call = shared.stores[worker].lookup(part, shared.settings.deadline);
-            let held = match self.with_timeout(call).await {
-                Ok(held) if held.blocks <= part.len() => held,
-                Ok(_) => {
-                    self.records.errors.push(StoreErrorKind::Contract);
-                    break;
-                }
+        let deadline = shared.settings.deadline;
+        let mut lookups = Vec::new();
+        for part in keys.chunks(CHAIN_BLOCKS_MAX) {
+            let call = shared.stores[worker].lookup(part, deadline);
+            let prefix = match with_timeout(deadline, call).await {
+                Ok(prefix) => prefix,
                 Err(kind) => {
                     self.records.errors.push(kind);
                     break;
                 }
             };
-            let is_complete = held.blocks == part.len();
-            parts.push(held);
-            if !is_complete {
+            if prefix.blocks > part.len() {
+                self.records.errors.push(StoreErrorKind::Contract);
+                break;
+            }
+            let has_missing_block = prefix.blocks < part.len();
+            lookups.push(prefix);
+            if has_missing_block {
                 break;
             }
         }
+
         let mut metrics = shared.worker_metrics[worker].lock();
         metrics.lookup.record(due.elapsed());
-        self.move_into(&mut metrics);
-        parts
+        self.flush_records(&mut metrics);
+        lookups
     }
 
-    /// Reads and verifies the blocks that the lookup found. Returns how many arrived intact, from the start
-    /// of the chain.
-    async fn get(&mut self, worker: usize, keys: &[BlockKey], parts: &[HeldPrefix<S::Locations>]) -> usize {
-        let shared = self.shared.clone();
-        let batch = shared.settings.batch_blocks();
+    /// Reads and verifies the blocks that `lookups` found. Returns how many arrived intact, from the start of the
+    /// chain.
+    async fn get(&mut self, worker: usize, keys: &[BlockKey], lookups: &[HeldPrefix<S::Locations>]) -> usize {
+        let batch_blocks = self.shared.settings.batch_blocks();
         let began = Instant::now();
-        let mut hits = 0;
-        'parts: for (part, chain) in parts.iter().zip(keys.chunks(CHAIN_BLOCKS_MAX)) {
-            for first in (0..part.blocks).step_by(batch) {
-                let range = first..part.blocks.min(first + batch);
-                let requested = range.len();
-                self.get_batch(worker, &part.locations, range.clone(), &chain[range]).await;
-                let contiguous =
-                    self.statuses.iter().take_while(|status| **status == ReadStatus::Complete).count();
-                hits += contiguous;
+        let mut hit_blocks = 0;
+        'lookups: for (prefix, part) in lookups.iter().zip(keys.chunks(CHAIN_BLOCKS_MAX)) {
+            for start in (0..prefix.blocks).step_by(batch_blocks) {
+                let end = prefix.blocks.min(start + batch_blocks);
+                let batch = &part[start..end];
+                let intact_blocks = self.get_batch(worker, &prefix.locations, start..end, batch).await;
+                hit_blocks += intact_blocks;
                 // An engine computes everything after the first gap, so later blocks are not requested.
-                if contiguous < requested {
-                    break 'parts;
+                if intact_blocks < batch.len() {
+                    break 'lookups;
                 }
             }
         }
-        if parts.iter().any(|part| part.blocks > 0) {
-            shared.worker_metrics[worker].lock().get_chain.record(began.elapsed());
+
+        let has_sent_get = lookups.iter().any(|prefix| prefix.blocks > 0);
+        if has_sent_get {
+            self.shared.worker_metrics[worker].lock().get_chain.record(began.elapsed());
         }
-        hits
+        hit_blocks
     }
 
+    /// Reads the blocks `keys`, which are at `range` of their lookup, in one call. Returns how many arrived intact
+    /// before the first gap.
     async fn get_batch(
         &mut self,
         worker: usize,
         locations: &S::Locations,
         range: Range<usize>,
-        part: &[BlockKey],
-    ) {
+        keys: &[BlockKey],
+    ) -> usize {
         let shared = self.shared.clone();
-        let block_bytes = shared.settings.block_bytes;
-        let mut statuses = std::mem::take(&mut self.statuses);
-        let mut records = std::mem::take(&mut self.records);
-        statuses.clear();
-        statuses.resize(part.len(), ReadStatus::Pending);
-        let mut sink = |block: ReadBlock<'_>| {
-            let Some(slot) = statuses.get_mut(block.index).filter(|slot| **slot == ReadStatus::Pending)
-            else {
-                records.errors.push(StoreErrorKind::Contract);
-                return;
-            };
-            *slot = ReadStatus::Missing;
-            records.errors.extend(block.failure);
-            let Some(bytes) = block.bytes else { return };
-            let began = Instant::now();
-            match content::verify(&part[block.index], block_bytes, bytes) {
-                Ok(()) => *slot = ReadStatus::Complete,
-                Err(wrong) => records.wrong_examples.push(wrong.to_string()),
-            }
-            records.verify_time += began.elapsed();
-            records.read.push((block.latency, bytes.len() as u64, block.tier));
-        };
+        let deadline = shared.settings.deadline;
+        self.read_statuses.clear();
+        self.read_statuses.resize(keys.len(), ReadStatus::Pending);
+
+        let mut sink = |block: ReadBlock<'_>| self.receive_read(block, keys);
         let busy = BusyGuard::new(&shared.get_clock);
-        let call = shared.stores[worker].get(locations, range, part, shared.settings.deadline, &mut sink);
-        let answer = self.with_timeout(call).await;
+        let call = shared.stores[worker].get(locations, range, keys, deadline, &mut sink);
+        let result = with_timeout(deadline, call).await;
         drop(busy);
-        if let Err(kind) = answer {
-            records.errors.push(kind);
+
+        if let Err(kind) = result {
+            self.records.errors.push(kind);
         }
-        records.lost_blocks +=
-            statuses.iter().filter(|status| **status != ReadStatus::Complete).count() as u64;
-        self.statuses = statuses;
-        self.records = records;
-        self.move_into(&mut shared.worker_metrics[worker].lock());
+        let lost_blocks = self.read_statuses.iter().filter(|status| **status != ReadStatus::Intact).count();
+        self.records.lost_blocks += lost_blocks as u64;
+        self.flush_records(&mut shared.worker_metrics[worker].lock());
+
+        self.read_statuses.iter().take_while(|status| **status == ReadStatus::Intact).count()
     }
 
-    /// Computes the blocks of the chain from `hits` on, as prefill and decode would, and puts them.
-    async fn put(&mut self, worker: usize, keys: &[BlockKey], hits: usize, request: &Request) {
-        let shared = self.shared.clone();
-        let mut latency = Duration::ZERO;
-        let mut first = hits;
-        for part in keys[hits..].chunks(shared.settings.batch_blocks()) {
-            let (blocks, bytes) = self.compute_blocks(keys, first, part.len(), request);
-            first += part.len();
-            let mut records = std::mem::take(&mut self.records);
-            let mut reported = vec![false; part.len()];
-            let mut sink = |block: WrittenBlock| {
-                match reported.get_mut(block.index).filter(|reported| !**reported) {
-                    Some(reported) => {
-                        *reported = true;
-                        records.written.push((block.latency, block.outcome));
-                    }
-                    None => records.errors.push(StoreErrorKind::Contract),
-                };
-            };
-            let began = Instant::now();
-            let busy = BusyGuard::new(&shared.put_clock);
-            let call = shared.stores[worker].put(&blocks, shared.settings.deadline, &mut sink);
-            let answer = self.with_timeout(call).await;
-            drop(busy);
-            latency += began.elapsed();
-            if let Err(kind) = answer {
-                records.errors.push(kind);
-            }
-            self.records = records;
-            drop(blocks);
-            // If the store still references the bytes, the next part gets a new buffer.
-            self.buffer = bytes.try_into_mut().unwrap_or_default();
-            self.move_into(&mut shared.worker_metrics[worker].lock());
+    /// Verifies and records one block of a get for `keys`.
+    fn receive_read(&mut self, block: ReadBlock<'_>, keys: &[BlockKey]) {
+        // A store may report only requested blocks, and each of them once.
+        let Some(status @ ReadStatus::Pending) = self.read_statuses.get_mut(block.index) else {
+            self.records.errors.push(StoreErrorKind::Contract);
+            return;
+        };
+        if let Some(kind) = block.failure {
+            self.records.errors.push(kind);
         }
-        if hits < keys.len() {
+        let Some(bytes) = block.bytes else {
+            *status = ReadStatus::Missing;
+            return;
+        };
+
+        let began = Instant::now();
+        match content::verify(&keys[block.index], self.shared.settings.block_bytes, bytes) {
+            Ok(()) => *status = ReadStatus::Intact,
+            Err(wrong_bytes) => {
+                *status = ReadStatus::Missing;
+                self.records.wrong_examples.push(wrong_bytes.to_string());
+            }
+        }
+        self.records.verify_time += began.elapsed();
+        self.records.reads.push(ReadRecord {
+            latency: block.latency,
+            bytes: bytes.len() as u64,
+            tier: block.tier,
+        });
+    }
+
+    /// Computes the blocks of the chain after the first `hit_blocks`, as prefill and decode would, and puts them.
+    async fn put(&mut self, worker: usize, keys: &[BlockKey], hit_blocks: usize, request: &Request) {
+        let shared = self.shared.clone();
+        let batch_blocks = shared.settings.batch_blocks();
+        let mut latency = Duration::ZERO;
+        for start in (hit_blocks..keys.len()).step_by(batch_blocks) {
+            let end = keys.len().min(start + batch_blocks);
+            let payloads = self.compute_payloads(&keys[start..end]);
+            let blocks = self.split_into_blocks(&payloads, keys, start..end, request);
+            latency += self.put_batch(worker, &blocks).await;
+
+            // The buffer can be reused only without other references. If the store still has one, the next batch
+            // gets a new buffer.
+            drop(blocks);
+            self.put_buffer = payloads.try_into_mut().unwrap_or_default();
+            self.flush_records(&mut shared.worker_metrics[worker].lock());
+        }
+
+        let has_sent_put = hit_blocks < keys.len();
+        if has_sent_put {
             shared.worker_metrics[worker].lock().put_chain.record(latency);
         }
     }
 
-    /// Returns `count` blocks from `first` on, and the buffer that they share.
-    fn compute_blocks(
-        &mut self,
-        keys: &[BlockKey],
-        first: usize,
-        count: usize,
-        request: &Request,
-    ) -> (Vec<PutBlock>, Bytes) {
+    /// Returns a buffer that starts with the contents of the blocks `keys`, one after another.
+    fn compute_payloads(&mut self, keys: &[BlockKey]) -> Bytes {
         let block_bytes = self.shared.settings.block_bytes;
-        let mut buffer = std::mem::take(&mut self.buffer);
-        if buffer.len() < count * block_bytes {
-            buffer.resize(count * block_bytes, 0);
+        let total_bytes = keys.len() * block_bytes;
+        let mut buffer = std::mem::take(&mut self.put_buffer);
+        if buffer.len() < total_bytes {
+            buffer.resize(total_bytes, 0);
         }
-        for (key, bytes) in keys[first..first + count].iter().zip(buffer.chunks_exact_mut(block_bytes)) {
-            content::fill(key, bytes);
+        for (key, payload) in keys.iter().zip(buffer.chunks_exact_mut(block_bytes)) {
+            content::fill(key, payload);
         }
-        let bytes = buffer.freeze();
-        let block = |index: usize| PutBlock {
-            key: keys[first + index],
-            parent: (first + index).checked_sub(1).map(|parent| keys[parent]),
-            depth: first + index,
-            bytes: bytes.slice(index * block_bytes..(index + 1) * block_bytes),
-            retention: Retention { priority: request.priority_at(first + index), duration_ms: None },
-        };
-        ((0..count).map(block).collect(), bytes)
+        buffer.freeze()
     }
 
-    /// Waits for `call` until its deadline and a grace period have passed, then drops it.
-    async fn with_timeout<T>(
+    /// Returns the blocks at `depths` of the chain `keys`. Their bytes are consecutive slices of `payloads`.
+    fn split_into_blocks(
         &self,
-        call: impl Future<Output = Result<T, StoreErrorKind>>,
-    ) -> Result<T, StoreErrorKind> {
-        let timeout = self.shared.settings.deadline + Duration::from_millis(DEADLINE_GRACE_MS);
-        tokio::time::timeout(timeout, call).await.unwrap_or(Err(StoreErrorKind::Overdue))
+        payloads: &Bytes,
+        keys: &[BlockKey],
+        depths: Range<usize>,
+        request: &Request,
+    ) -> Vec<PutBlock> {
+        let block_bytes = self.shared.settings.block_bytes;
+        let mut blocks = Vec::with_capacity(depths.len());
+        for (index, depth) in depths.enumerate() {
+            let offset = index * block_bytes;
+            blocks.push(PutBlock {
+                key: keys[depth],
+                parent: if depth == 0 { None } else { Some(keys[depth - 1]) },
+                depth,
+                bytes: payloads.slice(offset..offset + block_bytes),
+                retention: Retention { priority: request.priority_at(depth), duration_ms: None },
+            });
+        }
+        blocks
     }
 
-    fn move_into(&mut self, metrics: &mut WorkerMetrics) {
-        let counters = &self.shared.counters;
-        counters.bytes.fetch_add(self.records.read.iter().map(|read| read.1).sum(), Ordering::Relaxed);
-        counters.wrong_blocks.fetch_add(self.records.wrong_examples.len() as u64, Ordering::Relaxed);
+    /// Writes `blocks` in one call and records their outcomes. Returns the duration of the call.
+    async fn put_batch(&mut self, worker: usize, blocks: &[PutBlock]) -> Duration {
+        let shared = self.shared.clone();
+        let deadline = shared.settings.deadline;
+        let mut is_reported = vec![false; blocks.len()];
+
+        let mut sink = |block: WrittenBlock| self.receive_write(block, &mut is_reported);
+        let began = Instant::now();
+        let busy = BusyGuard::new(&shared.put_clock);
+        let call = shared.stores[worker].put(blocks, deadline, &mut sink);
+        let result = with_timeout(deadline, call).await;
+        drop(busy);
+        let latency = began.elapsed();
+
+        if let Err(kind) = result {
+            self.records.errors.push(kind);
+        }
+        latency
+    }
+
+    /// Records the outcome of one block of a put. `is_reported` has an element for each block of that put.
+    fn receive_write(&mut self, block: WrittenBlock, is_reported: &mut [bool]) {
+        // A store may report only the blocks of the put, and each of them once.
+        if block.index >= is_reported.len() || is_reported[block.index] {
+            self.records.errors.push(StoreErrorKind::Contract);
+            return;
+        }
+        is_reported[block.index] = true;
+        self.records.writes.push(block);
+    }
+
+    /// Moves the records of the last call into the progress counters and `metrics`.
+    fn flush_records(&mut self, metrics: &mut WorkerMetrics) {
+        let bytes_read = self.records.reads.iter().map(|read| read.bytes).sum();
+        let wrong_blocks = self.records.wrong_examples.len() as u64;
+        self.shared.counters.bytes.fetch_add(bytes_read, Ordering::Relaxed);
+        self.shared.counters.wrong_blocks.fetch_add(wrong_blocks, Ordering::Relaxed);
+
         let block_bytes = self.shared.settings.block_bytes as u64;
         self.records.move_into(metrics, self.shared.started.elapsed(), block_bytes);
     }
 
-    fn record_request(
-        &self,
-        worker: usize,
-        request: &Request,
-        due: Instant,
-        [blocks, hits, bound, raced]: [usize; 4],
-    ) {
+    /// Counts a request that is done, in the metrics of `worker` and in the progress counters.
+    fn record_request(&self, worker: usize, request: &Request, due: Instant, reuse: &PromptReuse) {
+        // In a trace, the last block of a prompt can be incomplete.
         let block_tokens = u64::from(self.shared.workload.block_tokens);
-        let [blocks, hits, bound, raced] = [blocks, hits, bound, raced].map(|count| count as u64);
-        let tokens = |blocks: u64| (blocks * block_tokens).min(request.input_tokens);
+        let hit_tokens = (reuse.hit_blocks * block_tokens).min(request.input_tokens);
+        let bound_tokens = (reuse.bound_blocks * block_tokens).min(request.input_tokens);
         let elapsed = self.shared.started.elapsed();
+
         let mut metrics = self.shared.worker_metrics[worker].lock();
         metrics.requests += 1;
-        metrics.blocks += blocks;
-        metrics.hit_blocks += hits;
-        metrics.bound_blocks += bound;
-        metrics.raced_blocks += raced;
+        metrics.blocks += reuse.blocks;
+        metrics.hit_blocks += reuse.hit_blocks;
+        metrics.bound_blocks += reuse.bound_blocks;
+        metrics.raced_blocks += reuse.raced_blocks;
         metrics.input_tokens += request.input_tokens;
-        metrics.hit_tokens += tokens(hits);
-        metrics.bound_tokens += tokens(bound);
+        metrics.hit_tokens += hit_tokens;
+        metrics.bound_tokens += bound_tokens;
         metrics.request.record(due.elapsed());
+
         let second = metrics.counts_at(elapsed);
         second.requests += 1;
-        second.blocks += blocks;
-        second.hit_blocks += hits;
-        second.bound_blocks += bound;
+        second.blocks += reuse.blocks;
+        second.hit_blocks += reuse.hit_blocks;
+        second.bound_blocks += reuse.bound_blocks;
         drop(metrics);
+
         let counters = &self.shared.counters;
         counters.requests.fetch_add(1, Ordering::Relaxed);
-        counters.blocks.fetch_add(blocks, Ordering::Relaxed);
-        counters.hit_blocks.fetch_add(hits, Ordering::Relaxed);
-        counters.bound_blocks.fetch_add(bound, Ordering::Relaxed);
+        counters.blocks.fetch_add(reuse.blocks, Ordering::Relaxed);
+        counters.hit_blocks.fetch_add(reuse.hit_blocks, Ordering::Relaxed);
+        counters.bound_blocks.fetch_add(reuse.bound_blocks, Ordering::Relaxed);
+    }
+}
+
+/// Waits for `call` until its deadline and the grace period of INV-DEADLINE have passed, then drops it.
+async fn with_timeout<T>(
+    deadline: Duration,
+    call: impl Future<Output = Result<T, StoreErrorKind>>,
+) -> Result<T, StoreErrorKind> {
+    let timeout = deadline + Duration::from_millis(DEADLINE_GRACE_MS);
+    match tokio::time::timeout(timeout, call).await {
+        Ok(result) => result,
+        Err(_) => Err(StoreErrorKind::Overdue),
     }
 }

@@ -8,7 +8,7 @@ use comfy_table::{CellAlignment, Table, presets};
 use serde::{Serialize, Serializer};
 
 use super::Machine;
-use super::numbers::format_number;
+use super::numbers::format_optional;
 
 /// Results of one run of a benchmark. [`BenchReport::write_json`] writes them as JSON.
 #[derive(Clone, Debug, Serialize)]
@@ -89,23 +89,12 @@ impl BenchReport {
         table.load_style(presets::UTF8_FULL_CONDENSED);
         table.set_header(["figure", "unit", "ours", "peer", "peer name", "ratio", "goal", "met"]);
         for figure in &self.figures {
-            let value = |value: Option<f64>| value.map_or_else(|| "-".into(), format_number);
-            let goal = figure.goal.map_or_else(|| "-".into(), |goal| goal.to_string());
-            let met = figure.met.map_or("-", |met| if met { "yes" } else { "NO" });
-            let peer = figure.peer_name.clone().unwrap_or_else(|| "-".into());
-            table.add_row([
-                figure.name.clone(),
-                figure.unit.clone(),
-                value(figure.ours),
-                value(figure.peer),
-                peer,
-                value(figure.ratio),
-                goal,
-                met.into(),
-            ]);
+            table.add_row(figure.table_row());
         }
-        for column in [2, 3, 5] {
-            if let Some(column) = table.column_mut(column) {
+
+        // The columns with numbers: ours, peer and ratio.
+        for index in [2, 3, 5] {
+            if let Some(column) = table.column_mut(index) {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
@@ -119,7 +108,7 @@ impl Figure {
         Self {
             name: name.into(),
             unit: unit.into(),
-            ours: finite(ours.into()),
+            ours: ours.into().and_then(finite),
             peer: None,
             peer_name: None,
             ratio: None,
@@ -131,10 +120,14 @@ impl Figure {
     /// Adds the value of a peer.
     #[must_use]
     pub fn with_peer(mut self, name: impl Into<String>, value: f64) -> Self {
-        self.peer = finite(Some(value));
+        self.peer = finite(value);
         self.peer_name = Some(name.into());
-        self.ratio = self.ours.zip(self.peer).and_then(|(ours, peer)| finite(Some(ours / peer)));
-        self.evaluate_goal()
+        self.ratio = match (self.ours, self.peer) {
+            (Some(ours), Some(peer)) => finite(ours / peer),
+            _ => None,
+        };
+        self.met = self.evaluate_goal();
+        self
     }
 
     /// Adds a peer that could not be measured, with the reason.
@@ -148,23 +141,49 @@ impl Figure {
     #[must_use]
     pub fn with_goal(mut self, goal: Goal) -> Self {
         self.goal = Some(goal);
-        self.evaluate_goal()
+        self.met = self.evaluate_goal();
+        self
     }
 
-    fn evaluate_goal(mut self) -> Self {
-        self.met = self.goal.and_then(|goal| match goal {
-            Goal::AtLeast(bound) => Some(self.ours? >= bound),
-            Goal::AtMost(bound) => Some(self.ours? <= bound),
-            Goal::RatioAtLeast(bound) => Some(self.ratio? >= bound),
-            Goal::RatioAtMost(bound) => Some(self.ratio? <= bound),
-            Goal::WithinOfPeer(distance) => Some(self.ours? >= self.peer? - distance),
-        });
-        self
+    /// Returns whether the goal is met; `None` without a goal, or if the goal needs a value that is missing.
+    fn evaluate_goal(&self) -> Option<bool> {
+        let is_met = match self.goal? {
+            Goal::AtLeast(bound) => self.ours? >= bound,
+            Goal::AtMost(bound) => self.ours? <= bound,
+            Goal::RatioAtLeast(bound) => self.ratio? >= bound,
+            Goal::RatioAtMost(bound) => self.ratio? <= bound,
+            Goal::WithinOfPeer(distance) => self.ours? >= self.peer? - distance,
+        };
+        Some(is_met)
+    }
+
+    /// Returns the cells of the figure in [`BenchReport::table`].
+    fn table_row(&self) -> [String; 8] {
+        let goal = match self.goal {
+            Some(goal) => goal.to_string(),
+            None => "-".into(),
+        };
+        let met = match self.met {
+            Some(true) => "yes",
+            Some(false) => "NO",
+            None => "-",
+        };
+        [
+            self.name.clone(),
+            self.unit.clone(),
+            format_optional(self.ours),
+            format_optional(self.peer),
+            self.peer_name.as_deref().unwrap_or("-").into(),
+            format_optional(self.ratio),
+            goal,
+            met.into(),
+        ]
     }
 }
 
-fn finite(value: Option<f64>) -> Option<f64> {
-    value.filter(|value| value.is_finite())
+/// Returns `None` for infinity and NaN, such as the result of a division by zero.
+fn finite(value: f64) -> Option<f64> {
+    value.is_finite().then_some(value)
 }
 
 impl fmt::Display for Goal {

@@ -5,7 +5,8 @@ use crate::plot::{
     BLUE, Curve, GREEN, GREY, ORANGE, PURPLE, Panel, Scale, SeriesLabelPosition, VERMILION, render_page,
 };
 
-/// Minimum length of the last interval, in seconds. A shorter one is not drawn.
+/// Minimum length of the last interval, in seconds. A shorter one is not drawn, because its rates are not
+/// meaningful.
 const STEP_S_MIN: f64 = 0.5;
 /// Characters of the title that fit on the page.
 const TITLE_LETTERS: usize = 72;
@@ -24,7 +25,7 @@ impl ReplayReport {
     fn subtitle(&self) -> [String; 2] {
         let wrong = match self.total.wrong_blocks {
             0 => "no wrong bytes".to_owned(),
-            wrong => format!("{wrong} BLOCKS WITH WRONG BYTES"),
+            count => format!("{count} BLOCKS WITH WRONG BYTES"),
         };
         let settings = format!(
             "{} requests in {:.1} s, {} concurrent sessions on {} worker(s), blocks of {} bytes",
@@ -47,15 +48,18 @@ impl ReplayReport {
     fn hit_rate_panel(&self) -> Panel {
         let bound = self.steps(|point| point.bound_percent);
         let hit = self.steps(|point| point.hit_rate_percent);
-        let lowest = bound.iter().chain(&hit).map(|point| point.1).fold(100.0, f64::min);
-        let floor = (((lowest - 1.0) / 10.0).floor() * 10.0).max(0.0);
+
+        // The y axis starts at a multiple of ten that is at least one percentage point below both curves.
+        let lowest_percent = bound.iter().chain(&hit).map(|&(_, percent)| percent).fold(100.0, f64::min);
+        let tens = ((lowest_percent - 1.0) / 10.0).floor();
+        let axis_start = (tens * 10.0).max(0.0);
         Panel {
             title: "Blocks found in the store".into(),
             x_label: "seconds since the start",
             y_label: "hit rate, %",
             x_scale: Scale::Linear,
             legend: SeriesLabelPosition::LowerRight,
-            y_range: Some(floor..100.0),
+            y_range: Some(axis_start..100.0),
             curves: vec![
                 Curve { name: "this store".into(), colour: VERMILION, dashed: false, points: hit },
                 // Drawn last, so that its dashes are visible where both curves agree.
@@ -83,7 +87,19 @@ impl ReplayReport {
 
     fn latency_panel(&self) -> Panel {
         let colours = [GREEN, BLUE, PURPLE, ORANGE, VERMILION];
-        let drawn = self.curves.iter().zip(colours).filter(|(curve, _)| !curve.points.is_empty());
+        let mut curves = Vec::new();
+        for (distribution, colour) in self.curves.iter().zip(colours) {
+            if distribution.points.is_empty() {
+                continue;
+            }
+            curves.push(Curve {
+                name: distribution.name.into(),
+                colour,
+                dashed: distribution.name.starts_with("put"),
+                points: distribution.points.iter().map(|&(ms, share)| (ms, 100.0 * share)).collect(),
+            });
+        }
+
         Panel {
             title: "Latency".into(),
             x_label: "milliseconds, logarithmic",
@@ -91,25 +107,25 @@ impl ReplayReport {
             x_scale: Scale::Logarithmic(10.0),
             legend: SeriesLabelPosition::UpperLeft,
             y_range: Some(0.0..100.0),
-            curves: drawn
-                .map(|(curve, colour)| Curve {
-                    name: curve.name.into(),
-                    colour,
-                    dashed: curve.name.starts_with("put"),
-                    points: curve.points.iter().map(|&(ms, share)| (ms, 100.0 * share)).collect(),
-                })
-                .collect(),
+            curves,
         }
     }
 
-    /// Returns two points for each second that has a value, because the value applies to the whole second. A
-    /// short interval at the end is omitted, because its rate is not meaningful.
-    fn steps(&self, value: impl Fn(&SeriesPoint) -> Option<f64>) -> Vec<(f64, f64)> {
-        let step = |(index, point): (usize, &SeriesPoint)| {
-            let begins = index as f64;
-            let is_drawn = index == 0 || point.at_s - begins >= STEP_S_MIN;
-            value(point).filter(|_| is_drawn).map(|value| [(begins, value), (point.at_s, value)])
-        };
-        self.series.iter().enumerate().filter_map(step).flatten().collect()
+    /// Returns the points of a step curve: two for each second that has a value, because the value applies to the
+    /// whole second.
+    fn steps(&self, value_of: impl Fn(&SeriesPoint) -> Option<f64>) -> Vec<(f64, f64)> {
+        let mut points = Vec::new();
+        for (index, second) in self.series.iter().enumerate() {
+            let start_s = index as f64;
+            // The first interval is always drawn, so that a very short replay has a curve too.
+            if index > 0 && second.at_s - start_s < STEP_S_MIN {
+                continue;
+            }
+            if let Some(value) = value_of(second) {
+                points.push((start_s, value));
+                points.push((second.at_s, value));
+            }
+        }
+        points
     }
 }

@@ -22,26 +22,44 @@ impl Machine {
     /// Reads the properties from `/proc`. A missing processor model is replaced by the architecture, and a
     /// missing kernel release by `unknown`.
     pub fn detect() -> Self {
-        let read = |file| fs::read_to_string(file).unwrap_or_default();
-        let release = read("/proc/sys/kernel/osrelease");
-        let kernel = format!("{} {}", read("/proc/sys/kernel/ostype").trim(), release.trim());
+        let cpuinfo = read_or_empty("/proc/cpuinfo");
+        let meminfo = read_or_empty("/proc/meminfo");
         Self {
-            cpu: cpu_model(&read("/proc/cpuinfo")).unwrap_or(std::env::consts::ARCH).to_owned(),
+            cpu: cpu_model(&cpuinfo).unwrap_or(std::env::consts::ARCH).to_owned(),
             cores: thread::available_parallelism().map_or(1, usize::from),
-            memory_bytes: memory_bytes(&read("/proc/meminfo")).unwrap_or(0),
-            kernel: if release.is_empty() { "unknown".into() } else { kernel },
+            memory_bytes: memory_bytes(&meminfo).unwrap_or(0),
+            kernel: describe_kernel(),
         }
     }
 }
 
-fn cpu_model(cpuinfo: &str) -> Option<&str> {
-    let line = cpuinfo.lines().find(|line| line.starts_with("model name"))?;
-    Some(line.split_once(':')?.1.trim()).filter(|model| !model.is_empty())
+fn read_or_empty(file: &str) -> String {
+    fs::read_to_string(file).unwrap_or_default()
 }
 
+fn describe_kernel() -> String {
+    let release = read_or_empty("/proc/sys/kernel/osrelease");
+    if release.is_empty() {
+        return "unknown".into();
+    }
+    let name = read_or_empty("/proc/sys/kernel/ostype");
+    format!("{} {}", name.trim(), release.trim())
+}
+
+/// Returns the model of the first processor in the text of `/proc/cpuinfo`.
+fn cpu_model(cpuinfo: &str) -> Option<&str> {
+    let line = cpuinfo.lines().find(|line| line.starts_with("model name"))?;
+    let (_, value) = line.split_once(':')?;
+    let model = value.trim();
+    if model.is_empty() { None } else { Some(model) }
+}
+
+/// Returns the total memory in the text of `/proc/meminfo`.
 fn memory_bytes(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1_024)
+    let value = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let digits = value.trim().strip_suffix("kB")?;
+    let kibibytes: u64 = digits.trim().parse().ok()?;
+    kibibytes.checked_mul(1_024)
 }
 
 #[cfg(test)]

@@ -2,13 +2,27 @@
 
 /// Formats a number with about four significant digits.
 pub(super) fn format_number(value: f64) -> String {
-    match value.abs() {
-        0.0 => "0".into(),
-        magnitude if magnitude >= 1_000.0 => format_integer(value.round() as i64),
-        magnitude if magnitude >= 100.0 => format!("{value:.1}"),
-        magnitude if magnitude >= 1.0 => format!("{value:.2}"),
-        magnitude if magnitude >= 0.01 => format!("{value:.3}"),
-        _ => format!("{value:.2e}"),
+    let magnitude = value.abs();
+    if magnitude == 0.0 {
+        "0".into()
+    } else if magnitude >= 1_000.0 {
+        format_integer(value.round() as i64)
+    } else if magnitude >= 100.0 {
+        format!("{value:.1}")
+    } else if magnitude >= 1.0 {
+        format!("{value:.2}")
+    } else if magnitude >= 0.01 {
+        format!("{value:.3}")
+    } else {
+        format!("{value:.2e}")
+    }
+}
+
+/// Formats a number with about four significant digits, and a missing one as a dash.
+pub(super) fn format_optional(value: Option<f64>) -> String {
+    match value {
+        Some(value) => format_number(value),
+        None => "-".into(),
     }
 }
 
@@ -17,7 +31,8 @@ pub(super) fn format_integer(value: i64) -> String {
     let digits = value.unsigned_abs().to_string();
     let mut text = String::new();
     for (index, digit) in digits.chars().enumerate() {
-        if index > 0 && (digits.len() - index).is_multiple_of(3) {
+        let remaining_digits = digits.len() - index;
+        if index > 0 && remaining_digits.is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);

@@ -1,5 +1,6 @@
 //! The report of a replay.
 
+use hearth_proto::{Classified, ErrorKind, Tier};
 use serde::Serialize;
 
 use super::{BenchReport, Figure, Goal};
@@ -8,10 +9,11 @@ use crate::engine::{
     WorkerMetrics,
 };
 use crate::sessions::Workload;
-use hearth_proto::{Classified, ErrorKind, Tier};
 
 /// How far the hit rate may be below that of an infinite cache, in percentage points.
 const POINTS_BELOW_BOUND_MAX: f64 = 1.0;
+/// Minimum length of the last interval of a time series, in seconds, because its rates are divided by its length.
+const INTERVAL_S_MIN: f64 = 0.001;
 
 /// Results of one replay.
 #[derive(Clone, Debug, Serialize)]
@@ -114,10 +116,19 @@ pub struct ReplayCounts {
 }
 
 impl ReplayCounts {
+    /// Returns the number of failures of all kinds.
+    pub(super) fn error_count(&self) -> u64 {
+        self.errors.iter().map(|error| error.count).sum()
+    }
+
     /// Lists the failures by kind, such as `3 deadline, 1 overloaded`.
     fn describe_failures(&self) -> String {
-        let kinds: Vec<String> = self.errors.iter().map(|e| format!("{} {}", e.count, e.kind)).collect();
-        if kinds.is_empty() { "no failure".into() } else { kinds.join(", ") }
+        if self.errors.is_empty() {
+            return "no failure".into();
+        }
+        let kinds: Vec<String> =
+            self.errors.iter().map(|error| format!("{} {}", error.count, error.kind)).collect();
+        kinds.join(", ")
     }
 
     /// Lists all counts that can explain a low hit rate.
@@ -265,7 +276,8 @@ impl Classified for CheckError {
     }
 }
 
-fn percent(part: u64, whole: u64) -> f64 {
+/// Returns `part` in percent of `whole`, or 0 if both are 0.
+pub(super) fn percent(part: u64, whole: u64) -> f64 {
     100.0 * part as f64 / whole.max(1) as f64
 }
 
@@ -273,20 +285,26 @@ fn gb_per_s(bytes: u64, seconds: f64) -> f64 {
     if seconds > 0.0 { bytes as f64 / 1e9 / seconds } else { 0.0 }
 }
 
-fn quotient(a: u64, b: u64) -> Option<f64> {
-    (b > 0).then(|| a as f64 / b as f64)
+fn quotient(dividend: u64, divisor: u64) -> Option<f64> {
+    if divisor == 0 { None } else { Some(dividend as f64 / divisor as f64) }
 }
 
 impl ReplayReport {
     pub(crate) fn new(workload: &Workload, settings: &ReplaySettings, outcome: &ReplayOutcome) -> Self {
         let mut whole = WorkerMetrics::new();
-        outcome.workers.iter().for_each(|metrics| whole.add(metrics));
+        let mut workers = Vec::new();
+        for (worker, metrics) in outcome.workers.iter().enumerate() {
+            whole.add(metrics);
+            workers.push(WorkerReport {
+                worker,
+                counts: ReplayCounts::new(metrics),
+                latency: OperationLatencies::new(metrics),
+            });
+        }
+
         let elapsed_s = outcome.elapsed.as_secs_f64();
-        let worker = |(worker, metrics): (usize, &WorkerMetrics)| WorkerReport {
-            worker,
-            counts: ReplayCounts::new(metrics),
-            latency: OperationLatencies::new(metrics),
-        };
+        let hit_rate_percent = percent(whole.hit_blocks, whole.blocks);
+        let bound_percent = percent(whole.bound_blocks, whole.blocks);
         Self {
             workload: workload.name.clone(),
             block_tokens: workload.block_tokens,
@@ -295,10 +313,9 @@ impl ReplayReport {
             speed: settings.speed,
             elapsed_s,
             truncated: outcome.truncated,
-            hit_rate_percent: percent(whole.hit_blocks, whole.blocks),
-            bound_percent: percent(whole.bound_blocks, whole.blocks),
-            difference_points: percent(whole.hit_blocks, whole.blocks)
-                - percent(whole.bound_blocks, whole.blocks),
+            hit_rate_percent,
+            bound_percent,
+            difference_points: hit_rate_percent - bound_percent,
             hit_rate_tokens_percent: percent(whole.hit_tokens, whole.input_tokens),
             bound_tokens_percent: percent(whole.bound_tokens, whole.input_tokens),
             read_write_blocks: quotient(whole.blocks_read, whole.blocks_written),
@@ -311,8 +328,8 @@ impl ReplayReport {
             total: ReplayCounts::new(&whole),
             wrong_examples: whole.wrong_examples.clone(),
             latency: OperationLatencies::new(&whole),
-            workers: outcome.workers.iter().enumerate().map(worker).collect(),
-            series: series(&whole.series, elapsed_s),
+            workers,
+            series: time_series(&whole.series, elapsed_s),
             curves: vec![
                 cdf_curve("lookup, chain", &whole.lookup),
                 cdf_curve("get, block", &whole.get_block),
@@ -331,8 +348,11 @@ impl ReplayReport {
     pub fn check(&self) -> Result<(), CheckError> {
         self.check_served()?;
         if self.hit_rate_percent < self.bound_percent - POINTS_BELOW_BOUND_MAX {
-            let (hit, bound) = (self.hit_rate_percent, self.bound_percent);
-            return Err(CheckError::HitRate { hit, bound, reason: self.total.describe_shortfall() });
+            return Err(CheckError::HitRate {
+                hit: self.hit_rate_percent,
+                bound: self.bound_percent,
+                reason: self.total.describe_shortfall(),
+            });
         }
         Ok(())
     }
@@ -369,12 +389,11 @@ impl ReplayReport {
 
     /// Converts the report to the format of all benchmarks. The complete report is in its `detail`.
     pub fn to_bench_report(&self, command: impl Into<String>) -> BenchReport {
-        let within = Goal::WithinOfPeer(POINTS_BELOW_BOUND_MAX);
         let latency = &self.latency;
         let mut figures = vec![
             Figure::new("hit rate, blocks", "%", self.hit_rate_percent)
                 .with_peer("infinite cache", self.bound_percent)
-                .with_goal(within),
+                .with_goal(Goal::WithinOfPeer(POINTS_BELOW_BOUND_MAX)),
             Figure::new("hit rate, tokens", "%", self.hit_rate_tokens_percent)
                 .with_peer("infinite cache", self.bound_tokens_percent),
             Figure::new("read : written, bytes", "ratio", self.read_write_bytes),
@@ -383,19 +402,19 @@ impl ReplayReport {
             Figure::new("put, while busy", "GB/s", self.put_gb_per_s),
             Figure::new("put, overall", "GB/s", self.put_gb_per_s_overall),
         ];
-        for (name, of) in [
+        for (name, percentiles) in [
             ("lookup of a chain", &latency.lookup),
             ("get of a block", &latency.get_block),
             ("get of a chain", &latency.get_chain),
             ("put of a block", &latency.put_block),
             ("put of a chain", &latency.put_chain),
         ] {
-            figures.push(Figure::new(format!("{name}, p50"), "ms", of.p50_ms));
-            figures.push(Figure::new(format!("{name}, p99"), "ms", of.p99_ms));
-            figures.push(Figure::new(format!("{name}, p99.9"), "ms", of.p999_ms));
+            figures.push(Figure::new(format!("{name}, p50"), "ms", percentiles.p50_ms));
+            figures.push(Figure::new(format!("{name}, p99"), "ms", percentiles.p99_ms));
+            figures.push(Figure::new(format!("{name}, p99.9"), "ms", percentiles.p999_ms));
         }
-        let errors = self.total.errors.iter().map(|error| error.count).sum::<u64>();
-        figures.push(Figure::new("errors", "calls and blocks", errors as f64));
+        figures.push(Figure::new("errors", "calls and blocks", self.total.error_count() as f64));
+
         let mut report = BenchReport::new(command, figures, self.total.wrong_blocks);
         report.detail = serde_json::to_value(self).ok();
         report
@@ -404,8 +423,21 @@ impl ReplayReport {
 
 impl ReplayCounts {
     fn new(metrics: &WorkerMetrics) -> Self {
-        let tiers = Tier::ALL.iter().map(|tier| tier.as_str()).chain(["unknown"]);
-        let kinds = StoreErrorKind::ALL.iter().map(|kind| kind.as_str());
+        let tier_names = Tier::ALL.iter().map(|tier| tier.as_str()).chain(["unknown"]);
+        let mut bytes_by_tier = Vec::new();
+        for (tier, bytes) in tier_names.zip(metrics.bytes_by_tier) {
+            if bytes > 0 {
+                bytes_by_tier.push(TierBytes { tier, bytes });
+            }
+        }
+
+        let mut errors = Vec::new();
+        for (kind, count) in StoreErrorKind::ALL.iter().zip(metrics.errors) {
+            if count > 0 {
+                errors.push(ErrorCount { kind: kind.as_str(), count });
+            }
+        }
+
         Self {
             requests: metrics.requests,
             blocks: metrics.blocks,
@@ -419,20 +451,12 @@ impl ReplayCounts {
             lost_blocks: metrics.lost_blocks,
             blocks_read: metrics.blocks_read,
             bytes_read: metrics.bytes_read,
-            bytes_by_tier: tiers
-                .zip(metrics.bytes_by_tier)
-                .filter(|(_, bytes)| *bytes > 0)
-                .map(|(tier, bytes)| TierBytes { tier, bytes })
-                .collect(),
+            bytes_by_tier,
             blocks_written: metrics.blocks_written,
             bytes_written: metrics.bytes_written,
             blocks_existing: metrics.blocks_existing,
             blocks_refused: metrics.blocks_refused,
-            errors: kinds
-                .zip(metrics.errors)
-                .filter(|(_, count)| *count > 0)
-                .map(|(kind, count)| ErrorCount { kind, count })
-                .collect(),
+            errors,
             wrong_blocks: metrics.wrong_blocks,
         }
     }
@@ -451,44 +475,58 @@ impl OperationLatencies {
     }
 }
 
+/// Converts a value of a [`LatencyHistogram`] to milliseconds.
 fn milliseconds(units: u64) -> f64 {
     (units * LATENCY_UNIT_NS) as f64 / 1e6
 }
 
 fn percentiles(latencies: &LatencyHistogram) -> LatencyPercentiles {
     let histogram = &latencies.0;
-    let some = |units: u64| (!histogram.is_empty()).then(|| milliseconds(units));
+    if histogram.is_empty() {
+        return LatencyPercentiles { count: 0, p50_ms: None, p99_ms: None, p999_ms: None, max_ms: None };
+    }
     LatencyPercentiles {
         count: histogram.len(),
-        p50_ms: some(histogram.value_at_quantile(0.5)),
-        p99_ms: some(histogram.value_at_quantile(0.99)),
-        p999_ms: some(histogram.value_at_quantile(0.999)),
-        max_ms: some(histogram.max()),
+        p50_ms: Some(milliseconds(histogram.value_at_quantile(0.5))),
+        p99_ms: Some(milliseconds(histogram.value_at_quantile(0.99))),
+        p999_ms: Some(milliseconds(histogram.value_at_quantile(0.999))),
+        max_ms: Some(milliseconds(histogram.max())),
     }
 }
 
 /// Samples the distribution, with a finer resolution in the tail.
 fn cdf_curve(name: &'static str, latencies: &LatencyHistogram) -> CdfCurve {
     let histogram = &latencies.0;
-    let body = (1..=98).map(|percent| f64::from(percent) / 100.0);
-    let tail = [0.985, 0.99, 0.9925, 0.995, 0.9975, 0.999, 0.9995, 1.0];
-    let points = body.chain(tail).map(|share| (milliseconds(histogram.value_at_quantile(share)), share));
-    CdfCurve { name, points: if histogram.is_empty() { Vec::new() } else { points.collect() } }
+    if histogram.is_empty() {
+        return CdfCurve { name, points: Vec::new() };
+    }
+
+    let body_shares = (1..=98).map(|percent| f64::from(percent) / 100.0);
+    let tail_shares = [0.985, 0.99, 0.9925, 0.995, 0.9975, 0.999, 0.9995, 1.0];
+    let mut points = Vec::new();
+    for share in body_shares.chain(tail_shares) {
+        let latency_ms = milliseconds(histogram.value_at_quantile(share));
+        points.push((latency_ms, share));
+    }
+    CdfCurve { name, points }
 }
 
-fn series(seconds: &[SecondCounts], elapsed_s: f64) -> Vec<SeriesPoint> {
-    let point = |(index, second): (usize, &SecondCounts)| {
-        let begins = index as f64;
-        let at_s = (begins + 1.0).min(elapsed_s.max(begins + 0.001));
-        let rate = |part: u64| (second.blocks > 0).then(|| percent(part, second.blocks));
-        SeriesPoint {
-            at_s,
+/// Converts the counts of each second to rates. `elapsed_s` is the duration of the replay.
+fn time_series(seconds: &[SecondCounts], elapsed_s: f64) -> Vec<SeriesPoint> {
+    let mut points = Vec::new();
+    for (index, second) in seconds.iter().enumerate() {
+        // The last second ends with the replay.
+        let start_s = index as f64;
+        let end_s = elapsed_s.clamp(start_s + INTERVAL_S_MIN, start_s + 1.0);
+        let has_blocks = second.blocks > 0;
+        points.push(SeriesPoint {
+            at_s: end_s,
             requests: second.requests,
-            hit_rate_percent: rate(second.hit_blocks),
-            bound_percent: rate(second.bound_blocks),
-            get_gb_per_s: gb_per_s(second.bytes_read, at_s - begins),
-            put_gb_per_s: gb_per_s(second.bytes_written, at_s - begins),
-        }
-    };
-    seconds.iter().enumerate().map(point).collect()
+            hit_rate_percent: has_blocks.then_some(percent(second.hit_blocks, second.blocks)),
+            bound_percent: has_blocks.then_some(percent(second.bound_blocks, second.blocks)),
+            get_gb_per_s: gb_per_s(second.bytes_read, end_s - start_s),
+            put_gb_per_s: gb_per_s(second.bytes_written, end_s - start_s),
+        });
+    }
+    points
 }

@@ -2,13 +2,17 @@
 
 use rand::Rng;
 
+/// The probabilities at which the quantiles of a distribution are known.
+const PROBABILITIES: [f64; 11] = [0.0, 0.01, 0.05, 0.1, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 1.0];
+
 /// A distribution that is linear between known quantiles.
 ///
 /// It reproduces these quantiles exactly and has no tail beyond the last one. It only needs basic arithmetic,
 /// so equal seeds give equal values on every machine.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Quantiles {
-    points: Vec<(f64, f64)>,
+    /// The quantile for each of [`PROBABILITIES`].
+    values: Vec<f64>,
 }
 
 impl Quantiles {
@@ -17,21 +21,22 @@ impl Quantiles {
     /// # Panics
     /// If the values decrease. They are constants in the source code.
     pub fn from_percentiles(values: [f64; 11]) -> Self {
-        const AT: [f64; 11] = [0.0, 0.01, 0.05, 0.1, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 1.0];
         assert!(values.is_sorted(), "the values of percentile tables do not decrease");
-        Self { points: AT.into_iter().zip(values).collect() }
+        Self { values: values.to_vec() }
     }
 
     /// Returns the quantile for `probability`.
     pub fn value_at(&self, probability: f64) -> f64 {
-        for pair in self.points.windows(2) {
-            let ((low, from), (high, to)) = (pair[0], pair[1]);
-            if probability <= high {
-                let share = (probability - low) / (high - low);
-                return from + (to - from) * share.max(0.0);
-            }
-        }
-        self.points[self.points.len() - 1].1
+        let Some(upper) = (1..PROBABILITIES.len()).find(|&index| probability <= PROBABILITIES[index]) else {
+            return self.values[self.values.len() - 1];
+        };
+
+        // Linear interpolation between the two known quantiles around `probability`.
+        let lower = upper - 1;
+        let width = PROBABILITIES[upper] - PROBABILITIES[lower];
+        let height = self.values[upper] - self.values[lower];
+        let share = (probability - PROBABILITIES[lower]) / width;
+        self.values[lower] + height * share.max(0.0)
     }
 
     /// Draws a random value.

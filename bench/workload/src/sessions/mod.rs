@@ -17,8 +17,10 @@ pub use distribution::Quantiles;
 pub use reader::{ReadTraceError, TraceFormat, read_trace};
 pub use tree::{BlockTree, ChainTip, IdScope, TreeFull};
 
-/// Assumed duration of an answer if the source does not record think times: seconds, and seconds per token.
-const ANSWER_S: [f64; 2] = [2.0, 0.015];
+/// Assumed time before the first token of an answer, for sources that do not record think times.
+const FIRST_TOKEN_S: f64 = 2.0;
+/// Assumed time for each token of an answer, for sources that do not record think times.
+const OUTPUT_TOKEN_S: f64 = 0.015;
 
 /// Sessions of requests, and the blocks of their prompts.
 #[derive(Clone, Debug)]
@@ -87,14 +89,20 @@ pub struct WorkloadSlice {
 impl Request {
     /// Returns the time from the answer to `previous` until this request: the recorded one, or an estimate.
     pub fn think_time_after(&self, previous: &Self) -> Duration {
-        let answer = Duration::from_secs_f64(ANSWER_S[0] + ANSWER_S[1] * previous.output_tokens as f64);
-        self.think_time.unwrap_or_else(|| self.at.saturating_sub(previous.at).saturating_sub(answer))
+        if let Some(recorded) = self.think_time {
+            return recorded;
+        }
+        let request_gap = self.at.saturating_sub(previous.at);
+        let answer_s = FIRST_TOKEN_S + OUTPUT_TOKEN_S * previous.output_tokens as f64;
+        request_gap.saturating_sub(Duration::from_secs_f64(answer_s))
     }
 
     /// Returns the priority of the block at `index` in the chain.
     pub fn priority_at(&self, index: usize) -> Priority {
-        let run = self.ranges.iter().find(|range| index < range.end_block as usize);
-        run.map_or(Priority::DEFAULT, |range| range.priority)
+        match self.ranges.iter().find(|range| index < range.end_block as usize) {
+            Some(range) => range.priority,
+            None => Priority::DEFAULT,
+        }
     }
 }
 
@@ -107,14 +115,15 @@ impl Workload {
     /// Returns the part that `slice` selects. The tree remains complete, because chains refer to it.
     #[must_use]
     pub fn slice(mut self, slice: WorkloadSlice) -> Self {
-        self.sessions.drain(..slice.skip.min(self.sessions.len()));
+        let skipped_sessions = slice.skip.min(self.sessions.len());
+        self.sessions.drain(..skipped_sessions);
         if let Some(sessions) = slice.sessions {
             self.sessions.truncate(sessions);
         }
-        if let Some(mut left) = slice.requests {
+        if let Some(mut remaining_requests) = slice.requests {
             for session in &mut self.sessions {
-                session.requests.truncate(left);
-                left -= session.requests.len();
+                session.requests.truncate(remaining_requests);
+                remaining_requests -= session.requests.len();
             }
             self.sessions.retain(|session| !session.requests.is_empty());
         }

@@ -47,12 +47,13 @@ impl Classified for TreeFull {
 /// All blocks of a workload, each with a chained hash of the whole prefix.
 #[derive(Clone, Debug)]
 pub struct BlockTree {
+    /// The root, and then the blocks, indexed by [`ChainTip::index`].
     nodes: Vec<TreeNode>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct TreeNode {
-    parent: u32,
+    parent: ChainTip,
     depth: u32,
     hash: [u8; 32],
 }
@@ -60,7 +61,7 @@ struct TreeNode {
 impl BlockTree {
     /// Creates a tree without blocks.
     pub fn new() -> Self {
-        Self { nodes: vec![TreeNode { parent: 0, depth: 0, hash: [0; 32] }] }
+        Self { nodes: vec![TreeNode { parent: ChainTip::ROOT, depth: 0, hash: [0; 32] }] }
     }
 
     /// Adds a block after `parent`. `id` identifies the new block within `scope`.
@@ -70,14 +71,16 @@ impl BlockTree {
     /// # Errors
     /// [`TreeFull`] beyond 2^32 - 1 blocks. The caller must replay a part of the workload.
     pub fn push(&mut self, parent: ChainTip, scope: &IdScope, id: u64) -> Result<ChainTip, TreeFull> {
-        let tip = u32::try_from(self.nodes.len()).map_err(|_| TreeFull)?;
-        let before = self.nodes[parent.index()];
-        let mut named = [0; 40];
-        named[..32].copy_from_slice(&before.hash);
-        named[32..].copy_from_slice(&id.to_le_bytes());
-        let hash = *blake3::keyed_hash(&scope.0, &named).as_bytes();
-        self.nodes.push(TreeNode { parent: parent.0, depth: before.depth + 1, hash });
-        Ok(ChainTip(tip))
+        let index = u32::try_from(self.nodes.len()).map_err(|_| TreeFull)?;
+        let parent_node = self.nodes[parent.index()];
+
+        let mut hash_input = [0; 40];
+        hash_input[..32].copy_from_slice(&parent_node.hash);
+        hash_input[32..].copy_from_slice(&id.to_le_bytes());
+        let hash = *blake3::keyed_hash(&scope.0, &hash_input).as_bytes();
+
+        self.nodes.push(TreeNode { parent, depth: parent_node.depth + 1, hash });
+        Ok(ChainTip(index))
     }
 
     /// Returns the number of different blocks.
@@ -92,26 +95,26 @@ impl BlockTree {
 
     /// Returns the chain without its last block. The parent of the root is the root.
     pub fn parent(&self, tip: ChainTip) -> ChainTip {
-        ChainTip(self.nodes[tip.index()].parent)
+        self.nodes[tip.index()].parent
     }
 
     /// Returns the first `depth` blocks of the chain that ends at `tip`, or the whole chain if it is shorter.
     pub fn truncated(&self, tip: ChainTip, depth: usize) -> ChainTip {
-        let mut at = tip;
-        while self.depth(at) > depth {
-            at = self.parent(at);
+        let mut block = tip;
+        while self.depth(block) > depth {
+            block = self.parent(block);
         }
-        at
+        block
     }
 
     /// Replaces the contents of `chain` with the blocks of the chain that ends at `tip`, from first to last.
     pub fn chain_into(&self, tip: ChainTip, chain: &mut Vec<ChainTip>) {
         chain.clear();
         chain.resize(self.depth(tip), ChainTip::ROOT);
-        let mut at = tip;
+        let mut block = tip;
         for slot in chain.iter_mut().rev() {
-            *slot = at;
-            at = self.parent(at);
+            *slot = block;
+            block = self.parent(block);
         }
     }
 
@@ -123,9 +126,8 @@ impl BlockTree {
     /// Returns the key of every block in `layout`, indexed by [`ChainTip::index`]. Element 0 belongs to the
     /// root, which is not a block.
     pub fn keys(&self, layout: LayoutId) -> Vec<BlockKey> {
-        (0..self.nodes.len())
-            .map(|index| BlockKey::derive(layout, &self.prefix_hash(ChainTip(index as u32))))
-            .collect()
+        let tips = (0..self.nodes.len()).map(|index| ChainTip(index as u32));
+        tips.map(|tip| BlockKey::derive(layout, &self.prefix_hash(tip))).collect()
     }
 }
 

@@ -1,4 +1,6 @@
 //! Generation of single sessions into a shared block tree.
+//!
+//! The workload of a seed must never change, so the number and the order of random draws are fixed.
 
 use std::time::Duration;
 
@@ -16,12 +18,14 @@ pub(super) struct SessionGenerator<'a> {
     seed: u64,
     tree: BlockTree,
     versions: Vec<HarnessVersion>,
+    /// The chain of each setup that is in the tree, by the index of its version and the role of its agent.
     setups: FxHashMap<(u32, AgentRole), ChainTip>,
 }
 
-/// One version of the agent harness. `setup_tokens` counts tool definitions and system prompt.
+/// One version of the agent harness.
 #[derive(Clone, Copy)]
 struct HarnessVersion {
+    /// Tokens of the tool definitions and the system prompt.
     setup_tokens: u64,
 }
 
@@ -33,7 +37,11 @@ enum AgentRole {
 
 /// The context of one conversation: its number of tokens and the chain of its complete blocks.
 struct ConversationContext {
+    role: AgentRole,
+    /// True if prompts omit the reasoning of earlier turns.
+    drops_reasoning: bool,
     scope: IdScope,
+    /// The id of the next new block in `scope`.
     next_id: u64,
     block_tokens: u64,
     tokens: u64,
@@ -45,21 +53,43 @@ struct ConversationContext {
 /// The reasoning of the current turn, which later prompts may omit.
 #[derive(Default)]
 struct TurnReasoning {
+    /// Position of the first reasoning token in the context; `None` while the turn has no reasoning.
     start_tokens: Option<u64>,
+    /// Reasoning tokens in all answers of the turn.
     tokens: u64,
 }
 
 /// Numbers of tokens in the answer to a request.
 struct AnswerTokens {
+    /// All tokens, reasoning included.
     tokens: u64,
+    /// Tokens of the reasoning, with which the answer starts.
     reasoning: u64,
 }
 
+/// How the session of a main agent starts.
+#[derive(Clone, Copy)]
+enum SessionOrigin {
+    New,
+    /// The first prompt contains an older context.
+    Resumed,
+}
+
 impl ConversationContext {
+    /// Returns how many complete blocks `tokens` fill.
+    fn complete_blocks(&self, tokens: u64) -> usize {
+        (tokens / self.block_tokens) as usize
+    }
+
+    /// Returns a priority range that ends with the last complete block of the first `end_tokens`.
+    fn priority_range(&self, end_tokens: u64, priority: Priority) -> PriorityRange {
+        PriorityRange { end_block: self.complete_blocks(end_tokens) as u32, priority }
+    }
+
     /// Appends `tokens` that are different from those of all other contexts.
     fn grow(&mut self, tree: &mut BlockTree, tokens: u64) -> Result<(), TreeFull> {
         self.tokens += tokens;
-        for _ in tree.depth(self.tip) as u64..self.tokens / self.block_tokens {
+        for _ in tree.depth(self.tip)..self.complete_blocks(self.tokens) {
             self.tip = tree.push(self.tip, &self.scope, self.next_id)?;
             self.next_id += 1;
         }
@@ -69,7 +99,7 @@ impl ConversationContext {
     /// Removes everything after the first `tokens`.
     fn truncate(&mut self, tree: &BlockTree, tokens: u64) {
         self.tokens = self.tokens.min(tokens);
-        self.tip = tree.truncated(self.tip, (self.tokens / self.block_tokens) as usize);
+        self.tip = tree.truncated(self.tip, self.complete_blocks(self.tokens));
     }
 
     /// Replaces everything after the setup with `tokens` new ones.
@@ -84,12 +114,12 @@ impl<'a> SessionGenerator<'a> {
     pub(super) fn new(params: &'a AgentParams, seed: u64) -> Self {
         // Random stream 0 is for the state that sessions share.
         let mut rng = ChaCha12Rng::seed_from_u64(seed);
-        let versions = (0..params.versions.max(1))
-            .map(|_| HarnessVersion {
-                setup_tokens: params.tool_tokens.draw_count(&mut rng)
-                    + params.system_tokens.draw_count(&mut rng),
-            })
-            .collect();
+        let mut versions = Vec::new();
+        for _ in 0..params.versions.max(1) {
+            let tool_tokens = params.tool_tokens.draw_count(&mut rng);
+            let system_tokens = params.system_tokens.draw_count(&mut rng);
+            versions.push(HarnessVersion { setup_tokens: tool_tokens + system_tokens });
+        }
         Self { params, seed, tree: BlockTree::new(), versions, setups: FxHashMap::default() }
     }
 
@@ -104,107 +134,127 @@ impl<'a> SessionGenerator<'a> {
         rng: &mut ChaCha12Rng,
         sessions: &mut Vec<Session>,
     ) -> Result<(), TreeFull> {
-        let params = self.params;
         let version = rng.random_range(0..self.versions.len()) as u32;
-        let count = params.requests.draw_count(rng).max(1);
-        let long = count > params.long_session_requests;
-        let resumed =
-            rng.random_bool(if long { params.resumed_share_long } else { params.resumed_share_short });
-        let opening = if resumed { &params.resumed_tokens } else { &params.opening_tokens }.draw_count(rng);
-        let mut context = self.open_context(version, AgentRole::Main, number, 0)?;
-        let opening = if resumed { opening.saturating_sub(context.setup_tokens) } else { opening };
-        context.grow(&mut self.tree, opening.max(params.block_tokens.into()))?;
-        let limit = self.compaction_limit(context.tokens, rng);
-        let drops_reasoning = rng.random_bool(params.reasoning_dropped_share);
+        sessions.push(self.generate_main_agent(version, number, rng)?);
 
-        let mut requests = Vec::with_capacity(count as usize);
+        if rng.random_bool(self.params.subagent_session_share) {
+            let subagent_count = self.params.subagents.draw_count(rng);
+            for agent_index in 1..=subagent_count {
+                sessions.push(self.generate_subagent(version, number, agent_index, rng)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Generates the conversation of the agent that the user talks to.
+    fn generate_main_agent(
+        &mut self,
+        version: u32,
+        session_number: u64,
+        rng: &mut ChaCha12Rng,
+    ) -> Result<Session, TreeFull> {
+        let params = self.params;
+        let request_count = params.requests.draw_count(rng).max(1);
+        let origin = self.draw_origin(request_count, rng);
+        let mut context = self.open_context(version, AgentRole::Main, session_number, 0)?;
+        let opening_tokens = self.draw_opening_tokens(origin, context.setup_tokens, rng);
+        context.grow(&mut self.tree, opening_tokens)?;
+        let compact_at_tokens = self.draw_compaction_limit(context.tokens, rng);
+        context.drops_reasoning = rng.random_bool(params.reasoning_dropped_share);
+
+        let mut requests = Vec::with_capacity(request_count as usize);
         let mut reasoning = TurnReasoning::default();
         let mut at = Duration::ZERO;
-        for step in 0..count {
+        for step in 0..request_count {
             let answer = self.draw_answer(rng);
-            let request =
-                self.build_request(&mut context, at, &answer, drops_reasoning, params.priority_conversation)?;
+            let request = self.build_request(&mut context, at, &answer)?;
             if answer.reasoning > 0 {
                 reasoning.start_tokens.get_or_insert(request.input_tokens);
                 reasoning.tokens += answer.reasoning;
             }
             requests.push(request);
             at += self.draw_request_gap(rng);
-            if rng.random_bool(params.turn_share) {
-                let finished = std::mem::take(&mut reasoning);
-                if drops_reasoning {
-                    self.drop_reasoning(&mut context, &finished)?;
+
+            let starts_turn = rng.random_bool(params.turn_share);
+            if starts_turn {
+                if context.drops_reasoning {
+                    self.drop_reasoning(&mut context, &reasoning)?;
                 }
+                reasoning = TurnReasoning::default();
             }
-            let factor = match step {
-                0 | 1 if !resumed => params.early_result_factors.0,
-                2..=4 if !resumed => params.early_result_factors.1,
-                _ => 1.0,
-            };
-            let result = (params.result_tokens.draw(rng) * factor) as u64;
-            if context.tokens + result > limit {
-                context.restart(&mut self.tree, params.summary_tokens.draw_count(rng))?;
+
+            let result_tokens = self.draw_result_tokens(origin, step, rng);
+            let next_prompt_tokens = context.tokens + result_tokens;
+            if next_prompt_tokens > compact_at_tokens {
+                // Compaction: a summary replaces the conversation.
+                let summary_tokens = params.summary_tokens.draw_count(rng);
+                context.restart(&mut self.tree, summary_tokens)?;
                 reasoning = TurnReasoning::default();
             } else if rng.random_bool(params.rebuild_share) {
-                let tokens = context.tokens + result - context.setup_tokens;
-                context.restart(&mut self.tree, tokens)?;
+                // Rebuild: the conversation keeps its length, but all its blocks are new.
+                let conversation_tokens = next_prompt_tokens - context.setup_tokens;
+                context.restart(&mut self.tree, conversation_tokens)?;
                 reasoning = TurnReasoning::default();
             } else {
-                context.grow(&mut self.tree, result)?;
+                context.grow(&mut self.tree, result_tokens)?;
             }
         }
-        sessions.push(Session { start: None, requests });
-        if rng.random_bool(params.subagent_session_share) {
-            for index in 0..params.subagents.draw_count(rng) {
-                let session = self.generate_subagent(version, number, index + 1, rng)?;
-                sessions.push(session);
-            }
-        }
-        Ok(())
+        Ok(Session { start: None, requests })
     }
 
     /// Generates a sub-agent, which has its own setup, one task, a few requests and no user input.
     fn generate_subagent(
         &mut self,
         version: u32,
-        number: u64,
-        index: u64,
+        session_number: u64,
+        agent_index: u64,
         rng: &mut ChaCha12Rng,
     ) -> Result<Session, TreeFull> {
         let params = self.params;
-        let mut context = self.open_context(version, AgentRole::Subagent, number, index)?;
-        context.grow(&mut self.tree, params.subagent_opening_tokens.draw_count(rng))?;
+        let mut context = self.open_context(version, AgentRole::Subagent, session_number, agent_index)?;
+        let opening_tokens = params.subagent_opening_tokens.draw_count(rng);
+        context.grow(&mut self.tree, opening_tokens)?;
+        let request_count = params.subagent_requests.draw_count(rng).max(1);
+
         let mut requests = Vec::new();
         let mut at = Duration::ZERO;
-        for _ in 0..params.subagent_requests.draw_count(rng).max(1) {
+        for _ in 0..request_count {
             let answer = self.draw_answer(rng);
-            requests.push(self.build_request(&mut context, at, &answer, false, params.priority_subagent)?);
+            requests.push(self.build_request(&mut context, at, &answer)?);
             at += Duration::from_secs_f64(params.tool_gap_s.draw(rng));
-            context.grow(
-                &mut self.tree,
-                (params.result_tokens.draw(rng) * params.subagent_result_factor) as u64,
-            )?;
+            let result_tokens = params.result_tokens.draw(rng) * params.subagent_result_factor;
+            context.grow(&mut self.tree, result_tokens as u64)?;
         }
         Ok(Session { start: None, requests })
     }
 
-    /// Creates a context that contains only the setup of `version`.
+    /// Creates a context that contains only the setup of `version`. `agent_index` is 0 for the main agent of a
+    /// session, and counts its sub-agents from 1.
     fn open_context(
         &mut self,
         version: u32,
         role: AgentRole,
-        number: u64,
-        index: u64,
+        session_number: u64,
+        agent_index: u64,
     ) -> Result<ConversationContext, TreeFull> {
         let block_tokens = u64::from(self.params.block_tokens);
         let setup_tokens = match role {
             AgentRole::Main => self.versions[version as usize].setup_tokens,
-            AgentRole::Subagent => self.params.subagent_setup_tokens.0 + self.params.subagent_setup_tokens.1,
+            AgentRole::Subagent => {
+                let (tool_tokens, system_tokens) = self.params.subagent_setup_tokens;
+                tool_tokens + system_tokens
+            }
         };
         let setup_tip = self.setup_chain(version, role, setup_tokens / block_tokens)?;
-        let scope =
-            IdScope::new(&[b"agent", &self.seed.to_le_bytes(), &number.to_le_bytes(), &index.to_le_bytes()]);
+        let scope = IdScope::new(&[
+            b"agent",
+            &self.seed.to_le_bytes(),
+            &session_number.to_le_bytes(),
+            &agent_index.to_le_bytes(),
+        ]);
         Ok(ConversationContext {
+            role,
+            drops_reasoning: false,
             scope,
             next_id: 0,
             block_tokens,
@@ -215,10 +265,12 @@ impl<'a> SessionGenerator<'a> {
         })
     }
 
+    /// Returns the chain of a setup. Only the first call for a version and a role adds its blocks to the tree.
     fn setup_chain(&mut self, version: u32, role: AgentRole, blocks: u64) -> Result<ChainTip, TreeFull> {
         if let Some(&tip) = self.setups.get(&(version, role)) {
             return Ok(tip);
         }
+
         let role_name: &[u8] = match role {
             AgentRole::Main => b"main",
             AgentRole::Subagent => b"subagent",
@@ -232,22 +284,60 @@ impl<'a> SessionGenerator<'a> {
         Ok(tip)
     }
 
-    /// Returns the context size at which the session is compacted. A session that starts with a larger
-    /// context has a large window.
-    fn compaction_limit(&self, tokens: u64, rng: &mut ChaCha12Rng) -> u64 {
-        let small = self.params.compact_at_tokens.draw_count(rng);
-        let large = self.params.compact_at_tokens_large.draw_count(rng);
+    fn draw_origin(&self, request_count: u64, rng: &mut ChaCha12Rng) -> SessionOrigin {
+        let resumed_share = if request_count > self.params.long_session_requests {
+            self.params.resumed_share_long
+        } else {
+            self.params.resumed_share_short
+        };
+        if rng.random_bool(resumed_share) { SessionOrigin::Resumed } else { SessionOrigin::New }
+    }
+
+    /// Draws the tokens that follow the setup in the first prompt of a main agent. They fill at least one block.
+    fn draw_opening_tokens(&self, origin: SessionOrigin, setup_tokens: u64, rng: &mut ChaCha12Rng) -> u64 {
+        let opening_tokens = match origin {
+            SessionOrigin::New => self.params.opening_tokens.draw_count(rng),
+            // This distribution describes the whole prompt, including its setup.
+            SessionOrigin::Resumed => self.params.resumed_tokens.draw_count(rng).saturating_sub(setup_tokens),
+        };
+        opening_tokens.max(u64::from(self.params.block_tokens))
+    }
+
+    /// Draws the context size at which a session is compacted. A session whose first prompt exceeds a small
+    /// context window has a large one.
+    fn draw_compaction_limit(&self, first_prompt_tokens: u64, rng: &mut ChaCha12Rng) -> u64 {
+        let small_limit = self.params.compact_at_tokens.draw_count(rng);
+        let large_limit = self.params.compact_at_tokens_large.draw_count(rng);
         let has_large_window = rng.random_bool(self.params.large_window_share);
-        if has_large_window || tokens > small { large.max(tokens + tokens / 10) } else { small }
+        if has_large_window || first_prompt_tokens > small_limit {
+            // The context can grow by at least a tenth before it is compacted.
+            large_limit.max(first_prompt_tokens + first_prompt_tokens / 10)
+        } else {
+            small_limit
+        }
     }
 
     fn draw_answer(&self, rng: &mut ChaCha12Rng) -> AnswerTokens {
         let tokens = self.params.output_tokens.draw_count(rng);
-        let part = self.params.reasoning_token_share.draw(rng);
+        let reasoning_token_share = self.params.reasoning_token_share.draw(rng);
         let has_reasoning = rng.random_bool(self.params.reasoning_share);
-        AnswerTokens { tokens, reasoning: if has_reasoning { (tokens as f64 * part) as u64 } else { 0 } }
+        let reasoning = if has_reasoning { (tokens as f64 * reasoning_token_share) as u64 } else { 0 };
+        AnswerTokens { tokens, reasoning }
     }
 
+    /// Draws the tokens that tools or the user add after request `step` of a main agent.
+    fn draw_result_tokens(&self, origin: SessionOrigin, step: u64, rng: &mut ChaCha12Rng) -> u64 {
+        // An agent reads much at the start of a new session.
+        let (first_steps_factor, next_steps_factor) = self.params.early_result_factors;
+        let factor = match (origin, step) {
+            (SessionOrigin::New, 0..=1) => first_steps_factor,
+            (SessionOrigin::New, 2..=4) => next_steps_factor,
+            _ => 1.0,
+        };
+        (self.params.result_tokens.draw(rng) * factor) as u64
+    }
+
+    /// Draws the time from one request of a main agent to the next.
     fn draw_request_gap(&self, rng: &mut ChaCha12Rng) -> Duration {
         let is_pause = rng.random_bool(self.params.pause_share);
         let table = if is_pause { &self.params.pause_s } else { &self.params.tool_gap_s };
@@ -260,21 +350,25 @@ impl<'a> SessionGenerator<'a> {
         context: &mut ConversationContext,
         at: Duration,
         answer: &AnswerTokens,
-        drops_reasoning: bool,
-        conversation: Priority,
     ) -> Result<Request, TreeFull> {
-        let (input_tokens, prompt) = (context.tokens, context.tip);
+        let input_tokens = context.tokens;
+        let prompt = context.tip;
         context.grow(&mut self.tree, answer.tokens)?;
-        let block = |tokens: u64| (tokens / context.block_tokens) as u32;
+
+        let conversation_priority = match context.role {
+            AgentRole::Main => self.params.priority_conversation,
+            AgentRole::Subagent => self.params.priority_subagent,
+        };
         let mut ranges = vec![
-            PriorityRange { end_block: block(context.setup_tokens), priority: self.params.priority_setup },
-            PriorityRange { end_block: block(input_tokens), priority: conversation },
+            context.priority_range(context.setup_tokens, self.params.priority_setup),
+            context.priority_range(input_tokens, conversation_priority),
         ];
-        if drops_reasoning && answer.reasoning > 0 {
-            let end_block = block(input_tokens + answer.reasoning);
-            ranges.push(PriorityRange { end_block, priority: self.params.priority_dropped });
+        if context.drops_reasoning && answer.reasoning > 0 {
+            ranges
+                .push(context.priority_range(input_tokens + answer.reasoning, self.params.priority_dropped));
         }
-        ranges.push(PriorityRange { end_block: block(context.tokens), priority: conversation });
+        ranges.push(context.priority_range(context.tokens, conversation_priority));
+
         Ok(Request {
             at,
             think_time: None,
@@ -294,8 +388,8 @@ impl<'a> SessionGenerator<'a> {
         turn: &TurnReasoning,
     ) -> Result<(), TreeFull> {
         let Some(start_tokens) = turn.start_tokens else { return Ok(()) };
-        let kept = context.tokens - start_tokens - turn.tokens;
+        let moved_tokens = context.tokens - start_tokens - turn.tokens;
         context.truncate(&self.tree, start_tokens);
-        context.grow(&mut self.tree, kept)
+        context.grow(&mut self.tree, moved_tokens)
     }
 }

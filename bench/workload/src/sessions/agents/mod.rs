@@ -125,7 +125,6 @@ pub struct AgentParams {
 
 impl Default for AgentParams {
     fn default() -> Self {
-        let priority = |value| Priority::new(value).expect("the defaults are between 0 and 100");
         let table = Quantiles::from_percentiles;
         Self {
             name: "Claude Code",
@@ -200,7 +199,6 @@ impl AgentParams {
     /// tokens, which matches the 41 KB of Codex's first request. Prompts only grow, and there are no sub-agents.
     pub fn codex() -> Self {
         let table = Quantiles::from_percentiles;
-        let constant = |value| table([value; 11]);
         Self {
             name: "Codex",
             versions: 1,
@@ -226,6 +224,15 @@ impl AgentParams {
             ..Self::default()
         }
     }
+}
+
+/// Returns a distribution that has only one value.
+fn constant(value: f64) -> Quantiles {
+    Quantiles::from_percentiles([value; 11])
+}
+
+fn priority(value: u8) -> Priority {
+    Priority::new(value).expect("the defaults are between 0 and 100")
 }
 
 /// Generates `sessions` coding-agent sessions and their sub-agents from `seed`.

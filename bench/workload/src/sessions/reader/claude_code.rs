@@ -18,7 +18,10 @@ use crate::sessions::{BlockTree, ChainTip, IdScope, PriorityRange, Request, Sess
 const PRIORITY_SETUP: u8 = 90;
 /// Assumed retention priority of a conversation, which only its own next turn needs.
 const PRIORITY_CONVERSATION: u8 = 60;
+/// Tokens in one block until a line states the number.
+const BLOCK_TOKENS_DEFAULT: u32 = 64;
 
+/// One line of a trace: a session with its sub-agents.
 #[derive(Deserialize)]
 struct SessionLine<'a> {
     #[serde(borrow)]
@@ -37,6 +40,7 @@ struct SessionLine<'a> {
 /// A request, or a sub-agent with its own requests, whose times are relative to its start.
 #[derive(Deserialize)]
 struct RequestEntry<'a> {
+    /// Seconds since the start of the session.
     t: f64,
     #[serde(borrow)]
     model: Option<Cow<'a, str>>,
@@ -61,14 +65,48 @@ struct SetupKey {
     system_tokens: u64,
 }
 
+impl SetupKey {
+    /// Returns the setup of `request`, whose agent has tool definitions and a system prompt of these lengths.
+    fn new(request: &RequestEntry<'_>, tool_tokens: u64, system_tokens: u64) -> Self {
+        let model = request.model.as_deref().unwrap_or("").to_owned();
+        Self { model, tool_tokens, system_tokens }
+    }
+
+    /// Returns the number of complete blocks that tool definitions and system prompt fill.
+    fn complete_blocks(&self, block_tokens: u64) -> usize {
+        let tokens = self.tool_tokens.saturating_add(self.system_tokens);
+        (tokens / block_tokens) as usize
+    }
+
+    /// Returns the scope of the setup's block at `depth`. The scope of tool definitions omits the system prompt,
+    /// so that setups with different system prompts share them.
+    fn scope_at(&self, depth: usize, block_tokens: u64) -> IdScope {
+        let model = self.model.as_bytes();
+        let tool_tokens = self.tool_tokens.to_le_bytes();
+        let tool_blocks = (self.tool_tokens / block_tokens) as usize;
+        if depth < tool_blocks {
+            IdScope::new(&[b"tools", model, &tool_tokens])
+        } else {
+            IdScope::new(&[b"system", model, &tool_tokens, &self.system_tokens.to_le_bytes()])
+        }
+    }
+}
+
 /// The blocks of one scope, by their ids in the trace.
 struct BlockIds {
     scope: IdScope,
+    /// Maps a chain and the id after it to the block.
     tips: FxHashMap<(ChainTip, u64), ChainTip>,
     /// The chain of the previous request. The common part of the next one needs no lookups in `tips`.
-    last_chain: Vec<(u64, ChainTip)>,
+    last_chain: Vec<TracedBlock>,
     /// Setups that have occurred in this session; `None` for global ids, which sessions share anyway.
     known_setups: Option<FxHashSet<SetupKey>>,
+}
+
+/// A block with its id in the trace and its place in the tree.
+struct TracedBlock {
+    id: u64,
+    tip: ChainTip,
 }
 
 impl BlockIds {
@@ -89,13 +127,34 @@ impl BlockIds {
             known_setups: None,
         }
     }
+
+    fn is_global(&self) -> bool {
+        self.known_setups.is_none()
+    }
+
+    /// Records the setup of the prompt `hash_ids`. Returns true if this prompt defines the blocks of the setup,
+    /// which other sessions then share.
+    fn register_setup(&mut self, setup: &SetupKey, hash_ids: &[u64]) -> bool {
+        let Some(known_setups) = &mut self.known_setups else { return false };
+        let Some(&first_id) = hash_ids.first() else { return false };
+        let is_first_block_known = self.tips.contains_key(&(ChainTip::ROOT, first_id));
+        if is_first_block_known || setup.tool_tokens == 0 {
+            return false;
+        }
+        // Only the first prompt with a setup defines its blocks. A later prompt with the same lengths and
+        // another first block has a different setup.
+        known_setups.insert(setup.clone())
+    }
 }
 
 pub(super) struct ClaudeCodeParser {
     tree: BlockTree,
     sessions: Vec<Session>,
-    shared: FxHashMap<(ChainTip, IdScope, u64), ChainTip>,
-    global: BlockIds,
+    /// The blocks of all setups, by their parent, scope and depth.
+    setup_blocks: FxHashMap<(ChainTip, IdScope, u64), ChainTip>,
+    /// The blocks of all lines whose ids are global.
+    global_ids: BlockIds,
+    /// The block size of the first line, which all lines must have.
     block_tokens: Option<u32>,
 }
 
@@ -103,48 +162,34 @@ fn invalid(problem: String, fix: &'static str) -> LineError {
     LineError::Invalid { problem, fix }
 }
 
+fn missing_field(field: &str) -> LineError {
+    invalid(format!("missing field `{field}` in a request"), "add it to the request")
+}
+
+fn priority(value: u8) -> Priority {
+    Priority::new(value).expect("the constants are between 0 and 100")
+}
+
 impl TraceParser for ClaudeCodeParser {
     fn add_line(&mut self, line: &[u8], number: u64) -> Result<(), LineError> {
         let line: SessionLine<'_> = serde_json::from_slice(line)?;
         self.check_block_size(line.block_size)?;
+
         let mut ids = match line.hash_id_scope.as_deref() {
             // The line number distinguishes sessions with equal ids.
             None | Some("local") => {
                 BlockIds::local(IdScope::new(&[b"session", line.id.as_bytes(), &number.to_le_bytes()]))
             }
-            Some("global") => std::mem::replace(&mut self.global, BlockIds::global()),
+            // The global ids leave the parser during this line, because its methods borrow both mutably.
+            Some("global") => std::mem::replace(&mut self.global_ids, BlockIds::global()),
             Some(other) => {
                 let problem = format!("hash_id_scope is {other:?}");
                 return Err(invalid(problem, "use \"local\" or \"global\""));
             }
         };
-        let parent = self.sessions.len();
-        self.sessions.push(Session { start: None, requests: Vec::new() });
-        for entry in &line.requests {
-            match &entry.requests {
-                Some(requests) => {
-                    let mut session = Session { start: None, requests: Vec::with_capacity(requests.len()) };
-                    for request in requests {
-                        let read =
-                            self.parse_request(request, entry.tool_tokens, entry.system_tokens, &mut ids)?;
-                        push_in_order(&mut session, read)?;
-                    }
-                    if !session.requests.is_empty() {
-                        self.sessions.push(session);
-                    }
-                }
-                None => {
-                    let read = self.parse_request(entry, line.tool_tokens, line.system_tokens, &mut ids)?;
-                    push_in_order(&mut self.sessions[parent], read)?;
-                }
-            }
-        }
-        // Sessions without requests are omitted.
-        if self.sessions[parent].requests.is_empty() {
-            self.sessions.remove(parent);
-        }
-        if ids.known_setups.is_none() {
-            self.global = ids;
+        self.add_sessions(&line, &mut ids)?;
+        if ids.is_global() {
+            self.global_ids = ids;
         }
         Ok(())
     }
@@ -156,7 +201,7 @@ impl TraceParser for ClaudeCodeParser {
     fn finish(self: Box<Self>, name: String) -> Workload {
         Workload {
             name,
-            block_tokens: self.block_tokens.unwrap_or(64),
+            block_tokens: self.block_tokens.unwrap_or(BLOCK_TOKENS_DEFAULT),
             tree: self.tree,
             sessions: self.sessions,
         }
@@ -165,16 +210,14 @@ impl TraceParser for ClaudeCodeParser {
 
 /// Appends a request, whose time must not be before that of the previous one.
 fn push_in_order(session: &mut Session, request: Request) -> Result<(), LineError> {
-    match session.requests.last() {
-        Some(before) if before.at > request.at => Err(invalid(
+    if session.requests.last().is_some_and(|previous| previous.at > request.at) {
+        return Err(invalid(
             format!("request {} has an earlier time than the previous one", session.requests.len() + 1),
             "sort the requests of the session by `t`",
-        )),
-        _ => {
-            session.requests.push(request);
-            Ok(())
-        }
+        ));
     }
+    session.requests.push(request);
+    Ok(())
 }
 
 impl ClaudeCodeParser {
@@ -182,62 +225,86 @@ impl ClaudeCodeParser {
         Self {
             tree: BlockTree::new(),
             sessions: Vec::new(),
-            shared: FxHashMap::default(),
-            global: BlockIds::global(),
+            setup_blocks: FxHashMap::default(),
+            global_ids: BlockIds::global(),
             block_tokens: None,
         }
     }
 
+    /// Checks that the block size of a line is positive and equal to that of the first line.
     fn check_block_size(&mut self, block_size: u32) -> Result<(), LineError> {
-        let first = *self.block_tokens.get_or_insert(block_size);
+        let first_size = *self.block_tokens.get_or_insert(block_size);
         if block_size == 0 {
             return Err(invalid(
                 "block_size is 0".into(),
                 "use the number of tokens in one block, such as 64",
             ));
         }
-        if block_size != first {
+        if block_size != first_size {
             return Err(invalid(
-                format!("block_size is {block_size}, but {first} in the first line"),
+                format!("block_size is {block_size}, but {first_size} in the first line"),
                 "use separate traces for different block sizes",
             ));
         }
         Ok(())
     }
 
+    /// Adds the session of `line`, followed by its sub-agents. Sessions without requests are omitted.
+    fn add_sessions(&mut self, line: &SessionLine<'_>, ids: &mut BlockIds) -> Result<(), LineError> {
+        let mut parent = Session { start: None, requests: Vec::new() };
+        let mut subagents = Vec::new();
+        for entry in &line.requests {
+            if let Some(subagent_entries) = &entry.requests {
+                let mut subagent =
+                    Session { start: None, requests: Vec::with_capacity(subagent_entries.len()) };
+                for subagent_entry in subagent_entries {
+                    let setup = SetupKey::new(subagent_entry, entry.tool_tokens, entry.system_tokens);
+                    let request = self.parse_request(subagent_entry, &setup, ids)?;
+                    push_in_order(&mut subagent, request)?;
+                }
+                subagents.push(subagent);
+            } else {
+                let setup = SetupKey::new(entry, line.tool_tokens, line.system_tokens);
+                let request = self.parse_request(entry, &setup, ids)?;
+                push_in_order(&mut parent, request)?;
+            }
+        }
+
+        for session in std::iter::once(parent).chain(subagents) {
+            if !session.requests.is_empty() {
+                self.sessions.push(session);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the fields of a request, and adds the new blocks of its prompt to the tree.
     fn parse_request(
         &mut self,
         entry: &RequestEntry<'_>,
-        tool_tokens: u64,
-        system_tokens: u64,
+        setup: &SetupKey,
         ids: &mut BlockIds,
     ) -> Result<Request, LineError> {
-        let missing =
-            |field: &str| invalid(format!("missing field `{field}` in a request"), "add it to the request");
-        let hash_ids = entry.hash_ids.as_deref().ok_or_else(|| missing("hash_ids"))?;
-        let input_tokens = entry.input_tokens.ok_or_else(|| missing("in"))?;
-        let block_tokens = u64::from(self.block_tokens.unwrap_or(64));
+        let hash_ids = entry.hash_ids.as_deref().ok_or_else(|| missing_field("hash_ids"))?;
+        let input_tokens = entry.input_tokens.ok_or_else(|| missing_field("in"))?;
+        let block_tokens = u64::from(self.block_tokens.unwrap_or(BLOCK_TOKENS_DEFAULT));
         check_prompt(hash_ids.len(), block_tokens, input_tokens)?;
         let at = trace_time(entry.t)?;
         let think_time = entry.think_time.map(trace_time).transpose()?;
-        let setup =
-            SetupKey { model: entry.model.as_deref().unwrap_or("").into(), tool_tokens, system_tokens };
+
         let prompt = self.add_chain(hash_ids, setup, block_tokens, ids)?;
-        let setup_blocks =
-            (tool_tokens.saturating_add(system_tokens) / block_tokens).min(hash_ids.len() as u64) as u32;
-        let priority = |value| Priority::new(value).expect("the constants are between 0 and 100");
+        let setup_blocks = setup.complete_blocks(block_tokens).min(hash_ids.len());
         let ranges = [
-            PriorityRange { end_block: setup_blocks, priority: priority(PRIORITY_SETUP) },
+            PriorityRange { end_block: setup_blocks as u32, priority: priority(PRIORITY_SETUP) },
             PriorityRange { end_block: hash_ids.len() as u32, priority: priority(PRIORITY_CONVERSATION) },
         ];
-        let output_tokens = entry.output_tokens;
         Ok(Request {
             at,
             think_time,
             prompt,
             output: prompt,
             input_tokens,
-            output_tokens,
+            output_tokens: entry.output_tokens,
             ranges: Box::new(ranges),
         })
     }
@@ -246,50 +313,43 @@ impl ClaudeCodeParser {
     fn add_chain(
         &mut self,
         hash_ids: &[u64],
-        setup: SetupKey,
+        setup: &SetupKey,
         block_tokens: u64,
         ids: &mut BlockIds,
     ) -> Result<ChainTip, TreeFull> {
-        let known = ids.last_chain.iter().zip(hash_ids).take_while(|((id, _), asked)| id == *asked).count();
-        ids.last_chain.truncate(known);
-        let mut tip = ids.last_chain.last().map_or(ChainTip::ROOT, |&(_, tip)| tip);
-        // Only the first prompt with a setup defines its blocks. A later prompt with the same lengths and
-        // another first block has a different setup.
-        let starts_chain = hash_ids.first().is_some_and(|&id| !ids.tips.contains_key(&(ChainTip::ROOT, id)));
-        let is_new_setup = |known_setups: &mut FxHashSet<SetupKey>| known_setups.insert(setup.clone());
-        let shares_setup =
-            starts_chain && setup.tool_tokens > 0 && ids.known_setups.as_mut().is_some_and(is_new_setup);
-        let tool_blocks = (setup.tool_tokens / block_tokens) as usize;
-        let setup_blocks = (setup.tool_tokens.saturating_add(setup.system_tokens) / block_tokens) as usize;
-        let tools = [setup.model.as_bytes(), &setup.tool_tokens.to_le_bytes()];
-        let tools_scope = IdScope::new(&[b"tools", tools[0], tools[1]]);
-        let system_scope = IdScope::new(&[b"system", tools[0], tools[1], &setup.system_tokens.to_le_bytes()]);
-        for (index, &id) in hash_ids.iter().enumerate().skip(known) {
-            tip = match ids.tips.get(&(tip, id)) {
-                Some(&tip) => tip,
-                None => {
-                    let parent = tip;
-                    let added = if shares_setup && index < setup_blocks {
-                        let scope = if index < tool_blocks { tools_scope } else { system_scope };
-                        self.shared_block(parent, scope, index as u64)?
-                    } else {
-                        self.tree.push(parent, &ids.scope, id)?
-                    };
-                    ids.tips.insert((parent, id), added);
-                    added
-                }
-            };
-            ids.last_chain.push((id, tip));
+        let defines_setup = ids.register_setup(setup, hash_ids);
+        let shared_blocks = if defines_setup { setup.complete_blocks(block_tokens) } else { 0 };
+
+        // The walk starts after the part that this prompt has in common with the previous one.
+        let pairs = ids.last_chain.iter().zip(hash_ids);
+        let common_blocks = pairs.take_while(|(block, id)| block.id == **id).count();
+        ids.last_chain.truncate(common_blocks);
+        let mut tip = ids.last_chain.last().map_or(ChainTip::ROOT, |block| block.tip);
+
+        for (depth, &id) in hash_ids.iter().enumerate().skip(common_blocks) {
+            let parent = tip;
+            if let Some(&known_block) = ids.tips.get(&(parent, id)) {
+                tip = known_block;
+            } else {
+                tip = if depth < shared_blocks {
+                    self.setup_block(parent, setup.scope_at(depth, block_tokens), depth as u64)?
+                } else {
+                    self.tree.push(parent, &ids.scope, id)?
+                };
+                ids.tips.insert((parent, id), tip);
+            }
+            ids.last_chain.push(TracedBlock { id, tip });
         }
         Ok(tip)
     }
 
-    fn shared_block(&mut self, parent: ChainTip, scope: IdScope, index: u64) -> Result<ChainTip, TreeFull> {
-        if let Some(&tip) = self.shared.get(&(parent, scope, index)) {
+    /// Returns a block of a setup. Adds it to the tree unless an earlier session did.
+    fn setup_block(&mut self, parent: ChainTip, scope: IdScope, depth: u64) -> Result<ChainTip, TreeFull> {
+        if let Some(&tip) = self.setup_blocks.get(&(parent, scope, depth)) {
             return Ok(tip);
         }
-        let tip = self.tree.push(parent, &scope, index)?;
-        self.shared.insert((parent, scope, index), tip);
+        let tip = self.tree.push(parent, &scope, depth)?;
+        self.setup_blocks.insert((parent, scope, depth), tip);
         Ok(tip)
     }
 }

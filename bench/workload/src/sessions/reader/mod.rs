@@ -19,6 +19,9 @@ use super::{TreeFull, Workload, WorkloadSlice};
 
 /// Longest line of a trace.
 const TRACE_LINE_BYTES_MAX: usize = 64 << 20;
+/// Size of the buffers for the file and for its decompressed text.
+const READ_BUFFER_BYTES: usize = 256 << 10;
+/// The first bytes of every xz file.
 const XZ_MAGIC: [u8; 6] = [0xfd, b'7', b'z', b'X', b'Z', 0];
 
 /// Trace formats. All have one JSON object per line, uncompressed or as xz.
@@ -111,11 +114,13 @@ const TRACE_SECONDS_MAX: f64 = 10.0 * 366.0 * 86_400.0;
 
 /// Converts a time of a trace, in seconds since its start.
 fn trace_time(seconds: f64) -> Result<Duration, LineError> {
-    let is_plausible = (0.0..=TRACE_SECONDS_MAX).contains(&seconds);
-    Duration::try_from_secs_f64(seconds).ok().filter(|_| is_plausible).ok_or_else(|| LineError::Invalid {
-        problem: format!("the time is {seconds} s"),
-        fix: "use the time since the start of the trace, from 0 to ten years",
-    })
+    if !(0.0..=TRACE_SECONDS_MAX).contains(&seconds) {
+        return Err(LineError::Invalid {
+            problem: format!("the time is {seconds} s"),
+            fix: "use the time since the start of the trace, from 0 to ten years",
+        });
+    }
+    Ok(Duration::from_secs_f64(seconds))
 }
 
 /// Checks that a prompt has a plausible length, and not more blocks than its tokens can fill.
@@ -129,7 +134,7 @@ fn check_prompt(blocks: usize, block_tokens: u64, tokens: u64) -> Result<(), Lin
 
 /// Parser of one trace format.
 trait TraceParser {
-    /// Parses one line.
+    /// Parses one line and adds its requests. `number` counts the lines of the file from 1.
     fn add_line(&mut self, line: &[u8], number: u64) -> Result<(), LineError>;
     /// Returns the number of sessions that later lines cannot change.
     fn finished_sessions(&self) -> usize;
@@ -146,58 +151,75 @@ pub fn read_trace(file: &Path, slice: WorkloadSlice) -> Result<(TraceFormat, Wor
     if !lines.advance()? {
         return Err(ReadTraceError::Format { file: file.to_owned(), found: "the file is empty".into() });
     }
-    let format = detect_format(file, &lines.line)?;
+    let format = detect_format(&lines.line)
+        .map_err(|found| ReadTraceError::Format { file: file.to_owned(), found })?;
     let mut parser: Box<dyn TraceParser> = match format {
         TraceFormat::ClaudeCode => Box::new(claude_code::ClaudeCodeParser::new()),
         TraceFormat::Mooncake => Box::new(mooncake::MooncakeParser::new()),
     };
+
     let sessions_needed = slice.sessions.map(|sessions| sessions.saturating_add(slice.skip));
     loop {
         parser.add_line(&lines.line, lines.number).map_err(|error| lines.error_at_line(error))?;
-        let done =
-            sessions_needed.is_some_and(|sessions_needed| parser.finished_sessions() >= sessions_needed);
-        if done || !lines.advance()? {
+        let has_enough_sessions = sessions_needed.is_some_and(|needed| parser.finished_sessions() >= needed);
+        if has_enough_sessions {
+            break;
+        }
+        if !lines.advance()? {
             break;
         }
     }
-    let name = file.file_name().map_or_else(|| "trace".into(), |name| name.to_string_lossy().into_owned());
-    Ok((format, parser.finish(name).slice(slice)))
+
+    let name = match file.file_name() {
+        Some(name) => name.to_string_lossy().into_owned(),
+        None => "trace".into(),
+    };
+    let workload = parser.finish(name).slice(slice);
+    Ok((format, workload))
 }
 
-fn detect_format(file: &Path, line: &[u8]) -> Result<TraceFormat, ReadTraceError> {
+/// Detects the format from the fields of the first line. The error is the reason why no format matches.
+fn detect_format(first_line: &[u8]) -> Result<TraceFormat, String> {
     #[derive(Deserialize)]
     struct Probe {
         requests: Option<IgnoredAny>,
         timestamp: Option<IgnoredAny>,
         hash_ids: Option<IgnoredAny>,
     }
-    let unknown = |found: String| ReadTraceError::Format { file: file.to_owned(), found };
-    let probe: Probe = serde_json::from_slice(line).map_err(|error| unknown(error.to_string()))?;
+
+    let probe: Probe = serde_json::from_slice(first_line).map_err(|error| error.to_string())?;
     match probe {
         Probe { requests: Some(_), .. } => Ok(TraceFormat::ClaudeCode),
         Probe { timestamp: Some(_), hash_ids: Some(_), .. } => Ok(TraceFormat::Mooncake),
-        Probe { .. } => Err(unknown("the object has the fields of neither format".into())),
+        Probe { .. } => Err("the object has the fields of neither format".into()),
     }
+}
+
+/// Opens a file for reading, and decompresses it if it has the format xz.
+fn open_decompressed(file: &Path) -> io::Result<Box<dyn BufRead>> {
+    let mut raw = BufReader::with_capacity(READ_BUFFER_BYTES, File::open(file)?);
+    let is_compressed = raw.fill_buf()?.starts_with(&XZ_MAGIC);
+    if !is_compressed {
+        return Ok(Box::new(raw));
+    }
+    let decoder = XzDecoder::new_multi_decoder(raw);
+    Ok(Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, decoder)))
 }
 
 /// Iterates over the lines of an uncompressed or compressed file. The length of a line is limited.
 struct TraceLines {
     file: PathBuf,
     input: Box<dyn BufRead>,
+    /// The current line.
     line: Vec<u8>,
+    /// Number of the current line, from 1.
     number: u64,
 }
 
 impl TraceLines {
     fn open(file: &Path) -> Result<Self, ReadTraceError> {
-        let failed = |source| ReadTraceError::File { file: file.to_owned(), source };
-        let mut raw = BufReader::with_capacity(1 << 18, File::open(file).map_err(failed)?);
-        let compressed = raw.fill_buf().map_err(failed)?.starts_with(&XZ_MAGIC);
-        let input: Box<dyn BufRead> = if compressed {
-            Box::new(BufReader::with_capacity(1 << 18, XzDecoder::new_multi_decoder(raw)))
-        } else {
-            Box::new(raw)
-        };
+        let input = open_decompressed(file)
+            .map_err(|source| ReadTraceError::File { file: file.to_owned(), source })?;
         Ok(Self { file: file.to_owned(), input, line: Vec::new(), number: 0 })
     }
 
@@ -206,13 +228,16 @@ impl TraceLines {
         loop {
             self.line.clear();
             self.number += 1;
-            let mut bounded = (&mut self.input).take(TRACE_LINE_BYTES_MAX as u64 + 1);
-            let read = bounded.read_until(b'\n', &mut self.line);
-            let read = read.map_err(|source| ReadTraceError::File { file: self.file.clone(), source })?;
-            if read == 0 {
+            // One byte beyond the limit shows that a line is too long.
+            let mut bounded_input = (&mut self.input).take(TRACE_LINE_BYTES_MAX as u64 + 1);
+            let line_bytes = bounded_input
+                .read_until(b'\n', &mut self.line)
+                .map_err(|source| ReadTraceError::File { file: self.file.clone(), source })?;
+
+            if line_bytes == 0 {
                 return Ok(false);
             }
-            if self.line.len() > TRACE_LINE_BYTES_MAX {
+            if line_bytes > TRACE_LINE_BYTES_MAX {
                 let problem = format!("the line is longer than {TRACE_LINE_BYTES_MAX} bytes");
                 return Err(self.error_at_line(LineError::Invalid {
                     problem,
@@ -225,6 +250,7 @@ impl TraceLines {
         }
     }
 
+    /// Adds the file and the number of the current line to `error`.
     fn error_at_line(&self, error: LineError) -> ReadTraceError {
         match error {
             LineError::Invalid { problem, fix } => {

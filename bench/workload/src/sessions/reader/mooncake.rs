@@ -10,12 +10,13 @@ use rustc_hash::FxHashMap;
 use serde::Deserialize;
 
 use super::{LineError, TraceParser, check_prompt, trace_time};
-use crate::sessions::{BlockTree, ChainTip, IdScope, Request, Session, Workload};
+use crate::sessions::{BlockTree, ChainTip, IdScope, Request, Session, TreeFull, Workload};
 
 const BLOCK_TOKENS: u64 = 512;
 
 #[derive(Deserialize)]
 struct RequestLine {
+    /// Milliseconds since the start of the trace.
     timestamp: f64,
     input_length: u64,
     #[serde(default)]
@@ -31,7 +32,15 @@ pub(super) struct MooncakeParser {
     tips: FxHashMap<(ChainTip, u64), ChainTip>,
     /// The session that introduced each block, indexed by [`ChainTip::index`].
     owners: Vec<u32>,
+    /// The time of the previous line.
     last_at: Duration,
+}
+
+/// The chain of a prompt, and the session of its request.
+struct PlacedPrompt {
+    tip: ChainTip,
+    /// The number of existing sessions if the request starts a new one.
+    session_index: usize,
 }
 
 impl MooncakeParser {
@@ -45,6 +54,28 @@ impl MooncakeParser {
             last_at: Duration::ZERO,
         }
     }
+
+    /// Adds the new blocks of a prompt to the tree, and derives its session from the known ones.
+    fn add_prompt(&mut self, hash_ids: &[u64]) -> Result<PlacedPrompt, TreeFull> {
+        let mut tip = ChainTip::ROOT;
+        // The request starts a new session unless a known block belongs to an earlier one.
+        let mut session_index = self.sessions.len() as u32;
+        for (depth, &id) in hash_ids.iter().enumerate() {
+            let parent = tip;
+            if let Some(&known_block) = self.tips.get(&(parent, id)) {
+                tip = known_block;
+                // The first block is a system prompt that all sessions share.
+                if depth > 0 {
+                    session_index = self.owners[known_block.index()];
+                }
+            } else {
+                tip = self.tree.push(parent, &self.scope, id)?;
+                self.tips.insert((parent, id), tip);
+                self.owners.push(session_index);
+            }
+        }
+        Ok(PlacedPrompt { tip, session_index: session_index as usize })
+    }
 }
 
 impl TraceParser for MooncakeParser {
@@ -57,37 +88,18 @@ impl TraceParser for MooncakeParser {
         }
         self.last_at = at;
         check_prompt(line.hash_ids.len(), BLOCK_TOKENS, line.input_length)?;
-        let mut tip = ChainTip::ROOT;
-        let mut session = None;
-        let mut owner = self.sessions.len() as u32;
-        for (index, &id) in line.hash_ids.iter().enumerate() {
-            match self.tips.get(&(tip, id)) {
-                Some(&known) => {
-                    tip = known;
-                    if index > 0 {
-                        session = Some(self.owners[known.index()]);
-                    }
-                }
-                None => {
-                    owner = session.unwrap_or(owner);
-                    let added = self.tree.push(tip, &self.scope, id)?;
-                    self.tips.insert((tip, id), added);
-                    self.owners.push(owner);
-                    tip = added;
-                }
-            }
-        }
-        let session = session.unwrap_or(self.sessions.len() as u32) as usize;
-        if session == self.sessions.len() {
+
+        let prompt = self.add_prompt(&line.hash_ids)?;
+        if prompt.session_index == self.sessions.len() {
             self.sessions.push(Session { start: Some(at), requests: Vec::new() });
         }
-        let session = &mut self.sessions[session];
-        let start = session.start.unwrap_or_default();
+        let session = &mut self.sessions[prompt.session_index];
+        let session_start = session.start.unwrap_or_default();
         session.requests.push(Request {
-            at: at - start,
+            at: at - session_start,
             think_time: None,
-            prompt: tip,
-            output: tip,
+            prompt: prompt.tip,
+            output: prompt.tip,
             input_tokens: line.input_length,
             output_tokens: line.output_length,
             ranges: Box::new([]),
