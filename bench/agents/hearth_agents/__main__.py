@@ -4,7 +4,7 @@ import math
 import os
 import signal
 import sys
-from argparse import ArgumentDefaultsHelpFormatter, ArgumentParser, ArgumentTypeError
+from argparse import ArgumentDefaultsHelpFormatter, ArgumentParser, ArgumentTypeError, _SubParsersAction
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
@@ -28,9 +28,10 @@ def positive(kind: type) -> Callable[[str], float]:
     """Returns a parser for numbers above zero."""
 
     def number(text: str) -> float:
-        if not 0 < kind(text) < math.inf:
+        value = kind(text)
+        if not 0 < value < math.inf:
             raise ArgumentTypeError(f"{text} is not a number above 0")
-        return kind(text)
+        return value
 
     # argparse names the function in its message about an invalid value.
     number.__name__ = "whole number" if kind is int else "number"
@@ -41,59 +42,92 @@ def build_parser() -> ArgumentParser:
     """Returns the parser of all commands. Each command is a module with a function `run`."""
     parser = ArgumentParser(prog="python -m hearth_agents", description="Runs agents on real vLLM engines on this host.")
     commands = parser.add_subparsers(dest="command", required=True)
+    add_command(commands, "demo", "Shows agents with tools with and without Hearth, while an engine is killed.")
+    add_compare_command(commands)
+    add_hosts_command(commands)
+    add_agentx_command(commands)
+    return parser
 
-    def add_command(name: str, purpose: str, **numbers: tuple[float, str]) -> ArgumentParser:
-        command = commands.add_parser(name, help=purpose, description=purpose, formatter_class=ArgumentDefaultsHelpFormatter)
-        command.add_argument("--output", type=Path, default="agents-results", metavar="FOLDER", help="folder for the results")
-        command.add_argument("--model", help="name or folder of a model, instead of the command's small one")
-        command.add_argument("--engine-option", action="append", default=[], metavar="=OPTION", help="passed to `vllm serve`")
-        for option, (default, meaning) in ({"store_gib": (1, "memory of the store")} | numbers).items():
-            flag = f"--{option.replace('_', '-')}"
-            command.add_argument(flag, type=positive(type(default)), default=default, metavar="N", help=meaning)
-        return command
 
-    add_command("demo", "Shows agents with tools with and without Hearth, while an engine is killed.")
-    compare = add_command(
-        "compare",
-        "Compares Hearth with sticky sessions, LMCache and Mooncake.",
-        runs=(5, "runs of each setup"),
-        engines=(2, "engines before one is added"),
-        sessions=(32, "concurrent sessions"),
-        turns=(8, "requests of each session"),
-        instruction_tokens=(192, "length of the instructions that all sessions share"),
-        turn_tokens=(72, "average output of a tool"),
-        answer_tokens=(2, "length of an answer"),
-        tool_s=(1.0, "average duration of a tool"),
-        segment_tokens=(32, "length of Hearth's segments and LMCache's chunks; use 256 for prompts of full size"),
+def add_command(
+    commands: _SubParsersAction, name: str, purpose: str, *, store_gib: int = 1, store_help: str = "memory of the store"
+) -> ArgumentParser:
+    """Adds a command with the options that all commands have, and returns its parser."""
+    command = commands.add_parser(name, help=purpose, description=purpose, formatter_class=ArgumentDefaultsHelpFormatter)
+    command.add_argument("--output", type=Path, default="agents-results", metavar="FOLDER", help="folder for the results")
+    command.add_argument("--model", help="name or folder of a model, instead of the command's small one")
+    command.add_argument("--engine-option", action="append", default=[], metavar="=OPTION", help="passed to `vllm serve`")
+    add_number(command, "--store-gib", store_gib, store_help)
+    return command
+
+
+def add_number(command: ArgumentParser, flag: str, default: float, meaning: str) -> None:
+    """Adds an option for a number above zero. If the default is an `int`, only whole numbers are accepted."""
+    command.add_argument(flag, type=positive(type(default)), default=default, metavar="N", help=meaning)
+
+
+def add_compare_command(commands: _SubParsersAction) -> None:
+    command = add_command(commands, "compare", "Compares Hearth with sticky sessions, LMCache and Mooncake.")
+    add_number(command, "--runs", 5, "runs of each setup")
+    add_number(command, "--engines", 2, "engines before one is added")
+    add_number(command, "--sessions", 32, "concurrent sessions")
+    add_number(command, "--turns", 8, "requests of each session")
+    add_number(command, "--instruction-tokens", 192, "length of the instructions that all sessions share")
+    add_number(command, "--turn-tokens", 72, "average output of a tool")
+    add_number(command, "--answer-tokens", 2, "length of an answer")
+    add_number(command, "--tool-s", 1.0, "average duration of a tool")
+    add_number(
+        command, "--segment-tokens", 32, "length of Hearth's segments and LMCache's chunks; use 256 for prompts of full size"
     )
-    sizes = "shares of the sessions' blocks that all engines together hold"
-    compare.add_argument("--cache-percent", nargs="+", type=positive(int), default=[15, 40, 100], metavar="N", help=sizes)
-    stores, routers = ["none", "lmcache", "mooncake", "hearth"], ["sticky", "smg", "dynamo"]
-    compare.add_argument("--stores", nargs="+", choices=stores, default=stores, help="stores to measure")
-    compare.add_argument("--routers", nargs="+", choices=routers, default=routers, help="routers to try for LMCache and Mooncake")
-    hosts = add_command(
-        "hosts",
-        "Compares routers on two hosts with a limited link, after a restart of their engines. Needs root.",
-        store_gib=(2, "memory of each node"),
-        sessions=(40, "returning sessions in each row of the table"),
-        history_tokens=(1_024, "length of the first prompt of a session"),
-        turn_tokens=(64, "length of the message with which a session returns"),
-        sessions_per_s=(1.0, "average rate at which sessions return"),
-        link_mbit=(400, "rate of the link in each direction, in Mbit/s"),
-        seed=(1, "seed of the prompts, their hosts and their times"),
+    command.add_argument(
+        "--cache-percent",
+        nargs="+",
+        type=positive(int),
+        default=[15, 40, 100],
+        metavar="N",
+        help="shares of the sessions' blocks that all engines together hold",
     )
-    others = ["control", "round-robin", "smg", "dynamo"]
-    hosts.add_argument("--routers", nargs="*", choices=others, default=others, help="routers to measure beside the gateway")
-    agentx = add_command(
-        "agentx",
-        "Replays AgentX with aiperf against the gateway, scaled down.",
-        concurrency=(12, "concurrent sessions"),
-        duration_s=(60, "duration of the measurement"),
-    )
-    agentx.add_argument(
+    stores = ["none", "lmcache", "mooncake", "hearth"]
+    command.add_argument("--stores", nargs="+", choices=stores, default=stores, help="stores to measure")
+    routers = ["sticky", "smg", "dynamo"]
+    command.add_argument("--routers", nargs="+", choices=routers, default=routers, help="routers to try for LMCache and Mooncake")
+
+
+def add_hosts_command(commands: _SubParsersAction) -> None:
+    purpose = "Compares routers on two hosts with a limited link, after a restart of their engines. Needs root."
+    command = add_command(commands, "hosts", purpose, store_gib=2, store_help="memory of each node")
+    add_number(command, "--sessions", 40, "returning sessions in each row of the table")
+    add_number(command, "--history-tokens", 1_024, "length of the first prompt of a session")
+    add_number(command, "--turn-tokens", 64, "length of the message with which a session returns")
+    add_number(command, "--sessions-per-s", 1.0, "average rate at which sessions return")
+    add_number(command, "--link-mbit", 400, "rate of the link in each direction, in Mbit/s")
+    add_number(command, "--seed", 1, "seed of the prompts, their hosts and their times")
+    routers = ["control", "round-robin", "smg", "dynamo"]
+    command.add_argument("--routers", nargs="*", choices=routers, default=routers, help="routers to measure beside the gateway")
+
+
+def add_agentx_command(commands: _SubParsersAction) -> None:
+    command = add_command(commands, "agentx", "Replays AgentX with aiperf against the gateway, scaled down.")
+    add_number(command, "--concurrency", 12, "concurrent sessions")
+    add_number(command, "--duration-s", 60, "duration of the measurement")
+    command.add_argument(
         "--trace", type=Path, help="sessions in AgentX's format, instead of generated ones: .jsonl, .xz or a folder"
     )
-    return parser
+
+
+def prepare_environment() -> None:
+    """Sets the environment variables that all processes of a command inherit."""
+    # These modules need packages that may be missing. `main` reports that, and `--help` works without them.
+    from .engines import CPU_ENVIRONMENT
+    from .processes import is_cpu
+
+    # The settings of a user's own cluster must not reach these processes.
+    for name in list(os.environ):
+        if name.startswith("HEARTH_"):
+            del os.environ[name]
+    os.environ.update(ENVIRONMENT)
+    if is_cpu():
+        os.environ.update(CPU_ENVIRONMENT)
 
 
 def main() -> None:
@@ -101,19 +135,15 @@ def main() -> None:
     options = build_parser().parse_args()
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    try:
-        from .engines import CPU_ENVIRONMENT
-        from .processes import is_cpu
 
-        # The settings of a user's own cluster must not reach these processes.
-        for name in [name for name in os.environ if name.startswith("HEARTH_")]:
-            del os.environ[name]
-        os.environ.update(ENVIRONMENT | (CPU_ENVIRONMENT if is_cpu() else {}))
+    try:
+        prepare_environment()
         options.output.mkdir(parents=True, exist_ok=True)
         # A folder that is not writable must not cost the results of a long run.
         TemporaryFile(dir=options.output).close()
         with TemporaryDirectory(prefix="hearth-model-") as folder:
-            import_module(f"hearth_agents.{options.command}").run(options, Path(folder))
+            command = import_module(f"hearth_agents.{options.command}")
+            command.run(options, Path(folder))
     except ModuleNotFoundError as error:
         sys.exit(f"error: {error}. Install vllm, hearth-kv and matplotlib in this environment.")
     except (RunError, OSError) as error:

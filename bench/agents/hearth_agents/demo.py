@@ -8,11 +8,12 @@ import json
 import time
 from argparse import Namespace
 from collections.abc import Callable
-from dataclasses import asdict, replace
-from itertools import accumulate
+from dataclasses import asdict, dataclass, replace
+from itertools import accumulate, chain
 from pathlib import Path
 from random import Random
 from statistics import mean
+from typing import Any
 
 from aiohttp import ClientSession
 from huggingface_hub import snapshot_download
@@ -33,8 +34,10 @@ from .sessions import Answer, ask, open_client
 from .stores import HearthStore, Store
 
 SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-TURNS, KILLED_TURN = 6, 3
-"""The requests of each agent, and the index of the one during which an engine is killed."""
+TURNS = 6
+"""The requests of each agent."""
+KILLED_TURN = 3
+"""The index of the turn during which an engine is killed."""
 CACHE_TOKENS = 4_096
 """Each engine has space for half of the agents, so no store is needed while both run."""
 KILL_DELAY_S = 0.2
@@ -53,51 +56,81 @@ TOOL = {
         "additionalProperties": False,
     },
 }
-TICKET_LINES, TOOL_LINES = 70, 6
-SIDES = {"without Hearth": (Store, "#6b7280"), "with Hearth": (HearthStore, "#d55e00")}
+TICKET_LINES = 70
+"""Lines of a log in the first prompt."""
+TOOL_LINES = 6
+"""Lines of a log that one call of the tool returns."""
 BAR_CHARACTERS = 12
 
 Results = dict[str, list[list[Answer]]]
 """The answers of each side, by turn and agent."""
 
 
+@dataclass(frozen=True)
+class Side:
+    """One half of the comparison."""
+
+    store: type[Store]
+    colour: str
+
+
+SIDES = {"without Hearth": Side(Store, "#6b7280"), "with Hearth": Side(HearthStore, "#d55e00")}
+
+
 class Agent:
     """A conversation in which the model chooses the log to read next."""
 
     def __init__(self, number: int) -> None:
-        self._number, self._random, service = number, Random(number), SERVICES[number]
+        self._number = number
+        self._random = Random(number)
+        service = SERVICES[number]
         ticket = f"Why is the service {service} slow? Its log has:\n{self._read_log(service, TICKET_LINES)}"
         self._messages = [{"role": "system", "content": INSTRUCTIONS}, {"role": "user", "content": ticket}]
 
     async def take_turn(self, client: ClientSession, url: str) -> Answer:
         """Lets the model call the tool, and appends the result."""
-        choice = {"type": "function", "function": {"name": TOOL["name"]}}
-        request = {"messages": self._messages, "tools": [choice | {"function": TOOL}], "tool_choice": choice, "max_tokens": 64}
-        began = time.monotonic()
-        try:
-            answer = await ask(client, url, self._number, request)
-        except RunError:
-            # The gateway repeats a request only until its first token. After that, agents repeat it themselves.
-            lost_s, answer = time.monotonic() - began, await ask(client, url, self._number, request)
-            answer = replace(answer, first_token_s=lost_s + answer.first_token_s)
+        request = {
+            "messages": self._messages,
+            "tools": [{"type": "function", "function": TOOL}],
+            "tool_choice": {"type": "function", "function": {"name": TOOL["name"]}},
+            "max_tokens": 64,
+        }
+        answer = await self._ask_with_retry(client, url, request)
+
         call = {
             "id": f"call_{len(self._messages)}",
             "type": "function",
             "function": {"name": TOOL["name"], "arguments": answer.text},
         }
         try:
-            result = self._read_log(json.loads(answer.text)["service"], TOOL_LINES)
+            service = json.loads(answer.text)["service"]
         except (ValueError, KeyError, TypeError) as error:
             raise RunError(f"the model has called the tool with {answer.text!r}: use another --model") from error
         self._messages += [
             {"role": "assistant", "tool_calls": [call]},
-            {"role": "tool", "tool_call_id": call["id"], "content": result},
+            {"role": "tool", "tool_call_id": call["id"], "content": self._read_log(service, TOOL_LINES)},
         ]
         return answer
 
-    def _read_log(self, service: str, lines: int) -> str:
-        draw = self._random.randrange
-        return "\n".join(f"{service} request {draw(10_000)} answered in {draw(900)} ms" for _ in range(lines))
+    async def _ask_with_retry(self, client: ClientSession, url: str, request: dict[str, Any]) -> Answer:
+        """Sends a request, and once more if it fails. The time to the first token includes the failed attempt."""
+        began = time.monotonic()
+        try:
+            return await ask(client, url, self._number, request)
+        except RunError:
+            # The gateway repeats a request only until its first token. After that, agents repeat it themselves.
+            lost_s = time.monotonic() - began
+            answer = await ask(client, url, self._number, request)
+            return replace(answer, first_token_s=lost_s + answer.first_token_s)
+
+    def _read_log(self, service: str, line_count: int) -> str:
+        """Returns random lines of a service's log."""
+        lines = []
+        for _ in range(line_count):
+            request_id = self._random.randrange(10_000)
+            latency_ms = self._random.randrange(900)
+            lines.append(f"{service} request {request_id} answered in {latency_ms} ms")
+        return "\n".join(lines)
 
 
 async def run_agents(group: EngineGroup, url: str, turns: list[list[Answer]], show: Callable[[], None]) -> None:
@@ -105,6 +138,7 @@ async def run_agents(group: EngineGroup, url: str, turns: list[list[Answer]], sh
     agents = [Agent(number) for number in range(len(SERVICES))]
     async with open_client() as client:
         for turn in range(TURNS):
+            # The requests start here, so they are in flight when the engine is killed.
             answers = asyncio.gather(*(agent.take_turn(client, url) for agent in agents))
             if turn == KILLED_TURN:
                 await asyncio.sleep(KILL_DELAY_S)
@@ -126,70 +160,99 @@ def mean_first_token_s(answers: list[Answer]) -> float:
 def draw_table(results: Results) -> Table:
     """Returns both sides next to each other, as far as they have run."""
     table = Table("turn", box=box.SIMPLE_HEAD, title=f"{len(SERVICES)} agents on two engines")
-    for side, (_, colour) in SIDES.items():
-        table.add_column(f"{side}\ncomputed tokens", style=colour, width=BAR_CHARACTERS + 7)
+    for name, side in SIDES.items():
+        table.add_column(f"{name}\ncomputed tokens", style=side.colour, width=BAR_CHARACTERS + 7)
         table.add_column("first\ntoken", justify="right")
-    most = max((count_computed(answers) for turns in results.values() for answers in turns), default=1)
+
+    all_turns = chain(*results.values())
+    full_bar_tokens = max(map(count_computed, all_turns), default=1)
     for turn in range(TURNS):
-        cells = []
-        for answers in (turns[turn] for turns in results.values() if turn < len(turns)):
-            computed = count_computed(answers)
-            cells += [f"{computed:6,} {'█' * round(BAR_CHARACTERS * computed / most)}", f"{mean_first_token_s(answers):.1f} s"]
-        table.add_row(f"{turn + 1} [red]kill -9" if turn == KILLED_TURN else str(turn + 1), *cells)
+        cells = [str(turn + 1)]
+        if turn == KILLED_TURN:
+            cells[0] += " [red]kill -9"
+        for turns in results.values():
+            if turn < len(turns):
+                cells += format_turn(turns[turn], full_bar_tokens)
+        table.add_row(*cells)
     return table
+
+
+def format_turn(answers: list[Answer], full_bar_tokens: int) -> list[str]:
+    """Returns the cells for one turn of one side: the computed tokens with a bar, and the time to the first token."""
+    computed_tokens = count_computed(answers)
+    bar = "█" * round(BAR_CHARACTERS * computed_tokens / full_bar_tokens)
+    return [f"{computed_tokens:6,} {bar}", f"{mean_first_token_s(answers):.1f} s"]
 
 
 def write_chart(results: Results, model: str, path: Path) -> None:
     """Draws the computed tokens and the times of both sides."""
-    figure, numbers = Figure(figsize=(9, 3.4), layout="constrained"), range(1, TURNS + 1)
+    figure = Figure(figsize=(9, 3.4), layout="constrained")
     figure.suptitle(f"{len(SERVICES)} agents with tools on two vLLM engines, {Path(model).name}")
-    tokens, times = figure.subplots(1, 2)
-    for side, turns in results.items():
-        style = {"color": SIDES[side][1], "label": side, "marker": "o"}
-        tokens.plot(numbers, list(accumulate(map(count_computed, turns))), **style)
-        times.plot(numbers, list(map(mean_first_token_s, turns)), **style)
-    for axes, label in ((tokens, "prompt tokens computed so far"), (times, "mean time to the first token (s)")):
+    token_axes, time_axes = figure.subplots(1, 2)
+
+    turn_numbers = range(1, TURNS + 1)
+    for name, turns in results.items():
+        style = {"color": SIDES[name].colour, "label": name, "marker": "o"}
+        computed_tokens = [count_computed(answers) for answers in turns]
+        first_token_s = [mean_first_token_s(answers) for answers in turns]
+        token_axes.plot(turn_numbers, list(accumulate(computed_tokens)), **style)
+        time_axes.plot(turn_numbers, first_token_s, **style)
+
+    for axes, label in ((token_axes, "prompt tokens computed so far"), (time_axes, "mean time to the first token (s)")):
         axes.axvspan(KILLED_TURN + 0.5, TURNS + 0.3, color="#f3f4f6", label="one engine is killed")
         axes.set(xlabel="turn", ylabel=label, ylim=(0, None))
         axes.spines[["top", "right"]].set_visible(False)
-    tokens.legend(frameon=False)
+    token_axes.legend(frameon=False)
     with rc_context({"svg.fonttype": "none"}):
         figure.savefig(path)
 
 
 def add_tools_to_template(model: str, folder: Path) -> str:
     """Returns a folder with the files of a model, and with a template that shows tools."""
-    for file in Path(snapshot_download(model, allow_patterns=["*.json", "*.safetensors"])).iterdir():
+    snapshot = Path(snapshot_download(model, allow_patterns=["*.json", "*.safetensors"]))
+    for file in snapshot.iterdir():
         (folder / file.name).symlink_to(file)
     (folder / "chat_template.jinja").write_text(TEMPLATE)
     return str(folder)
 
 
+def print_summary(console: Console, results: Results) -> None:
+    """Prints the cost of each side after the kill, and how many answers are equal on both sides."""
+    console.print("\nAfter the kill:")
+    texts_by_side = []
+    for name, turns in results.items():
+        later_answers = list(chain(*turns[KILLED_TURN:]))
+        computed_tokens = count_computed(later_answers)
+        first_token_s = mean_first_token_s(later_answers)
+        console.print(f"  {name:15}{computed_tokens:7,} tokens computed, first token after {first_token_s:.1f} s")
+        texts_by_side.append([answer.text for answer in chain(*turns)])
+
+    first_texts, second_texts = texts_by_side
+    equal_count = sum(first == second for first, second in zip(first_texts, second_texts, strict=True))
+    console.print(f"{equal_count} of {len(first_texts)} tool calls are equal on both sides.")
+
+
 def run(options: Namespace, folder: Path) -> None:
     """Runs both sides one after the other, so that they do not compete for the processor."""
-    console, name = Console(highlight=False), options.model or SMALL_MODEL
-    model = options.model or add_tools_to_template(name, folder)
+    console = Console(highlight=False)
+    model_name = options.model or SMALL_MODEL
+    model = options.model or add_tools_to_template(model_name, folder)
     # A small model would fill its calls with white space.
-    compact = "--structured-outputs-config=" + json.dumps({"backend": "xgrammar", "disable_any_whitespace": True})
-    flags = ["--enable-auto-tool-choice", "--tool-call-parser=hermes", compact, *options.engine_option]
-    results: Results = {side: [] for side in SIDES}
+    compact_calls = "--structured-outputs-config=" + json.dumps({"backend": "xgrammar", "disable_any_whitespace": True})
+    flags = ["--enable-auto-tool-choice", "--tool-call-parser=hermes", compact_calls, *options.engine_option]
+
+    results: Results = {name: [] for name in SIDES}
     with Live(draw_table(results), console=console) as live:
-        for side, (store, _) in SIDES.items():
-            console.print(f"Starting two engines {side}: {name}")
+        for name, side in SIDES.items():
+            console.print(f"Starting two engines {name}: {model_name}")
             with Processes() as processes:
-                group = EngineGroup(
-                    processes, store(processes, options.store_gib, SEGMENT_TOKENS), model, CACHE_TOKENS, CACHE_TOKENS, flags
-                )
+                store = side.store(processes, options.store_gib, SEGMENT_TOKENS)
+                group = EngineGroup(processes, store, model, CACHE_TOKENS, CACHE_TOKENS, flags)
                 group.start(0, 1)
-                asyncio.run(run_agents(group, HearthGateway(group).url, results[side], lambda: live.update(draw_table(results))))
-    console.print("\nAfter the kill:")
-    for side, turns in results.items():
-        later = [answer for answers in turns[KILLED_TURN:] for answer in answers]
-        console.print(
-            f"  {side:15}{count_computed(later):7,} tokens computed, first token after {mean_first_token_s(later):.1f} s"
-        )
-    calls = [[answer.text for answers in turns for answer in answers] for turns in results.values()]
-    console.print(f"{sum(a == b for a, b in zip(*calls, strict=True))} of {len(calls[0])} tool calls are equal on both sides.")
+                gateway = HearthGateway(group)
+                asyncio.run(run_agents(group, gateway.url, results[name], show=lambda: live.update(draw_table(results))))
+
+    print_summary(console, results)
     (options.output / "demo.json").write_text(json.dumps(results, default=asdict) + "\n")
-    write_chart(results, name, options.output / "demo.svg")
+    write_chart(results, model_name, options.output / "demo.svg")
     console.print(f"The chart is {options.output / 'demo.svg'}, and demo.json beside it has all answers.", markup=False)

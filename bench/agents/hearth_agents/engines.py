@@ -71,15 +71,13 @@ class EngineGroup:
 
     def start(self, *indexes: int) -> None:
         """Starts new or killed engines, and waits until each has served requests."""
-        self.engines += [Engine(f"engine-{index}") for index in range(len(self.engines), max(indexes) + 1)]
+        for index in range(len(self.engines), max(indexes) + 1):
+            self.engines.append(Engine(f"engine-{index}"))
+        # All engines start before the first wait, so that they load their models at the same time.
         for index in indexes:
             self._spawn(index)
         for index in indexes:
-            engine = self.engines[index]
-            self.processes_of(index).wait_for_url(engine.name, f"{engine.url}/health")
-            for _ in range(2):
-                message = {"role": "user", "content": random_text(random.Random(), min(WARM_UP_TOKENS, self.context_tokens // 2))}
-                fetch(f"{engine.url}/v1/chat/completions", {"messages": [message], "max_tokens": 2})
+            self._warm_up(index)
 
     def read_counters(self) -> Counter[str]:
         """Returns the sums of `COUNTERS` over all engines."""
@@ -90,8 +88,19 @@ class EngineGroup:
         """Returns the processes of an engine's host."""
         return self.processes
 
+    def _warm_up(self, index: int) -> None:
+        """Waits until an engine is ready, and sends its first requests."""
+        engine = self.engines[index]
+        self.processes_of(index).wait_for_url(engine.name, f"{engine.url}/health")
+        prompt_tokens = min(WARM_UP_TOKENS, self.context_tokens // 2)
+        for _ in range(2):
+            message = {"role": "user", "content": random_text(random.Random(), prompt_tokens)}
+            fetch(f"{engine.url}/v1/chat/completions", {"messages": [message], "max_tokens": 2})
+
     def _spawn(self, index: int) -> None:
-        engine, variables = self.engines[index], dict(self.store.variables)
+        """Starts the process of an engine, without waiting for it."""
+        engine = self.engines[index]
+        variables = dict(self.store.variables)
         options = [
             *("--served-model-name", MODEL_NAME, "--host", engine.address, "--port", engine.port),
             *("--block-size", BLOCK_TOKENS, "--max-model-len", self.context_tokens),
@@ -109,12 +118,18 @@ class EngineGroup:
     def _store_options(self, index: int) -> list[str]:
         """Returns the options with which an engine uses the store and publishes KV events."""
         engine = self.engines[index]
-        # vLLM listens only on an address with a wildcard.
-        events = {"endpoint": engine.events.replace(engine.address, "*"), "replay_endpoint": engine.replay}
-        options = ["--kv-events-config", json.dumps({"enable_kv_cache_events": True} | events)]
-        if connector := self.store.connector(engine.name):
-            common = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
-            options += ["--kv-transfer-config", json.dumps(common | connector), *self.store.engine_options]
+        events = {
+            "enable_kv_cache_events": True,
+            # vLLM listens only on an address with a wildcard.
+            "endpoint": engine.events.replace(engine.address, "*"),
+            "replay_endpoint": engine.replay,
+        }
+        options = ["--kv-events-config", json.dumps(events)]
+
+        connector = self.store.connector(engine.name)
+        if connector:
+            transfer = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"} | connector
+            options += ["--kv-transfer-config", json.dumps(transfer), *self.store.engine_options]
         return options
 
 
@@ -123,9 +138,10 @@ def choose_gpu(index: int) -> str:
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     if visible is None:
         return str(index)
-    if index > visible.count(","):
+    gpus = visible.split(",")
+    if index >= len(gpus):
         raise RunError(f"CUDA_VISIBLE_DEVICES is {visible!r}, but {index + 1} engines need one GPU each")
-    return visible.split(",")[index]
+    return gpus[index]
 
 
 def write_tiny_model(folder: Path) -> str:
@@ -136,9 +152,12 @@ def write_tiny_model(folder: Path) -> str:
 
     special = {"bos_token": "<|im_start|>", "eos_token": "<|im_end|>"}
     tokens = [*special.values(), *string.printable, "system", "user", "assistant", *WORDS]
-    tokenizer = Tokenizer(models.BPE({token: id for id, token in enumerate(tokens)}, [], unk_token="?", ignore_merges=True))
-    tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.Split(Regex(r" ?\w+"), "isolated"), decoders.Fuse()
+    vocabulary = {token: token_id for token_id, token in enumerate(tokens)}
+    tokenizer = Tokenizer(models.BPE(vocabulary, [], unk_token="?", ignore_merges=True))
+    tokenizer.pre_tokenizer = pre_tokenizers.Split(Regex(r" ?\w+"), "isolated")
+    tokenizer.decoder = decoders.Fuse()
     PreTrainedTokenizerFast(tokenizer_object=tokenizer, chat_template=TEMPLATE, **special).save_pretrained(folder)
+
     torch.manual_seed(0)
     config = LlamaConfig(
         vocab_size=len(tokens),

@@ -6,6 +6,7 @@ import time
 import uuid
 from dataclasses import replace
 from itertools import cycle
+from typing import Any
 
 from aiohttp import ClientSession
 
@@ -21,7 +22,9 @@ class Router:
     name: str
 
     def __init__(self, group: EngineGroup) -> None:
-        self._group, self._processes, self._port = group, group.processes, free_port()
+        self._group = group
+        self._processes = group.processes
+        self._port = free_port()
         self.url = f"http://127.0.0.1:{self._port}"
         self._start()
         self.follow(*range(len(group.engines)))
@@ -34,7 +37,7 @@ class Router:
         return await ask(client, self.url, turn.session, turn.request)
 
     def _start(self) -> None:
-        pass
+        """Starts the router. The constructor calls this method before `follow`."""
 
 
 class StickyRouter(Router):
@@ -43,12 +46,17 @@ class StickyRouter(Router):
     name = "sticky sessions"
 
     async def send(self, client: ClientSession, turn: Turn) -> Answer:
-        count = len(self._group.engines)
-        index = count - 1 if turn.session % count == count - 1 else turn.session % self._first_count
+        engine_count = len(self._group.engines)
+        last_index = engine_count - 1
+        # The last engine, which may be new, takes its share. All other sessions stay on the engine that they had at the start.
+        if turn.session % engine_count == last_index:
+            index = last_index
+        else:
+            index = turn.session % self._initial_engine_count
         return await ask(client, self._group.engines[index].url, turn.session, turn.request)
 
     def _start(self) -> None:
-        self._first_count = len(self._group.engines)
+        self._initial_engine_count = len(self._group.engines)
 
 
 class RoundRobinRouter(Router):
@@ -70,26 +78,32 @@ class HearthGateway(Router):
 
     def follow(self, *indexes: int) -> None:
         self._write_engines()
-        count, store = len(self._group.engines), self._group.store
+        engine_count = len(self._group.engines)
+        store = self._group.store
         self._processes.wait_for_url("gateway", f"{self.url}/ready")
-        self._processes.wait_until("gateway", lambda: self.read_metric('engines{state="up"}') == count)
+        self._processes.wait_until("gateway", lambda: self.read_metric('engines{state="up"}') == engine_count)
         if isinstance(store, HearthStore):
-            self._processes.wait_until("gateway", lambda: count_active(fetch(f"{store.url}/workers")) == count)
+            self._processes.wait_until("gateway", lambda: count_active(fetch(f"{store.url}/workers")) == engine_count)
 
     def read_metric(self, name: str) -> float:
         """Returns the sum of the series that begin with `hearth_gateway_` and `name`."""
         return sum_metric(fetch(f"{self.url}/metrics"), f"hearth_gateway_{name}")
 
     def _start(self) -> None:
-        store, self._config = self._group.store, self._processes.folder / "gateway.toml"
+        self._config = self._processes.folder / "gateway.toml"
         self._write_engines()
-        node = ("--addr", store.addr, "--register-at", store.url) if isinstance(store, HearthStore) else ()
-        self._processes.start("gateway", "hearth-gateway", "--listen", f"127.0.0.1:{self._port}", "--config", self._config, *node)
+        options = ["--listen", f"127.0.0.1:{self._port}", "--config", self._config]
+        store = self._group.store
+        if isinstance(store, HearthStore):
+            options += ["--addr", store.addr, "--register-at", store.url]
+        self._processes.start("gateway", "hearth-gateway", *options)
 
     def _write_engines(self) -> None:
-        new = self._config.with_suffix(".new")
-        new.write_text(f"engine = {json.dumps([f'{engine.name}={engine.url}' for engine in self._group.engines])}")
-        new.replace(self._config)
+        """Replaces the gateway's list of engines in one step, so that the gateway never reads a part of it."""
+        engines = [f"{engine.name}={engine.url}" for engine in self._group.engines]
+        new_config = self._config.with_suffix(".new")
+        new_config.write_text(f"engine = {json.dumps(engines)}")
+        new_config.replace(self._config)
 
 
 def count_active(workers: str) -> int:
@@ -103,12 +117,18 @@ class SmgRouter(Router):
     name = "SMG"
 
     def follow(self, *indexes: int) -> None:
-        for url in {engine.url for engine in self._group.engines} - self._list_workers().keys():
+        engine_urls = {engine.url for engine in self._group.engines}
+        registered_urls = {worker["url"] for worker in self._list_workers()}
+        for url in engine_urls - registered_urls:
             fetch(f"{self.url}/workers", {"url": url})
-        self._processes.wait_until("smg", lambda: sum(self._list_workers().values()) == len(self._group.engines))
+        self._processes.wait_until("smg", lambda: self._count_healthy() == len(self._group.engines))
 
-    def _list_workers(self) -> dict[str, bool]:
-        return {worker["url"]: worker["is_healthy"] for worker in json.loads(fetch(f"{self.url}/workers"))["workers"]}
+    def _count_healthy(self) -> int:
+        healthy_urls = {worker["url"] for worker in self._list_workers() if worker["is_healthy"]}
+        return len(healthy_urls)
+
+    def _list_workers(self) -> list[dict[str, Any]]:
+        return json.loads(fetch(f"{self.url}/workers"))["workers"]
 
     def _start(self) -> None:
         addresses = ("--host", "127.0.0.1", "--port", self._port, "--prometheus-port", free_port())
@@ -129,27 +149,47 @@ class DynamoRouter(Router):
             # In Dynamo a restarted engine is a new worker.
             if engine.url in self._urls:
                 fetch(f"{self.url}/workers/{self._urls.index(engine.url)}", method="DELETE")
-            worker = {"worker_id": len(self._urls), "model_name": MODEL_NAME, "endpoint": engine.url, "block_size": BLOCK_TOKENS}
-            fetch(f"{self.url}/workers", worker | {"kv_events_endpoint": engine.events, "replay_endpoint": engine.replay})
+            worker = {
+                "worker_id": len(self._urls),
+                "model_name": MODEL_NAME,
+                "endpoint": engine.url,
+                "block_size": BLOCK_TOKENS,
+                "kv_events_endpoint": engine.events,
+                "replay_endpoint": engine.replay,
+            }
+            fetch(f"{self.url}/workers", worker)
             self._urls.append(engine.url)
 
     async def send(self, client: ClientSession, turn: Turn) -> Answer:
-        async def call(method: str, path: str, **body: object) -> bytes:
-            async with client.request(method, f"{self.url}/{path}", json=body, raise_for_status=True) as response:
-                return await response.read()
-
-        began, name = time.monotonic(), uuid.uuid4().hex
-        chosen = json.loads(
-            await call("POST", "select_and_reserve", model_name=MODEL_NAME, selection_id=name, token_ids=turn.prompt)
+        began = time.monotonic()
+        selection_id = uuid.uuid4().hex
+        response = await self._call(
+            client, "POST", "select_and_reserve", model_name=MODEL_NAME, selection_id=selection_id, token_ids=turn.prompt
         )
-        self.has_found_blocks |= chosen["effective_prefill_tokens"] < len(turn.prompt)
-        routing_s, url = time.monotonic() - began, self._urls[chosen["worker_id"]]
-        answer = await ask(client, url, turn.session, turn.request, lambda: call("POST", f"reservations/{name}/prefill_complete"))
-        await call("DELETE", f"reservations/{name}")
+        selection = json.loads(response)
+        if selection["effective_prefill_tokens"] < len(turn.prompt):
+            self.has_found_blocks = True
+        routing_s = time.monotonic() - began
+
+        reservation = f"reservations/{selection_id}"
+        answer = await ask(
+            client,
+            self._urls[selection["worker_id"]],
+            turn.session,
+            turn.request,
+            on_first_token=lambda: self._call(client, "POST", f"{reservation}/prefill_complete"),
+        )
+        await self._call(client, "DELETE", reservation)
         return replace(answer, first_token_s=routing_s + answer.first_token_s)
+
+    async def _call(self, client: ClientSession, method: str, path: str, **body: object) -> bytes:
+        """Sends `body` to Dynamo as JSON, and returns the response."""
+        async with client.request(method, f"{self.url}/{path}", json=body, raise_for_status=True) as response:
+            return await response.read()
 
     def _start(self) -> None:
         self._urls: list[str] = []
+        """The engine of each worker that was ever registered, by the worker's id."""
         self.has_found_blocks = False
         self._processes.start("dynamo", sys.executable, "-m", "dynamo.select_service", "--port", self._port)
         self._processes.wait_for_url("dynamo", f"{self.url}/health")

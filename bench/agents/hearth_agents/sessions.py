@@ -1,11 +1,12 @@
 """Generated sessions of agents, their cost with an infinite cache, and the client that sends their requests."""
 
 import json
+import math
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 from aiohttp import ClientSession, ClientTimeout, TCPConnector
 
@@ -18,6 +19,11 @@ WORDS = [f" {word}" for word in "time file line code test name list user data wo
 """Words that are one token in most vocabularies."""
 ANSWER_SECONDS_MAX = 3_600
 """Longer than any wait in the queue of an engine."""
+KEEPALIVE_SECONDS = 2
+"""The client closes an idle connection after this time, before vLLM does."""
+
+Tokenize = Callable[[list[dict[str, str]]], list[int]]
+"""A function that returns the tokens of the prompt for a list of messages."""
 
 
 @dataclass(frozen=True)
@@ -54,18 +60,42 @@ class SessionShape:
     tool_s: float
     """Average duration of a tool."""
 
-    def generate(self, session: int, tokenize: Callable[[list[dict[str, str]]], list[int]]) -> list[Turn]:
+    def generate(self, session: int, tokenize: Tokenize) -> list[Turn]:
         """Returns the turns of a session. Its earlier answers are generated too, so all runs send the same prompts."""
-        random, turns = Random(session), []
-        messages = [{"role": "system", "content": random_text(Random("instructions"), self.instruction_tokens)}]
+        random = Random(session)
+        instructions = random_text(Random("instructions"), self.instruction_tokens)
+        messages = [{"role": "system", "content": instructions}]
         sampling = {"max_tokens": self.answer_tokens, "ignore_eos": True, "skip_special_tokens": False}
+
+        turns = []
         for _ in range(self.turns):
-            messages.append({"role": "user", "content": random_text(random, round(self.turn_tokens * random.uniform(0.5, 1.5)))})
-            turns.append(
-                Turn(session, random.uniform(0, 2 * self.tool_s), {"messages": messages[:]} | sampling, tokenize(messages))
-            )
+            output_tokens = round(self.turn_tokens * random.uniform(0.5, 1.5))
+            messages.append({"role": "user", "content": random_text(random, output_tokens)})
+            tool_s = random.uniform(0, 2 * self.tool_s)
+            request = {"messages": messages.copy()} | sampling
+            turns.append(Turn(session, tool_s, request, tokenize(messages)))
             messages.append({"role": "assistant", "content": random_text(random, self.answer_tokens)})
         return turns
+
+
+class InfiniteCacheCost(NamedTuple):
+    """The cost of some prompts on one engine whose cache never evicts."""
+
+    computed_tokens: int
+    stored_tokens: int
+    """Tokens in the blocks that the cache has in the end."""
+
+
+def load_tokenizer(model: str) -> Tokenize:
+    """Returns a function that applies the chat template and the tokenizer of a model."""
+    from transformers import AutoTokenizer
+
+    tokenizer = AutoTokenizer.from_pretrained(model)
+
+    def tokenize(messages: list[dict[str, str]]) -> list[int]:
+        return tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
+
+    return tokenize
 
 
 def random_text(random: Random, tokens: int) -> str:
@@ -73,25 +103,34 @@ def random_text(random: Random, tokens: int) -> str:
     return "".join(random.choices(WORDS, k=tokens))
 
 
-def replay_infinite_cache(prompts: Iterable[list[int]]) -> tuple[int, int]:
+def replay_infinite_cache(prompts: Iterable[list[int]]) -> InfiniteCacheCost:
     """Returns the tokens that one engine with an infinite cache computes, and those in its blocks afterwards."""
-    blocks: set[int] = set()
-    computed = 0
+    stored_hashes: set[int] = set()
+    computed_tokens = 0
     for prompt in prompts:
-        key, cached = 0, 0
+        prefix_hash = 0
+        cached_tokens = 0
         for end in range(BLOCK_TOKENS, len(prompt) + 1, BLOCK_TOKENS):
-            key = hash((key, *prompt[end - BLOCK_TOKENS : end]))
+            block = prompt[end - BLOCK_TOKENS : end]
+            prefix_hash = hash((prefix_hash, *block))
             # The last token of a prompt is always computed.
-            if key in blocks and end < len(prompt):
-                cached = end
-            blocks.add(key)
-        computed += len(prompt) - cached
-    return computed, len(blocks) * BLOCK_TOKENS
+            if prefix_hash in stored_hashes and end < len(prompt):
+                cached_tokens = end
+            stored_hashes.add(prefix_hash)
+        computed_tokens += len(prompt) - cached_tokens
+    return InfiniteCacheCost(computed_tokens, stored_tokens=len(stored_hashes) * BLOCK_TOKENS)
+
+
+def percentile(values: Sequence[float], percent: int) -> float:
+    """Returns the smallest of `values` that at least `percent` of them do not exceed."""
+    rank = math.ceil(len(values) * percent / 100)
+    return sorted(values)[rank - 1]
 
 
 def open_client() -> ClientSession:
-    """Returns a client without a limit of connections. It closes idle ones before vLLM does."""
-    return ClientSession(connector=TCPConnector(limit=0, keepalive_timeout=2), timeout=ClientTimeout(ANSWER_SECONDS_MAX))
+    """Returns a client without a limit of connections."""
+    connector = TCPConnector(limit=0, keepalive_timeout=KEEPALIVE_SECONDS)
+    return ClientSession(connector=connector, timeout=ClientTimeout(ANSWER_SECONDS_MAX))
 
 
 async def ask(
@@ -107,8 +146,13 @@ async def ask(
         RunError: The server has refused the request, or its answer is incomplete.
     """
     body = {"model": MODEL_NAME, "temperature": 0, "stream": True, "stream_options": {"include_usage": True}} | request
-    began, first_token_s, text, event = time.monotonic(), 0.0, "", {}
-    async with client.post(f"{url}/v1/chat/completions", json=body, headers={"x-session-id": f"agent-{session}"}) as response:
+    headers = {"x-session-id": f"agent-{session}"}
+    began = time.monotonic()
+    first_token_s = 0.0
+    text = ""
+    event: dict[str, Any] = {}
+
+    async with client.post(f"{url}/v1/chat/completions", json=body, headers=headers) as response:
         if not response.ok:
             raise RunError(f"{url} returned the status {response.status}: {await response.text()}")
         async for line in response.content:
@@ -116,14 +160,27 @@ async def ask(
                 continue
             event = json.loads(line.removeprefix(b"data: "))
             for choice in event.get("choices", ()):
-                calls = choice["delta"].get("tool_calls") or ()
-                text += choice["delta"].get("content") or "".join(call["function"].get("arguments") or "" for call in calls)
+                text += text_of(choice["delta"])
                 # A gateway can send an event with only the role before the engine has computed anything.
-                if not first_token_s and (text or calls or choice.get("finish_reason")):
+                has_output = text or choice["delta"].get("tool_calls") or choice.get("finish_reason")
+                if has_output and not first_token_s:
                     first_token_s = time.monotonic() - began
                     if on_first_token:
                         await on_first_token()
-    if not (usage := event.get("usage")):
+
+    # The last event of a complete answer has the usage.
+    usage = event.get("usage")
+    if not usage:
         raise RunError(f"the answer of {url} is incomplete; its last event is {event}")
-    cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
-    return Answer(text, usage["prompt_tokens"], usage["prompt_tokens"] - cached, first_token_s)
+    prompt_tokens = usage["prompt_tokens"]
+    details = usage.get("prompt_tokens_details") or {}
+    cached_tokens = details.get("cached_tokens") or 0
+    return Answer(text, prompt_tokens, computed_tokens=prompt_tokens - cached_tokens, first_token_s=first_token_s)
+
+
+def text_of(delta: dict[str, Any]) -> str:
+    """Returns the text in a piece of a streamed answer, or else the arguments of its tool calls."""
+    if delta.get("content"):
+        return delta["content"]
+    calls = delta.get("tool_calls") or ()
+    return "".join(call["function"].get("arguments") or "" for call in calls)

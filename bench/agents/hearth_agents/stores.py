@@ -27,7 +27,7 @@ class Store:
         return {}
 
     def _start(self, processes: Processes, capacity_gib: int) -> None:
-        pass
+        """Starts the processes of the store, and waits until they are ready."""
 
 
 class HearthStore(Store):
@@ -45,9 +45,11 @@ class HearthStore(Store):
         }
 
     def _start(self, processes: Processes, capacity_gib: int) -> None:
-        self.addr, data, http = (f"127.0.0.1:{free_port()}" for _ in range(3))
-        self.url = f"http://{http}"
-        addresses = ("--listen", self.addr, "--data-listen", data, "--http-listen", http)
+        self.addr = f"127.0.0.1:{free_port()}"
+        data_addr = f"127.0.0.1:{free_port()}"
+        http_addr = f"127.0.0.1:{free_port()}"
+        self.url = f"http://{http_addr}"
+        addresses = ("--listen", self.addr, "--data-listen", data_addr, "--http-listen", http_addr)
         capacities = ("--host-capacity", f"{capacity_gib}GiB", "--nvme-capacity", 0)
         processes.start("hearthd", "hearthd", "--data-dir", processes.folder / "data", *addresses, *capacities)
         processes.wait_for_url("hearthd", f"{self.url}/readyz")
@@ -62,7 +64,8 @@ class LmcacheStore(Store):
         return {"kv_connector": "LMCacheMPConnector", "kv_connector_extra_config": {"lmcache.mp.port": self._port}}
 
     def _start(self, processes: Processes, capacity_gib: int) -> None:
-        self._port, http_port = free_port(), free_port()
+        self._port = free_port()
+        http_port = free_port()
         addresses = ("--port", self._port, "--http-host", "127.0.0.1", "--http-port", http_port)
         memory = ("--l1-size-gb", capacity_gib, "--eviction-policy", "LRU", "--chunk-size", self._segment_tokens)
         # Without a name for its shared memory, LMCache would pickle the blocks of engines on a CPU.
@@ -79,11 +82,14 @@ class MooncakeStore(Store):
     name = "Mooncake"
 
     def connector(self, engine: str) -> dict[str, Any]:
-        shim = {"kv_connector_module_path": "hearth_agents.mooncake_shim"} if is_cpu() else {}
-        return {"kv_connector": "MooncakeStoreConnector", "kv_connector_extra_config": {"lookup_rpc_port": free_port()}} | shim
+        connector = {"kv_connector": "MooncakeStoreConnector", "kv_connector_extra_config": {"lookup_rpc_port": free_port()}}
+        if is_cpu():
+            connector["kv_connector_module_path"] = "hearth_agents.mooncake_shim"
+        return connector
 
     def _start(self, processes: Processes, capacity_gib: int) -> None:
-        port, metrics_port = free_port(), free_port()
+        port = free_port()
+        metrics_port = free_port()
         addresses = (
             f"--rpc_port={port}",
             f"--metrics_port={metrics_port}",
@@ -91,20 +97,35 @@ class MooncakeStore(Store):
             "--metrics_host=127.0.0.1",
         )
         processes.start("master", "mooncake_master", *addresses, "--logtostderr")
-        processes.wait_until("master", lambda: socket.create_connection(("127.0.0.1", port)).close() is None)
-        common = {"metadata_server": "P2PHANDSHAKE", "master_server_address": f"127.0.0.1:{port}", "protocol": "tcp"}
+        processes.wait_until("master", lambda: accepts_connections(port))
+
+        # The engines read their settings from a file, and contribute no memory to the store.
+        common_settings = {"metadata_server": "P2PHANDSHAKE", "master_server_address": f"127.0.0.1:{port}", "protocol": "tcp"}
+        engine_settings = common_settings | {"mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": "64MB"}
         config = processes.folder / "mooncake.json"
-        config.write_text(
-            json.dumps(common | {"mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": "64MB"})
-        )
+        config.write_text(json.dumps(engine_settings))
         # Without the pool, each transfer opens a connection.
         self.variables = {"MOONCAKE_CONFIG_PATH": str(config), "MC_TCP_ENABLE_CONNECTION_POOL": "1"}
-        own = {"host": "127.0.0.1", "port": free_port(), "global_segment_size": f"{capacity_gib}GB", "logtostderr": "true"}
-        processes.start(
-            "store", "mooncake_client", *(f"--{name}={value}" for name, value in (common | own).items()), **self.variables
-        )
-        metrics = f"http://127.0.0.1:{metrics_port}/metrics"
-        processes.wait_until("store", lambda: sum_metric(fetch(metrics), "master_total_capacity_bytes"))
+
+        store_settings = common_settings | {
+            "host": "127.0.0.1",
+            "port": free_port(),
+            "global_segment_size": f"{capacity_gib}GB",
+            "logtostderr": "true",
+        }
+        store_options = [f"--{name}={value}" for name, value in store_settings.items()]
+        processes.start("store", "mooncake_client", *store_options, **self.variables)
+        metrics_url = f"http://127.0.0.1:{metrics_port}/metrics"
+        processes.wait_until("store", lambda: sum_metric(fetch(metrics_url), "master_total_capacity_bytes") > 0)
+
+
+def accepts_connections(port: int) -> bool:
+    """Returns whether a server listens on a loopback port."""
+    try:
+        socket.create_connection(("127.0.0.1", port)).close()
+    except OSError:
+        return False
+    return True
 
 
 def remove_shared_memory(name: str) -> None:

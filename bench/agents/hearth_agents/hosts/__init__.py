@@ -13,7 +13,7 @@ import sys
 import time
 from argparse import Namespace
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from random import Random
 from statistics import mean
@@ -23,10 +23,10 @@ from hearth.engine.segments import SEGMENT_TOKENS
 
 from .. import RunError
 from ..engines import write_tiny_model
-from ..processes import Processes
+from ..processes import POLL_SECONDS, Processes
 from ..processes.namespaces import inside_namespace
 from ..routers import DynamoRouter, HearthGateway, RoundRobinRouter, Router, SmgRouter
-from ..sessions import BLOCK_TOKENS
+from ..sessions import BLOCK_TOKENS, load_tokenizer, percentile
 from ..stores import HearthStore
 from .cluster import HostEngines, HostNode, describe_engine, read_cached_blocks
 from .network import Network, create_network
@@ -39,6 +39,7 @@ CACHE_SESSIONS = 6
 ROUND_SESSIONS = 10
 """Sessions that a router serves before the next router has its turn."""
 SAVE_SECONDS_MAX = 60
+"""Longest wait for the segments of the first turns, which an engine may still be saving after its answer."""
 PEERS = {"round-robin": RoundRobinRouter, "smg": SmgRouter, "dynamo": DynamoRouter}
 TITLES = {
     "first": "Hearth's gateway, first sessions",
@@ -57,6 +58,22 @@ COLUMNS = {
     "p90 (ms)": ("first_token_p90_ms", ",.0f"),
     "mean (ms)": ("first_token_mean_ms", ",.0f"),
 }
+"""The name of a figure and its format, by the title of its column."""
+
+
+@dataclass(frozen=True)
+class RequestRecord:
+    """A returning request, as the report lists it."""
+
+    began_ms: int
+    """Time since the first request of its row."""
+    stored_on: int
+    """Index of the host that stores the session."""
+    served_on: int
+    """Index of the host whose engine has answered."""
+    prompt_tokens: int
+    cached_tokens: int
+    first_token_ms: float
 
 
 @dataclass
@@ -72,7 +89,8 @@ class Contender:
 
     def measure(self, router: Router, network: Network, count: int) -> None:
         """Lets the next `count` sessions return. No other requests may run meanwhile, because they would use the link too."""
-        sessions = self.sessions[len(self.returned) :][:count]
+        start = len(self.returned)
+        sessions = self.sessions[start : start + count]
         bytes_before = network.read_link_bytes()
         unrouted_before = count_unrouted(router)
         self.returned += asyncio.run(send_second_turns(router, sessions))
@@ -81,34 +99,37 @@ class Contender:
 
     def summarize(self, engine_blocks: list[set[tuple[int, ...]]]) -> dict[str, Any]:
         """Returns the figures. `engine_blocks` has the blocks that each engine has cached since its restart."""
-        requests = []
-        for returned in self.returned:
-            session, answer = returned.session, returned.answer
-            hosts = [host for host, blocks in enumerate(engine_blocks) if session.last_block() in blocks]
-            if len(hosts) != 1:
-                raise RunError(f"the KV events of {len(hosts)} engines have the prompt of session {session.second.session}")
-            requests.append(
-                {
-                    "began_ms": round(1_000 * (returned.began_s - self.returned[0].began_s)),
-                    "stored_on": session.host,
-                    "served_on": hosts[0],
-                    "prompt_tokens": answer.prompt_tokens,
-                    "cached_tokens": answer.prompt_tokens - answer.computed_tokens,
-                    "first_token_ms": round(1_000 * answer.first_token_s, 1),
-                }
-            )
-        times_ms = sorted(request["first_token_ms"] for request in requests)
+        requests = [self._record(returned, engine_blocks) for returned in self.returned]
+        times_ms = [request.first_token_ms for request in requests]
         with_idle_host = [request for request in requests if not is_storing_host_busy(request, requests)]
         return {
-            "storing_host_share": mean(request["stored_on"] == request["served_on"] for request in requests),
-            "idle_storing_host_share": mean(request["stored_on"] == request["served_on"] for request in with_idle_host),
+            "storing_host_share": mean(request.stored_on == request.served_on for request in requests),
+            "idle_storing_host_share": mean(request.stored_on == request.served_on for request in with_idle_host),
             "link_mb": self.link_bytes / 1e6,
-            "cached_share": mean(request["cached_tokens"] / request["prompt_tokens"] for request in requests),
-            **{f"first_token_p{rank}_ms": times_ms[math.ceil(len(times_ms) * rank / 100) - 1] for rank in (50, 90)},
+            "cached_share": mean(request.cached_tokens / request.prompt_tokens for request in requests),
+            "first_token_p50_ms": percentile(times_ms, 50),
+            "first_token_p90_ms": percentile(times_ms, 90),
             "first_token_mean_ms": round(mean(times_ms), 1),
             "unrouted_requests": self.unrouted_count,
-            "requests": requests,
+            "requests": [asdict(request) for request in requests],
         }
+
+    def _record(self, returned: ReturnedSession, engine_blocks: list[set[tuple[int, ...]]]) -> RequestRecord:
+        """Describes a request. The engine that has cached the last block of its prompt is the one that has served it."""
+        session = returned.session
+        hosts = [host for host, blocks in enumerate(engine_blocks) if session.last_block() in blocks]
+        if len(hosts) != 1:
+            raise RunError(f"the KV events of {len(hosts)} engines have the prompt of session {session.second.session}")
+
+        answer = returned.answer
+        return RequestRecord(
+            began_ms=round(1_000 * (returned.began_s - self.returned[0].began_s)),
+            stored_on=session.host,
+            served_on=hosts[0],
+            prompt_tokens=answer.prompt_tokens,
+            cached_tokens=answer.prompt_tokens - answer.computed_tokens,
+            first_token_ms=round(1_000 * answer.first_token_s, 1),
+        )
 
 
 def run(options: Namespace, folder: Path) -> None:
@@ -153,6 +174,7 @@ def run(options: Namespace, folder: Path) -> None:
             print(f"{TITLES[name]}: {result['unrouted_requests']} requests were placed without an answer of the router.")
     print(f"While the sessions were stored, the link carried {fill_link_bytes / 1e6:.1f} MB.")
     print(f"Each row has {options.sessions} sessions. The report is {options.output / 'hosts.json'}.")
+
     share = min(results[name]["storing_host_share"] for name in ("first", "gateway"))
     if share < SHARE_MIN:
         raise RunError(f"the gateway sent {share:.1%} of the sessions to the host that stores them; the goal is {SHARE_MIN:.0%}")
@@ -160,22 +182,19 @@ def run(options: Namespace, folder: Path) -> None:
 
 def generate_contenders(options: Namespace, model: str) -> list[Contender]:
     """Returns the rows of the table, each with sessions of its own."""
-    from transformers import AutoTokenizer
-
-    tokenizer = AutoTokenizer.from_pretrained(model)
-
-    def tokenize(messages: list[dict[str, str]]) -> list[int]:
-        return tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
-
-    contenders = []
-    for position, name in enumerate(dict.fromkeys(["first", "gateway", *options.routers])):
+    tokenize = load_tokenizer(model)
+    names = dict.fromkeys(["first", "gateway", *options.routers])
+    contenders: list[Contender] = []
+    for position, name in enumerate(names):
         sessions = []
         for index in range(options.sessions):
-            session = StoredSession.generate(position * options.sessions + index, options, tokenize)
-            if contenders:
-                # All routers get the same hosts and times, so that none has an easier load.
+            session_number = position * options.sessions + index
+            session = StoredSession.generate(session_number, options, tokenize)
+            if position > 0:
+                # All routers get the hosts and times of the first row, so that none has an easier load.
                 pattern = contenders[0].sessions[index]
-                session = replace(session, host=pattern.host, second=replace(session.second, tool_s=pattern.second.tool_s))
+                second_turn = replace(session.second, tool_s=pattern.second.tool_s)
+                session = replace(session, host=pattern.host, second=second_turn)
             sessions.append(session)
         contenders.append(Contender(name, sessions))
     return contenders
@@ -189,11 +208,22 @@ def create_cluster(
     for host in network.hosts:
         processes = cleanup.enter_context(Processes(host.namespace))
         nodes.append(HostNode(processes, host, network.hosts[0], options.store_gib))
-    context_tokens = max(len(session.second.prompt) for session in sessions) + ANSWER_TOKENS + BLOCK_TOKENS
+
+    longest_prompt_tokens = max(len(session.second.prompt) for session in sessions)
+    context_tokens = longest_prompt_tokens + ANSWER_TOKENS + BLOCK_TOKENS
     cache_tokens = CACHE_SESSIONS * context_tokens
     clients = cleanup.enter_context(Processes())
     engines = [describe_engine(index, host) for index, host in enumerate(network.hosts)]
-    return HostEngines(clients, nodes[0], model, cache_tokens, context_tokens, options.engine_option, engines, nodes)
+    return HostEngines(
+        processes=clients,
+        store=nodes[0],
+        model=model,
+        cache_tokens=cache_tokens,
+        context_tokens=context_tokens,
+        options=options.engine_option,
+        engines=engines,
+        nodes=nodes,
+    )
 
 
 def store_sessions(group: HostEngines, sessions: list[StoredSession]) -> None:
@@ -206,12 +236,13 @@ def store_sessions(group: HostEngines, sessions: list[StoredSession]) -> None:
     for session in sessions:
         expected_puts[session.host] += len(session.first.prompt) // SEGMENT_TOKENS
     asyncio.run(send_first_turns(group.engines, sessions))
-    end = time.monotonic() + SAVE_SECONDS_MAX
+
+    deadline = time.monotonic() + SAVE_SECONDS_MAX
     for node, expected in zip(group.nodes, expected_puts, strict=True):
         while (puts := node.count_puts()) < expected:
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise RunError(f"the node at {node.addr} has stored {puts} of {expected} segments: raise --store-gib")
-            time.sleep(0.1)
+            time.sleep(POLL_SECONDS)
 
 
 def measure(cleanup: ExitStack, network: Network, group: HostEngines, contenders: list[Contender], seed: int) -> None:
@@ -238,12 +269,13 @@ def measure(cleanup: ExitStack, network: Network, group: HostEngines, contenders
 
 def start_router(cleanup: ExitStack, group: HostEngines, name: str) -> Router:
     """Starts a router in the namespace of the clients."""
+    router: Router
     if name == "gateway":
         router = HearthGateway(group)
     elif name == "control":
         # This gateway calls the router of another cluster, which follows the same engines but has an empty directory.
         processes = cleanup.enter_context(Processes())
-        empty_store = HearthStore(processes, 1, SEGMENT_TOKENS)
+        empty_store = HearthStore(processes, capacity_gib=1, segment_tokens=SEGMENT_TOKENS)
         router = HearthGateway(replace(group, processes=processes, store=empty_store))
     else:
         router = PEERS[name](group)
@@ -258,20 +290,22 @@ def count_unrouted(router: Router) -> int:
     return int(router.read_metric('placements_total{by="session"}'))
 
 
-def is_storing_host_busy(request: dict[str, Any], requests: list[dict[str, Any]]) -> bool:
+def is_storing_host_busy(request: RequestRecord, requests: list[RequestRecord]) -> bool:
     """Returns whether an earlier request still waited for its first token on the host that stores the session of `request`."""
     for other in requests:
-        is_waiting = other["began_ms"] < request["began_ms"] < other["began_ms"] + other["first_token_ms"]
-        if is_waiting and other["served_on"] == request["stored_on"]:
+        is_waiting = other.began_ms < request.began_ms < other.began_ms + other.first_token_ms
+        if is_waiting and other.served_on == request.stored_on:
             return True
     return False
 
 
 def format_table(results: dict[str, dict[str, Any]]) -> str:
     """Returns the figures as Markdown."""
-    rows = [["router", *COLUMNS], ["---"] * (1 + len(COLUMNS))]
+    header = ["router", *COLUMNS]
+    rows = [header, ["---"] * len(header)]
     for name, result in results.items():
-        rows.append([TITLES[name], *(format(result[key], style) for key, style in COLUMNS.values())])
+        figures = [format(result[key], style) for key, style in COLUMNS.values()]
+        rows.append([TITLES[name], *figures])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 

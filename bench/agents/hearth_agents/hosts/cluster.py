@@ -14,10 +14,13 @@ from ..sessions import BLOCK_TOKENS
 from ..stores import HearthStore
 from .network import Host
 
-CONTROL_PORT, DATA_PORT, HTTP_PORT = 7400, 7401, 7402
+CONTROL_PORT = 7400
+DATA_PORT = 7401
+HTTP_PORT = 7402
 EVENTS_PORT = 5557
 """The port of an engine's KV events. The next port serves their replay."""
 REPLAY_TIMEOUT_MS = 30_000
+"""Longest wait for the next batch of a replay. An engine that does not answer must not block the run."""
 
 
 class HostNode(HearthStore):
@@ -67,6 +70,7 @@ class HostEngines(EngineGroup):
         printed = subprocess.run([*command, "--kv-events-port", str(EVENTS_PORT)], capture_output=True, text=True)
         if printed.returncode != 0:
             raise RunError(f"`hearth engine-config` failed: {printed.stderr}")
+        # The output is meant for a shell, with a backslash before each line break.
         return shlex.split(printed.stdout.replace("\\\n", " "))
 
 
@@ -84,7 +88,7 @@ def read_cached_blocks(engine: Engine) -> set[tuple[int, ...]]:
     Raises:
         RunError: The engine does not answer.
     """
-    blocks = set()
+    blocks: set[tuple[int, ...]] = set()
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
         socket.linger = 0
         socket.rcvhwm = 0
@@ -93,10 +97,19 @@ def read_cached_blocks(engine: Engine) -> set[tuple[int, ...]]:
         socket.send_multipart([b"", bytes(8)])
         while socket.poll(REPLAY_TIMEOUT_MS):
             batch = socket.recv_multipart()[-1]
+            # An empty batch ends the replay.
             if not batch:
                 return blocks
-            for event in msgspec.msgpack.decode(batch)[1]:
-                tokens = event.get("token_ids", [])
-                for start in range(0, len(tokens), BLOCK_TOKENS):
-                    blocks.add(tuple(tokens[start : start + BLOCK_TOKENS]))
+            blocks |= decode_blocks(batch)
     raise RunError(f"{engine.name} does not replay its KV events at {engine.replay}")
+
+
+def decode_blocks(batch: bytes) -> set[tuple[int, ...]]:
+    """Returns the tokens of each block that a batch of KV events reports as stored."""
+    _timestamp, events, *_ = msgspec.msgpack.decode(batch)
+    blocks = set()
+    for event in events:
+        tokens = event.get("token_ids", [])
+        for start in range(0, len(tokens), BLOCK_TOKENS):
+            blocks.add(tuple(tokens[start : start + BLOCK_TOKENS]))
+    return blocks

@@ -39,7 +39,8 @@ class Network:
         """Returns the bytes that have passed the limited link in both directions, with the headers of their packets."""
         total_bytes = 0
         for host in self.hosts:
-            (queue,) = json.loads(run_command(f"tc -n {host.namespace} -s -j qdisc show dev {LINK_DEVICE}"))
+            statistics = run_command(f"tc -n {host.namespace} -s -j qdisc show dev {LINK_DEVICE}")
+            (queue,) = json.loads(statistics)
             total_bytes += queue["bytes"]
         return total_bytes
 

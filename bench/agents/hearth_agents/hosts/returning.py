@@ -3,16 +3,17 @@
 import asyncio
 import time
 from argparse import Namespace
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 
+from aiohttp import ClientSession
+
 from ..engines import Engine
 from ..routers import Router
-from ..sessions import BLOCK_TOKENS, Answer, Turn, ask, open_client, random_text
+from ..sessions import BLOCK_TOKENS, Answer, Tokenize, Turn, ask, open_client, random_text
 
 ANSWER_TOKENS = 2
-Tokenize = Callable[[list[dict[str, str]]], list[int]]
 
 
 @dataclass(frozen=True)
@@ -39,7 +40,7 @@ class StoredSession:
         first = Turn(number, 0, {"messages": history} | sampling, tokenize(history))
         pause_s = random.expovariate(options.sessions_per_s)
         second = Turn(number, pause_s, {"messages": continued} | sampling, tokenize(continued))
-        return cls(random.randrange(2), first, second)
+        return cls(host=random.randrange(2), first=first, second=second)
 
     def last_block(self) -> tuple[int, ...]:
         """Returns the tokens of the last complete block of the returning request."""
@@ -59,33 +60,40 @@ class ReturnedSession:
 
 async def send_first_turns(engines: Sequence[Engine], sessions: Sequence[StoredSession]) -> None:
     """Sends each first turn directly to the engine of its host, so that no router learns where the session was."""
-
-    async def send_to_host(host: int) -> None:
-        for session in sessions:
-            if session.host == host:
-                await ask(client, engines[host].url, session.first.session, session.first.request)
-
     async with open_client() as client:
-        await asyncio.gather(*map(send_to_host, range(len(engines))))
+        senders = []
+        for host, engine in enumerate(engines):
+            turns = [session.first for session in sessions if session.host == host]
+            senders.append(send_in_order(client, engine, turns))
+        await asyncio.gather(*senders)
+
+
+async def send_in_order(client: ClientSession, engine: Engine, turns: Sequence[Turn]) -> None:
+    """Sends requests to an engine, each after the answer to the previous one."""
+    for turn in turns:
+        await ask(client, engine.url, turn.session, turn.request)
 
 
 async def send_second_turns(router: Router, sessions: Sequence[StoredSession]) -> list[ReturnedSession]:
     """Sends the returning requests at their times, without waiting for earlier answers."""
-
-    async def send(session: StoredSession) -> ReturnedSession:
-        began_s = time.monotonic()
-        return ReturnedSession(session, await router.send(client, session.second), began_s)
-
     async with open_client() as client:
         tasks = []
         for session in sessions:
             await asyncio.sleep(session.second.tool_s)
-            tasks.append(asyncio.create_task(send(session)))
+            tasks.append(asyncio.create_task(send_second_turn(router, client, session)))
         return await asyncio.gather(*tasks)
+
+
+async def send_second_turn(router: Router, client: ClientSession, session: StoredSession) -> ReturnedSession:
+    """Sends the returning request of one session, and records when it began."""
+    began_s = time.monotonic()
+    answer = await router.send(client, session.second)
+    return ReturnedSession(session, answer, began_s)
 
 
 async def warm_up(router: Router) -> None:
     """Lets a router open its connections. The prompt is shorter than a segment, so no engine stores or loads it."""
     messages = [{"role": "user", "content": random_text(Random(), BLOCK_TOKENS)}]
+    turn = Turn(session=-1, tool_s=0, request={"messages": messages, "max_tokens": ANSWER_TOKENS}, prompt=[0])
     async with open_client() as client:
-        await router.send(client, Turn(-1, 0, {"messages": messages, "max_tokens": ANSWER_TOKENS}, [0]))
+        await router.send(client, turn)

@@ -26,7 +26,10 @@ from .namespaces import enter_namespace, inside_namespace
 
 START_SECONDS_MAX = 1_800
 """Large models take many minutes to load and to compile."""
-FIRST_PORT, PORT_COUNT = 20_000, 12_000
+POLL_SECONDS = 0.1
+"""Time between two checks of a condition that a run waits for."""
+FIRST_PORT = 20_000
+PORT_COUNT = 12_000
 """A range below the kernel's ephemeral ports, so that no connection takes a port before its server."""
 PACKAGES = {
     "aiperf": "aiperf==0.13.0",
@@ -36,7 +39,8 @@ PACKAGES = {
     "mooncake_master": "mooncake-transfer-engine",
 }
 """The packages of the programs whose names do not suffice to install them."""
-_ports = count(os.getpid() * 97)
+_port_offsets = count(os.getpid() * 97)
+"""Positions in the range of ports. Concurrent commands start at different ones."""
 
 
 class Processes(ExitStack):
@@ -51,8 +55,10 @@ class Processes(ExitStack):
 
     def start(self, name: str, program: str, *arguments: object, **variables: str) -> None:
         """Starts a program with further environment variables."""
-        command, log = [find_program(program), *map(str, arguments)], self.folder / f"{name}.log"
+        command = [find_program(program), *map(str, arguments)]
+        log = self.folder / f"{name}.log"
         variables |= {"HEARTH_SOCKET_DIR": str(self.folder), "TMPDIR": str(self.folder), "VLLM_RPC_BASE_PATH": str(self.folder)}
+
         if program in ("vllm", "lmcache") and is_cpu():
             # A small engine spends most of its start on imports, and a comparison starts hundreds of engines.
             context = multiprocessing.get_context("forkserver")
@@ -62,8 +68,14 @@ class Processes(ExitStack):
             self._running[name] = psutil.Process(process.pid)
         else:
             with log.open("w") as file, inside_namespace(self._namespace):
-                streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-                self._running[name] = psutil.Popen(command, env=os.environ | variables, start_new_session=True, **streams)
+                self._running[name] = psutil.Popen(
+                    command,
+                    env=os.environ | variables,
+                    start_new_session=True,
+                    stdin=subprocess.DEVNULL,
+                    stdout=file,
+                    stderr=file,
+                )
         self.callback(self.kill, name)
 
     def run(self, program: str, *arguments: object) -> int:
@@ -74,10 +86,11 @@ class Processes(ExitStack):
 
     def kill(self, name: str) -> None:
         """Sends SIGKILL to a process and its children, unless they were killed before."""
-        if not (process := self._running.pop(name, None)):
+        process = self._running.pop(name, None)
+        if process is None:
             return
         with suppress(psutil.NoSuchProcess):
-            # It may not have its own process group yet.
+            # The process may not have its own process group yet.
             process.kill()
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
@@ -89,20 +102,25 @@ class Processes(ExitStack):
         Raises:
             RunError: The process has ended, or is not ready in time.
         """
-        end, process = time.monotonic() + START_SECONDS_MAX, self._running[name]
+        deadline = time.monotonic() + START_SECONDS_MAX
+        process = self._running[name]
         with suppress(psutil.NoSuchProcess):
-            while process.status() != psutil.STATUS_ZOMBIE and time.monotonic() < end:
+            while process.status() != psutil.STATUS_ZOMBIE and time.monotonic() < deadline:
                 with suppress(OSError):
                     if condition():
                         return
-                time.sleep(0.1)
-        lines = (self.folder / f"{name}.log").read_text(errors="replace").splitlines()
-        causes = [line for line in lines[:-10] if "Error: " in line]
-        raise RunError("\n".join([f"{name} did not start. Its log has:", *causes[:5], *lines[-10:]]))
+                time.sleep(POLL_SECONDS)
+        raise RunError("\n".join([f"{name} did not start. Its log has:", *self._read_log_excerpt(name)]))
 
     def wait_for_url(self, name: str, url: str) -> None:
         """Waits until a process answers at an address without an error."""
         self.wait_until(name, lambda: fetch(url) is not None)
+
+    def _read_log_excerpt(self, name: str) -> list[str]:
+        """Returns the last ten lines of a process's log, after up to five earlier lines that report an error."""
+        lines = (self.folder / f"{name}.log").read_text(errors="replace").splitlines()
+        earlier_errors = [line for line in lines[:-10] if "Error: " in line]
+        return earlier_errors[:5] + lines[-10:]
 
 
 def run_forked(command: Sequence[str], variables: Mapping[str, str], log: Path, namespace: str | None) -> None:
@@ -114,10 +132,15 @@ def run_forked(command: Sequence[str], variables: Mapping[str, str], log: Path, 
         for stream in (sys.stdout, sys.stderr):
             os.dup2(file.fileno(), stream.fileno())
     os.environ.update(variables)
+
+    # The program must fork its children, whichever method it asks for. Otherwise they would import vLLM again.
     fork = multiprocessing.get_context("fork")
     multiprocessing.get_context = lambda _method=None: fork
+
     sys.argv = list(command)
-    entry_points(group="console_scripts")[Path(command[0]).name].load()()
+    script = entry_points(group="console_scripts")[Path(command[0]).name]
+    main = script.load()
+    main()
 
 
 @cache
@@ -128,15 +151,17 @@ def is_cpu() -> bool:
 
 def find_program(name: str) -> str:
     """Returns the path of a program beside Python or in `PATH`, or raises `RunError`."""
-    if path := shutil.which(name, path=os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])):
-        return path
-    raise RunError(f"the program {name} is missing: add its folder to PATH, or run `pip install {PACKAGES.get(name, name)}`")
+    folders = [str(Path(sys.executable).parent), *os.get_exec_path()]
+    path = shutil.which(name, path=os.pathsep.join(folders))
+    if path is None:
+        raise RunError(f"the program {name} is missing: add its folder to PATH, or run `pip install {PACKAGES.get(name, name)}`")
+    return path
 
 
 def free_port() -> int:
     """Returns a free loopback port that no recent call has returned."""
     for _ in range(PORT_COUNT):
-        port = FIRST_PORT + next(_ports) % PORT_COUNT
+        port = FIRST_PORT + next(_port_offsets) % PORT_COUNT
         with suppress(OSError), socket.socket() as probe:
             probe.bind(("127.0.0.1", port))
             return port
@@ -159,4 +184,5 @@ def local_opener() -> urllib.request.OpenerDirector:
 
 def sum_metric(metrics: str, name: str) -> float:
     """Returns the sum of the series that begin with `name`, in the text format of Prometheus."""
-    return sum(float(line.split()[-1]) for line in metrics.splitlines() if line.startswith(name))
+    series = [line for line in metrics.splitlines() if line.startswith(name)]
+    return sum(float(line.split()[-1]) for line in series)

@@ -33,6 +33,7 @@ def inside_namespace(name: str | None) -> Iterator[None]:
 
 def set_namespace(descriptor: int) -> None:
     """Calls setns(2), which Python has only from 3.12 on."""
-    if ctypes.CDLL(None, use_errno=True).setns(descriptor, CLONE_NEWNET) != 0:
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.setns(descriptor, CLONE_NEWNET) != 0:
         number = ctypes.get_errno()
         raise OSError(number, f"cannot enter a network namespace: {os.strerror(number)}")
