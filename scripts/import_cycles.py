@@ -60,30 +60,62 @@ def find_cycles(sources):
     >>> find_cycles({"p/x.py": "import hearth.p.y", "p/y.pyi": "from hearth.p.x import X", "z.py": "import p.x"})
     [['p/x', 'p/y']]
     """
+    modules = read_modules(sources)
+    imported = imports_between_siblings(modules)
+    reached = {name: reachable(name, imported) for name in imported}
+
+    cycles = set()
+    for name in reached:
+        # A module is in a cycle with those that it reaches and that reach it.
+        cycle = frozenset(other for other in reached[name] if name in reached.get(other, ()))
+        if cycle:
+            cycles.add(cycle)
+    return sorted(sorted(cycle) for cycle in cycles)
+
+
+def read_modules(sources):
+    """Returns a `Module` for each file and each folder of `sources`, by its path."""
     modules = defaultdict(Module)
     for file, text in sources.items():
-        name = tuple(re.sub(r"((^|/)(lib|main|mod|__init__))?\.\w+$", "", file).split("/"))
-        name = name if name != ("",) else ()
+        name = module_path(file)
+        # A folder is a module even if it has no file of its own.
         for length in range(len(name) + 1):
             modules.setdefault(name[:length], Module())
         if file.endswith(".rs"):
             read_rust(text, name, modules[name])
         else:
-            read_python(text, tuple(file.split("/")[:-1]), modules[name])
+            folder = tuple(file.split("/")[:-1])
+            read_python(text, folder, modules[name])
+    return modules
 
+
+def module_path(file):
+    """Returns the path of the module that a file defines.
+
+    >>> module_path("a/x.rs"), module_path("a/mod.rs"), module_path("__init__.py")
+    (('a', 'x'), ('a',), ())
+    """
+    *folder, file_name = file.split("/")
+    stem, _, _extension = file_name.rpartition(".")
+    if stem in ("lib", "main", "mod", "__init__"):
+        return tuple(folder)
+    return (*folder, stem)
+
+
+def imports_between_siblings(modules):
+    """Returns the siblings that each module imports, by itself or in its children. Names have the form `a/x`."""
     imported = defaultdict(set)
     for name, module in modules.items():
         for path in module.paths:
             target = defining_module(path, modules)
             # The first difference is between two siblings. A module and its ancestor have none.
-            for depth, (own, other) in enumerate(zip(name, target, strict=False), start=1):
-                if own != other:
-                    imported["/".join(name[:depth])].add("/".join(target[:depth]))
+            for depth in range(1, min(len(name), len(target)) + 1):
+                importer = "/".join(name[:depth])
+                sibling = "/".join(target[:depth])
+                if importer != sibling:
+                    imported[importer].add(sibling)
                     break
-
-    reached = {name: reachable(name, imported) for name in imported}
-    cycles = {frozenset(other for other in reached[name] if name in reached.get(other, ())) for name in reached}
-    return sorted(sorted(cycle) for cycle in cycles if cycle)
+    return imported
 
 
 def defining_module(path, modules, followed=()):
@@ -91,11 +123,12 @@ def defining_module(path, modules, followed=()):
     module = ()
     for name in path:
         item = (*module, name)
+        aliases = modules[module].aliases
         if item in modules:
             module = item
-        elif name in modules[module].aliases and item not in followed:
-            rest = path[len(item) :]
-            return defining_module(modules[module].aliases[name] + rest, modules, (*followed, item))
+        elif name in aliases and item not in followed:
+            original_path = aliases[name] + path[len(item) :]
+            return defining_module(original_path, modules, (*followed, item))
         else:
             break
     return module
@@ -103,12 +136,15 @@ def defining_module(path, modules, followed=()):
 
 def reachable(start, imported):
     """Returns the modules that `start` imports, directly or through others."""
-    found, pending = set(), [start]
+    reached = set()
+    pending = [start]
     while pending:
-        new = imported.get(pending.pop(), set()) - found
-        found |= new
-        pending += new
-    return found
+        importer = pending.pop()
+        for name in imported.get(importer, ()):
+            if name not in reached:
+                reached.add(name)
+                pending.append(name)
+    return reached
 
 
 # The slashes of a URL in a string do not begin a comment.
@@ -122,28 +158,61 @@ RUST_INNERMOST_GROUP = re.compile(r"((?:\w+::)*)\{([^{}]*)\}")
 def read_rust(text, name, module):
     """Adds the imports and the qualified paths of a Rust file to `module`, whose own path is `name`."""
     text = RUST_COMMENT.sub("", text)
-    text = RUST_INLINE_MODULE.sub(lambda inline: re.sub(r"(?<!::)\bsuper::", "self::", inline[0]), text)
+    text = RUST_INLINE_MODULE.sub(resolve_inline_super, text)
+
     for tree in RUST_USE.findall(text):
-        while RUST_INNERMOST_GROUP.search(tree):
-            tree = RUST_INNERMOST_GROUP.sub(expand_group, tree)
-        for item in filter(None, map(str.split, tree.split(","))):
-            path = absolute_rust_path(item[0], name)
+        for item in flatten_use_tree(tree):
+            # An item is `a::b` or `a::b as c`.
+            words = item.split()
+            path = absolute_rust_path(words[0], name)
             module.paths.append(path)
             if path:
-                module.aliases[item[-1] if "as" in item else path[-1]] = path
-    module.paths += [absolute_rust_path(path, name) for path in RUST_PATH.findall(RUST_USE.sub("", text))]
+                local_name = words[-1] if "as" in words else path[-1]
+                module.aliases[local_name] = path
+
+    code = RUST_USE.sub("", text)
+    for written in RUST_PATH.findall(code):
+        module.paths.append(absolute_rust_path(written, name))
+
+
+def resolve_inline_super(inline_module):
+    """Returns the text of an inline module with `self::` for each leading `super::`, which there means the file's module."""
+    return re.sub(r"(?<!::)\bsuper::", "self::", inline_module[0])
+
+
+def flatten_use_tree(tree):
+    """Returns the items of a `use` declaration, each with its whole path.
+
+    >>> flatten_use_tree("a::{b::{c, d as e}, f,}")
+    ['a::b::c', 'a::b::d as e', 'a::f']
+    """
+    while RUST_INNERMOST_GROUP.search(tree):
+        tree = RUST_INNERMOST_GROUP.sub(expand_group, tree)
+    return split_items(tree)
 
 
 def expand_group(group):
     """Returns `a::b,a::c` for `a::{b, c}`."""
-    return ",".join(group[1] + item.strip() for item in group[2].split(",") if item.strip())
+    prefix, items = group.groups()
+    return ",".join(prefix + item for item in split_items(items))
+
+
+def split_items(text):
+    """Splits a list at its commas. A trailing comma adds no item."""
+    items = [item.strip() for item in text.split(",")]
+    return [item for item in items if item]
 
 
 def absolute_rust_path(written, module_name):
     """Returns the path from the crate's root. A path into another crate becomes an unknown item of the module itself."""
     path = module_name
     for name in written.split("::"):
-        path = {"crate": (), "super": path[:-1], "self": path}.get(name, (*path, name))
+        if name == "crate":
+            path = ()
+        elif name == "super":
+            path = path[:-1]
+        elif name != "self":
+            path = (*path, name)
     return path
 
 
@@ -153,14 +222,27 @@ PYTHON_PACKAGE = "hearth"
 def read_python(text, folder, module):
     """Adds the imports of a Python file to `module`. `folder` is the path of the package that contains the file."""
     for node in ast.walk(ast.parse(text)):
-        if not isinstance(node, ast.Import | ast.ImportFrom):
+        if isinstance(node, ast.Import):
+            origin = []
+        elif isinstance(node, ast.ImportFrom):
+            origin = absolute_python_origin(node, folder)
+        else:
             continue
-        start = []
-        if isinstance(node, ast.ImportFrom):
-            start = [PYTHON_PACKAGE, *folder[: len(folder) + 1 - node.level]] if node.level else []
-            start += node.module.split(".") if node.module else []
+
         for alias in node.names:
-            package, *path = start + alias.name.split(".")
+            package, *path = origin + alias.name.split(".")
             if package == PYTHON_PACKAGE:
                 module.paths.append(tuple(path))
                 module.aliases[alias.asname or alias.name] = tuple(path)
+
+
+def absolute_python_origin(node, folder):
+    """Returns the full name of `x` in `from x import y`, as a list. A relative name starts at the package `folder`."""
+    origin = []
+    if node.level > 0:
+        # The first dot means the folder itself, and each further dot means its parent.
+        levels_up = node.level - 1
+        origin = [PYTHON_PACKAGE, *folder[: len(folder) - levels_up]]
+    if node.module:
+        origin += node.module.split(".")
+    return origin

@@ -19,10 +19,12 @@ import tempfile
 import tomllib
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
-PROGRAMS = ("hearthd", "hearth", "hearth-gateway", "hearth-bench")
+IMAGE_PROGRAMS = ("hearthd", "hearth", "hearth-gateway")
+PROGRAMS = (*IMAGE_PROGRAMS, "hearth-bench")
 MODULE = "lib_hearth.so"
 CRATES = ("hearth-server", "hearth-cli", "hearth-gateway", "hearth-bench", "hearth-python")
 DESCRIPTION = "Cluster-wide KV cache for LLM inference engines"
@@ -35,6 +37,8 @@ MANYLINUX_GLIBC = (2, 28)
 IMAGE_USER = 65532
 IMAGE_FOLDERS = ("var/lib/hearth", "run/hearth")
 """The folders of the image that belong to its user."""
+CARGO_TREE_LINE = re.compile(r"^(\S+) v([^ |]+)[^|]*\|(.*?)(?: \(\*\))?$", re.MULTILINE)
+"""Name, version and licence in a line of `cargo tree --format={p}|{l}`, such as `log v0.4.27|MIT OR Apache-2.0 (*)`."""
 
 
 def run(*command: str | Path, cwd: Path = ROOT) -> str:
@@ -56,6 +60,19 @@ def read_architecture(program: Path) -> str:
     return ELF_MACHINES[int.from_bytes(header[18:20], "little")]
 
 
+def read_glibc_version(elf_headers: str) -> tuple[int, int]:
+    """Returns the newest version of glibc that the output of `readelf` names, but at least that of manylinux."""
+    versions = [MANYLINUX_GLIBC]
+    for major, minor in re.findall(r"GLIBC_(\d+)\.(\d+)", elf_headers):
+        versions.append((int(major), int(minor)))
+    return max(versions)
+
+
+def write_lines(path: Path, lines: list[str]) -> None:
+    """Writes a text file, with a line break after each line."""
+    path.write_text("".join(f"{line}\n" for line in lines))
+
+
 class Release:
     """The artifacts of one build."""
 
@@ -65,46 +82,64 @@ class Release:
         self.work = work
         self.architecture = read_architecture(binaries / MODULE)
         self.debian_architecture = DEBIAN_ARCHITECTURES[self.architecture]
-        self.version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+        manifest = tomllib.loads((ROOT / "Cargo.toml").read_text())
+        self.version = manifest["workspace"]["package"]["version"]
         self.revision, committed_at = run("git", "log", "-1", "--format=%H %ct").split()
         # All files have the time of the commit, so equal programs give equal artifacts.
         self.time_s = int(os.environ.setdefault("SOURCE_DATE_EPOCH", committed_at))
-        headers = run("readelf", "--dynamic", "--version-info", *(binaries / name for name in (*PROGRAMS, MODULE)))
-        needed = {(int(major), int(minor)) for major, minor in re.findall(r"GLIBC_(\d+)\.(\d+)", headers)}
-        self.glibc = max(needed | {MANYLINUX_GLIBC})
-        self.libraries = [package for library, package in LIBRARY_PACKAGES.items() if library in headers]
+
+        elf_files = [binaries / name for name in (*PROGRAMS, MODULE)]
+        elf_headers = run("readelf", "--dynamic", "--version-info", *elf_files)
+        self.glibc = read_glibc_version(elf_headers)
+        self.libraries = [package for library, package in LIBRARY_PACKAGES.items() if library in elf_headers]
 
     def write_wheel(self) -> None:
-        """The Python packages, and the programs as their scripts."""
-        tree, source = self.work / "wheel", ROOT / "client/python"
+        """Writes a wheel with the Python packages, and with the programs as their scripts."""
+        tree = self.work / "wheel"
+        source = ROOT / "client/python"
         project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
         # In the names of a wheel's files, a hyphen separates the fields.
         name = f"{project['name'].replace('-', '_')}-{self.version}"
+
         shutil.copytree(source / "python", tree, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
         shutil.copytree(ROOT / "bench/agents/hearth_agents", tree / "hearth_agents", ignore=shutil.ignore_patterns("__pycache__"))
         install(self.binaries / MODULE, tree / "hearth/_hearth.abi3.so")
         for program in PROGRAMS:
             install(self.binaries / program, tree / f"{name}.data/scripts" / program)
-        info = tree / f"{name}.dist-info"
+        self._write_dist_info(tree / f"{name}.dist-info", project, readme=(source / "README.md").read_text())
+        run(sys.executable, "-m", "wheel", "pack", tree, "--dest-dir", self.output)
+
+    def _write_dist_info(self, info: Path, project: dict[str, Any], readme: str) -> None:
+        """Writes the metadata of the wheel into the folder `info`. `project` is that table of `pyproject.toml`."""
         install(ROOT / "LICENSE", info / "licenses/LICENSE")
-        classifiers = "".join(f"Classifier: {classifier}\n" for classifier in project["classifiers"])
-        (info / "METADATA").write_text(
-            f"Metadata-Version: 2.4\nName: {project['name']}\nVersion: {self.version}\nSummary: {DESCRIPTION}\n"
-            f"License-Expression: {project['license']}\nLicense-File: LICENSE\n"
-            f"Requires-Python: {project['requires-python']}\n{classifiers}Description-Content-Type: text/markdown\n\n"
-            + (source / "README.md").read_text()
-        )
+        metadata = [
+            "Metadata-Version: 2.4",
+            f"Name: {project['name']}",
+            f"Version: {self.version}",
+            f"Summary: {DESCRIPTION}",
+            f"License-Expression: {project['license']}",
+            "License-File: LICENSE",
+            f"Requires-Python: {project['requires-python']}",
+            *(f"Classifier: {classifier}" for classifier in project["classifiers"]),
+            "Description-Content-Type: text/markdown",
+        ]
+        (info / "METADATA").write_text("\n".join(metadata) + "\n\n" + readme)
+
         entry_points = configparser.ConfigParser()
         entry_points.read_dict(project["entry-points"])
         with (info / "entry_points.txt").open("w") as file:
             entry_points.write(file)
-        platform = "linux" if "libstdc++6" in self.libraries else "manylinux_{}_{}".format(*self.glibc)
+
+        if "libstdc++6" in self.libraries:
+            platform = "linux"
+        else:
+            glibc_major, glibc_minor = self.glibc
+            platform = f"manylinux_{glibc_major}_{glibc_minor}"
         tag = f"cp311-abi3-{platform}_{self.architecture}"
-        (info / "WHEEL").write_text(f"Wheel-Version: 1.0\nGenerator: hearth\nRoot-Is-Purelib: false\nTag: {tag}\n")
-        run(sys.executable, "-m", "wheel", "pack", tree, "--dest-dir", self.output)
+        write_lines(info / "WHEEL", ["Wheel-Version: 1.0", "Generator: hearth", "Root-Is-Purelib: false", f"Tag: {tag}"])
 
     def write_deb(self) -> None:
-        """The programs, the systemd unit and its settings."""
+        """Writes a Debian package with the programs, the systemd unit and its settings."""
         tree = self.work / "deb"
         for program in PROGRAMS:
             install(self.binaries / program, tree / "usr/bin" / program)
@@ -112,16 +147,26 @@ class Release:
         install(HERE / "hearthd.toml", tree / "etc/hearth/hearthd.toml")
         install(ROOT / "README.md", tree / "usr/share/doc/hearth/README.md")
         install(ROOT / "LICENSE", tree / "usr/share/doc/hearth/copyright")
-        size_kb = sum(file.stat().st_size for file in tree.rglob("*")) >> 10
+        size_kb = sum(file.stat().st_size for file in tree.rglob("*")) // 1024
+
         shutil.copytree(HERE / "debian", tree / "DEBIAN")
         (tree / "DEBIAN/conffiles").write_text("/etc/hearth/hearthd.toml\n")
-        depends = ", ".join(["libc6 (>= {}.{})".format(*self.glibc), "passwd", *self.libraries])
-        (tree / "DEBIAN/control").write_text(
-            f"Package: hearth\nVersion: {self.version}\nArchitecture: {self.debian_architecture}\n"
-            f"Maintainer: The Hearth authors\nInstalled-Size: {size_kb}\nDepends: {depends}\n"
-            f"Suggests: libibverbs1, librdmacm1, ibverbs-providers\nSection: net\nPriority: optional\n"
-            f"Description: {DESCRIPTION}\n Stores the attention keys and values of prompts in memory and on NVMe.\n"
-        )
+        glibc_major, glibc_minor = self.glibc
+        depends = [f"libc6 (>= {glibc_major}.{glibc_minor})", "passwd", *self.libraries]
+        control = [
+            "Package: hearth",
+            f"Version: {self.version}",
+            f"Architecture: {self.debian_architecture}",
+            "Maintainer: The Hearth authors",
+            f"Installed-Size: {size_kb}",
+            f"Depends: {', '.join(depends)}",
+            "Suggests: libibverbs1, librdmacm1, ibverbs-providers",
+            "Section: net",
+            "Priority: optional",
+            f"Description: {DESCRIPTION}",
+            " Stores the attention keys and values of prompts in memory and on NVMe.",
+        ]
+        write_lines(tree / "DEBIAN/control", control)
         run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", tree, self.output)
 
     def write_tarball(self) -> None:
@@ -137,56 +182,95 @@ class Release:
         shutil.move(self.work / f"{name}.tar.gz", self.output)
 
     def write_image(self, debs: list[Path], bill: Path) -> None:
-        """The programs on the files of Debian packages, for a user without privileges."""
-        tree, layout = self.work / "rootfs", self.work / "oci"
+        """Writes an OCI image with the programs on top of the packages `debs`, for a user without privileges."""
+        tree = self.work / "rootfs"
+        self._install_base_system(tree, debs)
+        self._install_hearth(tree, bill)
+        layer = self.work / "layer.tar"
+        self._archive(tree, layer)
+
+        layout = self.work / "oci"
+        self._write_oci_layout(layout, layer)
+        self._archive(layout, self.output / f"hearth-{self.version}-{self.debian_architecture}.oci.tar")
+
+    def _install_base_system(self, tree: Path, debs: list[Path]) -> None:
+        """Creates the root folder of the image from the files of Debian packages, with a link for each command of BusyBox."""
         for folder in ("bin", "sbin", "lib", "lib64"):
             (tree / "usr" / folder).mkdir(parents=True)
             (tree / folder).symlink_to(f"usr/{folder}")
+
         # Scanners for vulnerabilities read the versions of packages here.
-        (status := tree / "var/lib/dpkg/status.d").mkdir(parents=True)
+        status_folder = tree / "var/lib/dpkg/status.d"
+        status_folder.mkdir(parents=True)
         for deb in debs:
             extract = 'dpkg-deb --fsys-tarfile "$0" | tar -x --keep-directory-symlink --exclude=gconv'
             run("bash", "-o", "pipefail", "-c", extract, deb, cwd=tree)
-            (status / run("dpkg-deb", "--field", deb, "Package")).write_text(run("dpkg-deb", "--field", deb) + "\n")
+            package = run("dpkg-deb", "--field", deb, "Package")
+            control_fields = run("dpkg-deb", "--field", deb)
+            (status_folder / package).write_text(control_fields + "\n")
+
         for applet in self._run_in(tree, "bin/busybox", "--list").split():
-            if not os.path.lexists(link := tree / "usr/bin" / applet):
+            link = tree / "usr/bin" / applet
+            if not os.path.lexists(link):
                 link.symlink_to("busybox")
-        for program in PROGRAMS[:3]:
+
+    def _install_hearth(self, tree: Path, bill: Path) -> None:
+        """Adds the programs, their folders and their user to the root folder of the image."""
+        for program in IMAGE_PROGRAMS:
             install(self.binaries / program, tree / "usr/bin" / program)
         install(bill, tree / "usr/share/doc/hearth/sbom.cdx.json")
         install(ROOT / "LICENSE", tree / "usr/share/doc/hearth/copyright")
+
         for folder in (*IMAGE_FOLDERS, "tmp", "proc", "dev", "sys"):
             (tree / folder).mkdir(parents=True, exist_ok=True)
         (tree / "tmp").chmod(0o1777)
+
         user = f"hearth:x:{IMAGE_USER}:{IMAGE_USER}::/var/lib/hearth:/bin/sh"
         (tree / "etc/passwd").write_text(f"root:x:0:0::/root:/bin/sh\n{user}\n")
         (tree / "etc/group").write_text(f"root:x:0:\nhearth:x:{IMAGE_USER}:\n")
-        self._archive(tree, self.work / "layer.tar")
 
+    def _write_oci_layout(self, layout: Path, layer: Path) -> None:
+        """Creates the folder `layout` with an image that has the archive `layer` as its only layer."""
         created = datetime.fromtimestamp(self.time_s, UTC).isoformat()
-        labels = {"title": "hearth", "description": DESCRIPTION, "version": self.version, "revision": self.revision}
-        labels |= {"licenses": "Apache-2.0", "created": created}
+        labels = {
+            "title": "hearth",
+            "description": DESCRIPTION,
+            "version": self.version,
+            "revision": self.revision,
+            "licenses": "Apache-2.0",
+            "created": created,
+        }
+        settings = [
+            "--no-history",
+            f"--created={created}",
+            "--os=linux",
+            f"--architecture={self.debian_architecture}",
+            f"--config.user={IMAGE_USER}:{IMAGE_USER}",
+            "--config.cmd=hearthd",
+            "--config.env=PATH=/usr/bin",
+            "--config.volume=/var/lib/hearth",
+            "--config.env=HEARTH_DATA_DIR=/var/lib/hearth",
+            "--config.env=HEARTH_SOCKET_DIR=/run/hearth",
+        ]
+        settings += [f"--config.exposedports={port}/tcp" for port in (7400, 7401, 7402)]
+        settings += [f"--config.label=org.opencontainers.image.{name}={value}" for name, value in labels.items()]
+
         image = f"--image={layout}:{self.version}"
         run("umoci", "init", f"--layout={layout}")
         run("umoci", "new", image)
-        run("umoci", "raw", "add-layer", image, f"--history.created={created}", self.work / "layer.tar")
-        run(
-            *("umoci", "config", image, "--no-history", f"--created={created}", "--os=linux"),
-            *(f"--architecture={self.debian_architecture}", f"--config.user={IMAGE_USER}:{IMAGE_USER}"),
-            *("--config.cmd=hearthd", "--config.env=PATH=/usr/bin", "--config.volume=/var/lib/hearth"),
-            *("--config.env=HEARTH_DATA_DIR=/var/lib/hearth", "--config.env=HEARTH_SOCKET_DIR=/run/hearth"),
-            *(f"--config.exposedports={port}/tcp" for port in (7400, 7401, 7402)),
-            *(f"--config.label=org.opencontainers.image.{name}={value}" for name, value in labels.items()),
-        )
+        run("umoci", "raw", "add-layer", image, f"--history.created={created}", layer)
+        run("umoci", "config", image, *settings)
         run("umoci", "gc", f"--layout={layout}")
-        self._archive(layout, self.output / f"hearth-{self.version}-{self.debian_architecture}.oci.tar")
 
     def write_bill(self, debs: list[Path]) -> Path:
-        """The crates in the programs and the packages in the image, as CycloneDX."""
-        selection = [f"--package={crate}" for crate in CRATES] + [f"--target={self.architecture}-unknown-linux-gnu"]
+        """Writes the crates in the programs and the packages in the image as CycloneDX. Returns the file."""
+        selection = [f"--package={crate}" for crate in CRATES]
+        selection.append(f"--target={self.architecture}-unknown-linux-gnu")
         tree = run("cargo", "tree", "--locked", "--edges=normal,no-proc-macro", "--prefix=none", "--format={p}|{l}", *selection)
+        crates = set(CARGO_TREE_LINE.findall(tree))
+
         components = []
-        for name, version, licence in sorted(set(re.findall(r"^(\S+) v([^ |]+)[^|]*\|(.*?)(?: \(\*\))?$", tree, re.M))):
+        for name, version, licence in sorted(crates):
             purl = f"pkg:cargo/{name}@{version.replace('+', '%2B')}"
             licences = [{"expression": licence.replace("/", " OR ")}] if licence else []
             components.append({"type": "library", "name": name, "version": version, "purl": purl, "licenses": licences})
@@ -194,6 +278,7 @@ class Release:
             name, version = run("dpkg-deb", "--show", deb).split()
             purl = f"pkg:deb/debian/{name}@{version.replace('+', '%2B')}?arch={self.debian_architecture}"
             components.append({"type": "library", "name": name, "version": version, "purl": purl})
+
         metadata = {"component": {"type": "application", "name": "hearth", "version": self.version}}
         bill = {"bomFormat": "CycloneDX", "specVersion": "1.6", "version": 1, "metadata": metadata, "components": components}
         path = self.output / f"hearth-{self.version}-{self.debian_architecture}.cdx.json"
@@ -203,24 +288,28 @@ class Release:
     def image_packages(self, cache: Path) -> list[Path]:
         """Returns the Debian packages of the image. Only those that the cache lacks need the network."""
         cache.mkdir(parents=True, exist_ok=True)
-        apt = ["-o", "APT::Sandbox::User=root"]
+        apt_options = ["-o", "APT::Sandbox::User=root"]
         if self.architecture != os.uname().machine:
-            apt += self._fetch_package_lists(cache / f"lists-{self.debian_architecture}")
+            apt_options += self._fetch_package_lists(cache / f"lists-{self.debian_architecture}")
+
         debs = []
         # glibc loads libgcc to end threads.
         for package in sorted({"libc6", "libgcc-s1", "busybox", *self.libraries}):
-            version = re.search(r"^Version: (.*)$", run("apt-cache", *apt, "show", "--no-all-versions", package), re.M)[1]
+            description = run("apt-cache", *apt_options, "show", "--no-all-versions", package)
+            version = re.search(r"^Version: (.*)$", description, re.MULTILINE)[1]
             deb = cache / f"{package}_{version.replace(':', '%3a')}_{self.debian_architecture}.deb"
             if not deb.exists():
-                run("apt-get", *apt, "download", "-qq", package, cwd=cache)
+                run("apt-get", *apt_options, "download", "-qq", package, cwd=cache)
             debs.append(deb)
         return debs
 
     def write_checksums(self) -> None:
-        """For `sha256sum --check`."""
-        files = sorted(self.output.iterdir())
-        lines = [f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in files]
-        (self.output / "SHA256SUMS").write_text("".join(lines))
+        """Writes the checksums of all artifacts, for `sha256sum --check`."""
+        lines = []
+        for file in sorted(self.output.iterdir()):
+            digest = hashlib.sha256(file.read_bytes()).hexdigest()
+            lines.append(f"{digest}  {file.name}")
+        write_lines(self.output / "SHA256SUMS", lines)
 
     def _fetch_package_lists(self, folder: Path) -> list[str]:
         """Fetches Debian's lists for a foreign architecture, apart from those of this host. Returns apt's options for them."""
@@ -243,14 +332,20 @@ class Release:
         return run(f"qemu-{self.architecture}-static", "-L", tree, tree / program, *arguments)
 
     def _archive(self, tree: Path, path: Path) -> None:
-        def normalize(entry: tarfile.TarInfo) -> tarfile.TarInfo:
-            entry.uid = entry.gid = IMAGE_USER if entry.name in IMAGE_FOLDERS else 0
-            entry.uname, entry.gname, entry.mtime = "", "", self.time_s
-            return entry
-
+        """Writes the contents of the folder `tree` to the tar file `path`."""
         with tarfile.open(path, "w") as archive:
             for entry in sorted(tree.iterdir()):
-                archive.add(entry, entry.name, filter=normalize)
+                archive.add(entry, entry.name, filter=self._normalize)
+
+    def _normalize(self, entry: tarfile.TarInfo) -> tarfile.TarInfo:
+        """Gives an entry of an archive an owner and a time that do not depend on the host of the build."""
+        owner = IMAGE_USER if entry.name in IMAGE_FOLDERS else 0
+        entry.uid = owner
+        entry.gid = owner
+        entry.uname = ""
+        entry.gname = ""
+        entry.mtime = self.time_s
+        return entry
 
 
 def main() -> None:
@@ -265,14 +360,16 @@ def main() -> None:
         sys.exit(f"dist: {output} is not empty; remove its files, or name another folder")
     if not shutil.which("apt-get"):
         sys.exit("dist: the package and the image need the tools of Debian; run this in a container of Debian")
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hearth/debs"
+
+    cache_home = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     with tempfile.TemporaryDirectory() as work:
         release = Release(arguments.binaries.resolve(), output, Path(work))
-        debs = release.image_packages(cache)
+        debs = release.image_packages(cache_home / "hearth/debs")
         release.write_wheel()
         release.write_deb()
         release.write_tarball()
-        release.write_image(debs, release.write_bill(debs))
+        bill = release.write_bill(debs)
+        release.write_image(debs, bill)
         release.write_checksums()
     for file in sorted(output.iterdir()):
         print(f"{file.stat().st_size / 1e6:6.1f} MB  {file}")

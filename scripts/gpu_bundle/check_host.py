@@ -13,6 +13,7 @@ import sys
 import tempfile
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
@@ -30,16 +31,22 @@ BLOCK_COUNT = 12
 ROUNDS = 5
 """The median of the rounds counts."""
 TIMEOUT_SECONDS = 120
+"""The deadline of a put or a load, and the longest wait for the other GPUs."""
+PROBE_DEADLINE_MS = 10_000
+"""The deadline of the self-test's probe. It must be shorter than `TIMEOUT_SECONDS`: the other GPUs wait meanwhile."""
 CONNECT_SECONDS_MAX = 20
 """Loads use TCP until RDMA has connected."""
 FASTER_PATH_SECONDS_MAX = 5
 """A host whose NICs are slow or distant never takes the faster path. The report names the path."""
+RETRY_SECONDS = 0.1
+"""The pause between two loads, while a worker waits for a path."""
 WITHOUT_SOCKET = {"HEARTH_SOCKET_DIR": "off"}
+"""The environment of a client that must not use shared memory."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """One way to a node."""
+    """A node, and the transport and the path that loads from it must use."""
 
     name: str
     addr: str
@@ -78,6 +85,7 @@ class Worker:
         driver = Driver(os.environ["HEARTH_CUDA"], ordinal)
         self.gpu = hearth.Gpu(ordinal, staging_bytes=2 * BLOCK_COUNT * block_bytes)
         self._client = hearth.Client(case.addr, gpu=self.gpu, deadline_ms=1_000 * TIMEOUT_SECONDS)
+
         self._content = os.urandom(BLOCK_COUNT * block_bytes)
         self._memory = Memory(driver, self._content)
         self._memory.wait()
@@ -88,21 +96,18 @@ class Worker:
 
     def prepare(self) -> None:
         """Stores the blocks, runs the probe of the self-test, and waits for the connection that loads will use."""
-        if self._client.put_from(self._keys, self._blocks).prefix != BLOCK_COUNT:
+        result = self._client.put_from(self._keys, self._blocks)
+        if result.prefix != BLOCK_COUNT:
             raise CheckFailedError(f"the node {self._case.addr} has not stored the blocks")
-        path = self._client.probe_gpu(self._case.transport, self._blocks[0], self._blocks[1], deadline_ms=10_000)
+
+        path = self._client.probe_gpu(self._case.transport, self._blocks[0], self._blocks[1], deadline_ms=PROBE_DEADLINE_MS)
         if path != self._case.path:
             cause = self.gpu.gpudirect_problem or f"the node or this host has no {self._case.transport}"
             raise CheckFailedError(f"the self-test has selected {path} instead of {self._case.path}: {cause}")
-        end = time.monotonic() + CONNECT_SECONDS_MAX
-        self._load()
-        while not self._has_expected_path() and time.monotonic() < end:
-            time.sleep(0.1)
-            self._load()
-        end = time.monotonic() + FASTER_PATH_SECONDS_MAX
-        while self._case.faster_path and self.paths != [self._case.faster_path] and time.monotonic() < end:
-            time.sleep(0.1)
-            self._load()
+
+        self._wait_for_expected_path()
+        if self._case.faster_path:
+            self._wait_for_faster_path()
 
     def measure(self, barrier: threading.Barrier) -> float:
         """Returns the rate of loads, which start together with those of the other GPUs."""
@@ -119,8 +124,24 @@ class Worker:
             rates.append(self._memory.length / seconds)
         return sorted(rates)[ROUNDS // 2]
 
+    def _wait_for_expected_path(self) -> None:
+        """Repeats loads until one takes only paths that the case allows, or until `CONNECT_SECONDS_MAX` have passed."""
+        deadline = time.monotonic() + CONNECT_SECONDS_MAX
+        self._load()
+        while not self._has_expected_path() and time.monotonic() < deadline:
+            time.sleep(RETRY_SECONDS)
+            self._load()
+
+    def _wait_for_faster_path(self) -> None:
+        """Repeats loads until one takes only the faster path, or until `FASTER_PATH_SECONDS_MAX` have passed."""
+        deadline = time.monotonic() + FASTER_PATH_SECONDS_MAX
+        while self.paths != [self._case.faster_path] and time.monotonic() < deadline:
+            time.sleep(RETRY_SECONDS)
+            self._load()
+
     def _has_expected_path(self) -> bool:
-        return bool(self.paths) and set(self.paths) <= {self._case.path, self._case.faster_path}
+        allowed_paths = {self._case.path, self._case.faster_path}
+        return len(self.paths) > 0 and allowed_paths.issuperset(self.paths)
 
     def _load(self) -> float:
         """Loads all blocks, records their paths, and returns the seconds."""
@@ -140,7 +161,8 @@ def keep_busy(device_name: str) -> Iterator[None]:
     import torch
 
     device = torch.device(device_name)
-    matrix = torch.ones((8_192, 8_192) if device.type == "cuda" else (8, 8), dtype=torch.float16, device=device)
+    size = 8_192 if device.type == "cuda" else 8
+    matrix = torch.ones((size, size), dtype=torch.float16, device=device)
     should_stop = threading.Event()
 
     def multiply() -> None:
@@ -191,16 +213,28 @@ def check_case(case: Case, options: argparse.Namespace) -> list[GpuResult]:
         futures = [pool.submit(check_gpu, ordinal, case, options, barrier) for ordinal in range(options.gpus)]
         results = [future.result() for future in futures]
     for result in results:
-        rates = {f"self-test of {path}": rate for path, rate in result.self_test_rates.items()}
-        rates |= {"idle": result.idle_rate, "busy": result.busy_rate}
-        figures = ", ".join(f"{name} {rate / 1e9:.2f} GB/s" for name, rate in rates.items() if rate)
-        outcome = f"FAILED: {result.failure}" if result.failure else f"passed through {' and '.join(result.paths)}"
-        print(f"{case.name}, GPU {result.gpu}: {outcome}; {figures}", flush=True)
+        print(f"{case.name}, GPU {result.gpu}: {describe_result(result)}", flush=True)
     return results
 
 
+def describe_result(result: GpuResult) -> str:
+    """Returns the outcome on one GPU, and the rates that were measured."""
+    if result.failure:
+        outcome = f"FAILED: {result.failure}"
+    else:
+        outcome = f"passed through {' and '.join(result.paths)}"
+
+    rates: dict[str, float | None] = {f"self-test of {path}": rate for path, rate in result.self_test_rates.items()}
+    rates["idle"] = result.idle_rate
+    rates["busy"] = result.busy_rate
+    figures = [f"{name} {rate / 1e9:.2f} GB/s" for name, rate in rates.items() if rate]
+    return f"{outcome}; {', '.join(figures)}"
+
+
 def active_ports(devices: Path) -> list[Path]:
-    return [port for port in sorted(devices.glob("*/ports/*")) if "ACTIVE" in (port / "state").read_text()]
+    """Returns the folders of the active ports of all RDMA devices."""
+    ports = sorted(devices.glob("*/ports/*"))
+    return [port for port in ports if "ACTIVE" in (port / "state").read_text()]
 
 
 def received_bytes(devices: Path) -> dict[str, int]:
@@ -210,26 +244,56 @@ def received_bytes(devices: Path) -> dict[str, int]:
         counter = port / "counters" / "port_rcv_data"
         # The counter has units of four bytes.
         size = 4 * int(counter.read_text()) if counter.exists() else 0
-        totals[port.parent.parent.name] = totals.get(port.parent.parent.name, 0) + size
+        device = port.parent.parent.name
+        totals[device] = totals.get(device, 0) + size
     return totals
 
 
 def count_rails(devices: Path) -> int:
     """Counts the active ports of the rate with the most bandwidth in total. Others serve management or storage."""
-    rates = [float((port / "rate").read_text().split()[0]) for port in active_ports(devices)]
-    return rates.count(max(rates, key=lambda rate: rate * rates.count(rate)))
+    port_counts: Counter[float] = Counter()
+    for port in active_ports(devices):
+        # The file has a text such as `400 Gb/sec (4X NDR)`.
+        rate_text = (port / "rate").read_text()
+        port_counts[float(rate_text.split()[0])] += 1
+    rail_rate = max(port_counts, key=lambda rate: rate * port_counts[rate])
+    return port_counts[rail_rate]
 
 
 def check_nics(before: dict[str, int], after: dict[str, int], options: argparse.Namespace) -> bool:
     """Returns whether the loads from the second host have used one NIC for each GPU, as far as the host has NICs."""
-    used = [name for name in before if after.get(name, 0) - before[name] >= BLOCK_COUNT * options.block_bytes]
-    has_passed = len(used) >= min(options.gpus, count_rails(options.rdma_devices))
-    print(f"NICs: {'passed' if has_passed else 'FAILED'}: {options.gpus} GPUs have loaded through {used} of {list(before)}")
+    load_bytes = BLOCK_COUNT * options.block_bytes
+    used_nics = [name for name in before if after.get(name, 0) - before[name] >= load_bytes]
+    expected_count = min(options.gpus, count_rails(options.rdma_devices))
+    has_passed = len(used_nics) >= expected_count
+    outcome = "passed" if has_passed else "FAILED"
+    print(f"NICs: {outcome}: {options.gpus} GPUs have loaded through {used_nics} of {list(before)}")
     return has_passed
 
 
-def main() -> bool:
-    """Returns whether all cases have passed."""
+def check_local_node(options: argparse.Namespace, *, has_rdma: bool) -> dict[str, list[GpuResult]]:
+    """Starts a node on this host, and runs the cases that load from it. Returns the results by the name of the case."""
+    results = {}
+    with tempfile.TemporaryDirectory() as folder:
+        os.environ["HEARTH_SOCKET_DIR"] = folder
+        if has_rdma:
+            os.environ |= {"HEARTH_RDMA_LISTEN": f"0.0.0.0:{free_port()}", "HEARTH_RDMA_TRUSTED": "true"}
+        case_bytes = options.gpus * BLOCK_COUNT * options.block_bytes
+        capacity_mib = 256 + 4 * case_bytes // 2**20
+        node = Node(Path(os.environ["HEARTHD"]), Path(folder) / "node", host_capacity=f"{capacity_mib}MiB", nvme_capacity="0")
+        try:
+            cases = [Case("local node", node.addr, transport="shm", path="shm", environment={"HEARTH_RDMA": "off"})]
+            if has_rdma:
+                cases.append(Case("local node with NICs", node.addr, transport="shm", path="shm", faster_path="loopback"))
+                cases.append(Case("own NICs", node.addr, transport="rdma", path="gpudirect", environment=WITHOUT_SOCKET))
+            for case in cases:
+                results[case.name] = check_case(case, options)
+        finally:
+            node.kill()
+    return results
+
+
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--gpus", type=int, required=True, help="the number of GPUs")
     parser.add_argument("--peer", help="HOST:PORT of a node on a second host")
@@ -237,34 +301,33 @@ def main() -> bool:
     parser.add_argument("--busy-device", default="cuda:{}" if find_spec("torch") else "", help="PyTorch's name of a GPU")
     parser.add_argument("--rdma-devices", type=Path, default=RDMA_DEVICES)
     parser.add_argument("--json", type=Path, default="host.json")
-    options = parser.parse_args()
+    return parser.parse_args()
+
+
+def main() -> bool:
+    """Returns whether all cases have passed."""
+    options = parse_options()
     has_rdma = bool(received_bytes(options.rdma_devices))
-    results: dict[str, list[GpuResult]] = {}
-    has_used_nics = True
-    with tempfile.TemporaryDirectory() as folder:
-        os.environ["HEARTH_SOCKET_DIR"] = folder
-        if has_rdma:
-            os.environ |= {"HEARTH_RDMA_LISTEN": f"0.0.0.0:{free_port()}", "HEARTH_RDMA_TRUSTED": "true"}
-        capacity_mib = 256 + (4 * options.gpus * BLOCK_COUNT * options.block_bytes >> 20)
-        node = Node(Path(os.environ["HEARTHD"]), Path(folder) / "node", None, f"{capacity_mib}MiB", "0")
-        try:
-            cases = [Case("local node", node.addr, "shm", "shm", environment={"HEARTH_RDMA": "off"})]
-            if has_rdma:
-                cases.append(Case("local node with NICs", node.addr, "shm", "shm", faster_path="loopback"))
-                cases.append(Case("own NICs", node.addr, "rdma", "gpudirect", environment=WITHOUT_SOCKET))
-            for case in cases:
-                results[case.name] = check_case(case, options)
-        finally:
-            node.kill()
-    if options.peer:
-        transport, path = ("rdma", "gpudirect") if has_rdma else ("tcp", "tcp")
-        before = received_bytes(options.rdma_devices)
-        case = Case("second host", options.peer, transport, path, environment=WITHOUT_SOCKET)
-        results[case.name] = check_case(case, options)
+    results = check_local_node(options, has_rdma=has_rdma)
+
+    has_passed = True
+    if options.peer and has_rdma:
         # Port counters need not include the traffic within a host, so only this case shows the NICs.
-        has_used_nics = not has_rdma or check_nics(before, received_bytes(options.rdma_devices), options)
-    options.json.write_text(json.dumps({name: [asdict(result) for result in gpus] for name, gpus in results.items()}))
-    return has_used_nics and not any(result.failure for gpus in results.values() for result in gpus)
+        before = received_bytes(options.rdma_devices)
+        case = Case("second host", options.peer, transport="rdma", path="gpudirect", environment=WITHOUT_SOCKET)
+        results[case.name] = check_case(case, options)
+        has_passed = check_nics(before, received_bytes(options.rdma_devices), options)
+    elif options.peer:
+        case = Case("second host", options.peer, transport="tcp", path="tcp", environment=WITHOUT_SOCKET)
+        results[case.name] = check_case(case, options)
+
+    report = {}
+    for name, gpu_results in results.items():
+        report[name] = [asdict(result) for result in gpu_results]
+        if any(result.failure for result in gpu_results):
+            has_passed = False
+    options.json.write_text(json.dumps(report))
+    return has_passed
 
 
 if __name__ == "__main__":

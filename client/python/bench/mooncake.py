@@ -4,13 +4,26 @@ import json
 import os
 import signal
 import subprocess
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from nodes import free_port, until
 
 WORKER = Path(__file__).with_name("mooncake_worker.py")
 """The program that runs one client or node, and reads commands as lines of JSON."""
 SEGMENT_BYTES = 2 << 30
+"""The capacity of the storage node."""
+
+
+@dataclass(frozen=True)
+class Transfer:
+    """The result of one call that gets or puts blocks."""
+
+    wall_s: float
+    cpu_s: float
+    """CPU time of the client and the storage node together."""
+    wrong_blocks: int
 
 
 class Worker:
@@ -28,12 +41,17 @@ class Worker:
                 text=True,
             )
 
-    def call(self, operation: str, **arguments: object) -> dict[str, object]:
+    def call(self, operation: str, **arguments: object) -> dict[str, Any]:
         """Sends a command and returns the response."""
         print(json.dumps({"operation": operation, **arguments}), file=self.process.stdin, flush=True)
         answer = json.loads(self.process.stdout.readline())
         assert "error" not in answer, answer
         return answer
+
+    def connect(self, master: str, segment_bytes: int) -> None:
+        """Connects to the master as soon as it is ready. With a segment of 0 bytes, the process is only a client."""
+        settings = {"segment_bytes": segment_bytes, "buffer_bytes": 512 << 20, "master": master}
+        until(lambda: self.call("setup", **settings)["code"] == 0)
 
 
 class Mooncake:
@@ -41,31 +59,30 @@ class Mooncake:
 
     def __init__(self, python: Path, folder: Path) -> None:
         self._log = folder / "mooncake.log"
-        master = f"127.0.0.1:{free_port()}"
+        master_port = free_port()
         with self._log.open("ab") as log:
-            command = [python, "-m", "mooncake.cli", f"--rpc_port={master.split(':')[1]}", "--rpc_address=127.0.0.1"]
+            command = [python, "-m", "mooncake.cli", f"--rpc_port={master_port}", "--rpc_address=127.0.0.1"]
             command += [f"--metrics_port={free_port()}", "--metrics_host=127.0.0.1", "--logtostderr"]
             # The master is a child of this process, so both need a process group of their own.
             self._master = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
-        self.node, self.client = (Worker(python, self._log) for _ in range(2))
-        for worker, segment in ((self.node, SEGMENT_BYTES), (self.client, 0)):
-            setup = {"segment_bytes": segment, "buffer_bytes": 512 << 20, "master": master}
-            until(lambda: worker.call("setup", **setup)["code"] == 0)  # noqa: B023
+
+        self.node = Worker(python, self._log)
+        self.client = Worker(python, self._log)
+        master = f"127.0.0.1:{master_port}"
+        self.node.connect(master, segment_bytes=SEGMENT_BYTES)
+        self.client.connect(master, segment_bytes=0)
 
     def fill(self, count: int, block_bytes: int) -> None:
         """Stores blocks of one size, in place of the previous ones."""
         stored = self.client.call("fill", count=count, block_bytes=block_bytes)["stored"]
         assert stored == count, f"{stored} of {count} are stored"
 
-    def move(self, count: int, gets: bool) -> tuple[float, float, int]:
-        """Calls `batch_get_into` or `batch_put_from` for `count` blocks.
-
-        Returns the duration in seconds, the CPU time of both ends, and the number of wrong blocks.
-        """
-        before = cpu_seconds(self.node.process.pid)
+    def move(self, count: int, *, gets: bool) -> Transfer:
+        """Calls `batch_get_into` for `count` blocks if `gets` is true, and otherwise `batch_put_from`."""
+        cpu_before_s = cpu_seconds(self.node.process.pid)
         answer = self.client.call("transfer", first=0, end=count, gets=gets)
-        spent = cpu_seconds(self.node.process.pid) - before + answer["cpu_s"]
-        return answer["wall_s"], spent, answer["wrong"]
+        node_cpu_s = cpu_seconds(self.node.process.pid) - cpu_before_s
+        return Transfer(answer["wall_s"], node_cpu_s + answer["cpu_s"], answer["wrong"])
 
     def check(self) -> int:
         """Returns the number of wrong blocks among those of the last put."""
@@ -82,9 +99,13 @@ class Mooncake:
 
 def cpu_seconds(*processes: int) -> float:
     """Returns the CPU time of all threads of the given processes."""
-    spent = 0
+    total_ticks = 0
     for process in processes:
+        stat = Path(f"/proc/{process}/stat").read_text()
         # The second field is the name in parentheses, which may have spaces.
-        fields = Path(f"/proc/{process}/stat").read_text().rsplit(")", 1)[1].split()
-        spent += int(fields[11]) + int(fields[12])
-    return spent / os.sysconf("SC_CLK_TCK")
+        _, _, after_name = stat.rpartition(")")
+        fields = after_name.split()
+        user_ticks = int(fields[11])
+        system_ticks = int(fields[12])
+        total_ticks += user_ticks + system_ticks
+    return total_ticks / os.sysconf("SC_CLK_TCK")

@@ -17,19 +17,28 @@ REGISTERED_BYTES = 160 << 20
 
 
 def payload(key, size):
+    """Returns the bytes of the block with the number `key`."""
     return hashlib.shake_128(key.to_bytes(8, "little")).digest(size)
 
 
 class Worker:
+    """Executes requests. The field `operation` of a request is the name of a method."""
+
     def __init__(self):
         from mooncake.store import MooncakeDistributedStore
 
         self.store = MooncakeDistributedStore()
-        self.size = 0
-        # For measuring throughput: blocks of one size, their names, and registered memory.
-        self.payloads, self.stored, self.put_names, self.removals = [], [], [], []
+        self.block_bytes = 0
+        # The bytes and the name of each block that `fill` has stored, by its key.
+        self.payloads = []
+        self.stored_names = []
+        # The key of each block that a transfer has put, by its name.
+        self.put_keys = {}
+        self.names_to_remove = []
         self.name_count = 0
-        self.memory, self.address = None, 0
+        # The registered memory for transfers.
+        self.memory = None
+        self.address = 0
 
     def setup(self, request):
         """Connects to the master. Mounts a segment unless its size is 0."""
@@ -47,52 +56,77 @@ class Worker:
 
     def fill(self, request):
         """Replaces the stored blocks by new ones, and registers memory for transfers."""
-        self.size = request["block_bytes"]
-        self.remove_all(self.stored)
-        self.payloads = [payload(key, self.size) for key in range(request["count"])]
-        self.stored = self.new_names(request["count"])
-        if not self.memory:
+        self.block_bytes = request["block_bytes"]
+        self.remove_all(self.stored_names)
+        self.payloads = [payload(key, self.block_bytes) for key in range(request["count"])]
+        self.stored_names = self.new_names(request["count"])
+
+        if self.memory is None:
             self.memory = mmap.mmap(-1, REGISTERED_BYTES)
             self.address = ctypes.addressof(ctypes.c_char.from_buffer(self.memory))
             self.store.register_buffer(self.address, REGISTERED_BYTES)
-        codes = [self.store.put(each, value) for each, value in zip(self.stored, self.payloads, strict=True)]
-        return {"stored": codes.count(0)}
+
+        stored_count = 0
+        for name, value in zip(self.stored_names, self.payloads, strict=True):
+            if self.store.put(name, value) == 0:
+                stored_count += 1
+        return {"stored": stored_count}
 
     def transfer(self, request):
         """Gets stored blocks, or puts new ones with the same bytes, in one call. Only this call is timed."""
         keys = range(request["first"], request["end"])
-        sizes = [self.size] * len(keys)
-        places = [self.address + self.size * index for index in range(len(keys))]
+        sizes = [self.block_bytes] * len(keys)
+        offsets = [self.block_bytes * index for index in range(len(keys))]
+        addresses = [self.address + offset for offset in offsets]
         view = memoryview(self.memory)
-        slots = [view[self.size * index : self.size * (index + 1)] for index in range(len(keys))]
-        names = [self.stored[key] for key in keys] if request["gets"] else self.new_names(len(keys))
-        if not request["gets"]:
-            self.put_names += zip(names, keys, strict=True)
-            for key, slot in zip(keys, slots, strict=True):
+        slots = [view[offset : offset + self.block_bytes] for offset in offsets]
+
+        if request["gets"]:
+            names = [self.stored_names[key] for key in keys]
+            move = self.store.batch_get_into
+            success_code = self.block_bytes
+        else:
+            names = self.new_names(len(keys))
+            for name, key, slot in zip(names, keys, slots, strict=True):
+                self.put_keys[name] = key
                 slot[:] = self.payloads[key]
-        move = self.store.batch_get_into if request["gets"] else self.store.batch_put_from
-        wall, cpu = time.perf_counter(), time.process_time()
-        codes = move(names, places, sizes)
-        elapsed = {"wall_s": time.perf_counter() - wall, "cpu_s": time.process_time() - cpu}
-        if any(code != (self.size if request["gets"] else 0) for code in codes):
+            move = self.store.batch_put_from
+            success_code = 0
+
+        wall_began = time.perf_counter()
+        cpu_began = time.process_time()
+        codes = move(names, addresses, sizes)
+        wall_s = time.perf_counter() - wall_began
+        cpu_s = time.process_time() - cpu_began
+
+        if any(code != success_code for code in codes):
             return {"error": f"the transfer returned {sorted(set(codes))}"}
-        return elapsed | {"wrong": sum(slot != self.payloads[key] for key, slot in zip(keys, slots, strict=True))}
+        wrong_count = sum(slot != self.payloads[key] for key, slot in zip(keys, slots, strict=True))
+        return {"wall_s": wall_s, "cpu_s": cpu_s, "wrong": wrong_count}
 
     def verify_puts(self, request):
         """Verifies and removes all blocks that transfers have put."""
-        wrong = sum(self.store.get(each) != self.payloads[key] for each, key in self.put_names)
-        self.remove_all([each for each, _ in self.put_names])
-        self.put_names = []
-        return {"wrong": wrong}
+        wrong_count = 0
+        for name, key in self.put_keys.items():
+            if self.store.get(name) != self.payloads[key]:
+                wrong_count += 1
+        self.remove_all(list(self.put_keys))
+        self.put_keys = {}
+        return {"wrong": wrong_count}
 
     def new_names(self, count):
         """Returns names that were never used, because removed blocks may exist for a while."""
+        first_number = self.name_count
         self.name_count += count
-        return [f"block-{number}" for number in range(self.name_count - count, self.name_count)]
+        return [f"block-{number}" for number in range(first_number, self.name_count)]
 
     def remove_all(self, names):
         """Removes blocks. Recently read ones cannot be removed yet, so the next call tries again."""
-        self.removals = [each for each in self.removals + names if self.store.remove(each) != 0]
+        remaining_names = []
+        for name in self.names_to_remove + names:
+            if self.store.remove(name) != 0:
+                remaining_names.append(name)
+        self.names_to_remove = remaining_names
 
 
 def main():
@@ -103,7 +137,8 @@ def main():
     for line in sys.stdin:
         request = json.loads(line)
         try:
-            answer = getattr(worker, request["operation"])(request)
+            operation = getattr(worker, request["operation"])
+            answer = operation(request)
         except Exception as error:  # The benchmark reports the error.
             answer = {"error": f"{type(error).__name__}: {error}"}
         print(json.dumps(answer), file=answers, flush=True)
