@@ -11,10 +11,14 @@ use hearth_client::{Client, ClientConfig};
 use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_workload::{CheckError, HearthStore, Progress, ReplayArgs, ReplayReport};
 
+use crate::Verdict;
+
 /// Number of generated sessions for a demo of one or two minutes.
 const SESSIONS_DEFAULT: usize = 8;
 /// Number of requests of a trace for a demo of one or two minutes.
 const TRACE_REQUESTS_DEFAULT: usize = 1_500;
+/// Time that a node has for a clean stop after the replay, before the demo fails.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
 pub(crate) struct ReplayClusterArgs {
@@ -25,11 +29,13 @@ pub(crate) struct ReplayClusterArgs {
     replay: ReplayArgs,
 }
 
-pub(crate) async fn run(args: ReplayClusterArgs) -> anyhow::Result<bool> {
+/// Replays the workload through a running cluster.
+pub(crate) async fn run(args: ReplayClusterArgs) -> anyhow::Result<Verdict> {
     let client = Client::connect(ClientConfig::new([args.addr])).await?;
     let workers = hearth_workload::worker_clients(&client).await?;
     let report = replay_through(workers, &args.replay).await?;
-    Ok(report_check(if args.replay.check { report.check() } else { report.check_served() }))
+    let check = if args.replay.check { report.check() } else { report.check_served() };
+    Ok(report_check(check))
 }
 
 #[derive(Debug, Args)]
@@ -50,9 +56,9 @@ pub(crate) struct DemoArgs {
     replay: ReplayArgs,
 }
 
-/// Starts a cluster, replays the workload and stops all nodes. Returns true if blocks were hit, every byte
+/// Starts a cluster, replays the workload and stops all nodes. Returns `Passed` if blocks were hit, every byte
 /// was correct, and neither a call nor a node failed.
-pub(crate) async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
+pub(crate) async fn run_demo(args: DemoArgs) -> anyhow::Result<Verdict> {
     let replay = apply_defaults(args.replay, &args.out)?;
     eprintln!("starting {} hearthd processes on loopback with temporary data", args.nodes);
     let node = NodeOptions {
@@ -62,18 +68,25 @@ pub(crate) async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
     };
     let options = ClusterOptions { nodes: args.nodes as usize, node, ..ClusterOptions::default() };
     let mut cluster = TestCluster::start(options).await?;
+
     let mut clients = Vec::new();
     for home in 0..cluster.nodes.len() {
         clients.push(cluster.client(home).await?);
     }
     let report = replay_through(clients, &replay).await?;
+
     eprintln!("stopping the nodes");
     for (index, node) in cluster.nodes.iter_mut().enumerate() {
         ensure!(node.is_running(), "node {index} ended during the replay:\n{}", node.log_tail());
-        let status = node.stop(Duration::from_secs(20)).await?;
+        let status = node.stop(STOP_TIMEOUT).await?;
         ensure!(status.success(), "node {index} did not stop cleanly:\n{}", node.log_tail());
     }
-    Ok(report_check(report.check_no_failures()) && (!replay.check || report_check(report.check())))
+
+    let mut check = report.check_no_failures();
+    if check.is_ok() && replay.check {
+        check = report.check();
+    }
+    Ok(report_check(check))
 }
 
 /// Sets the missing options: the size of the workload, and the files for charts and report.
@@ -81,6 +94,7 @@ fn apply_defaults(mut replay: ReplayArgs, out: &Path) -> anyhow::Result<ReplayAr
     std::fs::create_dir_all(out).with_context(|| format!("cannot create the folder {}", out.display()))?;
     replay.plot.get_or_insert_with(|| out.join("replay.svg"));
     replay.json.get_or_insert_with(|| out.join("replay.json"));
+
     if replay.trace.is_none() {
         if !replay.quick {
             replay.agents.get_or_insert(SESSIONS_DEFAULT);
@@ -94,9 +108,15 @@ fn apply_defaults(mut replay: ReplayArgs, out: &Path) -> anyhow::Result<ReplayAr
     Ok(replay)
 }
 
-/// Returns whether a check passed. Prints the reason if it failed.
-fn report_check(check: Result<(), CheckError>) -> bool {
-    check.inspect_err(|failure| eprintln!("hearth-bench: {failure}")).is_ok()
+/// Returns the verdict of a check, and prints the reason if it failed.
+fn report_check(check: Result<(), CheckError>) -> Verdict {
+    match check {
+        Ok(()) => Verdict::Passed,
+        Err(failure) => {
+            eprintln!("hearth-bench: {failure}");
+            Verdict::Failed
+        }
+    }
 }
 
 /// Replays the workload with one worker for each client, and prints the report.
@@ -109,8 +129,8 @@ async fn replay_through(workers: Vec<Client>, args: &ReplayArgs) -> anyhow::Resu
     if let Some(plot) = &args.plot {
         println!("plot:   {}", plot.display());
     }
-    if let Some(report) = &args.json {
-        println!("report: {}", report.display());
+    if let Some(report_file) = &args.json {
+        println!("report: {}", report_file.display());
     }
     Ok(report)
 }

@@ -111,39 +111,68 @@ struct ReportArgs {
     check: bool,
 }
 
+/// The result of a benchmark that has run to its end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    Passed,
+    /// An answer was wrong or, with `--check`, a goal was missed.
+    Failed,
+}
+
 impl ReportArgs {
-    /// Prints the figures and writes the requested file, which also has `detail`. Returns false if there were `wrong`
+    /// Prints the figures, and writes them with `detail` to the file of `--json`. Returns `Failed` if there were wrong
     /// answers or, with `--check`, a goal was missed.
     #[allow(clippy::print_stdout)]
     fn conclude(
         &self,
         figures: Vec<Figure>,
-        wrong: u64,
+        wrong_answers: u64,
         detail: Option<serde_json::Value>,
-    ) -> anyhow::Result<bool> {
+    ) -> anyhow::Result<Verdict> {
         let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
-        let report = BenchReport { detail, ..BenchReport::new(command_line(arguments), figures, wrong) };
+        let report =
+            BenchReport { detail, ..BenchReport::new(command_line(arguments), figures, wrong_answers) };
         println!("{}", report.table());
         if let Some(file) = &self.json {
             report.write_json(file).with_context(|| format!("cannot write {}", file.display()))?;
         }
-        Ok(wrong == 0 && (!self.check || report.passes()))
+
+        if wrong_answers > 0 {
+            return Ok(Verdict::Failed);
+        }
+        if self.check && !report.passes() {
+            return Ok(Verdict::Failed);
+        }
+        Ok(Verdict::Passed)
     }
 }
 
 /// Returns the command for a report. Absolute paths are reduced to file names, because reports are published.
 fn command_line(arguments: impl Iterator<Item = String>) -> String {
-    let file_name = |word: &str| match word.rsplit_once('/') {
-        Some((_, name)) if word.starts_with('/') => name.to_owned(),
-        _ => word.to_owned(),
-    };
-    let shorten = |argument: String| argument.split('=').map(file_name).collect::<Vec<_>>().join("=");
-    arguments.map(shorten).collect::<Vec<_>>().join(" ")
+    let mut words = Vec::new();
+    for argument in arguments {
+        // A path may also be the value in `--option=value`.
+        let parts: Vec<&str> = argument.split('=').map(shorten_absolute_path).collect();
+        words.push(parts.join("="));
+    }
+    words.join(" ")
+}
+
+/// Returns the file name of an absolute path, and any other word unchanged.
+fn shorten_absolute_path(word: &str) -> &str {
+    match word.rsplit_once('/') {
+        Some((_, file_name)) if word.starts_with('/') => file_name,
+        _ => word,
+    }
 }
 
 /// Creates a temporary folder in `parent`, or else in the system's folder for them.
 fn temporary_folder(parent: Option<&Path>) -> anyhow::Result<TempDir> {
-    parent.map_or_else(tempfile::tempdir, tempfile::tempdir_in).context("cannot create a temporary folder")
+    let created = match parent {
+        Some(parent) => tempfile::tempdir_in(parent),
+        None => tempfile::tempdir(),
+    };
+    created.context("cannot create a temporary folder")
 }
 
 fn main() -> ExitCode {
@@ -151,9 +180,11 @@ fn main() -> ExitCode {
     let filter = tracing_subscriber::EnvFilter::try_from_env("HEARTH_LOG")
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("warn"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+
     if let Command::TcpPeer(args) = &arguments.command {
-        return exit(fabric::tcp_peer::serve(args).map(|()| true));
+        return exit(fabric::tcp_peer::serve(args).map(|()| Verdict::Passed));
     }
+
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return exit(Err(error.into())),
@@ -171,7 +202,7 @@ fn main() -> ExitCode {
     exit(outcome)
 }
 
-async fn run(command: Command) -> anyhow::Result<bool> {
+async fn run(command: Command) -> anyhow::Result<Verdict> {
     match command {
         Command::Demo(args) => demo::run_demo(*args).await,
         Command::Replay(args) => demo::run(*args).await,
@@ -184,17 +215,24 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Pool(args) => pool::run(args).await,
         Command::Processes(args) => metadata::processes::run(args).await,
         Command::Recovery(args) => recovery::run(args).await,
-        Command::Scale { options } => {
-            let program = hearth_tests::sibling_binary("hearth-bench-scale")
-                .context("this benchmark is built only with `--features hearth-chaos/scale`")?;
-            // Each Raft group reserves megabytes that it never touches. Huge pages would make them resident for every node.
-            Err(std::process::Command::new(program).env("MIMALLOC_ALLOW_THP", "0").args(options).exec())
-                .context("cannot start hearth-bench-scale")
-        }
+        Command::Scale { options } => exec_scale(&options),
         Command::RouterSimulation(args) => simulation::run(args).await,
         Command::Store(args) => store::run(*args).await,
-        Command::TcpPeer(_) => Ok(true),
+        // `main` runs the peer itself, without a runtime.
+        Command::TcpPeer(_) => Ok(Verdict::Passed),
     }
+}
+
+/// Replaces this process with `hearth-bench-scale`. Returns only if that fails.
+fn exec_scale(options: &[OsString]) -> anyhow::Result<Verdict> {
+    let program = hearth_tests::sibling_binary("hearth-bench-scale")
+        .context("this benchmark is built only with `--features hearth-chaos/scale`")?;
+    let mut command = std::process::Command::new(program);
+    command.args(options);
+    // Each Raft group reserves megabytes that it never touches. Huge pages would make them resident for every node.
+    command.env("MIMALLOC_ALLOW_THP", "0");
+    let error = command.exec();
+    Err(error).context("cannot start hearth-bench-scale")
 }
 
 /// Handles SIGINT, SIGTERM and SIGHUP from now on. The future returns the name of the first signal.
@@ -213,10 +251,10 @@ fn stop_signal() -> anyhow::Result<impl Future<Output = &'static str>> {
 
 /// Returns the exit status: 0 for success, 5 for a wrong answer or a missed goal, 1 if the benchmark could
 /// not run.
-fn exit(outcome: anyhow::Result<bool>) -> ExitCode {
+fn exit(outcome: anyhow::Result<Verdict>) -> ExitCode {
     match outcome {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(5),
+        Ok(Verdict::Passed) => ExitCode::SUCCESS,
+        Ok(Verdict::Failed) => ExitCode::from(5),
         Err(error) => {
             eprintln!("hearth-bench: {error:#}");
             ExitCode::FAILURE

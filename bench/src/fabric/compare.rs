@@ -45,17 +45,35 @@ pub(super) struct TransferResult {
     pub(super) single_p99_us: f64,
 }
 
-/// Samples of one system in one direction.
+/// Samples of one system.
 #[derive(Default)]
 struct SideSamples {
+    gets: DirectionSamples,
+    puts: DirectionSamples,
+}
+
+/// Samples of one system in one direction.
+#[derive(Default)]
+struct DirectionSamples {
+    /// The rate of each round, in GB/s.
     rates: Vec<f64>,
     bytes: f64,
+    /// Processor seconds of client and server together.
     cpu_s: f64,
     server_cpu_s: f64,
+    /// The latency of each transfer of a single block.
     singles_us: Vec<f64>,
 }
 
-impl SideSamples {
+impl DirectionSamples {
+    fn add_round(&mut self, client_sample: TransferSample, server_cpu_s: f64) {
+        self.rates.push(client_sample.gb_per_s());
+        self.bytes += client_sample.bytes as f64;
+        self.cpu_s += client_sample.cpu.as_secs_f64() + server_cpu_s;
+        self.server_cpu_s += server_cpu_s;
+    }
+
+    /// Returns `None` without samples, as for a direction that the system does not support.
     fn summarize(
         self,
         side: &dyn BlockTransport,
@@ -80,51 +98,75 @@ pub(super) async fn compare(
     sides: &mut [Box<dyn BlockTransport + '_>],
     plan: &TransferPlan,
 ) -> anyhow::Result<Vec<TransferResult>> {
-    let mut side_samples: Vec<[SideSamples; 2]> = sides.iter().map(|_| Default::default()).collect();
+    let mut samples: Vec<SideSamples> = sides.iter().map(|_| SideSamples::default()).collect();
+    measure_rounds(sides, plan, &mut samples).await?;
+    measure_single_blocks(sides, plan, &mut samples).await?;
+
+    let mut results = Vec::new();
+    for (side, SideSamples { gets, puts }) in sides.iter().zip(samples) {
+        results.extend(gets.summarize(side.as_ref(), TransferDirection::Get, plan));
+        results.extend(puts.summarize(side.as_ref(), TransferDirection::Put, plan));
+    }
+    Ok(results)
+}
+
+/// Measures the rates and processor times of batches. `samples` has an entry for each system.
+async fn measure_rounds(
+    sides: &mut [Box<dyn BlockTransport + '_>],
+    plan: &TransferPlan,
+    samples: &mut [SideSamples],
+) -> anyhow::Result<()> {
     for round in 0..=plan.rounds {
-        for position in 0..sides.len() {
+        for turn in 0..sides.len() {
             // The order changes from round to round, so that no system always follows the same one.
-            let position = (position + round) % sides.len();
-            let side = &mut *sides[position];
-            for (direction, samples) in
-                [TransferDirection::Get, TransferDirection::Put].into_iter().zip(&mut side_samples[position])
+            let index = (turn + round) % sides.len();
+            let side = sides[index].as_mut();
+            let SideSamples { gets, puts } = &mut samples[index];
+            for (direction, direction_samples) in
+                [(TransferDirection::Get, gets), (TransferDirection::Put, puts)]
             {
-                let before = servers_cpu_s(side)?;
+                let server_cpu_before_s = servers_cpu_s(side)?;
                 let Some(sample) = run_round(side, direction, plan).await? else { continue };
-                let server_cpu_s = servers_cpu_s(side)? - before;
+                let server_cpu_s = servers_cpu_s(side)? - server_cpu_before_s;
                 // The first round only fills buffers and opens connections.
                 if round > 0 {
-                    samples.rates.push(sample.gb_per_s());
-                    samples.bytes += sample.bytes as f64;
-                    samples.cpu_s += sample.cpu.as_secs_f64() + server_cpu_s;
-                    samples.server_cpu_s += server_cpu_s;
+                    direction_samples.add_round(sample, server_cpu_s);
                 }
             }
             side.verify_puts().await?;
         }
     }
-    for single in 0..plan.single_gets {
-        for (side, side_samples) in sides.iter_mut().zip(&mut side_samples) {
-            let number = single % plan.stored_blocks;
-            side_samples[0].singles_us.push(side.get(number..number + 1).await?.elapsed.as_secs_f64() * 1e6);
-            let number = (single / 2) % plan.new_blocks;
-            if single % 2 == 0
-                && let Some(client_time) = side.put(number..number + 1).await?
+    Ok(())
+}
+
+/// Measures the latency of single blocks, with a put after every second get. `samples` has an entry for each system.
+async fn measure_single_blocks(
+    sides: &mut [Box<dyn BlockTransport + '_>],
+    plan: &TransferPlan,
+    samples: &mut [SideSamples],
+) -> anyhow::Result<()> {
+    for step in 0..plan.single_gets {
+        let stored_block = step % plan.stored_blocks;
+        let new_block = (step / 2) % plan.new_blocks;
+        for (side, side_samples) in sides.iter_mut().zip(samples.iter_mut()) {
+            let get = side.get(stored_block..stored_block + 1).await?;
+            side_samples.gets.singles_us.push(get.elapsed.as_secs_f64() * 1e6);
+
+            if step % 2 == 0
+                && let Some(put) = side.put(new_block..new_block + 1).await?
             {
-                side_samples[1].singles_us.push(client_time.elapsed.as_secs_f64() * 1e6);
+                side_samples.puts.singles_us.push(put.elapsed.as_secs_f64() * 1e6);
             }
-            if number + 1 == plan.new_blocks || single + 1 == plan.single_gets {
+
+            // The verification removes the blocks, so that they are new again when their numbers repeat.
+            let is_last_new_block = new_block + 1 == plan.new_blocks;
+            let is_last_step = step + 1 == plan.single_gets;
+            if is_last_new_block || is_last_step {
                 side.verify_puts().await?;
             }
         }
     }
-    let results = sides.iter().zip(side_samples).flat_map(|(side, [gets, puts])| {
-        [
-            gets.summarize(&**side, TransferDirection::Get, plan),
-            puts.summarize(&**side, TransferDirection::Put, plan),
-        ]
-    });
-    Ok(results.flatten().collect())
+    Ok(())
 }
 
 /// Transfers all blocks once in one direction. Returns `None` if the system does not support the direction.
@@ -133,7 +175,10 @@ async fn run_round(
     direction: TransferDirection,
     plan: &TransferPlan,
 ) -> anyhow::Result<Option<TransferSample>> {
-    let count = if direction == TransferDirection::Get { plan.stored_blocks } else { plan.new_blocks };
+    let count = match direction {
+        TransferDirection::Get => plan.stored_blocks,
+        TransferDirection::Put => plan.new_blocks,
+    };
     let mut total = TransferSample { bytes: (count * plan.block_bytes) as u64, ..TransferSample::default() };
     for numbers in batches(count, plan.batch_blocks) {
         let client_time = match direction {
@@ -147,10 +192,12 @@ async fn run_round(
     Ok(Some(total))
 }
 
+/// Returns the processor seconds that the serving processes of a system have used since their start.
 fn servers_cpu_s(side: &dyn BlockTransport) -> anyhow::Result<f64> {
     side.server_process_ids().into_iter().map(process_cpu_s).sum()
 }
 
+/// Splits the numbers below `count` into ranges of at most `batch_blocks`.
 fn batches(count: usize, batch_blocks: usize) -> impl Iterator<Item = Range<usize>> {
     (0..count).step_by(batch_blocks).map(move |first| first..(first + batch_blocks).min(count))
 }

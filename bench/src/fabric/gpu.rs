@@ -11,14 +11,15 @@ use bytes::Bytes;
 use clap::Args;
 use hearth_fabric::{
     BlockBuf, Connection, ConnectionOptions, DeviceMemory, EngineBuf, GetItem, Gpu, GpuPath, PageRun,
-    PagedCache, ProcessCounters, PutItem, RING_BYTES_DEFAULT, ScatterList, TransferMemory, Transport,
-    copy_thread_count, default_socket_dir, measure_rdma_writes, socket_path,
+    PagedCache, ProcessCounters, PutItem, PutStream, RING_BYTES_DEFAULT, ScatterList, TransferMemory,
+    Transport, copy_thread_count, default_socket_dir, measure_rdma_writes, socket_path,
 };
 use hearth_fake_cuda::FakeCuda;
 use hearth_proto::{Incarnation, Urgency};
 use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_workload::{Figure, Goal};
 
+use super::FabricResults;
 use super::transports::TestBlocks;
 use crate::measure::{Stopwatch, TransferSample, percentile};
 
@@ -30,6 +31,7 @@ const SEGMENT_BYTES: usize = LAYERS * SEGMENT_PAGES * PAGE_BYTES;
 /// Segments of one round. They exceed the caches of the processor, and fit into the ring for RDMA.
 const SEGMENTS: usize = 12;
 const ROUND_BYTES: usize = SEGMENTS * SEGMENT_BYTES;
+/// Timeout of a connection, and of all transfers of one round. It only ends a benchmark that hangs.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Goal for the rate of a path, as a share of the physical limit.
 const RATE_GOAL: f64 = 0.8;
@@ -56,26 +58,68 @@ struct GpuBench {
     gpu: Gpu,
     memory: TransferMemory,
     cache: DeviceMemory,
+    /// The pages of each segment in `cache`.
     segments: Vec<ScatterList>,
     cluster: TestCluster,
     fake_cuda: Option<FakeCuda>,
     /// Buffers of the portable path, which PyTorch would copy to the GPU.
     host_buffers: Vec<BlockBuf>,
+    /// Number of rounds so far. It gives the blocks of each round new keys.
     round_count: u64,
-    wrong: u64,
+    wrong_blocks: u64,
 }
 
-/// Measures one GPU. Returns the figures and the number of wrong blocks. Without a GPU, the only figure has the reason.
-pub(super) async fn measure(args: &GpuArgs, rounds: usize) -> anyhow::Result<(Vec<Figure>, u64)> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum GpuDirection {
+    Load,
+    Save,
+}
+
+/// The memory that a round saves from and loads into.
+#[derive(Clone, Copy)]
+enum RoundMemory {
+    /// The pages of the cache on the GPU.
+    Gpu,
+    /// Buffers on the host, as on the portable path.
+    Host,
+}
+
+/// One measurement of both directions.
+struct LoadAndSave {
+    load: TransferSample,
+    save: TransferSample,
+}
+
+/// The samples of all rounds in one direction, of a path and of its peers.
+#[derive(Default)]
+struct PathSamples {
+    /// The measured path, which reads and writes the pages on the GPU.
+    direct: Vec<TransferSample>,
+    portable: Vec<TransferSample>,
+    /// A bare RDMA write, or `cudaMemcpy`.
+    limit: Vec<TransferSample>,
+    memcpy: Vec<TransferSample>,
+}
+
+/// Measures one GPU, and adds the figures and wrong blocks to `results`. Without a GPU, the only figure has the reason.
+pub(super) async fn measure(
+    args: &GpuArgs,
+    rounds: usize,
+    results: &mut FabricResults,
+) -> anyhow::Result<()> {
     let fake_cuda = args.fake_driver.as_deref().map(FakeCuda::install_from).transpose()?;
-    fake_cuda.iter().for_each(FakeCuda::use_native_kernel);
-    let absent =
-        |path: &str, why: &str| Figure::new(format!("gpu, {path}"), "GB/s", None).with_absent_peer(path, why);
-    let mut bench = match Gpu::open(args.gpu, RING_BYTES_DEFAULT) {
-        Ok(gpu) => GpuBench::start(gpu, fake_cuda, args.rdma_address).await?,
-        Err(why) => return Ok((vec![absent("all paths", &why.to_string())], 0)),
+    if let Some(fake_cuda) = &fake_cuda {
+        fake_cuda.use_native_kernel();
+    }
+    let gpu = match Gpu::open(args.gpu, RING_BYTES_DEFAULT) {
+        Ok(gpu) => gpu,
+        Err(error) => {
+            results.figures.push(absent_path_figure("all paths", &error.to_string()));
+            return Ok(());
+        }
     };
-    let mut figures = Vec::new();
+    let mut bench = GpuBench::start(gpu, fake_cuda, args.rdma_address).await?;
+
     // The node is on this host, so GPUDirect also stands for `loopback`.
     for path in GpuPath::ALL.into_iter().filter(|path| *path != GpuPath::Loopback) {
         if path == GpuPath::RdmaHost {
@@ -83,20 +127,34 @@ pub(super) async fn measure(args: &GpuArgs, rounds: usize) -> anyhow::Result<(Ve
         }
         let connection = match bench.connect(path, args.rdma_address).await {
             Ok(connection) => connection,
-            Err(why) => {
-                figures.push(absent(path.as_str(), &format!("{why:#}")));
+            Err(error) => {
+                results.figures.push(absent_path_figure(path.as_str(), &format!("{error:#}")));
                 continue;
             }
         };
-        figures.extend(bench.measure_path(path, &connection, args.rdma_address, rounds).await?);
+        let figures = bench.measure_path(path, &connection, args.rdma_address, rounds).await?;
+        results.figures.extend(figures);
     }
-    Ok((figures, bench.wrong))
+    results.wrong_blocks += bench.wrong_blocks;
+    Ok(())
+}
+
+/// Returns a figure without a value, which reports why a path was not measured.
+fn absent_path_figure(path: &str, reason: &str) -> Figure {
+    Figure::new(format!("gpu, {path}"), "GB/s", None).with_absent_peer(path, reason)
 }
 
 impl GpuBench {
-    async fn start(gpu: Gpu, fake_cuda: Option<FakeCuda>, rdma: Option<SocketAddr>) -> anyhow::Result<Self> {
-        let rdma = rdma.map(|address| ["--rdma-trusted".into(), "--rdma-listen".into(), address.to_string()]);
-        let extra = rdma.into_iter().flatten().collect();
+    /// Starts a node without a disk, and allocates a cache for the segments of one round.
+    async fn start(
+        gpu: Gpu,
+        fake_cuda: Option<FakeCuda>,
+        rdma_address: Option<SocketAddr>,
+    ) -> anyhow::Result<Self> {
+        let extra = match rdma_address {
+            Some(address) => vec!["--rdma-trusted".into(), "--rdma-listen".into(), address.to_string()],
+            None => Vec::new(),
+        };
         let node = NodeOptions {
             host_capacity: "1GiB".into(),
             nvme_capacity: "0".into(),
@@ -105,199 +163,197 @@ impl GpuBench {
         };
         let cluster =
             TestCluster::start(ClusterOptions { nodes: 1, node, ..ClusterOptions::default() }).await?;
-        let (memory, cache) = (TransferMemory::new(2 * ROUND_BYTES), gpu.allocate(ROUND_BYTES)?);
+
+        let memory = TransferMemory::new(2 * ROUND_BYTES);
+        let cache = gpu.allocate(ROUND_BYTES)?;
         memory.attach(&gpu);
         memory.check_pinned()?;
-        let layer_bytes = ROUND_BYTES / LAYERS;
-        let run = |layer| PageRun {
-            allocation: 0,
-            column: 0,
-            offset: layer * layer_bytes,
-            stride: PAGE_BYTES,
-            len: PAGE_BYTES,
-        };
-        let pages = PagedCache::new(vec![cache.clone()], (0..LAYERS).map(run).collect(), 1, None)?;
-        let segment =
-            |first| pages.block(&(first..).step_by(SEGMENTS).take(SEGMENT_PAGES).collect::<Vec<_>>());
-        let segments = (0..SEGMENTS as u32).map(segment).collect::<Result<_, _>>()?;
+        let segments = lay_out_segments(&cache)?;
         let host_buffers = vec![BlockBuf::with_capacity(SEGMENT_BYTES); SEGMENTS];
-        Ok(Self { gpu, memory, cache, segments, cluster, fake_cuda, host_buffers, round_count: 0, wrong: 0 })
+        Ok(Self {
+            gpu,
+            memory,
+            cache,
+            segments,
+            cluster,
+            fake_cuda,
+            host_buffers,
+            round_count: 0,
+            wrong_blocks: 0,
+        })
     }
 
-    async fn connect(&self, path: GpuPath, rdma: Option<SocketAddr>) -> anyhow::Result<Connection> {
+    /// Connects to the node with the transport of `path`. The error is the reason why the path cannot be measured.
+    async fn connect(&self, path: GpuPath, rdma_address: Option<SocketAddr>) -> anyhow::Result<Connection> {
         let options = ConnectionOptions { memory: self.memory.clone(), ..ConnectionOptions::default() };
-        let (address, deadline) =
-            (format!("127.0.0.1:{}", self.cluster.nodes[0].data_port), Instant::now() + TIMEOUT);
+        let address = format!("127.0.0.1:{}", self.cluster.nodes[0].data_port);
+        let deadline = Instant::now() + TIMEOUT;
         let connection = match path {
             GpuPath::Shm => {
                 let dir = default_socket_dir().context("this user has no folder for sockets")?;
                 Connection::shm(&socket_path(&dir, &address), options, deadline).await?
             }
             GpuPath::Loopback | GpuPath::GpuDirect | GpuPath::RdmaHost => {
-                Connection::rdma(&rdma.context("no --rdma-address")?.to_string(), None, options, deadline)
-                    .await?
+                let rdma_address = rdma_address.context("no --rdma-address")?;
+                Connection::rdma(&rdma_address.to_string(), None, options, deadline).await?
             }
             GpuPath::Tcp => Connection::tcp(&address, options, deadline).await?,
         };
-        if let Some(problem) = self.gpu.paths().gpudirect_problem().filter(|_| path == GpuPath::GpuDirect) {
+
+        if let Some(problem) = self.gpu.paths().gpudirect_problem()
+            && path == GpuPath::GpuDirect
+        {
             return Err(anyhow!("{problem}"));
         }
         Ok(connection)
     }
 
+    /// Measures a path in turns with its peers, and returns the figures of loads and saves.
     async fn measure_path(
         &mut self,
         path: GpuPath,
         connection: &Connection,
-        rdma: Option<SocketAddr>,
+        rdma_address: Option<SocketAddr>,
         rounds: usize,
     ) -> anyhow::Result<Vec<Figure>> {
-        let mut samples = Vec::new();
-        let is_rdma = matches!(path, GpuPath::GpuDirect | GpuPath::RdmaHost);
-        // The first round touches all memory.
-        for _ in 0..=rounds {
-            let before = (ProcessCounters::read().registrations, self.gpu.paths().loaded_bytes(path));
-            let direct = self.run_round(connection, true).await?;
-            let after = (ProcessCounters::read().registrations, self.gpu.paths().loaded_bytes(path));
-            ensure!(
-                after == (before.0, before.1 + ROUND_BYTES as u64),
-                "blocks took another path, or memory was registered"
-            );
-            let limits = self.measure_limits(rdma.filter(|_| is_rdma)).await?;
-            let portable = self.run_round(connection, false).await?;
-            samples.push([direct, portable, limits, [self.measure_memcpy().await?; 2]]);
-        }
-        let median = |side: usize, direction: usize, value: fn(&TransferSample) -> f64| {
-            let values: Vec<f64> = samples[1..].iter().map(|sides| value(&sides[side][direction])).collect();
-            percentile(&values, 0.5).unwrap_or(f64::NAN)
-        };
-        let mut figures = Vec::new();
-        for (direction, verb) in ["load", "save"].into_iter().enumerate() {
-            let name = format!("gpu, {verb} by {}", path.as_str());
-            let is_local_load = path == GpuPath::Shm && direction == 0;
-            let [rate, limit, memcpy_rate] =
-                [0, 2, 3].map(|side| median(side, direction, TransferSample::gb_per_s));
-            let rate = Figure::new(&name, "GB/s", rate);
-            let rate = if is_rdma {
-                rate.with_peer("bare RDMA write", limit)
-            } else if is_local_load && memcpy_rate < limit {
-                rate.with_peer("memcpy", memcpy_rate)
-            } else {
-                rate.with_peer("cudaMemcpy", limit)
+        let mut loads = PathSamples::default();
+        let mut saves = PathSamples::default();
+        for round in 0..=rounds {
+            let direct = self.run_direct_round(path, connection).await?;
+            let limit = match rdma_address {
+                Some(address) if is_rdma(path) => measure_bare_rdma(address).await?,
+                _ => self.measure_cuda_memcpy().await?,
             };
-            let has_goal = direction == 0 && path != GpuPath::Tcp;
-            let rate = if has_goal { rate.with_goal(Goal::RatioAtLeast(RATE_GOAL)) } else { rate };
-            figures.extend(self.fake_cuda.is_none().then_some(rate));
-            let [cost, portable, memcpy_cost] =
-                [0, 1, 3].map(|side| 1_000.0 * median(side, direction, TransferSample::cpu_s_per_gb));
-            let cost = Figure::new(name, "CPU ms per GB", cost);
-            figures.push(if is_local_load {
-                cost.with_peer("memcpy", memcpy_cost).with_goal(Goal::RatioAtMost(LOAD_CPU_GOAL))
-            } else if path == GpuPath::Shm {
-                cost.with_peer("portable path", portable).with_goal(Goal::RatioAtMost(SAVE_CPU_GOAL))
-            } else {
-                cost.with_peer("portable path", portable)
-            });
+            let portable = self.run_round(connection, RoundMemory::Host).await?;
+            let memcpy = self.measure_memcpy().await?;
+
+            // The first round only touches all memory.
+            if round == 0 {
+                continue;
+            }
+            loads.direct.push(direct.load);
+            loads.portable.push(portable.load);
+            loads.limit.push(limit.load);
+            loads.memcpy.push(memcpy);
+            saves.direct.push(direct.save);
+            saves.portable.push(portable.save);
+            saves.limit.push(limit.save);
+        }
+
+        let mut figures = Vec::new();
+        for (direction, samples) in [(GpuDirection::Load, loads), (GpuDirection::Save, saves)] {
+            // The rates of a fake driver are not those of any GPU.
+            if self.fake_cuda.is_none() {
+                figures.push(samples.rate_figure(path, direction));
+            }
+            figures.push(samples.cpu_figure(path, direction));
         }
         Ok(figures)
     }
 
-    /// Saves new segments from the GPU or from the host, loads them again, and verifies them. Returns the load and the save.
+    /// Runs a round with the pages on the GPU. Fails unless it has loaded all bytes by `path` and registered no memory.
+    async fn run_direct_round(
+        &mut self,
+        path: GpuPath,
+        connection: &Connection,
+    ) -> anyhow::Result<LoadAndSave> {
+        let registrations_before = ProcessCounters::read().registrations;
+        let loaded_bytes_before = self.gpu.paths().loaded_bytes(path);
+        let samples = self.run_round(connection, RoundMemory::Gpu).await?;
+
+        let registrations = ProcessCounters::read().registrations - registrations_before;
+        let loaded_bytes = self.gpu.paths().loaded_bytes(path) - loaded_bytes_before;
+        ensure!(
+            registrations == 0 && loaded_bytes == ROUND_BYTES as u64,
+            "blocks took another path, or memory was registered"
+        );
+        Ok(samples)
+    }
+
+    /// Saves new segments from `memory`, loads them into it again, verifies them, and removes them from the node.
     async fn run_round(
         &mut self,
         connection: &Connection,
-        is_direct: bool,
-    ) -> anyhow::Result<[TransferSample; 2]> {
+        memory: RoundMemory,
+    ) -> anyhow::Result<LoadAndSave> {
         self.round_count += 1;
-        let (blocks, deadline) =
-            (TestBlocks::new(900 + self.round_count, SEGMENTS, SEGMENT_BYTES), Instant::now() + TIMEOUT);
+        let blocks = TestBlocks::new(900 + self.round_count, SEGMENTS, SEGMENT_BYTES);
+        let deadline = Instant::now() + TIMEOUT;
         let payloads: Vec<Bytes> = blocks.payloads(0..SEGMENTS).into_iter().map(Bytes::from).collect();
         let content = cache_content(&payloads);
         self.cache.write(&content)?;
-        let item = |number, (payload, crc32)| PutItem {
-            crc32: Some(crc32),
-            ..PutItem::new(blocks.key(number), payload)
+
+        let save = match memory {
+            RoundMemory::Gpu => self.time(self.save_from_gpu(connection, &blocks, deadline)).await?,
+            RoundMemory::Host => self.time(save_from_host(connection, &blocks, &payloads, deadline)).await?,
         };
-        let save = self.time(async {
-            let mut puts = Vec::new();
-            if is_direct {
-                let staged =
-                    |list: &ScatterList| Some((list.clone(), self.memory.staging_buf(SEGMENT_BYTES)?));
-                let staged =
-                    self.segments.iter().map(staged).collect::<Option<_>>().context("no staging memory")?;
-                for (number, snapshot) in self.gpu.snapshot(staged)?.into_iter().enumerate() {
-                    puts.push(connection.put(vec![item(number, snapshot.into_payload().await?)], deadline));
-                }
-            } else {
-                let put = |(number, payload): (usize, &Bytes)| {
-                    vec![item(number, (payload.clone(), crc32fast::hash(payload)))]
-                };
-                puts.extend(payloads.iter().enumerate().map(|block| connection.put(put(block), deadline)));
-            }
-            for mut put in puts {
-                put.next()
-                    .await
-                    .context("no answer")?
-                    .result
-                    .map_err(|status| anyhow!("a save failed: {status:?}"))?;
-            }
-            Ok(())
-        });
-        let save = save.await?;
+
+        // With the saved bytes still in the cache, a load that writes nothing would pass the verification.
         self.cache.write(&vec![0; ROUND_BYTES])?;
-        let pages = self
-            .segments
-            .iter()
-            .map(|list| EngineBuf::on_gpu(&self.gpu, list.clone()))
-            .collect::<Result<Vec<_>, _>>()?;
-        let buffers = if is_direct {
-            pages.iter().map(BlockBuf::of_engine).collect()
-        } else {
-            std::mem::take(&mut self.host_buffers)
+        let mut gpu_buffers = Vec::new();
+        for segment in &self.segments {
+            gpu_buffers.push(EngineBuf::on_gpu(&self.gpu, segment.clone())?);
+        }
+        let buffers = match memory {
+            RoundMemory::Gpu => gpu_buffers.iter().map(BlockBuf::of_engine).collect(),
+            RoundMemory::Host => std::mem::take(&mut self.host_buffers),
         };
         let mut received = Vec::new();
-        let load = self.time(async {
-            let mut items: Vec<_> = (0..)
-                .zip(buffers)
-                .map(|(number, buffer)| GetItem { key: blocks.key(number), buffer })
-                .collect();
-            connection.reserve(&mut items).await;
-            let mut answers = connection.get(items, Incarnation(0), Urgency::Normal, deadline);
-            while let Some(answer) = answers.next().await {
-                answer.result.map_err(|status| anyhow!("a load failed: {status:?}"))?;
-                received.push((answer.index as usize, answer.buffer));
+        let load = self.time(load_segments(connection, &blocks, buffers, deadline, &mut received)).await?;
+
+        match memory {
+            RoundMemory::Gpu => {
+                let mut loaded = vec![0; ROUND_BYTES];
+                self.cache.read(&mut loaded)?;
+                if loaded != content {
+                    self.wrong_blocks += 1;
+                }
             }
-            Ok(())
-        });
-        let load = load.await?;
-        if is_direct {
-            let mut loaded = vec![0; ROUND_BYTES];
-            self.cache.read(&mut loaded)?;
-            self.wrong += u64::from(loaded != content);
-        } else {
-            self.wrong +=
-                received.iter().filter(|(number, buffer)| buffer.as_slice() != payloads[*number]).count()
-                    as u64;
-            self.host_buffers = received.into_iter().map(|(_, buffer)| buffer).collect();
+            RoundMemory::Host => {
+                for (number, buffer) in received {
+                    if buffer.as_slice() != payloads[number] {
+                        self.wrong_blocks += 1;
+                    }
+                    self.host_buffers.push(buffer);
+                }
+            }
         }
-        let removed =
-            connection.remove((0..SEGMENTS).map(|number| blocks.key(number)).collect(), deadline).await;
+
+        let keys = (0..SEGMENTS).map(|number| blocks.key(number)).collect();
+        let removed = connection.remove(keys, deadline).await;
         removed.map_err(|status| anyhow!("the segments were not removed: {status:?}"))?;
-        Ok([load, save])
+        Ok(LoadAndSave { load, save })
     }
 
-    /// Measures the physical limit of loads and of saves: a bare RDMA write, or else one copy of pinned memory.
-    async fn measure_limits(&self, rdma: Option<SocketAddr>) -> anyhow::Result<[TransferSample; 2]> {
-        if let Some(mut address) = rdma {
-            address.set_port(address.port().wrapping_add(1));
-            let elapsed = measure_rdma_writes(address, SEGMENT_BYTES, SEGMENTS).await?;
-            return Ok(
-                [TransferSample { bytes: ROUND_BYTES as u64, elapsed, ..TransferSample::default() }; 2]
-            );
+    /// Copies all segments from the GPU into staging memory, and puts each as soon as its copy is complete.
+    async fn save_from_gpu(
+        &self,
+        connection: &Connection,
+        blocks: &TestBlocks,
+        deadline: Instant,
+    ) -> anyhow::Result<()> {
+        let mut copies = Vec::new();
+        for segment in &self.segments {
+            let staging = self.memory.staging_buf(SEGMENT_BYTES).context("no staging memory")?;
+            copies.push((segment.clone(), staging));
         }
+        let snapshots = self.gpu.snapshot(copies)?;
+
+        let mut puts = Vec::new();
+        for (number, snapshot) in snapshots.into_iter().enumerate() {
+            let (payload, crc32) = snapshot.into_payload().await?;
+            let item = PutItem { crc32: Some(crc32), ..PutItem::new(blocks.key(number), payload) };
+            puts.push(connection.put(vec![item], deadline));
+        }
+        wait_for_puts(puts).await
+    }
+
+    /// Measures the physical limit without RDMA: one copy of pinned memory to the GPU, and one back.
+    async fn measure_cuda_memcpy(&self) -> anyhow::Result<LoadAndSave> {
         let mut pinned = self.memory.staging_buf(ROUND_BYTES).context("no staging memory")?;
         let load = self.time(async { Ok(self.cache.write(pinned.as_ref())?) }).await?;
-        Ok([load, self.time(async { Ok(self.cache.read(pinned.as_mut())?) }).await?])
+        let save = self.time(async { Ok(self.cache.read(pinned.as_mut())?) }).await?;
+        Ok(LoadAndSave { load, save })
     }
 
     /// Measures a plain copy of a round into pinned memory, by as many threads as copy a local load.
@@ -322,36 +378,196 @@ impl GpuBench {
         &self,
         transfer: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<TransferSample> {
-        let node = self.cluster.nodes[0].process_id().context("the node has ended")?;
-        let driver_time = || self.fake_cuda.as_ref().map_or(Duration::ZERO, FakeCuda::cpu_time);
-        let (before, clock) = ((data_threads_time(node)?, driver_time()), Stopwatch::start());
+        let node_process_id = self.cluster.nodes[0].process_id().context("the node has ended")?;
+        let node_cpu_before = data_threads_time(node_process_id)?;
+        let driver_cpu_before = self.fake_driver_cpu_time();
+
+        let clock = Stopwatch::start();
         transfer.await?;
         let sample = clock.stop(ROUND_BYTES as u64);
-        let cpu = (sample.cpu + data_threads_time(node)? + before.1).saturating_sub(before.0 + driver_time());
+
+        let node_cpu_after = data_threads_time(node_process_id)?;
+        let driver_cpu_after = self.fake_driver_cpu_time();
+        // All subtractions come last, because a duration cannot be negative.
+        let added = sample.cpu + node_cpu_after + driver_cpu_before;
+        let cpu = added.saturating_sub(node_cpu_before + driver_cpu_after);
         Ok(TransferSample { cpu, ..sample })
+    }
+
+    /// Returns the CPU time that the fake driver has used so far, or zero with a real GPU.
+    fn fake_driver_cpu_time(&self) -> Duration {
+        self.fake_cuda.as_ref().map_or(Duration::ZERO, FakeCuda::cpu_time)
     }
 }
 
-/// Returns the bytes of a cache that holds the segments, in which the pages of each layer take turns between them.
+impl PathSamples {
+    /// Returns the median rate of the path, beside its physical limit.
+    fn rate_figure(&self, path: GpuPath, direction: GpuDirection) -> Figure {
+        let limit_rate = median_gb_per_s(&self.limit);
+        let memcpy_rate = median_gb_per_s(&self.memcpy);
+        let is_load = direction == GpuDirection::Load;
+
+        let mut figure = Figure::new(figure_name(path, direction), "GB/s", median_gb_per_s(&self.direct));
+        if is_rdma(path) {
+            figure = figure.with_peer("bare RDMA write", limit_rate);
+        } else if path == GpuPath::Shm && is_load && memcpy_rate < limit_rate {
+            // A local load is a copy by the CPUs and a copy to the GPU, so the slower of them is its limit.
+            figure = figure.with_peer("memcpy", memcpy_rate);
+        } else {
+            figure = figure.with_peer("cudaMemcpy", limit_rate);
+        }
+        if is_load && path != GpuPath::Tcp {
+            figure = figure.with_goal(Goal::RatioAtLeast(RATE_GOAL));
+        }
+        figure
+    }
+
+    /// Returns the median CPU time of the path, beside that of the portable path or, for a local load, of `memcpy`.
+    fn cpu_figure(&self, path: GpuPath, direction: GpuDirection) -> Figure {
+        let figure =
+            Figure::new(figure_name(path, direction), "CPU ms per GB", median_cpu_ms_per_gb(&self.direct));
+        let portable_cost = median_cpu_ms_per_gb(&self.portable);
+        match (path, direction) {
+            (GpuPath::Shm, GpuDirection::Load) => {
+                let memcpy_cost = median_cpu_ms_per_gb(&self.memcpy);
+                figure.with_peer("memcpy", memcpy_cost).with_goal(Goal::RatioAtMost(LOAD_CPU_GOAL))
+            }
+            (GpuPath::Shm, GpuDirection::Save) => {
+                figure.with_peer("portable path", portable_cost).with_goal(Goal::RatioAtMost(SAVE_CPU_GOAL))
+            }
+            _ => figure.with_peer("portable path", portable_cost),
+        }
+    }
+}
+
+fn figure_name(path: GpuPath, direction: GpuDirection) -> String {
+    let verb = match direction {
+        GpuDirection::Load => "load",
+        GpuDirection::Save => "save",
+    };
+    format!("gpu, {verb} by {}", path.as_str())
+}
+
+/// Returns the median rate, or NaN without samples.
+fn median_gb_per_s(samples: &[TransferSample]) -> f64 {
+    let rates: Vec<f64> = samples.iter().map(TransferSample::gb_per_s).collect();
+    percentile(&rates, 0.5).unwrap_or(f64::NAN)
+}
+
+/// Returns the median CPU time, or NaN without samples.
+fn median_cpu_ms_per_gb(samples: &[TransferSample]) -> f64 {
+    let costs: Vec<f64> = samples.iter().map(TransferSample::cpu_s_per_gb).collect();
+    1_000.0 * percentile(&costs, 0.5).unwrap_or(f64::NAN)
+}
+
+fn is_rdma(path: GpuPath) -> bool {
+    matches!(path, GpuPath::GpuDirect | GpuPath::RdmaHost)
+}
+
+/// Computes the checksum of each payload on the CPU and puts it, as the portable path does.
+async fn save_from_host(
+    connection: &Connection,
+    blocks: &TestBlocks,
+    payloads: &[Bytes],
+    deadline: Instant,
+) -> anyhow::Result<()> {
+    let mut puts = Vec::new();
+    for (number, payload) in payloads.iter().enumerate() {
+        let crc32 = crc32fast::hash(payload);
+        let item = PutItem { crc32: Some(crc32), ..PutItem::new(blocks.key(number), payload.clone()) };
+        puts.push(connection.put(vec![item], deadline));
+    }
+    wait_for_puts(puts).await
+}
+
+/// Waits for the answers to puts of one segment each.
+async fn wait_for_puts(puts: Vec<PutStream>) -> anyhow::Result<()> {
+    for mut put in puts {
+        let answer = put.next().await.context("no answer")?;
+        answer.result.map_err(|status| anyhow!("a save failed: {status:?}"))?;
+    }
+    Ok(())
+}
+
+/// Gets a segment into each buffer. Appends the filled buffers to `received`, with the numbers of their segments.
+async fn load_segments(
+    connection: &Connection,
+    blocks: &TestBlocks,
+    buffers: Vec<BlockBuf>,
+    deadline: Instant,
+    received: &mut Vec<(usize, BlockBuf)>,
+) -> anyhow::Result<()> {
+    let mut items: Vec<GetItem> = buffers
+        .into_iter()
+        .enumerate()
+        .map(|(number, buffer)| GetItem { key: blocks.key(number), buffer })
+        .collect();
+    connection.reserve(&mut items).await;
+    let mut answers = connection.get(items, Incarnation(0), Urgency::Normal, deadline);
+    while let Some(answer) = answers.next().await {
+        answer.result.map_err(|status| anyhow!("a load failed: {status:?}"))?;
+        received.push((answer.index as usize, answer.buffer));
+    }
+    Ok(())
+}
+
+/// Measures the physical limit with RDMA. One bare write stands for both directions.
+async fn measure_bare_rdma(node_address: SocketAddr) -> anyhow::Result<LoadAndSave> {
+    // The node listens on the given port.
+    let mut address = node_address;
+    address.set_port(node_address.port().wrapping_add(1));
+    let elapsed = measure_rdma_writes(address, SEGMENT_BYTES, SEGMENTS).await?;
+    let sample = TransferSample { bytes: ROUND_BYTES as u64, elapsed, ..TransferSample::default() };
+    Ok(LoadAndSave { load: sample, save: sample })
+}
+
+/// Returns the pages of each segment. The layers follow each other in `cache`, and in each layer the segments take turns
+/// page by page, so that no two pages of a segment are adjacent.
+fn lay_out_segments(cache: &DeviceMemory) -> anyhow::Result<Vec<ScatterList>> {
+    let layer_bytes = ROUND_BYTES / LAYERS;
+    let mut runs = Vec::new();
+    for layer in 0..LAYERS {
+        let offset = layer * layer_bytes;
+        runs.push(PageRun { allocation: 0, column: 0, offset, stride: PAGE_BYTES, len: PAGE_BYTES });
+    }
+    let paged_cache = PagedCache::new(vec![cache.clone()], runs, 1, None)?;
+
+    let mut segments = Vec::new();
+    for first_page in 0..SEGMENTS as u32 {
+        let pages: Vec<u32> = (first_page..).step_by(SEGMENTS).take(SEGMENT_PAGES).collect();
+        segments.push(paged_cache.block(&pages)?);
+    }
+    Ok(segments)
+}
+
+/// Returns the bytes of a cache that holds `segments` in the pages of [`lay_out_segments`].
 fn cache_content(segments: &[Bytes]) -> Vec<u8> {
     let mut content = Vec::with_capacity(ROUND_BYTES);
-    for start in
-        (0..LAYERS).flat_map(|layer| (0..SEGMENT_PAGES).map(move |page| (page * LAYERS + layer) * PAGE_BYTES))
-    {
-        segments.iter().for_each(|segment| content.extend_from_slice(&segment[start..start + PAGE_BYTES]));
+    for layer in 0..LAYERS {
+        for page in 0..SEGMENT_PAGES {
+            // A segment has all layers of its first page, then all layers of the second one, and so on.
+            let start = (page * LAYERS + layer) * PAGE_BYTES;
+            for segment in segments {
+                content.extend_from_slice(&segment[start..start + PAGE_BYTES]);
+            }
+        }
     }
     content
 }
 
 /// Returns the CPU time of a node's threads that transfer blocks. Its other threads also work while the node is idle.
 fn data_threads_time(process_id: u32) -> anyhow::Result<Duration> {
-    let mut nanoseconds = 0;
+    let mut total_ns = 0;
     for thread in std::fs::read_dir(format!("/proc/{process_id}/task"))?.flatten() {
-        let read = |name| std::fs::read_to_string(thread.path().join(name)).unwrap_or_default();
-        if read("comm").starts_with("hearth-data") {
-            nanoseconds +=
-                read("schedstat").split(' ').next().and_then(|time| time.parse().ok()).unwrap_or(0);
+        // A thread may end while its files are read.
+        let name = std::fs::read_to_string(thread.path().join("comm")).unwrap_or_default();
+        if !name.starts_with("hearth-data") {
+            continue;
         }
+        let schedstat = std::fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();
+        // The first field is the time on a processor.
+        let running_ns = schedstat.split(' ').next().unwrap_or_default();
+        total_ns += running_ns.parse::<u64>().unwrap_or(0);
     }
-    Ok(Duration::from_nanos(nanoseconds))
+    Ok(Duration::from_nanos(total_ns))
 }

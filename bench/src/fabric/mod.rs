@@ -8,7 +8,7 @@ mod compare;
 mod gpu;
 mod transports;
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
@@ -19,10 +19,10 @@ use hearth_workload::{Figure, Goal};
 use serde_json::json;
 
 use self::compare::{TransferDirection, TransferPlan, TransferResult, compare};
-use self::transports::hearth::HearthTransport;
+use self::transports::hearth::{HearthTransport, NodeConnection, TIMEOUT};
 pub(crate) use self::transports::tcp_peer;
 use self::transports::{BlockTransport, TestBlocks, limits, redis};
-use crate::ReportArgs;
+use crate::{ReportArgs, Verdict};
 
 /// Size of the blocks that are read repeatedly. It exceeds the caches of the processor.
 const WORKING_SET_BYTES: usize = 128 << 20;
@@ -33,14 +33,17 @@ const QUICK_SIZES: [u64; 2] = [256 << 10, 1 << 20];
 /// Names of Hearth's transports in comparisons with other systems.
 const TCP: &str = "Hearth, TCP";
 const SHM: &str = "Hearth, shared memory";
-const TIMEOUT: Duration = Duration::from_secs(20);
+/// Names of the two ways to read a block through shared memory.
+const COPIED_OUT: &str = "copied out";
+const READ_IN_PLACE: &str = "read in place";
 /// Goal for gets through shared memory, as a share of the rate of `memcpy`.
 const SHM_GOAL: f64 = 0.8;
-/// Goal for TCP, as a share of the rate of a bare stream, and the smallest block size that it applies to.
+/// Goal for TCP with blocks of at least [`TCP_GOAL_BYTES_MIN`], as a share of the rate of a bare stream.
 const TCP_GOAL: f64 = 0.8;
-/// The goal for segments of this size and more.
-const TCP_SEGMENT_GOAL: (usize, f64) = (10 << 20, 0.9);
-const TCP_GOAL_BYTES: usize = 256 << 10;
+const TCP_GOAL_BYTES_MIN: usize = 256 << 10;
+/// Goal for TCP with segments of at least [`TCP_SEGMENT_BYTES_MIN`], as a share of the rate of a bare stream.
+const TCP_SEGMENT_GOAL: f64 = 0.9;
+const TCP_SEGMENT_BYTES_MIN: usize = 10 << 20;
 /// Goal for the bytes that TCP transfers per CPU second, as a multiple of Redis.
 const CPU_GOAL: f64 = 2.0;
 
@@ -78,32 +81,31 @@ enum FabricPart {
 #[derive(Default)]
 struct FabricResults {
     figures: Vec<Figure>,
-    wrong: u64,
+    wrong_blocks: u64,
     shm: Vec<TransferResult>,
     tcp: Vec<TransferResult>,
 }
 
-/// Measures the selected parts. Returns false if a block was wrong or, with `--check`, a goal was missed.
-pub(crate) async fn run(args: FabricArgs) -> anyhow::Result<bool> {
+/// Measures the selected parts. Returns `Failed` if a block was wrong or, with `--check`, a goal was missed.
+pub(crate) async fn run(args: FabricArgs) -> anyhow::Result<Verdict> {
     let mut results = FabricResults::default();
     if args.part.contains(&FabricPart::Shm) {
-        measure_shm(&args, &start_node().await?, &mut results).await?;
+        let cluster = start_node().await?;
+        measure_shm(&args, &cluster, &mut results).await?;
     }
     if args.part.contains(&FabricPart::Tcp) {
-        measure_tcp(&args, &start_node().await?, &mut results).await?;
+        let cluster = start_node().await?;
+        measure_tcp(&args, &cluster, &mut results).await?;
     }
     if args.part.contains(&FabricPart::Gpu) {
-        let (figures, wrong) = gpu::measure(&args.gpu, args.rounds()).await?;
-        results.figures.extend(figures);
-        results.wrong += wrong;
+        gpu::measure(&args.gpu, args.rounds(), &mut results).await?;
     }
-    args.report.conclude(
-        results.figures,
-        results.wrong,
-        Some(json!({ "shm": results.shm, "tcp": results.tcp })),
-    )
+
+    let detail = json!({ "shm": results.shm, "tcp": results.tcp });
+    args.report.conclude(results.figures, results.wrong_blocks, Some(detail))
 }
 
+/// Starts a cluster of one node without a disk.
 async fn start_node() -> anyhow::Result<TestCluster> {
     let node =
         NodeOptions { host_capacity: "1GiB".into(), nvme_capacity: "0".into(), ..NodeOptions::default() };
@@ -115,109 +117,134 @@ impl FabricArgs {
         if self.report.quick { self.rounds.min(3) } else { self.rounds }
     }
 
+    /// Returns a plan for each block size that is measured.
     fn plans(&self) -> anyhow::Result<Vec<TransferPlan>> {
-        let plan = |block_bytes: &u64| {
-            let block_bytes = usize::try_from(*block_bytes)?;
-            let batch_blocks = (usize::try_from(self.batch_bytes)? / block_bytes).clamp(1, CHAIN_BLOCKS_MAX);
-            let blocks = |bytes: usize| (bytes / block_bytes / batch_blocks).max(1) * batch_blocks;
-            Ok(TransferPlan {
+        let mut plans = Vec::new();
+        for &block_bytes in &self.block_bytes {
+            if self.report.quick && !QUICK_SIZES.contains(&block_bytes) {
+                continue;
+            }
+            let block_bytes = usize::try_from(block_bytes)?;
+            let batch_bytes = usize::try_from(self.batch_bytes)?;
+            let batch_blocks = (batch_bytes / block_bytes).clamp(1, CHAIN_BLOCKS_MAX);
+            // Both sets of blocks consist of whole batches.
+            let stored_batches = (WORKING_SET_BYTES / block_bytes / batch_blocks).max(1);
+            let new_batches = (PUT_SET_BYTES / block_bytes / batch_blocks).max(1);
+            plans.push(TransferPlan {
                 batch_blocks,
                 rounds: self.rounds(),
-                stored_blocks: blocks(WORKING_SET_BYTES),
-                new_blocks: blocks(PUT_SET_BYTES),
+                stored_blocks: stored_batches * batch_blocks,
+                new_blocks: new_batches * batch_blocks,
                 single_gets: if self.report.quick { 100 } else { 400 },
                 block_bytes,
-            })
-        };
-        let quick = |block_bytes: &&u64| !self.report.quick || QUICK_SIZES.contains(block_bytes);
-        self.block_bytes.iter().filter(quick).map(plan).collect()
+            });
+        }
+        Ok(plans)
     }
 }
 
-/// Connects to the node through shared memory. Also returns the process id of the node.
-async fn connect_shm(cluster: &TestCluster) -> anyhow::Result<(Connection, u32)> {
+async fn connect_shm(cluster: &TestCluster) -> anyhow::Result<NodeConnection> {
     let node = &cluster.nodes[0];
     let dir = default_socket_dir().context("this user has no folder for sockets")?;
     let socket = socket_path(&dir, &format!("127.0.0.1:{}", node.data_port));
     let connection = Connection::shm(&socket, ConnectionOptions::default(), Instant::now() + TIMEOUT).await?;
-    Ok((connection, node.process_id().context("the node has ended")?))
+    let process_id = node.process_id().context("the node has ended")?;
+    Ok(NodeConnection { connection, process_id })
 }
 
+async fn connect_tcp(cluster: &TestCluster) -> anyhow::Result<NodeConnection> {
+    let node = &cluster.nodes[0];
+    let process_id = node.process_id().context("the node has ended")?;
+    let address = format!("127.0.0.1:{}", node.data_port);
+    let connection =
+        Connection::tcp(&address, ConnectionOptions::default(), Instant::now() + TIMEOUT).await?;
+    Ok(NodeConnection { connection, process_id })
+}
+
+/// Compares gets through shared memory with `memcpy`, for each block size.
 async fn measure_shm(
     args: &FabricArgs,
     cluster: &TestCluster,
     results: &mut FabricResults,
 ) -> anyhow::Result<()> {
-    let shm_connection = connect_shm(cluster).await?;
-    for (seed, plan) in (0..).zip(args.plans()?) {
-        let len = plan.block_bytes;
-        let blocks = |kind: u64| TestBlocks::new(100 + 10 * seed + kind, plan.stored_blocks, len);
+    let shm = connect_shm(cluster).await?;
+    for (index, plan) in args.plans()?.into_iter().enumerate() {
+        // All block sizes share the node, so each set of blocks needs a seed of its own.
+        let seed = 100 + 10 * index as u64;
+        let stored = TestBlocks::new(seed, plan.stored_blocks, plan.block_bytes);
+        let new_copied = TestBlocks::new(seed + 1, plan.stored_blocks, plan.block_bytes);
+        let new_in_place = TestBlocks::new(seed + 2, plan.stored_blocks, plan.block_bytes);
+        let memcpy_blocks = TestBlocks::new(seed + 3, plan.stored_blocks, plan.block_bytes);
+
         let copied = HearthTransport::fill(
-            "copied out",
-            shm_connection.clone(),
-            blocks(0),
-            blocks(1),
+            COPIED_OUT,
+            shm.clone(),
+            stored.clone(),
+            new_copied,
             BlockBuf::with_capacity,
         )
         .await?;
         let in_place =
-            HearthTransport::fill("read in place", shm_connection.clone(), blocks(0), blocks(2), |_| {
-                BlockBuf::in_place()
-            })
-            .await?;
+            HearthTransport::fill(READ_IN_PLACE, shm.clone(), stored, new_in_place, |_| BlockBuf::in_place())
+                .await?;
         let mut sides: Vec<Box<dyn BlockTransport + '_>> =
-            vec![Box::new(limits::Memcpy::new(blocks(3))), Box::new(copied), Box::new(in_place)];
+            vec![Box::new(limits::Memcpy::new(memcpy_blocks)), Box::new(copied), Box::new(in_place)];
+
         let measured = compare(&mut sides, &plan).await?;
-        results.wrong += sides.iter_mut().map(|side| side.take_wrong_blocks()).sum::<u64>();
-        let gets = |side: &str| find_result(&measured, side, TransferDirection::Get);
-        let memcpy = gets("memcpy")?;
-        for (side, goal) in [("copied out", Some(SHM_GOAL)), ("read in place", None)] {
-            let ours = gets(side)?;
-            let figure = Figure::new(format!("shm, get {side}, {} KiB", len >> 10), "GB/s", ours.gb_per_s)
-                .with_peer("memcpy", memcpy.gb_per_s);
-            results.figures.push(match goal {
-                Some(goal) => figure.with_goal(Goal::RatioAtLeast(goal)),
-                None => figure,
-            });
+        for side in &mut sides {
+            results.wrong_blocks += side.take_wrong_blocks();
         }
+        results.figures.push(shm_figure(&measured, COPIED_OUT)?.with_goal(Goal::RatioAtLeast(SHM_GOAL)));
+        results.figures.push(shm_figure(&measured, READ_IN_PLACE)?);
         results.shm.extend(measured);
     }
     Ok(())
 }
 
+/// Returns the rate of the gets of `side`, beside that of `memcpy`.
+fn shm_figure(measured: &[TransferResult], side: &str) -> anyhow::Result<Figure> {
+    let memcpy = find_result(measured, "memcpy", TransferDirection::Get)?;
+    let ours = find_result(measured, side, TransferDirection::Get)?;
+    let name = format!("shm, get {side}, {} KiB", ours.block_bytes >> 10);
+    Ok(Figure::new(name, "GB/s", ours.gb_per_s).with_peer("memcpy", memcpy.gb_per_s))
+}
+
+/// Compares gets and puts through TCP with a bare stream and, if it can be started, with Redis, for each block size.
 async fn measure_tcp(
     args: &FabricArgs,
     cluster: &TestCluster,
     results: &mut FabricResults,
 ) -> anyhow::Result<()> {
-    let node = &cluster.nodes[0];
-    let id = node.process_id().context("the node has ended")?;
-    let address = format!("127.0.0.1:{}", node.data_port);
-    let connection =
-        Connection::tcp(&address, ConnectionOptions::default(), Instant::now() + TIMEOUT).await?;
+    let tcp = connect_tcp(cluster).await?;
     let shm = connect_shm(cluster).await?;
     let peer = tcp_peer::TcpPeer::start(WORKING_SET_BYTES)?;
     let redis = redis::RedisServer::start().map_err(|error| format!("{error:#}"));
-    for (seed, plan) in (0..).zip(args.plans()?) {
-        let len = plan.block_bytes;
-        let stored = TestBlocks::new(200 + 10 * seed, plan.stored_blocks, len);
-        let new = TestBlocks::new(201 + 10 * seed, plan.new_blocks, len);
-        let buffer = BlockBuf::with_capacity;
-        let ours =
-            HearthTransport::fill(TCP, (connection.clone(), id), stored.clone(), new.clone(), buffer).await?;
-        // The transport that a client on the host of the node uses by default.
-        let others = TestBlocks::new(202 + 10 * seed, plan.new_blocks, len);
-        let default = HearthTransport::fill(SHM, shm.clone(), stored.clone(), others, buffer).await?;
-        let mut sides: Vec<Box<dyn BlockTransport + '_>> = vec![
-            Box::new(limits::BareTcpStream::new(&peer, stored.clone())?),
-            Box::new(ours),
-            Box::new(default),
-        ];
+
+    for (index, plan) in args.plans()?.into_iter().enumerate() {
+        // All block sizes share the node, so each set of blocks needs a seed of its own.
+        let seed = 200 + 10 * index as u64;
+        let stored = TestBlocks::new(seed, plan.stored_blocks, plan.block_bytes);
+        let new = TestBlocks::new(seed + 1, plan.new_blocks, plan.block_bytes);
+        let new_by_shm = TestBlocks::new(seed + 2, plan.new_blocks, plan.block_bytes);
+
+        let by_tcp =
+            HearthTransport::fill(TCP, tcp.clone(), stored.clone(), new.clone(), BlockBuf::with_capacity)
+                .await?;
+        // A client on the host of the node uses shared memory by default, so Redis is compared with that too.
+        let by_shm =
+            HearthTransport::fill(SHM, shm.clone(), stored.clone(), new_by_shm, BlockBuf::with_capacity)
+                .await?;
+        let bare = limits::BareTcpStream::new(&peer, stored.clone())?;
+        let mut sides: Vec<Box<dyn BlockTransport + '_>> =
+            vec![Box::new(bare), Box::new(by_tcp), Box::new(by_shm)];
         if let Ok(server) = &redis {
             sides.push(Box::new(redis::RedisTransport::fill(server, stored, new)?));
         }
+
         let measured = compare(&mut sides, &plan).await?;
-        results.wrong += sides.iter_mut().map(|side| side.take_wrong_blocks()).sum::<u64>();
+        for side in &mut sides {
+            results.wrong_blocks += side.take_wrong_blocks();
+        }
         for direction in [TransferDirection::Get, TransferDirection::Put] {
             results.figures.extend(tcp_figures(&measured, direction, redis.as_ref().err())?);
         }
@@ -226,47 +253,54 @@ async fn measure_tcp(
     Ok(())
 }
 
-/// Returns the figures of TCP for one direction and one block size.
+/// Returns the figures of TCP for one direction and one block size. `redis_error` is the reason if Redis did not start.
 fn tcp_figures(
     measured: &[TransferResult],
     direction: TransferDirection,
     redis_error: Option<&String>,
 ) -> anyhow::Result<Vec<Figure>> {
-    let ours = find_result(measured, TCP, direction)?;
-    let by_memory = find_result(measured, SHM, direction)?;
+    let by_tcp = find_result(measured, TCP, direction)?;
+    let by_shm = find_result(measured, SHM, direction)?;
     let bare = find_result(measured, "bare TCP stream", direction)?;
-    let verb = if direction == TransferDirection::Get { "get" } else { "put" };
-    let name = |what: &str| format!("tcp, {verb}{what}, {} KiB", ours.block_bytes >> 10);
-    let rate = Figure::new(name(""), "GB/s", ours.gb_per_s).with_peer(&bare.side, bare.gb_per_s);
-    let mut figures = vec![match ours.block_bytes >= TCP_GOAL_BYTES {
-        true if ours.block_bytes >= TCP_SEGMENT_GOAL.0 => {
-            rate.with_goal(Goal::RatioAtLeast(TCP_SEGMENT_GOAL.1))
-        }
-        true => rate.with_goal(Goal::RatioAtLeast(TCP_GOAL)),
-        false => rate,
-    }];
-    let unit = "GB per CPU second";
-    let cost = |what| Figure::new(name(what), unit, ours.gb_per_cpu_s);
     let redis =
         measured.iter().find(|result| result.direction == direction && result.side.starts_with("Redis"));
+    let verb = match direction {
+        TransferDirection::Get => "get",
+        TransferDirection::Put => "put",
+    };
+    let size = format!("{} KiB", by_tcp.block_bytes >> 10);
+
+    let mut rate = Figure::new(format!("tcp, {verb}, {size}"), "GB/s", by_tcp.gb_per_s)
+        .with_peer(&bare.side, bare.gb_per_s);
+    if by_tcp.block_bytes >= TCP_SEGMENT_BYTES_MIN {
+        rate = rate.with_goal(Goal::RatioAtLeast(TCP_SEGMENT_GOAL));
+    } else if by_tcp.block_bytes >= TCP_GOAL_BYTES_MIN {
+        rate = rate.with_goal(Goal::RatioAtLeast(TCP_GOAL));
+    }
+    let mut figures = vec![rate];
+
+    let unit = "GB per CPU second";
+    let efficiency = Figure::new(format!("tcp, {verb}, {size}"), unit, by_tcp.gb_per_cpu_s);
     if let Some(redis) = redis {
-        let same_host = Figure::new(name(" through shared memory on one host"), unit, by_memory.gb_per_cpu_s);
         figures.push(
-            cost("").with_peer(&redis.side, redis.gb_per_cpu_s).with_goal(Goal::RatioAtLeast(CPU_GOAL)),
+            efficiency.with_peer(&redis.side, redis.gb_per_cpu_s).with_goal(Goal::RatioAtLeast(CPU_GOAL)),
         );
-        figures.push(same_host.with_peer(&redis.side, redis.gb_per_cpu_s));
+        let name = format!("tcp, {verb} through shared memory on one host, {size}");
+        figures.push(Figure::new(name, unit, by_shm.gb_per_cpu_s).with_peer(&redis.side, redis.gb_per_cpu_s));
+    } else if let Some(reason) = redis_error {
+        figures.push(efficiency.with_absent_peer("Redis", reason));
     }
-    figures.extend(redis_error.map(|why| cost("").with_absent_peer("Redis", why)));
-    figures.push(cost(", limit").with_peer(&bare.side, bare.gb_per_cpu_s));
-    for (what, value) in [
-        (" of one block, p50", (|result| result.single_p50_us) as fn(&TransferResult) -> f64),
-        (" of one block, p99", |result| result.single_p99_us),
-    ] {
-        figures.push(Figure::new(name(what), "us", value(ours)).with_peer(&bare.side, value(bare)));
-    }
+    let limit = Figure::new(format!("tcp, {verb}, limit, {size}"), unit, by_tcp.gb_per_cpu_s);
+    figures.push(limit.with_peer(&bare.side, bare.gb_per_cpu_s));
+
+    let p50 = Figure::new(format!("tcp, {verb} of one block, p50, {size}"), "us", by_tcp.single_p50_us);
+    figures.push(p50.with_peer(&bare.side, bare.single_p50_us));
+    let p99 = Figure::new(format!("tcp, {verb} of one block, p99, {size}"), "us", by_tcp.single_p99_us);
+    figures.push(p99.with_peer(&bare.side, bare.single_p99_us));
     Ok(figures)
 }
 
+/// Returns the result of one system in one direction. Fails unless there is exactly one.
 fn find_result<'a>(
     measured: &'a [TransferResult],
     side: &str,

@@ -42,8 +42,11 @@ impl Stopwatch {
         self.started.elapsed()
     }
 
+    /// Returns the times since the start, as a sample of a transfer of `bytes`.
     pub(crate) fn stop(self, bytes: u64) -> TransferSample {
-        TransferSample { bytes, elapsed: self.started.elapsed(), cpu: cpu_time().saturating_sub(self.cpu) }
+        let elapsed = self.started.elapsed();
+        let cpu = cpu_time().saturating_sub(self.cpu);
+        TransferSample { bytes, elapsed, cpu }
     }
 }
 
@@ -62,13 +65,18 @@ pub(crate) fn percentile(values: &[f64], share: f64) -> Option<f64> {
     sorted.get(rank.saturating_sub(1)).copied()
 }
 
-/// Returns the pair with the median quotient. Both values of a pair are measured right after each other, so
-/// that changes of a shared disk over time affect them equally.
+/// Returns the pair with the median quotient of its first rate and its second. Both values of a pair are measured right
+/// after each other, so that changes of a shared disk over time affect them equally.
 pub(crate) fn median_pair<T: Copy>(pairs: &[(T, T)], rate: impl Fn(&T) -> f64) -> Option<(T, T)> {
     let mut sorted = pairs.to_vec();
-    let quotient = |pair: &(T, T)| rate(&pair.0) / rate(&pair.1);
-    sorted.sort_by(|a, b| quotient(a).total_cmp(&quotient(b)));
-    sorted.get(sorted.len().saturating_sub(1) / 2).copied()
+    sorted.sort_by(|(ours, peer), (other_ours, other_peer)| {
+        let quotient = rate(ours) / rate(peer);
+        let other_quotient = rate(other_ours) / rate(other_peer);
+        quotient.total_cmp(&other_quotient)
+    });
+    // Of two middle pairs, the one with the lower quotient is the median.
+    let middle = sorted.len().saturating_sub(1) / 2;
+    sorted.get(middle).copied()
 }
 
 #[cfg(test)]

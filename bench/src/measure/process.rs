@@ -4,12 +4,14 @@ use anyhow::{Context, bail};
 
 /// Returns the processor time of a process in user and kernel mode, in seconds.
 pub(crate) fn process_cpu_s(id: u32) -> anyhow::Result<f64> {
-    Ok(process_cpu_ticks(id)? as f64 / rustix::param::clock_ticks_per_second() as f64)
+    let ticks = process_cpu_ticks(id)?;
+    Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
 /// Returns the processor time of a process in clock ticks of the kernel.
 pub(crate) fn process_cpu_ticks(id: u32) -> anyhow::Result<u64> {
-    parse_cpu_ticks(&std::fs::read_to_string(format!("/proc/{id}/stat"))?)
+    let stat = std::fs::read_to_string(format!("/proc/{id}/stat"))?;
+    parse_cpu_ticks(&stat)
 }
 
 /// Returns the resident memory of a process in bytes.
@@ -21,15 +23,17 @@ pub(crate) fn process_resident_bytes(id: u32) -> anyhow::Result<u64> {
     Ok(kilobytes.trim().parse::<u64>()? * 1_024)
 }
 
+/// Returns the sum of the ticks in user and kernel mode, from the contents of `/proc/PID/stat`.
 fn parse_cpu_ticks(stat: &str) -> anyhow::Result<u64> {
     // The name of the program is in parentheses and may contain any character.
     let Some((_, fields)) = stat.rsplit_once(") ") else {
         bail!("/proc/PID/stat has an unknown format: {stat:?}")
     };
-    let mut fields = fields.split(' ').skip(11);
-    let mut next =
-        || anyhow::Ok(fields.next().context("/proc/PID/stat has no processor times")?.parse::<u64>()?);
-    Ok(next()? + next()?)
+    // `utime` and `stime` are the fields 14 and 15 in proc(5). The field after the name is number 3.
+    let mut fields = fields.split(' ').skip(14 - 3);
+    let user_ticks: u64 = fields.next().context("/proc/PID/stat has no processor times")?.parse()?;
+    let kernel_ticks: u64 = fields.next().context("/proc/PID/stat has no processor times")?.parse()?;
+    Ok(user_ticks + kernel_ticks)
 }
 
 #[cfg(test)]

@@ -8,8 +8,10 @@ use hearth_workload::sessions::{Workload, WorkloadSlice, read_trace};
 
 /// Size of the cache that is compared with an infinite one, in percent of the different blocks of agents.
 pub(crate) const LIMITED_CACHE_PERCENT: usize = 40;
-/// Goal for its hit rate: maximum points below that of the infinite cache.
+/// Goal for the hit rate of the limited cache: maximum points below that of the infinite cache.
 pub(crate) const HIT_LOSS_POINTS_MAX: f64 = 1.0;
+/// Usual length of the segments in which engine adapters store blocks.
+pub(crate) const SEGMENT_TOKENS: u32 = 256;
 
 /// Options that select workloads.
 #[derive(Debug, Args)]
@@ -32,9 +34,16 @@ impl WorkloadArgs {
         seed: u64,
     ) -> anyhow::Result<Vec<Workload>> {
         if self.trace.is_empty() {
-            return Ok(vec![generate(&self.shape.params(), generated_sessions, seed)?]);
+            let workload = generate(&self.shape.params(), generated_sessions, seed)?;
+            return Ok(vec![workload]);
         }
+
         let slice = WorkloadSlice { sessions: sessions_max, ..WorkloadSlice::default() };
-        self.trace.iter().map(|file| Ok(read_trace(file, slice)?.1)).collect()
+        let mut workloads = Vec::new();
+        for file in &self.trace {
+            let (_, workload) = read_trace(file, slice)?;
+            workloads.push(workload);
+        }
+        Ok(workloads)
     }
 }

@@ -10,7 +10,7 @@ use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, Tier};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Interval at which a source with a rate checks for new blocks.
+/// Interval at which a source with a rate checks for due blocks, because no notification announces them.
 const RATE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Reported length of each block.
 const PAYLOAD_BYTES: u32 = 1 << 20;
@@ -19,7 +19,7 @@ const FIRST_PROBE: u64 = 1 << 48;
 
 /// Returns the key of block `number` of a node.
 pub(crate) fn block_key(node: u64, number: u64) -> BlockKey {
-    let mut state = node << 56 ^ number;
+    let mut state = (node << 56) ^ number;
     let mut key = [0; 32];
     for word in key.chunks_exact_mut(8) {
         // SplitMix64, because keys must be distributed like digests.
@@ -32,7 +32,7 @@ pub(crate) fn block_key(node: u64, number: u64) -> BlockKey {
     BlockKey(key)
 }
 
-/// The blocks that one node reports: its numbered blocks, and probes.
+/// The blocks that one node reports: its numbered blocks, and probes. A probe is a single block whose latency is measured.
 #[derive(Debug)]
 pub(crate) struct NumberedBlockSource {
     node: u64,
@@ -47,8 +47,9 @@ struct SourceState {
     taken_blocks: u64,
     /// Number of blocks that were added.
     added_blocks: u64,
-    /// Number of probes that were added, and number of those that were reported.
-    probes: u64,
+    /// Number of probes that were added.
+    added_probes: u64,
+    /// Number of probes that were reported.
     taken_probes: u64,
     add_rate: Option<AddRate>,
 }
@@ -56,25 +57,33 @@ struct SourceState {
 /// Rate at which blocks are added.
 #[derive(Clone, Copy, Debug)]
 struct AddRate {
-    since: Instant,
-    from: u64,
-    per_s: f64,
-    end: u64,
+    started: Instant,
+    blocks_per_s: f64,
+    /// Number of added blocks at the start.
+    start_blocks: u64,
+    /// Number of added blocks at which the rate ends.
+    end_blocks: u64,
 }
 
 impl NumberedBlockSource {
     /// After each `turn_blocks` blocks the length changes. That ends a run in the directory, as the turn of another
     /// session on another node does.
     pub(crate) fn new(node: u64, turn_blocks: u64) -> Self {
-        let state =
-            SourceState { taken_blocks: 0, added_blocks: 0, probes: 0, taken_probes: 0, add_rate: None };
+        let state = SourceState {
+            taken_blocks: 0,
+            added_blocks: 0,
+            added_probes: 0,
+            taken_probes: 0,
+            add_rate: None,
+        };
         Self { node, turn_blocks, state: Mutex::new(state), changed: Notify::new() }
     }
 
     /// Adds blocks that were reported before a restart.
     pub(crate) fn add_reported(&self, count: u64) {
         let mut state = self.state.lock();
-        (state.taken_blocks, state.added_blocks) = (count, count);
+        state.added_blocks = count;
+        state.taken_blocks = count;
     }
 
     /// Adds `count` blocks immediately.
@@ -84,10 +93,11 @@ impl NumberedBlockSource {
     }
 
     /// Adds `count` blocks at a rate.
-    pub(crate) fn add_blocks_at_rate(&self, per_s: f64, count: u64) {
+    pub(crate) fn add_blocks_at_rate(&self, blocks_per_s: f64, count: u64) {
         let mut state = self.state.lock();
-        let from = state.added_blocks;
-        state.add_rate = Some(AddRate { since: Instant::now(), from, per_s, end: from + count });
+        let start_blocks = state.added_blocks;
+        let end_blocks = start_blocks + count;
+        state.add_rate = Some(AddRate { started: Instant::now(), blocks_per_s, start_blocks, end_blocks });
         drop(state);
         self.changed.notify_one();
     }
@@ -101,58 +111,62 @@ impl NumberedBlockSource {
     /// Adds a probe and returns its key.
     pub(crate) fn add_probe(&self) -> BlockKey {
         let mut state = self.state.lock();
-        state.probes += 1;
-        let key = block_key(self.node, FIRST_PROBE + state.probes - 1);
+        let key = block_key(self.node, FIRST_PROBE + state.added_probes);
+        state.added_probes += 1;
         drop(state);
         self.changed.notify_one();
         key
     }
 
+    /// Returns the change that reports block `number`.
     fn delta(&self, number: u64) -> BlockDelta {
         let id = BlockId { namespace: NamespaceId::DEFAULT, key: block_key(self.node, number) };
-        BlockDelta {
-            id,
-            tier: Tier::Nvme,
-            added: true,
-            payload_len: PAYLOAD_BYTES + (number / self.turn_blocks % 2) as u32,
-        }
+        let turn = number / self.turn_blocks;
+        let payload_len = PAYLOAD_BYTES + (turn % 2) as u32;
+        BlockDelta { id, tier: Tier::Nvme, added: true, payload_len }
     }
 }
 
 impl SourceState {
-    /// Adds the blocks that are due.
-    fn advance(&mut self) {
-        if let Some(add_rate) = self.add_rate {
-            let due = add_rate.from + (add_rate.since.elapsed().as_secs_f64() * add_rate.per_s) as u64;
-            self.added_blocks = due.min(add_rate.end);
-            if self.added_blocks == add_rate.end {
-                self.add_rate = None;
-            }
+    /// Adds the blocks that are due at the current rate, if there is one.
+    fn add_due_blocks(&mut self) {
+        let Some(rate) = self.add_rate else { return };
+        let due_blocks = (rate.started.elapsed().as_secs_f64() * rate.blocks_per_s) as u64;
+        self.added_blocks = (rate.start_blocks + due_blocks).min(rate.end_blocks);
+        if self.added_blocks == rate.end_blocks {
+            self.add_rate = None;
         }
     }
 }
 
 impl BlockSource for NumberedBlockSource {
     fn for_each_replica(&self, visit: &mut dyn FnMut(BlockDelta) -> ControlFlow<()>) -> ControlFlow<()> {
-        let (added_blocks, probes) = {
-            let state = self.state.lock();
-            (state.added_blocks, state.probes)
-        };
-        let probes = FIRST_PROBE..FIRST_PROBE + probes;
-        (0..added_blocks).chain(probes).try_for_each(|number| visit(self.delta(number)))
+        let state = self.state.lock();
+        let blocks = 0..state.added_blocks;
+        let probes = FIRST_PROBE..FIRST_PROBE + state.added_probes;
+        // The visitor may take long.
+        drop(state);
+
+        for number in blocks.chain(probes) {
+            visit(self.delta(number))?;
+        }
+        ControlFlow::Continue(())
     }
 
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
-        let (blocks, probes) = {
-            let mut state = self.state.lock();
-            state.advance();
-            let probes = state.taken_probes..state.probes;
-            let blocks = state.taken_blocks
-                ..state.added_blocks.min(state.taken_blocks + max as u64 - probes.end + probes.start);
-            (state.taken_blocks, state.taken_probes) = (blocks.end, probes.end);
-            (blocks, probes)
-        };
-        let probes = FIRST_PROBE + probes.start..FIRST_PROBE + probes.end;
+        let mut state = self.state.lock();
+        state.add_due_blocks();
+
+        // All waiting probes come first, so that their latency does not include the queue of this source.
+        let probes = FIRST_PROBE + state.taken_probes..FIRST_PROBE + state.added_probes;
+        let probe_count = state.added_probes - state.taken_probes;
+        state.taken_probes = state.added_probes;
+
+        let blocks_end = state.added_blocks.min(state.taken_blocks + max as u64 - probe_count);
+        let blocks = state.taken_blocks..blocks_end;
+        state.taken_blocks = blocks_end;
+        drop(state);
+
         out.extend(probes.chain(blocks).map(|number| self.delta(number)));
         if self.has_pending() { DeltaStatus::More } else { DeltaStatus::Complete }
     }
@@ -165,8 +179,8 @@ impl BlockSource for NumberedBlockSource {
             loop {
                 let has_rate = {
                     let mut state = self.state.lock();
-                    state.advance();
-                    if state.taken_blocks < state.added_blocks || state.taken_probes < state.probes {
+                    state.add_due_blocks();
+                    if state.taken_blocks < state.added_blocks || state.taken_probes < state.added_probes {
                         return;
                     }
                     state.add_rate.is_some()

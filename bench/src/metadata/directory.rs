@@ -10,7 +10,7 @@ use hearth_workload::Figure;
 
 use super::node::{MetadataNode, NodeCommand, NodeStartOptions};
 use super::{NODES, run_on_all};
-use crate::{ReportArgs, temporary_folder};
+use crate::{ReportArgs, Verdict, temporary_folder};
 
 /// Number of blocks that are looked up to check whether the replicas of a node are known.
 const CHAIN_BLOCKS: u64 = 4_096;
@@ -30,15 +30,22 @@ pub(crate) struct DirectoryArgs {
     report: ReportArgs,
 }
 
-/// Runs the benchmark.
-pub(crate) async fn run(args: DirectoryArgs) -> anyhow::Result<bool> {
+/// The measurements after the nodes have reported blocks and written snapshots.
+struct FilledDirectory {
+    /// Resident memory of the largest process.
+    resident_bytes: f64,
+    snapshot_s: f64,
+}
+
+/// Fills the directory in two halves, and then kills and restarts the last node.
+pub(crate) async fn run(args: DirectoryArgs) -> anyhow::Result<Verdict> {
     let dir = temporary_folder(args.dir.as_deref())?;
     let blocks = if args.report.quick { 500_000 } else { args.blocks };
     let mut nodes: Vec<MetadataNode> = Vec::new();
-    let mut starts = Vec::new();
+    let mut start_options = Vec::new();
     for number in 0..NODES {
         let seed = nodes.first().map(|first| first.address.clone());
-        let start = NodeStartOptions {
+        let options = NodeStartOptions {
             dir: dir.path().join(format!("node-{number}")),
             seed,
             directory_groups: 1,
@@ -46,57 +53,74 @@ pub(crate) async fn run(args: DirectoryArgs) -> anyhow::Result<bool> {
             held_blocks: 0,
             turn_blocks: Some(args.turn_blocks),
         };
-        nodes.push(MetadataNode::start(&start).await?);
-        starts.push(start);
+        nodes.push(MetadataNode::start(&options).await?);
+        start_options.push(options);
     }
     run_on_all(&mut nodes, |_| NodeCommand::WaitReady { nodes: NODES }).await?;
-    let empty = resident_bytes(&nodes)?;
-    let (half, _) = fill(&mut nodes, 0..blocks / 2).await?;
-    let (full, snapshot_s) = fill(&mut nodes, blocks / 2..blocks).await?;
-    let last = nodes.pop().context("there are no nodes")?;
-    last.kill().await?;
-    let start = NodeStartOptions { held_blocks: blocks, ..starts.pop().context("there are no nodes")? };
+
+    let empty_bytes = largest_resident_bytes(&nodes)?;
+    let half = fill(&mut nodes, 0..blocks / 2).await?;
+    let full = fill(&mut nodes, blocks / 2..blocks).await?;
+
+    let last_node = nodes.pop().context("there are no nodes")?;
+    let last_options = start_options.pop().context("there are no nodes")?;
+    last_node.kill().await?;
+    let restart_options = NodeStartOptions { held_blocks: blocks, ..last_options };
     let restarted = Instant::now();
-    let mut restarted_node = MetadataNode::start(&start).await?;
+    let mut restarted_node = MetadataNode::start(&restart_options).await?;
+    // Adding no blocks only waits until the node has all of them in its directory.
     restarted_node.run_command(NodeCommand::AddBlocks { count: 0, total: blocks }).await?;
     let loaded_s = restarted.elapsed().as_secs_f64();
-    restarted_node
-        .run_command(NodeCommand::WaitReplicas { chain: CHAIN_BLOCKS.min(blocks), replicas: NODES })
-        .await?;
-    let replicas_counted_s = restarted.elapsed().as_secs_f64();
-    let figure = |name: &str, unit: &str, value: f64| Figure::new(name, unit, Some(value));
+    restarted_node.run_command(wait_for_all_replicas(blocks)).await?;
+    let replicas_valid_s = restarted.elapsed().as_secs_f64();
+
     let figures = vec![
-        figure(
-            &format!("{blocks} blocks, three replicas each: additional memory"),
+        Figure::new(
+            format!("{blocks} blocks, three replicas each: additional memory"),
             "bytes per block",
-            (full - empty) / blocks as f64,
+            (full.resident_bytes - empty_bytes) / blocks as f64,
         ),
         // The buffers of the log are full after the first half, so a larger directory grows by this figure.
-        figure(
+        Figure::new(
             "additional memory for the second half of them",
             "bytes per block",
-            (full - half) * 2.0 / blocks as f64,
+            (full.resident_bytes - half.resident_bytes) * 2.0 / blocks as f64,
         ),
-        figure("snapshots of all groups on all nodes at once, synced", "s", snapshot_s),
-        figure("after kill -9: time until the whole directory is in memory", "s", loaded_s),
-        figure("time until its own replicas are valid again, compared by digests", "s", replicas_counted_s),
+        Figure::new("snapshots of all groups on all nodes at once, synced", "s", full.snapshot_s),
+        Figure::new("after kill -9: time until the whole directory is in memory", "s", loaded_s),
+        Figure::new(
+            "time until its own replicas are valid again, compared by digests",
+            "s",
+            replicas_valid_s,
+        ),
     ];
     args.report.conclude(figures, 0, None)
 }
 
-/// Lets all nodes report these blocks and write snapshots. Returns [`resident_bytes`], and the seconds of the snapshots.
-async fn fill(nodes: &mut [MetadataNode], blocks: Range<u64>) -> anyhow::Result<(f64, f64)> {
-    let (count, total) = (blocks.end - blocks.start, blocks.end);
+/// Lets all nodes report the blocks with these numbers, and write snapshots.
+async fn fill(nodes: &mut [MetadataNode], blocks: Range<u64>) -> anyhow::Result<FilledDirectory> {
+    let count = blocks.end - blocks.start;
+    let total = blocks.end;
     run_on_all(nodes, |_| NodeCommand::AddBlocks { count, total }).await?;
-    run_on_all(nodes, |_| NodeCommand::WaitReplicas { chain: CHAIN_BLOCKS.min(total), replicas: NODES })
-        .await?;
-    // A snapshot in progress keeps a copy of the pages that have changed since its start.
+    run_on_all(nodes, |_| wait_for_all_replicas(total)).await?;
+
+    // The memory is read after complete snapshots, because a snapshot in progress keeps a copy of the pages that have
+    // changed since its start.
     let began = Instant::now();
     run_on_all(nodes, |_| NodeCommand::WriteSnapshots).await?;
-    Ok((resident_bytes(nodes)?, began.elapsed().as_secs_f64()))
+    let resident_bytes = largest_resident_bytes(nodes)?;
+    Ok(FilledDirectory { resident_bytes, snapshot_s: began.elapsed().as_secs_f64() })
 }
 
-/// Returns the resident memory of the largest process.
-fn resident_bytes(nodes: &[MetadataNode]) -> anyhow::Result<f64> {
-    nodes.iter().try_fold(0.0, |largest: f64, node| Ok(largest.max(node.resident_bytes()? as f64)))
+/// Returns the command that waits until the first of `blocks` blocks have a replica on every node.
+fn wait_for_all_replicas(blocks: u64) -> NodeCommand {
+    NodeCommand::WaitReplicas { chain_blocks: CHAIN_BLOCKS.min(blocks), replicas: NODES }
+}
+
+fn largest_resident_bytes(nodes: &[MetadataNode]) -> anyhow::Result<f64> {
+    let mut largest_bytes = 0;
+    for node in nodes {
+        largest_bytes = largest_bytes.max(node.resident_bytes()?);
+    }
+    Ok(largest_bytes as f64)
 }

@@ -16,14 +16,15 @@ use clap::Args;
 use hearth_workload::{Figure, Goal};
 
 pub(crate) use self::directory::{DirectoryArgs, run as run_directory};
-use self::node::{CommandResult, MetadataNode, NodeCommand, NodeStartOptions};
+use self::node::{CommandResult, LookupConsistency, LookupPlan, MetadataNode, NodeCommand, NodeStartOptions};
 pub(crate) use self::node::{MetadataNodeArgs, run as run_node};
 use crate::measure::percentile;
-use crate::{ReportArgs, temporary_folder};
+use crate::{ReportArgs, Verdict, temporary_folder};
 
 const NODES: usize = 3;
 /// Goal for the lookup of a chain, at the 99th percentile.
 const LOOKUP_GOAL_US: f64 = 100.0;
+/// Number of blocks in one lookup.
 const CHAIN_BLOCKS: u64 = 1_000;
 /// Numbers of consecutive blocks of a chain that were reported together: the whole chain, the blocks of one
 /// agent turn, and single blocks, as after a node has reported its whole inventory again.
@@ -32,9 +33,12 @@ const REPORT_SIZES: [u64; 3] = [CHAIN_BLOCKS, 16, 1];
 /// interval.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_TICKS_MAX: u64 = 15;
+/// After this number of intervals, the lookups start although the nodes are busy.
 const IDLE_POLLS_MAX: u32 = 30;
 /// Load during the measurement of latency, as a share of the rate in the slowest round.
 const LOAD_SHARE: f64 = 0.7;
+/// Time between two probes. Their number and this interval determine how long the load lasts.
+const PROBE_INTERVAL_MS: u64 = 10;
 
 #[derive(Debug, Args)]
 pub(crate) struct MetadataArgs {
@@ -62,130 +66,162 @@ struct ChangeRate {
     per_cpu_s: f64,
 }
 
-/// Runs the benchmark. Returns false if a lookup was wrong or, with `--check`, a goal was missed.
-pub(crate) async fn run(args: MetadataArgs) -> anyhow::Result<bool> {
+/// Latencies of single changes, from the report of a block until a lookup finds it.
+struct ChangeLatencies {
+    light_load_us: Vec<f64>,
+    under_load_us: Vec<f64>,
+    /// Rate of the load, of all nodes together.
+    load_per_s: f64,
+    /// Number of blocks that each node has reported as load.
+    load_blocks: u64,
+}
+
+/// Results of the lookups and of their physical limit.
+struct LookupLatencies {
+    /// Local lookups, with the entry of [`REPORT_SIZES`] that their chains have.
+    local: Vec<(u64, CommandResult)>,
+    memory_reads: CommandResult,
+    linearizable: CommandResult,
+}
+
+/// A percentile that the report has for every latency.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Percentile {
+    P50,
+    P99,
+}
+
+impl Percentile {
+    fn share(self) -> f64 {
+        match self {
+            Self::P50 => 0.5,
+            Self::P99 => 0.99,
+        }
+    }
+
+    /// Returns this percentile of `latencies_us` as a figure.
+    fn figure(self, name: &str, latencies_us: &[f64]) -> Figure {
+        let label = match self {
+            Self::P50 => "p50",
+            Self::P99 => "p99",
+        };
+        Figure::new(format!("{name}, {label}"), "us", percentile(latencies_us, self.share()))
+    }
+}
+
+/// Runs the benchmark. Returns `Failed` if a lookup was wrong or, with `--check`, a goal was missed.
+pub(crate) async fn run(args: MetadataArgs) -> anyhow::Result<Verdict> {
+    let is_quick = args.report.quick;
+    let round_blocks = if is_quick { 50_000 } else { args.blocks };
+    let rounds = if is_quick { 1 } else { u64::from(args.rounds) };
+    let probes = if is_quick { 50 } else { 500 };
+    let lookup_count = if is_quick { 2_000 } else { 20_000 };
     let dir = temporary_folder(args.dir.as_deref())?;
-    let (blocks, rounds) = if args.report.quick { (50_000, 1) } else { (args.blocks, args.rounds) };
     let mut nodes = start_nodes(dir.path(), args.directory_groups).await?;
+
     let mut round_rates = Vec::new();
-    for round in 1..=u64::from(rounds) {
-        let rate = report_new_blocks(&mut nodes, blocks, round * blocks * NODES as u64).await?;
+    for round in 1..=rounds {
+        let total_blocks = round * round_blocks * NODES as u64;
+        let rate = report_new_blocks(&mut nodes, round_blocks, total_blocks).await?;
         eprintln!("metadata: round {round}: {:.0} per s, {:.0} per CPU s", rate.per_s, rate.per_cpu_s);
         round_rates.push(rate);
     }
-    let mut figures = rate_figures(&round_rates);
-    let probes = if args.report.quick { 50 } else { 500 };
-    let pause = Duration::from_millis(10);
-    let millis = u64::from(probes) * pause.as_millis() as u64;
-    let light = probe(&mut nodes, 0, millis, probes).await?;
-    // Use the slowest round, because it includes snapshots, which are also written under this load.
-    let sustained = round_rates.iter().map(|round_rate| round_rate.per_s).fold(f64::INFINITY, f64::min);
-    let per_s = sustained * LOAD_SHARE / NODES as f64;
-    let count = (per_s * millis as f64 / 1e3) as u64;
-    let loaded = probe(&mut nodes, count, millis, probes).await?;
-    // Wait for the rest of the load, which would slow down the lookups.
-    let total = (u64::from(rounds) * blocks + count) * NODES as u64 + 2 * u64::from(probes);
-    run_on_all(&mut nodes, |_| NodeCommand::AddBlocks { count: 0, total }).await?;
+    let changes = measure_change_latencies(&mut nodes, &round_rates, probes).await?;
+
+    // Wait for the rest of the load, which would slow down the lookups. The directory also has the probes of both loads.
+    let blocks_per_node = rounds * round_blocks + changes.load_blocks;
+    let total_blocks = blocks_per_node * NODES as u64 + 2 * u64::from(probes);
+    run_on_all(&mut nodes, |_| NodeCommand::AddBlocks { count: 0, total: total_blocks }).await?;
     run_on_all(&mut nodes, |_| NodeCommand::WriteSnapshots).await?;
     wait_until_idle(&nodes).await?;
-    let blocks_per_node = u64::from(rounds) * blocks + count;
-    let lookups = if args.report.quick { 2_000 } else { 20_000 };
-    // Warm up the caches.
-    measure_lookups(&mut nodes[0], lookups, 1, blocks_per_node, false).await?;
-    let mut measured = Vec::new();
-    for report_size in REPORT_SIZES {
-        let result = measure_lookups(&mut nodes[0], lookups, report_size, blocks_per_node, false).await?;
-        measured.push((report_size, result));
-    }
-    let memory_reads = nodes[0]
-        .run_command(NodeCommand::ReadMemory { rounds: lookups, chain: CHAIN_BLOCKS, blocks: total })
-        .await?;
-    // Ask a follower, so that the latency includes a call to the leader.
-    let linearizable =
-        measure_lookups(&mut nodes[2], lookups / 10, CHAIN_BLOCKS, blocks_per_node, true).await?;
-    for (share, percent) in [(0.5, "p50"), (0.99, "p99")] {
-        let figure = |what: &str, values: &[f64]| {
-            Figure::new(format!("{what}, {percent}"), "us", percentile(values, share))
-        };
-        figures.push(figure("time until a change is committed and found, light load", &light));
-        figures.push(figure(
-            &format!(
-                "the same, beside {:.0} other changes per s, 70% of the slowest round",
-                per_s * NODES as f64
-            ),
-            &loaded,
-        ));
-        for (report_size, result) in &measured {
-            let what =
-                format!("lookup of a chain of {CHAIN_BLOCKS} blocks, local, {}", describe_size(*report_size));
-            let lookup = figure(&what, &result.latencies_us);
-            let lookup = match percentile(&memory_reads.latencies_us, share) {
-                Some(limit) => lookup.with_peer("two random memory reads for each block", limit),
-                None => lookup,
-            };
-            let is_chain = *report_size > 1;
-            figures.push(if share > 0.9 && is_chain {
-                lookup.with_goal(Goal::AtMost(LOOKUP_GOAL_US))
-            } else {
-                lookup
-            });
-        }
-        figures.push(figure("the same chain, linearizable, from a follower", &linearizable.latencies_us));
-    }
-    let wrong = linearizable.wrong + measured.iter().map(|(_, result)| result.wrong).sum::<u64>();
-    args.report.conclude(figures, wrong, None)
+    let lookups = measure_lookups(&mut nodes, lookup_count, blocks_per_node, total_blocks).await?;
+
+    let mut figures = rate_figures(&round_rates);
+    figures.extend(latency_figures(&changes, &lookups, Percentile::P50));
+    figures.extend(latency_figures(&changes, &lookups, Percentile::P99));
+    let wrong_local: u64 = lookups.local.iter().map(|(_, result)| result.wrong_blocks).sum();
+    args.report.conclude(figures, wrong_local + lookups.linearizable.wrong_blocks, None)
 }
 
-async fn start_nodes(dir: &Path, groups: u32) -> anyhow::Result<Vec<MetadataNode>> {
+/// Starts a cluster, and waits until all its nodes are voters.
+async fn start_nodes(dir: &Path, directory_groups: u32) -> anyhow::Result<Vec<MetadataNode>> {
     let mut nodes: Vec<MetadataNode> = Vec::new();
     for number in 0..NODES {
-        let seed = nodes.first().map(|first| first.address.clone());
-        let dir = dir.join(format!("node-{number}"));
-        nodes.push(
-            MetadataNode::start(&NodeStartOptions {
-                dir,
-                seed,
-                directory_groups: groups,
-                ..NodeStartOptions::default()
-            })
-            .await?,
-        );
+        let options = NodeStartOptions {
+            dir: dir.join(format!("node-{number}")),
+            seed: nodes.first().map(|first| first.address.clone()),
+            directory_groups,
+            ..NodeStartOptions::default()
+        };
+        nodes.push(MetadataNode::start(&options).await?);
     }
     run_on_all(&mut nodes, |_| NodeCommand::WaitReady { nodes: NODES }).await?;
     Ok(nodes)
 }
 
-/// Every node reports `count` new blocks. Waits until all nodes have `total` blocks.
+/// Lets every node report `count` new blocks, and measures the time until all nodes have `total` blocks.
 async fn report_new_blocks(nodes: &mut [MetadataNode], count: u64, total: u64) -> anyhow::Result<ChangeRate> {
-    let done = run_on_all(nodes, |_| NodeCommand::AddBlocks { count, total }).await?;
+    let results = run_on_all(nodes, |_| NodeCommand::AddBlocks { count, total }).await?;
     let changes = (count * NODES as u64) as f64;
-    let elapsed_s = done.iter().map(|done| done.elapsed_s).fold(0.0, f64::max);
-    let cpu_s: f64 = done.iter().map(|done| done.cpu_s).sum();
-    Ok(ChangeRate { per_s: changes / elapsed_s, per_cpu_s: changes / cpu_s })
+    let slowest_s = results.iter().map(|result| result.elapsed_s).fold(0.0, f64::max);
+    let cpu_s: f64 = results.iter().map(|result| result.cpu_s).sum();
+    Ok(ChangeRate { per_s: changes / slowest_s, per_cpu_s: changes / cpu_s })
 }
 
-/// Every node reports `count` blocks, evenly distributed over `millis`. Meanwhile, the first node measures
-/// `probes` changes.
-async fn probe(nodes: &mut [MetadataNode], count: u64, millis: u64, probes: u32) -> anyhow::Result<Vec<f64>> {
-    let per_s = count as f64 / (millis as f64 / 1e3);
-    let command =
-        |number| NodeCommand::Probe { count, per_s, millis, probes: if number == 0 { probes } else { 0 } };
-    let done = run_on_all(nodes, command).await?;
-    Ok(done.into_iter().next().map(|first| first.latencies_us).unwrap_or_default())
+/// Measures `probes` changes without other changes, and as many beside a load of [`LOAD_SHARE`].
+async fn measure_change_latencies(
+    nodes: &mut [MetadataNode],
+    round_rates: &[ChangeRate],
+    probes: u32,
+) -> anyhow::Result<ChangeLatencies> {
+    let duration_ms = u64::from(probes) * PROBE_INTERVAL_MS;
+    let light_load_us = probe(nodes, 0, duration_ms, probes).await?;
+
+    // Use the slowest round, because it includes snapshots, which are also written under this load.
+    let slowest_per_s = round_rates.iter().map(|rate| rate.per_s).fold(f64::INFINITY, f64::min);
+    let node_load_per_s = slowest_per_s * LOAD_SHARE / NODES as f64;
+    let load_blocks = (node_load_per_s * duration_ms as f64 / 1e3) as u64;
+    let under_load_us = probe(nodes, load_blocks, duration_ms, probes).await?;
+    Ok(ChangeLatencies {
+        light_load_us,
+        under_load_us,
+        load_per_s: node_load_per_s * NODES as f64,
+        load_blocks,
+    })
+}
+
+/// Lets every node report `count` blocks, evenly distributed over `duration_ms`. Returns the microseconds of the `probes`
+/// changes that the first node measures meanwhile.
+async fn probe(
+    nodes: &mut [MetadataNode],
+    count: u64,
+    duration_ms: u64,
+    probes: u32,
+) -> anyhow::Result<Vec<f64>> {
+    let per_s = count as f64 / (duration_ms as f64 / 1e3);
+    let mut results = run_on_all(nodes, |number| {
+        let probes = if number == 0 { probes } else { 0 };
+        NodeCommand::Probe { count, per_s, duration_ms, probes }
+    })
+    .await?;
+    Ok(results.remove(0).latencies_us)
 }
 
 /// Waits until the nodes are idle. After a load, RocksDB still deletes logs in the background.
 async fn wait_until_idle(nodes: &[MetadataNode]) -> anyhow::Result<()> {
-    let used = || nodes.iter().map(MetadataNode::cpu_ticks).sum::<anyhow::Result<u64>>();
     for _ in 0..IDLE_POLLS_MAX {
-        let before = used()?;
+        let ticks_before = sum_cpu_ticks(nodes)?;
         tokio::time::sleep(IDLE_POLL_INTERVAL).await;
-        if used()? - before <= IDLE_TICKS_MAX {
+        if sum_cpu_ticks(nodes)? - ticks_before <= IDLE_TICKS_MAX {
             return Ok(());
         }
     }
     eprintln!("metadata: the nodes are still busy; lookups may be slower");
     Ok(())
+}
+
+fn sum_cpu_ticks(nodes: &[MetadataNode]) -> anyhow::Result<u64> {
+    nodes.iter().map(MetadataNode::cpu_ticks).sum()
 }
 
 /// Describes how the blocks of a chain were reported.
@@ -197,24 +233,45 @@ fn describe_size(report_size: u64) -> String {
     }
 }
 
+/// Measures `count` local lookups for each report size, as many memory reads, and a tenth as many linearizable lookups.
 async fn measure_lookups(
-    node: &mut MetadataNode,
-    rounds: u32,
-    report_size: u64,
-    blocks: u64,
-    linearizable: bool,
-) -> anyhow::Result<CommandResult> {
-    node.run_command(NodeCommand::Lookup {
-        rounds,
-        chain: CHAIN_BLOCKS.min(blocks),
-        report_size,
-        blocks,
-        linearizable,
-    })
-    .await
+    nodes: &mut [MetadataNode],
+    count: u32,
+    blocks_per_node: u64,
+    total_blocks: u64,
+) -> anyhow::Result<LookupLatencies> {
+    let plan = LookupPlan {
+        rounds: count,
+        chain_blocks: CHAIN_BLOCKS.min(blocks_per_node),
+        report_size: 1,
+        blocks_per_node,
+        consistency: LookupConsistency::Local,
+    };
+    // Warm up the caches.
+    nodes[0].run_command(NodeCommand::Lookup(plan)).await?;
+
+    let mut local = Vec::new();
+    for report_size in REPORT_SIZES {
+        let result = nodes[0].run_command(NodeCommand::Lookup(LookupPlan { report_size, ..plan })).await?;
+        local.push((report_size, result));
+    }
+
+    let read_memory =
+        NodeCommand::ReadMemory { rounds: count, chain_blocks: CHAIN_BLOCKS, blocks: total_blocks };
+    let memory_reads = nodes[0].run_command(read_memory).await?;
+
+    let linearizable_plan = LookupPlan {
+        rounds: count / 10,
+        report_size: CHAIN_BLOCKS,
+        consistency: LookupConsistency::Linearizable,
+        ..plan
+    };
+    // Ask a follower, so that the latency includes a call to the leader.
+    let linearizable = nodes[2].run_command(NodeCommand::Lookup(linearizable_plan)).await?;
+    Ok(LookupLatencies { local, memory_reads, linearizable })
 }
 
-/// Sends a command to every node at the same time, and waits for all results.
+/// Sends every node the command for its index, all at the same time. Returns the results in the order of the nodes.
 async fn run_on_all(
     nodes: &mut [MetadataNode],
     command: impl Fn(usize) -> NodeCommand,
@@ -232,4 +289,33 @@ fn rate_figures(round_rates: &[ChangeRate]) -> Vec<Figure> {
         Figure::new(name, "per s", percentile(&per_s, 0.5)),
         Figure::new(format!("{name}, processor time"), "per CPU s", percentile(&per_cpu_s, 0.5)),
     ]
+}
+
+/// Returns one percentile of all latencies of changes and lookups.
+fn latency_figures(changes: &ChangeLatencies, lookups: &LookupLatencies, rank: Percentile) -> Vec<Figure> {
+    let light_name = "time until a change is committed and found, light load";
+    let loaded_name =
+        format!("the same, beside {:.0} other changes per s, 70% of the slowest round", changes.load_per_s);
+    let mut figures = vec![
+        rank.figure(light_name, &changes.light_load_us),
+        rank.figure(&loaded_name, &changes.under_load_us),
+    ];
+
+    let limit_us = percentile(&lookups.memory_reads.latencies_us, rank.share());
+    for (report_size, result) in &lookups.local {
+        let name =
+            format!("lookup of a chain of {CHAIN_BLOCKS} blocks, local, {}", describe_size(*report_size));
+        let mut figure = rank.figure(&name, &result.latencies_us);
+        if let Some(limit_us) = limit_us {
+            figure = figure.with_peer("two random memory reads for each block", limit_us);
+        }
+        if rank == Percentile::P99 && *report_size > 1 {
+            figure = figure.with_goal(Goal::AtMost(LOOKUP_GOAL_US));
+        }
+        figures.push(figure);
+    }
+    figures.push(
+        rank.figure("the same chain, linearizable, from a follower", &lookups.linearizable.latencies_us),
+    );
+    figures
 }

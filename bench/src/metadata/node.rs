@@ -13,20 +13,23 @@ use hearth_cluster::{Cluster, ClusterConfig, Freshness, JoinRequest, NodeAddress
 use hearth_proto::limits::{RAFT_ELECTION_MS_MAX, VOTER_LOST_AFTER_MS};
 use hearth_proto::{BlockKey, ClusterEpoch, ClusterId, DirectoryGroups, NamespaceId, NodeId};
 use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::TcpListener;
 use tokio::process::{Child, ChildStdin, ChildStdout};
+use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::block_source::{NumberedBlockSource, block_key};
+use crate::Verdict;
 use crate::measure::{Stopwatch, process_cpu_ticks, process_resident_bytes};
 
-/// Timeout of every step.
+/// Timeout of a start, a join or a wait. It is long, because one command may add millions of blocks.
 const TIMEOUT: Duration = Duration::from_secs(240);
 /// Node id in the keys of blocks that all nodes have.
 const SHARED_NODE: u64 = 0;
-/// Interval at which a node checks whether everything was applied.
+/// Interval at which a node checks what a command waits for, which limits the resolution of the command's time.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Interval at which a probe looks for its block, which limits the resolution of latencies.
 const PROBE_POLL_INTERVAL: Duration = Duration::from_micros(50);
@@ -65,8 +68,11 @@ pub(crate) struct NodeStartOptions {
     /// Address of a member to join at the first start. Without it, the node creates a cluster.
     pub(crate) seed: Option<String>,
     pub(crate) directory_groups: u32,
+    /// Whether the node reports the same blocks as the other nodes, instead of its own.
     pub(crate) shared: bool,
+    /// Number of blocks that the node has reported before a restart.
     pub(crate) held_blocks: u64,
+    /// Number of consecutive blocks that have the same length; `None` if all have.
     pub(crate) turn_blocks: Option<u64>,
 }
 
@@ -78,19 +84,38 @@ pub(crate) enum NodeCommand {
     /// Adds `count` blocks, and waits until `total` blocks are in its copy of the directory.
     AddBlocks { count: u64, total: u64 },
     /// Adds `count` blocks at a rate. Meanwhile, measures the latency of `probes` single blocks, evenly
-    /// distributed over `millis`.
-    Probe { count: u64, per_s: f64, millis: u64, probes: u32 },
+    /// distributed over `duration_ms`.
+    Probe { count: u64, per_s: f64, duration_ms: u64, probes: u32 },
     /// Writes snapshots of all groups.
     WriteSnapshots,
     /// Waits until each block of a chain of shared blocks has `replicas` replicas.
-    WaitReplicas { chain: u64, replicas: usize },
-    /// Looks up chains of `chain` blocks, for each node in turn. A chain consists of parts with `report_size`
-    /// consecutively reported blocks.
-    Lookup { rounds: u32, chain: u64, report_size: u64, blocks: u64, linearizable: bool },
+    WaitReplicas { chain_blocks: u64, replicas: usize },
+    /// Measures lookups of chains.
+    Lookup(LookupPlan),
     /// Does two random memory reads for each block of a chain, in tables for `blocks` blocks.
-    ReadMemory { rounds: u32, chain: u64, blocks: u64 },
+    ReadMemory { rounds: u32, chain_blocks: u64, blocks: u64 },
 }
 
+/// A series of lookups. Each has a chain of blocks of one node, and the nodes take turns.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct LookupPlan {
+    pub(crate) rounds: u32,
+    pub(crate) chain_blocks: u64,
+    /// A chain consists of random parts, each with this number of consecutively reported blocks.
+    pub(crate) report_size: u64,
+    /// Number of blocks that each node has reported.
+    pub(crate) blocks_per_node: u64,
+    pub(crate) consistency: LookupConsistency,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum LookupConsistency {
+    /// The node reads its copy of the directory as it is.
+    Local,
+    Linearizable,
+}
+
+/// The measurements of one command.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CommandResult {
     pub(crate) elapsed_s: f64,
@@ -98,7 +123,7 @@ pub(crate) struct CommandResult {
     /// Latency of each probe or lookup.
     pub(crate) latencies_us: Vec<f64>,
     /// Number of blocks with a wrong location.
-    pub(crate) wrong: u64,
+    pub(crate) wrong_blocks: u64,
 }
 
 /// Handle of a node process, which is killed on drop.
@@ -110,16 +135,23 @@ pub(crate) struct MetadataNode {
 }
 
 impl MetadataNode {
-    /// Starts the process.
-    pub(crate) async fn start(start: &NodeStartOptions) -> anyhow::Result<Self> {
+    /// Starts the process, and waits until it prints its address.
+    pub(crate) async fn start(options: &NodeStartOptions) -> anyhow::Result<Self> {
         let mut command = tokio::process::Command::new(std::env::current_exe()?);
-        command.arg("metadata-node").arg("--dir").arg(&start.dir);
-        command.arg(format!("--directory-groups={}", start.directory_groups.max(1)));
-        command.arg(format!("--held-blocks={}", start.held_blocks));
-        command.args(start.seed.iter().flat_map(|seed| ["--join", seed]));
-        command.args(start.turn_blocks.map(|blocks| format!("--turn-blocks={blocks}")));
-        command.args(start.shared.then_some("--shared"));
+        command.arg("metadata-node").arg("--dir").arg(&options.dir);
+        command.arg(format!("--directory-groups={}", options.directory_groups.max(1)));
+        command.arg(format!("--held-blocks={}", options.held_blocks));
+        if let Some(seed) = &options.seed {
+            command.arg("--join").arg(seed);
+        }
+        if let Some(turn_blocks) = options.turn_blocks {
+            command.arg(format!("--turn-blocks={turn_blocks}"));
+        }
+        if options.shared {
+            command.arg("--shared");
+        }
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+
         let mut child = command.spawn().context("cannot start a node")?;
         let commands = child.stdin.take().context("the input of the node is not a pipe")?;
         let results = child.stdout.take().context("the output of the node is not a pipe")?;
@@ -146,7 +178,8 @@ impl MetadataNode {
 
     /// Sends a command to the node and waits for the result.
     pub(crate) async fn run_command(&mut self, command: NodeCommand) -> anyhow::Result<CommandResult> {
-        self.commands.write_all(format!("{}\n", serde_json::to_string(&command)?).as_bytes()).await?;
+        let line = format!("{}\n", serde_json::to_string(&command)?);
+        self.commands.write_all(line.as_bytes()).await?;
         let answer = self.results.next_line().await?.context("a node ended during a command")?;
         serde_json::from_str(&answer).with_context(|| format!("a node sent an invalid result: {answer:?}"))
     }
@@ -154,12 +187,13 @@ impl MetadataNode {
 
 /// Runs a member and executes the commands on standard input, until the input ends.
 #[allow(clippy::print_stdout)]
-pub(crate) async fn run(args: MetadataNodeArgs) -> anyhow::Result<bool> {
+pub(crate) async fn run(args: MetadataNodeArgs) -> anyhow::Result<Verdict> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
-    let (cluster, source) = start(&args, listener, address).await?;
+    let (cluster, source) = start_member(&args, listener, address).await?;
     println!("{address}");
     std::io::stdout().flush()?;
+
     let (sender, mut commands) = tokio::sync::mpsc::channel(1);
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines().map_while(Result::ok) {
@@ -168,15 +202,17 @@ pub(crate) async fn run(args: MetadataNodeArgs) -> anyhow::Result<bool> {
             }
         }
     });
-    while let Some(command) = commands.recv().await {
-        let done = execute_command(&cluster, &source, serde_json::from_str(&command)?).await?;
-        println!("{}", serde_json::to_string(&done)?);
+    while let Some(line) = commands.recv().await {
+        let command = serde_json::from_str(&line)?;
+        let result = execute_command(&cluster, &source, command).await?;
+        println!("{}", serde_json::to_string(&result)?);
         std::io::stdout().flush()?;
     }
-    Ok(true)
+    Ok(Verdict::Passed)
 }
 
-async fn start(
+/// Starts this node's member of the cluster, serves its peers on `listener`, and reports the blocks of the returned source.
+async fn start_member(
     args: &MetadataNodeArgs,
     listener: TcpListener,
     address: SocketAddr,
@@ -185,15 +221,15 @@ async fn start(
     let addresses = NodeAddresses { control: address.to_string(), data: address.to_string(), rdma: None };
     let node_uuid = rand::rng().random();
     let identity_file = args.dir.with_extension("json");
-    let is_first = !identity_file.exists();
-    let member = if is_first {
-        let member = become_member(args, &addresses, node_uuid).await?;
-        std::fs::write(&identity_file, serde_json::to_vec(&member)?)?;
-        member
+    let is_first_start = !identity_file.exists();
+    let MemberIdentity { cluster_id, node_id } = if is_first_start {
+        let identity = obtain_identity(args, &addresses, node_uuid).await?;
+        std::fs::write(&identity_file, serde_json::to_vec(&identity)?)?;
+        identity
     } else {
         serde_json::from_slice(&std::fs::read(&identity_file)?)?
     };
-    let MemberIdentity { cluster_id, node_id } = member;
+
     let cluster = Cluster::start(ClusterConfig {
         dir: args.dir.clone(),
         node_id,
@@ -218,22 +254,23 @@ async fn start(
         nvme_capacity_bytes: 1 << 40,
     })
     .await?;
+
     let server = hearth_cluster::grpc_server().add_routes(cluster.services());
     // The same setting as in hearthd. Without it, responses can be delayed by the peer's delayed
     // acknowledgements.
     let incoming = tonic::transport::server::TcpIncoming::from(listener).with_nodelay(Some(true));
     tokio::spawn(server.serve_with_incoming(incoming));
-    if is_first && args.join.is_none() {
+    if is_first_start && args.join.is_none() {
         cluster.bootstrap(node_uuid).await?;
     }
-    let source = Arc::new(NumberedBlockSource::new(
-        if args.shared { SHARED_NODE } else { node_id.0 },
-        args.turn_blocks,
-    ));
+
+    let key_node = if args.shared { SHARED_NODE } else { node_id.0 };
+    let source = Arc::new(NumberedBlockSource::new(key_node, args.turn_blocks));
     source.add_reported(args.held_blocks);
-    let (member, reported) = (cluster.clone(), Arc::clone(&source));
+    let member = cluster.clone();
+    let member_source = Arc::clone(&source);
     tokio::spawn(async move {
-        if let Err(error) = member.run_member(reported, CancellationToken::new()).await {
+        if let Err(error) = member.run_member(member_source, CancellationToken::new()).await {
             tracing::error!(%error, "the member ended");
             // The benchmark detects the failure by the end of this process.
             std::process::exit(1);
@@ -242,7 +279,8 @@ async fn start(
     Ok((cluster, source))
 }
 
-async fn become_member(
+/// Joins the cluster of `--join`. Without that option, returns the identity of the first node of a new cluster.
+async fn obtain_identity(
     args: &MetadataNodeArgs,
     addresses: &NodeAddresses,
     node_uuid: [u8; 16],
@@ -262,13 +300,14 @@ async fn become_member(
     Ok(MemberIdentity { cluster_id: grant.cluster_id, node_id: grant.node_id })
 }
 
+/// Executes a command, and measures its time and processor time.
 async fn execute_command(
     cluster: &Cluster,
     source: &Arc<NumberedBlockSource>,
     command: NodeCommand,
 ) -> anyhow::Result<CommandResult> {
     let clock = Stopwatch::start();
-    let mut done = CommandResult::default();
+    let mut result = CommandResult::default();
     match command {
         NodeCommand::WaitReady { nodes } => wait_until_ready(cluster, nodes).await?,
         NodeCommand::AddBlocks { count, total } => {
@@ -282,138 +321,165 @@ async fn execute_command(
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
-        NodeCommand::Probe { count, per_s, millis, probes } => {
-            let time = Duration::from_millis(millis);
+        NodeCommand::Probe { count, per_s, duration_ms, probes } => {
             source.add_blocks_at_rate(per_s, count);
-            let (cluster, prober) = (cluster.clone(), Arc::clone(source));
-            let timed = move || probe(&cluster, &prober, time, probes);
-            done.latencies_us = tokio::task::spawn_blocking(timed).await??;
+            let duration = Duration::from_millis(duration_ms);
+            let cluster = cluster.clone();
+            let probe_source = Arc::clone(source);
+            let probing = spawn_blocking(move || probe(&cluster, &probe_source, duration, probes));
+            result.latencies_us = probing.await??;
             while source.has_pending() {
                 ensure!(clock.elapsed() < TIMEOUT, "the blocks were not reported in time");
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         NodeCommand::WriteSnapshots => cluster.write_snapshots().await?,
-        NodeCommand::WaitReplicas { chain, replicas } => {
-            let keys: Vec<BlockKey> = (0..chain).map(|number| block_key(SHARED_NODE, number)).collect();
-            let found = |views: &[hearth_cluster::ReplicaLocation]| views.len() == replicas;
-            while !cluster.lookup(NamespaceId::DEFAULT, &keys).replicas.iter().all(found) {
+        NodeCommand::WaitReplicas { chain_blocks, replicas } => {
+            let keys: Vec<BlockKey> =
+                (0..chain_blocks).map(|number| block_key(SHARED_NODE, number)).collect();
+            while !all_have_replicas(cluster, &keys, replicas) {
                 ensure!(clock.elapsed() < TIMEOUT, "a block has fewer than {replicas} replicas");
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
-        NodeCommand::Lookup { rounds, chain, report_size, blocks, linearizable } => {
+        NodeCommand::Lookup(plan) => {
             let cluster = cluster.clone();
-            let look = move || measure_lookups(&cluster, rounds, (chain, report_size), blocks, linearizable);
-            (done.latencies_us, done.wrong) = tokio::task::spawn_blocking(look).await?;
+            result = spawn_blocking(move || measure_lookups(&cluster, plan)).await?;
         }
-        NodeCommand::ReadMemory { rounds, chain, blocks } => {
-            let read = move || measure_memory_reads(rounds, chain as usize, blocks as usize);
-            done.latencies_us = tokio::task::spawn_blocking(read).await?;
+        NodeCommand::ReadMemory { rounds, chain_blocks, blocks } => {
+            let reading =
+                spawn_blocking(move || measure_memory_reads(rounds, chain_blocks as usize, blocks as usize));
+            result.latencies_us = reading.await?;
         }
     }
+
     let sample = clock.stop(0);
-    (done.elapsed_s, done.cpu_s) = (sample.elapsed.as_secs_f64(), sample.cpu.as_secs_f64());
-    Ok(done)
+    result.elapsed_s = sample.elapsed.as_secs_f64();
+    result.cpu_s = sample.cpu.as_secs_f64();
+    Ok(result)
 }
 
+/// Waits until this member is ready, and every group has `nodes` voters.
 async fn wait_until_ready(cluster: &Cluster, nodes: usize) -> anyhow::Result<()> {
-    let until = Instant::now() + TIMEOUT;
-    let is_ready = || cluster.is_ready() && cluster.groups().iter().all(|group| group.voters.len() == nodes);
-    while !is_ready() {
-        ensure!(Instant::now() < until, "not all nodes have become voters");
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        if cluster.is_ready() && cluster.groups().iter().all(|group| group.voters.len() == nodes) {
+            return Ok(());
+        }
+        ensure!(Instant::now() < deadline, "not all nodes have become voters");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(())
 }
 
+/// Returns the number of blocks in this node's copy of the directory.
 fn applied_blocks(cluster: &Cluster) -> u64 {
     cluster.groups().iter().map(|group| group.blocks).sum()
 }
 
-/// Measures the time from a change until a lookup finds it, for `probes` changes that are evenly distributed
-/// over `time`.
+/// Returns whether a local lookup finds exactly `replica_count` replicas of each key.
+fn all_have_replicas(cluster: &Cluster, keys: &[BlockKey], replica_count: usize) -> bool {
+    let lookup = cluster.lookup(NamespaceId::DEFAULT, keys);
+    lookup.replicas.iter().all(|locations| locations.len() == replica_count)
+}
+
+/// Measures the microseconds from a change until a lookup finds it, for `probes` changes that are evenly distributed
+/// over `duration`.
 fn probe(
     cluster: &Cluster,
     source: &NumberedBlockSource,
-    time: Duration,
+    duration: Duration,
     probes: u32,
 ) -> anyhow::Result<Vec<f64>> {
     let began = Instant::now();
     let mut latencies_us = Vec::new();
     for number in 0..probes {
-        let at = began + time * number / probes;
-        std::thread::sleep(at.saturating_duration_since(Instant::now()));
-        // Latency is measured from `at`, so that it includes delays by previous probes.
+        // Latency is measured from the planned time, so that it includes delays by previous probes.
+        let planned_at = began + duration * number / probes;
+        std::thread::sleep(planned_at.saturating_duration_since(Instant::now()));
+
         let key = source.add_probe();
         while cluster.lookup(NamespaceId::DEFAULT, &[key]).replicas[0].is_empty() {
-            if at.elapsed() > TIMEOUT {
+            if planned_at.elapsed() > TIMEOUT {
                 bail!("a reported block is not found");
             }
             std::thread::sleep(PROBE_POLL_INTERVAL);
         }
-        latencies_us.push(at.elapsed().as_secs_f64() * 1e6);
+        latencies_us.push(planned_at.elapsed().as_secs_f64() * 1e6);
     }
     Ok(latencies_us)
 }
 
-/// Measures lookups of chains. A chain has blocks of one node, in parts of `report_size` blocks in the order
-/// of their reports. Also returns the number of blocks with a wrong location.
-fn measure_lookups(
-    cluster: &Cluster,
-    rounds: u32,
-    (chain, report_size): (u64, u64),
-    blocks: u64,
-    linearizable: bool,
-) -> (Vec<f64>, u64) {
-    let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(1);
-    let (mut latencies_us, mut wrong) = (Vec::new(), 0);
+/// Returns the latency of each lookup of a plan, and the number of blocks with a wrong location.
+fn measure_lookups(cluster: &Cluster, plan: LookupPlan) -> CommandResult {
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let mut result = CommandResult::default();
     let runtime = tokio::runtime::Handle::current();
-    for round in 0..rounds {
+    for round in 0..plan.rounds {
+        // The three nodes have the ids 1 to 3.
         let node = 1 + u64::from(round) % 3;
-        let mut keys: Vec<BlockKey> = Vec::new();
-        while (keys.len() as u64) < chain {
-            let count = report_size.min(chain - keys.len() as u64);
-            let from = rng.random_range(0..=blocks.saturating_sub(count));
-            keys.extend((from..from + count).map(|number| block_key(node, number)));
-        }
-        let asked = Instant::now();
-        let namespace = NamespaceId::DEFAULT;
-        let replicas = if linearizable {
-            let lookup = cluster.lookup_fresh(namespace, &keys, &Freshness::Linearizable, asked + TIMEOUT);
-            runtime.block_on(lookup).map(|answer| answer.replicas).unwrap_or_default()
-        } else {
-            cluster.lookup(namespace, &keys).replicas
+        let keys = random_chain(&plan, node, &mut rng);
+
+        let started = Instant::now();
+        let replicas = match plan.consistency {
+            LookupConsistency::Local => cluster.lookup(NamespaceId::DEFAULT, &keys).replicas,
+            LookupConsistency::Linearizable => {
+                let deadline = started + TIMEOUT;
+                let lookup =
+                    cluster.lookup_fresh(NamespaceId::DEFAULT, &keys, &Freshness::Linearizable, deadline);
+                // A failed lookup has no replicas, so all its blocks count as wrong.
+                runtime.block_on(lookup).map(|answer| answer.replicas).unwrap_or_default()
+            }
         };
-        latencies_us.push(asked.elapsed().as_secs_f64() * 1e6);
-        let is_correct =
-            |found: &&[hearth_cluster::ReplicaLocation]| found.iter().map(|view| view.node.0).eq([node]);
-        wrong += chain - replicas.iter().filter(is_correct).count() as u64;
+        result.latencies_us.push(started.elapsed().as_secs_f64() * 1e6);
+
+        let correct_blocks = replicas
+            .iter()
+            .filter(|locations| matches!(locations, [only] if only.node == NodeId(node)))
+            .count();
+        result.wrong_blocks += plan.chain_blocks - correct_blocks as u64;
     }
-    (latencies_us, wrong)
+    result
+}
+
+/// Returns keys of blocks of `node`, in random parts of consecutively reported blocks.
+fn random_chain(plan: &LookupPlan, node: u64, rng: &mut ChaCha8Rng) -> Vec<BlockKey> {
+    let mut keys = Vec::new();
+    while (keys.len() as u64) < plan.chain_blocks {
+        let missing_blocks = plan.chain_blocks - keys.len() as u64;
+        let part_blocks = plan.report_size.min(missing_blocks);
+        let first = rng.random_range(0..=plan.blocks_per_node.saturating_sub(part_blocks));
+        keys.extend((first..first + part_blocks).map(|number| block_key(node, number)));
+    }
+    keys
 }
 
 /// Measures the memory reads that a directory without knowledge of chains needs for each block: one in a hash
 /// table, and one of the entry that it refers to. Both are random. The reads of different blocks do not
-/// depend on each other.
-fn measure_memory_reads(rounds: u32, chain: usize, blocks: usize) -> Vec<f64> {
-    const PLACE_OF: u64 = 0x9e37_79b9_7f4a_7c15;
-    let slots = blocks.max(1);
-    let places: Vec<u32> = (0..(2 * slots).next_power_of_two() as u64)
-        .map(|at| (at.wrapping_mul(PLACE_OF) % slots as u64) as u32)
+/// depend on each other. Returns the microseconds of each round.
+fn measure_memory_reads(rounds: u32, chain_blocks: usize, blocks: usize) -> Vec<f64> {
+    /// Scatters the buckets of the hash table over the entries.
+    const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+    let entry_count = blocks.max(1);
+    let bucket_count = (2 * entry_count).next_power_of_two();
+    let hash_table: Vec<u32> = (0..bucket_count as u64)
+        .map(|bucket| (bucket.wrapping_mul(HASH_MULTIPLIER) % entry_count as u64) as u32)
         .collect();
-    let held = vec![[1_u64; 4]; slots];
-    let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(1);
+    let entries = vec![[1_u64; 4]; entry_count];
+
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
     let mut latencies_us = Vec::new();
-    let mut slots = Vec::with_capacity(chain);
+    let mut entry_indexes = Vec::with_capacity(chain_blocks);
     for _ in 0..rounds {
-        let wanted: Vec<usize> = (0..chain).map(|_| rng.random_range(0..places.len())).collect();
-        let asked = Instant::now();
-        slots.clear();
-        slots.extend(wanted.iter().map(|at| places[*at] as usize));
-        let sum: u64 = slots.iter().map(|slot| held[*slot][0]).sum();
-        latencies_us.push(asked.elapsed().as_secs_f64() * 1e6);
-        assert_eq!(sum, chain as u64);
+        let buckets: Vec<usize> = (0..chain_blocks).map(|_| rng.random_range(0..hash_table.len())).collect();
+
+        let started = Instant::now();
+        entry_indexes.clear();
+        entry_indexes.extend(buckets.iter().map(|bucket| hash_table[*bucket] as usize));
+        let sum: u64 = entry_indexes.iter().map(|index| entries[*index][0]).sum();
+        latencies_us.push(started.elapsed().as_secs_f64() * 1e6);
+
+        // Without a use of the sum, the compiler could remove the reads.
+        assert_eq!(sum, chain_blocks as u64);
     }
     latencies_us
 }

@@ -13,16 +13,17 @@ use hearth_proto::limits::{DIRECTORY_NODES_DEFAULT, RAFT_ELECTION_MS_MAX};
 use hearth_proto::v1::directory_client::DirectoryClient;
 use hearth_proto::{AckLevel, v1};
 use hearth_tests::blocks::{chain, get_until_found};
-use hearth_tests::{ClusterOptions, NodeOptions, NodeProcess, TestCluster};
+use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_workload::{Figure, Goal};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
 
 use super::block_source::block_key;
-use crate::ReportArgs;
 use crate::measure::{process_cpu_s, process_resident_bytes};
+use crate::{ReportArgs, Verdict};
 
+/// Timeout of each step of the benchmark. It is long, because all nodes share the cores of this machine.
 const TIMEOUT: Duration = Duration::from_secs(300);
 const DIRECTORY_NODES: usize = DIRECTORY_NODES_DEFAULT as usize;
 /// Size of the cluster with which the large one is compared.
@@ -36,6 +37,14 @@ const PROMPT_BLOCKS: u64 = 500;
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest pause of a client between two attempts, as in the client library.
 const CLIENT_PAUSE_MAX: Duration = Duration::from_secs(5);
+const _: () = assert!(
+    CLIENT_TIMEOUT.as_millis() + CLIENT_PAUSE_MAX.as_millis() < TIMEOUT.as_millis(),
+    "a client whose attempt has timed out needs time for another one"
+);
+/// Goal for the time until all nodes are ready, after their start or a restart.
+const READY_GOAL_S: f64 = 60.0;
+/// Goal for each cost of an idle storage node, relative to that in the small cluster.
+const IDLE_COST_GOAL: f64 = 1.1;
 
 #[derive(Debug, Args)]
 pub(crate) struct ProcessesArgs {
@@ -64,52 +73,84 @@ struct IdleCosts {
     cpu_percent: f64,
 }
 
-/// Runs the benchmark. Returns false if a block was lost or, with `--check`, a goal was missed.
-pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<bool> {
-    let (nodes, idle_time) = (usize::from(args.nodes), Duration::from_secs(args.idle_seconds));
-    let small = measure_idle(&start(SMALL_NODES, &args).await?, idle_time).await?;
+/// The reaction of a cluster to the loss and the return of a third of its nodes.
+struct OutageResult {
+    /// Time from the kill until the cluster has declared the nodes down.
+    detected_s: f64,
+    /// Time from the restart until all nodes are ready and up.
+    recovered_s: f64,
+    /// Number of misses when each restarted node reads the blocks of a surviving one.
+    lost_blocks: usize,
+}
+
+/// Runs the benchmark. Returns `Failed` if a block was lost or, with `--check`, a goal was missed.
+pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<Verdict> {
+    let nodes = usize::from(args.nodes);
+    let idle_time = Duration::from_secs(args.idle_seconds);
+
+    let small_cluster = start(SMALL_NODES, &args).await?;
+    let small = measure_idle(&small_cluster, idle_time).await?;
+    // Its processes would compete with those of the large cluster.
+    drop(small_cluster);
+
     let began = Instant::now();
     let mut cluster = start(nodes, &args).await?;
     let ready_s = began.elapsed().as_secs_f64();
     eprintln!("processes: {nodes} nodes are ready after {ready_s:.1} s");
+    // A node that has never been declared down has its first incarnation.
     let declared_down = sum_incarnations(&cluster).await? - nodes as u64;
     let large = measure_idle(&cluster, idle_time).await?;
+    let outage = measure_outage(&mut cluster).await?;
 
-    // Every third node is killed, among them one directory node. The blocks are on a node that survives.
-    let (is_killed, blocks) = (|index: usize| index % 3 == 2, chain(1, 8));
-    cluster.put_on(DIRECTORY_NODES + 1, &blocks, BLOCK_BYTES, AckLevel::Host).await?;
-    let began = Instant::now();
-    for index in (0..nodes).filter(|index| is_killed(*index)) {
-        cluster.nodes[index].kill()?;
-    }
-    wait_nodes_up(&cluster, nodes - nodes / 3).await?;
-    let detected_s = began.elapsed().as_secs_f64();
-    let began = Instant::now();
-    launch(&mut cluster).await?;
-    let healed_s = began.elapsed().as_secs_f64();
-    eprintln!("processes: a third of the nodes is back after {healed_s:.1} s");
-    let mut lost = 0;
-    for index in (0..nodes).filter(|index| is_killed(*index)) {
-        lost += get_until_found(&cluster.client(index).await?, &blocks, BLOCK_BYTES).await?.misses.len();
-    }
-
-    let compare = |name: &str, unit: &str, cost: fn(&IdleCosts) -> f64| {
-        Figure::new(format!("{name} of an idle storage node"), unit, cost(&large))
-            .with_peer(format!("{SMALL_NODES} nodes"), cost(&small))
-            .with_goal(Goal::RatioAtMost(1.1))
-    };
+    let ready_goal = Goal::AtMost(READY_GOAL_S);
     let mut figures = vec![
-        Figure::new(format!("{nodes} processes: all ready"), "s", ready_s).with_goal(Goal::AtMost(60.0)),
+        Figure::new(format!("{nodes} processes: all ready"), "s", ready_s).with_goal(ready_goal),
         Figure::new("nodes declared down during the start", "nodes", declared_down as f64),
         Figure::new("elections while idle", "terms", large.elections as f64).with_goal(Goal::AtMost(0.0)),
-        Figure::new("a third killed: declared down", "s", detected_s),
-        Figure::new("a third restarted: all ready", "s", healed_s).with_goal(Goal::AtMost(60.0)),
-        compare("resident memory", "MiB", |costs| costs.resident_mib),
-        compare("open sockets", "sockets", |costs| costs.sockets),
-        compare("processor time", "% of a core", |costs| costs.cpu_percent),
+        Figure::new("a third killed: declared down", "s", outage.detected_s),
+        Figure::new("a third restarted: all ready", "s", outage.recovered_s).with_goal(ready_goal),
+        idle_cost_figure("resident memory", "MiB", large.resident_mib, small.resident_mib),
+        idle_cost_figure("open sockets", "sockets", large.sockets, small.sockets),
+        idle_cost_figure("processor time", "% of a core", large.cpu_percent, small.cpu_percent),
     ];
-    figures.extend(measure_wave(&mut cluster, args.clients).await?);
-    args.report.conclude(figures, lost as u64, None)
+    figures.extend(measure_simultaneous_clients(&mut cluster, args.clients).await?);
+    args.report.conclude(figures, outage.lost_blocks as u64, None)
+}
+
+/// Returns a cost of a storage node in the large cluster, beside that in the small one.
+fn idle_cost_figure(name: &str, unit: &str, large_cost: f64, small_cost: f64) -> Figure {
+    Figure::new(format!("{name} of an idle storage node"), unit, large_cost)
+        .with_peer(format!("{SMALL_NODES} nodes"), small_cost)
+        .with_goal(Goal::RatioAtMost(IDLE_COST_GOAL))
+}
+
+/// Kills every third node, among them one directory node, and restarts these nodes when they are declared down.
+async fn measure_outage(cluster: &mut TestCluster) -> anyhow::Result<OutageResult> {
+    let node_count = cluster.nodes.len();
+    let killed_indexes: Vec<usize> = (0..node_count).filter(|index| index % 3 == 2).collect();
+    let surviving_index = DIRECTORY_NODES + 1;
+    let blocks = chain(1, 8);
+    cluster.put_on(surviving_index, &blocks, BLOCK_BYTES, AckLevel::Host).await?;
+
+    let killed_at = Instant::now();
+    for &index in &killed_indexes {
+        cluster.nodes[index].kill()?;
+    }
+    wait_nodes_up(cluster, node_count - killed_indexes.len()).await?;
+    let detected_s = killed_at.elapsed().as_secs_f64();
+
+    let restarted_at = Instant::now();
+    launch(cluster).await?;
+    let recovered_s = restarted_at.elapsed().as_secs_f64();
+    eprintln!("processes: a third of the nodes is back after {recovered_s:.1} s");
+
+    let mut lost_blocks = 0;
+    for &index in &killed_indexes {
+        let client = cluster.client(index).await?;
+        let read = get_until_found(&client, &blocks, BLOCK_BYTES).await?;
+        lost_blocks += read.misses.len();
+    }
+    Ok(OutageResult { detected_s, recovered_s, lost_blocks })
 }
 
 /// Forms a cluster of the directory nodes, and then starts all storage nodes at once.
@@ -118,6 +159,7 @@ async fn start(nodes: usize, args: &ProcessesArgs) -> anyhow::Result<TestCluster
     let options =
         ClusterOptions { nodes: DIRECTORY_NODES, node: node.clone(), timeout: TIMEOUT, networks: Vec::new() };
     let mut cluster = TestCluster::start_together(options).await?;
+
     node.extra.push("--storage-only".into());
     for _ in DIRECTORY_NODES..nodes {
         cluster.add_node(&node)?;
@@ -139,34 +181,48 @@ async fn launch(cluster: &mut TestCluster) -> anyhow::Result<()> {
     wait_nodes_up(cluster, cluster.nodes.len()).await
 }
 
+/// Waits until the first node reports that exactly `count` nodes are up.
 async fn wait_nodes_up(cluster: &TestCluster, count: usize) -> anyhow::Result<()> {
     let client = Client::new(ClientConfig::new(vec![cluster.nodes[0].control_address()]))?;
-    let has_count = async || {
-        let nodes = client.nodes().await.map_or(Vec::new(), |answer| answer.nodes);
-        nodes.iter().filter(|node| node.state() == v1::NodeState::Up).count() == count
-    };
-    TestCluster::wait_until(&format!("{count} nodes are up"), TIMEOUT, has_count).await
+    let description = format!("{count} nodes are up");
+    TestCluster::wait_until(&description, TIMEOUT, async || count_nodes_up(&client).await == count).await
+}
+
+/// Returns the number of nodes that are up, or 0 if the call fails.
+async fn count_nodes_up(client: &Client) -> usize {
+    let Ok(answer) = client.nodes().await else { return 0 };
+    answer.nodes.iter().filter(|node| node.state() == v1::NodeState::Up).count()
 }
 
 /// Connects all clients to the control leader at once. They stay connected until each has an answer to one lookup.
-async fn measure_wave(cluster: &mut TestCluster, count: usize) -> anyhow::Result<[Figure; 3]> {
+async fn measure_simultaneous_clients(
+    cluster: &mut TestCluster,
+    count: usize,
+) -> anyhow::Result<[Figure; 3]> {
     let leader = cluster.wait_leader(0).await?;
     let address = cluster.nodes[leader].control_address();
-    let (terms, incarnations) = (sum_terms(cluster).await?, sum_incarnations(cluster).await?);
+    let terms_before = sum_terms(cluster).await?;
+    let incarnations_before = sum_incarnations(cluster).await?;
+
+    // Each client needs a descriptor of this process.
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
     let keys = (0..PROMPT_BLOCKS).map(|number| block_key(0, number).0.to_vec().into()).collect();
     let request = v1::LookupBlocksRequest { keys, ..Default::default() };
-    let (began, mut clients) = (Instant::now(), JoinSet::new());
+
+    let began = Instant::now();
+    let mut clients = JoinSet::new();
     for _ in 0..count {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
             .connect_timeout(CLIENT_TIMEOUT)
             .timeout(CLIENT_TIMEOUT);
-        let (mut client, request) = (DirectoryClient::new(endpoint.connect_lazy()), request.clone());
+        let mut client = DirectoryClient::new(endpoint.connect_lazy());
+        let request = request.clone();
         clients.spawn(async move {
             while client.lookup_blocks(request.clone()).await.is_err() {
                 tokio::time::sleep(CLIENT_PAUSE_MAX.mul_f64(rand::random())).await;
             }
+            // Returning the client keeps its connection open.
             client
         });
     }
@@ -174,44 +230,65 @@ async fn measure_wave(cluster: &mut TestCluster, count: usize) -> anyhow::Result
         tokio::time::timeout(TIMEOUT, clients.join_all()).await.context("a client was not served")?;
     let served_s = began.elapsed().as_secs_f64();
     drop(connected);
+
     tokio::time::sleep(SETTLE_TIME).await;
-    let (elections, down) =
-        (sum_terms(cluster).await? - terms, sum_incarnations(cluster).await? - incarnations);
+    let elections = sum_terms(cluster).await? - terms_before;
+    let declared_down = sum_incarnations(cluster).await? - incarnations_before;
     Ok([
         Figure::new(format!("{count} clients connect to the leader: all served"), "s", served_s),
         Figure::new("elections meanwhile", "terms", elections as f64).with_goal(Goal::AtMost(0.0)),
-        Figure::new("nodes declared down meanwhile", "nodes", down as f64).with_goal(Goal::AtMost(0.0)),
+        Figure::new("nodes declared down meanwhile", "nodes", declared_down as f64)
+            .with_goal(Goal::AtMost(0.0)),
     ])
 }
 
+/// Returns the sum of the incarnations of all nodes. It grows whenever a node registers again.
 async fn sum_incarnations(cluster: &TestCluster) -> anyhow::Result<u64> {
-    Ok(cluster.client(0).await?.nodes().await?.nodes.iter().map(|node| node.incarnation).sum())
+    let client = cluster.client(0).await?;
+    let answer = client.nodes().await?;
+    Ok(answer.nodes.iter().map(|node| node.incarnation).sum())
 }
 
-async fn measure_idle(cluster: &TestCluster, time: Duration) -> anyhow::Result<IdleCosts> {
+/// Measures a cluster without clients for `idle_time`.
+async fn measure_idle(cluster: &TestCluster, idle_time: Duration) -> anyhow::Result<IdleCosts> {
     // With its first put, a storage node connects to all directory nodes. Before it, their number depends on chance.
     for index in DIRECTORY_NODES..cluster.nodes.len() {
         cluster.put_on(index, &chain(index as u64, 1), BLOCK_BYTES, AckLevel::Host).await?;
     }
     tokio::time::sleep(SETTLE_TIME).await;
-    let ids: Option<Vec<u32>> =
-        cluster.nodes[DIRECTORY_NODES..].iter().map(NodeProcess::process_id).collect();
-    let ids = ids.context("a node is not running")?;
-    let mean = |cost: fn(u32) -> anyhow::Result<f64>| {
-        anyhow::Ok(ids.iter().map(|id| cost(*id)).sum::<anyhow::Result<f64>>()? / ids.len() as f64)
-    };
+    let mut process_ids = Vec::new();
+    for node in &cluster.nodes[DIRECTORY_NODES..] {
+        process_ids.push(node.process_id().context("a node is not running")?);
+    }
+
     let terms_before = sum_terms(cluster).await?;
-    let (cpu_before_s, began) = (mean(process_cpu_s)?, Instant::now());
-    tokio::time::sleep(time).await;
+    let cpu_before_s = mean_cost(&process_ids, process_cpu_s)?;
+    let began = Instant::now();
+    tokio::time::sleep(idle_time).await;
+    let cpu_s = mean_cost(&process_ids, process_cpu_s)? - cpu_before_s;
+
     Ok(IdleCosts {
-        cpu_percent: (mean(process_cpu_s)? - cpu_before_s) * 100.0 / began.elapsed().as_secs_f64(),
-        resident_mib: mean(|id| Ok(process_resident_bytes(id)? as f64 / f64::from(1 << 20)))?,
-        sockets: mean(count_sockets)?,
+        cpu_percent: cpu_s * 100.0 / began.elapsed().as_secs_f64(),
+        resident_mib: mean_cost(&process_ids, resident_mib)?,
+        sockets: mean_cost(&process_ids, count_sockets)?,
         elections: sum_terms(cluster).await? - terms_before,
     })
 }
 
-/// Returns the sum of the highest terms of all groups.
+/// Returns the mean of `cost` over the processes.
+fn mean_cost(process_ids: &[u32], cost: fn(u32) -> anyhow::Result<f64>) -> anyhow::Result<f64> {
+    let mut sum = 0.0;
+    for &process_id in process_ids {
+        sum += cost(process_id)?;
+    }
+    Ok(sum / process_ids.len() as f64)
+}
+
+fn resident_mib(process_id: u32) -> anyhow::Result<f64> {
+    Ok(process_resident_bytes(process_id)? as f64 / f64::from(1 << 20))
+}
+
+/// Returns the sum of the highest terms of all groups. It grows with every election.
 async fn sum_terms(cluster: &TestCluster) -> anyhow::Result<u64> {
     let mut terms = BTreeMap::new();
     for index in 0..DIRECTORY_NODES {
@@ -223,8 +300,8 @@ async fn sum_terms(cluster: &TestCluster) -> anyhow::Result<u64> {
     Ok(terms.values().sum())
 }
 
-fn count_sockets(id: u32) -> anyhow::Result<f64> {
-    let files = std::fs::read_dir(format!("/proc/{id}/fd"))?.flatten();
+fn count_sockets(process_id: u32) -> anyhow::Result<f64> {
+    let files = std::fs::read_dir(format!("/proc/{process_id}/fd"))?.flatten();
     let targets = files.filter_map(|file| std::fs::read_link(file.path()).ok());
     Ok(targets.filter(|target| target.to_string_lossy().starts_with("socket:")).count() as f64)
 }

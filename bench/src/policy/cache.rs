@@ -21,27 +21,42 @@ pub(super) fn segment_hit_percent(
     cache: &mut dyn SimulatedCache,
     segment_blocks: usize,
 ) -> f64 {
-    let (mut hits, mut total, mut chain) = (0, 0, Vec::new());
+    let mut hit_blocks = 0;
+    let mut requested_blocks = 0;
+    let mut chain = Vec::new();
     for request in &trace.requests {
         trace.chain_into(request, &mut chain);
-        hits +=
-            chain.iter().take_while(|block| cache.holds(**block)).count() / segment_blocks * segment_blocks;
-        cache.serve(request, &chain[..chain.len() / segment_blocks * segment_blocks]);
-        total += chain.len();
+        requested_blocks += chain.len();
+
+        let cached_blocks = chain.iter().take_while(|block| cache.holds(**block)).count();
+        let cached_segments = cached_blocks / segment_blocks;
+        hit_blocks += cached_segments * segment_blocks;
+
+        let complete_segments = chain.len() / segment_blocks;
+        cache.serve(request, &chain[..complete_segments * segment_blocks]);
     }
-    100.0 * hits as f64 / total.max(1) as f64
+    100.0 * hit_blocks as f64 / requested_blocks.max(1) as f64
 }
 
-/// Returns the hit rate of an infinite cache in percent.
+/// Returns the hit rate of an infinite cache in percent, which is the upper bound for every policy.
 pub(super) fn bound_percent(trace: &BlockTrace) -> f64 {
-    struct Infinite(Vec<bool>);
-    impl SimulatedCache for Infinite {
-        fn holds(&self, block: u32) -> bool {
-            self.0[block as usize]
-        }
-        fn serve(&mut self, _request: &CacheRequest, chain: &[u32]) {
-            chain.iter().for_each(|block| self.0[*block as usize] = true);
+    hit_percent(trace, &mut InfiniteCache { is_held: vec![false; trace.parents.len()] })
+}
+
+/// A cache that never evicts.
+struct InfiniteCache {
+    /// Indexed by block number.
+    is_held: Vec<bool>,
+}
+
+impl SimulatedCache for InfiniteCache {
+    fn holds(&self, block: u32) -> bool {
+        self.is_held[block as usize]
+    }
+
+    fn serve(&mut self, _request: &CacheRequest, chain: &[u32]) {
+        for &block in chain {
+            self.is_held[block as usize] = true;
         }
     }
-    hit_percent(trace, &mut Infinite(vec![false; trace.parents.len()]))
 }

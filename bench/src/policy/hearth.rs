@@ -8,19 +8,40 @@ use hearth_store::model::TierModel;
 use super::cache::SimulatedCache;
 use super::trace::{BlockTrace, CacheRequest};
 
+/// One tier of the store, with the hints that the gateway and the engines send to it.
 pub(super) struct HearthPolicy<'a> {
     trace: &'a BlockTrace,
     tier: TierModel,
     hints: AgentHints,
     /// The last blocks of the latest request of each session.
-    latest: HashMap<u32, Vec<u32>>,
+    latest_blocks: HashMap<u32, Vec<u32>>,
     /// The gateway's budget in blocks. All sessions belong to one tenant.
-    retained_max: usize,
-    /// For each block, the end of its retention in microseconds, and whether a marker pays for it. The end is 0 without one.
-    retentions: Vec<(u64, bool)>,
-    /// The blocks with a retention, and the number of those that markers pay for.
-    retained: (Vec<u32>, usize),
+    retained_blocks_max: usize,
+    /// The entry of each block in the budget, indexed by block number.
+    budget_entries: Vec<BudgetEntry>,
+    /// The blocks that count against the budget.
+    retained_blocks: Vec<u32>,
+    /// Number of the retained blocks that count against the budget of markers.
+    marked_blocks: usize,
     next_sweep_us: u64,
+}
+
+/// The retention of one block, as the gateway's budget counts it.
+#[derive(Clone, Copy, Default)]
+struct BudgetEntry {
+    /// The end of the retention, or 0 without one.
+    end_us: u64,
+    /// Whether the block counts against the budget of markers.
+    is_marked: bool,
+}
+
+/// The reason for a retention.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RetentionCause {
+    /// A marker in the request asks for it.
+    Marked,
+    /// The gateway retains the blocks by default.
+    Unmarked,
 }
 
 /// The hints of a harness about the blocks of its sessions.
@@ -28,7 +49,7 @@ pub(super) struct HearthPolicy<'a> {
 pub(super) struct AgentHints {
     /// Demotes the blocks of a session when it ends, except for the setup that sessions share.
     pub(super) demotes_ended: bool,
-    /// Retains that setup and each conversation, as the gateway does for requests with tools.
+    /// Retains the shared setup and each conversation, as the gateway does for requests with tools.
     pub(super) retains_unmarked: bool,
     /// Retains each prompt for five minutes, as the markers `cache_control` of Claude Code request.
     pub(super) retains_marked: bool,
@@ -40,15 +61,16 @@ pub(super) struct AgentHints {
 const REMEMBERED_BLOCKS: usize = 2_048;
 /// Default duration of a marker in Anthropic's API.
 const MARKED_MS: u64 = 300_000;
-/// The gateway's durations for instructions and for conversations with tools.
+/// The gateway's retention of instructions.
 const SETUP_MS: u64 = 600_000;
+/// The gateway's retention of a conversation with tools.
 const TOOL_CALL_MS: u64 = 45_000;
 /// The gateway's default budget, in percent of the capacity.
 const RETAINED_PERCENT: usize = 5;
 /// Interval at which expired retentions leave the budget.
 const SWEEP_US: u64 = 5_000_000;
 /// Priority of retained blocks. That of others is 35.
-const RETAINED: u8 = 90;
+const RETAINED_PRIORITY: u8 = 90;
 
 impl<'a> HearthPolicy<'a> {
     pub(super) fn new(trace: &'a BlockTrace, capacity: usize, hints: AgentHints) -> Self {
@@ -56,41 +78,94 @@ impl<'a> HearthPolicy<'a> {
             trace,
             tier: TierModel::new(u32::try_from(capacity).expect("a trace has fewer than 2^32 blocks")),
             hints,
-            latest: HashMap::new(),
-            retained_max: capacity * RETAINED_PERCENT / 100,
-            retentions: vec![(0, false); trace.parents.len()],
-            retained: (Vec::new(), 0),
+            latest_blocks: HashMap::new(),
+            retained_blocks_max: capacity * RETAINED_PERCENT / 100,
+            budget_entries: vec![BudgetEntry::default(); trace.parents.len()],
+            retained_blocks: Vec::new(),
+            marked_blocks: 0,
             next_sweep_us: 0,
         }
     }
 
-    /// Retains blocks by the rules of the gateway's budget: all or none, and marked ones whatever the others use.
-    fn retain(&mut self, blocks: &[u32], duration_ms: u64, is_marked: bool, now_us: u64) {
-        let (retentions, (retained, marked)) = (&mut self.retentions, &mut self.retained);
+    /// Retains all `blocks` if they fit into the gateway's budget, and otherwise none of them.
+    fn retain(&mut self, blocks: &[u32], duration_ms: u64, cause: RetentionCause, now_us: u64) {
         if now_us >= self.next_sweep_us {
-            for block in
-                retained.extract_if(.., |block| retentions[*block as usize].0 <= now_us).collect::<Vec<_>>()
-            {
-                *marked -= usize::from(std::mem::take(&mut retentions[block as usize]).1);
-            }
+            self.release_expired(now_us);
             self.next_sweep_us = now_us + SWEEP_US;
         }
-        let until_us = now_us + 1_000 * duration_ms;
-        let is_paid =
-            |(end_us, by_marker): (u64, bool)| end_us > 0 && (!is_marked || by_marker || end_us >= until_us);
-        let free = self.retained_max.saturating_sub(if is_marked { *marked } else { retained.len() });
-        if blocks.iter().filter(|block| !is_paid(retentions[**block as usize])).nth(free).is_some() {
+        let end_us = now_us + 1_000 * duration_ms;
+        if !self.fits_into_budget(blocks, cause, end_us) {
             return;
         }
-        let priority = Priority::new(RETAINED).expect("90 is between 0 and 100");
-        for block in blocks {
-            let entry = &mut retentions[*block as usize];
-            retained.extend((entry.0 == 0).then_some(*block));
-            let becomes_marked = is_marked && !is_paid(*entry);
-            *marked += usize::from(becomes_marked);
-            *entry = (entry.0.max(until_us), entry.1 || becomes_marked);
-            let duration_ms = Some((entry.0 - now_us).div_ceil(1_000));
-            self.tier.retain(*block, Retention { priority, duration_ms }, now_us);
+
+        let priority = Priority::new(RETAINED_PRIORITY).expect("90 is between 0 and 100");
+        for &block in blocks {
+            let entry = &mut self.budget_entries[block as usize];
+            if entry.end_us == 0 {
+                self.retained_blocks.push(block);
+            }
+            if cause == RetentionCause::Marked && entry.needs_budget(cause, end_us) {
+                entry.is_marked = true;
+                self.marked_blocks += 1;
+            }
+            entry.end_us = entry.end_us.max(end_us);
+
+            let remaining_ms = (entry.end_us - now_us).div_ceil(1_000);
+            self.tier.retain(block, Retention { priority, duration_ms: Some(remaining_ms) }, now_us);
+        }
+    }
+
+    /// Removes the blocks whose retention has ended from the budget.
+    fn release_expired(&mut self, now_us: u64) {
+        for block in std::mem::take(&mut self.retained_blocks) {
+            let entry = &mut self.budget_entries[block as usize];
+            if entry.end_us > now_us {
+                self.retained_blocks.push(block);
+                continue;
+            }
+            if entry.is_marked {
+                self.marked_blocks -= 1;
+            }
+            *entry = BudgetEntry::default();
+        }
+    }
+
+    /// Returns whether the budget allows a retention of `blocks` until `end_us`. Only other markers compete with a marker.
+    fn fits_into_budget(&self, blocks: &[u32], cause: RetentionCause, end_us: u64) -> bool {
+        let used_blocks = match cause {
+            RetentionCause::Marked => self.marked_blocks,
+            RetentionCause::Unmarked => self.retained_blocks.len(),
+        };
+        let free_blocks = self.retained_blocks_max.saturating_sub(used_blocks);
+        let needed_blocks = blocks
+            .iter()
+            .filter(|block| self.budget_entries[**block as usize].needs_budget(cause, end_us))
+            .count();
+        needed_blocks <= free_blocks
+    }
+
+    /// Demotes the blocks of a session's previous request that its new `chain` lacks.
+    fn demote_replaced(&mut self, session: u32, chain: &[u32]) {
+        let remembered = &chain[chain.len().saturating_sub(REMEMBERED_BLOCKS)..];
+        let Some(previous_blocks) = self.latest_blocks.insert(session, remembered.to_vec()) else { return };
+        let current_blocks: HashSet<u32> = chain.iter().copied().collect();
+        for block in previous_blocks {
+            if !current_blocks.contains(&block) {
+                self.tier.demote(block);
+            }
+        }
+    }
+}
+
+impl BudgetEntry {
+    /// Returns whether a retention of this block until `end_us` takes one more block of the budget for `cause`.
+    fn needs_budget(self, cause: RetentionCause, end_us: u64) -> bool {
+        if self.end_us == 0 {
+            return true;
+        }
+        match cause {
+            RetentionCause::Marked => !self.is_marked && self.end_us < end_us,
+            RetentionCause::Unmarked => false,
         }
     }
 }
@@ -101,36 +176,34 @@ impl SimulatedCache for HearthPolicy<'_> {
     }
 
     fn serve(&mut self, request: &CacheRequest, chain: &[u32]) {
-        let setup = (request.setup_blocks as usize).min(chain.len());
-        for block in chain {
-            if self.tier.contains(*block) {
-                self.tier.used(*block, request.at_us);
+        let now_us = request.at_us;
+        for &block in chain {
+            if self.tier.contains(block) {
+                self.tier.used(block, now_us);
             } else {
-                let depth = self.trace.depths[*block as usize];
-                self.tier.insert(*block, depth, Retention::default(), request.at_us);
+                let depth = self.trace.depths[block as usize];
+                self.tier.insert(block, depth, Retention::default(), now_us);
             }
         }
-        for (is_on, blocks, duration_ms, is_marked) in [
-            (self.hints.retains_marked, &chain[..setup], MARKED_MS, true),
-            (self.hints.retains_marked, chain, MARKED_MS, true),
-            (self.hints.retains_unmarked, &chain[..setup], SETUP_MS, false),
-            (self.hints.retains_unmarked, chain, TOOL_CALL_MS, false),
-        ] {
-            if is_on {
-                self.retain(blocks, duration_ms, is_marked, request.at_us);
-            }
+
+        let setup_blocks = (request.setup_blocks as usize).min(chain.len());
+        let (setup, conversation) = chain.split_at(setup_blocks);
+        if self.hints.retains_marked {
+            self.retain(setup, MARKED_MS, RetentionCause::Marked, now_us);
+            self.retain(chain, MARKED_MS, RetentionCause::Marked, now_us);
         }
+        if self.hints.retains_unmarked {
+            self.retain(setup, SETUP_MS, RetentionCause::Unmarked, now_us);
+            self.retain(chain, TOOL_CALL_MS, RetentionCause::Unmarked, now_us);
+        }
+
         if self.hints.demotes_replaced {
-            let latest = chain[chain.len().saturating_sub(REMEMBERED_BLOCKS)..].to_vec();
-            let present: HashSet<u32> = chain.iter().copied().collect();
-            let replaced = self.latest.insert(request.session, latest).unwrap_or_default();
-            replaced
-                .iter()
-                .filter(|block| !present.contains(block))
-                .for_each(|block| self.tier.demote(*block));
+            self.demote_replaced(request.session, chain);
         }
         if self.hints.demotes_ended && request.is_last {
-            chain[setup..].iter().for_each(|block| self.tier.demote(*block));
+            for &block in conversation {
+                self.tier.demote(block);
+            }
         }
     }
 }

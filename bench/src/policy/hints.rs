@@ -16,26 +16,29 @@ pub(super) fn figures(name: &str, trace: &BlockTrace) -> Vec<Figure> {
     let none = AgentHints::default();
     let unmarked = AgentHints { retains_unmarked: true, ..none };
     let marked = AgentHints { retains_marked: true, ..unmarked };
-    let demoted = |hints| AgentHints { demotes_ended: true, demotes_replaced: true, ..hints };
+    let demoted = AgentHints { demotes_ended: true, demotes_replaced: true, ..none };
+    let marked_and_demoted = AgentHints { demotes_ended: true, demotes_replaced: true, ..marked };
     let variants = [
         ("retention without markers", unmarked),
         ("retention with every prompt marked", marked),
-        ("demotion", demoted(none)),
-        ("the defaults, with every prompt marked", demoted(marked)),
+        ("demotion", demoted),
+        ("the defaults, with every prompt marked", marked_and_demoted),
     ];
-    let (bound, mut figures) = (bound_percent(trace), Vec::new());
-    for (percent, loss_max) in SIZES_PERCENT {
-        let size = (trace.block_count() * percent / 100).max(1);
-        let rate = |hints| hit_percent(trace, &mut HearthPolicy::new(trace, size, hints));
-        let (plain, lru) = (rate(none), hit_percent(trace, &mut Lru::new(trace.parents.len(), size)));
+
+    let infinite_rate = bound_percent(trace);
+    let mut figures = Vec::new();
+    for (size_percent, loss_points_max) in SIZES_PERCENT {
+        let capacity = (trace.block_count() * size_percent / 100).max(1);
+        let rate_without_hints = hit_percent(trace, &mut HearthPolicy::new(trace, capacity, none));
+        let lru_rate = hit_percent(trace, &mut Lru::new(trace.parents.len(), capacity));
+        let goal = Goal::WithinOfPeer(loss_points_max);
         for (variant, hints) in variants {
+            let rate = hit_percent(trace, &mut HearthPolicy::new(trace, capacity, hints));
             let figure =
-                Figure::new(format!("{name}: hit rate, cache {percent}%, {variant}"), "%", rate(hints));
-            figures.push(figure.clone().with_peer("no hint", plain).with_goal(Goal::WithinOfPeer(loss_max)));
-            figures.extend(
-                [(LRU, lru), ("infinite cache", bound)]
-                    .map(|(peer, value)| figure.clone().with_peer(peer, value)),
-            );
+                Figure::new(format!("{name}: hit rate, cache {size_percent}%, {variant}"), "%", rate);
+            figures.push(figure.clone().with_peer("no hint", rate_without_hints).with_goal(goal));
+            figures.push(figure.clone().with_peer(LRU, lru_rate));
+            figures.push(figure.with_peer("infinite cache", infinite_rate));
         }
     }
     figures

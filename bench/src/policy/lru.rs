@@ -10,7 +10,9 @@ pub(super) struct Lru {
     capacity: usize,
     len: usize,
     held: Vec<bool>,
+    /// The next newer block of each block. That of block 0 is the oldest.
     newer: Vec<u32>,
+    /// The next older block of each block. That of block 0 is the newest.
     older: Vec<u32>,
 }
 
@@ -25,18 +27,24 @@ impl Lru {
         if self.holds(block) {
             self.remove(block);
         } else if self.len == self.capacity {
-            self.remove(self.newer[0]);
+            let oldest = self.newer[0];
+            self.remove(oldest);
         }
+
         let newest = self.older[0];
-        (self.older[block as usize], self.newer[block as usize]) = (newest, 0);
-        (self.newer[newest as usize], self.older[0]) = (block, block);
+        self.older[block as usize] = newest;
+        self.newer[block as usize] = 0;
+        self.newer[newest as usize] = block;
+        self.older[0] = block;
         self.held[block as usize] = true;
         self.len += 1;
     }
 
     fn remove(&mut self, block: u32) {
-        let (newer, older) = (self.newer[block as usize], self.older[block as usize]);
-        (self.older[newer as usize], self.newer[older as usize]) = (older, newer);
+        let newer = self.newer[block as usize];
+        let older = self.older[block as usize];
+        self.older[newer as usize] = older;
+        self.newer[older as usize] = newer;
         self.held[block as usize] = false;
         self.len -= 1;
     }
@@ -50,7 +58,9 @@ impl SimulatedCache for Lru {
     /// Uses the deepest block first, so that it counts as the oldest. In the opposite order, LRU would evict the
     /// starts of chains first and have a lower hit rate.
     fn serve(&mut self, _request: &CacheRequest, chain: &[u32]) {
-        chain.iter().rev().for_each(|block| self.access(*block));
+        for &block in chain.iter().rev() {
+            self.access(block);
+        }
     }
 }
 

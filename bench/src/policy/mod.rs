@@ -15,8 +15,8 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use hearth_workload::{Figure, Goal};
 
-use crate::ReportArgs;
-use crate::measure::workloads::WorkloadArgs;
+use crate::measure::workloads::{SEGMENT_TOKENS, WorkloadArgs};
+use crate::{ReportArgs, Verdict};
 use cache::{bound_percent, hit_percent, segment_hit_percent};
 use hearth::{AgentHints, HearthPolicy};
 use lru::Lru;
@@ -27,14 +27,14 @@ const SIZES_PERCENT: [usize; 5] = [2, 5, 10, 20, 40];
 const LRU: &str = "LRU";
 /// Goal for the hit rate on traces: maximum points below LRU.
 const LOSS_MAX: f64 = 0.2;
-/// Length of the segments in which engine adapters store blocks.
-const SEGMENT_TOKENS: u32 = 256;
 /// Goal for the hit rate with segments: maximum points below that with single blocks.
 const SEGMENT_LOSS_MAX: f64 = 0.3;
-/// Number of generated sessions if there is no trace: normally, and with `--quick`.
-const SESSIONS: (usize, usize) = (200, 40);
+/// Number of generated sessions if there is no trace.
+const GENERATED_SESSIONS: usize = 200;
+/// Number of generated sessions with `--quick`.
+const QUICK_GENERATED_SESSIONS: usize = 40;
 /// Maximum number of sessions of a trace with `--quick`.
-const QUICK_SESSIONS: usize = 60;
+const QUICK_TRACE_SESSIONS_MAX: usize = 60;
 
 #[derive(Debug, Args)]
 pub(crate) struct PolicyArgs {
@@ -51,45 +51,54 @@ pub(crate) struct PolicyArgs {
     report: ReportArgs,
 }
 
-/// Simulates every trace. Returns false if a goal was missed and `--check` is set.
-pub(crate) async fn run(args: PolicyArgs) -> anyhow::Result<bool> {
+/// Simulates every trace. Returns `Failed` if a goal was missed and `--check` is set.
+pub(crate) async fn run(args: PolicyArgs) -> anyhow::Result<Verdict> {
     // The computation takes seconds. On a thread of the runtime it would delay the handling of signals.
     tokio::task::spawn_blocking(move || simulate(&args)).await?
 }
 
-fn simulate(args: &PolicyArgs) -> anyhow::Result<bool> {
+fn simulate(args: &PolicyArgs) -> anyhow::Result<Verdict> {
     let mut figures = Vec::new();
     for (name, trace) in traces(args)? {
         ensure!(!trace.requests.is_empty(), "the trace {name} has no requests");
         eprintln!("{name}: {} requests, {} blocks", trace.requests.len(), trace.block_count());
-        figures.extend(if args.hints { hints::figures(&name, &trace) } else { hit_rates(&name, &trace) });
+        if args.hints {
+            figures.extend(hints::figures(&name, &trace));
+        } else {
+            figures.extend(hit_rates(&name, &trace));
+        }
     }
     args.report.conclude(figures, 0, None)
 }
 
+/// Returns the traces with their names. A workload without recorded starts has one for each interval between sessions.
 fn traces(args: &PolicyArgs) -> anyhow::Result<Vec<(String, BlockTrace)>> {
-    let sessions_max = args.report.quick.then_some(QUICK_SESSIONS);
-    let generated_sessions = if args.report.quick { SESSIONS.1 } else { SESSIONS.0 };
-    let workloads = args.workload.load(sessions_max, generated_sessions, 1)?;
+    let seed = 1;
+    let workloads = if args.report.quick {
+        args.workload.load(Some(QUICK_TRACE_SESSIONS_MAX), QUICK_GENERATED_SESSIONS, seed)?
+    } else {
+        args.workload.load(None, GENERATED_SESSIONS, seed)?
+    };
+
     let mut traces = Vec::new();
     for workload in &workloads {
-        if workload.sessions.iter().all(|session| session.start.is_some()) {
+        let has_start_times = workload.sessions.iter().all(|session| session.start.is_some());
+        if has_start_times {
             traces.push((workload.name.clone(), BlockTrace::new(workload, None)));
             continue;
         }
-        let mut add = |how: &str, session_interval| {
-            traces.push((format!("{}, {how}", workload.name), BlockTrace::new(workload, session_interval)));
-        };
-        for &session_interval_s in &args.session_interval_s {
-            let session_interval =
-                Duration::try_from_secs_f64(session_interval_s).context("--session-interval-s")?;
-            match session_interval_s {
-                0.0 => add("all sessions at once", Some(session_interval)),
-                seconds => add(&format!("a session every {seconds} s"), Some(session_interval)),
-            }
+        for &interval_s in &args.session_interval_s {
+            let interval = Duration::try_from_secs_f64(interval_s).context("--session-interval-s")?;
+            let name = if interval_s == 0.0 {
+                format!("{}, all sessions at once", workload.name)
+            } else {
+                format!("{}, a session every {interval_s} s", workload.name)
+            };
+            traces.push((name, BlockTrace::new(workload, Some(interval))));
         }
         if !args.hints {
-            add("one session at a time", None);
+            let name = format!("{}, one session at a time", workload.name);
+            traces.push((name, BlockTrace::new(workload, None)));
         }
     }
     Ok(traces)
@@ -97,22 +106,23 @@ fn traces(args: &PolicyArgs) -> anyhow::Result<Vec<(String, BlockTrace)>> {
 
 /// Returns the hit rate without hints for each cache size, compared with LRU and with an infinite cache.
 fn hit_rates(name: &str, trace: &BlockTrace) -> Vec<Figure> {
-    let bound = bound_percent(trace);
+    let infinite_rate = bound_percent(trace);
     let mut figures = Vec::new();
-    for percent in SIZES_PERCENT {
-        let size = (trace.block_count() * percent / 100).max(1);
-        let ours = hit_percent(trace, &mut HearthPolicy::new(trace, size, AgentHints::default()));
-        let lru = hit_percent(trace, &mut Lru::new(trace.parents.len(), size));
-        let figure = Figure::new(format!("{name}: hit rate, cache {percent}%"), "%", ours);
-        figures.push(figure.clone().with_peer(LRU, lru).with_goal(Goal::WithinOfPeer(LOSS_MAX)));
-        figures.push(figure.with_peer("infinite cache", bound));
+    for size_percent in SIZES_PERCENT {
+        let capacity = (trace.block_count() * size_percent / 100).max(1);
+        let rate = hit_percent(trace, &mut HearthPolicy::new(trace, capacity, AgentHints::default()));
+        let lru_rate = hit_percent(trace, &mut Lru::new(trace.parents.len(), capacity));
+        let figure = Figure::new(format!("{name}: hit rate, cache {size_percent}%"), "%", rate);
+        figures.push(figure.clone().with_peer(LRU, lru_rate).with_goal(Goal::WithinOfPeer(LOSS_MAX)));
+        figures.push(figure.with_peer("infinite cache", infinite_rate));
+
         if trace.block_tokens < SEGMENT_TOKENS {
-            let mut cache = HearthPolicy::new(trace, size, AgentHints::default());
-            let rate = segment_hit_percent(trace, &mut cache, (SEGMENT_TOKENS / trace.block_tokens) as usize);
-            let figure = Figure::new(format!("{name}: hit rate with segments, cache {percent}%"), "%", rate);
-            figures.push(
-                figure.with_peer("single blocks", ours).with_goal(Goal::WithinOfPeer(SEGMENT_LOSS_MAX)),
-            );
+            let segment_blocks = (SEGMENT_TOKENS / trace.block_tokens) as usize;
+            let mut cache = HearthPolicy::new(trace, capacity, AgentHints::default());
+            let segment_rate = segment_hit_percent(trace, &mut cache, segment_blocks);
+            let figure_name = format!("{name}: hit rate with segments, cache {size_percent}%");
+            let figure = Figure::new(figure_name, "%", segment_rate).with_peer("single blocks", rate);
+            figures.push(figure.with_goal(Goal::WithinOfPeer(SEGMENT_LOSS_MAX)));
         }
     }
     figures

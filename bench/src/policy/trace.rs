@@ -24,7 +24,9 @@ pub(crate) struct CacheRequest {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BlockTrace {
     pub(crate) block_tokens: u32,
+    /// The previous block of each block in its chain, indexed by block number.
     pub(crate) parents: Vec<u32>,
+    /// The number of blocks before each block in its chain, indexed by block number.
     pub(crate) depths: Vec<u32>,
     pub(crate) requests: Vec<CacheRequest>,
 }
@@ -32,6 +34,8 @@ pub(crate) struct BlockTrace {
 /// Minimum time between two requests, slightly more than a tick of the eviction policy. Traces often record only whole
 /// seconds. Without this gap, unrelated requests would share a tick, in which the store evicts the deepest blocks first.
 const REQUEST_GAP_US_MIN: u64 = 70_000;
+/// Time between the last request of a session and the start of the next one, if sessions run one at a time.
+const SESSION_GAP: Duration = Duration::from_secs(1);
 /// Minimum priority of the setup, by which it is distinguished from the conversation.
 const PRIORITY_SETUP: u8 = 80;
 
@@ -45,19 +49,24 @@ impl BlockTrace {
         for (number, session) in workload.sessions.iter().enumerate() {
             let start = session.start.unwrap_or(next_start);
             let duration = session.requests.iter().map(|request| request.at).max().unwrap_or_default();
-            next_start += session_interval.unwrap_or(duration + Duration::from_secs(1));
+            next_start += session_interval.unwrap_or(duration + SESSION_GAP);
+
             for request in &session.requests {
                 trace.add_parents(workload, request.prompt);
-                let setup = request.ranges.first().filter(|range| range.priority >= setup_priority());
+                let setup_blocks = match request.ranges.first() {
+                    Some(range) if range.priority >= setup_priority() => range.end_block,
+                    _ => 0,
+                };
                 trace.requests.push(CacheRequest {
                     at_us: (start + request.at).as_micros() as u64,
                     tip: request.prompt.index() as u32,
                     session: number as u32,
                     is_last: false,
-                    setup_blocks: setup.map_or(0, |range| range.end_block),
+                    setup_blocks,
                 });
             }
         }
+        trace.compute_depths();
         trace.sort_requests();
         trace
     }
@@ -74,10 +83,12 @@ impl BlockTrace {
         };
         let mut trace =
             Self { parents, requests: tips.iter().enumerate().map(request).collect(), ..Self::default() };
+        trace.compute_depths();
         trace.sort_requests();
         trace
     }
 
+    /// Records the parents along the chain that ends at `tip`, up to the first block that has one already.
     fn add_parents(&mut self, workload: &Workload, mut tip: ChainTip) {
         while tip != ChainTip::ROOT && self.parents[tip.index()] == 0 {
             let parent = workload.tree.parent(tip);
@@ -86,7 +97,8 @@ impl BlockTrace {
         }
     }
 
-    fn sort_requests(&mut self) {
+    /// Fills `depths`. A parent has a lower number than its children, so one pass suffices.
+    fn compute_depths(&mut self) {
         self.depths = vec![0; self.parents.len()];
         for block in 1..self.parents.len() {
             let parent = self.parents[block] as usize;
@@ -94,36 +106,51 @@ impl BlockTrace {
                 self.depths[block] = self.depths[parent] + 1;
             }
         }
+    }
+
+    /// Sorts the requests by time, moves them apart, and marks the last one of each session.
+    fn sort_requests(&mut self) {
         self.requests.sort_by_key(|request| request.at_us);
-        let mut earliest = 0;
+
+        let mut earliest_us = 0;
         for request in &mut self.requests {
-            request.at_us = request.at_us.max(earliest);
-            earliest = request.at_us + REQUEST_GAP_US_MIN;
+            request.at_us = request.at_us.max(earliest_us);
+            earliest_us = request.at_us + REQUEST_GAP_US_MIN;
         }
-        let mut ended = HashSet::new();
+
+        // Going backwards, the first request that is seen of a session is its last.
+        let mut seen_sessions = HashSet::new();
         for request in self.requests.iter_mut().rev() {
-            request.is_last = ended.insert(request.session);
+            request.is_last = seen_sessions.insert(request.session);
         }
     }
 
-    /// Returns the trace with one block for every `count` blocks of a chain. Incomplete segments are left out.
-    pub(crate) fn in_segments(&self, count: u32) -> Self {
-        let mut trace = Self { block_tokens: self.block_tokens * count, parents: vec![0], ..Self::default() };
-        // The last complete segment at or before each block.
-        let mut segments = vec![0; self.parents.len()];
+    /// Returns the trace with one block for every `segment_blocks` blocks of a chain. Incomplete segments are left out.
+    pub(crate) fn in_segments(&self, segment_blocks: u32) -> Self {
+        let mut trace =
+            Self { block_tokens: self.block_tokens * segment_blocks, parents: vec![0], ..Self::default() };
+
+        // The last complete segment at or before each block, or 0 if there is none.
+        let mut last_segments = vec![0; self.parents.len()];
         for block in 1..self.parents.len() {
-            segments[block] = segments[self.parents[block] as usize];
-            if (self.depths[block] + 1).is_multiple_of(count) {
-                trace.parents.push(segments[block]);
-                segments[block] = trace.block_count() as u32;
+            let previous_segment = last_segments[self.parents[block] as usize];
+            let completes_segment = (self.depths[block] + 1).is_multiple_of(segment_blocks);
+            if completes_segment {
+                last_segments[block] = trace.parents.len() as u32;
+                trace.parents.push(previous_segment);
+            } else {
+                last_segments[block] = previous_segment;
             }
         }
-        let in_segments = |request: &CacheRequest| CacheRequest {
-            tip: segments[request.tip as usize],
-            setup_blocks: request.setup_blocks / count,
-            ..request.clone()
-        };
-        trace.requests = self.requests.iter().map(in_segments).filter(|request| request.tip != 0).collect();
+
+        for request in &self.requests {
+            let tip = last_segments[request.tip as usize];
+            if tip != 0 {
+                let setup_blocks = request.setup_blocks / segment_blocks;
+                trace.requests.push(CacheRequest { tip, setup_blocks, ..request.clone() });
+            }
+        }
+        trace.compute_depths();
         trace.sort_requests();
         trace
     }

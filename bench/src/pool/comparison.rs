@@ -103,6 +103,7 @@ impl PoolComparison {
         if let Some(outcomes) = self.references.get(&key) {
             return Ok(outcomes.clone());
         }
+
         let mut requests = Vec::new();
         for &index in &served_indexes {
             requests.push(SimulatedRequest { home: 0, blocks: scenario.requests[index].blocks.clone() });
@@ -125,6 +126,8 @@ impl PoolComparison {
                 nodes::replay(&single_node, None).await?.counts
             }
         };
+
+        // The skipped requests keep outcomes of zeros, so that the indexes are those of the scenario.
         let mut outcomes = vec![RequestOutcome::default(); cluster_outcomes.len()];
         for (index, outcome) in served_indexes.into_iter().zip(counts.requests) {
             outcomes[index] = outcome;
@@ -140,26 +143,31 @@ pub(super) fn summarize_runs(runs: &[Vec<Figure>]) -> Vec<Figure> {
     for (position, first) in runs[0].iter().enumerate() {
         let samples: Vec<&Figure> = runs.iter().map(|figures| &figures[position]).collect();
         assert!(samples.iter().all(|sample| sample.name == first.name));
-        let mut figure =
-            Figure::new(&first.name, &first.unit, mean(samples.iter().map(|sample| sample.ours)));
-        if let Some(peer_name) = &first.peer_name {
-            let peer = mean(samples.iter().map(|sample| sample.peer));
-            figure = figure.with_peer(peer_name, peer.unwrap_or(f64::NAN));
-        }
-        if let Some(goal) = first.goal {
-            figure = figure.with_goal(goal);
-        }
-        summary.push(figure);
+        summary.push(mean_figure(&samples));
+
         if first.goal.is_some() && runs.len() > 1 {
             let worst = samples.into_iter().max_by(|one, other| shortfall(one).total_cmp(&shortfall(other)));
             let worst = worst.expect("there are several runs");
-            summary.push(Figure {
-                name: format!("{}, worst of {} runs", first.name, runs.len()),
-                ..worst.clone()
-            });
+            let name = format!("{}, worst of {} runs", first.name, runs.len());
+            summary.push(Figure { name, ..worst.clone() });
         }
     }
     summary
+}
+
+/// Returns one figure with the mean values of its `samples` from all runs.
+fn mean_figure(samples: &[&Figure]) -> Figure {
+    let first = samples[0];
+    let ours = mean(samples.iter().map(|sample| sample.ours));
+    let mut figure = Figure::new(&first.name, &first.unit, ours);
+    if let Some(peer_name) = &first.peer_name {
+        let peer = mean(samples.iter().map(|sample| sample.peer));
+        figure = figure.with_peer(peer_name, peer.unwrap_or(f64::NAN));
+    }
+    if let Some(goal) = first.goal {
+        figure = figure.with_goal(goal);
+    }
+    figure
 }
 
 /// Returns a number that is larger for a worse run of a figure with a goal.
@@ -260,6 +268,7 @@ async fn prediction_figures(plan: &ScenarioPlan, real: &[RequestOutcome]) -> any
     ])
 }
 
+/// Returns the hit rate of a window as a figure.
 fn hit_rate(window: &MeasuredWindow, outcomes: &[RequestOutcome]) -> Figure {
     Figure::new(format!("{}: hit rate", window.name), "%", hit_percent(window, outcomes))
 }
@@ -273,6 +282,7 @@ fn percent(part: u64, whole: u64) -> f64 {
     100.0 * part as f64 / whole.max(1) as f64
 }
 
+/// Returns the sums of the counts of the requests with these indexes.
 fn add_outcomes(outcomes: &[RequestOutcome], requests: Range<usize>) -> RequestOutcome {
     let mut total = RequestOutcome::default();
     for outcome in &outcomes[requests] {

@@ -41,7 +41,9 @@ impl IdealCache {
                     outcome.hit_blocks += 1;
                 }
                 memory.record_use(block);
-                if disk.contains(block) || (is_new && rng.random_bool(self.written_share)) {
+                let is_on_disk =
+                    if is_new { rng.random_bool(self.written_share) } else { disk.contains(block) };
+                if is_on_disk {
                     disk.record_use(block);
                 }
             }

@@ -28,7 +28,7 @@ use hearth_workload::Figure;
 use self::comparison::{NodeKind, PoolComparison, summarize_runs};
 use self::plan::{NODE_COUNT, NodeSize, PoolScenario, ScenarioPlan};
 use self::sessions::PoolWorkload;
-use crate::ReportArgs;
+use crate::{ReportArgs, Verdict};
 
 /// Number of runs of each scenario without `--runs` and `--quick`.
 const RUNS_DEFAULT: u16 = 5;
@@ -80,8 +80,8 @@ enum Part {
     SlowReplica,
 }
 
-/// Runs the selected parts. Returns false if a goal was missed and `--check` is set. A wrong byte is an error.
-pub(crate) async fn run(args: PoolArgs) -> anyhow::Result<bool> {
+/// Runs the selected parts. Returns `Failed` if a goal was missed and `--check` is set. A wrong byte is an error.
+pub(crate) async fn run(args: PoolArgs) -> anyhow::Result<Verdict> {
     let mut figures = Vec::new();
     if args.is_selected(Part::Simulation) {
         figures.extend(args.measure_hit_rates(NodeKind::Simulated, NodeKind::Simulated).await?);
@@ -120,9 +120,11 @@ impl PoolArgs {
         kind: NodeKind,
         reference_kind: NodeKind,
     ) -> anyhow::Result<Vec<Figure>> {
-        let run_count = self.runs.unwrap_or(if self.report.quick { 1 } else { RUNS_DEFAULT });
+        let default_run_count = if self.report.quick { 1 } else { RUNS_DEFAULT };
+        let run_count = self.runs.unwrap_or(default_run_count);
         let eviction_age = Duration::from_secs(self.eviction_age_s.into());
         let sessions_per_node = usize::from(self.sessions_per_node);
+
         let mut runs = Vec::new();
         for seed in 1..=u64::from(run_count) {
             let workload = match &self.trace {
@@ -130,6 +132,7 @@ impl PoolArgs {
                 None => PoolWorkload::generate(NODE_COUNT * sessions_per_node, seed),
             };
             let size = NodeSize::new(self.disk_extents.into(), sessions_per_node * workload.session_blocks)?;
+
             let mut comparison = PoolComparison::new(kind, reference_kind);
             let mut figures = Vec::new();
             for &scenario in self.scenarios() {

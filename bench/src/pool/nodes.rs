@@ -84,6 +84,7 @@ pub(super) async fn replay(
         ..Default::default()
     };
     cluster.set_policy(policy).await?;
+
     let mut engines = Vec::new();
     for index in 0..node_count {
         let client = Client::connect(ClientConfig::new(cluster.seeds(index))).await?;
@@ -108,6 +109,7 @@ pub(super) async fn replay(
     if !scenario.events.is_empty() {
         return Ok(report);
     }
+
     for index in 0..node_count {
         let status = cluster.status(index).await?;
         let store = status.store.unwrap_or_default();
@@ -118,7 +120,8 @@ pub(super) async fn replay(
                 allowed_write_bytes(budget_bytes, store.nvme_capacity_bytes, started.elapsed());
             // The last write may begin while only a part of its size is left in the budget.
             let share = store.nvme_written_bytes as f64 / (allowed_bytes + record_bytes(scenario) as f64);
-            report.used_budget_share = Some(share.max(report.used_budget_share.unwrap_or(0.0)));
+            let largest_share = report.used_budget_share.unwrap_or(0.0);
+            report.used_budget_share = Some(share.max(largest_share));
         }
     }
     Ok(report)
@@ -126,7 +129,8 @@ pub(super) async fn replay(
 
 /// Returns the extents of the smallest disk that holds `capacity_blocks` blocks of a scenario.
 pub(super) fn count_extents(scenario: &Scenario, capacity_blocks: usize) -> usize {
-    capacity_blocks.div_ceil(EXTENT_BYTES / record_bytes(scenario) as usize)
+    let extent_blocks = EXTENT_BYTES / record_bytes(scenario) as usize;
+    capacity_blocks.div_ceil(extent_blocks)
 }
 
 fn node_options(scenario: &Scenario, capacity_blocks: usize, write_budget_bytes: Option<u64>) -> NodeOptions {
@@ -148,7 +152,8 @@ fn node_options(scenario: &Scenario, capacity_blocks: usize, write_budget_bytes:
 /// Returns the bytes that a node with a budget of `budget_bytes` per day may write in `elapsed`, including its burst.
 fn allowed_write_bytes(budget_bytes: u64, disk_bytes: u64, elapsed: Duration) -> f64 {
     let bytes_per_second = budget_bytes as f64 / SECONDS_PER_DAY;
-    let burst_bytes = (bytes_per_second * BURST_SECONDS).min((disk_bytes / BURST_DISK_DIVISOR) as f64);
+    let burst_bytes_max = (disk_bytes / BURST_DISK_DIVISOR) as f64;
+    let burst_bytes = (bytes_per_second * BURST_SECONDS).min(burst_bytes_max);
     burst_bytes + bytes_per_second * elapsed.as_secs_f64()
 }
 
@@ -169,6 +174,7 @@ impl ReplayState<'_> {
             if in_flight.len() >= scenario.concurrency {
                 self.finish_request(&mut in_flight, &mut results).await?;
             }
+
             self.started_request.send_replace(index);
             if !self.is_up[request.home].load(Ordering::Relaxed) {
                 continue;
@@ -286,7 +292,9 @@ impl EngineClient {
         for result in self.client.put(&chain, &new_blocks, PutOptions::default()).await? {
             if let PutResult::Stored { node, existed: false } = result {
                 served.outcome.put_blocks += 1;
-                served.outcome.overflow_blocks += u64::from(node != self.home);
+                if node != self.home {
+                    served.outcome.overflow_blocks += 1;
+                }
             }
         }
         Ok(served)
@@ -317,6 +325,7 @@ impl EngineClient {
         Ok(sources.into_iter().map_while(|source| source).collect())
     }
 
+    /// Fails if a hit has a wrong length or wrong first bytes.
     fn verify(&self, key: &BlockKey, hit: &Hit) -> anyhow::Result<()> {
         let bytes = hit.buffer.as_slice();
         let is_correct = bytes.len() == self.block_bytes
@@ -327,6 +336,7 @@ impl EngineClient {
     }
 }
 
+/// Returns the key of a numbered block of the workload.
 fn key_of(block_number: u32) -> BlockKey {
     chain(block_number.into(), 1).keys()[0]
 }

@@ -164,14 +164,15 @@ impl PlannedChange {
 impl NodeSize {
     /// Chooses the largest blocks of which `block_count` fit into `extents`. A few more may fit.
     pub(super) fn new(extents: usize, block_count: usize) -> anyhow::Result<Self> {
-        let record_sectors = EXTENT_BYTES / SECTOR_BYTES / block_count.div_ceil(extents);
+        let extent_sectors = EXTENT_BYTES / SECTOR_BYTES;
+        let record_sectors = extent_sectors / block_count.div_ceil(extents);
         // The last sector of a record is for its footer.
         let block_bytes = record_sectors.saturating_sub(1) * SECTOR_BYTES;
         ensure!(
             (1..=BLOCK_BYTES_MAX).contains(&block_bytes),
             "{block_count} blocks cannot fill {extents} extents; change --disk-extents or --sessions-per-node"
         );
-        let capacity_blocks = extents * (EXTENT_BYTES / SECTOR_BYTES / record_sectors);
+        let capacity_blocks = extents * (extent_sectors / record_sectors);
         Ok(Self { capacity_blocks, block_bytes: block_bytes as u64 })
     }
 }
@@ -194,22 +195,25 @@ impl ScenarioPlan {
             requests.push(SimulatedRequest { home, blocks: turn.blocks.clone() });
         }
 
+        // The cache is full at the request `filled_at`, and has written its capacities at the request `written_at`.
         let ideal = IdealCache::lru(available_blocks).replay(&requests, seed);
         let filled_at =
             count_requests_using(requests.iter(), available_blocks).context(WORKLOAD_TOO_SHORT)?;
         let written_blocks = (WRITTEN_CAPACITIES * available_blocks as f64) as u64;
         let written_at = count_requests_putting(&ideal, written_blocks).context(WORKLOAD_TOO_SHORT)?;
+        // An eviction age consists of the last requests whose blocks together fill the cache.
         let age_requests = count_requests_using(requests[..written_at].iter().rev(), available_blocks)
             .context(WORKLOAD_TOO_SHORT)?;
         // The changes are at the end of the run. Before them, the cache is full for at least half an eviction age.
         let change_ages: usize = kind.changes().iter().map(|change| change.eviction_ages()).sum();
-        let end = written_at.max(filled_at + age_requests.div_ceil(2) + change_ages * age_requests);
+        let change_requests = change_ages * age_requests;
+        let end = written_at.max(filled_at + age_requests.div_ceil(2) + change_requests);
         ensure!(end <= requests.len(), WORKLOAD_TOO_SHORT);
         requests.truncate(end);
 
         let request_interval = eviction_age.div_f64(age_requests as f64);
-        let put_bytes_per_second =
-            (written_blocks * size.block_bytes) as f64 / (request_interval.as_secs_f64() * written_at as f64);
+        let writing_s = request_interval.as_secs_f64() * written_at as f64;
+        let put_bytes_per_second = (written_blocks * size.block_bytes) as f64 / writing_s;
         let capacity_blocks = match kind {
             PoolScenario::BudgetOneNode => vec![total_blocks],
             _ => vec![size.capacity_blocks; NODE_COUNT],
@@ -221,6 +225,7 @@ impl ScenarioPlan {
             PoolScenario::NoMoves => 1,
             _ => 0,
         };
+
         let scenario = Scenario {
             capacity_blocks,
             block_bytes: size.block_bytes,
@@ -236,7 +241,7 @@ impl ScenarioPlan {
         };
         let steady = MeasuredWindow {
             name: kind.name(),
-            requests: filled_at..end - change_ages * age_requests,
+            requests: filled_at..end - change_requests,
             reference_blocks: available_blocks,
             loss_points_max: kind.has_steady_goal().then_some(STEADY_LOSS_POINTS_MAX),
         };
@@ -255,7 +260,8 @@ impl ScenarioPlan {
             match change {
                 PlannedChange::RollingRestart => {
                     for node in 0..NODE_COUNT {
-                        events.push((start + node * age_requests / NODE_COUNT, ClusterEvent::Restart(node)));
+                        let restart_at = start + node * age_requests / NODE_COUNT;
+                        events.push((restart_at, ClusterEvent::Restart(node)));
                     }
                 }
                 PlannedChange::NewNode => {

@@ -73,7 +73,8 @@ impl PoolWorkload {
                 }
             }
         }
-        timed_turns.sort_by(|one, other| one.0.total_cmp(&other.0));
+
+        timed_turns.sort_by(|(at, _), (other_at, _)| at.total_cmp(other_at));
         let requests = timed_turns.into_iter().map(|(_, turn)| turn).collect();
         Self { requests, session_blocks: GENERATED_SESSION_BLOCKS }
     }
@@ -83,7 +84,9 @@ impl PoolWorkload {
         let (_, workload) = read_trace(file, WorkloadSlice::default())?;
         ensure!(!workload.sessions.is_empty(), "{} has no sessions", file.display());
         let trace = BlockTrace::new(&workload, Some(session_interval));
-        let trace = trace.in_segments((TRACE_BLOCK_TOKENS / trace.block_tokens).max(1));
+        let segment_blocks = (TRACE_BLOCK_TOKENS / trace.block_tokens).max(1);
+        let trace = trace.in_segments(segment_blocks);
+
         let mut requests = Vec::new();
         for request in &trace.requests {
             let mut blocks = Vec::new();
@@ -95,6 +98,7 @@ impl PoolWorkload {
     }
 }
 
+/// Draws the gap between two turns from the Pareto distribution, by inverting its distribution function.
 fn random_gap(rng: &mut ChaCha8Rng) -> f64 {
     let share_of_longer_gaps = 1.0 - rng.random::<f64>();
     let gap = GAP_MIN / share_of_longer_gaps.powf(1.0 / GAP_EXPONENT);

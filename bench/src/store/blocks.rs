@@ -1,8 +1,9 @@
 //! Numbered test blocks: their generation, the stores that contain them, and the verification of every byte.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -29,8 +30,8 @@ pub(crate) fn deadline() -> Instant {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NumberedBlock {
     pub(crate) id: BlockId,
-    first: u64,
-    last: u64,
+    first_word: u64,
+    last_word: u64,
     crc32: u32,
 }
 
@@ -39,7 +40,12 @@ impl NumberedBlock {
     pub(crate) fn generate(number: u64, payload: &mut [u8]) -> Self {
         let id = block_id(number);
         content::fill(&id.key, payload);
-        Self { id, first: first_word(payload), last: last_word(payload), crc32: crc32fast::hash(payload) }
+        Self {
+            id,
+            first_word: first_word(payload),
+            last_word: last_word(payload),
+            crc32: crc32fast::hash(payload),
+        }
     }
 
     pub(crate) fn meta(&self) -> PutMeta {
@@ -49,8 +55,8 @@ impl NumberedBlock {
     /// Returns whether length, checksum, first word and last word of `lease` match this block. This is fast
     /// enough for timed code. [`read_back`] checks every byte.
     pub(crate) fn matches_lease(&self, len: usize, lease: &Lease) -> bool {
-        let ends = (first_word(lease), last_word(lease));
-        lease.len() == len && lease.crc32() == self.crc32 && ends == (self.first, self.last)
+        let has_same_ends = first_word(lease) == self.first_word && last_word(lease) == self.last_word;
+        lease.len() == len && lease.crc32() == self.crc32 && has_same_ends
     }
 }
 
@@ -72,9 +78,11 @@ fn last_word(bytes: &[u8]) -> u64 {
 pub(crate) async fn open(arena_bytes: u64, nvme: NvmeConfig) -> anyhow::Result<Store> {
     let config = StoreConfig { nvme: Some(nvme), ..StoreConfig::in_memory(whole_extents(arena_bytes)) };
     let opened = tokio::task::spawn_blocking(move || Store::open(config)).await?;
-    Ok(opened.context("cannot open the store")?.0)
+    let (store, _) = opened.context("cannot open the store")?;
+    Ok(store)
 }
 
+/// Rounds a size up to a multiple of an extent.
 fn whole_extents(bytes: u64) -> u64 {
     bytes.next_multiple_of(EXTENT_BYTES as u64)
 }
@@ -93,14 +101,16 @@ pub(crate) async fn prepare(
 /// Puts the blocks `numbers` durably, with `concurrency` concurrent puts.
 pub(crate) async fn put_all(
     store: &Store,
-    numbers: std::ops::Range<u64>,
+    numbers: Range<u64>,
     len: usize,
     concurrency: usize,
 ) -> anyhow::Result<()> {
-    let next = Arc::new(std::sync::atomic::AtomicU64::new(numbers.start));
+    let next = Arc::new(AtomicU64::new(numbers.start));
     let mut tasks = JoinSet::new();
     for _ in 0..concurrency {
-        let (store, next, end) = (store.clone(), Arc::clone(&next), numbers.end);
+        let store = store.clone();
+        let next = Arc::clone(&next);
+        let end = numbers.end;
         tasks.spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
@@ -144,7 +154,8 @@ impl ShuffledBlocks {
     }
 
     fn next_block(&self) -> &NumberedBlock {
-        &self.blocks[self.next.fetch_add(1, Ordering::Relaxed) % self.blocks.len()]
+        let position = self.next.fetch_add(1, Ordering::Relaxed);
+        &self.blocks[position % self.blocks.len()]
     }
 }
 
@@ -162,10 +173,13 @@ pub(crate) async fn read_back(
     ids: Vec<BlockId>,
     len: usize,
 ) -> anyhow::Result<ReadBackCounts> {
-    let (ids, next) = (Arc::new(ids), Arc::new(AtomicUsize::new(0)));
+    let ids = Arc::new(ids);
+    let next = Arc::new(AtomicUsize::new(0));
     let mut tasks = JoinSet::new();
     for _ in 0..CONCURRENCY {
-        let (store, ids, next) = (store.clone(), Arc::clone(&ids), Arc::clone(&next));
+        let store = store.clone();
+        let ids = Arc::clone(&ids);
+        let next = Arc::clone(&next);
         tasks.spawn(async move {
             let mut counts = ReadBackCounts::default();
             while let Some(id) = ids.get(next.fetch_add(1, Ordering::Relaxed)) {
@@ -180,6 +194,7 @@ pub(crate) async fn read_back(
             anyhow::Ok(counts)
         });
     }
+
     let mut all = ReadBackCounts::default();
     while let Some(part) = tasks.join_next().await {
         let part = part??;

@@ -14,7 +14,7 @@ use hearth_workload::{Figure, Goal};
 use self::device::fio::Fio;
 use self::device::{DeviceCell, DeviceOperation};
 use crate::measure::{TransferSample, median_pair};
-use crate::{ReportArgs, temporary_folder};
+use crate::{ReportArgs, Verdict, temporary_folder};
 
 /// Goal for gets, as a share of fio's read rate.
 const GET_GOAL: f64 = 0.95;
@@ -22,6 +22,10 @@ const GET_GOAL: f64 = 0.95;
 const PUT_GOAL: f64 = 0.9;
 /// Minimum value of `--size`.
 const SIZE_MIN: u64 = 1 << 30;
+/// Duration of a round. Rounds are short, so that the disk's speed changes little between those of Hearth and fio.
+const ROUND_TIME: Duration = Duration::from_millis(500);
+/// Duration of a round with `--quick`, which must end within a minute.
+const QUICK_ROUND_TIME: Duration = Duration::from_millis(300);
 
 #[derive(Args, Debug)]
 pub(crate) struct StoreArgs {
@@ -44,15 +48,17 @@ pub(crate) struct StoreArgs {
     report: ReportArgs,
 }
 
-/// Runs the benchmark. Returns false if a block was wrong or, with `--check`, a goal was missed.
-pub(crate) async fn run(args: StoreArgs) -> anyhow::Result<bool> {
+/// Runs the benchmark. Returns `Failed` if a block was wrong or, with `--check`, a goal was missed.
+pub(crate) async fn run(args: StoreArgs) -> anyhow::Result<Verdict> {
     ensure!(args.size >= SIZE_MIN, "--size must be at least 1GiB");
     let dir = temporary_folder(args.dir.as_deref())?;
     let fio = Fio::find().await;
     if let Err(why) = &fio {
         eprintln!("device: {why}");
     }
-    let measured = device::measure(&args.device_plan(dir.path())?, fio.as_ref().ok()).await?;
+    let plan = args.device_plan(dir.path())?;
+    let measured = device::measure(&plan, fio.as_ref().ok()).await?;
+
     let mut figures = vec![Figure::new("blocks compared byte by byte", "blocks", measured.compared as f64)];
     figures.extend(measured.cells.iter().flat_map(|cell| cell_figures(cell, &fio)));
     args.report.conclude(figures, measured.wrong, Some(detail(&measured.cells)))
@@ -65,7 +71,9 @@ impl StoreArgs {
 
     fn device_plan(&self, dir: &Path) -> anyhow::Result<device::DevicePlan> {
         let quick = self.report.quick;
-        let default = if quick { vec![16] } else { vec![1, 2, 4, 8, 16, 32] };
+        let default_depths = if quick { vec![16] } else { vec![1, 2, 4, 8, 16, 32] };
+        let default_rounds = if quick { 3 } else { 9 };
+
         let mut block_bytes = Vec::new();
         for bytes in &self.block_bytes {
             block_bytes.push(usize::try_from(*bytes)?);
@@ -74,14 +82,15 @@ impl StoreArgs {
             // The smallest size needs the most calls, and the largest one the most memory per transfer.
             block_bytes = vec![block_bytes[0], block_bytes[block_bytes.len() - 1]];
         }
+
         Ok(device::DevicePlan {
             dir: dir.to_owned(),
             // One half for the slab, the other one for fio's file.
             file_bytes: self.size() / 2,
             block_bytes,
-            depths: if self.depth.is_empty() { default } else { self.depth.clone() },
-            rounds: self.rounds.unwrap_or(if quick { 3 } else { 9 }) as usize,
-            round_time: Duration::from_millis(if quick { 300 } else { 500 }),
+            depths: if self.depth.is_empty() { default_depths } else { self.depth.clone() },
+            rounds: self.rounds.unwrap_or(default_rounds) as usize,
+            round_time: if quick { QUICK_ROUND_TIME } else { ROUND_TIME },
             put_bytes: if quick { 128 << 20 } else { 512 << 20 },
         })
     }
@@ -93,38 +102,51 @@ fn cell_figures(cell: &DeviceCell, fio: &Result<Fio, String>) -> Vec<Figure> {
         DeviceOperation::Get => GET_GOAL,
         DeviceOperation::Put | DeviceOperation::Stream => PUT_GOAL,
     };
-    let with_fio = |name: String, unit: &str, rate: fn(&TransferSample) -> f64| {
-        let ours_alone = cell.ours.first().map(rate);
-        match (fio, median_pair(&cell.pairs(), rate)) {
-            (Ok(fio), Some((ours, fio_sample))) => {
-                Figure::new(name, unit, rate(&ours)).with_peer(fio.version.as_str(), rate(&fio_sample))
-            }
-            (Err(why), _) => Figure::new(name, unit, ours_alone).with_absent_peer("fio", why),
-            (Ok(_), None) => Figure::new(name, unit, ours_alone),
-        }
+    let speed = compare_with_fio(cell.name(), "GB/s", TransferSample::gb_per_s, cell, fio);
+    let processor_name = format!("{}, processor time", cell.name());
+    let processor = compare_with_fio(processor_name, "s per GB", TransferSample::cpu_s_per_gb, cell, fio);
+    vec![speed.with_goal(Goal::RatioAtLeast(goal)), processor]
+}
+
+/// Returns the `rate` of Hearth and fio in the round with the median quotient. Without fio, returns Hearth's first round.
+fn compare_with_fio(
+    name: String,
+    unit: &str,
+    rate: fn(&TransferSample) -> f64,
+    cell: &DeviceCell,
+    fio: &Result<Fio, String>,
+) -> Figure {
+    let first_round = cell.ours.first().map(rate);
+    let fio = match fio {
+        Ok(fio) => fio,
+        Err(reason) => return Figure::new(name, unit, first_round).with_absent_peer("fio", reason),
     };
-    let speed = with_fio(cell.name(), "GB/s", TransferSample::gb_per_s).with_goal(Goal::RatioAtLeast(goal));
-    let processor =
-        with_fio(format!("{}, processor time", cell.name()), "s per GB", TransferSample::cpu_s_per_gb);
-    vec![speed, processor]
+    match median_pair(&cell.pairs(), rate) {
+        Some((ours, fio_sample)) => {
+            Figure::new(name, unit, rate(&ours)).with_peer(&fio.version, rate(&fio_sample))
+        }
+        None => Figure::new(name, unit, first_round),
+    }
 }
 
 /// Returns the results of all rounds, from which their variance can be derived.
 fn detail(cells: &[DeviceCell]) -> serde_json::Value {
-    let samples = |samples: &[TransferSample]| -> Vec<serde_json::Value> {
-        let values = |sample: &TransferSample| serde_json::json!([sample.gb_per_s(), sample.cpu_s_per_gb()]);
-        samples.iter().map(values).collect()
-    };
-    let cell = |cell: &DeviceCell| {
-        serde_json::json!({
+    let mut cell_details = Vec::new();
+    for cell in cells {
+        cell_details.push(serde_json::json!({
             "cell": cell.name(),
             "block_bytes": cell.block_bytes,
             "fio_block_bytes": cell.record_bytes,
-            "ours_gb_per_s_and_cpu_s_per_gb": samples(&cell.ours),
-            "fio_gb_per_s_and_cpu_s_per_gb": samples(&cell.fio),
-        })
-    };
-    serde_json::json!({ "cells": cells.iter().map(cell).collect::<Vec<_>>() })
+            "ours_gb_per_s_and_cpu_s_per_gb": rates_and_costs(&cell.ours),
+            "fio_gb_per_s_and_cpu_s_per_gb": rates_and_costs(&cell.fio),
+        }));
+    }
+    serde_json::json!({ "cells": cell_details })
+}
+
+/// Returns the GB per second and the processor seconds per GB of each sample.
+fn rates_and_costs(samples: &[TransferSample]) -> Vec<[f64; 2]> {
+    samples.iter().map(|sample| [sample.gb_per_s(), sample.cpu_s_per_gb()]).collect()
 }
 
 #[cfg(test)]

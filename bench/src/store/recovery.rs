@@ -1,18 +1,26 @@
 //! `recovery`: time until a node is ready after a crash, and correctness of all blocks that it then returns.
 
+use std::ops::Range;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Args;
 use hearth_client::{BlockBuf, Client, GetOptions, GetResult, PutOptions, PutResult};
-use hearth_proto::AckLevel;
+use hearth_proto::{AckLevel, BlockKey};
 use hearth_tests::blocks::{blocks, chain};
 use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_workload::{Figure, content};
 
-use crate::ReportArgs;
+use crate::{ReportArgs, Verdict};
 
+/// Blocks in one put or get. Each batch is a chain of its own.
 const BATCH_BLOCKS: usize = 500;
+/// Maximum number of batches that are put while the node is killed.
+const UNACKNOWLEDGED_BATCHES: u64 = 20;
+/// Time from the start of these puts until the kill, so that the kill interrupts writes.
+const KILL_DELAY: Duration = Duration::from_millis(200);
+/// Timeout of each call and of the restart. It is long, because a slow disk is not an error here.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
@@ -35,112 +43,133 @@ struct RecoveredBlocks {
     wrong: u64,
 }
 
+impl RecoveredBlocks {
+    /// Verifies and counts the result of the get of `key`.
+    fn count(&mut self, key: &BlockKey, block_bytes: usize, result: &GetResult) {
+        match result {
+            GetResult::Hit(hit) => match content::verify(key, block_bytes, hit.buffer.as_slice()) {
+                Ok(()) => self.correct += 1,
+                Err(_) => self.wrong += 1,
+            },
+            GetResult::Miss { .. } => self.missing += 1,
+        }
+    }
+}
+
 /// Fills one node with durable blocks, kills it during further writes, and reads everything back.
-pub(crate) async fn run(args: RecoveryArgs) -> anyhow::Result<bool> {
-    let count = if args.report.quick { args.blocks.min(10_000) } else { args.blocks };
-    let len = usize::try_from(args.block_bytes)?;
-    let need = (count as u64 * 2) * (args.block_bytes + 8_192) + (512 << 20);
-    let node = NodeOptions { nvme_capacity: need.to_string(), ..NodeOptions::default() };
-    let options = ClusterOptions { nodes: 1, node, ..ClusterOptions::default() };
-    let mut cluster = TestCluster::start(options).await?;
+pub(crate) async fn run(args: RecoveryArgs) -> anyhow::Result<Verdict> {
+    let block_count = if args.report.quick { args.blocks.min(10_000) } else { args.blocks };
+    let block_bytes = usize::try_from(args.block_bytes)?;
+    let batch_count = block_count.div_ceil(BATCH_BLOCKS) as u64;
+    let durable_batches = 0..batch_count;
+    let unacknowledged_batches = batch_count..batch_count + UNACKNOWLEDGED_BATCHES;
+    let mut cluster = start_node(block_count as u64, args.block_bytes).await?;
     let client = cluster.client(0).await?;
 
-    let batches = count.div_ceil(BATCH_BLOCKS);
-    let filled = Instant::now();
-    for batch in 0..batches as u64 {
-        let stored = store(&client, batch, len, AckLevel::Durable).await?;
+    let fill_started = Instant::now();
+    for batch in durable_batches.clone() {
+        let stored = put_batch(&client, batch, block_bytes, AckLevel::Durable).await?;
         ensure!(stored == BATCH_BLOCKS, "{stored} of {BATCH_BLOCKS} blocks were stored durably");
     }
-    let fill = filled.elapsed();
-    // The node is killed during these writes. They are not acknowledged as durable, so that they may be lost.
-    let first_unacknowledged = batches as u64;
-    let writer = tokio::spawn(async move {
-        for batch in first_unacknowledged..first_unacknowledged + 20 {
-            if store(&client, batch, len, AckLevel::Host).await.is_err() {
-                break;
-            }
-        }
-    });
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    let fill_time = fill_started.elapsed();
+
+    let writer = tokio::spawn(put_until_failure(client, unacknowledged_batches.clone(), block_bytes));
+    tokio::time::sleep(KILL_DELAY).await;
     cluster.nodes[0].kill()?;
     writer.abort();
 
     let restarted = Instant::now();
     cluster.nodes[0].launch()?;
     cluster.nodes[0].wait_ready(TIMEOUT).await?;
-    let to_ready = restarted.elapsed();
-    let store_open = last_open_time(&cluster.nodes[0].log_path())?;
+    let ready_time = restarted.elapsed();
+    let open_time = last_open_time(&cluster.nodes[0].log_path())?;
 
     let client = cluster.client(0).await?;
-    let reading = Instant::now();
-    let mut acknowledged = RecoveredBlocks::default();
-    for batch in 0..first_unacknowledged {
-        read_back(&client, batch, len, &mut acknowledged).await?;
-    }
-    let read = reading.elapsed();
-    let mut unacknowledged = RecoveredBlocks::default();
-    for batch in first_unacknowledged..first_unacknowledged + 20 {
-        read_back(&client, batch, len, &mut unacknowledged).await?;
-    }
+    let read_started = Instant::now();
+    let acknowledged = read_back(&client, durable_batches, block_bytes).await?;
+    let read_time = read_started.elapsed();
+    let unacknowledged = read_back(&client, unacknowledged_batches, block_bytes).await?;
 
-    let bytes = (batches * BATCH_BLOCKS * len) as f64;
+    let durable_blocks = batch_count as usize * BATCH_BLOCKS;
+    let durable_bytes = (durable_blocks * block_bytes) as f64;
     let figures = vec![
-        Figure::new("durable blocks acknowledged before kill -9", "blocks", (batches * BATCH_BLOCKS) as f64),
+        Figure::new("durable blocks acknowledged before kill -9", "blocks", durable_blocks as f64),
         Figure::new("of these, read back correctly", "blocks", acknowledged.correct as f64),
         Figure::new("unacknowledged blocks read back correctly", "blocks", unacknowledged.correct as f64),
         Figure::new("unacknowledged blocks lost", "blocks", unacknowledged.missing as f64),
-        Figure::new("durable fill", "blocks/s", (batches * BATCH_BLOCKS) as f64 / fill.as_secs_f64()),
-        Figure::new("store open after kill -9", "ms", store_open.as_secs_f64() * 1e3),
-        Figure::new("time from process start to ready", "ms", to_ready.as_secs_f64() * 1e3),
-        Figure::new("full read-back from NVMe", "GB/s", bytes / read.as_secs_f64() / 1e9),
+        Figure::new("durable fill", "blocks/s", durable_blocks as f64 / fill_time.as_secs_f64()),
+        Figure::new("store open after kill -9", "ms", open_time.as_secs_f64() * 1e3),
+        Figure::new("time from process start to ready", "ms", ready_time.as_secs_f64() * 1e3),
+        Figure::new("full read-back from NVMe", "GB/s", durable_bytes / read_time.as_secs_f64() / 1e9),
     ];
-    let wrong = acknowledged.wrong + unacknowledged.wrong;
-    let passed = args.report.conclude(figures, wrong, None)? && acknowledged.missing == 0;
-    if !passed {
+    let wrong_blocks = acknowledged.wrong + unacknowledged.wrong;
+    let verdict = args.report.conclude(figures, wrong_blocks, None)?;
+    if verdict == Verdict::Failed || acknowledged.missing > 0 {
         eprintln!(
-            "INV-ACK or INV-BYTES is violated: {} acknowledged blocks missing, {} blocks wrong",
-            acknowledged.missing, wrong
+            "INV-ACK or INV-BYTES is violated: {} acknowledged blocks missing, {wrong_blocks} blocks wrong",
+            acknowledged.missing
         );
+        return Ok(Verdict::Failed);
     }
-    Ok(passed)
+    Ok(Verdict::Passed)
 }
 
-async fn store(client: &Client, batch: u64, len: usize, ack: AckLevel) -> anyhow::Result<usize> {
+/// Starts one node whose disk has space for twice the blocks, because an evicted block would count as lost.
+async fn start_node(block_count: u64, block_bytes: u64) -> anyhow::Result<TestCluster> {
+    // A record is rounded up to whole sectors, and has a footer.
+    let record_bytes_max = block_bytes + 8_192;
+    let spare_bytes = 512 << 20;
+    let disk_bytes = 2 * block_count * record_bytes_max + spare_bytes;
+    let node = NodeOptions { nvme_capacity: disk_bytes.to_string(), ..NodeOptions::default() };
+    TestCluster::start(ClusterOptions { nodes: 1, node, ..ClusterOptions::default() }).await
+}
+
+/// Puts the blocks of one batch, and returns how many were stored. Fails if none was.
+async fn put_batch(client: &Client, batch: u64, block_bytes: usize, ack: AckLevel) -> anyhow::Result<usize> {
     let chain = chain(batch, BATCH_BLOCKS);
     let options = PutOptions { ack, timeout: Some(TIMEOUT) };
-    let results = client.put(&chain, &blocks(&chain, len), options).await?;
-    let stored = results.iter().filter(|r| matches!(r, PutResult::Stored { .. })).count();
+    let results = client.put(&chain, &blocks(&chain, block_bytes), options).await?;
+    let stored = results.iter().filter(|result| matches!(result, PutResult::Stored { .. })).count();
     ensure!(stored > 0, "nothing was stored: {:?}", results.first());
     Ok(stored)
 }
 
+/// Puts batches until the node is killed. They are not acknowledged as durable, so they may be lost.
+async fn put_until_failure(client: Client, batches: Range<u64>, block_bytes: usize) {
+    for batch in batches {
+        if put_batch(&client, batch, block_bytes, AckLevel::Host).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Gets all blocks of `batches`, and verifies every byte.
 async fn read_back(
     client: &Client,
-    batch: u64,
-    len: usize,
-    recovered: &mut RecoveredBlocks,
-) -> anyhow::Result<()> {
-    let chain = chain(batch, BATCH_BLOCKS);
-    let lookup = client.lookup(&chain, Some(TIMEOUT)).await;
-    let buffers = (0..BATCH_BLOCKS).map(|i| (i, BlockBuf::with_capacity(len))).collect();
-    client
-        .get(&lookup, buffers, GetOptions::with_timeout(TIMEOUT), |index, result| match result {
-            GetResult::Hit(hit) => match content::verify(&chain.keys()[index], len, hit.buffer.as_slice()) {
-                Ok(()) => recovered.correct += 1,
-                Err(_) => recovered.wrong += 1,
-            },
-            GetResult::Miss { .. } => recovered.missing += 1,
-        })
-        .await?;
-    Ok(())
+    batches: Range<u64>,
+    block_bytes: usize,
+) -> anyhow::Result<RecoveredBlocks> {
+    let mut recovered = RecoveredBlocks::default();
+    for batch in batches {
+        let chain = chain(batch, BATCH_BLOCKS);
+        let lookup = client.lookup(&chain, Some(TIMEOUT)).await;
+        let buffers = (0..BATCH_BLOCKS).map(|index| (index, BlockBuf::with_capacity(block_bytes))).collect();
+        let options = GetOptions::with_timeout(TIMEOUT);
+        client
+            .get(&lookup, buffers, options, |index, result| {
+                recovered.count(&chain.keys()[index], block_bytes, &result);
+            })
+            .await?;
+    }
+    Ok(recovered)
 }
 
 /// Returns the time that the last start needed to open the store, from the log of the node.
-fn last_open_time(log: &std::path::Path) -> anyhow::Result<Duration> {
-    let log = std::fs::read_to_string(log)?;
+fn last_open_time(log_path: &Path) -> anyhow::Result<Duration> {
+    let log = std::fs::read_to_string(log_path)?;
     let line = log
         .lines()
-        .rfind(|l| l.contains("block store open"))
+        .rfind(|line| line.contains("block store open"))
         .context("the log of the node has no line about opening the store")?;
     let (_, rest) =
         line.split_once("elapsed_us=").context("the line about opening the store has no elapsed_us")?;

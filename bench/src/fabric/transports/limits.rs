@@ -13,26 +13,39 @@ use crate::measure::{Stopwatch, TransferSample};
 /// A bare TCP stream with one socket and reused buffers.
 pub(in crate::fabric) struct BareTcpStream {
     connection: TcpPeerConnection,
-    peer: u32,
+    peer_process_id: u32,
     blocks: TestBlocks,
     buffers: Vec<Vec<u8>>,
+    /// Combination of all received bytes. Without it, the compiler could remove their reads.
     xor: u64,
 }
 
 impl BareTcpStream {
     pub(in crate::fabric) fn new(peer: &TcpPeer, blocks: TestBlocks) -> anyhow::Result<Self> {
-        Ok(Self { connection: peer.connect()?, peer: peer.process_id(), blocks, buffers: Vec::new(), xor: 0 })
+        Ok(Self {
+            connection: peer.connect()?,
+            peer_process_id: peer.process_id(),
+            blocks,
+            buffers: Vec::new(),
+            xor: 0,
+        })
     }
 
+    /// Measures the transfer of as many blocks as `numbers` has. The peer sends arbitrary bytes, which are not verified.
     fn receive(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
-        let missing = numbers.len().saturating_sub(self.buffers.len());
-        self.buffers.extend((0..missing).map(|_| vec![0; self.blocks.len]));
+        while self.buffers.len() < numbers.len() {
+            self.buffers.push(vec![0; self.blocks.block_bytes]);
+        }
         let buffers = &mut self.buffers[..numbers.len()];
+
         let clock = Stopwatch::start();
         self.connection.get(buffers)?;
         let client_time = clock.stop(0);
+
         // The received bytes are read, as in the other systems, because this affects the caches.
-        self.xor ^= buffers.iter().fold(0, |xor, buffer| xor ^ xor_bytes(buffer));
+        for buffer in buffers {
+            self.xor ^= xor_bytes(buffer);
+        }
         Ok(client_time)
     }
 
@@ -50,7 +63,7 @@ impl BlockTransport for BareTcpStream {
     }
 
     fn server_process_ids(&self) -> Vec<u32> {
-        vec![self.peer]
+        vec![self.peer_process_id]
     }
 
     fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>> {
@@ -75,24 +88,31 @@ pub(in crate::fabric) struct Memcpy {
     memory: Vec<Vec<u8>>,
     blocks: TestBlocks,
     buffers: Vec<Vec<u8>>,
-    wrong: u64,
+    wrong_blocks: u64,
 }
 
 impl Memcpy {
     pub(in crate::fabric) fn new(blocks: TestBlocks) -> Self {
-        Self { memory: blocks.payloads(0..blocks.count()), blocks, buffers: Vec::new(), wrong: 0 }
+        Self { memory: blocks.payloads(0..blocks.count()), blocks, buffers: Vec::new(), wrong_blocks: 0 }
     }
 
+    /// Measures the copies of the blocks `numbers`, and verifies them afterwards.
     fn copy(&mut self, numbers: Range<usize>) -> TransferSample {
-        let missing = numbers.len().saturating_sub(self.buffers.len());
-        self.buffers.extend((0..missing).map(|_| vec![0; self.blocks.len]));
+        while self.buffers.len() < numbers.len() {
+            self.buffers.push(vec![0; self.blocks.block_bytes]);
+        }
+
         let clock = Stopwatch::start();
         for (to, from) in self.buffers.iter_mut().zip(&self.memory[numbers.clone()]) {
             to.copy_from_slice(from);
         }
         let client_time = clock.stop(0);
-        let is_correct = |(number, buffer): &(usize, &Vec<u8>)| self.blocks.is_correct(*number, buffer);
-        self.wrong += numbers.zip(&self.buffers).filter(|copy| !is_correct(copy)).count() as u64;
+
+        for (number, buffer) in numbers.zip(&self.buffers) {
+            if !self.blocks.is_correct(number, buffer) {
+                self.wrong_blocks += 1;
+            }
+        }
         client_time
     }
 }
@@ -119,6 +139,6 @@ impl BlockTransport for Memcpy {
     }
 
     fn take_wrong_blocks(&mut self) -> u64 {
-        std::mem::take(&mut self.wrong)
+        std::mem::take(&mut self.wrong_blocks)
     }
 }

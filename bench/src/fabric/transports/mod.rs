@@ -1,4 +1,4 @@
-//! Interface of all compared systems, one for each file, and the test blocks that they share.
+//! Interface of all compared systems, and the test blocks that they share.
 
 pub(super) mod hearth;
 pub(super) mod limits;
@@ -18,13 +18,13 @@ use crate::measure::TransferSample;
 #[derive(Clone)]
 pub(super) struct TestBlocks {
     keys: Vec<BlockKey>,
-    pub(super) len: usize,
+    pub(super) block_bytes: usize,
 }
 
 impl TestBlocks {
     /// Creates blocks whose keys differ from those of all other seeds.
-    pub(super) fn new(seed: u64, count: usize, len: usize) -> Self {
-        Self { keys: chain(0xFAB0 + seed, count).keys().to_vec(), len }
+    pub(super) fn new(seed: u64, count: usize, block_bytes: usize) -> Self {
+        Self { keys: chain(0xFAB0 + seed, count).keys().to_vec(), block_bytes }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -35,19 +35,30 @@ impl TestBlocks {
         self.keys[number]
     }
 
+    /// Generates the contents of the blocks `numbers`.
     pub(super) fn payloads(&self, numbers: Range<usize>) -> Vec<Vec<u8>> {
-        let payload = |number| {
-            let mut bytes = vec![0; self.len];
-            content::fill(&self.keys[number], &mut bytes);
-            bytes
-        };
-        numbers.map(payload).collect()
+        let mut payloads = Vec::with_capacity(numbers.len());
+        for key in &self.keys[numbers] {
+            let mut payload = vec![0; self.block_bytes];
+            content::fill(key, &mut payload);
+            payloads.push(payload);
+        }
+        payloads
     }
 
-    /// Compares every byte.
+    /// Returns whether every byte is that of block `number`.
     pub(super) fn is_correct(&self, number: usize, bytes: &[u8]) -> bool {
-        content::verify(&self.keys[number], self.len, bytes).is_ok()
+        content::verify(&self.keys[number], self.block_bytes, bytes).is_ok()
     }
+}
+
+/// One of the two sets of [`TestBlocks`] that a system is measured with.
+#[derive(Clone, Copy)]
+enum BlockSet {
+    /// The blocks that are stored before the measurement, and that gets read.
+    Stored,
+    /// The blocks that puts add. They are read only to verify them.
+    New,
 }
 
 /// A system that stores blocks and returns them.
@@ -56,6 +67,7 @@ impl TestBlocks {
 pub(super) trait BlockTransport {
     fn name(&self) -> &str;
 
+    /// Returns the processes whose processor time counts in addition to that of the client.
     fn server_process_ids(&self) -> Vec<u32>;
 
     /// Gets stored blocks, all at the same time.

@@ -12,10 +12,13 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use hearth_tests::free_port;
 
-use super::{BlockTransport, TestBlocks};
+use super::{BlockSet, BlockTransport, TestBlocks};
 use crate::measure::{Stopwatch, TransferSample};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that the server has to listen after its start. Afterwards, the benchmark continues without Redis.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval of the attempts to connect to a starting server.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Size of the buffer for protocol headers.
 const HEAD_BYTES: usize = 16 << 10;
 
@@ -30,30 +33,31 @@ impl RedisServer {
     pub(in crate::fabric) fn start() -> anyhow::Result<Self> {
         let port = free_port();
         let mut command = Command::new("redis-server");
-        command.args([
-            "--bind",
-            "127.0.0.1",
-            "--port",
-            &port.to_string(),
-            "--save",
-            "",
-            "--appendonly",
-            "no",
-        ]);
+        command.args(["--bind", "127.0.0.1", "--port", &port.to_string()]);
+        command.args(["--save", "", "--appendonly", "no"]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let child =
             command.spawn().context("cannot start redis-server; on Debian: apt-get install redis-server")?;
+        // From here on, an error drops the server and thereby kills the process.
         let mut server = Self { child, port, version: String::new() };
-        let until = Instant::now() + TIMEOUT;
+
+        let deadline = Instant::now() + START_TIMEOUT;
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            ensure!(Instant::now() < until, "redis-server does not listen after {TIMEOUT:?}");
-            std::thread::sleep(Duration::from_millis(20));
+            ensure!(Instant::now() < deadline, "redis-server does not listen after {START_TIMEOUT:?}");
+            std::thread::sleep(START_POLL_INTERVAL);
         }
-        let output = Command::new("redis-server").arg("--version").output()?;
-        let output = String::from_utf8_lossy(&output.stdout).into_owned();
-        server.version = output.split("v=").nth(1).and_then(|v| v.split(' ').next()).unwrap_or("?").into();
+        server.version = installed_version()?;
         Ok(server)
     }
+}
+
+/// Returns the word after `v=` in the output of `redis-server --version`, or a question mark.
+fn installed_version() -> anyhow::Result<String> {
+    let output = Command::new("redis-server").arg("--version").output()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let after_marker = text.split("v=").nth(1).unwrap_or("?");
+    let version = after_marker.split(' ').next().unwrap_or("?");
+    Ok(version.to_owned())
 }
 
 impl Drop for RedisServer {
@@ -67,13 +71,13 @@ impl Drop for RedisServer {
 /// A client of a server with blocks of one size.
 pub(in crate::fabric) struct RedisTransport {
     name: String,
-    server: u32,
+    server_process_id: u32,
     connection: RedisConnection,
     stored: TestBlocks,
     new: TestBlocks,
     buffers: Vec<Vec<u8>>,
     unverified_puts: Vec<Range<usize>>,
-    wrong: u64,
+    wrong_blocks: u64,
 }
 
 impl RedisTransport {
@@ -84,15 +88,16 @@ impl RedisTransport {
         new: TestBlocks,
     ) -> anyhow::Result<Self> {
         let mut side = Self {
-            connection: RedisConnection::to(server.port)?,
+            connection: RedisConnection::connect(server.port)?,
             name: format!("Redis {}", server.version),
-            server: server.child.id(),
+            server_process_id: server.child.id(),
             stored,
             new,
             buffers: Vec::new(),
             unverified_puts: Vec::new(),
-            wrong: 0,
+            wrong_blocks: 0,
         };
+
         side.connection.send_command(&[b"FLUSHALL"])?;
         side.connection.expect_line(b"+OK")?;
         for number in 0..side.stored.count() {
@@ -103,42 +108,60 @@ impl RedisTransport {
         Ok(side)
     }
 
-    fn receive(&mut self, numbers: Range<usize>, is_new: bool) -> anyhow::Result<TransferSample> {
-        let blocks = if is_new { &self.new } else { &self.stored };
-        let missing = numbers.len().saturating_sub(self.buffers.len());
-        self.buffers.extend((0..missing).map(|_| vec![0; blocks.len]));
+    /// Measures pipelined gets of the blocks `numbers`, and verifies them afterwards.
+    fn receive(&mut self, numbers: Range<usize>, set: BlockSet) -> anyhow::Result<TransferSample> {
+        let blocks = match set {
+            BlockSet::Stored => &self.stored,
+            BlockSet::New => &self.new,
+        };
+        while self.buffers.len() < numbers.len() {
+            self.buffers.push(vec![0; blocks.block_bytes]);
+        }
+
         let clock = Stopwatch::start();
         let mut commands = Vec::new();
-        numbers.clone().for_each(|number| write_command(&mut commands, &[b"GET", &blocks.key(number).0]));
+        for number in numbers.clone() {
+            write_command(&mut commands, &[b"GET", &blocks.key(number).0]);
+        }
         self.connection.stream.write_all(&commands)?;
-        let head = format!("${}", blocks.len);
+        // Each answer is a line with the length, the value, and the end of a line.
+        let length_line = format!("${}", blocks.block_bytes);
         for buffer in &mut self.buffers[..numbers.len()] {
-            self.connection.expect_line(head.as_bytes())?;
+            self.connection.expect_line(length_line.as_bytes())?;
             self.connection.read_payload(buffer)?;
             self.connection.expect_line(b"")?;
         }
         let client_time = clock.stop(0);
-        let wrong = numbers.zip(&self.buffers).filter(|(number, buffer)| !blocks.is_correct(*number, buffer));
-        self.wrong += wrong.count() as u64;
+
+        for (number, buffer) in numbers.zip(&self.buffers) {
+            if !blocks.is_correct(number, buffer) {
+                self.wrong_blocks += 1;
+            }
+        }
         Ok(client_time)
     }
 
+    /// Measures pipelined puts of the new blocks `numbers`.
     fn send(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
         let payloads = self.new.payloads(numbers.clone());
         self.unverified_puts.push(numbers.clone());
+
         let clock = Stopwatch::start();
         for (number, payload) in numbers.zip(&payloads) {
             self.connection.send_command(&[b"SET", &self.new.key(number).0, payload])?;
         }
-        payloads.iter().try_for_each(|_| self.connection.expect_line(b"+OK"))?;
+        for _ in &payloads {
+            self.connection.expect_line(b"+OK")?;
+        }
         Ok(clock.stop(0))
     }
 
-    fn check(&mut self) -> anyhow::Result<()> {
+    fn verify_and_remove_new_blocks(&mut self) -> anyhow::Result<()> {
         for numbers in std::mem::take(&mut self.unverified_puts) {
-            self.receive(numbers.clone(), true)?;
+            self.receive(numbers.clone(), BlockSet::New)?;
             for number in numbers {
                 self.connection.send_command(&[b"DEL", &self.new.key(number).0])?;
+                // The answer is the number of removed keys.
                 self.connection.expect_line(b":1")?;
             }
         }
@@ -152,11 +175,11 @@ impl BlockTransport for RedisTransport {
     }
 
     fn server_process_ids(&self) -> Vec<u32> {
-        vec![self.server]
+        vec![self.server_process_id]
     }
 
     fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>> {
-        async { self.receive(numbers, false) }.boxed()
+        async { self.receive(numbers, BlockSet::Stored) }.boxed()
     }
 
     fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<TransferSample>>> {
@@ -164,11 +187,11 @@ impl BlockTransport for RedisTransport {
     }
 
     fn verify_puts(&mut self) -> BoxFuture<'_, anyhow::Result<()>> {
-        async { self.check() }.boxed()
+        async { self.verify_and_remove_new_blocks() }.boxed()
     }
 
     fn take_wrong_blocks(&mut self) -> u64 {
-        std::mem::take(&mut self.wrong)
+        std::mem::take(&mut self.wrong_blocks)
     }
 }
 
@@ -177,12 +200,13 @@ impl BlockTransport for RedisTransport {
 struct RedisConnection {
     stream: TcpStream,
     read_ahead: Vec<u8>,
+    /// The bytes `start..end` of `read_ahead` were received and are not consumed yet.
     start: usize,
     end: usize,
 }
 
 impl RedisConnection {
-    fn to(port: u16) -> anyhow::Result<Self> {
+    fn connect(port: u16) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_nodelay(true)?;
         Ok(Self { stream, read_ahead: vec![0; HEAD_BYTES], start: 0, end: 0 })
@@ -190,61 +214,76 @@ impl RedisConnection {
 
     /// Sends a command without copying its last argument.
     fn send_command(&mut self, words: &[&[u8]]) -> anyhow::Result<()> {
-        let (last, first) = words.split_last().context("a command needs at least one argument")?;
+        let (last_word, first_words) = words.split_last().context("a command needs at least one argument")?;
         let mut head = format!("*{}\r\n", words.len()).into_bytes();
-        first.iter().for_each(|word| write_word(&mut head, word));
-        head.extend(format!("${}\r\n", last.len()).into_bytes());
-        let mut parts = [IoSlice::new(&head), IoSlice::new(last), IoSlice::new(b"\r\n")];
-        let mut left = &mut parts[..];
-        while !left.is_empty() {
-            let count = self.stream.write_vectored(left)?;
-            ensure!(count > 0, "Redis closed the connection during a command");
-            IoSlice::advance_slices(&mut left, count);
+        for word in first_words {
+            write_word(&mut head, word);
+        }
+        head.extend(format!("${}\r\n", last_word.len()).into_bytes());
+
+        let mut parts = [IoSlice::new(&head), IoSlice::new(last_word), IoSlice::new(b"\r\n")];
+        let mut unsent = &mut parts[..];
+        while !unsent.is_empty() {
+            let sent_bytes = self.stream.write_vectored(unsent)?;
+            ensure!(sent_bytes > 0, "Redis closed the connection during a command");
+            IoSlice::advance_slices(&mut unsent, sent_bytes);
         }
         Ok(())
     }
 
-    /// Reads a line and checks that it is equal to `line`.
-    fn expect_line(&mut self, line: &[u8]) -> anyhow::Result<()> {
-        let len = line.len() + 2;
-        while self.end - self.start < len {
+    /// Reads a line and checks that it is equal to `expected`, which lacks the end of the line.
+    fn expect_line(&mut self, expected: &[u8]) -> anyhow::Result<()> {
+        let line_bytes = expected.len() + b"\r\n".len();
+        while self.end - self.start < line_bytes {
+            // The unconsumed bytes move to the front, so that the rest of the buffer is free.
             self.read_ahead.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
-            let count = self.stream.read(&mut self.read_ahead[self.end..])?;
-            ensure!(count > 0, "Redis closed the connection");
-            self.end += count;
+            self.end -= self.start;
+            self.start = 0;
+            let received_bytes = self.stream.read(&mut self.read_ahead[self.end..])?;
+            ensure!(received_bytes > 0, "Redis closed the connection");
+            self.end += received_bytes;
         }
-        let found = &self.read_ahead[self.start..self.start + len];
+
+        let line = &self.read_ahead[self.start..self.start + line_bytes];
         ensure!(
-            found.starts_with(line) && found.ends_with(b"\r\n"),
+            line.starts_with(expected) && line.ends_with(b"\r\n"),
             "unexpected answer from Redis: {:?}",
-            String::from_utf8_lossy(found)
+            String::from_utf8_lossy(line)
         );
-        self.start += len;
+        self.start += line_bytes;
         Ok(())
     }
 
+    /// Fills `buffer`, first with the bytes that were read ahead, and then directly from the socket.
     fn read_payload(&mut self, buffer: &mut [u8]) -> anyhow::Result<()> {
-        let mut filled = buffer.len().min(self.end - self.start);
-        buffer[..filled].copy_from_slice(&self.read_ahead[self.start..self.start + filled]);
-        self.start += filled;
-        while filled < buffer.len() {
-            let missing = buffer.len() - filled;
-            let mut parts = [IoSliceMut::new(&mut buffer[filled..]), IoSliceMut::new(&mut self.read_ahead)];
-            let count = self.stream.read_vectored(&mut parts)?;
-            ensure!(count > 0, "Redis closed the connection");
-            filled += count.min(missing);
-            (self.start, self.end) = (0, count.saturating_sub(missing));
+        let mut filled_bytes = buffer.len().min(self.end - self.start);
+        buffer[..filled_bytes].copy_from_slice(&self.read_ahead[self.start..self.start + filled_bytes]);
+        self.start += filled_bytes;
+
+        while filled_bytes < buffer.len() {
+            let missing_bytes = buffer.len() - filled_bytes;
+            // The same call receives the bytes after the value into `read_ahead`, which is empty by now.
+            let mut parts =
+                [IoSliceMut::new(&mut buffer[filled_bytes..]), IoSliceMut::new(&mut self.read_ahead)];
+            let received_bytes = self.stream.read_vectored(&mut parts)?;
+            ensure!(received_bytes > 0, "Redis closed the connection");
+            filled_bytes += received_bytes.min(missing_bytes);
+            self.start = 0;
+            self.end = received_bytes.saturating_sub(missing_bytes);
         }
         Ok(())
     }
 }
 
+/// Appends a command in the protocol of Redis: an array of bulk strings.
 fn write_command(out: &mut Vec<u8>, words: &[&[u8]]) {
     out.extend(format!("*{}\r\n", words.len()).into_bytes());
-    words.iter().for_each(|word| write_word(out, word));
+    for word in words {
+        write_word(out, word);
+    }
 }
 
+/// Appends one bulk string.
 fn write_word(out: &mut Vec<u8>, word: &[u8]) {
     out.extend(format!("${}\r\n", word.len()).into_bytes());
     out.extend(word);

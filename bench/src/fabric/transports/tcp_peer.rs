@@ -1,6 +1,6 @@
 //! The physical limit for TCP: a process that only writes to a socket or reads from it.
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 
@@ -26,7 +26,9 @@ pub(crate) fn serve(args: &TcpPeerArgs) -> anyhow::Result<()> {
     let mut memory: Vec<u8> = (0..args.working_set_bytes).map(|i| i as u8).collect();
     let listener = TcpListener::bind("127.0.0.1:0")?;
     print_port(listener.local_addr()?.port())?;
-    let mut at = 0;
+
+    // The position in `memory` continues across requests, so that the transfers cycle through the whole working set.
+    let mut offset = 0;
     loop {
         let (mut stream, _) = listener.accept()?;
         stream.set_nodelay(true)?;
@@ -34,17 +36,17 @@ pub(crate) fn serve(args: &TcpPeerArgs) -> anyhow::Result<()> {
         while stream.read_exact(&mut request).is_ok() {
             let request = u64::from_le_bytes(request);
             let is_receive = request & RECEIVE_FLAG != 0;
-            let mut remaining = (request & !RECEIVE_FLAG) as usize;
-            while remaining > 0 {
-                let part = remaining.min(CHUNK_BYTES).min(memory.len() - at);
-                let chunk = &mut memory[at..at + part];
+            let mut remaining_bytes = (request & !RECEIVE_FLAG) as usize;
+            while remaining_bytes > 0 {
+                let chunk_bytes = remaining_bytes.min(CHUNK_BYTES).min(memory.len() - offset);
+                let chunk = &mut memory[offset..offset + chunk_bytes];
                 if is_receive {
                     stream.read_exact(chunk)?;
                 } else {
                     stream.write_all(chunk)?;
                 }
-                at = (at + part) % memory.len();
-                remaining -= part;
+                offset = (offset + chunk_bytes) % memory.len();
+                remaining_bytes -= chunk_bytes;
             }
             if is_receive {
                 stream.write_all(&[1])?;
@@ -53,6 +55,7 @@ pub(crate) fn serve(args: &TcpPeerArgs) -> anyhow::Result<()> {
     }
 }
 
+/// Reports the port to the parent process, which reads the standard output.
 #[allow(clippy::print_stdout)]
 fn print_port(port: u16) -> std::io::Result<()> {
     println!("{port}");
@@ -66,7 +69,9 @@ pub(crate) struct TcpPeer {
 }
 
 /// A connection to the peer.
-pub(crate) struct TcpPeerConnection(TcpStream);
+pub(crate) struct TcpPeerConnection {
+    stream: TcpStream,
+}
 
 impl TcpPeer {
     pub(crate) fn start(working_set_bytes: usize) -> anyhow::Result<Self> {
@@ -76,10 +81,10 @@ impl TcpPeer {
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot start the bare TCP sender")?;
+
+        let output = child.stdout.take().context("the output of the peer is not a pipe")?;
         let mut line = String::new();
-        let mut out =
-            std::io::BufReader::new(child.stdout.take().context("the output of the peer is not a pipe")?);
-        std::io::BufRead::read_line(&mut out, &mut line)?;
+        BufReader::new(output).read_line(&mut line)?;
         let port = line.trim().parse().context("the peer does not print its port")?;
         Ok(Self { child, port })
     }
@@ -91,24 +96,30 @@ impl TcpPeer {
     pub(crate) fn connect(&self) -> anyhow::Result<TcpPeerConnection> {
         let stream = TcpStream::connect(("127.0.0.1", self.port))?;
         stream.set_nodelay(true)?;
-        Ok(TcpPeerConnection(stream))
+        Ok(TcpPeerConnection { stream })
     }
 }
 
 impl TcpPeerConnection {
     /// Receives bytes until all buffers are full.
     pub(crate) fn get(&mut self, buffers: &mut [Vec<u8>]) -> std::io::Result<()> {
-        let count: usize = buffers.iter().map(Vec::len).sum();
-        self.0.write_all(&(count as u64).to_le_bytes())?;
-        buffers.iter_mut().try_for_each(|buffer| self.0.read_exact(buffer))
+        let total_bytes: usize = buffers.iter().map(Vec::len).sum();
+        self.stream.write_all(&(total_bytes as u64).to_le_bytes())?;
+        for buffer in buffers {
+            self.stream.read_exact(buffer)?;
+        }
+        Ok(())
     }
 
     /// Sends all buffers and waits until the peer has received them.
     pub(crate) fn put(&mut self, buffers: &[Vec<u8>]) -> std::io::Result<()> {
-        let count: usize = buffers.iter().map(Vec::len).sum();
-        self.0.write_all(&(count as u64 | RECEIVE_FLAG).to_le_bytes())?;
-        buffers.iter().try_for_each(|buffer| self.0.write_all(buffer))?;
-        self.0.read_exact(&mut [0])
+        let total_bytes: usize = buffers.iter().map(Vec::len).sum();
+        self.stream.write_all(&(total_bytes as u64 | RECEIVE_FLAG).to_le_bytes())?;
+        for buffer in buffers {
+            self.stream.write_all(buffer)?;
+        }
+        let mut acknowledgement = [0];
+        self.stream.read_exact(&mut acknowledgement)
     }
 }
 

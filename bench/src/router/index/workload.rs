@@ -8,6 +8,7 @@ use rand_chacha::ChaCha8Rng;
 
 /// Number of blocks in a prompt that many sessions share.
 const PROMPT_BLOCKS: Range<usize> = 16..64;
+/// Number of different shared prompts.
 const PROMPTS: usize = 4;
 /// Number of blocks that a turn adds.
 const TURN_BLOCKS: Range<usize> = 8..48;
@@ -33,57 +34,79 @@ pub(super) struct StoredEvent {
 struct AgentSession {
     chain: Vec<u64>,
     worker: u16,
+    /// Length of the chain at which the session ends.
     final_blocks: usize,
 }
 
 impl IndexWorkload {
     /// Generates concurrent sessions of agents that grow turn by turn, each on one worker. The queries are prompts
     /// of these sessions, of which about a tenth is new.
-    pub(super) fn generate(workers: u16, sessions_each: usize, queries: usize) -> Self {
-        let rng = &mut ChaCha8Rng::seed_from_u64(1);
-        let prompts: [Vec<u64>; PROMPTS] = std::array::from_fn(|_| {
-            let len = rng.random_range(PROMPT_BLOCKS);
-            new_blocks(rng, len)
-        });
-        let start_session = |worker| AgentSession {
-            chain: prompts[rng.random_range(0..PROMPTS)].clone(),
-            worker,
-            final_blocks: rng.random_range(SESSION_BLOCKS),
-        };
-        let mut sessions: Vec<_> = (0..sessions_each).flat_map(|_| 0..workers).map(start_session).collect();
-        let mut events: Vec<_> = sessions.iter().map(|session| session.stored_event(0)).collect();
-        let mut growing: Vec<usize> = (0..sessions.len()).collect();
-        while !growing.is_empty() {
-            growing.shuffle(rng);
-            growing.retain(|number| {
-                let session = &mut sessions[*number];
-                let held = session.chain.len();
-                let count = rng.random_range(TURN_BLOCKS).min(session.final_blocks - held);
-                session.chain.extend(new_blocks(rng, count));
-                events.push(session.stored_event(held));
-                session.chain.len() < session.final_blocks
-            });
+    pub(super) fn generate(workers: u16, sessions_each: usize, query_count: usize) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(1);
+        let mut sessions = start_sessions(workers, sessions_each, &mut rng);
+        let mut events: Vec<StoredEvent> = sessions.iter().map(|session| session.stored_event(0)).collect();
+
+        // In each pass, every unfinished session has one turn, in random order.
+        let mut unfinished: Vec<usize> = (0..sessions.len()).collect();
+        while !unfinished.is_empty() {
+            unfinished.shuffle(&mut rng);
+            for &index in &unfinished {
+                events.push(sessions[index].add_turn(&mut rng));
+            }
+            unfinished.retain(|&index| sessions[index].chain.len() < sessions[index].final_blocks);
         }
-        let query = |_| {
-            let chain = &sessions[rng.random_range(0..sessions.len())].chain;
-            let new_percent = rng.random_range(3..=13);
-            let held = rng.random_range(chain.len() / 2..=chain.len());
-            let new = new_blocks(rng, (held * new_percent / (100 - new_percent)).max(1));
-            [&chain[..held], &new[..]].concat()
-        };
-        Self { workers, events, queries: (0..queries).map(query).collect() }
+
+        let mut queries = Vec::with_capacity(query_count);
+        for _ in 0..query_count {
+            let session = &sessions[rng.random_range(0..sessions.len())];
+            queries.push(session.random_query(&mut rng));
+        }
+        Self { workers, events, queries }
     }
 }
 
 impl AgentSession {
-    /// Returns the event of a worker that had `held` blocks of this session and has stored the others.
-    fn stored_event(&self, held: usize) -> StoredEvent {
-        StoredEvent {
-            worker: self.worker,
-            parent: held.checked_sub(1).map(|parent| self.chain[parent]),
-            hashes: self.chain[held..].to_vec(),
+    /// Appends the blocks of a turn, and returns the event that reports them.
+    fn add_turn(&mut self, rng: &mut ChaCha8Rng) -> StoredEvent {
+        let held_blocks = self.chain.len();
+        let turn_blocks = rng.random_range(TURN_BLOCKS).min(self.final_blocks - held_blocks);
+        self.chain.extend(new_blocks(rng, turn_blocks));
+        self.stored_event(held_blocks)
+    }
+
+    /// Returns a prompt with at least the first half of this session's chain, followed by new blocks.
+    fn random_query(&self, rng: &mut ChaCha8Rng) -> Vec<u64> {
+        let new_percent = rng.random_range(3..=13);
+        let held_blocks = rng.random_range(self.chain.len() / 2..=self.chain.len());
+        let new_count = (held_blocks * new_percent / (100 - new_percent)).max(1);
+        let new = new_blocks(rng, new_count);
+        [&self.chain[..held_blocks], &new[..]].concat()
+    }
+
+    /// Returns the event of a worker that had the first `held_blocks` blocks of this session and has stored the others.
+    fn stored_event(&self, held_blocks: usize) -> StoredEvent {
+        let (held, stored) = self.chain.split_at(held_blocks);
+        StoredEvent { worker: self.worker, parent: held.last().copied(), hashes: stored.to_vec() }
+    }
+}
+
+/// Returns `sessions_each` sessions for each worker. Each consists of one of the shared prompts.
+fn start_sessions(workers: u16, sessions_each: usize, rng: &mut ChaCha8Rng) -> Vec<AgentSession> {
+    let mut prompts = Vec::new();
+    for _ in 0..PROMPTS {
+        let prompt_blocks = rng.random_range(PROMPT_BLOCKS);
+        prompts.push(new_blocks(rng, prompt_blocks));
+    }
+
+    let mut sessions = Vec::new();
+    for _ in 0..sessions_each {
+        for worker in 0..workers {
+            let chain = prompts[rng.random_range(0..PROMPTS)].clone();
+            let final_blocks = rng.random_range(SESSION_BLOCKS);
+            sessions.push(AgentSession { chain, worker, final_blocks });
         }
     }
+    sessions
 }
 
 fn new_blocks(rng: &mut ChaCha8Rng, count: usize) -> Vec<u64> {

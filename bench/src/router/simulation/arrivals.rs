@@ -46,7 +46,9 @@ pub(super) struct Arrivals {
     pub(super) skipped_requests: usize,
     /// Number of answers after which sessions send no further request.
     pub(super) answers_max: usize,
+    /// The previous block of each block in its chain, indexed by block number.
     parents: Vec<BlockNumber>,
+    /// The hash of each block, indexed by block number. It is 0 for a block that no request has.
     hashes: Vec<u64>,
 }
 
@@ -67,6 +69,7 @@ pub(super) struct ArrivalOptions {
 }
 
 impl Arrivals {
+    /// Converts a workload. Fails if none of its requests fits into the memory of a worker.
     pub(super) fn new(workload: &Workload, options: ArrivalOptions) -> anyhow::Result<Self> {
         let is_open = workload.sessions.iter().all(|session| session.start.is_some());
         let arrival_model = if is_open {
@@ -85,6 +88,7 @@ impl Arrivals {
             parents: vec![0; blocks],
             hashes: vec![0; blocks],
         };
+
         let mut order: Vec<&Session> = workload.sessions.iter().collect();
         let mut rng = ChaCha12Rng::seed_from_u64(options.seed);
         if !is_open {
@@ -93,7 +97,7 @@ impl Arrivals {
         }
         for session in order {
             let is_tagged = rng.random_bool(options.tagged_share);
-            arrivals.add(workload, session, is_tagged, options);
+            arrivals.add_session(workload, session, is_tagged, options);
         }
         ensure!(
             !arrivals.jobs.is_empty(),
@@ -103,47 +107,60 @@ impl Arrivals {
         Ok(arrivals)
     }
 
-    fn add(&mut self, workload: &Workload, session: &Session, is_tagged: bool, options: ArrivalOptions) {
-        let first = self.jobs.len() as u32;
-        let mut previous = None;
-        for request in &session.requests {
-            let at_s = request.at.as_secs_f64();
-            let after_s = match (self.arrival_model, session.start) {
-                (ArrivalModel::Open { speed }, Some(start)) => (start.as_secs_f64() + at_s) / speed,
-                _ => previous.map_or(0.0, |previous| request.think_time_after(previous).as_secs_f64()),
-            };
-            previous = Some(request);
-            let (input, output) = (request.input_tokens.max(1), request.output_tokens.max(1));
-            if input + output > options.tokens_max {
+    /// Appends the requests of a session that fit into the memory of a worker.
+    fn add_session(
+        &mut self,
+        workload: &Workload,
+        session: &Session,
+        is_tagged: bool,
+        options: ArrivalOptions,
+    ) {
+        let first_job = self.jobs.len() as u32;
+        for (index, request) in session.requests.iter().enumerate() {
+            let input_tokens = request.input_tokens.max(1);
+            let output_tokens = request.output_tokens.max(1);
+            if input_tokens + output_tokens > options.tokens_max {
                 self.skipped_requests += 1;
                 continue;
             }
-            let is_first = self.jobs.len() as u32 == first;
-            let think_s = if is_first { 0.0 } else { after_s.clamp(0.0, options.think_time_max_s) };
-            let is_open = matches!(self.arrival_model, ArrivalModel::Open { .. });
+
+            let is_first_job = self.jobs.len() as u32 == first_job;
+            let after_s = match (self.arrival_model, session.start) {
+                (ArrivalModel::Open { speed }, Some(start)) => {
+                    (start.as_secs_f64() + request.at.as_secs_f64()) / speed
+                }
+                _ if is_first_job => 0.0,
+                _ => {
+                    let think_time = request.think_time_after(&session.requests[index - 1]);
+                    think_time.as_secs_f64().clamp(0.0, options.think_time_max_s)
+                }
+            };
             self.jobs.push(Job {
                 session: self.sessions.len() as u32,
                 is_tagged,
                 tip: request.prompt.index() as u32,
-                input_tokens: input as u32,
-                output_tokens: output as u32,
-                after_ns: ns(if is_open { after_s } else { think_s }),
+                input_tokens: input_tokens as u32,
+                output_tokens: output_tokens as u32,
+                after_ns: ns(after_s),
             });
-            self.link(workload, request.prompt);
+            self.add_blocks(workload, request.prompt);
         }
-        let jobs = first..self.jobs.len() as u32;
+
+        let jobs = first_job..self.jobs.len() as u32;
         if !jobs.is_empty() {
             self.sessions.push(jobs);
         }
     }
 
-    fn link(&mut self, workload: &Workload, mut tip: ChainTip) {
+    /// Records the parents and hashes along the chain that ends at `tip`, up to the first block that has them already.
+    fn add_blocks(&mut self, workload: &Workload, mut tip: ChainTip) {
         while tip != ChainTip::ROOT && self.hashes[tip.index()] == 0 {
             let parent = workload.tree.parent(tip);
             self.parents[tip.index()] = parent.index() as u32;
-            let hash = workload.tree.prefix_hash(tip);
-            let first = hash.as_bytes().first_chunk().copied().unwrap_or_default();
-            self.hashes[tip.index()] = u64::from_le_bytes(first).max(1);
+            let prefix_hash = workload.tree.prefix_hash(tip);
+            let first_bytes = prefix_hash.as_bytes().first_chunk().copied().unwrap_or_default();
+            // Zero stands for a block without a hash.
+            self.hashes[tip.index()] = u64::from_le_bytes(first_bytes).max(1);
             tip = parent;
         }
     }
@@ -151,20 +168,34 @@ impl Arrivals {
     /// Returns a workload whose load stays constant for `answers` answers. The sessions are repeated with new blocks, so
     /// that one can always replace another that has ended.
     pub(super) fn sustained(mut self, answers: usize) -> Self {
-        let ArrivalModel::Closed { sessions: concurrent } = self.arrival_model else { return self };
+        let ArrivalModel::Closed { sessions: concurrent_sessions } = self.arrival_model else { return self };
         let original = self.clone();
+        let copies_for_answers = answers / self.jobs.len();
         // Long sessions stay unfinished, so the short ones alone may have to supply the answers.
-        for copy in 1..=(answers / self.jobs.len() + (3 * concurrent).div_ceil(self.sessions.len())) as u64 {
-            let [blocks, jobs, sessions] =
-                [self.parents.len(), self.jobs.len(), self.sessions.len()].map(|len| len as u32);
-            let renumber = |block: BlockNumber| if block == 0 { 0 } else { block + blocks };
-            self.parents.extend(original.parents.iter().copied().map(renumber));
-            self.hashes.extend(original.hashes.iter().map(|hash| hash.wrapping_mul(2 * copy + 1)));
-            self.sessions.extend(original.sessions.iter().map(|range| range.start + jobs..range.end + jobs));
-            let repeat = |job: &Job| Job { session: job.session + sessions, tip: renumber(job.tip), ..*job };
-            self.jobs.extend(original.jobs.iter().map(repeat));
+        let spare_copies = (3 * concurrent_sessions).div_ceil(self.sessions.len());
+        for copy_number in 1..=(copies_for_answers + spare_copies) as u64 {
+            self.append_copy(&original, copy_number);
         }
         Self { answers_max: answers, ..self }
+    }
+
+    /// Appends all sessions of `original`, with block numbers and hashes of their own.
+    fn append_copy(&mut self, original: &Self, copy_number: u64) {
+        let block_offset = self.parents.len() as u32;
+        let job_offset = self.jobs.len() as u32;
+        let session_offset = self.sessions.len() as u32;
+        // An odd factor keeps different hashes different, and only zero becomes zero.
+        let hash_factor = 2 * copy_number + 1;
+
+        self.parents.extend(original.parents.iter().map(|parent| renumber(*parent, block_offset)));
+        self.hashes.extend(original.hashes.iter().map(|hash| hash.wrapping_mul(hash_factor)));
+        for jobs in &original.sessions {
+            self.sessions.push(jobs.start + job_offset..jobs.end + job_offset);
+        }
+        for job in &original.jobs {
+            let session = job.session + session_offset;
+            self.jobs.push(Job { session, tip: renumber(job.tip, block_offset), ..*job });
+        }
     }
 
     /// Returns the number of blocks plus one, above all block numbers.
@@ -174,7 +205,8 @@ impl Arrivals {
 
     /// Returns the complete blocks of a prompt, from first to last.
     pub(super) fn chain(&self, job: &Job) -> Vec<BlockNumber> {
-        let mut chain = Vec::with_capacity((job.input_tokens / self.block_tokens) as usize);
+        let complete_blocks = (job.input_tokens / self.block_tokens) as usize;
+        let mut chain = Vec::with_capacity(complete_blocks);
         let mut block = job.tip;
         while block != 0 {
             chain.push(block);
@@ -182,7 +214,7 @@ impl Arrivals {
         }
         chain.reverse();
         // A trace may contain the last block although it is incomplete.
-        chain.truncate((job.input_tokens / self.block_tokens) as usize);
+        chain.truncate(complete_blocks);
         chain
     }
 
@@ -191,15 +223,24 @@ impl Arrivals {
         blocks.iter().map(|block| self.hashes[*block as usize]).collect()
     }
 
-    /// Returns the hash of the previous block in the chain.
+    /// Returns the hash of the previous block in the chain, or `None` for the first block.
     pub(super) fn hash_before(&self, block: BlockNumber) -> Option<u64> {
-        Some(self.hashes[self.parents[block as usize] as usize]).filter(|hash| *hash != 0)
+        let parent = self.parents[block as usize];
+        match self.hashes[parent as usize] {
+            0 => None,
+            hash => Some(hash),
+        }
     }
 
     /// Returns whether `block` comes right after `before` in a chain.
     pub(super) fn follows(&self, block: BlockNumber, before: BlockNumber) -> bool {
         self.parents[block as usize] == before
     }
+}
+
+/// Adds `offset` to the number of a block. Zero is not a block and stays zero.
+fn renumber(block: BlockNumber, offset: u32) -> BlockNumber {
+    if block == 0 { 0 } else { block + offset }
 }
 
 /// Converts seconds to nanoseconds.

@@ -59,17 +59,6 @@ impl CaseOptions {
         sessions: usize,
         storage: StorageSetup,
     ) -> anyhow::Result<SimulationCase> {
-        let fleets: Vec<(RouterKind, bool)> = match storage {
-            StorageSetup::MemoryPressure => vec![
-                (RouterKind::RoundRobin, false),
-                (RouterKind::Overlap, false),
-                (RouterKind::Hearth, false),
-                (RouterKind::Hearth, true),
-            ],
-            StorageSetup::HostOnly | StorageSetup::SharedStore | StorageSetup::LimitedCache { .. } => {
-                RouterKind::ALL.into_iter().map(|kind| (kind, false)).collect()
-            }
-        };
         let hardware = self.hardware_with(storage);
         let arrivals = self.arrivals(workload, sessions * self.workers)?;
         let load = match arrivals.arrival_model {
@@ -87,19 +76,41 @@ impl CaseOptions {
             hardware,
             results: Vec::new(),
         };
+
         eprintln!("{}", case.name());
-        for (router, priorities) in fleets {
-            let fleet = Fleet { workers: self.workers, router, priorities, seed: self.seed };
-            let result = RouterResult::of(&fleet, fleet.run(&arrivals, &hardware)?);
+        for fleet in self.compared_fleets(storage) {
+            let outcome = fleet.run(&arrivals, &hardware)?;
+            let result = RouterResult::of(&fleet, outcome);
             eprintln!("  {}", result.line());
             case.results.push(result);
         }
         Ok(case)
     }
 
+    /// Returns a fleet with `router`, without priorities.
+    pub(super) fn fleet(&self, router: RouterKind) -> Fleet {
+        Fleet { workers: self.workers, router, priorities: false, seed: self.seed }
+    }
+
+    /// Returns the fleets that a case with `storage` compares.
+    fn compared_fleets(&self, storage: StorageSetup) -> Vec<Fleet> {
+        match storage {
+            StorageSetup::MemoryPressure => vec![
+                self.fleet(RouterKind::RoundRobin),
+                self.fleet(RouterKind::Overlap),
+                self.fleet(RouterKind::Hearth),
+                Fleet { priorities: true, ..self.fleet(RouterKind::Hearth) },
+            ],
+            StorageSetup::HostOnly | StorageSetup::SharedStore | StorageSetup::LimitedCache { .. } => {
+                RouterKind::ALL.into_iter().map(|router| self.fleet(router)).collect()
+            }
+        }
+    }
+
     /// Returns the requests of a workload, with `sessions` concurrent sessions in the whole fleet.
     pub(super) fn arrivals(&self, workload: &Workload, sessions: usize) -> anyhow::Result<Arrivals> {
         let Self { speed, think_time_max_s, tagged_share, seed, hardware, .. } = *self;
+        // Only the whole blocks of the GPU memory hold tokens.
         let tokens_max = hardware.gpu_tokens - hardware.gpu_tokens % u64::from(workload.block_tokens);
         Arrivals::new(
             workload,
@@ -110,22 +121,23 @@ impl CaseOptions {
     /// Returns the storage with which all memories together hold [`LIMITED_CACHE_PERCENT`] of the blocks of
     /// `workload`, or `None` if the GPUs alone hold more.
     pub(super) fn limited_cache(&self, workload: &Workload) -> Option<StorageSetup> {
-        let blocks = workload.tree.block_count() * LIMITED_CACHE_PERCENT / 100 / self.workers;
-        let store_tokens =
-            (blocks as u64 * u64::from(workload.block_tokens)).checked_sub(self.hardware.gpu_tokens)?;
+        let worker_blocks = workload.tree.block_count() * LIMITED_CACHE_PERCENT / 100 / self.workers;
+        let worker_tokens = worker_blocks as u64 * u64::from(workload.block_tokens);
+        let store_tokens = worker_tokens.checked_sub(self.hardware.gpu_tokens)?;
         Some(StorageSetup::LimitedCache { store_tokens })
     }
 
+    /// Returns the hardware with the capacities of `storage`.
     fn hardware_with(&self, storage: StorageSetup) -> Hardware {
-        let Hardware { gpu_tokens, host_tokens, store_tokens, .. } = self.hardware;
         match storage {
-            StorageSetup::HostOnly => self.hardware.with_memory(gpu_tokens, host_tokens, 0),
-            StorageSetup::SharedStore => self.hardware.with_memory(gpu_tokens, host_tokens, store_tokens),
+            StorageSetup::HostOnly => Hardware { store_tokens: 0, ..self.hardware },
+            StorageSetup::SharedStore => self.hardware,
             StorageSetup::LimitedCache { store_tokens } => {
-                self.hardware.with_memory(gpu_tokens, 0, store_tokens)
+                Hardware { host_tokens: 0, store_tokens, ..self.hardware }
             }
             StorageSetup::MemoryPressure => {
-                self.hardware.with_memory(gpu_tokens, host_tokens.min(PRESSED_HOST_TOKENS), 0)
+                let host_tokens = self.hardware.host_tokens.min(PRESSED_HOST_TOKENS);
+                Hardware { host_tokens, store_tokens: 0, ..self.hardware }
             }
         }
     }
@@ -143,9 +155,14 @@ impl SimulationCase {
         format!("{}, {}, {storage}", self.workload, self.load)
     }
 
-    /// Returns the result of a router.
-    pub(super) fn result_of(&self, router: RouterKind, priorities: bool) -> Option<&RouterResult> {
-        self.results.iter().find(|result| result.router == router.name() && result.priorities == priorities)
+    /// Returns the result of a router without priorities.
+    pub(super) fn result_of(&self, router: RouterKind) -> Option<&RouterResult> {
+        self.results.iter().find(|result| result.router == router.name() && !result.priorities)
+    }
+
+    /// Returns the result of a router with priorities.
+    pub(super) fn prioritized_result_of(&self, router: RouterKind) -> Option<&RouterResult> {
+        self.results.iter().find(|result| result.router == router.name() && result.priorities)
     }
 
     /// Returns the complete case for the report.

@@ -15,6 +15,8 @@ pub(super) const TAGGED_GOAL: f64 = 0.37;
 const UNTAGGED_GOAL: f64 = 1.2;
 /// Number of workers for which the goals are defined.
 const GOAL_WORKERS: usize = 8;
+/// The first cases of a workload have its first load: without a store, with a store, and under memory pressure.
+const FIRST_LOAD_CASES: usize = 3;
 
 /// The assumptions of the simulation, for the report.
 pub(super) const MODEL: [&str; 12] = [
@@ -32,85 +34,166 @@ pub(super) const MODEL: [&str; 12] = [
     "urgent requests overtake others that arrived up to 30 s earlier, and their blocks are evicted last for 10 minutes",
 ];
 
+/// A value of a router's results that is compared with those of other routers.
+struct ComparedValue {
+    name: &'static str,
+    unit: &'static str,
+    read: fn(&RouterResult) -> f64,
+    /// Goal for the ratio to the one peer with which the case has goals.
+    ratio_max: Option<f64>,
+}
+
+/// The values that compare Hearth with every other router. The goal applies to round robin.
+const ROUTER_VALUES: [ComparedValue; 6] = [
+    ComparedValue {
+        name: "TTFT p50",
+        unit: "s",
+        read: |result| result.ttft_s.p50,
+        ratio_max: Some(1.0 / TTFT_GOAL),
+    },
+    ComparedValue { name: "TTFT p99", unit: "s", read: |result| result.ttft_s.p99, ratio_max: None },
+    ComparedValue {
+        name: "whole answer p50",
+        unit: "s",
+        read: |result| result.answer_s.p50,
+        ratio_max: None,
+    },
+    ComparedValue {
+        name: "computed tokens",
+        unit: "",
+        read: |result| result.computed_tokens as f64,
+        ratio_max: None,
+    },
+    ComparedValue {
+        name: "cached prompt tokens",
+        unit: "%",
+        read: |result| result.hit_percent,
+        ratio_max: None,
+    },
+    ComparedValue {
+        name: "load of the busiest worker relative to the mean",
+        unit: "times",
+        read: |result| result.imbalance,
+        ratio_max: None,
+    },
+];
+
+/// The values that show the effect of priorities under memory pressure. The goals apply to Hearth without priorities.
+const PRESSURE_VALUES: [ComparedValue; 4] = [
+    ComparedValue {
+        name: "tagged TTFT p50",
+        unit: "s",
+        read: |result| result.tagged_ttft_s.p50,
+        ratio_max: Some(TAGGED_GOAL),
+    },
+    ComparedValue {
+        name: "tagged TTFT p99",
+        unit: "s",
+        read: |result| result.tagged_ttft_s.p99,
+        ratio_max: None,
+    },
+    ComparedValue { name: "TTFT p50 of all", unit: "s", read: |result| result.ttft_s.p50, ratio_max: None },
+    ComparedValue {
+        name: "untagged TTFT p99",
+        unit: "s",
+        read: |result| result.untagged_ttft_s.p99,
+        ratio_max: Some(UNTAGGED_GOAL),
+    },
+];
+
+impl ComparedValue {
+    /// Returns this value of `ours` as a figure of `case`, beside that of `peer`.
+    fn figure(
+        &self,
+        case: &SimulationCase,
+        ours: &RouterResult,
+        peer_name: &str,
+        peer: &RouterResult,
+    ) -> Figure {
+        let name = format!("{}: {}", case.name(), self.name);
+        Figure::new(name, self.unit, (self.read)(ours)).with_peer(peer_name, (self.read)(peer))
+    }
+}
+
 /// Returns the figures of the cases of one workload. Goals apply to the first load of agent sessions on eight
 /// workers.
 pub(super) fn case_figures(cases: &[SimulationCase], workers: usize) -> Vec<Figure> {
     let mut figures = Vec::new();
     for (index, case) in cases.iter().enumerate() {
-        let is_agents = case.load.ends_with("concurrent sessions");
-        let has_goals = is_agents && workers == GOAL_WORKERS;
         match case.storage {
             StorageSetup::LimitedCache { .. } => {
-                figures.extend(
-                    hit_figure(case).map(|hits| hits.with_goal(Goal::WithinOfPeer(HIT_LOSS_POINTS_MAX))),
-                );
+                if let Some(figure) = hit_figure(case) {
+                    figures.push(figure.with_goal(Goal::WithinOfPeer(HIT_LOSS_POINTS_MAX)));
+                }
             }
-            StorageSetup::MemoryPressure => figures.extend(pressure_figures(case, has_goals)),
-            _ if index >= 3 => {}
+            StorageSetup::MemoryPressure => figures.extend(pressure_figures(case, workers)),
             StorageSetup::HostOnly | StorageSetup::SharedStore => {
-                figures.extend(comparison_figures(case, has_goals));
-                figures.extend(hit_figure(case));
+                if index < FIRST_LOAD_CASES {
+                    figures.extend(comparison_figures(case, workers));
+                    figures.extend(hit_figure(case));
+                }
             }
         }
     }
     figures
 }
 
+/// Returns whether the goals for latencies apply. They are defined for sessions that wait for their answers.
+fn has_goals(case: &SimulationCase, workers: usize) -> bool {
+    case.load.ends_with("concurrent sessions") && workers == GOAL_WORKERS
+}
+
 /// Returns the figures of Hearth, compared with each of the other routers.
-fn comparison_figures(case: &SimulationCase, has_goals: bool) -> Vec<Figure> {
-    let Some(ours) = case.result_of(RouterKind::Hearth, false) else { return Vec::new() };
+fn comparison_figures(case: &SimulationCase, workers: usize) -> Vec<Figure> {
+    let Some(ours) = case.result_of(RouterKind::Hearth) else { return Vec::new() };
     let mut figures = Vec::new();
-    let mut add_figures = |what: &str, unit: &str, value: fn(&RouterResult) -> f64| {
-        for kind in RouterKind::ALL.into_iter().filter(|kind| *kind != RouterKind::Hearth) {
-            let Some(peer) = case.result_of(kind, false) else { continue };
-            let figure = Figure::new(format!("{}: {what}", case.name()), unit, value(ours));
-            figures.push(figure.with_peer(kind.name(), value(peer)));
+    for value in &ROUTER_VALUES {
+        for router in RouterKind::ALL.into_iter().filter(|router| *router != RouterKind::Hearth) {
+            let Some(peer) = case.result_of(router) else { continue };
+            let mut figure = value.figure(case, ours, router.name(), peer);
+            if let Some(ratio_max) = value.ratio_max
+                && router == RouterKind::RoundRobin
+                && has_goals(case, workers)
+            {
+                figure = figure.with_goal(Goal::RatioAtMost(ratio_max));
+            }
+            figures.push(figure);
         }
-    };
-    add_figures("TTFT p50", "s", |result| result.ttft_s.p50);
-    add_figures("TTFT p99", "s", |result| result.ttft_s.p99);
-    add_figures("whole answer p50", "s", |result| result.answer_s.p50);
-    add_figures("computed tokens", "", |result| result.computed_tokens as f64);
-    add_figures("cached prompt tokens", "%", |result| result.hit_percent);
-    add_figures("load of the busiest worker relative to the mean", "times", |result| result.imbalance);
-    if let Some(first) = figures.first_mut().filter(|_| has_goals) {
-        *first = first.clone().with_goal(Goal::RatioAtMost(1.0 / TTFT_GOAL));
     }
-    let floor = Figure::new(format!("{}: TTFT p50", case.name()), "s", ours.ttft_s.p50);
-    figures.push(floor.with_peer("idle fleet with all blocks resident", case.ideal_ttft_s.p50));
+
+    let median = Figure::new(format!("{}: TTFT p50", case.name()), "s", ours.ttft_s.p50);
+    figures.push(median.with_peer("idle fleet with all blocks resident", case.ideal_ttft_s.p50));
     figures
 }
 
 /// Returns the hit rate of Hearth, compared with that of an infinite cache.
 fn hit_figure(case: &SimulationCase) -> Option<Figure> {
-    let ours = case.result_of(RouterKind::Hearth, false)?;
+    let ours = case.result_of(RouterKind::Hearth)?;
     let figure = Figure::new(format!("{}: cached prompt tokens", case.name()), "%", ours.hit_percent);
     Some(figure.with_peer("infinite cache", case.infinite_hit_percent))
 }
 
 /// Returns the figures of tagged requests, with and without priorities.
-fn pressure_figures(case: &SimulationCase, has_goals: bool) -> Vec<Figure> {
-    let Some(ours) = case.result_of(RouterKind::Hearth, true) else { return Vec::new() };
-    let mut figures = Vec::new();
+fn pressure_figures(case: &SimulationCase, workers: usize) -> Vec<Figure> {
+    let Some(ours) = case.prioritized_result_of(RouterKind::Hearth) else { return Vec::new() };
     let peers = [
         ("Hearth without priorities", RouterKind::Hearth),
         ("round robin", RouterKind::RoundRobin),
         ("overlap only", RouterKind::Overlap),
     ];
-    let mut add_figures = |what: &str, value: fn(&RouterResult) -> f64, ratio_max: Option<f64>| {
-        for (name, kind) in peers {
-            let Some(peer) = case.result_of(kind, false) else { continue };
-            let figure = Figure::new(format!("{}: {what}", case.name()), "s", value(ours));
-            let figure = figure.with_peer(name, value(peer));
-            figures.push(match ratio_max.filter(|_| has_goals && kind == RouterKind::Hearth) {
-                Some(ratio) => figure.with_goal(Goal::RatioAtMost(ratio)),
-                None => figure,
-            });
+    let mut figures = Vec::new();
+    for value in &PRESSURE_VALUES {
+        for (peer_name, router) in peers {
+            let Some(peer) = case.result_of(router) else { continue };
+            let mut figure = value.figure(case, ours, peer_name, peer);
+            if let Some(ratio_max) = value.ratio_max
+                && router == RouterKind::Hearth
+                && has_goals(case, workers)
+            {
+                figure = figure.with_goal(Goal::RatioAtMost(ratio_max));
+            }
+            figures.push(figure);
         }
-    };
-    add_figures("tagged TTFT p50", |result| result.tagged_ttft_s.p50, Some(TAGGED_GOAL));
-    add_figures("tagged TTFT p99", |result| result.tagged_ttft_s.p99, None);
-    add_figures("TTFT p50 of all", |result| result.ttft_s.p50, None);
-    add_figures("untagged TTFT p99", |result| result.untagged_ttft_s.p99, Some(UNTAGGED_GOAL));
+    }
     figures
 }

@@ -26,18 +26,25 @@ pub(super) struct Hardware {
     pub(super) gpu_tokens: u64,
     /// Capacity of the host memory in tokens; 0 if it is not used.
     pub(super) host_tokens: u64,
-    /// Latency in seconds, and bytes per second, from host memory.
-    pub(super) host_link: [f64; 2],
+    /// The link from host memory to the GPU.
+    pub(super) host_link: LinkParameters,
     /// Capacity of the shared store in tokens per worker; 0 without a store.
     pub(super) store_tokens: u64,
-    /// Latency in seconds, and bytes per second, from the store to one worker.
-    pub(super) store_link: [f64; 2],
+    /// The link from the store to one worker.
+    pub(super) store_link: LinkParameters,
     /// Total bandwidth of the store, in bytes per second and worker.
     pub(super) store_bytes_per_second: f64,
     /// Urgent requests overtake others that arrived up to this many seconds earlier.
     pub(super) urgent_ahead_s: f64,
     /// Seconds for which the blocks of urgent requests are evicted last.
     pub(super) retained_s: f64,
+}
+
+/// The speed of an idle link.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct LinkParameters {
+    pub(super) latency_s: f64,
+    pub(super) bytes_per_second: f64,
 }
 
 impl Default for Hardware {
@@ -51,9 +58,9 @@ impl Default for Hardware {
             token_bytes: 64 << 10,
             gpu_tokens: 832_000,
             host_tokens: 2_000_000,
-            host_link: [2e-4, 40e9],
+            host_link: LinkParameters { latency_s: 2e-4, bytes_per_second: 40e9 },
             store_tokens: 40_000_000,
-            store_link: [2e-3, 12.5e9],
+            store_link: LinkParameters { latency_s: 2e-3, bytes_per_second: 12.5e9 },
             store_bytes_per_second: 12.5e9,
             urgent_ahead_s: 30.0,
             retained_s: 600.0,
@@ -64,25 +71,22 @@ impl Default for Hardware {
 impl Hardware {
     /// Returns the average time of prefills.
     pub(super) fn prefill(&self) -> Result<PrefillCurve, RangeError> {
-        let [base, token, pair] = self.prefill_s;
-        PrefillCurve::new(base, token, pair)
+        let [base_s, token_s, pair_s] = self.prefill_s;
+        PrefillCurve::new(base_s, token_s, pair_s)
     }
 
     /// Returns the time of decoding, for blocks of `block_tokens`.
     pub(super) fn decode(&self, block_tokens: u32) -> Result<DecodeSpeed, RangeError> {
-        let [fixed, sequence, token] = self.decode_s;
-        DecodeSpeed::new(fixed, sequence, token * f64::from(block_tokens))
+        let [fixed_s, sequence_s, token_s] = self.decode_s;
+        DecodeSpeed::new(fixed_s, sequence_s, token_s * f64::from(block_tokens))
     }
 
     /// Returns the minimum time of a prefill, with the most favourable noise.
     pub(super) fn least_prefill_s(&self, work: PrefillWork) -> f64 {
-        let [base, token, pair] = self.prefill_s;
-        (base + token * work.tokens() as f64 + pair * work.pairs()) * (-2.0 * self.noise).exp()
-    }
-
-    /// Returns the same hardware with other capacities.
-    pub(super) fn with_memory(self, gpu_tokens: u64, host_tokens: u64, store_tokens: u64) -> Self {
-        Self { gpu_tokens, host_tokens, store_tokens, ..self }
+        let [base_s, token_s, pair_s] = self.prefill_s;
+        let without_noise_s = base_s + token_s * work.tokens() as f64 + pair_s * work.pairs();
+        let smallest_noise = (-2.0 * self.noise).exp();
+        without_noise_s * smallest_noise
     }
 
     /// Returns all parameters for the report.
@@ -97,9 +101,10 @@ impl Hardware {
             "cache_bytes_per_token": self.token_bytes,
             "gpu_tokens": self.gpu_tokens,
             "host_tokens": self.host_tokens,
-            "host_latency_s_and_bytes_per_s": self.host_link,
+            "host_latency_s_and_bytes_per_s": [self.host_link.latency_s, self.host_link.bytes_per_second],
             "store_tokens_per_worker": self.store_tokens,
-            "store_latency_s_and_bytes_per_s_to_a_worker": self.store_link,
+            "store_latency_s_and_bytes_per_s_to_a_worker":
+                [self.store_link.latency_s, self.store_link.bytes_per_second],
             "store_bytes_per_s_per_worker_all_together": self.store_bytes_per_second,
             "urgent_ahead_s": self.urgent_ahead_s,
             "retained_s": self.retained_s,

@@ -19,22 +19,24 @@ mod routers;
 mod summary;
 mod sweep;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::Args;
 use hearth_workload::sessions::Workload;
 
-use crate::ReportArgs;
 use crate::measure::workloads::WorkloadArgs;
+use crate::{ReportArgs, Verdict};
 use cases::{CaseOptions, SimulationCase, StorageSetup};
 use hardware::Hardware;
 use sweep::LoadSweep;
 
-/// Number of generated sessions if there is no trace: normally, and with `--quick`.
-const SESSIONS: (usize, usize) = (400, 40);
+/// Number of generated sessions if there is no trace.
+const GENERATED_SESSIONS: usize = 400;
+/// Number of generated sessions with `--quick`.
+const QUICK_GENERATED_SESSIONS: usize = 40;
 /// Maximum number of sessions of a trace with `--quick`.
-const QUICK_SESSIONS: usize = 60;
+const QUICK_TRACE_SESSIONS_MAX: usize = 60;
 /// Tokens in the average prompts of a worker's concurrent sessions under memory pressure. They exceed its GPU memory.
 const PRESSED_TOKENS: u64 = 950_000;
 
@@ -72,14 +74,14 @@ pub(crate) struct SimulationArgs {
     report: ReportArgs,
 }
 
-/// Simulates every trace. Returns false if an invariant of the simulation was violated or, with `--check`, a
+/// Simulates every trace. Returns `Failed` if an invariant of the simulation was violated or, with `--check`, a
 /// goal was missed.
-pub(crate) async fn run(args: SimulationArgs) -> anyhow::Result<bool> {
+pub(crate) async fn run(args: SimulationArgs) -> anyhow::Result<Verdict> {
     // The computation takes seconds. On a thread of the runtime it would delay the handling of signals.
     tokio::task::spawn_blocking(move || simulate(&args)).await?
 }
 
-fn simulate(args: &SimulationArgs) -> anyhow::Result<bool> {
+fn simulate(args: &SimulationArgs) -> anyhow::Result<Verdict> {
     ensure!((0.01..=1_000.0).contains(&args.speed), "--speed must be a factor from 0.01 to 1000");
     ensure!((0.0..=86_400.0).contains(&args.think_time_max_s), "--think-time-max-s must be from 0 to 86400");
     ensure!((0.0..=1.0).contains(&args.tagged_share), "--tagged-share must be from 0 to 1");
@@ -91,20 +93,37 @@ fn simulate(args: &SimulationArgs) -> anyhow::Result<bool> {
         tagged_share: args.tagged_share,
         seed: args.seed,
     };
-    if let Some(chart) = &args.sweep {
-        let mut sweep = LoadSweep::default();
-        workloads(args)?.iter().try_for_each(|workload| sweep.add(&options, workload))?;
-        let written =
-            std::fs::write(chart, sweep.chart()).with_context(|| format!("cannot write {}", chart.display()));
-        let detail = serde_json::json!({ "model": figures::MODEL, "runs": sweep.runs });
-        return written.and(args.report.conclude(sweep.figures, sweep.wrong, Some(detail)));
+    match &args.sweep {
+        Some(chart_file) => run_sweep(args, &options, chart_file),
+        None => run_cases(args, &options),
     }
-    let (mut figures, mut cases) = (Vec::new(), Vec::new());
+}
+
+/// Measures every workload at all loads, and writes the chart.
+fn run_sweep(args: &SimulationArgs, options: &CaseOptions, chart_file: &Path) -> anyhow::Result<Verdict> {
+    let mut sweep = LoadSweep::default();
+    for workload in &workloads(args)? {
+        sweep.add(options, workload)?;
+    }
+
+    // The results are reported even if the chart cannot be written.
+    let written = std::fs::write(chart_file, sweep.chart());
+    let detail = serde_json::json!({ "model": figures::MODEL, "runs": sweep.runs });
+    let verdict = args.report.conclude(sweep.figures, sweep.wrong, Some(detail));
+    written.with_context(|| format!("cannot write {}", chart_file.display()))?;
+    verdict
+}
+
+/// Compares the routers in all cases of every workload.
+fn run_cases(args: &SimulationArgs, options: &CaseOptions) -> anyhow::Result<Verdict> {
+    let mut figures = Vec::new();
+    let mut cases = Vec::new();
     for workload in workloads(args)? {
-        let results = compare(args, &options, &workload)?;
+        let results = compare(args, options, &workload)?;
         figures.extend(figures::case_figures(&results, options.workers));
         cases.extend(results);
     }
+
     let wrong = cases.iter().flat_map(|case| &case.results).map(|result| result.wrong).sum();
     let detail = serde_json::json!({
         "model": figures::MODEL,
@@ -123,24 +142,33 @@ fn compare(
     options: &CaseOptions,
     workload: &Workload,
 ) -> anyhow::Result<Vec<SimulationCase>> {
-    let under_pressure = |tokens: &u64| {
-        options.compare(workload, count_sessions(workload, *tokens), StorageSetup::MemoryPressure)
-    };
+    let mut cases = Vec::new();
     if !args.pressed_tokens.is_empty() {
-        return args.pressed_tokens.iter().map(under_pressure).collect();
+        for &tokens in &args.pressed_tokens {
+            let sessions = count_sessions(workload, tokens);
+            cases.push(options.compare(workload, sessions, StorageSetup::MemoryPressure)?);
+        }
+        return Ok(cases);
     }
+
     let has_start_times = workload.sessions.iter().all(|session| session.start.is_some());
     // A workload with recorded times has only one load.
-    let loads = if has_start_times || args.report.quick { 1 } else { args.sessions.len() };
-    let mut cases = Vec::new();
-    for sessions in &args.sessions[..loads] {
+    let load_count = if has_start_times || args.report.quick { 1 } else { args.sessions.len() };
+    for &sessions in &args.sessions[..load_count] {
         for storage in [StorageSetup::HostOnly, StorageSetup::SharedStore] {
-            cases.push(options.compare(workload, usize::from(*sessions), storage)?);
+            cases.push(options.compare(workload, usize::from(sessions), storage)?);
         }
     }
-    cases.insert(2, under_pressure(&PRESSED_TOKENS)?);
+
+    let pressed_sessions = count_sessions(workload, PRESSED_TOKENS);
+    let pressed_case = options.compare(workload, pressed_sessions, StorageSetup::MemoryPressure)?;
+    // This case follows the two of the first load.
+    cases.insert(2, pressed_case);
+
     // With few sessions, the running ones alone exceed the limited cache.
-    if let Some(storage) = options.limited_cache(workload).filter(|_| !has_start_times && !args.report.quick)
+    if !has_start_times
+        && !args.report.quick
+        && let Some(storage) = options.limited_cache(workload)
     {
         cases.push(options.compare(workload, usize::from(args.sessions[0]), storage)?);
     }
@@ -155,7 +183,9 @@ fn count_sessions(workload: &Workload, tokens: u64) -> usize {
 }
 
 fn workloads(args: &SimulationArgs) -> anyhow::Result<Vec<Workload>> {
-    let sessions_max = args.report.quick.then_some(QUICK_SESSIONS);
-    let generated_sessions = if args.report.quick { SESSIONS.1 } else { SESSIONS.0 };
-    args.workload.load(sessions_max, generated_sessions, args.seed)
+    if args.report.quick {
+        args.workload.load(Some(QUICK_TRACE_SESSIONS_MAX), QUICK_GENERATED_SESSIONS, args.seed)
+    } else {
+        args.workload.load(None, GENERATED_SESSIONS, args.seed)
+    }
 }

@@ -2,8 +2,8 @@
 
 use hearth_router::placement::PrefillWork;
 
-use super::arrivals::{Arrivals, Job, seconds};
-use super::fleet::{Fleet, FleetOutcome, ServedRequest};
+use super::arrivals::{Arrivals, ns, seconds};
+use super::fleet::{Fleet, FleetOutcome};
 use super::hardware::Hardware;
 use crate::measure::percentile;
 
@@ -19,15 +19,16 @@ pub(super) struct RouterResult {
     pub(super) untagged_ttft_s: TimeQuantiles,
     /// Time until the last token.
     pub(super) answer_s: TimeQuantiles,
-    /// Prompt tokens that were not computed, and those of them that were in GPU memory.
+    /// Prompt tokens that were not computed.
     pub(super) hit_percent: f64,
+    /// Prompt tokens that were in GPU memory.
     pub(super) resident_percent: f64,
     pub(super) computed_tokens: u64,
     /// Tokens of prompts and answers per second and worker.
     pub(super) throughput: f64,
-    /// Computation time of the busiest worker relative to the mean, and the mean share of time spent on
-    /// computation.
+    /// Computation time of the busiest worker relative to the mean.
     pub(super) imbalance: f64,
+    /// Mean share of the time that a worker computes.
     pub(super) busy_percent: f64,
     pub(super) wrong: u64,
     details: serde_json::Value,
@@ -44,13 +45,13 @@ pub(super) struct TimeQuantiles {
 }
 
 impl TimeQuantiles {
+    /// Computes the quantiles of times in nanoseconds. Without times, all are NaN.
     fn of(times_ns: impl Iterator<Item = u64>) -> Self {
         let times_s: Vec<f64> = times_ns.map(seconds).collect();
-        let at = |share| percentile(&times_s, share).unwrap_or(f64::NAN);
         Self {
-            p50: at(0.5),
-            p90: at(0.9),
-            p99: at(0.99),
+            p50: percentile(&times_s, 0.5).unwrap_or(f64::NAN),
+            p90: percentile(&times_s, 0.9).unwrap_or(f64::NAN),
+            p99: percentile(&times_s, 0.99).unwrap_or(f64::NAN),
             mean: times_s.iter().sum::<f64>() / times_s.len() as f64,
         }
     }
@@ -61,32 +62,30 @@ impl TimeQuantiles {
 }
 
 impl RouterResult {
+    /// Summarizes the outcome of one run of `fleet`.
     pub(super) fn of(fleet: &Fleet, outcome: FleetOutcome) -> Self {
         let served = &outcome.served;
-        let share = |tokens: fn(&ServedRequest) -> u64| {
-            let all: u64 = served.iter().map(|served| u64::from(served.prompt_tokens)).sum();
-            100.0 * served.iter().map(tokens).sum::<u64>() as f64 / all as f64
-        };
+        let tagged = served.iter().filter(|request| request.is_tagged);
+        let untagged = served.iter().filter(|request| !request.is_tagged);
+
+        let prompt_tokens: u64 = served.iter().map(|request| u64::from(request.prompt_tokens)).sum();
+        let resident_tokens: u64 = served.iter().map(|request| u64::from(request.resident_tokens)).sum();
+        let loaded_tokens: u64 = served.iter().map(|request| u64::from(request.loaded_tokens)).sum();
+        let cached_tokens = resident_tokens + loaded_tokens;
+
         let busy_ns: u64 = outcome.busy_ns.iter().sum();
         let workers = outcome.busy_ns.len() as f64;
         let busiest_ns = outcome.busy_ns.iter().copied().max().unwrap_or(0);
         Self {
             router: fleet.router.name(),
             priorities: fleet.priorities,
-            ttft_s: TimeQuantiles::of(served.iter().map(|served| served.ttft_ns)),
-            tagged_ttft_s: TimeQuantiles::of(
-                served.iter().filter(|served| served.is_tagged).map(|served| served.ttft_ns),
-            ),
-            untagged_ttft_s: TimeQuantiles::of(
-                served.iter().filter(|served| !served.is_tagged).map(|served| served.ttft_ns),
-            ),
-            answer_s: TimeQuantiles::of(served.iter().map(|served| served.answer_ns)),
-            hit_percent: share(|served| u64::from(served.resident_tokens + served.loaded_tokens)),
-            resident_percent: share(|served| u64::from(served.resident_tokens)),
-            computed_tokens: served
-                .iter()
-                .map(|served| u64::from(served.prompt_tokens - served.resident_tokens - served.loaded_tokens))
-                .sum(),
+            ttft_s: TimeQuantiles::of(served.iter().map(|request| request.ttft_ns)),
+            tagged_ttft_s: TimeQuantiles::of(tagged.map(|request| request.ttft_ns)),
+            untagged_ttft_s: TimeQuantiles::of(untagged.map(|request| request.ttft_ns)),
+            answer_s: TimeQuantiles::of(served.iter().map(|request| request.answer_ns)),
+            hit_percent: 100.0 * cached_tokens as f64 / prompt_tokens as f64,
+            resident_percent: 100.0 * resident_tokens as f64 / prompt_tokens as f64,
+            computed_tokens: prompt_tokens - cached_tokens,
             throughput: outcome.tokens_per_second / workers,
             imbalance: busiest_ns as f64 * workers / busy_ns as f64,
             busy_percent: 100.0 * busy_ns as f64 / workers / outcome.elapsed_ns as f64,
@@ -141,27 +140,34 @@ impl RouterResult {
 pub(super) fn ideal_ttft_s(arrivals: &Arrivals, hardware: &Hardware) -> anyhow::Result<TimeQuantiles> {
     let curve = hardware.prefill()?;
     let mut times_ns = Vec::with_capacity(arrivals.jobs.len());
-    for (job, cached_tokens) in infinite_cache(arrivals) {
+    for (job, cached_tokens) in arrivals.jobs.iter().zip(tokens_in_infinite_cache(arrivals)) {
         let work = PrefillWork::new(job.input_tokens - cached_tokens, cached_tokens)?;
-        times_ns.push(super::arrivals::ns(curve.seconds(work)));
+        times_ns.push(ns(curve.seconds(work)));
     }
     Ok(TimeQuantiles::of(times_ns.into_iter()))
 }
 
 /// Returns the prompt tokens that are in an infinite cache, in percent.
 pub(super) fn infinite_hit_percent(arrivals: &Arrivals) -> f64 {
-    let cached: u64 = infinite_cache(arrivals).map(|(_, cached_tokens)| u64::from(cached_tokens)).sum();
-    100.0 * cached as f64 / arrivals.jobs.iter().map(|job| u64::from(job.input_tokens)).sum::<u64>() as f64
+    let cached_tokens: u64 = tokens_in_infinite_cache(arrivals).into_iter().map(u64::from).sum();
+    let prompt_tokens: u64 = arrivals.jobs.iter().map(|job| u64::from(job.input_tokens)).sum();
+    100.0 * cached_tokens as f64 / prompt_tokens as f64
 }
 
-/// Returns each request with the number of its tokens that are in an infinite cache.
-fn infinite_cache(arrivals: &Arrivals) -> impl Iterator<Item = (&Job, u32)> {
-    let mut seen = vec![false; arrivals.blocks_end()];
-    arrivals.jobs.iter().map(move |job| {
+/// Returns for each request the number of its tokens that are in an infinite cache.
+fn tokens_in_infinite_cache(arrivals: &Arrivals) -> Vec<u32> {
+    let mut is_cached = vec![false; arrivals.blocks_end()];
+    let mut cached_tokens = Vec::with_capacity(arrivals.jobs.len());
+    for job in &arrivals.jobs {
         let chain = arrivals.chain(job);
-        let known = chain.iter().take_while(|block| seen[**block as usize]).count() as u32;
-        let useful = (job.input_tokens - 1) / arrivals.block_tokens;
-        chain.iter().for_each(|block| seen[*block as usize] = true);
-        (job, known.min(useful) * arrivals.block_tokens)
-    })
+        let cached_blocks = chain.iter().take_while(|block| is_cached[**block as usize]).count() as u32;
+        // Engines always compute the block with the last token.
+        let useful_blocks = (job.input_tokens - 1) / arrivals.block_tokens;
+        cached_tokens.push(cached_blocks.min(useful_blocks) * arrivals.block_tokens);
+
+        for block in chain {
+            is_cached[block as usize] = true;
+        }
+    }
+    cached_tokens
 }

@@ -8,6 +8,7 @@ use hearth_workload::{Figure, Goal};
 use super::cases::CaseOptions;
 use super::figures::TAGGED_GOAL;
 use super::fleet::Fleet;
+use super::hardware::Hardware;
 use super::routers::RouterKind;
 use super::summary::RouterResult;
 
@@ -19,9 +20,11 @@ const SMALL_STORE_TOKENS: u64 = 1_500_000;
 const WORKER_ANSWERS: usize = 1_500;
 /// Limits of the p90 of the first token at which throughputs are compared.
 const P90_LIMITS_S: [f64; 2] = [10.0, 60.0];
-/// Goals for the throughput at the same p90, relative to round robin and to sticky sessions, and to the latter at any load.
+/// Goal for the throughput at the same p90, relative to round robin.
 const ROUND_ROBIN_GOAL: f64 = 7.0;
+/// Goal for the throughput at the same p90, relative to sticky sessions.
 const STICKY_GOAL: f64 = 1.5;
+/// Goal for the throughput at each load, relative to sticky sessions.
 const ANY_LOAD_GOAL: f64 = 0.98;
 /// Requests count as queueing if the p90 of the first token exceeds this.
 const QUEUEING_P90_S: f64 = 10.0;
@@ -44,50 +47,29 @@ impl LoadSweep {
             "{} has only its recorded load; use --speed instead of --sweep",
             workload.name
         );
+
         // Without a store, each engine offloads to the same amount of its own host's memory.
+        let without_store = Hardware { host_tokens: SMALL_STORE_TOKENS, store_tokens: 0, ..options.hardware };
         let round_robin =
-            self.measure(options, workload, (RouterKind::RoundRobin, false), [SMALL_STORE_TOKENS, 0])?;
+            self.measure(options, workload, options.fleet(RouterKind::RoundRobin), &without_store)?;
+
+        let hearth_fleet = options.fleet(RouterKind::Hearth);
+        let prioritized_fleet = Fleet { priorities: true, ..hearth_fleet };
         for store_tokens in [SMALL_STORE_TOKENS, options.hardware.store_tokens] {
-            let mut measure =
-                |router, priorities| self.measure(options, workload, (router, priorities), [0, store_tokens]);
-            let sticky = measure(RouterKind::Sticky, false)?;
-            let (ours, prioritized) =
-                (measure(RouterKind::Hearth, false)?, measure(RouterKind::Hearth, true)?);
-            let store_gb = store_tokens * options.hardware.token_bytes / 1_000_000_000;
+            let hardware = Hardware { host_tokens: 0, store_tokens, ..options.hardware };
+            let sticky = self.measure(options, workload, options.fleet(RouterKind::Sticky), &hardware)?;
+            let ours = self.measure(options, workload, hearth_fleet, &hardware)?;
+            let prioritized = self.measure(options, workload, prioritized_fleet, &hardware)?;
+
+            let store_gb = store_tokens * hardware.token_bytes / 1_000_000_000;
             let title = format!("{}, store of {store_gb} GB per GPU", workload.name);
-            for (peer, goal) in [(&round_robin, ROUND_ROBIN_GOAL), (&sticky, STICKY_GOAL)] {
-                self.figures.extend(P90_LIMITS_S.into_iter().filter_map(|limit_s| {
-                    let name = format!("{title}: throughput at a p90 of {limit_s} s");
-                    let figure = Figure::new(name, "tokens/s", throughput_at(&ours, limit_s).unwrap_or(0.0));
-                    Some(
-                        figure
-                            .with_peer(peer[0].router, throughput_at(peer, limit_s)?)
-                            .with_goal(Goal::RatioAtLeast(goal)),
-                    )
-                }));
-            }
+            self.compare_at_p90_limits(&title, &ours, &round_robin, ROUND_ROBIN_GOAL);
+            self.compare_at_p90_limits(&title, &ours, &sticky, STICKY_GOAL);
             for (index, load) in LOADS.iter().enumerate() {
-                self.compare_at_load(
-                    &format!("{title}, load {load}"),
-                    [&ours, &prioritized, &sticky].map(|runs| &runs[index]),
-                );
+                let name = format!("{title}, load {load}");
+                self.compare_at_load(&name, &ours[index], &prioritized[index], &sticky[index]);
             }
-            let curves = [(&round_robin, plot::GREY), (&sticky, plot::BLUE), (&ours, plot::VERMILION)];
-            let curves = curves.map(|(runs, colour)| Curve {
-                name: runs[0].router.into(),
-                colour,
-                dashed: false,
-                points: runs.iter().map(|run| (run.ttft_s.p90, run.throughput / 1e3)).collect(),
-            });
-            self.panels.push(Panel {
-                title,
-                x_label: "first token, p90 (s)",
-                y_label: "1,000 tokens/s per GPU",
-                x_scale: Scale::Logarithmic(10.0),
-                legend: SeriesLabelPosition::UpperRight,
-                y_range: None,
-                curves: curves.into(),
-            });
+            self.add_panel(title, &round_robin, &sticky, &ours);
         }
         Ok(())
     }
@@ -102,59 +84,115 @@ impl LoadSweep {
         plot::render_page("Simulated fleet: throughput against the first token", &lines, &self.panels)
     }
 
-    /// Runs one router at all loads.
+    /// Runs one fleet at all loads, and returns a result for each of [`LOADS`].
     fn measure(
         &mut self,
         options: &CaseOptions,
         workload: &Workload,
-        (router, priorities): (RouterKind, bool),
-        [host_tokens, store_tokens]: [u64; 2],
+        fleet: Fleet,
+        hardware: &Hardware,
     ) -> anyhow::Result<Vec<RouterResult>> {
-        let fleet = Fleet { workers: options.workers, router, priorities, seed: options.seed };
-        let hardware = options.hardware.with_memory(options.hardware.gpu_tokens, host_tokens, store_tokens);
-        let fitting = super::count_sessions(workload, SMALL_STORE_TOKENS * options.workers as u64);
-        let run = |load: &f64| {
-            let sessions = (load * fitting as f64).ceil() as usize;
+        let fitting_sessions = super::count_sessions(workload, SMALL_STORE_TOKENS * options.workers as u64);
+        let mut results = Vec::new();
+        for load in LOADS {
+            let sessions = (load * fitting_sessions as f64).ceil() as usize;
             let arrivals = options.arrivals(workload, sessions)?.sustained(WORKER_ANSWERS * options.workers);
-            let result = RouterResult::of(&fleet, fleet.run(&arrivals, &hardware)?);
+            let outcome = fleet.run(&arrivals, hardware)?;
+            let result = RouterResult::of(&fleet, outcome);
+
             eprintln!("{sessions:4} sessions, {}", result.line());
             self.wrong += result.wrong;
             self.runs.push(serde_json::json!({
-                "workload": workload.name, "load": load, "sessions": sessions, "store_tokens": store_tokens,
+                "workload": workload.name,
+                "load": load,
+                "sessions": sessions,
+                "store_tokens": hardware.store_tokens,
                 "result": result.to_json(),
             }));
-            Ok(result)
-        };
-        LOADS.iter().map(run).collect()
+            results.push(result);
+        }
+        Ok(results)
     }
 
-    fn compare_at_load(&mut self, name: &str, [ours, prioritized, sticky]: [&RouterResult; 3]) {
-        let figure = |what, unit, value| Figure::new(format!("{name}: {what}"), unit, value);
-        let throughput =
-            figure("throughput", "tokens/s", ours.throughput).with_peer(sticky.router, sticky.throughput);
-        self.figures.push(throughput.with_goal(Goal::RatioAtLeast(ANY_LOAD_GOAL)));
-        if ours.ttft_s.p90 >= QUEUEING_P90_S {
-            let (urgent, normal, peer) =
-                (prioritized.tagged_ttft_s, ours.tagged_ttft_s, "without priorities");
-            self.figures.extend([
-                figure("TTFT p99", "s", ours.ttft_s.p99).with_peer(sticky.router, sticky.ttft_s.p99),
-                figure("urgent p50", "s", urgent.p50)
-                    .with_peer(peer, normal.p50)
-                    .with_goal(Goal::RatioAtMost(TAGGED_GOAL)),
-                figure("urgent p99", "s", urgent.p99)
-                    .with_peer(peer, normal.p99)
-                    .with_goal(Goal::RatioAtMost(1.0)),
-            ]);
+    /// Adds Hearth's throughput beside that of a peer, at each limit of the p90 that the peer meets at some load.
+    fn compare_at_p90_limits(
+        &mut self,
+        title: &str,
+        ours: &[RouterResult],
+        peer: &[RouterResult],
+        ratio_min: f64,
+    ) {
+        for limit_s in P90_LIMITS_S {
+            let Some(peer_throughput) = throughput_at(peer, limit_s) else { continue };
+            let throughput = throughput_at(ours, limit_s).unwrap_or(0.0);
+            let name = format!("{title}: throughput at a p90 of {limit_s} s");
+            let figure = Figure::new(name, "tokens/s", throughput).with_peer(peer[0].router, peer_throughput);
+            self.figures.push(figure.with_goal(Goal::RatioAtLeast(ratio_min)));
         }
+    }
+
+    /// Adds the throughput at one load and, if requests queue, the long waits and the effect of priorities.
+    fn compare_at_load(
+        &mut self,
+        name: &str,
+        ours: &RouterResult,
+        prioritized: &RouterResult,
+        sticky: &RouterResult,
+    ) {
+        let throughput = Figure::new(format!("{name}: throughput"), "tokens/s", ours.throughput)
+            .with_peer(sticky.router, sticky.throughput)
+            .with_goal(Goal::RatioAtLeast(ANY_LOAD_GOAL));
+        self.figures.push(throughput);
+
+        if ours.ttft_s.p90 >= QUEUEING_P90_S {
+            let p99 = Figure::new(format!("{name}: TTFT p99"), "s", ours.ttft_s.p99)
+                .with_peer(sticky.router, sticky.ttft_s.p99);
+            let urgent_p50 = Figure::new(format!("{name}: urgent p50"), "s", prioritized.tagged_ttft_s.p50)
+                .with_peer("without priorities", ours.tagged_ttft_s.p50)
+                .with_goal(Goal::RatioAtMost(TAGGED_GOAL));
+            let urgent_p99 = Figure::new(format!("{name}: urgent p99"), "s", prioritized.tagged_ttft_s.p99)
+                .with_peer("without priorities", ours.tagged_ttft_s.p99)
+                .with_goal(Goal::RatioAtMost(1.0));
+            self.figures.extend([p99, urgent_p50, urgent_p99]);
+        }
+    }
+
+    /// Adds a panel to the chart, with a curve for each router.
+    fn add_panel(
+        &mut self,
+        title: String,
+        round_robin: &[RouterResult],
+        sticky: &[RouterResult],
+        ours: &[RouterResult],
+    ) {
+        let mut curves = Vec::new();
+        for (runs, colour) in [(round_robin, plot::GREY), (sticky, plot::BLUE), (ours, plot::VERMILION)] {
+            let points = runs.iter().map(|run| (run.ttft_s.p90, run.throughput / 1e3)).collect();
+            curves.push(Curve { name: runs[0].router.into(), colour, dashed: false, points });
+        }
+        self.panels.push(Panel {
+            title,
+            x_label: "first token, p90 (s)",
+            y_label: "1,000 tokens/s per GPU",
+            x_scale: Scale::Logarithmic(10.0),
+            legend: SeriesLabelPosition::UpperRight,
+            y_range: None,
+            curves,
+        });
     }
 }
 
 /// Returns the highest throughput with a p90 of at most `limit_s`, interpolated between loads as in the chart.
 fn throughput_at(runs: &[RouterResult], limit_s: f64) -> Option<f64> {
-    let between = runs.iter().zip(&runs[1..]).filter_map(|(low, high)| {
-        let share = (limit_s / low.ttft_s.p90).ln() / (high.ttft_s.p90 / low.ttft_s.p90).ln();
-        (0.0..1.0).contains(&share).then_some(low.throughput + share * (high.throughput - low.throughput))
-    });
-    let measured = runs.iter().filter(|run| run.ttft_s.p90 <= limit_s).map(|run| run.throughput);
-    measured.chain(between).max_by(f64::total_cmp)
+    let within_limit = runs.iter().filter(|run| run.ttft_s.p90 <= limit_s);
+    let mut throughputs: Vec<f64> = within_limit.map(|run| run.throughput).collect();
+
+    for (lighter, heavier) in runs.iter().zip(&runs[1..]) {
+        // The position of the limit between the two runs, on the logarithmic axis of the chart.
+        let position = (limit_s / lighter.ttft_s.p90).ln() / (heavier.ttft_s.p90 / lighter.ttft_s.p90).ln();
+        if (0.0..1.0).contains(&position) {
+            throughputs.push(lighter.throughput + position * (heavier.throughput - lighter.throughput));
+        }
+    }
+    throughputs.into_iter().max_by(f64::total_cmp)
 }

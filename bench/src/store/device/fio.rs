@@ -16,6 +16,7 @@ pub(crate) struct FioJob<'a> {
     /// Size of the part of the file that is used, from its start.
     pub(crate) file_bytes: u64,
     pub(crate) block_bytes: u64,
+    /// Number of transfers in flight.
     pub(crate) depth: usize,
     pub(crate) work: FioWork,
 }
@@ -86,22 +87,23 @@ fn arguments(job: &FioJob<'_>) -> Vec<String> {
         format!("--bs={}", job.block_bytes),
         format!("--iodepth={}", job.depth),
         "--output-format=json".to_owned(),
+        "--direct=1".to_owned(),
     ];
-    let mut add = |more: &[&str]| arguments.extend(more.iter().map(|&text| text.to_owned()));
-    add(&["--direct=1"]);
-    match job.work {
-        FioWork::Read(_) => {
-            add(&["--readonly", "--rw=randread", "--norandommap", "--randrepeat=0"]);
-        }
-        FioWork::WriteGroups(_) => add(&["--rw=write", "--ioengine=libaio"]),
-        FioWork::Write(_) | FioWork::LayOut => {
-            add(&["--rw=write", "--end_fsync=1"]);
-        }
+
+    let pattern: &[&str] = match job.work {
+        FioWork::Read(_) => &["--readonly", "--rw=randread", "--norandommap", "--randrepeat=0"],
+        FioWork::WriteGroups(_) => &["--rw=write"],
+        FioWork::Write(_) | FioWork::LayOut => &["--rw=write", "--end_fsync=1"],
+    };
+    arguments.extend(pattern.iter().map(ToString::to_string));
+
+    if let FioWork::WriteGroups(_) = job.work {
+        arguments.push("--ioengine=libaio".to_owned());
+        arguments.push(format!("--fdatasync={}", job.depth));
+    } else {
+        arguments.extend(["--ioengine=io_uring", "--fixedbufs=1", "--registerfiles=1"].map(String::from));
     }
-    match job.work {
-        FioWork::WriteGroups(_) => arguments.push(format!("--fdatasync={}", job.depth)),
-        _ => add(&["--ioengine=io_uring", "--fixedbufs=1", "--registerfiles=1"]),
-    }
+
     if let FioWork::Read(time) | FioWork::WriteGroups(time) | FioWork::Write(time) = job.work {
         arguments.push("--time_based".to_owned());
         arguments.push(format!("--runtime={}ms", time.as_millis()));
@@ -134,21 +136,23 @@ struct FioTransfer {
     runtime: u64,
 }
 
+/// Returns the transfer in the direction of `work` from the output of fio.
 fn parse(json: &str, work: FioWork) -> anyhow::Result<TransferSample> {
     // Messages of fio precede the report in the same stream.
     let report = json.find('{').map_or("", |start| &json[start..]);
     let output: FioOutput = serde_json::from_str(report).context("cannot parse the report of fio")?;
     let [job] = output.jobs.as_slice() else { bail!("fio ran {} jobs instead of one", output.jobs.len()) };
     ensure!(job.error == 0, "fio failed with error {}", job.error);
+
     let direction = match work {
         FioWork::Read(_) => &job.read,
         FioWork::WriteGroups(_) | FioWork::Write(_) | FioWork::LayOut => &job.write,
     };
-    let busy = (job.usr_cpu + job.sys_cpu) / 100.0;
+    let busy_share = (job.usr_cpu + job.sys_cpu) / 100.0;
     Ok(TransferSample {
         bytes: direction.io_bytes,
         elapsed: Duration::from_millis(direction.runtime),
-        cpu: Duration::from_millis(job.job_runtime).mul_f64(busy.max(0.0)),
+        cpu: Duration::from_millis(job.job_runtime).mul_f64(busy_share.max(0.0)),
     })
 }
 

@@ -23,7 +23,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{AckLevel, Tier};
 use hearth_store::{GetOutcome, NvmeConfig, SlotMut, Store};
 use parking_lot::Mutex;
@@ -33,14 +32,18 @@ use self::fio::{Fio, FioJob, FioWork};
 use super::blocks::{self, NumberedBlock, ShuffledBlocks};
 use crate::measure::{Stopwatch, TransferSample};
 
-/// Small compared with the slab, so that a block is evicted before it is read again.
+/// Size of the arena for gets. It is small compared with the slab, so that a block is evicted before it is read again.
 const GET_ARENA_BYTES: u64 = 256 << 20;
 /// Durable puts in flight while a slab is filled. This is not measured.
 const FILL_IN_FLIGHT: usize = 32;
 /// Durable puts in flight in the measurement without a limit.
 const STREAM_IN_FLIGHT: usize = 512;
-/// Writes in flight for fio in this measurement.
+/// Writes in flight for fio in the measurement without a limit.
 const STREAM_FIO_DEPTH: usize = 32;
+/// Longest time of the gets before the first round, which are not measured.
+const WARM_UP_TIME_MAX: Duration = Duration::from_millis(200);
+/// Gets in flight during the warm-up.
+const WARM_UP_DEPTH: usize = 8;
 
 /// Parameters of the benchmark.
 #[derive(Clone, Debug)]
@@ -93,15 +96,33 @@ pub(crate) struct DeviceResults {
 pub(crate) async fn measure(plan: &DevicePlan, fio: Option<&Fio>) -> anyhow::Result<DeviceResults> {
     let mut results = DeviceResults::default();
     let fio_file = plan.dir.join("fio.data");
-    for (index, &len) in plan.block_bytes.iter().enumerate() {
+    for (index, &block_bytes) in plan.block_bytes.iter().enumerate() {
         let dir = plan.dir.join(format!("blocks-{index}"));
         std::fs::create_dir(&dir)?;
-        if let Some(fio) = fio.filter(|_| index == 0) {
+        // All block sizes share fio's file.
+        if index == 0
+            && let Some(fio) = fio
+        {
             eprintln!("device: laying out fio's file");
-            fio.run(FioJob { block_bytes: 1 << 20, ..job(plan, &fio_file, 8, FioWork::LayOut) }).await?;
+            let job = FioJob {
+                file: &fio_file,
+                file_bytes: plan.file_bytes,
+                block_bytes: 1 << 20,
+                depth: 8,
+                work: FioWork::LayOut,
+            };
+            fio.run(job).await?;
         }
-        let mut bench =
-            DeviceBench { plan, fio, fio_file: &fio_file, dir: &dir, len, record_bytes: 0, next: 0 };
+
+        let mut bench = DeviceBench {
+            plan,
+            fio,
+            fio_file: &fio_file,
+            dir: &dir,
+            block_bytes,
+            record_bytes: 0,
+            next_number: 0,
+        };
         let held = bench.fill(&mut results).await?;
         bench.measure_gets(held, &mut results).await?;
         bench.measure_puts(&mut results).await?;
@@ -119,40 +140,69 @@ struct DeviceBench<'a> {
     fio: Option<&'a Fio>,
     fio_file: &'a Path,
     dir: &'a Path,
-    len: usize,
+    block_bytes: usize,
     /// Bytes that the device transfers for a block: payload and footer in complete sectors.
     record_bytes: u64,
     /// The number of the next new block.
-    next: u64,
+    next_number: u64,
+}
+
+/// One of the two compared systems.
+#[derive(Clone, Copy)]
+enum DeviceSide {
+    Hearth,
+    Fio,
+}
+
+/// The gets of one task.
+#[derive(Default)]
+struct GetCounts {
+    gets: u64,
+    wrong: u64,
 }
 
 impl DeviceBench<'_> {
     /// Fills the slab, verifies all blocks on the device, and returns them.
     async fn fill(&mut self, results: &mut DeviceResults) -> anyhow::Result<Vec<NumberedBlock>> {
-        eprintln!("device: filling {} MiB with blocks of {} KiB", self.plan.file_bytes >> 20, self.len >> 10);
+        eprintln!(
+            "device: filling {} MiB with blocks of {} KiB",
+            self.plan.file_bytes >> 20,
+            self.block_bytes >> 10
+        );
         let store = self.open(GET_ARENA_BYTES).await?;
-        let chunk = (self.plan.put_bytes / self.len as u64).max(1);
+        let batch_blocks = self.round_put_blocks();
         // The store is full when it evicts blocks. The limit of twice the capacity is for a store that
         // refuses puts instead.
-        while store.stats().evicted_nvme == 0 && self.next * (self.len as u64) < 2 * self.plan.file_bytes {
-            blocks::put_all(&store, self.next..self.next + chunk, self.len, FILL_IN_FLIGHT).await?;
-            self.next += chunk;
+        let put_bytes_max = 2 * self.plan.file_bytes;
+        while store.stats().evicted_nvme == 0 && self.next_number * (self.block_bytes as u64) < put_bytes_max
+        {
+            let numbers = self.next_number..self.next_number + batch_blocks;
+            blocks::put_all(&store, numbers, self.block_bytes, FILL_IN_FLIGHT).await?;
+            self.next_number += batch_blocks;
         }
         let stats = store.stats();
         ensure!(stats.nvme_blocks > 0, "no block was written to NVMe");
         self.record_bytes = stats.nvme_used_bytes / stats.nvme_blocks;
         store.close().await;
         drop(store);
-        let mut payload = vec![0; self.len];
+
+        // A reopened store has an empty arena, so the verification reads the device.
+        let mut payload = vec![0; self.block_bytes];
         let store = self.open(GET_ARENA_BYTES).await?;
-        let on_nvme = |number: &u64| store.contains(&blocks::block_id(*number)).nvme;
-        let held = (0..self.next)
-            .filter(on_nvme)
-            .map(|number| NumberedBlock::generate(number, &mut payload))
-            .collect();
+        let mut held = Vec::new();
+        for number in 0..self.next_number {
+            if store.contains(&blocks::block_id(number)).nvme {
+                held.push(NumberedBlock::generate(number, &mut payload));
+            }
+        }
         self.compare_all(&store, results).await?;
         store.close().await;
         Ok(held)
+    }
+
+    /// Returns the number of blocks that are prepared for a round of puts.
+    fn round_put_blocks(&self) -> u64 {
+        (self.plan.put_bytes / self.block_bytes as u64).max(1)
     }
 
     async fn open(&self, arena_bytes: u64) -> anyhow::Result<Store> {
@@ -161,19 +211,23 @@ impl DeviceBench<'_> {
 
     /// Verifies every byte of all blocks that the store has on NVMe.
     async fn compare_all(&self, store: &Store, results: &mut DeviceResults) -> anyhow::Result<()> {
-        let ids: Vec<_> = (0..self.next).map(blocks::block_id).filter(|id| store.contains(id).nvme).collect();
-        let (count, capacity) = (ids.len() as u64, self.plan.file_bytes / self.record_bytes.max(1));
+        let ids: Vec<_> =
+            (0..self.next_number).map(blocks::block_id).filter(|id| store.contains(id).nvme).collect();
+        let count = ids.len() as u64;
+        let capacity = self.plan.file_bytes / self.record_bytes.max(1);
+        // The benchmark is about a full slab, so at least 80% of it must have blocks.
         ensure!(
             count * 10 >= capacity * 8,
             "the store has only {count} blocks with a capacity of {capacity}"
         );
-        let counts = blocks::read_back(store, ids, self.len).await?;
+        let counts = blocks::read_back(store, ids, self.block_bytes).await?;
         ensure!(counts.missing == 0, "{} of {count} blocks of the index could not be read", counts.missing);
         results.compared += counts.correct;
         results.wrong += counts.wrong;
         Ok(())
     }
 
+    /// Measures a cell for each depth, with gets of the blocks `held`.
     async fn measure_gets(
         &self,
         held: Vec<NumberedBlock>,
@@ -182,30 +236,24 @@ impl DeviceBench<'_> {
         let store = self.open(GET_ARENA_BYTES).await?;
         let (slab, slab_bytes) = blocks::find_slab(self.dir)?;
         let shuffled_blocks = Arc::new(ShuffledBlocks::shuffled(held));
-        let warm_up = self.plan.round_time.min(Duration::from_millis(200));
-        self.get_round(&store, &shuffled_blocks, 8, warm_up, &mut results.wrong).await?;
+        let round_time = self.plan.round_time;
+        let warm_up_time = round_time.min(WARM_UP_TIME_MAX);
+        self.get_round(&store, &shuffled_blocks, WARM_UP_DEPTH, warm_up_time, results).await?;
+
         for &depth in &self.plan.depths {
             let mut cell = self.cell(DeviceOperation::Get, depth);
-            for round in 0..self.plan.rounds {
-                // The order alternates, so that a change of the disk's speed favours neither system.
-                for ours in [round % 2 == 0, round % 2 != 0] {
-                    if ours {
-                        let sample = self
-                            .get_round(
-                                &store,
-                                &shuffled_blocks,
-                                depth,
-                                self.plan.round_time,
-                                &mut results.wrong,
-                            )
-                            .await?;
+            let fio_job = FioJob {
+                file_bytes: slab_bytes.min(self.plan.file_bytes),
+                ..self.fio_job(&slab, depth, FioWork::Read(round_time))
+            };
+            for side in turns(self.plan.rounds) {
+                match side {
+                    DeviceSide::Hearth => {
+                        let sample =
+                            self.get_round(&store, &shuffled_blocks, depth, round_time, results).await?;
                         cell.ours.push(sample);
-                    } else if let Some(fio) = self.fio {
-                        let work = FioWork::Read(self.plan.round_time);
-                        let file_bytes = slab_bytes.min(self.plan.file_bytes);
-                        let job = FioJob { file_bytes, ..self.job(&slab, depth, work) };
-                        cell.fio.push(fio.run(job).await?);
                     }
+                    DeviceSide::Fio => cell.fio.extend(self.run_fio(fio_job).await?),
                 }
             }
             cell.print_rates();
@@ -223,121 +271,177 @@ impl DeviceBench<'_> {
         shuffled_blocks: &Arc<ShuffledBlocks>,
         depth: usize,
         time: Duration,
-        wrong: &mut u64,
+        results: &mut DeviceResults,
     ) -> anyhow::Result<TransferSample> {
-        let before = store.stats().gets_nvme;
-        let (clock, len) = (Stopwatch::start(), self.len);
-        let ends = Instant::now() + time;
+        let reads_before = store.stats().gets_nvme;
+
+        let clock = Stopwatch::start();
+        let ends_at = Instant::now() + time;
         let mut tasks = JoinSet::new();
         for _ in 0..depth {
-            let (store, shuffled_blocks) = (store.clone(), Arc::clone(shuffled_blocks));
-            tasks.spawn(async move {
-                let (mut gets, mut wrong) = (0, 0);
-                loop {
-                    let block = shuffled_blocks.next_on_nvme(&store);
-                    let GetOutcome::Hit(lease) = store.get(&block.id, blocks::deadline()).await? else {
-                        anyhow::bail!("a stored block is missing");
-                    };
-                    ensure!(lease.tier() == Tier::Nvme, "a get did not read from NVMe");
-                    wrong += u64::from(!block.matches_lease(len, &lease));
-                    gets += 1;
-                    if Instant::now() >= ends {
-                        return Ok((gets, wrong));
-                    }
-                }
-            });
+            tasks.spawn(get_until(store.clone(), Arc::clone(shuffled_blocks), self.block_bytes, ends_at));
         }
         let mut gets = 0;
-        while let Some(done) = tasks.join_next().await {
-            let done: (u64, u64) = done??;
-            gets += done.0;
-            *wrong += done.1;
+        while let Some(joined) = tasks.join_next().await {
+            let counts = joined??;
+            gets += counts.gets;
+            results.wrong += counts.wrong;
         }
-        let sample = clock.stop(gets * len as u64);
-        let read = store.stats().gets_nvme - before;
-        ensure!(read == gets, "{gets} gets caused {read} reads from NVMe");
+        let sample = clock.stop(gets * self.block_bytes as u64);
+
+        let reads = store.stats().gets_nvme - reads_before;
+        ensure!(reads == gets, "{gets} gets caused {reads} reads from NVMe");
         Ok(sample)
     }
 
+    /// Measures a cell for each depth and one without a limit, and then verifies all blocks on the device.
     async fn measure_puts(&mut self, results: &mut DeviceResults) -> anyhow::Result<()> {
+        let plan = self.plan;
         // The prepared blocks take half of the arena, because the store may keep the other half for reads.
-        let arena_bytes = self.plan.put_bytes * 2 + GET_ARENA_BYTES;
+        let arena_bytes = plan.put_bytes * 2 + GET_ARENA_BYTES;
         let store = self.open(arena_bytes).await?;
-        let time = self.plan.round_time;
-        let groups = |depth| (DeviceOperation::Put, depth, depth, FioWork::WriteGroups(time));
-        let mut kinds: Vec<_> = self.plan.depths.iter().copied().map(groups).collect();
-        kinds.push((DeviceOperation::Stream, STREAM_IN_FLIGHT, STREAM_FIO_DEPTH, FioWork::Write(time)));
-        for (operation, depth, fio_depth, work) in kinds {
-            let mut cell = self.cell(operation, depth);
-            for round in 0..self.plan.rounds {
-                for ours in [round % 2 == 0, round % 2 != 0] {
-                    if ours {
-                        cell.ours.push(self.put_round(&store, depth).await?);
-                    } else if let Some(fio) = self.fio {
-                        cell.fio.push(fio.run(self.job(self.fio_file, fio_depth, work)).await?);
-                    }
-                }
-            }
-            cell.print_rates();
+
+        for &depth in &plan.depths {
+            let fio_job = self.fio_job(self.fio_file, depth, FioWork::WriteGroups(plan.round_time));
+            let cell = self.measure_put_cell(&store, DeviceOperation::Put, depth, fio_job).await?;
             results.cells.push(cell);
         }
+        let fio_job = self.fio_job(self.fio_file, STREAM_FIO_DEPTH, FioWork::Write(plan.round_time));
+        let cell = self.measure_put_cell(&store, DeviceOperation::Stream, STREAM_IN_FLIGHT, fio_job).await?;
+        results.cells.push(cell);
         store.close().await;
         drop(store);
+
         let store = self.open(GET_ARENA_BYTES).await?;
         self.compare_all(&store, results).await?;
         store.close().await;
         Ok(())
     }
 
+    /// Measures all rounds of puts with `depth` in flight, in turns with `fio_job`.
+    async fn measure_put_cell(
+        &mut self,
+        store: &Store,
+        operation: DeviceOperation,
+        depth: usize,
+        fio_job: FioJob<'_>,
+    ) -> anyhow::Result<DeviceCell> {
+        let mut cell = self.cell(operation, depth);
+        for side in turns(self.plan.rounds) {
+            match side {
+                DeviceSide::Hearth => cell.ours.push(self.put_round(store, depth).await?),
+                DeviceSide::Fio => cell.fio.extend(self.run_fio(fio_job).await?),
+            }
+        }
+        cell.print_rates();
+        Ok(cell)
+    }
+
     /// Runs durable puts of new blocks, `depth` in flight, until the time is up or no prepared block is left.
     /// The slots are filled before the measurement, like fio's buffers. The measurement ends when the last
     /// block is durable.
     async fn put_round(&mut self, store: &Store, depth: usize) -> anyhow::Result<TransferSample> {
-        let count = (self.plan.put_bytes / self.len as u64).max(1);
-        let mut ready = Vec::new();
-        for number in self.next..self.next + count {
-            ready.push(blocks::prepare(store, number, self.len).await?);
+        let count = self.round_put_blocks();
+        let mut prepared = Vec::new();
+        for number in self.next_number..self.next_number + count {
+            prepared.push(blocks::prepare(store, number, self.block_bytes).await?);
         }
-        self.next += count;
-        let ready: Arc<Mutex<Vec<(NumberedBlock, SlotMut)>>> = Arc::new(Mutex::new(ready));
-        let stored = Arc::new(AtomicU64::new(0));
+        self.next_number += count;
+        let prepared = Arc::new(Mutex::new(prepared));
+        let stored_blocks = Arc::new(AtomicU64::new(0));
+
         let clock = Stopwatch::start();
-        let ends = Instant::now() + self.plan.round_time;
+        let ends_at = Instant::now() + self.plan.round_time;
         let mut tasks = JoinSet::new();
         for _ in 0..depth {
-            let (store, ready, stored) = (store.clone(), Arc::clone(&ready), Arc::clone(&stored));
-            tasks.spawn(async move {
-                loop {
-                    let next = ready.lock().pop();
-                    let Some((block, slot)) = next else { return anyhow::Ok(()) };
-                    let put = store.put(block.id, slot, block.meta(), AckLevel::Durable, blocks::deadline());
-                    let outcome = put.await.context("a durable put failed")?;
-                    ensure!(!outcome.existed, "a new block existed already");
-                    stored.fetch_add(1, Ordering::Relaxed);
-                    if Instant::now() >= ends {
-                        return Ok(());
-                    }
-                }
-            });
+            tasks.spawn(put_until(store.clone(), Arc::clone(&prepared), Arc::clone(&stored_blocks), ends_at));
         }
-        while let Some(done) = tasks.join_next().await {
-            done??;
+        while let Some(joined) = tasks.join_next().await {
+            joined??;
         }
-        Ok(clock.stop(stored.load(Ordering::Relaxed) * self.len as u64))
+        Ok(clock.stop(stored_blocks.load(Ordering::Relaxed) * self.block_bytes as u64))
     }
 
-    fn job<'a>(&self, file: &'a Path, depth: usize, work: FioWork) -> FioJob<'a> {
-        FioJob { block_bytes: self.record_bytes, ..job(self.plan, file, depth, work) }
+    /// Returns a job in which fio transfers complete records.
+    fn fio_job<'a>(&self, file: &'a Path, depth: usize, work: FioWork) -> FioJob<'a> {
+        FioJob { file, file_bytes: self.plan.file_bytes, block_bytes: self.record_bytes, depth, work }
     }
 
+    /// Runs a job. Returns `None` without fio.
+    async fn run_fio(&self, job: FioJob<'_>) -> anyhow::Result<Option<TransferSample>> {
+        let Some(fio) = self.fio else { return Ok(None) };
+        Ok(Some(fio.run(job).await?))
+    }
+
+    /// Returns a cell without measurements.
     fn cell(&self, operation: DeviceOperation, depth: usize) -> DeviceCell {
-        let (block_bytes, record_bytes) = (self.len, self.record_bytes);
-        DeviceCell { operation, block_bytes, record_bytes, depth, ours: Vec::new(), fio: Vec::new() }
+        DeviceCell {
+            operation,
+            block_bytes: self.block_bytes,
+            record_bytes: self.record_bytes,
+            depth,
+            ours: Vec::new(),
+            fio: Vec::new(),
+        }
     }
 }
 
-fn job<'a>(plan: &DevicePlan, file: &'a Path, depth: usize, work: FioWork) -> FioJob<'a> {
-    FioJob { file, file_bytes: plan.file_bytes, block_bytes: SECTOR_BYTES as u64, depth, work }
+/// Returns the order in which the systems run, each once per round. The first one alternates, so that a change of the
+/// disk's speed favours neither system.
+fn turns(rounds: usize) -> Vec<DeviceSide> {
+    let mut turns = Vec::new();
+    for round in 0..rounds {
+        if round % 2 == 0 {
+            turns.extend([DeviceSide::Hearth, DeviceSide::Fio]);
+        } else {
+            turns.extend([DeviceSide::Fio, DeviceSide::Hearth]);
+        }
+    }
+    turns
+}
+
+/// Gets one block after the other from NVMe until `ends_at`, and at least one.
+async fn get_until(
+    store: Store,
+    shuffled_blocks: Arc<ShuffledBlocks>,
+    block_bytes: usize,
+    ends_at: Instant,
+) -> anyhow::Result<GetCounts> {
+    let mut counts = GetCounts::default();
+    loop {
+        let block = shuffled_blocks.next_on_nvme(&store);
+        let GetOutcome::Hit(lease) = store.get(&block.id, blocks::deadline()).await? else {
+            anyhow::bail!("a stored block is missing");
+        };
+        ensure!(lease.tier() == Tier::Nvme, "a get did not read from NVMe");
+        if !block.matches_lease(block_bytes, &lease) {
+            counts.wrong += 1;
+        }
+        counts.gets += 1;
+        if Instant::now() >= ends_at {
+            return Ok(counts);
+        }
+    }
+}
+
+/// Puts one prepared block after the other durably and counts it in `stored_blocks`, until `ends_at` or until none is left.
+async fn put_until(
+    store: Store,
+    prepared: Arc<Mutex<Vec<(NumberedBlock, SlotMut)>>>,
+    stored_blocks: Arc<AtomicU64>,
+    ends_at: Instant,
+) -> anyhow::Result<()> {
+    loop {
+        let next = prepared.lock().pop();
+        let Some((block, slot)) = next else { return Ok(()) };
+        let put = store.put(block.id, slot, block.meta(), AckLevel::Durable, blocks::deadline());
+        let outcome = put.await.context("a durable put failed")?;
+        ensure!(!outcome.existed, "a new block existed already");
+        stored_blocks.fetch_add(1, Ordering::Relaxed);
+        if Instant::now() >= ends_at {
+            return Ok(());
+        }
+    }
 }
 
 impl DeviceCell {
@@ -365,17 +469,29 @@ impl DeviceCell {
     }
 
     fn print_rates(&self) {
-        let rates = |samples: &[TransferSample]| {
-            samples.iter().map(|sample| format!("{:.2}", sample.gb_per_s())).collect::<Vec<_>>().join(" ")
-        };
-        eprintln!("device: {}: {} GB/s, fio: {}", self.name(), rates(&self.ours), rates(&self.fio));
+        eprintln!(
+            "device: {}: {} GB/s, fio: {}",
+            self.name(),
+            format_rates(&self.ours),
+            format_rates(&self.fio)
+        );
     }
+}
+
+/// Formats the rate of each sample in GB/s, without the unit.
+fn format_rates(samples: &[TransferSample]) -> String {
+    let rates: Vec<String> = samples.iter().map(|sample| format!("{:.2}", sample.gb_per_s())).collect();
+    rates.join(" ")
 }
 
 /// Formats a block size with its unit.
 fn format_size(bytes: usize) -> String {
     let mib = bytes as f64 / f64::from(1 << 20);
-    if mib >= 1.0 { format!("{} MiB", (mib * 10.0).round() / 10.0) } else { format!("{} KiB", bytes >> 10) }
+    if mib < 1.0 {
+        return format!("{} KiB", bytes >> 10);
+    }
+    let rounded_mib = (mib * 10.0).round() / 10.0;
+    format!("{rounded_mib} MiB")
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 use crate::router::simulation::arrivals::BlockNumber;
 
+/// A slot index that refers to no slot.
 const NONE: u32 = u32::MAX;
 
 /// Retention of a block without users.
@@ -22,12 +23,15 @@ pub(super) enum BlockRetention {
 struct CacheSlot {
     block: BlockNumber,
     users: u32,
+    /// Whether the contents are complete.
     is_ready: bool,
     retention: BlockRetention,
+    /// The neighbours in the queue, or [`NONE`].
     previous: u32,
     next: u32,
 }
 
+/// A doubly linked list of slots without users. The first one is evicted first.
 #[derive(Clone, Copy, Debug)]
 struct SlotQueue {
     first: u32,
@@ -40,27 +44,34 @@ struct SlotQueue {
 #[derive(Clone, Debug)]
 pub(super) struct BlockCache {
     capacity: usize,
+    /// Capacity that is reserved for blocks without numbers.
     reserved: usize,
+    /// Number of blocks that have a user.
     in_use: usize,
     /// The slot of each block, indexed by block number.
     slot_indexes: Vec<u32>,
     slots: Vec<CacheSlot>,
-    free: Vec<u32>,
-    queues: [SlotQueue; 2],
+    free_slots: Vec<u32>,
+    default_queue: SlotQueue,
+    retained_queue: SlotQueue,
+    /// The blocks that were evicted since the last [`take_evicted`](Self::take_evicted).
     evicted: Vec<BlockNumber>,
 }
 
 impl BlockCache {
     /// Creates an empty cache with `capacity` blocks. All block numbers must be below `blocks`.
     pub(super) fn new(capacity: usize, blocks: usize) -> Self {
+        // A memory that the hardware lacks needs no table of all blocks.
+        let indexed_blocks = if capacity > 0 { blocks } else { 0 };
         Self {
             capacity,
             reserved: 0,
             in_use: 0,
-            slot_indexes: vec![NONE; if capacity > 0 { blocks } else { 0 }],
+            slot_indexes: vec![NONE; indexed_blocks],
             slots: Vec::new(),
-            free: Vec::new(),
-            queues: [SlotQueue { first: NONE, last: NONE }; 2],
+            free_slots: Vec::new(),
+            default_queue: SlotQueue { first: NONE, last: NONE },
+            retained_queue: SlotQueue { first: NONE, last: NONE },
             evicted: Vec::new(),
         }
     }
@@ -71,7 +82,7 @@ impl BlockCache {
 
     /// Returns the number of blocks in the cache.
     pub(super) fn len(&self) -> usize {
-        self.slots.len() - self.free.len()
+        self.slots.len() - self.free_slots.len()
     }
 
     /// Returns the used capacity: blocks and reservations.
@@ -86,12 +97,12 @@ impl BlockCache {
 
     /// Returns whether the contents of a block are in the cache.
     pub(super) fn contains(&self, block: BlockNumber) -> bool {
-        self.slot_index(block).is_some_and(|at| self.slots[at as usize].is_ready)
+        self.slot_index(block).is_some_and(|index| self.slots[index as usize].is_ready)
     }
 
     /// Returns whether a block has a user.
     pub(super) fn is_used(&self, block: BlockNumber) -> bool {
-        self.slot_index(block).is_some_and(|at| self.slots[at as usize].users > 0)
+        self.slot_index(block).is_some_and(|index| self.slots[index as usize].users > 0)
     }
 
     /// Returns how many blocks of a chain are cached, contiguous from its start.
@@ -102,37 +113,40 @@ impl BlockCache {
     /// Adds a user to a block. A missing block is inserted without contents. The caller must have checked
     /// [`free_blocks`](Self::free_blocks).
     pub(super) fn acquire(&mut self, block: BlockNumber) {
-        let at = match self.slot_index(block) {
-            Some(at) => at,
+        let index = match self.slot_index(block) {
+            Some(index) => index,
             None => self.add_slot(block),
         };
-        if self.slots[at as usize].users == 0 {
-            self.unlink(at);
+        if self.slots[index as usize].users == 0 {
+            self.unlink(index);
             self.in_use += 1;
         }
-        self.slots[at as usize].users += 1;
+        self.slots[index as usize].users += 1;
     }
 
     /// Marks the contents of a used block as complete. Returns false if they already were.
     pub(super) fn mark_ready(&mut self, block: BlockNumber) -> bool {
-        let Some(at) = self.slot_index(block) else { return false };
-        !std::mem::replace(&mut self.slots[at as usize].is_ready, true)
+        let Some(index) = self.slot_index(block) else { return false };
+        let slot = &mut self.slots[index as usize];
+        let was_ready = slot.is_ready;
+        slot.is_ready = true;
+        !was_ready
     }
 
     /// Removes a user from a block. Without other users, a block with incomplete contents is removed.
     pub(super) fn release(&mut self, block: BlockNumber, retention: BlockRetention) {
-        let Some(at) = self.slot_index(block) else { return };
-        let slot = &mut self.slots[at as usize];
+        let Some(index) = self.slot_index(block) else { return };
+        let slot = &mut self.slots[index as usize];
         slot.retention = longer_retention(slot.retention, retention);
         slot.users -= 1;
         if slot.users > 0 {
             return;
         }
         self.in_use -= 1;
-        if self.slots[at as usize].is_ready {
-            self.link(at);
+        if self.slots[index as usize].is_ready {
+            self.link(index);
         } else {
-            self.remove_slot(at);
+            self.remove_slot(index);
         }
     }
 
@@ -142,31 +156,31 @@ impl BlockCache {
         if self.capacity == 0 {
             return false;
         }
-        let known = self.slot_index(block);
-        let at = match known {
-            Some(at) => {
-                self.unlink(at);
-                at
+        let cached_slot = self.slot_index(block);
+        let index = match cached_slot {
+            Some(index) => {
+                self.unlink(index);
+                index
             }
             None => {
                 self.evict_for(1, now_ns);
                 self.add_slot(block)
             }
         };
-        let slot = &mut self.slots[at as usize];
+        let slot = &mut self.slots[index as usize];
         slot.is_ready = true;
         slot.retention = longer_retention(slot.retention, retention);
-        self.link(at);
-        known.is_none()
+        self.link(index);
+        cached_slot.is_none()
     }
 
     /// Records a use of a block if it is cached.
     pub(super) fn touch(&mut self, block: BlockNumber, retention: BlockRetention) {
-        if let Some(at) = self.slot_index(block) {
-            self.unlink(at);
-            let slot = &mut self.slots[at as usize];
+        if let Some(index) = self.slot_index(block) {
+            self.unlink(index);
+            let slot = &mut self.slots[index as usize];
             slot.retention = longer_retention(slot.retention, retention);
-            self.link(at);
+            self.link(index);
         }
     }
 
@@ -186,11 +200,11 @@ impl BlockCache {
     /// If they cannot fit. The caller must have checked [`free_blocks`](Self::free_blocks).
     pub(super) fn evict_for(&mut self, count: usize, now_ns: u64) {
         while self.used_blocks() + count > self.capacity {
-            let at = self.next_victim(now_ns);
-            assert!(at != NONE, "more blocks were requested than fit");
-            self.unlink(at);
-            self.evicted.push(self.slots[at as usize].block);
-            self.remove_slot(at);
+            let index = self.next_victim(now_ns);
+            assert!(index != NONE, "more blocks were requested than fit");
+            self.unlink(index);
+            self.evicted.push(self.slots[index as usize].block);
+            self.remove_slot(index);
         }
     }
 
@@ -199,23 +213,27 @@ impl BlockCache {
         std::mem::take(&mut self.evicted)
     }
 
+    /// Returns the slot to evict next, or [`NONE`] if all blocks have users.
     fn next_victim(&self, now_ns: u64) -> u32 {
-        let [usual, retained] = self.queues.map(|queue| queue.first);
-        if usual == NONE {
-            return retained;
+        let oldest_default = self.default_queue.first;
+        let oldest_retained = self.retained_queue.first;
+        if oldest_default == NONE {
+            return oldest_retained;
         }
-        match self.slots.get(retained as usize) {
-            Some(CacheSlot { retention: BlockRetention::Until(until_ns), .. }) if *until_ns <= now_ns => {
-                retained
-            }
-            _ => usual,
+        if oldest_retained != NONE
+            && let BlockRetention::Until(until_ns) = self.slots[oldest_retained as usize].retention
+            && until_ns <= now_ns
+        {
+            return oldest_retained;
         }
+        oldest_default
     }
 
     fn slot_index(&self, block: BlockNumber) -> Option<u32> {
-        self.slot_indexes.get(block as usize).copied().filter(|at| *at != NONE)
+        self.slot_indexes.get(block as usize).copied().filter(|index| *index != NONE)
     }
 
+    /// Gives a block a slot without contents and users, which is in no queue yet.
     fn add_slot(&mut self, block: BlockNumber) -> u32 {
         let slot = CacheSlot {
             block,
@@ -225,48 +243,54 @@ impl BlockCache {
             previous: NONE,
             next: NONE,
         };
-        let at = match self.free.pop() {
-            Some(at) => {
-                self.slots[at as usize] = slot;
-                at
+        let index = match self.free_slots.pop() {
+            Some(index) => {
+                self.slots[index as usize] = slot;
+                index
             }
             None => {
                 self.slots.push(slot);
                 self.slots.len() as u32 - 1
             }
         };
-        self.slot_indexes[block as usize] = at;
-        // The slot is in no queue yet.
-        at
+        self.slot_indexes[block as usize] = index;
+        index
     }
 
-    fn remove_slot(&mut self, at: u32) {
-        self.slot_indexes[self.slots[at as usize].block as usize] = NONE;
-        self.free.push(at);
+    /// Frees a slot that is in no queue.
+    fn remove_slot(&mut self, index: u32) {
+        let block = self.slots[index as usize].block;
+        self.slot_indexes[block as usize] = NONE;
+        self.free_slots.push(index);
     }
 
-    fn queue_of(&mut self, at: u32) -> &mut SlotQueue {
-        &mut self.queues[usize::from(self.slots[at as usize].retention != BlockRetention::Default)]
+    /// Returns the queue for the retention of a slot.
+    fn queue_of(&mut self, index: u32) -> &mut SlotQueue {
+        match self.slots[index as usize].retention {
+            BlockRetention::Default => &mut self.default_queue,
+            BlockRetention::Until(_) => &mut self.retained_queue,
+        }
     }
 
     /// Appends a slot to its queue.
-    fn link(&mut self, at: u32) {
-        let queue = self.queue_of(at);
-        let last = std::mem::replace(&mut queue.last, at);
+    fn link(&mut self, index: u32) {
+        let queue = self.queue_of(index);
+        let last = std::mem::replace(&mut queue.last, index);
         if last == NONE {
-            queue.first = at;
+            queue.first = index;
         } else {
-            self.slots[last as usize].next = at;
+            self.slots[last as usize].next = index;
         }
-        let slot = &mut self.slots[at as usize];
-        (slot.previous, slot.next) = (last, NONE);
+        let slot = &mut self.slots[index as usize];
+        slot.previous = last;
+        slot.next = NONE;
     }
 
     /// Removes a slot from its queue, if it is in one.
-    fn unlink(&mut self, at: u32) {
-        let CacheSlot { previous, next, .. } = self.slots[at as usize];
-        let queue = self.queue_of(at);
-        let is_unlinked = previous == NONE && next == NONE && queue.first != at;
+    fn unlink(&mut self, index: u32) {
+        let CacheSlot { previous, next, .. } = self.slots[index as usize];
+        let queue = self.queue_of(index);
+        let is_unlinked = previous == NONE && next == NONE && queue.first != index;
         if is_unlinked {
             return;
         }
@@ -282,8 +306,9 @@ impl BlockCache {
         if next != NONE {
             self.slots[next as usize].previous = previous;
         }
-        let slot = &mut self.slots[at as usize];
-        (slot.previous, slot.next) = (NONE, NONE);
+        let slot = &mut self.slots[index as usize];
+        slot.previous = NONE;
+        slot.next = NONE;
     }
 }
 

@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use hearth_proto::Urgency;
-use hearth_router::placement::PrefillWork;
+use hearth_router::placement::{PrefillReport, PrefillWork};
 
 use self::state::{FleetState, ScheduledEvent};
 use self::store::SimulatedStore;
@@ -24,6 +24,8 @@ use super::routers::{IncomingRequest, RequestRouter, RouterKind};
 
 /// Seconds between the starts of the first concurrent sessions.
 const SESSION_INTERVAL_S: f64 = 2.0;
+/// A prefill may be this much faster than the hardware, because the time of each step is rounded to nanoseconds.
+const ROUNDING_TOLERANCE_S: f64 = 1e-6;
 
 /// A fleet and its router.
 #[derive(Clone, Copy, Debug)]
@@ -40,11 +42,14 @@ pub(super) struct Fleet {
 pub(super) struct ServedRequest {
     pub(super) is_tagged: bool,
     pub(super) worker: usize,
+    /// Time until the first token.
     pub(super) ttft_ns: u64,
     /// Time until the last token.
     pub(super) answer_ns: u64,
     pub(super) prompt_tokens: u32,
+    /// Tokens of the prompt that were in GPU memory.
     pub(super) resident_tokens: u32,
+    /// Tokens of the prompt that were loaded from host memory or from the store.
     pub(super) loaded_tokens: u32,
     /// How many times it ended. Must be 1.
     end_count: u32,
@@ -56,6 +61,7 @@ pub(super) struct ServedRequest {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct FleetOutcome {
     pub(super) served: Vec<ServedRequest>,
+    /// Computation time of each worker.
     pub(super) busy_ns: Vec<u64>,
     pub(super) elapsed_ns: u64,
     /// Tokens of prompts and answers per second, while sessions sent requests.
@@ -64,6 +70,14 @@ pub(super) struct FleetOutcome {
     /// possible or used more cached tokens than there were, and memories above their capacity.
     pub(super) wrong: u64,
     pub(super) details: serde_json::Value,
+}
+
+/// An event in the queue. Events at the same time are ordered by the number that they got when they were scheduled.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct QueuedEvent {
+    at_ns: u64,
+    number: u64,
+    event: ScheduledEvent,
 }
 
 /// A running simulation.
@@ -80,12 +94,22 @@ struct FleetRun<'a> {
     unfinished_count: usize,
     served: Vec<ServedRequest>,
     arrived_ns: Vec<u64>,
-    /// Future events by time. Events at the same time are processed in the order in which they were
-    /// scheduled.
-    next: BinaryHeap<Reverse<(u64, u64, ScheduledEvent)>>,
+    /// Future events, the earliest first.
+    events: BinaryHeap<Reverse<QueuedEvent>>,
     scheduled_count: u64,
     started_sessions: usize,
     wrong: u64,
+}
+
+impl ServedRequest {
+    /// Returns whether the tokens of a prefill add up to the prompt, and the hardware can compute them within `ttft_ns`.
+    fn is_possible(&self, prefill: &PrefillReport, hardware: &Hardware) -> bool {
+        if self.resident_tokens + self.loaded_tokens + prefill.new_tokens != self.prompt_tokens {
+            return false;
+        }
+        let Ok(work) = PrefillWork::new(prefill.new_tokens, prefill.cached_tokens) else { return false };
+        seconds(self.ttft_ns) >= hardware.least_prefill_s(work) - ROUNDING_TOLERANCE_S
+    }
 }
 
 impl Fleet {
@@ -94,11 +118,13 @@ impl Fleet {
         let store = SimulatedStore::new(hardware, self.workers, arrivals.block_tokens, arrivals.blocks_end());
         let state =
             FleetState { arrivals, hardware, store, scheduled: Vec::new(), notifications: Vec::new() };
-        let workers: anyhow::Result<Vec<SimulatedWorker>> =
-            (0..self.workers).map(|number| SimulatedWorker::new(number, &state, self.seed)).collect();
+        let mut workers = Vec::new();
+        for number in 0..self.workers {
+            workers.push(SimulatedWorker::new(number, &state, self.seed)?);
+        }
         let mut run = FleetRun {
             fleet: self,
-            workers: workers?,
+            workers,
             router: self.router.start(self.workers, hardware, arrivals.block_tokens),
             answers: 0,
             answered_tokens: 0,
@@ -106,15 +132,16 @@ impl Fleet {
             unfinished_count: 0,
             served: vec![ServedRequest::default(); arrivals.jobs.len()],
             arrived_ns: vec![0; arrivals.jobs.len()],
-            next: BinaryHeap::new(),
+            events: BinaryHeap::new(),
             scheduled_count: 0,
             started_sessions: 0,
             wrong: 0,
             state,
         };
+
         run.schedule_first_requests();
         let mut now_ns = 0;
-        while let Some(Reverse((at_ns, _, event))) = run.next.pop() {
+        while let Some(Reverse(QueuedEvent { at_ns, event, .. })) = run.events.pop() {
             now_ns = at_ns;
             run.handle_event(event, now_ns);
         }
@@ -125,14 +152,15 @@ impl Fleet {
 impl FleetRun<'_> {
     fn schedule(&mut self, at_ns: u64, event: ScheduledEvent) {
         self.scheduled_count += 1;
-        self.next.push(Reverse((at_ns, self.scheduled_count, event)));
+        self.events.push(Reverse(QueuedEvent { at_ns, number: self.scheduled_count, event }));
     }
 
+    /// Schedules all requests if they have recorded times, and otherwise the first one of each concurrent session.
     fn schedule_first_requests(&mut self) {
         match self.state.arrivals.arrival_model {
             ArrivalModel::Open { .. } => {
-                for (job, asked) in (0..).zip(&self.state.arrivals.jobs) {
-                    self.schedule(asked.after_ns, ScheduledEvent::Arrival(job));
+                for (number, job) in (0..).zip(&self.state.arrivals.jobs) {
+                    self.schedule(job.after_ns, ScheduledEvent::Arrival(number));
                 }
             }
             ArrivalModel::Closed { sessions } => {
@@ -179,10 +207,13 @@ impl FleetRun<'_> {
     fn handle_arrival(&mut self, number: u32, now_ns: u64) {
         let arrivals = self.state.arrivals;
         let is_measured = self.answers < arrivals.answers_max;
-        self.unfinished_count += usize::from(is_measured);
-        if self.unfinished_count == 0 {
+        if is_measured {
+            self.unfinished_count += 1;
+        } else if self.unfinished_count == 0 {
+            // The measurement is complete, so no further load is needed.
             return;
         }
+
         let job = &arrivals.jobs[number as usize];
         self.arrived_ns[number as usize] = now_ns;
         self.served[number as usize] = ServedRequest {
@@ -194,6 +225,7 @@ impl FleetRun<'_> {
         self.place(number, now_ns);
     }
 
+    /// Asks the router for a worker, and adds the request to it.
     fn place(&mut self, number: u32, now_ns: u64) {
         let arrivals = self.state.arrivals;
         let job = &arrivals.jobs[number as usize];
@@ -212,31 +244,36 @@ impl FleetRun<'_> {
     fn record(&mut self, notification: &FleetNotification, now_ns: u64) {
         match notification {
             FleetNotification::Prefilled { job, report, resident_tokens, loaded_tokens, .. } => {
-                let ttft_ns = now_ns - self.arrived_ns[*job as usize];
                 let served = &mut self.served[*job as usize];
-                served.ttft_ns = ttft_ns;
+                served.ttft_ns = now_ns - self.arrived_ns[*job as usize];
                 served.resident_tokens = *resident_tokens;
                 served.loaded_tokens = *loaded_tokens;
-                let work = PrefillWork::new(report.new_tokens, report.cached_tokens);
-                let least_s = work.map_or(f64::INFINITY, |work| self.state.hardware.least_prefill_s(work));
-                let found = resident_tokens + loaded_tokens;
-                let is_right =
-                    found + report.new_tokens == served.prompt_tokens && seconds(ttft_ns) >= least_s - 1e-6;
-                self.wrong += u64::from(!is_right);
+                if !served.is_possible(report, self.state.hardware) {
+                    self.wrong += 1;
+                }
             }
             FleetNotification::Ended { job } => {
-                let served = &mut self.served[*job as usize];
-                served.end_count += 1;
-                self.unfinished_count -= usize::from(served.is_measured);
-                served.answer_ns = now_ns - self.arrived_ns[*job as usize];
-                if self.answers < self.state.arrivals.answers_max {
-                    let job = &self.state.arrivals.jobs[*job as usize];
-                    self.answered_tokens += u64::from(job.input_tokens + job.output_tokens);
-                    (self.answers, self.answered_ns) = (self.answers + 1, now_ns);
-                }
+                self.record_answer(*job, now_ns);
                 self.schedule_next_request(*job, now_ns);
             }
             _ => {}
+        }
+    }
+
+    /// Records the end of a request, and counts it for the throughput while the measurement lasts.
+    fn record_answer(&mut self, number: u32, now_ns: u64) {
+        let served = &mut self.served[number as usize];
+        served.end_count += 1;
+        served.answer_ns = now_ns - self.arrived_ns[number as usize];
+        if served.is_measured {
+            self.unfinished_count -= 1;
+        }
+
+        if self.answers < self.state.arrivals.answers_max {
+            let job = &self.state.arrivals.jobs[number as usize];
+            self.answers += 1;
+            self.answered_tokens += u64::from(job.input_tokens + job.output_tokens);
+            self.answered_ns = now_ns;
         }
     }
 
@@ -256,17 +293,18 @@ impl FleetRun<'_> {
         }
     }
 
+    /// Returns the results of the measured requests, after the last event.
     fn outcome(mut self, elapsed_ns: u64) -> FleetOutcome {
         if self.answers == self.state.arrivals.answers_max {
             self.served.retain(|served| served.is_measured);
         }
-        let invalid = self.served.iter().filter(|served| served.end_count != 1).count() as u64;
-        let left: usize = self.workers.iter().map(SimulatedWorker::len).sum();
+        let not_ended_once = self.served.iter().filter(|served| served.end_count != 1).count() as u64;
+        let still_on_workers: usize = self.workers.iter().map(SimulatedWorker::len).sum();
         FleetOutcome {
             busy_ns: self.workers.iter().map(SimulatedWorker::busy_ns).collect(),
             elapsed_ns,
             tokens_per_second: self.answered_tokens as f64 / seconds(self.answered_ns),
-            wrong: self.wrong + invalid + left as u64,
+            wrong: self.wrong + not_ended_once + still_on_workers as u64,
             details: self.router.to_json(),
             served: self.served,
         }

@@ -1,7 +1,7 @@
 //! State that workers share, and the events and notifications that they create.
 
-use super::store::SimulatedStore;
-use crate::router::simulation::arrivals::{Arrivals, BlockNumber};
+use super::store::{CacheChanges, SimulatedStore};
+use crate::router::simulation::arrivals::Arrivals;
 use crate::router::simulation::hardware::Hardware;
 use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 
@@ -10,6 +10,7 @@ pub(super) struct FleetState<'a> {
     pub(super) arrivals: &'a Arrivals,
     pub(super) hardware: &'a Hardware,
     pub(super) store: SimulatedStore,
+    /// New events with their times in nanoseconds, which the event loop takes after each event.
     pub(super) scheduled: Vec<(u64, ScheduledEvent)>,
     pub(super) notifications: Vec<FleetNotification>,
 }
@@ -26,7 +27,8 @@ pub(super) enum ScheduledEvent {
 
 impl FleetState<'_> {
     /// Adds notifications about new and evicted blocks in a location.
-    pub(super) fn notify_changes(&mut self, location: BlockLocation, [new, evicted]: [Vec<BlockNumber>; 2]) {
+    pub(super) fn notify_changes(&mut self, location: BlockLocation, changes: CacheChanges) {
+        let CacheChanges { new, evicted } = changes;
         if !evicted.is_empty() {
             self.notifications.push(FleetNotification::Removed { location, blocks: evicted });
         }

@@ -3,20 +3,34 @@
 //! Computed blocks are available immediately. Writes use no bandwidth, because a prompt is read many times.
 //! Each worker has its own connection for reads, and all of them share the total bandwidth of the store.
 
+use hearth_router::placement::LinkSpeed;
+
 use super::cache::{BlockCache, BlockRetention};
 use crate::router::simulation::arrivals::{BlockNumber, ns, seconds};
-use crate::router::simulation::hardware::Hardware;
+use crate::router::simulation::hardware::{Hardware, LinkParameters};
+
+/// Longest time until the start of a transfer that a [`LinkSpeed`] accepts.
+const START_S_MAX: f64 = 3_600.0;
+
+/// The effects of a put on a cache.
+pub(super) struct CacheChanges {
+    /// The inserted blocks, in the order of their chain.
+    pub(super) new: Vec<BlockNumber>,
+    pub(super) evicted: Vec<BlockNumber>,
+}
 
 /// A connection that serves one transfer after another.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SimulatedLink {
     latency_s: f64,
     bytes_per_second: f64,
+    /// The time at which all started transfers have sent their bytes.
     free_ns: u64,
 }
 
 impl SimulatedLink {
-    pub(super) fn new([latency_s, bytes_per_second]: [f64; 2]) -> Self {
+    pub(super) fn new(parameters: LinkParameters) -> Self {
+        let LinkParameters { latency_s, bytes_per_second } = parameters;
         Self { latency_s, bytes_per_second, free_ns: 0 }
     }
 
@@ -25,12 +39,11 @@ impl SimulatedLink {
         seconds(self.free_ns.saturating_sub(now_ns))
     }
 
-    pub(super) fn latency_s(&self) -> f64 {
-        self.latency_s
-    }
-
-    pub(super) fn bytes_per_second(&self) -> f64 {
-        self.bytes_per_second
+    /// Returns the speed that an engine expects of its next transfer, which waits at least `wait_s_min` for other links.
+    pub(super) fn expected_speed(&self, wait_s_min: f64, now_ns: u64) -> LinkSpeed {
+        let wait_s = self.wait_s(now_ns).max(wait_s_min);
+        let start_s = (self.latency_s + wait_s).min(START_S_MAX);
+        LinkSpeed::new(start_s, self.bytes_per_second).expect("the speeds of a fleet are valid")
     }
 
     /// Returns the number of bytes that are not transferred yet.
@@ -40,7 +53,8 @@ impl SimulatedLink {
 
     /// Starts a transfer and returns its end.
     pub(super) fn transfer(&mut self, bytes: u64, now_ns: u64) -> u64 {
-        self.free_ns = self.free_ns.max(now_ns) + ns(bytes as f64 / self.bytes_per_second);
+        let start_ns = self.free_ns.max(now_ns);
+        self.free_ns = start_ns + ns(bytes as f64 / self.bytes_per_second);
         self.free_ns + ns(self.latency_s)
     }
 }
@@ -56,11 +70,11 @@ impl SimulatedStore {
     /// Creates an empty store for a fleet.
     pub(super) fn new(hardware: &Hardware, workers: usize, block_tokens: u32, blocks: usize) -> Self {
         let capacity = hardware.store_tokens * workers as u64 / u64::from(block_tokens);
-        let bandwidth = hardware.store_bytes_per_second * workers as f64;
+        let bytes_per_second = hardware.store_bytes_per_second * workers as f64;
         // A capacity above the number of blocks would only waste memory.
         Self {
             cache: BlockCache::new((capacity as usize).min(blocks), blocks),
-            shared_link: SimulatedLink::new([0.0, bandwidth]),
+            shared_link: SimulatedLink::new(LinkParameters { latency_s: 0.0, bytes_per_second }),
         }
     }
 
@@ -73,32 +87,32 @@ impl SimulatedStore {
         &mut self.shared_link
     }
 
-    /// Stores the blocks of a chain from index `from` on, and records a use of the others. Returns new and
-    /// evicted blocks.
+    /// Stores the blocks of a chain from index `from` on, and records a use of the others.
     pub(super) fn put(
         &mut self,
         chain: &[BlockNumber],
         from: usize,
         retention: BlockRetention,
         now_ns: u64,
-    ) -> [Vec<BlockNumber>; 2] {
+    ) -> CacheChanges {
         put(&mut self.cache, chain, from, retention, now_ns)
     }
 }
 
-/// Inserts the blocks of a chain from index `from` on into a cache, and records a use of the others. Returns
-/// the new blocks, in the order of the chain, and the evicted ones.
+/// Inserts the blocks of a chain from index `from` on into a cache, and records a use of the others.
 pub(super) fn put(
     cache: &mut BlockCache,
     chain: &[BlockNumber],
     from: usize,
     retention: BlockRetention,
     now_ns: u64,
-) -> [Vec<BlockNumber>; 2] {
-    let mut new = Vec::new();
+) -> CacheChanges {
     // Only the part that fits, because a longer chain would evict its own start.
     let chain = &chain[..chain.len().min(cache.capacity())];
     let from = from.min(chain.len());
+
+    // From the deepest to the first, so that the deepest is evicted first.
+    let mut new = Vec::new();
     for block in chain[from..].iter().rev() {
         if cache.put(*block, retention, now_ns) {
             new.push(*block);
@@ -107,9 +121,10 @@ pub(super) fn put(
     for block in chain[..from].iter().rev() {
         cache.touch(*block, retention);
     }
+
     new.reverse();
     let evicted = cache.take_evicted();
     // Omit blocks that were inserted and evicted again.
     new.retain(|block| cache.contains(*block));
-    [new, evicted]
+    CacheChanges { new, evicted }
 }

@@ -15,7 +15,7 @@ use crate::router::simulation::summary::ideal_ttft_s;
 
 /// Hardware with little memory, so that requests wait and blocks are evicted.
 fn small() -> Hardware {
-    Hardware::default().with_memory(200_000, 150_000, 100_000)
+    Hardware { gpu_tokens: 200_000, host_tokens: 150_000, store_tokens: 100_000, ..Hardware::default() }
 }
 
 fn arrivals(sessions: usize, hardware: &Hardware) -> Arrivals {
@@ -73,7 +73,7 @@ fn with_one_worker_all_routers_are_equal() {
 
 #[test]
 fn the_rules_of_peers_use_all_workers_and_find_more_blocks_than_round_robin() {
-    let hardware = Hardware::default().with_memory(832_000, 0, 0);
+    let hardware = Hardware { gpu_tokens: 832_000, host_tokens: 0, store_tokens: 0, ..Hardware::default() };
     let resident = |outcome: &FleetOutcome| -> u64 {
         outcome.served.iter().map(|served| u64::from(served.resident_tokens)).sum()
     };
@@ -87,7 +87,8 @@ fn the_rules_of_peers_use_all_workers_and_find_more_blocks_than_round_robin() {
 
 #[test]
 fn with_enough_memory_no_block_is_computed_twice() {
-    let hardware = Hardware::default().with_memory(50_000_000, 0, 0);
+    let hardware =
+        Hardware { gpu_tokens: 50_000_000, host_tokens: 0, store_tokens: 0, ..Hardware::default() };
     let arrivals = arrivals(4, &hardware);
     let fleet = Fleet { workers: 1, router: RouterKind::Sticky, priorities: false, seed: 7 };
     let outcome = fleet.run(&arrivals, &hardware).unwrap();

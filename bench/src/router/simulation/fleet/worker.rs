@@ -10,15 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hearth_proto::{Tier, Urgency};
 use hearth_router::placement::{
-    DecodeSpeed, LinkSpeed, LoadPlan, LoadSource, Origin, PrefillCurve, PrefillReport, Prompt,
-    TransferReport, WorkerPrefix,
+    DecodeSpeed, LoadPlan, LoadSource, Origin, PrefillCurve, PrefillReport, Prompt, TransferReport,
+    WorkerPrefix,
 };
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 use super::cache::{BlockCache, BlockRetention};
 use super::state::{FleetState, ScheduledEvent};
-use super::store::{SimulatedLink, put};
+use super::store::{CacheChanges, SimulatedLink, put};
 use crate::router::simulation::arrivals::{BlockNumber, ns, seconds};
 use crate::router::simulation::hardware::Hardware;
 use crate::router::simulation::notification::{BlockLocation, FleetNotification};
@@ -26,7 +26,7 @@ use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 /// A request on a worker.
 #[derive(Debug)]
 struct Sequence {
-    /// Position in the queue: the time of arrival, which is earlier for urgent requests.
+    /// Position in the queue: the time of arrival, plus a fixed time unless the request is urgent.
     order: u64,
     retention: BlockRetention,
     chain: Vec<BlockNumber>,
@@ -35,12 +35,17 @@ struct Sequence {
     queued_tokens: u32,
     /// Number of blocks for the incomplete end of the prompt and for the answer.
     answer_blocks: usize,
+    /// Number of blocks at the start of the chain that are in GPU memory or are loaded, and need no computation.
     cached_blocks: usize,
     resident_tokens: u32,
+    /// The loads in flight, which are reported when all of them have ended.
     transfers: Vec<(Tier, TransferReport)>,
+    /// Tokens of the prompt that are cached or computed.
     done_tokens: u32,
+    /// Time of the prefill so far.
     prefill_s: f64,
-    output_left: u32,
+    /// Tokens to decode. The prefill computes the first token of the answer.
+    remaining_output_tokens: u32,
 }
 
 /// The current step.
@@ -50,11 +55,21 @@ struct Step {
     started_ns: u64,
     /// Number of tokens that are decoded for each sequence after its prefill.
     decodes: u32,
+    /// Time for each decoded token. A step with prefill work decodes one token, so this is its whole time.
     token_ns: u64,
-    /// Prefill work: request, number of tokens, and seconds.
-    parts: Vec<(u32, u32, f64)>,
+    parts: Vec<PrefillPart>,
 }
 
+/// The prefill work of one request in a step.
+#[derive(Debug)]
+struct PrefillPart {
+    job: u32,
+    tokens: u32,
+    /// Includes a share of the concurrent decoding.
+    seconds: f64,
+}
+
+/// One engine with its memories and links. Requests are identified by their index in the jobs of the workload.
 pub(super) struct SimulatedWorker {
     number: usize,
     gpu: BlockCache,
@@ -65,34 +80,38 @@ pub(super) struct SimulatedWorker {
     decode: DecodeSpeed,
     rng: ChaCha12Rng,
     sequences: BTreeMap<u32, Sequence>,
-    /// Requests that wait for memory, in order.
+    /// Requests that wait for memory, each after its [`Sequence::order`].
     waiting: BTreeSet<(u64, u32)>,
+    /// The waiting request that did not fit into memory. It is not checked again until a request ends.
     blocked_request: Option<u32>,
-    /// Requests whose blocks are loaded, and whose prefill is not complete.
+    /// Requests whose blocks are loaded, and whose prefill is not complete, each after its [`Sequence::order`].
     ready: BTreeSet<(u64, u32)>,
     decoding: Vec<u32>,
+    /// Number of blocks of the decoding requests, which each decoding step reads.
     decoding_blocks: u64,
     step: Option<Step>,
-    steps: u64,
+    last_step_number: u64,
     queued_tokens: u64,
     busy_ns: u64,
 }
 
 impl SimulatedWorker {
     pub(super) fn new(number: usize, state: &FleetState<'_>, seed: u64) -> anyhow::Result<Self> {
-        let (hardware, arrivals) = (state.hardware, state.arrivals);
-        let blocks = arrivals.blocks_end();
-        let count = |tokens: u64| (tokens / u64::from(arrivals.block_tokens)) as usize;
+        let hardware = state.hardware;
+        let block_tokens = state.arrivals.block_tokens;
+        let blocks = state.arrivals.blocks_end();
+        let gpu_blocks = hardware.gpu_tokens / u64::from(block_tokens);
+        let host_blocks = hardware.host_tokens / u64::from(block_tokens);
         let mut rng = ChaCha12Rng::seed_from_u64(seed);
         rng.set_stream(number as u64 + 1);
         Ok(Self {
             number,
-            gpu: BlockCache::new(count(hardware.gpu_tokens), blocks),
-            host: BlockCache::new(count(hardware.host_tokens), blocks),
+            gpu: BlockCache::new(gpu_blocks as usize, blocks),
+            host: BlockCache::new(host_blocks as usize, blocks),
             host_link: SimulatedLink::new(hardware.host_link),
             store_link: SimulatedLink::new(hardware.store_link),
             prefill: hardware.prefill()?,
-            decode: hardware.decode(arrivals.block_tokens)?,
+            decode: hardware.decode(block_tokens)?,
             rng,
             sequences: BTreeMap::new(),
             waiting: BTreeSet::new(),
@@ -101,7 +120,7 @@ impl SimulatedWorker {
             decoding: Vec::new(),
             decoding_blocks: 0,
             step: None,
-            steps: 0,
+            last_step_number: 0,
             queued_tokens: 0,
             busy_ns: 0,
         })
@@ -128,6 +147,7 @@ impl SimulatedWorker {
         [&self.gpu, &self.host].into_iter().any(|cache| cache.used_blocks() > cache.capacity())
     }
 
+    /// Queues a request, and admits it at once if it is the first in the queue and fits into memory.
     pub(super) fn add_request(
         &mut self,
         job: u32,
@@ -135,25 +155,28 @@ impl SimulatedWorker {
         now_ns: u64,
         state: &mut FleetState<'_>,
     ) {
-        let (arrivals, hardware) = (state.arrivals, state.hardware);
-        let request = &arrivals.jobs[job as usize];
-        let chain = arrivals.chain(request);
-        let block_tokens = arrivals.block_tokens;
-        let prompt =
-            Prompt::new(request.input_tokens, block_tokens, hardware.token_bytes * u64::from(block_tokens))
-                .expect("`Arrivals` omits prompts that are too long, and the others have at least one token");
+        let hardware = state.hardware;
+        let request = &state.arrivals.jobs[job as usize];
+        let chain = state.arrivals.chain(request);
+        let block_tokens = state.arrivals.block_tokens;
+        let block_bytes = hardware.token_bytes * u64::from(block_tokens);
+        let prompt = Prompt::new(request.input_tokens, block_tokens, block_bytes)
+            .expect("`Arrivals` omits prompts that are too long, and the others have at least one token");
+        let resident_blocks = self.gpu.held_prefix(&chain).min(prompt.useful_blocks() as usize);
+        let queued_tokens = request.input_tokens - resident_blocks as u32 * block_tokens;
+
         let is_urgent = urgency == Urgency::Urgent;
-        let resident = self.gpu.held_prefix(&chain).min(prompt.useful_blocks() as usize);
-        let queued_tokens = request.input_tokens - resident as u32 * block_tokens;
-        let ahead_ns = if is_urgent { ns(hardware.urgent_ahead_s) } else { 0 };
+        // Other requests count as later instead of urgent ones as earlier, so that no order is negative.
+        let order = if is_urgent { now_ns } else { now_ns + ns(hardware.urgent_ahead_s) };
+        let retention = if is_urgent {
+            BlockRetention::Until(now_ns + ns(hardware.retained_s))
+        } else {
+            BlockRetention::Default
+        };
+
         let sequence = Sequence {
-            // The offset prevents negative values for the first urgent requests.
-            order: now_ns + ns(hardware.urgent_ahead_s) - ahead_ns,
-            retention: if is_urgent {
-                BlockRetention::Until(now_ns + ns(hardware.retained_s))
-            } else {
-                BlockRetention::Default
-            },
+            order,
+            retention,
             answer_blocks: prompt.blocks_with(request.output_tokens) as usize - chain.len(),
             chain,
             prompt,
@@ -163,7 +186,7 @@ impl SimulatedWorker {
             transfers: Vec::new(),
             done_tokens: 0,
             prefill_s: 0.0,
-            output_left: request.output_tokens - 1,
+            remaining_output_tokens: request.output_tokens - 1,
         };
         self.queued_tokens += u64::from(queued_tokens);
         self.waiting.insert((sequence.order, job));
@@ -176,18 +199,19 @@ impl SimulatedWorker {
         let sequence =
             self.sequences.get_mut(&job).expect("a request cannot end before its blocks are loaded");
         let cached = &sequence.chain[..sequence.cached_blocks];
-        let blocks: Vec<BlockNumber> =
-            cached.iter().copied().filter(|block| self.gpu.mark_ready(*block)).collect();
-        state
-            .notifications
-            .push(FleetNotification::Stored { location: BlockLocation::Gpu(self.number), blocks });
+        let blocks = mark_all_ready(&mut self.gpu, cached);
+        let location = BlockLocation::Gpu(self.number);
+        state.notifications.push(FleetNotification::Stored { location, blocks });
         for (tier, transfer) in sequence.transfers.drain(..) {
             state.notifications.push(FleetNotification::Moved { worker: self.number, tier, transfer });
         }
-        let changed = put(&mut self.host, cached, 0, sequence.retention, now_ns);
-        state.notify_changes(BlockLocation::Host(self.number), changed);
-        let [_, evicted] = state.store.put(cached, cached.len(), sequence.retention, now_ns);
-        debug_assert!(evicted.is_empty(), "no block was inserted");
+
+        let host_changes = put(&mut self.host, cached, 0, sequence.retention, now_ns);
+        state.notify_changes(BlockLocation::Host(self.number), host_changes);
+        // The store only records a use of the blocks that it has.
+        let store_changes = state.store.put(cached, cached.len(), sequence.retention, now_ns);
+        debug_assert!(store_changes.evicted.is_empty(), "no block was inserted");
+
         self.ready.insert((sequence.order, job));
         self.interrupt_decoding(now_ns, state);
         self.start_step(now_ns, state);
@@ -197,26 +221,28 @@ impl SimulatedWorker {
     pub(super) fn finish_step(&mut self, number: u64, now_ns: u64, state: &mut FleetState<'_>) {
         let Some(step) = self.step.take_if(|step| step.number == number) else { return };
         self.busy_ns += now_ns - step.started_ns;
+
         let mut ended = Vec::new();
         for job in &self.decoding {
             let sequence = self.sequences.get_mut(job).expect("a request ends after it is decoded");
-            sequence.output_left -= step.decodes;
-            if sequence.output_left == 0 {
+            sequence.remaining_output_tokens -= step.decodes;
+            if sequence.remaining_output_tokens == 0 {
                 ended.push(*job);
             }
         }
-        for (job, tokens, part_s) in step.parts {
+        for PrefillPart { job, tokens, seconds } in step.parts {
             let sequence = self.sequences.get_mut(&job).expect("a request ends after its prefill");
             sequence.done_tokens += tokens;
-            sequence.prefill_s += part_s;
+            sequence.prefill_s += seconds;
             self.queued_tokens -= u64::from(tokens);
             if sequence.done_tokens == sequence.prompt.tokens() {
-                if sequence.output_left == 0 {
+                if sequence.remaining_output_tokens == 0 {
                     ended.push(job);
                 }
                 self.finish_prefill(job, now_ns, state);
             }
         }
+
         for job in ended {
             self.finish_request(job, state);
         }
@@ -227,13 +253,14 @@ impl SimulatedWorker {
     /// Admits waiting requests in order, until one does not fit into memory.
     fn admit(&mut self, now_ns: u64, state: &mut FleetState<'_>) {
         while let Some(&(order, job)) = self.waiting.first() {
-            let active = self.sequences.len() - self.waiting.len();
-            if self.blocked_request == Some(job) || active >= state.hardware.sequences_max {
+            let active_count = self.sequences.len() - self.waiting.len();
+            if self.blocked_request == Some(job) || active_count >= state.hardware.sequences_max {
                 return;
             }
             let sequence = &self.sequences[&job];
-            let unused = sequence.chain.iter().filter(|block| !self.gpu.is_used(**block)).count();
-            if unused + sequence.answer_blocks > self.gpu.free_blocks() {
+            // Blocks that other requests use take no further memory.
+            let unused_blocks = sequence.chain.iter().filter(|block| !self.gpu.is_used(**block)).count();
+            if unused_blocks + sequence.answer_blocks > self.gpu.free_blocks() {
                 self.blocked_request = Some(job);
                 return;
             }
@@ -245,64 +272,91 @@ impl SimulatedWorker {
     /// Allocates memory for a request, and starts to load the stored blocks for which this is faster than
     /// computing them.
     fn start_load(&mut self, job: u32, now_ns: u64, state: &mut FleetState<'_>) {
+        let plan = self.plan_load(&self.sequences[&job], now_ns, state);
+        self.allocate_memory(job, now_ns);
+        let loaded_ns = self.start_transfers(job, &plan, now_ns, state);
+
         let sequence = self.sequences.get_mut(&job).expect("a waiting request exists");
+        sequence.cached_blocks = plan.compute_from_block as usize;
+        sequence.resident_tokens = plan.resident_blocks * sequence.prompt.block_tokens();
+        sequence.done_tokens = plan.cached_tokens;
+        // The planned tokens replace the estimate from the arrival.
+        self.queued_tokens += u64::from(plan.new_tokens);
+        self.queued_tokens -= u64::from(sequence.queued_tokens);
+
+        let changes = CacheChanges { new: Vec::new(), evicted: self.gpu.take_evicted() };
+        state.notify_changes(BlockLocation::Gpu(self.number), changes);
+        state.scheduled.push((loaded_ns, ScheduledEvent::Loaded { worker: self.number, job }));
+    }
+
+    /// Chooses the fastest combination of blocks in GPU memory, loads from host memory and the store, and computation.
+    fn plan_load(&self, sequence: &Sequence, now_ns: u64, state: &mut FleetState<'_>) -> LoadPlan {
         let chain = &sequence.chain;
-        let useful = sequence.prompt.useful_blocks() as usize;
-        let resident = self.gpu.held_prefix(chain).min(useful);
-        let mut held = WorkerPrefix::resident(resident as u32);
-        let wait = |link: &SimulatedLink, more_s: f64| {
-            let start_s = (link.latency_s() + link.wait_s(now_ns).max(more_s)).min(3_600.0);
-            LinkSpeed::new(start_s, link.bytes_per_second()).expect("the speeds of a fleet are valid")
+        let from_host = LoadSource {
+            tier: Tier::Host,
+            origin: Origin::Worker,
+            prefix_blocks: self.host.held_prefix(chain) as u32,
+            speed: self.host_link.expected_speed(0.0, now_ns),
         };
-        let host = self.host.held_prefix(chain);
         let shared_wait_s = state.store.shared_link().wait_s(now_ns);
-        let sources = [
-            (Tier::Host, Origin::Worker, host, wait(&self.host_link, 0.0)),
-            (
-                Tier::Nvme,
-                Origin::Cluster,
-                state.store.cache().held_prefix(chain),
-                wait(&self.store_link, shared_wait_s),
-            ),
-        ];
-        for (tier, origin, prefix, speed) in sources {
-            let source = LoadSource { tier, origin, prefix_blocks: prefix as u32, speed };
-            held.add(source).expect("a worker can have two sources");
+        let from_store = LoadSource {
+            tier: Tier::Nvme,
+            origin: Origin::Cluster,
+            prefix_blocks: state.store.cache().held_prefix(chain) as u32,
+            speed: self.store_link.expected_speed(shared_wait_s, now_ns),
+        };
+
+        let resident_blocks = self.gpu.held_prefix(chain).min(sequence.prompt.useful_blocks() as usize);
+        let mut prefix = WorkerPrefix::resident(resident_blocks as u32);
+        for source in [from_host, from_store] {
+            prefix.add(source).expect("a worker can have two sources");
         }
-        let plan = LoadPlan::fastest(sequence.prompt, &held, &self.prefill);
+        LoadPlan::fastest(sequence.prompt, &prefix, &self.prefill)
+    }
+
+    /// Acquires the blocks of a request in GPU memory and reserves those of its answer, evicting others if necessary.
+    fn allocate_memory(&mut self, job: u32, now_ns: u64) {
+        let sequence = &self.sequences[&job];
+        let (cached, missing): (Vec<BlockNumber>, Vec<BlockNumber>) =
+            sequence.chain.iter().partition(|block| self.gpu.contains(**block));
+
         // Acquire the cached blocks first, so that they are not evicted for the others.
-        let (there, missing): (Vec<BlockNumber>, Vec<BlockNumber>) =
-            chain.iter().partition(|block| self.gpu.contains(**block));
-        there.iter().for_each(|block| self.gpu.acquire(*block));
-        let new = missing.iter().filter(|block| !self.gpu.is_used(**block)).count();
-        self.gpu.evict_for(new + sequence.answer_blocks, now_ns);
-        missing.iter().for_each(|block| self.gpu.acquire(*block));
+        for block in cached {
+            self.gpu.acquire(block);
+        }
+        // A missing block has a slot already if another request is loading or computing it.
+        let new_blocks = missing.iter().filter(|block| !self.gpu.is_used(**block)).count();
+        self.gpu.evict_for(new_blocks + sequence.answer_blocks, now_ns);
+        for block in missing {
+            self.gpu.acquire(block);
+        }
         self.gpu.reserve(sequence.answer_blocks);
-        let mut there_ns = now_ns;
-        for step in &plan.loads {
-            let bytes = u64::from(step.blocks) * sequence.prompt.block_bytes();
-            let is_from_store = match step.tier {
+    }
+
+    /// Starts the loads of a plan. Returns the time at which the last one ends, or `now_ns` without loads.
+    fn start_transfers(&mut self, job: u32, plan: &LoadPlan, now_ns: u64, state: &mut FleetState<'_>) -> u64 {
+        let sequence = self.sequences.get_mut(&job).expect("a waiting request exists");
+        let mut loaded_ns = now_ns;
+        for load in &plan.loads {
+            let bytes = u64::from(load.blocks) * sequence.prompt.block_bytes();
+            let is_from_store = match load.tier {
                 Tier::Gpu | Tier::Host => false,
                 Tier::Nvme | Tier::Remote => true,
             };
             let link = if is_from_store { &mut self.store_link } else { &mut self.host_link };
             let ahead_bytes = link.in_flight_bytes(now_ns);
-            let mut over_ns = link.transfer(bytes, now_ns);
+            let mut end_ns = link.transfer(bytes, now_ns);
             if is_from_store {
-                over_ns = over_ns.max(state.store.shared_link().transfer(bytes, now_ns));
+                // The bytes also pass the bandwidth that all workers share.
+                let shared_end_ns = state.store.shared_link().transfer(bytes, now_ns);
+                end_ns = end_ns.max(shared_end_ns);
             }
-            there_ns = there_ns.max(over_ns);
-            let transfer = TransferReport { bytes, ahead_bytes, seconds: seconds(over_ns - now_ns) };
-            sequence.transfers.push((step.tier, transfer));
+
+            loaded_ns = loaded_ns.max(end_ns);
+            let transfer = TransferReport { bytes, ahead_bytes, seconds: seconds(end_ns - now_ns) };
+            sequence.transfers.push((load.tier, transfer));
         }
-        sequence.cached_blocks = plan.compute_from_block as usize;
-        sequence.resident_tokens = plan.resident_blocks * sequence.prompt.block_tokens();
-        sequence.done_tokens = plan.cached_tokens;
-        self.queued_tokens += u64::from(plan.new_tokens);
-        self.queued_tokens -= u64::from(sequence.queued_tokens);
-        let evicted = self.gpu.take_evicted();
-        state.notify_changes(BlockLocation::Gpu(self.number), [Vec::new(), evicted]);
-        state.scheduled.push((there_ns, ScheduledEvent::Loaded { worker: self.number, job }));
+        loaded_ns
     }
 
     /// Starts the next step if the worker is idle and has work.
@@ -315,69 +369,95 @@ impl SimulatedWorker {
             count => self.decode.token_s(count as u64, self.decoding_blocks),
         };
         let parts = self.plan_chunk(state.hardware, decode_s);
-        let (decodes, token_ns) = if !parts.is_empty() {
-            (1, ns(parts.iter().map(|part| part.2).sum()))
-        } else if let Some(least) = self.decoding.iter().map(|job| self.sequences[job].output_left).min() {
-            (least, ns(decode_s * self.step_noise(state.hardware)))
+
+        let decodes;
+        let token_s;
+        if parts.is_empty() {
+            // Without prefill work, one step decodes until the first answer is complete.
+            let remaining_tokens =
+                self.decoding.iter().map(|job| self.sequences[job].remaining_output_tokens);
+            let Some(fewest_tokens) = remaining_tokens.min() else { return };
+            decodes = fewest_tokens;
+            token_s = decode_s * self.step_noise(state.hardware);
         } else {
-            return;
-        };
-        self.steps += 1;
-        let step = Step { number: self.steps, started_ns: now_ns, decodes, token_ns, parts };
-        let over_ns = now_ns + token_ns * u64::from(decodes);
-        state.scheduled.push((over_ns, ScheduledEvent::StepDone { worker: self.number, step: step.number }));
+            decodes = 1;
+            token_s = parts.iter().map(|part| part.seconds).sum();
+        }
+
+        self.last_step_number += 1;
+        let step =
+            Step { number: self.last_step_number, started_ns: now_ns, decodes, token_ns: ns(token_s), parts };
+        state
+            .scheduled
+            .push((step.end_ns(), ScheduledEvent::StepDone { worker: self.number, step: step.number }));
         self.step = Some(step);
     }
 
-    /// Returns the prefill work of the next step: request, number of tokens, and seconds, which include a
-    /// share of the concurrent decoding.
-    fn plan_chunk(&mut self, hardware: &Hardware, decode_s: f64) -> Vec<(u32, u32, f64)> {
-        let mut left = hardware.chunk_tokens;
+    /// Returns the prefill work of the next step: the first tokens of the ready requests, up to the size of a chunk.
+    /// The step also decodes a token, which takes `decode_s`.
+    fn plan_chunk(&mut self, hardware: &Hardware, decode_s: f64) -> Vec<PrefillPart> {
+        let mut planned_tokens = 0;
         let mut parts = Vec::new();
-        for (_, job) in &self.ready {
-            let sequence = &self.sequences[job];
-            let tokens = (sequence.prompt.tokens() - sequence.done_tokens).min(left);
+        for &(_, job) in &self.ready {
+            let sequence = &self.sequences[&job];
+            let missing_tokens = sequence.prompt.tokens() - sequence.done_tokens;
+            let tokens = missing_tokens.min(hardware.chunk_tokens - planned_tokens);
             if tokens == 0 {
                 break;
             }
-            left -= tokens;
-            let [base_s, token_s, pair_s] = self.prefill.coefficients();
-            let is_first = sequence.prefill_s == 0.0;
-            let (new, done) = (f64::from(tokens), f64::from(sequence.done_tokens));
-            let base_s = if is_first { base_s } else { 0.0 };
-            parts.push((*job, tokens, base_s + token_s * new + pair_s * new * (done + new / 2.0)));
+            planned_tokens += tokens;
+            parts.push(PrefillPart { job, tokens, seconds: self.prefill_part_s(sequence, tokens) });
         }
         if parts.is_empty() {
             return parts;
         }
+
         let step_noise = self.step_noise(hardware);
-        let whole = f64::from(hardware.chunk_tokens - left);
-        for (_, tokens, part_s) in &mut parts {
-            *part_s = (*part_s + decode_s * f64::from(*tokens) / whole) * step_noise;
+        for part in &mut parts {
+            let decode_share_s = decode_s * f64::from(part.tokens) / f64::from(planned_tokens);
+            part.seconds = (part.seconds + decode_share_s) * step_noise;
         }
         parts
+    }
+
+    /// Returns the time to compute the next `tokens` of a prompt, without noise and decoding.
+    fn prefill_part_s(&self, sequence: &Sequence, tokens: u32) -> f64 {
+        let [base_s, token_s, pair_s] = self.prefill.coefficients();
+        let is_first_part = sequence.prefill_s == 0.0;
+        let fixed_s = if is_first_part { base_s } else { 0.0 };
+        let new_tokens = f64::from(tokens);
+        // On average, a new token attends to all earlier tokens and to half of the new ones.
+        let attended_tokens = f64::from(sequence.done_tokens) + new_tokens / 2.0;
+        fixed_s + token_s * new_tokens + pair_s * new_tokens * attended_tokens
     }
 
     /// Returns a random factor for the time of a step.
     fn step_noise(&mut self, hardware: &Hardware) -> f64 {
         // The sum of twelve uniform values minus six approximates a normal distribution.
         let sum: f64 = (0..12).map(|_| self.rng.random::<f64>()).sum();
-        ((sum - 6.0).clamp(-2.0, 2.0) * hardware.noise).exp()
+        let deviations = (sum - 6.0).clamp(-2.0, 2.0);
+        (deviations * hardware.noise).exp()
     }
 
     /// Shortens a step without prefill to its current token, because there is a prompt to compute.
     fn interrupt_decoding(&mut self, now_ns: u64, state: &mut FleetState<'_>) {
-        let Some(step) = self.step.as_mut().filter(|step| step.parts.is_empty()) else { return };
-        let decodes = (now_ns - step.started_ns).div_ceil(step.token_ns.max(1)).max(1) as u32;
-        if decodes < step.decodes {
-            self.steps += 1;
-            step.number = self.steps;
-            step.decodes = decodes;
-            let over_ns = step.started_ns + step.token_ns * u64::from(decodes);
-            state
-                .scheduled
-                .push((over_ns, ScheduledEvent::StepDone { worker: self.number, step: step.number }));
+        let Some(step) = &mut self.step else { return };
+        if !step.parts.is_empty() {
+            return;
         }
+        let elapsed_ns = now_ns - step.started_ns;
+        let started_decodes = elapsed_ns.div_ceil(step.token_ns.max(1)).max(1) as u32;
+        if started_decodes >= step.decodes {
+            return;
+        }
+
+        // With a new number, `finish_step` ignores the event for the previous end.
+        self.last_step_number += 1;
+        step.number = self.last_step_number;
+        step.decodes = started_decodes;
+        state
+            .scheduled
+            .push((step.end_ns(), ScheduledEvent::StepDone { worker: self.number, step: step.number }));
     }
 
     /// Completes a prefill: the first token is available, and others can use the blocks of the prompt.
@@ -390,34 +470,35 @@ impl SimulatedWorker {
             cached_tokens,
             seconds: sequence.prefill_s,
         };
-        let (resident_tokens, loaded_tokens) =
-            (sequence.resident_tokens, cached_tokens - sequence.resident_tokens);
         state.notifications.push(FleetNotification::Prefilled {
             worker: self.number,
             job,
             report,
-            resident_tokens,
-            loaded_tokens,
+            resident_tokens: sequence.resident_tokens,
+            loaded_tokens: cached_tokens - sequence.resident_tokens,
         });
-        let (chain, from, retention) = (&sequence.chain, sequence.cached_blocks, sequence.retention);
-        let blocks = chain[from..].iter().copied().filter(|block| self.gpu.mark_ready(*block)).collect();
-        state
-            .notifications
-            .push(FleetNotification::Stored { location: BlockLocation::Gpu(self.number), blocks });
-        let in_host = put(&mut self.host, chain, from, retention, now_ns);
-        let in_store = state.store.put(chain, from, retention, now_ns);
-        if sequence.output_left > 0 {
+
+        let chain = &sequence.chain;
+        let first_computed = sequence.cached_blocks;
+        let blocks = mark_all_ready(&mut self.gpu, &chain[first_computed..]);
+        let location = BlockLocation::Gpu(self.number);
+        state.notifications.push(FleetNotification::Stored { location, blocks });
+        let host_changes = put(&mut self.host, chain, first_computed, sequence.retention, now_ns);
+        state.notify_changes(BlockLocation::Host(self.number), host_changes);
+        let store_changes = state.store.put(chain, first_computed, sequence.retention, now_ns);
+        state.notify_changes(BlockLocation::Store, store_changes);
+
+        if sequence.remaining_output_tokens > 0 {
             self.decoding.push(job);
             self.decoding_blocks += (chain.len() + sequence.answer_blocks) as u64;
         }
-        state.notify_changes(BlockLocation::Host(self.number), in_host);
-        state.notify_changes(BlockLocation::Store, in_store);
     }
 
+    /// Removes a request after its last token, and releases its memory.
     fn finish_request(&mut self, job: u32, state: &mut FleetState<'_>) {
         let sequence = self.sequences.remove(&job).expect("a request ends once");
-        if let Some(at) = self.decoding.iter().position(|other| *other == job) {
-            self.decoding.remove(at);
+        if let Some(position) = self.decoding.iter().position(|other| *other == job) {
+            self.decoding.remove(position);
             self.decoding_blocks -= (sequence.chain.len() + sequence.answer_blocks) as u64;
         }
         // From the deepest to the first, so that the deepest is evicted first.
@@ -428,4 +509,21 @@ impl SimulatedWorker {
         self.blocked_request = None;
         state.notifications.push(FleetNotification::Ended { job });
     }
+}
+
+impl Step {
+    fn end_ns(&self) -> u64 {
+        self.started_ns + self.token_ns * u64::from(self.decodes)
+    }
+}
+
+/// Marks the contents of `blocks` as complete. Returns the blocks whose contents were not complete before.
+fn mark_all_ready(cache: &mut BlockCache, blocks: &[BlockNumber]) -> Vec<BlockNumber> {
+    let mut completed = Vec::new();
+    for &block in blocks {
+        if cache.mark_ready(block) {
+            completed.push(block);
+        }
+    }
+    completed
 }

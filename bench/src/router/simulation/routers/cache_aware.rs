@@ -1,5 +1,6 @@
 //! Models of the routing rules of Dynamo and SMG, which weigh cached prefixes against load.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::prefix_index::FleetIndex;
@@ -19,8 +20,13 @@ const SPILL_RATIO: f64 = 1.5;
 /// *Source*: `worker_logit` of dynamo-kv-router 1.6.1 with the default settings.
 pub(super) struct DynamoCost {
     blocks: FleetIndex,
-    /// The worker and the chain of each running request.
-    running: BTreeMap<u32, (usize, Vec<BlockNumber>)>,
+    /// The running requests by their numbers.
+    running: BTreeMap<u32, RunningRequest>,
+}
+
+struct RunningRequest {
+    worker: usize,
+    chain: Vec<BlockNumber>,
 }
 
 impl DynamoCost {
@@ -28,15 +34,19 @@ impl DynamoCost {
         Self { blocks: FleetIndex::new(workers), running: BTreeMap::new() }
     }
 
+    /// Returns the cost of placing a request on `worker`, in blocks. The request's chain must have been looked up last.
     fn cost(&self, worker: usize, incoming: &IncomingRequest<'_>, block_tokens: u32) -> f64 {
-        let in_gpu = self.blocks.held_prefix(BlockLocation::Gpu(worker));
-        let in_host = self.blocks.held_prefix(BlockLocation::Host(worker)).saturating_sub(in_gpu);
+        let gpu_blocks = self.blocks.held_prefix(BlockLocation::Gpu(worker));
+        let host_only_blocks =
+            self.blocks.held_prefix(BlockLocation::Host(worker)).saturating_sub(gpu_blocks);
         let tokens = incoming.queued_tokens[worker] + u64::from(incoming.job.input_tokens);
-        let prefill =
-            tokens as f64 / f64::from(block_tokens) - f64::from(in_gpu) - HOST_WEIGHT * f64::from(in_host);
-        let running =
-            self.running.values().filter(|running| running.0 == worker).map(|running| &running.1[..]);
-        prefill + different_blocks(running.chain([incoming.chain]).collect()) as f64
+        let total_blocks = tokens as f64 / f64::from(block_tokens);
+        let prefill_blocks = total_blocks - f64::from(gpu_blocks) - HOST_WEIGHT * f64::from(host_only_blocks);
+
+        let running = self.running.values().filter(|request| request.worker == worker);
+        let mut chains: Vec<&[BlockNumber]> = running.map(|request| request.chain.as_slice()).collect();
+        chains.push(incoming.chain);
+        prefill_blocks + different_blocks(chains) as f64
     }
 }
 
@@ -44,9 +54,10 @@ impl RequestRouter for DynamoCost {
     fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> usize {
         self.blocks.find(&arrivals.hashes(incoming.chain));
         let costs =
-            in_turn(incoming).map(|worker| (self.cost(worker, incoming, arrivals.block_tokens), worker));
-        let worker = costs.min_by(|a, b| a.0.total_cmp(&b.0)).map_or(0, |cheapest| cheapest.1);
-        self.running.insert(incoming.number, (worker, incoming.chain.to_vec()));
+            in_turn(incoming).map(|worker| (worker, self.cost(worker, incoming, arrivals.block_tokens)));
+        let cheapest = costs.min_by(|(_, cost), (_, other_cost)| cost.total_cmp(other_cost));
+        let worker = cheapest.map_or(0, |(worker, _)| worker);
+        self.running.insert(incoming.number, RunningRequest { worker, chain: incoming.chain.to_vec() });
         worker
     }
 
@@ -75,25 +86,49 @@ impl SmgCacheAware {
     pub(super) fn new(workers: usize, spill_requests: f64) -> Self {
         Self { spill_requests, received: vec![Vec::new(); workers], running: BTreeMap::new() }
     }
+
+    /// Returns the worker that has received the longest prefix, unless that prefix is short or the worker is overloaded.
+    fn worker_with_prefix(&self, incoming: &IncomingRequest<'_>) -> Option<usize> {
+        let chain = incoming.chain;
+        let worker = in_turn(incoming)
+            .min_by_key(|&worker| (Reverse(self.received_prefix(worker, chain)), self.load(worker)))?;
+        if self.received_prefix(worker, chain) as f64 <= MATCH_SHARE_MIN * chain.len() as f64 {
+            return None;
+        }
+
+        let mean_load = self.running.len() as f64 / self.received.len() as f64;
+        let margin = (2.0 * mean_load.sqrt()).max(4.0).min(self.spill_requests);
+        let load_max = (mean_load + margin).max(mean_load * SPILL_RATIO);
+        if self.load(worker) as f64 > load_max {
+            return None;
+        }
+        Some(worker)
+    }
+
+    /// Returns how many of the first blocks of `chain` were in earlier requests to `worker`.
+    fn received_prefix(&self, worker: usize, chain: &[BlockNumber]) -> usize {
+        // A worker receives a block together with all blocks before it, so a binary search finds the end of the prefix.
+        chain.partition_point(|block| self.received[worker].get(*block as usize) == Some(&true))
+    }
+
+    /// Returns the number of running requests on `worker`.
+    fn load(&self, worker: usize) -> usize {
+        self.running.values().filter(|other| **other == worker).count()
+    }
 }
 
 impl RequestRouter for SmgCacheAware {
     fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> usize {
-        let chain = incoming.chain;
-        let load = |worker: &usize| self.running.values().filter(|other| *other == worker).count();
-        let matched = |worker: &usize| {
-            chain.partition_point(|block| self.received[*worker].get(*block as usize) == Some(&true))
+        let worker = match self.worker_with_prefix(incoming) {
+            Some(worker) => worker,
+            None => in_turn(incoming).min_by_key(|&worker| self.load(worker)).unwrap_or(0),
         };
-        let mean = self.running.len() as f64 / self.received.len() as f64;
-        let margin = self.spill_requests.min((2.0 * mean.sqrt()).max(4.0));
-        let worker = in_turn(incoming)
-            .min_by_key(|worker| (chain.len() - matched(worker), load(worker)))
-            .filter(|worker| matched(worker) as f64 > MATCH_SHARE_MIN * chain.len() as f64)
-            .filter(|worker| load(worker) as f64 <= (mean + margin).max(mean * SPILL_RATIO))
-            .or_else(|| in_turn(incoming).min_by_key(load))
-            .unwrap_or(0);
-        self.received[worker].resize(arrivals.blocks_end(), false);
-        chain.iter().for_each(|block| self.received[worker][*block as usize] = true);
+
+        let received = &mut self.received[worker];
+        received.resize(arrivals.blocks_end(), false);
+        for &block in incoming.chain {
+            received[block as usize] = true;
+        }
         self.running.insert(incoming.number, worker);
         worker
     }
@@ -107,16 +142,23 @@ impl RequestRouter for SmgCacheAware {
 
 /// Returns all workers. The first one changes with every request, so that ties do not favour one worker.
 fn in_turn(incoming: &IncomingRequest<'_>) -> impl Iterator<Item = usize> + use<> {
-    let (count, first) = (incoming.queued_tokens.len(), incoming.number as usize);
+    let count = incoming.queued_tokens.len();
+    let first = incoming.number as usize;
     (0..count).map(move |offset| (first + offset) % count)
 }
 
 /// Returns the number of different blocks in `chains`.
 fn different_blocks(mut chains: Vec<&[BlockNumber]>) -> usize {
-    // After sorting, a chain shares its longest prefix with an earlier one with its predecessor.
+    // After sorting, no earlier chain shares a longer prefix with a chain than its predecessor does.
     chains.sort_unstable();
-    let shared = |pair: &[&[BlockNumber]]| pair[0].iter().zip(pair[1]).take_while(|(a, b)| a == b).count();
-    chains.iter().map(|chain| chain.len()).sum::<usize>() - chains.windows(2).map(shared).sum::<usize>()
+    let mut block_count = 0;
+    let mut previous: &[BlockNumber] = &[];
+    for chain in chains {
+        let shared_blocks = chain.iter().zip(previous).take_while(|(block, other)| block == other).count();
+        block_count += chain.len() - shared_blocks;
+        previous = chain;
+    }
+    block_count
 }
 
 #[cfg(test)]

@@ -14,14 +14,13 @@ use hearth_router::workers::{
 
 use super::prefix_index::FleetIndex;
 use super::{IncomingRequest, RequestRouter};
+use crate::measure::workloads::SEGMENT_TOKENS;
 use crate::router::simulation::arrivals::Arrivals;
 use crate::router::simulation::hardware::Hardware;
 use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 
-/// Interval of the engines' reports.
+/// Interval of the engines' reports: the shortest one that a node asks for.
 const REPORT_INTERVAL_MS: u64 = 1_000;
-/// Usual length of the segments in which engines store blocks.
-const SEGMENT_TOKENS: u32 = 256;
 
 /// Hearth's router.
 pub(crate) struct HearthRouter {
@@ -58,7 +57,7 @@ impl HearthRouter {
         if now_ms < self.next_reports_ms {
             return;
         }
-        self.next_reports_ms = (now_ms / REPORT_INTERVAL_MS + 1) * REPORT_INTERVAL_MS;
+        self.next_reports_ms = (now_ms + 1).next_multiple_of(REPORT_INTERVAL_MS);
         for (number, report) in self.reports.iter_mut().enumerate() {
             let report = WorkerReport { node: Some(node_of(number)), ..std::mem::take(report) };
             self.fleet.apply_report(worker_of(number), &report, now_ms);
@@ -70,7 +69,8 @@ impl HearthRouter {
         let gpu_blocks = self.blocks.held_prefix(BlockLocation::Gpu(number));
         let host_blocks = self.blocks.held_prefix(BlockLocation::Host(number)).max(gpu_blocks);
         let segment_blocks = (SEGMENT_TOKENS / block_tokens).max(1);
-        let stored_blocks = self.blocks.held_prefix(BlockLocation::Store) / segment_blocks * segment_blocks;
+        let stored_segments = self.blocks.held_prefix(BlockLocation::Store) / segment_blocks;
+        let stored_blocks = stored_segments * segment_blocks;
         WorkerCandidate {
             worker: worker_of(number),
             prefix: TierPrefix { gpu_blocks, host_blocks, disk_blocks: host_blocks },
@@ -90,20 +90,20 @@ impl RequestRouter for HearthRouter {
         self.blocks.find(&arrivals.hashes(incoming.chain));
         let candidates: Vec<_> =
             (0..self.reports.len()).map(|number| self.candidate(number, arrivals.block_tokens)).collect();
+
+        let id = RequestId(incoming.number.into());
         let request = RoutingRequest {
             urgency: incoming.urgency,
             session: Some(u64::from(incoming.job.session)),
-            ..RoutingRequest::new(
-                RequestId(incoming.number.into()),
-                incoming.job.input_tokens,
-                arrivals.block_tokens,
-            )
+            ..RoutingRequest::new(id, incoming.job.input_tokens, arrivals.block_tokens)
         };
         let placed = self
             .fleet
             .place(&request, &candidates, now_ms)
             .expect("placement also works when all workers are full, and no worker is draining or too small");
-        self.crowded_requests += u64::from(placed.placement.is_overloaded);
+        if placed.placement.is_overloaded {
+            self.crowded_requests += 1;
+        }
         placed.placement.candidate_index
     }
 
@@ -113,9 +113,8 @@ impl RequestRouter for HearthRouter {
         self.blocks.observe(notification, arrivals);
         match *notification {
             FleetNotification::Moved { worker, tier: Tier::Nvme, transfer } => {
-                self.reports[worker]
-                    .transfers
-                    .push((SourceTier { origin: Origin::Cluster, tier: Tier::Nvme }, transfer));
+                let source = SourceTier { origin: Origin::Cluster, tier: Tier::Nvme };
+                self.reports[worker].transfers.push((source, transfer));
             }
             FleetNotification::Prefilled { worker, job, report, .. } => {
                 if self.are_prefills_reported {
@@ -150,6 +149,7 @@ fn worker_of(number: usize) -> WorkerRef {
     WorkerRef { id: WorkerId(number as u64), family: FamilyId(0) }
 }
 
+/// Returns the node on the host of a worker. Each worker has a host of its own.
 fn node_of(worker: usize) -> NodeId {
     NodeId(worker as u64 + 1)
 }

@@ -13,6 +13,10 @@ use super::notification::FleetNotification;
 
 pub(super) use hearth::HearthRouter;
 
+/// Values of SMG's option `--balance-abs-threshold`.
+const SMG_SPILL_REQUESTS_DEFAULT: f64 = 64.0;
+const SMG_SPILL_REQUESTS_TUNED: f64 = 1.0;
+
 /// A request for which a worker must be chosen.
 pub(super) struct IncomingRequest<'a> {
     pub(super) number: u32,
@@ -86,8 +90,8 @@ impl RouterKind {
             Self::RoundRobin => Box::new(peers::RoundRobin::default()),
             Self::Sticky => Box::new(peers::StickySession),
             Self::Overlap => Box::new(peers::Overlap::new(workers)),
-            Self::Smg => Box::new(cache_aware::SmgCacheAware::new(workers, 64.0)),
-            Self::SmgTuned => Box::new(cache_aware::SmgCacheAware::new(workers, 1.0)),
+            Self::Smg => Box::new(cache_aware::SmgCacheAware::new(workers, SMG_SPILL_REQUESTS_DEFAULT)),
+            Self::SmgTuned => Box::new(cache_aware::SmgCacheAware::new(workers, SMG_SPILL_REQUESTS_TUNED)),
             Self::Dynamo => Box::new(cache_aware::DynamoCost::new(workers)),
             Self::Hearth => Box::new(HearthRouter::new(workers, hardware, block_tokens)),
         }

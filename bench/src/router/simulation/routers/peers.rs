@@ -7,12 +7,14 @@ use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 
 /// Chooses the workers in turn.
 #[derive(Debug, Default)]
-pub(super) struct RoundRobin(usize);
+pub(super) struct RoundRobin {
+    placed_requests: usize,
+}
 
 impl RequestRouter for RoundRobin {
     fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, _: &Arrivals) -> usize {
-        let worker = self.0 % incoming.queued_tokens.len();
-        self.0 += 1;
+        let worker = self.placed_requests % incoming.queued_tokens.len();
+        self.placed_requests += 1;
         worker
     }
 }
@@ -23,10 +25,9 @@ pub(super) struct StickySession;
 
 impl RequestRouter for StickySession {
     fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, _: &Arrivals) -> usize {
-        let score = |worker: &usize| {
-            mix_bits(mix_bits(u64::from(incoming.job.session)) ^ mix_bits(!(*worker as u64)))
-        };
-        (0..incoming.queued_tokens.len()).max_by_key(score).unwrap_or(0)
+        let session_hash = mix_bits(u64::from(incoming.job.session));
+        let workers = 0..incoming.queued_tokens.len();
+        workers.max_by_key(|&worker| mix_bits(session_hash ^ mix_bits(!(worker as u64)))).unwrap_or(0)
     }
 }
 
@@ -40,15 +41,20 @@ impl Overlap {
     pub(super) fn new(workers: usize) -> Self {
         Self { blocks: FleetIndex::new(workers) }
     }
+
+    /// Returns how many of the first blocks of the last looked up chain are in the GPU memory of `worker`.
+    fn gpu_prefix(&self, worker: usize) -> u32 {
+        self.blocks.held_prefix(BlockLocation::Gpu(worker))
+    }
 }
 
 impl RequestRouter for Overlap {
     fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> usize {
         self.blocks.find(&arrivals.hashes(incoming.chain));
         let workers = 0..incoming.queued_tokens.len();
-        let held = |worker: usize| self.blocks.held_prefix(BlockLocation::Gpu(worker));
-        let most = workers.clone().map(held).max().unwrap_or(0);
-        least_loaded(incoming, workers.filter(|worker| held(*worker) == most))
+        let longest_prefix = workers.clone().map(|worker| self.gpu_prefix(worker)).max().unwrap_or(0);
+        let candidates = workers.filter(|&worker| self.gpu_prefix(worker) == longest_prefix);
+        least_loaded(incoming, candidates)
     }
 
     fn observe(&mut self, notification: &FleetNotification, arrivals: &Arrivals, _: u64) {
@@ -59,8 +65,11 @@ impl RequestRouter for Overlap {
 /// Returns the worker with the fewest tokens to compute. The order of equal ones changes with every request.
 fn least_loaded(incoming: &IncomingRequest<'_>, workers: impl Iterator<Item = usize>) -> usize {
     let count = incoming.queued_tokens.len();
-    let rotated = |worker: usize| (worker + incoming.number as usize) % count;
-    workers.min_by_key(|worker| (incoming.queued_tokens[*worker], rotated(*worker))).unwrap_or(0)
+    let least_loaded = workers.min_by_key(|&worker| {
+        let rank_among_equals = (worker + incoming.number as usize) % count;
+        (incoming.queued_tokens[worker], rank_among_equals)
+    });
+    least_loaded.unwrap_or(0)
 }
 
 /// Mixes a number, so that each bit of the result depends on every bit.

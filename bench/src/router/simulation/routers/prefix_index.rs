@@ -2,7 +2,7 @@
 
 use hearth_router::{Member, PrefixIndex, PrefixMatches};
 
-use crate::router::simulation::arrivals::{Arrivals, BlockNumber};
+use crate::router::simulation::arrivals::Arrivals;
 use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 
 const SEED: [u64; 2] = [0x51ed_270b_9f6c_11d3, 0x8c4f_0a5e_6d3b_2f97];
@@ -25,8 +25,8 @@ impl FleetIndex {
         match notification {
             FleetNotification::Stored { location, blocks } => {
                 let member = self.member(*location);
-                let is_next = |before: &BlockNumber, block: &BlockNumber| arrivals.follows(*block, *before);
-                for run in blocks.chunk_by(is_next) {
+                // The index takes consecutive blocks, and a notification may have gaps.
+                for run in blocks.chunk_by(|before, block| arrivals.follows(*block, *before)) {
                     let before = arrivals.hash_before(run[0]);
                     let added = self.index.add(member, before, &arrivals.hashes(run));
                     added.expect("the index has more capacity than a trace needs");
@@ -39,7 +39,7 @@ impl FleetIndex {
         }
     }
 
-    /// Looks up a chain.
+    /// Looks up a chain. [`Self::held_prefix`] reads the result.
     pub(super) fn find(&mut self, chain: &[u64]) {
         self.index.find(chain, &mut self.matches);
     }
@@ -49,11 +49,13 @@ impl FleetIndex {
         self.matches.prefix_len(self.member(location))
     }
 
+    /// Returns the member of the index for a location: first all GPUs, then all hosts, then the store.
     fn member(&self, location: BlockLocation) -> Member {
-        Member(match location {
+        let number = match location {
             BlockLocation::Gpu(worker) => worker,
             BlockLocation::Host(worker) => self.workers + worker,
             BlockLocation::Store => 2 * self.workers,
-        } as u16)
+        };
+        Member(number as u16)
     }
 }
