@@ -34,9 +34,11 @@ struct ValuedRecord<V> {
 }
 
 impl SpaceMap {
-    /// The window for a record of `sectors` that the order of eviction would open first: the one whose most valuable
-    /// record has the lowest value. Compares the windows around the longest free runs. `value_of` gets the owner of a
-    /// record, and returns `None` for records that must stay, such as leased ones. `None` if there is no such window.
+    /// Returns the window for a record of `sectors` that is cheapest to evict, or `None` if there is no window. A window
+    /// costs as much as its most valuable record. Only the windows around the longest free runs are compared.
+    ///
+    /// `value_of` receives the owner of a record, if the record has one. It returns the value of the record in the order
+    /// of eviction, or `None` if the record must stay, for example because it is leased.
     pub(crate) fn cheapest_window<V: Ord + Copy>(
         &self,
         sectors: u32,
@@ -56,7 +58,8 @@ impl SpaceMap {
         (0..self.stripes).flat_map(|stripe| self.free.longest(stripe).take(WINDOWS_COMPARED_MAX))
     }
 
-    /// Runs without sectors at the starts of evenly spaced records. Windows grow from them if there are no free runs.
+    /// Returns empty ranges at the starts of evenly spaced records. In a full tier, windows grow from these ranges in place
+    /// of free runs.
     fn empty_runs_in_full_tier(&self) -> impl Iterator<Item = Range<u64>> {
         let end = self.end();
         let step_sectors = (end / POSITIONS_COMPARED).max(1);
@@ -65,29 +68,32 @@ impl SpaceMap {
         records.map(|record| record.start..record.start)
     }
 
-    /// Grows a window from each of the runs, and returns the first one with the lowest value.
+    /// Grows a window of `sectors` from each of the free runs, and returns the window whose most valuable record has the
+    /// lowest value. Of equal windows the first wins. `value_of` is described at [`Self::cheapest_window`].
     fn cheapest_around<V: Ord + Copy>(
         &self,
-        runs: impl Iterator<Item = Range<u64>>,
+        free_runs: impl Iterator<Item = Range<u64>>,
         sectors: u32,
         value_of: impl Fn(Option<u32>) -> Option<V>,
     ) -> Option<Candidate<V>> {
         let mut cheapest = None;
-        let mut lowest_value = None;
-        for run in runs {
-            // Every record must be cheaper than the cheapest window so far, so any window that is found replaces it.
-            let Some(window) = self.window_around(run, sectors.into(), lowest_value, &value_of) else {
+        let mut cheapest_cost = None;
+        for run in free_runs {
+            // The cost so far bounds the value of each record, so any window that is found is cheaper.
+            let Some(window) = self.window_around(run, sectors.into(), cheapest_cost, &value_of) else {
                 continue;
             };
-            let Some(value) = window.records.iter().map(|valued| valued.value).max() else { continue };
+            let values = window.records.iter().map(|valued| valued.value);
+            // A window without records has nothing to evict.
+            let Some(cost) = values.max() else { continue };
             cheapest = Some(window);
-            lowest_value = Some(value);
+            cheapest_cost = Some(cost);
         }
         cheapest
     }
 
-    /// Adds to a free run the less valuable of its neighbours until it is long enough. Uses only records whose value is
-    /// below `value_bound`.
+    /// Grows a window from a free run until it has `sectors`. Each step adds the less valuable of the two adjacent records.
+    /// Only records with a value below `value_bound` are added. Returns `None` if the window cannot grow far enough.
     fn window_around<V: Ord + Copy>(
         &self,
         run: Range<u64>,
