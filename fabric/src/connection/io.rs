@@ -24,7 +24,9 @@ pub(crate) trait ReadHalf: Send + Sync + 'static {
 /// The half of a stream that is written. It fails with `WouldBlock` if it accepts no data now. Dropping it ends the
 /// stream.
 pub(crate) trait WriteHalf: Send + Sync + 'static {
-    /// Writes as many bytes as the stream accepts at once.
+    /// Writes as many bytes as the stream accepts at once, and returns their number.
+    ///
+    /// After `WouldBlock`, the next call must begin with the same bytes, because TLS may have encrypted them already.
     fn try_write_vectored(&self, bytes: &[IoSlice<'_>]) -> io::Result<usize>;
 
     /// Waits until the stream may accept data.

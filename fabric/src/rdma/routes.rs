@@ -98,8 +98,8 @@ pub(super) fn plan_routes(
         return RdmaRoutes::default();
     }
 
-    // That a router connects the fast NICs is only a guess. If none of them is in a subnet of the node, a slow NIC that is
-    // stays as a spare.
+    // Fast NICs outside the node's subnets need a router, which may not exist. If all fast NICs are outside, a slow NIC
+    // inside a subnet stays as a spare.
     let fastest_in_subnet = fastest_route_in_subnet(&pairings);
     retain_fast(&mut pairings, |pairing| pairing.nic.rate_gbit_per_s);
     let has_fast_nic_in_subnet = pairings.iter().any(|pairing| pairing.is_in_subnet);
@@ -286,21 +286,23 @@ fn pair_address<'a>(nic: &'a LocalNic, address: NicAddress, targets: &[SocketAdd
     Some(Pairing { nic, from: address.ip, targets: best_targets.copied().collect(), is_in_subnet })
 }
 
-/// Returns how many leading bits of the address's subnet prefix a target has too; `None` if the target is of another kind. A
-/// link-local target is a GID.
+/// Returns the number of leading bits that a NIC's address and a target have in common, at most the length of the NIC's
+/// subnet prefix. Returns `None` if the target cannot be reached from this kind of address.
 fn matching_bits(address: NicAddress, target: IpAddr) -> Option<u32> {
     let common_bits = match (address.ip, target) {
         (IpAddr::V4(own), IpAddr::V4(target)) => (own.to_bits() ^ target.to_bits()).leading_zeros(),
-        (IpAddr::V6(own), IpAddr::V6(target)) if address.is_gid || !target.is_unicast_link_local() => {
-            (own.to_bits() ^ target.to_bits()).leading_zeros()
+        // A link-local target is an InfiniBand GID, which only another GID reaches.
+        (IpAddr::V6(_), IpAddr::V6(target)) if target.is_unicast_link_local() && !address.is_gid => {
+            return None;
         }
-        _ => return None,
+        (IpAddr::V6(own), IpAddr::V6(target)) => (own.to_bits() ^ target.to_bits()).leading_zeros(),
+        (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return None,
     };
     Some(common_bits.min(u32::from(address.prefix_bits)))
 }
 
-/// Returns the route from the NIC at a position to one of its targets. Attempt 0 has its first choice, and each later
-/// attempt has the next target.
+/// Returns the route from the NIC at a position to one of its targets. Attempt 0 leads to the NIC's preferred target, and
+/// each later attempt to the next target.
 fn route_of(pairings: &[Pairing<'_>], position: usize, attempt: usize) -> RdmaRoute {
     let Pairing { from, targets, .. } = &pairings[position];
 

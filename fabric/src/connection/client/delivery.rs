@@ -93,8 +93,8 @@ pub(super) fn deliver_to_gpu(
     let paths = Arc::clone(target.gpu().paths());
     let callback_state = Arc::clone(state);
 
-    // The block is queued under the session's lock. It therefore precedes the blocks of any get that follows the end of
-    // its own (INV-FENCE).
+    // The lock is held from the check until the block is queued, so the get cannot end in between. The GPU places blocks
+    // in the order of its queue, so this block cannot overwrite that of a later get into the same memory (INV-FENCE).
     let session = state.session();
     if !session.is_wanted(&incoming) {
         return;

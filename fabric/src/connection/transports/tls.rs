@@ -255,7 +255,7 @@ pub(crate) struct TlsWriteHalf {
 }
 
 impl TlsWriteHalf {
-    /// Writes the encrypted bytes to the socket.
+    /// Writes all encrypted bytes to the socket. Fails with `WouldBlock` if the socket is full; the rest stays buffered.
     fn flush(&self, connection: &mut TlsConnection) -> io::Result<()> {
         while connection.wants_write() {
             connection.write_tls(&mut Socket(&self.socket))?;
@@ -265,6 +265,9 @@ impl TlsWriteHalf {
 }
 
 impl WriteHalf for TlsWriteHalf {
+    /// Encrypts some of `bytes`, and returns their number once the socket has accepted all of them. If the socket fills
+    /// up first, the call fails with `WouldBlock`. The caller then offers the same bytes again, and that call sends the
+    /// rest and returns the number.
     fn try_write_vectored(&self, bytes: &[IoSlice<'_>]) -> io::Result<usize> {
         if let Some(node) = &self.node {
             node.lock().verify()?;
@@ -273,11 +276,10 @@ impl WriteHalf for TlsWriteHalf {
         let mut connection = self.connection.lock();
         let mut unreported_bytes = self.unreported_bytes.lock();
         self.flush(&mut connection)?;
-        // If bytes are unreported, `bytes` begins with them, and they must not be encrypted twice.
+        // Bytes that an earlier call has encrypted are at the start of `bytes` again, and must not be sent twice.
         if *unreported_bytes == 0 {
             *unreported_bytes = connection.writer().write_vectored(bytes)?;
-            // Bytes are reported as written only after the socket has them. Otherwise no later call would write the
-            // rest.
+            // The caller does not call again for bytes that count as written, so none of them may stay buffered.
             self.flush(&mut connection)?;
         }
         Ok(std::mem::take(&mut *unreported_bytes))
