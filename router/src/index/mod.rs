@@ -125,6 +125,7 @@ impl PrefixIndex {
     /// Sets the current time, in any unit. Eviction takes the runs that were not used for the longest time.
     #[inline]
     pub fn set_now(&self, now: u32) {
+        // Every query calls this. A write of the same value would take the cache line from all other threads.
         if self.now.load(Ordering::Relaxed) != now {
             self.now.store(now, Ordering::Relaxed);
         }

@@ -85,21 +85,25 @@ impl Fleet {
         }
     }
 
-    /// Applies the report of a worker. Beyond `ROUTER_WORKERS_MAX` workers, it only updates the model of the
-    /// worker's family.
+    /// Learns speeds from the measurements in a worker's report, and records the worker's load and capacity. Returns which
+    /// values were accepted. A worker beyond `ROUTER_WORKERS_MAX` gets no state, but its measurements still count for
+    /// its family and its links.
     pub fn apply_report(&mut self, worker: WorkerRef, report: &WorkerReport, now_ms: u64) -> ReportOutcome {
-        let mut report_outcome = ReportOutcome::default();
-        let family = self.families.entry(worker.family).or_insert(PrefillModel::new(PrefillCurve::PRIOR));
+        let family_model =
+            self.families.entry(worker.family).or_insert(PrefillModel::new(PrefillCurve::PRIOR));
         // The report of a worker beyond the limit is checked and counted like any other, on a state that is not kept.
-        let mut temporary_state = WorkerState::new(*family);
-        let state = find_or_add(&mut self.workers, worker, family.curve()).unwrap_or(&mut temporary_state);
+        let mut temporary_state = WorkerState::new(*family_model);
+        let kept_state = find_or_add(&mut self.workers, worker, family_model.curve());
+        let state = kept_state.unwrap_or(&mut temporary_state);
 
+        let mut report_outcome = ReportOutcome::default();
+        // Each prefill trains two models: the family's, with which new workers start, and the worker's own.
         for prefill in &report.prefills {
-            let mut outcome = family.report(*prefill);
-            if outcome.is_ok() {
-                outcome = state.prefill.report(*prefill);
+            if let Err(error) = family_model.report(*prefill) {
+                report_outcome.count(Err(error));
+                continue;
             }
-            report_outcome.count(outcome);
+            report_outcome.count(state.prefill.report(*prefill));
         }
         for (source_tier, transfer) in &report.transfers {
             let link = source_tier.link(worker.id, report.node);
@@ -425,9 +429,12 @@ impl Fleet {
     }
 }
 
-/// Returns the least loaded worker of the host whose node has most of a prompt, unless an engine has as much itself.
+/// Returns the worker to prefer because the storage node on its host has much of a prompt.
 ///
-/// That host has served the session before the router started. On any other host, its blocks would cross the network each
+/// The function selects the worker whose engine and node together have the most blocks. It returns that worker only if the
+/// node has more than half of the blocks that the engine lacks.
+///
+/// Such a host has served the session before the router started. On any other host, the blocks would cross the network each
 /// time that the engine has evicted them, which the cost of one request does not show.
 fn worker_on_storing_host(
     prompt: Prompt,
@@ -436,15 +443,23 @@ fn worker_on_storing_host(
 ) -> Option<WorkerId> {
     let available = workers.iter().zip(candidates).filter(|(worker, _)| worker.is_available());
     let (worker, candidate) = available.min_by_key(|(worker, candidate)| {
-        let engine_blocks = candidate.prefix.host_blocks;
-        let blocks_on_host = engine_blocks + candidate.stored.own_blocks();
+        let blocks_in_engine = candidate.prefix.host_blocks;
+        let blocks_in_engine_or_node = blocks_in_engine + candidate.stored.own_blocks();
         let queued_tokens = worker.load.queue.total().tokens();
-        (Reverse(blocks_on_host), Reverse(engine_blocks), queued_tokens, worker.working_set_tokens, worker.id)
+        // The most blocks win, then the most blocks in the engine, then the least load.
+        (
+            Reverse(blocks_in_engine_or_node),
+            Reverse(blocks_in_engine),
+            queued_tokens,
+            worker.working_set_tokens,
+            worker.id,
+        )
     })?;
 
-    let lacking_blocks = prompt.useful_blocks().saturating_sub(candidate.prefix.host_blocks);
-    let node_has_most = candidate.stored.own_blocks() > lacking_blocks / 2;
-    if node_has_most { Some(worker.id) } else { None }
+    let blocks_in_engine = candidate.prefix.host_blocks;
+    let blocks_in_node = candidate.stored.own_blocks();
+    let lacking_blocks = prompt.useful_blocks().saturating_sub(blocks_in_engine);
+    if blocks_in_node > lacking_blocks / 2 { Some(worker.id) } else { None }
 }
 
 /// Returns the state of a worker. A new worker starts with the curve of its family. Returns `None` if the limit of

@@ -84,7 +84,7 @@ impl WorkingSets {
             self.remove_oldest();
         }
 
-        // Another session may have used this id.
+        // If another session has a running request with this id, that request counts as complete.
         self.complete(request, now_ms);
         self.requests.insert(request, session);
         self.insert(session, SessionUse { request, worker, tokens, end_ms: expires_ms });
@@ -123,7 +123,7 @@ impl WorkingSets {
             if idle_ms <= window_ms {
                 break;
             }
-            self.deactivate(session, self.sessions[&session]);
+            self.remove_from_active(session, self.sessions[&session]);
             self.inactive.insert((end_ms, session));
         }
     }
@@ -161,13 +161,13 @@ impl WorkingSets {
         }
         let was_inactive = self.inactive.remove(&(latest.end_ms, session));
         if !was_inactive {
-            self.deactivate(session, latest);
+            self.remove_from_active(session, latest);
         }
         Some(latest)
     }
 
-    /// Takes an active session out of its worker's working set.
-    fn deactivate(&mut self, session: u64, latest: SessionUse) {
+    /// Removes a session from `active`, and subtracts its tokens from its worker's working set.
+    fn remove_from_active(&mut self, session: u64, latest: SessionUse) {
         let was_active = self.active.remove(&(latest.end_ms, session));
         debug_assert!(was_active, "the tokens of a session are subtracted once");
 

@@ -100,6 +100,7 @@ impl MemoryBudget {
 
     /// Advances the time of the latest report. It never goes back.
     pub(in crate::catalog) fn set_now_ms(&self, now_ms: u64) {
+        // `fetch_max` takes the cache line from all other threads even if the value stays the same.
         if self.now_ms() < now_ms {
             self.now_ms.fetch_max(now_ms, Ordering::Relaxed);
         }

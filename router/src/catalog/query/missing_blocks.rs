@@ -131,47 +131,72 @@ impl Partition {
         Some(WorkerEviction { worker: self.worker_key(worker), tier, at_ms })
     }
 
-    /// Returns for each worker that does not hold the whole chain why its match ends: the reason for the first
-    /// missing block and, if it holds later blocks, the first of them. Recently unregistered workers are listed with
-    /// the first block. `result` is the result of the same query.
+    /// Explains why the match of each worker ends before the end of the chain. `result` is the result of the same query.
+    ///
+    /// A worker has one entry for its first missing block. If it holds blocks after that gap, it has a second entry for
+    /// the first of them. A recently unregistered worker has an entry for block 0.
     ///
     /// The call is slow, because it looks up blocks after a gap one by one, up to `HOLE_PROBES_MAX` of them.
     pub fn prefix_ends(&self, query: Query<'_>, result: &QueryResult) -> Vec<PrefixEnd> {
         let chain = chain(query, result);
-        let mut ends = Vec::new();
-        let mut probes_left = HOLE_PROBES_MAX;
-        for entries in by_worker(result.entries()) {
-            // The publisher with the longest match stands for the worker.
-            let Some(entry) = entries.iter().max_by_key(|entry| result.prefix(entry).disk_blocks) else {
-                continue;
-            };
-            let block = result.prefix(entry).disk_blocks as usize;
-            let Some(hash) = chain.get(block) else { continue };
-            let worker = entry.worker.key();
-            ends.push(PrefixEnd {
-                worker: worker.clone(),
-                block,
-                cause: self.miss_cause(&entry.worker, *hash),
-            });
-
-            for (block, hash) in chain.iter().enumerate().skip(block + 1) {
-                if probes_left == 0 {
-                    break;
-                }
-                probes_left -= 1;
-                if self.holds(entry, *hash) {
-                    ends.push(PrefixEnd { worker: worker.clone(), block, cause: MissCause::ParentMissing });
-                    break;
-                }
-            }
+        if chain.is_empty() {
+            return Vec::new();
         }
 
+        let mut ends = Vec::new();
+        let mut probes_left = HOLE_PROBES_MAX;
+        for publishers in by_worker(result.entries()) {
+            // The publisher with the longest match stands for the worker. `disk_blocks` counts blocks in any tier.
+            let Some(entry) = publishers.iter().max_by_key(|entry| result.prefix(entry).disk_blocks) else {
+                continue;
+            };
+            let first_missing = result.prefix(entry).disk_blocks as usize;
+            if first_missing >= chain.len() {
+                continue;
+            }
+
+            let worker = entry.worker.key();
+            let cause = self.miss_cause(&entry.worker, chain[first_missing]);
+            ends.push(PrefixEnd { worker: worker.clone(), block: first_missing, cause });
+            if let Some(block) = self.next_held_block(entry, chain, first_missing, &mut probes_left) {
+                ends.push(PrefixEnd { worker: worker.clone(), block, cause: MissCause::ParentMissing });
+            }
+        }
+        ends.extend(self.ends_of_unregistered_workers(result));
+        ends
+    }
+
+    /// Returns the position of the first block after `first_missing` that a worker holds. Each lookup uses one of
+    /// `probes_left`, and the search ends when none is left.
+    fn next_held_block(
+        &self,
+        entry: &WorkerEntry,
+        chain: &[u64],
+        first_missing: usize,
+        probes_left: &mut usize,
+    ) -> Option<usize> {
+        for (block, hash) in chain.iter().enumerate().skip(first_missing + 1) {
+            if *probes_left == 0 {
+                return None;
+            }
+            *probes_left -= 1;
+            if self.holds(entry, *hash) {
+                return Some(block);
+            }
+        }
+        None
+    }
+
+    /// Returns an entry for each worker that was unregistered recently and has not registered again.
+    fn ends_of_unregistered_workers(&self, result: &QueryResult) -> Vec<PrefixEnd> {
+        let mut ends = Vec::new();
         let removed_workers = self.removed_workers();
-        for (at, removed) in removed_workers.iter().enumerate() {
+        for (position, removed) in removed_workers.iter().enumerate() {
             let name = removed.key.name();
-            // The list starts with the latest removal.
-            let was_removed_again = removed_workers.iter().take(at).any(|later| later.key.name() == name);
-            if was_removed_again || chain.is_empty() {
+            // Only the latest removal of a worker counts. The list starts with the latest removal.
+            let was_removed_again =
+                removed_workers.iter().take(position).any(|later| later.key.name() == name);
+            if was_removed_again {
                 continue;
             }
             let is_registered = result.entries().iter().any(|entry| entry.worker.key().name() == name);

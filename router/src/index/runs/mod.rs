@@ -79,6 +79,7 @@ impl Run {
     /// Records a use.
     #[inline]
     pub(in crate::index) fn touch(&self, now: u32) {
+        // Many queries pass the same run. A write of the same value would take the cache line from all other threads.
         if self.last_used.load(Ordering::Relaxed) != now {
             self.last_used.store(now, Ordering::Relaxed);
         }
