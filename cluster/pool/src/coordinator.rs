@@ -124,8 +124,8 @@ impl PoolCoordinator {
     fn rank_nodes(&mut self) {
         let spaces = self.reports.values().map(|report| &report.space);
         let mut nodes: Vec<&NodeSpace> = spaces.filter(|node| node.capacity_bytes > 0).collect();
-        // Each node is compared with its own zone, so zones have no effect. Otherwise a large zone would hide the space of
-        // the others.
+        // The ranking ignores zones: each node is sorted as if the caller were in the same zone. Otherwise a large zone
+        // would hide the space of the others.
         nodes.sort_by_cached_key(|node| target_order(node, &node.zone));
         self.ranking = nodes.iter().map(|node| node.node_id).collect();
 
@@ -135,25 +135,13 @@ impl PoolCoordinator {
         }
     }
 
-    /// Draws the targets for a node from the better half of the others. If all nodes received the very best ones, they
-    /// would overload those.
+    /// Returns up to [`TARGETS_MAX`] nodes to which the caller may move blocks: the best node, and a random choice of other
+    /// good ones. If all callers received the very best nodes, they would overload those.
     fn targets(&self, caller: &TargetRequest<'_>) -> Vec<NodeSpace> {
-        let other_node_count = self.ranking.len().saturating_sub(1);
-        let better_half = &self.ranking[..other_node_count / 2];
-        let best_count = better_half.len().clamp(TARGETS_MAX, CANDIDATES_MAX);
-        let usable_nodes = self.ranking.iter().filter_map(|id| self.usable_target(*id, caller));
-        let mut candidates: Vec<&NodeSpace> = usable_nodes.take(best_count).collect();
-
-        // In a large cluster the best nodes are only a small part of the better half.
-        if better_half.len() > CANDIDATES_MAX {
-            if let Some(in_zone) = self.zones.get(&caller.space.zone) {
-                self.add_sample(in_zone, caller, &mut candidates);
-            }
-            self.add_sample(better_half, caller, &mut candidates);
-        }
-
+        let mut candidates = self.candidates(caller);
         if candidates.len() > TARGETS_MAX {
-            // The best node is always included, so that a single node with old blocks is found.
+            // The best node stays first, so that a single node with old blocks is found. Of the others, nodes with free
+            // space precede full ones, then nodes in the caller's zone precede the rest, and then chance decides.
             candidates[1..].sort_by_cached_key(|node| {
                 let is_full = !has_free_space(node);
                 let is_in_other_zone = node.zone != caller.space.zone;
@@ -161,6 +149,26 @@ impl PoolCoordinator {
             });
         }
         candidates.into_iter().take(TARGETS_MAX).cloned().collect()
+    }
+
+    /// Returns the nodes from which the caller's targets are drawn, the best first. They represent the better half of the
+    /// ranking.
+    fn candidates(&self, caller: &TargetRequest<'_>) -> Vec<&NodeSpace> {
+        let other_node_count = self.ranking.len().saturating_sub(1);
+        let better_half = &self.ranking[..other_node_count / 2];
+        // A small cluster needs more than its better half to fill an answer.
+        let best_count = better_half.len().clamp(TARGETS_MAX, CANDIDATES_MAX);
+        let usable_nodes = self.ranking.iter().filter_map(|id| self.usable_target(*id, caller));
+        let mut candidates: Vec<&NodeSpace> = usable_nodes.take(best_count).collect();
+
+        // In a large cluster the best nodes are only a small part of the better half, so samples stand for the rest.
+        if better_half.len() > CANDIDATES_MAX {
+            if let Some(in_zone) = self.zones.get(&caller.space.zone) {
+                self.add_sample(in_zone, caller, &mut candidates);
+            }
+            self.add_sample(better_half, caller, &mut candidates);
+        }
+        candidates
     }
 
     /// Adds up to [`CANDIDATES_MAX`] evenly spaced nodes of `node_ids` to the candidates, from a drawn offset.

@@ -36,7 +36,11 @@ const EQUAL_LOAD_AGE_FACTOR: u64 = 5;
 /// A put may displace up to 1/N of a target whose next victim is less valuable, where N is this value.
 const DISPLACED_DIVISOR: u64 = 4;
 /// Memory below which a node without a disk cannot hold a few blocks of the largest size.
-const VOTER_BYTES: u64 = 256 << 20;
+const TINY_NODE_BYTES: u64 = 256 << 20;
+/// Memory below which a node without a disk is small. A small node stores blocks unless another node is far larger.
+const SMALL_NODE_BYTES: u64 = 4 * TINY_NODE_BYTES;
+/// A node is far larger than another if its capacity is higher by more than this factor.
+const FAR_LARGER_FACTOR: u64 = 16;
 
 /// The last tier of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,7 +167,7 @@ impl PoolMember {
         missing_bytes.min(self.movable_bytes)
     }
 
-    /// The best node for blocks from this rank on, among those for which `is_allowed` is true.
+    /// Returns the best target that can take a block with this rank, among those for which `is_allowed` is true.
     pub fn target_for(
         &self,
         rank: &BlockRank,
@@ -178,7 +182,7 @@ impl PoolMember {
     pub fn put_space_bytes(&self, space: TierSpace, lowest: &BlockRank, now: Duration) -> u64 {
         let has_usable_target = self.targets.iter().any(|target| self.usable_bytes(target, lowest) > 0);
         if !has_usable_target {
-            // The blocks here are the right ones to evict.
+            // No target has free space or less valuable blocks, so this node takes the whole put and evicts for it.
             return u64::MAX;
         }
         // A quarter of the headroom stays free for concurrent puts.
@@ -309,16 +313,18 @@ pub(crate) fn target_order(target: &NodeSpace, zone: &str) -> TargetOrder {
     }
 }
 
-/// Whether a node exists only to vote: it has no disk, and its memory is tiny beside the largest node, whose memory and
-/// disks have `largest_bytes`. Clients and other nodes avoid storing blocks there.
+/// Whether a node exists only to vote in Raft, because it has no disk and very little memory. Clients and other nodes avoid
+/// storing blocks there. `largest_bytes` is the capacity of the cluster's largest node, in memory and on disks.
 pub fn is_only_voter(node: &v1::Node, largest_bytes: u64) -> bool {
     if node.nvme_capacity_bytes > 0 {
         return false;
     }
     let memory_bytes = node.host_capacity_bytes;
-    let is_tiny_and_not_largest = memory_bytes < VOTER_BYTES && memory_bytes < largest_bytes;
-    let is_small_and_far_below_largest = memory_bytes < 4 * VOTER_BYTES && memory_bytes < largest_bytes / 16;
-    is_tiny_and_not_largest || is_small_and_far_below_largest
+    if memory_bytes < TINY_NODE_BYTES {
+        // In a cluster of only tiny nodes, the largest ones store the blocks.
+        return memory_bytes < largest_bytes;
+    }
+    memory_bytes < SMALL_NODE_BYTES && memory_bytes < largest_bytes / FAR_LARGER_FACTOR
 }
 
 #[cfg(test)]

@@ -10,20 +10,19 @@ const OLDER_PERCENT: u64 = 25;
 /// The smallest difference of idle times that counts. Ranks are rounded to 66 ms, and age during a call.
 const OLDER_MS_MIN: u64 = 500;
 
-/// Whether it is worth a transfer to evict the block `victim` on one node instead of `block` on another.
-///
-/// Priorities and demotion decide as within one store. A store evicts from probation only while that queue
-/// exceeds its share, so a victim on probation yields to every protected block, and a protected victim only to younger
-/// blocks.
+/// Whether `victim`, the block that another node evicts next, is clearly less valuable than `block`. Only then is it worth
+/// moving `block` to that node in place of `victim`.
 pub fn is_clearly_below(victim: &BlockRank, block: &BlockRank) -> bool {
+    // Priority and demotion take precedence over age, as they do within one store.
     if class(victim) != class(block) {
         return class(victim) < class(block);
     }
 
     let margin_ms = (block.idle_ms / 100 * OLDER_PERCENT).max(OLDER_MS_MIN);
     match (victim.queue(), block.queue()) {
-        // The classes are equal, so both blocks are demoted.
+        // The classes are equal, so both blocks are demoted. Neither is worth a transfer.
         (EvictionQueue::Demoted, _) => false,
+        // A store evicts from probation only while that queue exceeds its share, so the victim's age does not matter.
         (EvictionQueue::Probation, EvictionQueue::Protected) => true,
         _ => victim.idle_ms > block.idle_ms.saturating_add(margin_ms),
     }

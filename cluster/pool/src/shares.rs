@@ -94,13 +94,17 @@ fn total(nodes: &[(u64, NamespaceUsage)], bytes_of: fn(&NamespaceUsage) -> u64) 
     nodes.iter().map(|(_, usage)| bytes_of(usage)).fold(0, u64::saturating_add)
 }
 
-/// Returns the most bytes that a node with `node_bytes` of `total_bytes` evicts before the next node is asked. That is at
-/// least its proportional part of the excess, so that the steps of all nodes together cover the excess.
+/// Returns how many bytes one node may be asked to evict before the next node is asked. The node stores `node_bytes` of the
+/// namespace's `total_bytes`, of which `excess_bytes` have to be evicted.
 fn eviction_step_bytes(node_bytes: u64, total_bytes: u64, excess_bytes: u64) -> u64 {
+    let usual_step_bytes = node_bytes / STEP_DIVISOR;
+
+    // A large excess needs larger steps. If each node evicts its proportional part, all steps together cover the excess.
     let proportional_bytes =
         u128::from(excess_bytes) * u128::from(node_bytes) / u128::from(total_bytes.max(1));
     let rounded_up_bytes = (proportional_bytes as u64).saturating_add(1);
-    rounded_up_bytes.clamp(node_bytes / STEP_DIVISOR, node_bytes)
+
+    usual_step_bytes.max(rounded_up_bytes).min(node_bytes)
 }
 
 #[cfg(test)]
