@@ -89,7 +89,7 @@ pub(crate) struct DataPeer {
     /// The last block that has arrived corrupt without RDMA. Its stored bytes are damaged, so RDMA is not at fault.
     damaged_block: Mutex<Option<BlockKey>>,
     speed: Mutex<NodeSpeed>,
-    /// A function that also locks `connections` takes that lock first.
+    /// The RDMA routes to the node. A function that also locks `connections` takes that lock first.
     rails: Mutex<Rails>,
     connections: Mutex<ConnectionPool>,
     socket_checked_at: Mutex<Instant>,
@@ -385,7 +385,8 @@ impl DataPeer {
         });
     }
 
-    /// Connects the RDMA routes that are wanted and missing, in the background. Calls in flight on TCP finish there.
+    /// Opens, in the background, the RDMA connections to this node that are missing. Each *rail* is one route: a pair of a
+    /// local device and a device of the node. Calls in flight on TCP finish there.
     fn connect_rdma(self: &Arc<Self>, config: &ClientConfig) {
         if config.rdma == RdmaDevices::Off || !self.rails.lock().has_addresses() {
             return;
@@ -393,24 +394,12 @@ impl DataPeer {
         let now = Instant::now();
         let gpus = config.memory.gpu_localities();
         let is_local = self.uses_shm();
-        // Beside shared memory, RDMA carries only loads into GPUs (ADR 54).
+        // From a node on this host, RDMA carries only loads into GPUs. All else uses shared memory (ADR 54).
         if is_local && gpus.is_empty() {
             return;
         }
 
-        let mut rails = self.rails.lock();
-        rails.set_local(is_local);
-        let has_new_routes = rails.refresh(now, gpus.len(), |addresses| {
-            if is_local {
-                config.rdma.loopback_routes(addresses, &gpus)
-            } else {
-                rdma_routes(config, addresses)
-            }
-        });
-        drop(rails);
-        if has_new_routes {
-            self.close_spare_rails();
-        }
+        self.refresh_rdma_routes(config, &gpus, is_local, now);
 
         let connections = self.connections.lock();
         let due_routes = self.rails.lock().begin_connecting(now, |route| connections.has_rail(route));
@@ -424,6 +413,25 @@ impl DataPeer {
                 let connected = Connection::rdma(&route.to, route.from, options, deadline).await;
                 peer.finish_rdma_attempt(&route, connected, idle_timeout);
             });
+        }
+    }
+
+    /// Chooses the RDMA routes again if they are old, or if the node's addresses or the number of `gpus` have changed, and
+    /// closes the connections that are no longer needed. `is_local` is true for a node on this host.
+    fn refresh_rdma_routes(&self, config: &ClientConfig, gpus: &[Locality], is_local: bool, now: Instant) {
+        let mut rails = self.rails.lock();
+        rails.set_local(is_local);
+        let has_new_routes = rails.refresh(now, gpus.len(), |addresses| {
+            if is_local {
+                config.rdma.loopback_routes(addresses, gpus)
+            } else {
+                rdma_routes(config, addresses)
+            }
+        });
+        drop(rails);
+
+        if has_new_routes {
+            self.close_spare_rails();
         }
     }
 

@@ -61,7 +61,7 @@ impl ClientState {
         let spec = portion.transfer_spec();
         let Batch { peer, incarnation, mut pending, mut alternatives } = portion;
         if round.is_last {
-            // No later round could ask them.
+            // No later round could ask the other replicas, so the transfer must not be abandoned for them.
             alternatives.clear();
         }
 
@@ -125,10 +125,12 @@ impl PortionCall<'_> {
         measured: &mut MeasuredTransfer<'_>,
         alternatives: &[Arc<DataPeer>],
     ) {
-        // If RDMA delivers nothing for half of the time, the next round requests the missing blocks over TCP.
+        // If RDMA delivers nothing for half of the round's time, the call ends, and the next round requests the missing
+        // blocks over TCP. Silence during a very short timeout proves no failure.
         let idle_timeout = halfway_to(self.round.until).saturating_duration_since(self.started);
-        let does_silence_count = had_time_to_answer(self.started, self.started + idle_timeout);
-        let can_use_tcp = self.uses_rdma() && !self.round.is_last && does_silence_count;
+        let is_timeout_long_enough = had_time_to_answer(self.started, self.started + idle_timeout);
+        let ends_when_idle = self.uses_rdma() && !self.round.is_last && is_timeout_long_enough;
+
         let mut idle_timer = pin!(tokio::time::sleep(idle_timeout));
         let mut progress_timer = pin!(tokio::time::sleep(PROGRESS_INTERVAL));
         loop {
@@ -137,11 +139,11 @@ impl PortionCall<'_> {
                 completion = completions.next() => {
                     let Some(completion) = completion else { return };
                     self.handle_completion(completion, measured);
-                    if can_use_tcp {
+                    if ends_when_idle {
                         idle_timer.as_mut().reset(tokio::time::Instant::now() + idle_timeout);
                     }
                 }
-                () = &mut idle_timer, if can_use_tcp => {
+                () = &mut idle_timer, if ends_when_idle => {
                     // Earlier blocks do not prove that the RDMA connection still works.
                     self.outcome = CallOutcome::Timeout;
                     return;

@@ -30,7 +30,7 @@ use crate::error::RequestError;
 use crate::nodes::DataPeer;
 use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, attempt_deadline, halfway_to};
 use crate::trace::{self, with_trace};
-use node_call::{NodeCall, UnstoredBlock};
+use node_call::{NodeCall, UnacknowledgedBlock};
 use split::{BlockDestination, PutNodes, split_put};
 
 /// A request without payloads takes at most 1/N of the time of a put, where N is this value. The remaining time is enough to
@@ -185,7 +185,7 @@ impl ClientState {
     /// Stores the blocks, and reports one result for each.
     async fn run_put(&self, put: PutCall<'_>) {
         let unstored = if put.targets.is_empty() {
-            (0..put.blocks.len()).map(UnstoredBlock::new).collect()
+            (0..put.blocks.len()).map(UnacknowledgedBlock::new).collect()
         } else {
             let plan = self.plan_put(&put).await;
             put.execute(plan).await
@@ -290,7 +290,7 @@ impl ClientState {
 /// The nodes to which the blocks of a put are sent. All of them are targets of the put.
 #[derive(Default)]
 struct PutPlan {
-    blocks_by_node: BTreeMap<NodeId, Vec<UnstoredBlock>>,
+    blocks_by_node: BTreeMap<NodeId, Vec<UnacknowledgedBlock>>,
     /// Nodes with free space, for blocks that fail. Empty if the first target has enough space.
     spare_nodes: Vec<NodeId>,
 }
@@ -305,10 +305,11 @@ impl PutPlan {
         plan
     }
 
+    /// Adds the block at `position` in the put to the blocks for its destination node.
     fn add(&mut self, position: usize, destination: BlockDestination) {
         let (node, block) = match destination {
-            BlockDestination::Stored(node) => (node, UnstoredBlock::listed(position)),
-            BlockDestination::New(node) => (node, UnstoredBlock::new(position)),
+            BlockDestination::Listed(node) => (node, UnacknowledgedBlock::listed(position)),
+            BlockDestination::New(node) => (node, UnacknowledgedBlock::new(position)),
         };
         self.blocks_by_node.entry(node).or_default().push(block);
     }
@@ -331,7 +332,7 @@ struct PutCall<'a> {
 impl PutCall<'_> {
     /// Calls all nodes of the plan at once, and then others for the blocks that have failed. Returns the blocks that remain
     /// without a result.
-    async fn execute(&self, plan: PutPlan) -> Vec<UnstoredBlock> {
+    async fn execute(&self, plan: PutPlan) -> Vec<UnacknowledgedBlock> {
         let mut calls = Vec::new();
         for (&node, blocks) in &plan.blocks_by_node {
             let call = self.planned_call(node, blocks);
@@ -358,21 +359,21 @@ impl PutCall<'_> {
 
         // A listed block counts as new if its node has not confirmed it.
         for block in &mut pending {
-            block.is_stored = false;
+            block.is_listed = false;
         }
         pending.sort_by_key(|block| self.blocks[block.position].index);
         self.retry(pending, &plan.spare_nodes, &failed_nodes).await
     }
 
     /// Returns the call to a node of the plan, with the time that the node may take.
-    fn planned_call(&self, node: NodeId, blocks: &[UnstoredBlock]) -> NodeCall<'_> {
+    fn planned_call(&self, node: NodeId, blocks: &[UnacknowledgedBlock]) -> NodeCall<'_> {
         let peer = self.target(node).expect("a plan names only targets");
         if node == self.targets[0].node {
             // Each node that may be tried after the first target keeps a share of the time.
             let time_shares = self.targets.len().min(CALL_ATTEMPTS_MAX as usize);
             return NodeCall { put: self, peer, deadline: self.deadline, time_shares };
         }
-        let is_overflow = blocks.iter().any(|block| !block.is_stored);
+        let is_overflow = blocks.iter().any(|block| !block.is_listed);
         if is_overflow {
             // Half of the time remains for the first target, in case the node of an overflow is slow.
             return NodeCall { put: self, peer, deadline: halfway_to(self.deadline), time_shares: 2 };
@@ -391,10 +392,10 @@ impl PutCall<'_> {
     /// Sends blocks to one node after the other: first to spare nodes, then to the targets. Returns the blocks that remain.
     async fn retry(
         &self,
-        mut pending: Vec<UnstoredBlock>,
+        mut pending: Vec<UnacknowledgedBlock>,
         spare_nodes: &[NodeId],
         failed_nodes: &[NodeId],
-    ) -> Vec<UnstoredBlock> {
+    ) -> Vec<UnacknowledgedBlock> {
         let peers = self.retry_peers(spare_nodes, failed_nodes);
         let mut attempts_left = CALL_ATTEMPTS_MAX as usize;
         // A failed call to the first target was the first attempt.

@@ -16,24 +16,24 @@ use crate::rpc::attempt_deadline;
 
 /// A block that no node has acknowledged yet.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct UnstoredBlock {
+pub(super) struct UnacknowledgedBlock {
     /// Position among the blocks of the put.
     pub(super) position: usize,
     /// True if the directory lists the block on the node to which it is sent, so that the payload is left out.
-    pub(super) is_stored: bool,
+    pub(super) is_listed: bool,
     /// The result of the block if no further node stores it.
     pub(super) reason: NotStoredReason,
 }
 
-impl UnstoredBlock {
+impl UnacknowledgedBlock {
     /// A new block that has not been sent yet.
     pub(super) fn new(position: usize) -> Self {
-        Self { position, is_stored: false, reason: NotStoredReason::Unreachable }
+        Self { position, is_listed: false, reason: NotStoredReason::Unreachable }
     }
 
     /// A block that the directory lists on the node to which it will be sent.
     pub(super) fn listed(position: usize) -> Self {
-        Self { is_stored: true, ..Self::new(position) }
+        Self { is_listed: true, ..Self::new(position) }
     }
 }
 
@@ -41,7 +41,7 @@ impl UnstoredBlock {
 #[derive(Default)]
 pub(super) struct NodeCallOutcome {
     /// The blocks without a final result.
-    pub(super) pending: Vec<UnstoredBlock>,
+    pub(super) pending: Vec<UnacknowledgedBlock>,
     /// True if the node has refused a block or has not answered. The miss of a listed block is no failure.
     pub(super) has_failed: bool,
     /// True if an RDMA connection has failed, which does not count against the node.
@@ -61,7 +61,7 @@ pub(super) struct NodeCall<'a> {
 
 impl NodeCall<'_> {
     /// Sends blocks and reports their final results. Returns `None` if the node is paused or no time is left.
-    pub(super) async fn send(&self, blocks: &[UnstoredBlock]) -> Option<NodeCallOutcome> {
+    pub(super) async fn send(&self, blocks: &[UnacknowledgedBlock]) -> Option<NodeCallOutcome> {
         let now = Instant::now();
         // Checked directly before the call: at the end of a pause, the breaker admits only one call.
         if now >= self.deadline || !self.peer.admits(now) {
@@ -76,7 +76,7 @@ impl NodeCall<'_> {
     }
 
     /// Sends blocks in parallel over several RDMA devices, if the node has them.
-    async fn send_striped(&self, blocks: Vec<UnstoredBlock>) -> NodeCallOutcome {
+    async fn send_striped(&self, blocks: Vec<UnacknowledgedBlock>) -> NodeCallOutcome {
         let stripes = self.peer.stripes(self.transfer_spec(&blocks));
         let mut calls = Vec::new();
         for stripe in distribute(blocks, stripes) {
@@ -93,7 +93,7 @@ impl NodeCall<'_> {
     }
 
     /// Sends blocks over one connection.
-    async fn send_stripe(&self, blocks: Vec<UnstoredBlock>) -> NodeCallOutcome {
+    async fn send_stripe(&self, blocks: Vec<UnacknowledgedBlock>) -> NodeCallOutcome {
         let connect_deadline = attempt_deadline(self.deadline, self.time_shares);
         let connected =
             self.peer.connection(self.put.config, self.transfer_spec(&blocks), connect_deadline).await;
@@ -111,7 +111,7 @@ impl NodeCall<'_> {
 
         let items = blocks.iter().map(|block| self.put_item(block)).collect();
         let mut completions = connection.with_trace(self.put.trace).put(items, self.deadline);
-        let mut unanswered: Vec<Option<UnstoredBlock>> = blocks.into_iter().map(Some).collect();
+        let mut unanswered: Vec<Option<UnacknowledgedBlock>> = blocks.into_iter().map(Some).collect();
         let mut outcome = NodeCallOutcome::default();
         let mut health = CallOutcome::Timeout;
         loop {
@@ -155,7 +155,7 @@ impl NodeCall<'_> {
     /// Reports the final result of a block, or adds the block to those that remain.
     fn handle_answer(
         &self,
-        block: UnstoredBlock,
+        block: UnacknowledgedBlock,
         answer: Result<PutAck, BlockStatus>,
         outcome: &mut NodeCallOutcome,
     ) {
@@ -165,21 +165,21 @@ impl NodeCall<'_> {
             }
             // The key is stored with another length, and a second node must not store another version. A new block of a
             // durable put continues, because a node without a disk gives the same answer.
-            Err(BlockStatus::BadRequest) if block.is_stored || self.put.ack == AckLevel::Host => {
+            Err(BlockStatus::BadRequest) if block.is_listed || self.put.ack == AckLevel::Host => {
                 self.put.report(block.position, PutResult::NotStored(NotStoredReason::Failed));
             }
             // The directory was stale.
-            Err(BlockStatus::Miss) if block.is_stored => outcome.pending.push(block),
+            Err(BlockStatus::Miss) if block.is_listed => outcome.pending.push(block),
             Err(status) => {
-                outcome.pending.push(UnstoredBlock { reason: reason_of(status), ..block });
+                outcome.pending.push(UnacknowledgedBlock { reason: reason_of(status), ..block });
                 outcome.has_failed = true;
             }
         }
     }
 
     /// Returns the size and the location of the payloads that are sent.
-    fn transfer_spec(&self, blocks: &[UnstoredBlock]) -> TransferSpec {
-        let new_blocks = blocks.iter().filter(|block| !block.is_stored);
+    fn transfer_spec(&self, blocks: &[UnacknowledgedBlock]) -> TransferSpec {
+        let new_blocks = blocks.iter().filter(|block| !block.is_listed);
         let payloads: Vec<&[u8]> =
             new_blocks.map(|block| &self.put.blocks[block.position].payload[..]).collect();
         let bytes = payloads.iter().map(|payload| payload.len() as u64).sum();
@@ -189,14 +189,14 @@ impl NodeCall<'_> {
         })
     }
 
-    fn put_item(&self, pending: &UnstoredBlock) -> PutItem {
+    fn put_item(&self, pending: &UnacknowledgedBlock) -> PutItem {
         let block = &self.put.blocks[pending.position];
         PutItem {
             crc32: block.crc32,
             ack: self.put.ack,
             retention: block.retention,
             depth: self.put.chain.depth(block.index),
-            is_stored: pending.is_stored,
+            is_stored: pending.is_listed,
             ..PutItem::new(self.put.chain.keys()[block.index], block.payload.clone())
         }
     }

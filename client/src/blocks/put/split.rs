@@ -7,8 +7,8 @@ use crate::blocks::Replica;
 /// The node to which a block is sent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BlockDestination {
-    /// The directory lists the block on this node, so the payload is not sent.
-    Stored(NodeId),
+    /// The directory lists the block on this node, so the node is only asked to confirm it, without the payload.
+    Listed(NodeId),
     /// The block is new, and this node receives its payload.
     New(NodeId),
 }
@@ -36,7 +36,7 @@ pub(super) fn split_put(
     let mut new_positions = Vec::new();
     for (position, listed) in replicas.iter().enumerate() {
         match preferred_node(listed, nodes.replica_nodes) {
-            Some(node) => destinations.push(BlockDestination::Stored(node)),
+            Some(node) => destinations.push(BlockDestination::Listed(node)),
             None => {
                 destinations.push(BlockDestination::New(nodes.first));
                 new_positions.push(position);
@@ -81,7 +81,7 @@ mod tests {
         let mut words = Vec::new();
         for destination in split_put(&vec![10; replicas.len()], &replicas, &nodes) {
             words.push(match destination {
-                BlockDestination::Stored(node) => format!("s{}", node.0),
+                BlockDestination::Listed(node) => format!("s{}", node.0),
                 BlockDestination::New(node) => format!("n{}", node.0),
             });
         }
