@@ -8,18 +8,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hearth_client::{Chain, Client, ClientConfig};
-use hearth_cluster::Cluster;
 use hearth_proto::{BlockKey, ClusterId, NodeId};
 use turmoil::Sim;
 
-use crate::formation::wait;
+use crate::formation::{WAIT_TIMEOUT_MS, pass_time, wait};
 use crate::world::machine::{Machine, StartPlan};
-use crate::world::network::CURRENT_PORT;
 use crate::world::rng::Rng;
 use crate::world::{World, world};
 
-/// Machines with which each cluster starts. The first three are its seeds.
+/// Machines with which each cluster starts.
 const FIRST_MEMBERS: usize = 4;
+/// Number of seeds of a cluster, which are its first machines, and of the voters in each of its groups.
 const SEEDS: usize = 3;
 /// The machine that belongs to no cluster, and takes the names of others.
 const SPARE: usize = 2 * FIRST_MEMBERS;
@@ -27,8 +26,11 @@ const SPARE: usize = 2 * FIRST_MEMBERS;
 const EXCHANGES: usize = 3;
 /// Virtual time in which each member calls its seeds, and each client refreshes its nodes.
 const CONTACT_MS: u64 = 3_000;
+const _: () = assert!(CONTACT_MS < WAIT_TIMEOUT_MS, "passing time is a wait, and must not time out");
 /// Pause of a client between its calls.
 const CLIENT_PAUSE: Duration = Duration::from_millis(150);
+/// Pause between the first connections of two new clients.
+const NEW_CLIENT_PAUSE: Duration = CLIENT_PAUSE.saturating_mul(4);
 
 /// The kinds from which an exchange is drawn. Half of the exchanges move a host.
 const KINDS: [ExchangeKind; 4] =
@@ -37,8 +39,11 @@ const KINDS: [ExchangeKind; 4] =
 /// What passes to a new node.
 #[derive(Clone, Copy)]
 enum ExchangeKind {
+    /// The host of a member, with its name and address, passes to a node of the other cluster.
     Host,
+    /// The name of an offline member passes to the spare machine.
     Name,
+    /// A member loses its disk, and its host passes to a new node of the same cluster.
     Disk,
 }
 
@@ -62,8 +67,10 @@ struct Exchange<'a, 'sim> {
 pub(crate) fn draw_plans(rng: &mut Rng) -> Vec<StartPlan> {
     let mut plans = Vec::new();
     for index in 0..=SPARE {
+        // The spare machine gets its seeds when it joins.
+        let side = if index == SPARE { 0 } else { index / FIRST_MEMBERS };
         plans.push(StartPlan {
-            seeds: first_members(index / FIRST_MEMBERS % 2).take(SEEDS).collect(),
+            seeds: first_members(side).take(SEEDS).collect(),
             cluster_name: None,
             expected_nodes: SEEDS,
             storage_only: false,
@@ -82,7 +89,7 @@ pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
     world.allows_second_cluster.store(true, Ordering::Relaxed);
     sim.crash(&*world.machines[SPARE].name);
     wait(sim, world, "INV-RECOVER: a new node is not ready", || {
-        world.machines[..SPARE].iter().all(|machine| is_ready(machine))
+        world.machines[..SPARE].iter().all(|machine| machine.is_ready())
     })?;
 
     let sides = [Side::new(world, 0), Side::new(world, 1)];
@@ -90,6 +97,7 @@ pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
         side.start_client(sim, world, format!("client{index}"));
     }
     sim.host("newcomer", check_errors);
+
     let mut exchange = Exchange { sim, world, sides };
     exchange.settle()?;
     for _ in 0..EXCHANGES {
@@ -98,7 +106,7 @@ pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
         let has_spare_member = exchange.sides[side].members.len() > SEEDS;
         match kind {
             ExchangeKind::Host if has_spare_member => exchange.give_host(side)?,
-            ExchangeKind::Host => exchange.give_host(1 - side)?,
+            ExchangeKind::Host => exchange.give_host(other_side(side))?,
             ExchangeKind::Name => exchange.take_name(side)?,
             ExchangeKind::Disk => exchange.replace_disk(side)?,
         }
@@ -115,7 +123,7 @@ impl Side {
     }
 
     fn start_client(&self, sim: &mut Sim<'_>, world: &World, host: String) {
-        let seeds: Vec<String> = self.seeds.iter().map(|seed| address_of(&world.machines[*seed])).collect();
+        let seeds: Vec<String> = self.seeds.iter().map(|seed| world.machines[*seed].seed_address()).collect();
         let id = self.id;
         let commands = self.commands.clone();
         sim.host(host, move || run_client(seeds.clone(), id, commands.clone()));
@@ -123,27 +131,46 @@ impl Side {
 
     /// Whether every member is ready in this cluster, and all groups have three voters among the members.
     fn is_healthy(&self, world: &World) -> bool {
-        let machines = self.members.iter().map(|member| &world.machines[*member]);
-        let node_ids: Vec<u64> =
-            machines.clone().filter_map(|machine| machine.node_id()).map(|id| id.0).collect();
-        let mut groups =
-            machines.clone().filter_map(|machine| machine.cluster()).flat_map(|cluster| cluster.groups());
-        machines.clone().all(|machine| is_ready(machine) && machine.cluster_id() == Some(self.id))
-            && groups.all(|group| {
-                group.voters.len() == SEEDS && group.voters.iter().all(|voter| node_ids.contains(voter))
-            })
+        let mut node_ids = Vec::new();
+        for member in &self.members {
+            let machine = &world.machines[*member];
+            if !machine.is_ready() || machine.cluster_id() != Some(self.id) {
+                return false;
+            }
+            if let Some(node) = machine.node_id() {
+                node_ids.push(node.0);
+            }
+        }
+
+        for member in &self.members {
+            let Some(cluster) = world.machines[*member].cluster() else { continue };
+            for group in cluster.groups() {
+                let are_members = group.voters.iter().all(|voter| node_ids.contains(voter));
+                if group.voters.len() != SEEDS || !are_members {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    /// Returns the members that may leave. The last seed stays, because a cluster without any of its seeds could admit
+    /// no more nodes.
+    fn dispensable_members(&self) -> Vec<usize> {
+        let remaining_seeds: Vec<usize> =
+            self.seeds.iter().copied().filter(|seed| self.members.contains(seed)).collect();
+        let mut members = self.members.clone();
+        if let [last_seed] = remaining_seeds[..] {
+            members.retain(|member| *member != last_seed);
+        }
+        members
     }
 }
 
 impl<'a> Exchange<'a, '_> {
     /// A host loses its data and joins the other cluster. Its old cluster removes it before that, or only later.
     fn give_host(&mut self, from: usize) -> Result<(), String> {
-        let Side { members, seeds, .. } = &self.sides[from];
-        // A cluster without any of its seeds could admit no more nodes.
-        let own_seeds: Vec<usize> = seeds.iter().copied().filter(|seed| members.contains(seed)).collect();
-        let candidates: Vec<usize> =
-            members.iter().copied().filter(|member| own_seeds != [*member]).collect();
-        let machine = self.choose(&candidates);
+        let machine = self.choose(&self.sides[from].dispensable_members());
         let node = machine.node_id().expect("a member has an id");
         let is_removed_first = self.world.rng().chance(50);
         self.world.record_event(&format!(
@@ -151,13 +178,11 @@ impl<'a> Exchange<'a, '_> {
             machine.name
         ));
 
-        self.crash(machine);
-        machine.lose_disk();
-        self.sides[from].members.retain(|member| *member != machine.index);
+        self.wipe(from, machine);
         if is_removed_first {
             self.remove(from, node);
         }
-        self.join(1 - from, machine, &machine.name)?;
+        self.join(other_side(from), machine, &machine.name)?;
         self.pause(CONTACT_MS)?;
         if !is_removed_first {
             self.remove(from, node);
@@ -179,14 +204,12 @@ impl<'a> Exchange<'a, '_> {
             self.sim,
             self.world,
             "INV-MEMBER: a node cannot return after another has taken its name",
-            || is_ready(absent) && absent.node_id() == node,
+            || absent.is_ready() && absent.node_id() == node,
         )?;
         self.settle()?;
 
         let spare_node = spare.node_id().expect("a member has an id");
-        self.crash(spare);
-        spare.lose_disk();
-        self.sides[side].members.retain(|member| *member != SPARE);
+        self.wipe(side, spare);
         self.remove(side, spare_node);
         Ok(())
     }
@@ -195,9 +218,7 @@ impl<'a> Exchange<'a, '_> {
     fn replace_disk(&mut self, side: usize) -> Result<(), String> {
         let machine = self.choose(&self.sides[side].members);
         self.world.record_event(&format!("{} loses its disk", machine.name));
-        self.crash(machine);
-        machine.lose_disk();
-        self.sides[side].members.retain(|member| *member != machine.index);
+        self.wipe(side, machine);
         self.join(side, machine, &machine.name)
     }
 
@@ -207,13 +228,14 @@ impl<'a> Exchange<'a, '_> {
         machine.configure(side.seeds.clone(), node_name);
         side.members.push(machine.index);
         self.sim.bounce(&*machine.name);
+
         wait(self.sim, self.world, "INV-RECOVER: a new node is not admitted", || {
             machine.cluster_id().is_some()
         })?;
         if machine.cluster_id() != Some(side.id) {
             return Err(format!("INV-MEMBER: {} has joined the wrong cluster", machine.name));
         }
-        wait(self.sim, self.world, "INV-RECOVER: a new node is not ready", || is_ready(machine))
+        wait(self.sim, self.world, "INV-RECOVER: a new node is not ready", || machine.is_ready())
     }
 
     /// Waits until both clusters are healthy and have served their clients again.
@@ -222,30 +244,34 @@ impl<'a> Exchange<'a, '_> {
             wait(self.sim, self.world, "INV-RECOVER: a cluster is not healthy", || {
                 side.is_healthy(self.world)
             })?;
-            let before = side.commands.load(Ordering::Relaxed);
+
+            let commands_before = side.commands.load(Ordering::Relaxed);
             wait(self.sim, self.world, "INV-RECOVER: a client does not reach its cluster", || {
-                side.commands.load(Ordering::Relaxed) > before
+                side.commands.load(Ordering::Relaxed) > commands_before
             })?;
         }
         self.check_none_suspended()
     }
 
+    /// Lets time pass, and checks that both clusters still serve.
     fn pause(&mut self, duration_ms: u64) -> Result<(), String> {
-        let end_ms = self.world.now_ms() + duration_ms;
-        wait(self.sim, self.world, "the time stands still", || self.world.now_ms() > end_ms)?;
+        pass_time(self.sim, self.world, duration_ms)?;
         self.check_none_suspended()
     }
 
-    /// A suspension lasts longer than the time between two of these checks.
+    /// Checks that no node is suspended. A suspension lasts longer than the time between two of these checks, so none is
+    /// missed.
     fn check_none_suspended(&self) -> Result<(), String> {
         for machine in &self.world.machines {
-            if let Some(reason) = machine.cluster().as_ref().and_then(Cluster::suspension) {
+            let Some(cluster) = machine.cluster() else { continue };
+            if let Some(reason) = cluster.suspension() {
                 return Err(format!("INV-MEMBER: a stranger stops {}: {reason}", machine.name));
             }
         }
         Ok(())
     }
 
+    /// Returns a random one of the machines with these indexes.
     fn choose(&self, machines: &[usize]) -> &'a Machine {
         let position = self.world.rng().index(machines.len());
         &self.world.machines[machines[position]]
@@ -253,11 +279,20 @@ impl<'a> Exchange<'a, '_> {
 
     fn crash(&mut self, machine: &Machine) {
         self.sim.crash(&*machine.name);
-        machine.crash(|unsynced| unsynced);
+        machine.crash_keeping_writes();
     }
 
+    /// Crashes a member and empties its disk. Its cluster lists the node until it is removed or replaced.
+    fn wipe(&mut self, side: usize, machine: &Machine) {
+        self.crash(machine);
+        machine.lose_disk();
+        self.sides[side].members.retain(|member| *member != machine.index);
+    }
+
+    /// Asks a cluster to remove a node, through its first member. Does not wait for the result.
     fn remove(&self, side: usize, node: NodeId) {
-        self.world.machines[self.sides[side].members[0]].request_removal(node);
+        let first_member = self.sides[side].members[0];
+        self.world.machines[first_member].request_removal(node);
     }
 }
 
@@ -267,13 +302,17 @@ async fn run_client(seeds: Vec<String>, id: ClusterId, commands: Arc<AtomicU64>)
     let mut key = BlockKey([0; 32]);
     key.0[..16].copy_from_slice(&id.0);
     let chain = Chain::from_keys(vec![key])?;
+
     loop {
         if client.unpin(id.0, None).await.is_ok() {
             commands.fetch_add(1, Ordering::Relaxed);
         }
         client.lookup(&chain, None).await;
+
         // The client sends its blocks to the nodes of this list.
-        if client.nodes().await.is_ok_and(|listed| listed.cluster_id != id.0[..]) {
+        if let Ok(listed) = client.nodes().await
+            && listed.cluster_id != id.0[..]
+        {
             world()
                 .report_violation(format!("INV-MEMBER: a client of {id} uses the nodes of another cluster"));
         }
@@ -285,24 +324,21 @@ async fn run_client(seeds: Vec<String>, id: ClusterId, commands: Arc<AtomicU64>)
 async fn check_errors() -> turmoil::Result {
     loop {
         let position = world().rng().index(world().machines.len());
-        let address = address_of(&world().machines[position]);
+        let address = world().machines[position].seed_address();
         if let Err(error) = Client::connect(ClientConfig::new([&address])).await
             && !error.to_string().contains(&address)
         {
             world().report_violation(format!("an error does not name {address}: {error}"));
         }
-        tokio::time::sleep(CLIENT_PAUSE * 4).await;
+        tokio::time::sleep(NEW_CLIENT_PAUSE).await;
     }
 }
 
+/// Returns the indexes of the machines with which a cluster starts.
 fn first_members(side: usize) -> impl Iterator<Item = usize> {
     side * FIRST_MEMBERS..(side + 1) * FIRST_MEMBERS
 }
 
-fn address_of(machine: &Machine) -> String {
-    format!("{}:{CURRENT_PORT}", machine.name)
-}
-
-fn is_ready(machine: &Machine) -> bool {
-    machine.cluster().is_some_and(|cluster| cluster.is_ready())
+fn other_side(side: usize) -> usize {
+    1 - side
 }

@@ -1,30 +1,45 @@
 //! Fault injection: crashes, lost and restored disks, new addresses, partitions, delays and clock jumps, drawn from the
 //! seed during the run.
 
+use hearth_cluster::sim::GroupView;
 use turmoil::Sim;
 
 use crate::world::World;
 use crate::world::machine::Machine;
 use crate::world::rng::Rng;
 
-/// A fault that is in effect. Machines are identified by their index.
+/// A fault that lasts for a while. Machines are identified by their index.
 #[derive(Debug)]
 enum Fault {
     /// The machine is down.
-    Down(usize),
-    /// No messages pass between the machine and the listed ones.
-    Partition(usize, Vec<usize>),
-    /// Messages from the machine to the listed ones are lost; those in the other direction arrive.
-    OneWayPartition(usize, Vec<usize>),
-    /// Messages between the machine and the listed ones are delivered when the fault ends.
-    Delay(usize, Vec<usize>),
+    Down { machine: usize },
+    /// The links between the machine and its peers are disturbed.
+    Links { kind: LinkFault, machine: usize, peers: Vec<usize> },
+}
+
+/// What happens to the messages between a machine and a peer.
+#[derive(Clone, Copy, Debug)]
+enum LinkFault {
+    /// No messages pass.
+    Partition,
+    /// Messages to the peer are lost; those in the other direction arrive.
+    OneWayPartition,
+    /// Messages are delivered when the fault ends.
+    Delay,
+}
+
+/// A fault that is in effect.
+#[derive(Debug)]
+struct ActiveFault {
+    fault: Fault,
+    /// The virtual time at which the fault ends.
+    end_ms: u64,
 }
 
 /// The active faults of one history, and the schedule of the next one.
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
-    /// Each with the virtual time in milliseconds at which it ends.
-    active: Vec<(u64, Fault)>,
+    active: Vec<ActiveFault>,
     first_fault_ms: u64,
     next_fault_ms: u64,
     /// Leaderships observed by the last step.
@@ -66,26 +81,32 @@ impl Faults {
 
     /// Starts and ends the faults that are due. `leaderships` is the number of leaderships observed until now.
     pub(crate) fn step(&mut self, sim: &mut Sim<'_>, world: &World, leaderships: u64) {
-        let now = world.now_ms();
-        if leaderships > self.leaderships {
+        let now_ms = world.now_ms();
+        let has_new_leader = leaderships > self.leaderships;
+        if has_new_leader {
             self.leaderships = leaderships;
+        }
+        if has_new_leader && now_ms >= self.first_fault_ms && !self.is_maintenance {
+            // Draw from a copy, so that the generator is not locked while hosts crash.
             let mut rng = world.rng().clone();
-            if now >= self.first_fault_ms && !self.is_maintenance && rng.chance(25) {
+            if rng.chance(25) {
                 self.crash_voters(sim, world, &mut rng);
             }
             *world.rng() = rng;
         }
-        while let Some(at) = self.active.iter().position(|(until, _)| *until <= now) {
-            let (_, fault) = self.active.remove(at);
-            end_fault(sim, world, &fault);
+
+        while let Some(position) = self.active.iter().position(|active| active.end_ms <= now_ms) {
+            let ended = self.active.remove(position);
+            end_fault(sim, world, &ended.fault);
         }
-        if now >= self.next_fault_ms {
+
+        if now_ms >= self.next_fault_ms {
             let mut rng = world.rng().clone();
             if self.is_maintenance {
                 self.maintain(sim, world, &mut rng);
             } else {
                 self.start_fault(sim, world, &mut rng);
-                self.next_fault_ms = now + rng.between(150, 1_500);
+                self.next_fault_ms = now_ms + rng.between(150, 1_500);
             }
             *world.rng() = rng;
         }
@@ -95,7 +116,7 @@ impl Faults {
     pub(crate) fn restart_leavers(sim: &mut Sim<'_>, world: &World) {
         for machine in world.machines.iter().filter(|machine| machine.has_left()) {
             sim.crash(&*machine.name);
-            machine.crash(|unsynced| unsynced);
+            machine.crash_keeping_writes();
             machine.leave_cluster();
             sim.bounce(&*machine.name);
         }
@@ -103,135 +124,164 @@ impl Faults {
 
     /// Ends all faults.
     pub(crate) fn heal(&mut self, sim: &mut Sim<'_>, world: &World) {
-        for (_, fault) in self.active.drain(..) {
-            end_fault(sim, world, &fault);
+        for active in self.active.drain(..) {
+            end_fault(sim, world, &active.fault);
         }
     }
 
+    /// Draws a machine, a duration and a kind of fault, and starts that fault if it is possible now.
     fn start_fault(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng) {
-        let machine = self.choose_machine(world, rng);
-        let until = world.now_ms() + rng.between(100, 3_500);
-        let name = &world.machines[machine].name;
+        let machine = choose_machine(world, rng);
+        let end_ms = world.now_ms() + rng.between(100, 3_500);
         match rng.below(12) {
-            0..4 if self.is_down(machine) => {}
-            0..4 => {
-                self.take_down(sim, world, rng, machine, until);
-                // Sometimes several machines lose power at once, possibly all of them.
-                for other in 0..world.machines.len() {
-                    if !self.is_down(other) && rng.chance(15) {
-                        self.take_down(sim, world, rng, other, until);
-                    }
+            0..4 => self.cut_power(sim, world, rng, machine, end_ms),
+            4..6 => self.disturb_links(sim, world, rng, LinkFault::Partition, machine, end_ms),
+            6 => self.disturb_links(sim, world, rng, LinkFault::OneWayPartition, machine, end_ms),
+            7..9 => self.disturb_links(sim, world, rng, LinkFault::Delay, machine, end_ms),
+            9..11 => {
+                if world.are_all_ready() {
+                    self.replace_disk(sim, world, rng, machine, end_ms);
                 }
             }
-            4..6 => {
-                let others = self.choose_peers(world, rng, machine);
-                others.iter().for_each(|other| sim.partition(&**name, &*world.machines[*other].name));
-                world.record_event(&format!("{name} is partitioned from {others:?}"));
-                self.counts.partitions += 1;
-                self.active.push((until, Fault::Partition(machine, others)));
-            }
-            6 => {
-                let others = self.choose_peers(world, rng, machine);
-                others.iter().for_each(|other| sim.partition_oneway(&**name, &*world.machines[*other].name));
-                world.record_event(&format!("messages from {name} to {others:?} are lost"));
-                self.counts.one_way_partitions += 1;
-                self.active.push((until, Fault::OneWayPartition(machine, others)));
-            }
-            7..9 => {
-                let others = self.choose_peers(world, rng, machine);
-                others.iter().for_each(|other| sim.hold(&**name, &*world.machines[*other].name));
-                world.record_event(&format!("messages between {name} and {others:?} are delayed"));
-                self.counts.delays += 1;
-                self.active.push((until, Fault::Delay(machine, others)));
-            }
-            9..11 if are_all_ready(world) => self.replace_disk(sim, world, rng, machine, until),
-            9..11 => {}
-            _ => {
-                let ahead = rng.below(20_000);
-                world.record_event(&format!("the clock of {name} is {ahead} ms ahead"));
-                self.counts.clock_jumps += 1;
-                world.machines[machine].set_clock_ahead(ahead);
+            _ => self.jump_clock(world, rng, machine),
+        }
+    }
+
+    /// Takes a running machine down. Sometimes several machines lose power at once, possibly all of them.
+    fn cut_power(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, end_ms: u64) {
+        if self.is_down(machine) {
+            return;
+        }
+        self.take_down(sim, world, rng, machine, end_ms);
+        for other in 0..world.machines.len() {
+            if !self.is_down(other) && rng.chance(15) {
+                self.take_down(sim, world, rng, other, end_ms);
             }
         }
+    }
+
+    /// Starts a fault on the links between a machine and random peers.
+    fn disturb_links(
+        &mut self,
+        sim: &mut Sim<'_>,
+        world: &World,
+        rng: &mut Rng,
+        kind: LinkFault,
+        machine: usize,
+        end_ms: u64,
+    ) {
+        let name = &*world.machines[machine].name;
+        let peers = self.choose_peers(world, rng, machine);
+        for peer in &peers {
+            let peer_name = &*world.machines[*peer].name;
+            match kind {
+                LinkFault::Partition => sim.partition(name, peer_name),
+                LinkFault::OneWayPartition => sim.partition_oneway(name, peer_name),
+                LinkFault::Delay => sim.hold(name, peer_name),
+            }
+        }
+
+        match kind {
+            LinkFault::Partition => {
+                world.record_event(&format!("{name} is partitioned from {peers:?}"));
+                self.counts.partitions += 1;
+            }
+            LinkFault::OneWayPartition => {
+                world.record_event(&format!("messages from {name} to {peers:?} are lost"));
+                self.counts.one_way_partitions += 1;
+            }
+            LinkFault::Delay => {
+                world.record_event(&format!("messages between {name} and {peers:?} are delayed"));
+                self.counts.delays += 1;
+            }
+        }
+        self.active.push(ActiveFault { fault: Fault::Links { kind, machine, peers }, end_ms });
+    }
+
+    /// Draws how far the clock of a machine is ahead from now on. The clock jumps back if it was further ahead before.
+    fn jump_clock(&mut self, world: &World, rng: &mut Rng, machine: usize) {
+        let machine = &world.machines[machine];
+        let ahead_ms = rng.below(20_000);
+        world.record_event(&format!("the clock of {} is {ahead_ms} ms ahead", machine.name));
+        self.counts.clock_jumps += 1;
+        machine.set_clock_ahead(ahead_ms);
     }
 
     /// Replaces disks as fast as readiness permits, and sometimes cuts the power of all machines as soon as a replacement
     /// has registered. Random faults seldom hit that moment, and seldom leave all nodes ready.
     fn maintain(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng) {
-        let until = world.now_ms() + rng.between(100, 500);
-        if let Some(replaced) = self.replaced {
-            if world.machines[replaced].cluster().is_none_or(|cluster| cluster.incarnation().is_none()) {
-                return;
+        let end_ms = world.now_ms() + rng.between(100, 500);
+        let Some(replaced) = self.replaced else {
+            if world.are_all_ready() {
+                let machine = choose_machine(world, rng);
+                self.replace_disk(sim, world, rng, machine, end_ms);
+                self.replaced = Some(machine);
             }
-            self.replaced = None;
-            if rng.chance(70) {
-                for machine in 0..world.machines.len() {
-                    if !self.is_down(machine) {
-                        self.take_down(sim, world, rng, machine, until);
-                    }
+            return;
+        };
+
+        if !is_registered(&world.machines[replaced]) {
+            return;
+        }
+        self.replaced = None;
+        if rng.chance(70) {
+            for machine in 0..world.machines.len() {
+                if !self.is_down(machine) {
+                    self.take_down(sim, world, rng, machine, end_ms);
                 }
             }
-        } else if are_all_ready(world) {
-            let machine = self.choose_machine(world, rng);
-            self.replace_disk(sim, world, rng, machine, until);
-            self.replaced = Some(machine);
         }
     }
 
     /// Gives a machine an older copy of its folder, or an empty disk. An operator does this only while all nodes are ready.
-    fn replace_disk(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, until: u64) {
-        let name = &world.machines[machine].name;
-        self.crash(sim, world, rng, machine);
-        self.active.push((until, Fault::Down(machine)));
-        if world.machines[machine].restore_backup() {
-            world.record_event(&format!("the folder of {name} is restored"));
+    fn replace_disk(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, end_ms: u64) {
+        self.crash(sim, world, rng, machine, end_ms);
+
+        let crashed = &world.machines[machine];
+        let is_restored = crashed.restore_backup();
+        if is_restored {
+            world.record_event(&format!("the folder of {} is restored", crashed.name));
             self.counts.folders_restored += 1;
         } else {
-            world.machines[machine].lose_disk();
-            world.record_event(&format!("{name} loses its disk"));
+            crashed.lose_disk();
+            world.record_event(&format!("{} loses its disk", crashed.name));
             self.counts.disks_lost += 1;
         }
     }
 
     /// Crashes machines that have just voted, before another write syncs their vote.
     fn crash_voters(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng) {
-        let until = world.now_ms() + rng.between(100, 2_000);
+        let end_ms = world.now_ms() + rng.between(100, 2_000);
         for machine in 0..world.machines.len() {
-            if !is_leader(&world.machines[machine]) && !self.is_down(machine) && rng.chance(70) {
-                self.take_down(sim, world, rng, machine, until);
+            let is_running_follower = !is_leader(&world.machines[machine]) && !self.is_down(machine);
+            if is_running_follower && rng.chance(70) {
+                self.take_down(sim, world, rng, machine, end_ms);
             }
         }
     }
 
-    /// Returns a random machine; leaders are more likely than others.
-    fn choose_machine(&self, world: &World, rng: &mut Rng) -> usize {
-        let leaders: Vec<usize> =
-            world.machines.iter().filter(|machine| is_leader(machine)).map(|machine| machine.index).collect();
-        if leaders.is_empty() || rng.chance(50) {
-            return rng.index(world.machines.len());
-        }
-        leaders[rng.index(leaders.len())]
-    }
-
-    fn crash(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize) {
+    /// Crashes a machine, which loses a random number of its unsynced writes and restarts at `end_ms`.
+    fn crash(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, end_ms: u64) {
         let crashed = &world.machines[machine];
         sim.crash(&*crashed.name);
-        let lost = crashed.crash(|unsynced| rng.index(unsynced + 1));
-        world.record_event(&format!("{} crashes and loses {lost} writes", crashed.name));
+        let lost_writes = crashed.crash(|unsynced| rng.index(unsynced + 1));
+
+        world.record_event(&format!("{} crashes and loses {lost_writes} writes", crashed.name));
         self.counts.crashes += 1;
-        self.counts.writes_lost += lost as u64;
+        self.counts.writes_lost += lost_writes as u64;
+        self.active.push(ActiveFault { fault: Fault::Down { machine }, end_ms });
     }
 
     /// Crashes a machine, and sometimes copies its folder or changes its address while it is down.
-    fn take_down(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, until: u64) {
-        // A copy from before the others joined names no other voter.
-        let groups = world.machines[machine].cluster().map(|cluster| cluster.observe()).unwrap_or_default();
-        let has_voters = !groups.is_empty() && groups.iter().all(|group| group.voters.len() > 1);
-        self.crash(sim, world, rng, machine);
-        self.active.push((until, Fault::Down(machine)));
+    fn take_down(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, end_ms: u64) {
         let crashed = &world.machines[machine];
+        // A copy from before the others joined names no other voter.
+        let groups = observe_groups(crashed);
+        let knows_other_voters = !groups.is_empty() && groups.iter().all(|group| group.voters.len() > 1);
+        self.crash(sim, world, rng, machine, end_ms);
+
         match rng.below(10) {
-            0..2 | 7.. if has_voters => crashed.back_up(),
+            0..2 | 7.. if knows_other_voters => crashed.back_up(),
             // Only a member moves. A node that was admitted and has not registered is known only by its address.
             2..5 if crashed.node_id().is_some() && crashed.may_vote() => {
                 crashed.change_port();
@@ -244,58 +294,84 @@ impl Faults {
 
     /// Returns all other machines or one of them, without those whose link to `machine` has a fault already.
     fn choose_peers(&self, world: &World, rng: &mut Rng, machine: usize) -> Vec<usize> {
-        let mut others: Vec<usize> = (0..world.machines.len()).filter(|other| *other != machine).collect();
+        let mut peers: Vec<usize> = (0..world.machines.len()).filter(|peer| *peer != machine).collect();
         if rng.chance(30) {
-            others = vec![others[rng.index(others.len())]];
+            let only_peer = peers[rng.index(peers.len())];
+            peers = vec![only_peer];
         }
-        others.retain(|other| !self.has_link_fault(machine, *other));
-        others
+        // Two faults on one link would end each other.
+        peers.retain(|peer| !self.active.iter().any(|active| active.fault.affects_link(machine, *peer)));
+        peers
     }
 
     fn is_down(&self, machine: usize) -> bool {
-        self.active.iter().any(|(_, fault)| matches!(fault, Fault::Down(crashed) if *crashed == machine))
-    }
-
-    /// Whether a fault affects the link between two machines. Two faults on one link would end each other.
-    fn has_link_fault(&self, a: usize, b: usize) -> bool {
-        self.active.iter().any(|(_, fault)| match fault {
-            Fault::Down(_) => false,
-            Fault::Partition(one, others)
-            | Fault::OneWayPartition(one, others)
-            | Fault::Delay(one, others) => {
-                (*one == a && others.contains(&b)) || (*one == b && others.contains(&a))
-            }
-        })
+        self.active
+            .iter()
+            .any(|active| matches!(active.fault, Fault::Down { machine: down } if down == machine))
     }
 }
 
-fn are_all_ready(world: &World) -> bool {
-    world.machines.iter().all(|machine| machine.cluster().is_some_and(|cluster| cluster.is_ready()))
+impl Fault {
+    /// Whether the fault disturbs the link between two machines, in either direction.
+    fn affects_link(&self, one: usize, other: usize) -> bool {
+        let Self::Links { machine, peers, .. } = self else { return false };
+        (*machine == one && peers.contains(&other)) || (*machine == other && peers.contains(&one))
+    }
 }
 
+/// Returns the index of a random machine; leaders are more likely than others.
+fn choose_machine(world: &World, rng: &mut Rng) -> usize {
+    let leaders: Vec<usize> =
+        world.machines.iter().filter(|machine| is_leader(machine)).map(|machine| machine.index).collect();
+    if leaders.is_empty() || rng.chance(50) {
+        return rng.index(world.machines.len());
+    }
+    leaders[rng.index(leaders.len())]
+}
+
+/// Returns the Raft groups that run on a machine. There are none while it is down.
+fn observe_groups(machine: &Machine) -> Vec<GroupView> {
+    match machine.cluster() {
+        Some(cluster) => cluster.observe(),
+        None => Vec::new(),
+    }
+}
+
+/// Whether the machine leads any group.
 fn is_leader(machine: &Machine) -> bool {
-    let groups = machine.cluster().map(|cluster| cluster.observe()).unwrap_or_default();
-    groups.iter().any(|group| group.leads.is_some())
+    observe_groups(machine).iter().any(|group| group.leads.is_some())
+}
+
+fn is_registered(machine: &Machine) -> bool {
+    machine.cluster().is_some_and(|cluster| cluster.incarnation().is_some())
 }
 
 fn end_fault(sim: &mut Sim<'_>, world: &World, fault: &Fault) {
-    let name = |machine: usize| &*world.machines[machine].name;
     match fault {
-        Fault::Down(machine) => {
-            world.record_event(&format!("{} restarts", name(*machine)));
-            sim.bounce(name(*machine));
+        Fault::Down { machine } => {
+            let name = &*world.machines[*machine].name;
+            world.record_event(&format!("{name} restarts"));
+            sim.bounce(name);
         }
-        Fault::Partition(machine, others) => {
-            world.record_event(&format!("the partition of {} ends", name(*machine)));
-            others.iter().for_each(|other| sim.repair(name(*machine), name(*other)));
-        }
-        Fault::OneWayPartition(machine, others) => {
-            world.record_event(&format!("messages from {} arrive again", name(*machine)));
-            others.iter().for_each(|other| sim.repair_oneway(name(*machine), name(*other)));
-        }
-        Fault::Delay(machine, others) => {
-            world.record_event(&format!("delayed messages of {} are delivered", name(*machine)));
-            others.iter().for_each(|other| sim.release(name(*machine), name(*other)));
+        Fault::Links { kind, machine, peers } => repair_links(sim, world, *kind, *machine, peers),
+    }
+}
+
+fn repair_links(sim: &mut Sim<'_>, world: &World, kind: LinkFault, machine: usize, peers: &[usize]) {
+    let name = &*world.machines[machine].name;
+    let event = match kind {
+        LinkFault::Partition => format!("the partition of {name} ends"),
+        LinkFault::OneWayPartition => format!("messages from {name} arrive again"),
+        LinkFault::Delay => format!("delayed messages of {name} are delivered"),
+    };
+    world.record_event(&event);
+
+    for peer in peers {
+        let peer_name = &*world.machines[*peer].name;
+        match kind {
+            LinkFault::Partition => sim.repair(name, peer_name),
+            LinkFault::OneWayPartition => sim.repair_oneway(name, peer_name),
+            LinkFault::Delay => sim.release(name, peer_name),
         }
     }
 }

@@ -9,43 +9,63 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hearth_client::{Client, ClientConfig};
-use hearth_cluster::Cluster;
+use hearth_proto::ClusterId;
 use turmoil::Sim;
 
 use crate::world::machine::{Machine, StartPlan};
-use crate::world::network::CURRENT_PORT;
 use crate::world::rng::Rng;
 use crate::world::{World, world};
 
 /// The first machines, of which each seed list has at least two.
 const COMMON_SEEDS: usize = 3;
 /// Virtual time within which every wait must end.
-const TIMEOUT_MS: u64 = 40_000;
+pub(crate) const WAIT_TIMEOUT_MS: u64 = 40_000;
 /// Virtual time after which empty seeds would have formed a cluster, even if some of their own seeds are silent.
 const FORMATION_MS_MAX: u64 = 12_000;
+const _: () = assert!(FORMATION_MS_MAX < WAIT_TIMEOUT_MS, "passing time is a wait, and must not time out");
+/// Pause of a client between its calls.
+const CLIENT_PAUSE: Duration = Duration::from_millis(200);
 
-/// Draws four to twelve nodes. With `may_be_named`, nodes with varied seed lists get a `--cluster-name`.
-pub(crate) fn draw_plans(rng: &mut Rng, may_be_named: bool) -> Vec<StartPlan> {
-    let (nodes, delay_ms_max, is_varied) =
-        (rng.between(4, 12) as usize, [1, 300, 5_000][rng.index(3)], rng.chance(60));
-    let plan = |index| {
-        let mut seeds: Vec<usize> = (0..COMMON_SEEDS).collect();
+/// Draws four to twelve nodes, often with varied seed lists. In every second history of this kind, nodes with varied seed
+/// lists get a `--cluster-name`.
+pub(crate) fn draw_plans(seed: u64, rng: &mut Rng) -> Vec<StartPlan> {
+    let node_count = rng.between(4, 12) as usize;
+    let delay_ms_max = [1, 300, 5_000][rng.index(3)];
+    let has_varied_seeds = rng.chance(60);
+    let is_named = has_varied_seeds && seed % 16 == 6;
+    let cluster_name = if is_named { Some("varied".to_owned().into()) } else { None };
+
+    let mut plans = Vec::new();
+    for index in 0..node_count {
         // The first machine keeps its list, so that one node can find the expected number.
-        if is_varied && index > 0 {
-            let omitted = rng.index(2 * COMMON_SEEDS);
-            seeds.retain(|seed| *seed != omitted);
-            seeds.extend((COMMON_SEEDS..nodes).filter(|_| rng.chance(20)));
-        }
-        StartPlan {
+        let seeds = if has_varied_seeds && index > 0 {
+            draw_seed_list(rng, node_count)
+        } else {
+            (0..COMMON_SEEDS).collect()
+        };
+        plans.push(StartPlan {
             seeds,
-            cluster_name: (is_varied && may_be_named).then(|| "varied".to_owned().into()),
+            cluster_name: cluster_name.clone(),
             expected_nodes: COMMON_SEEDS,
             storage_only: index > COMMON_SEEDS && rng.chance(30),
             delay_ms: rng.below(delay_ms_max),
             uuid_rank: rng.next() as u8,
+        });
+    }
+    plans
+}
+
+/// Draws a seed list with all common seeds or all but one of them, and some of the other machines.
+fn draw_seed_list(rng: &mut Rng, node_count: usize) -> Vec<usize> {
+    // Half of the numbers name no common seed, and omit none.
+    let omitted = rng.index(2 * COMMON_SEEDS);
+    let mut seeds: Vec<usize> = (0..COMMON_SEEDS).filter(|seed| *seed != omitted).collect();
+    for machine in COMMON_SEEDS..node_count {
+        if rng.chance(20) {
+            seeds.push(machine);
         }
-    };
-    (0..nodes).map(plan).collect()
+    }
+    seeds
 }
 
 /// Runs the history. The world reports a second cluster at the moment of its formation.
@@ -54,22 +74,21 @@ pub(crate) fn draw_plans(rng: &mut Rng, may_be_named: bool) -> Vec<StartPlan> {
 /// The violated invariant, and how it is violated.
 pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
     let (seeds, others) = world.machines.split_at(COMMON_SEEDS);
-    wait(sim, world, "INV-RECOVER: a new node is not ready", || all(&world.machines, Cluster::is_ready))?;
-    let clients = [seeds, others].map(|machines| {
-        let seed = machines[world.rng().index(machines.len())].clone();
-        Arc::new(SimulatedClient { seed, is_current: AtomicBool::new(false) })
-    });
+    wait(sim, world, "INV-RECOVER: a new node is not ready", || world.are_all_ready())?;
+
+    let clients = [SimulatedClient::with_seed_among(seeds), SimulatedClient::with_seed_among(others)];
     for (index, client) in clients.iter().cloned().enumerate() {
         sim.host(format!("client{index}"), move || client.clone().run());
     }
-    let are_current = || clients.iter().all(|client| client.is_current.load(Ordering::Relaxed));
-    wait(sim, world, "INV-RECOVER: a client does not find its cluster", are_current)?;
+    wait(sim, world, "INV-RECOVER: a client does not find its cluster", || are_current(&clients))?;
+
     // Different lists of seeds give different names, so empty seeds would not recognise their cluster.
-    let first = &world.machines[0].plan;
-    if first.cluster_name.is_none() && world.machines.iter().any(|machine| machine.plan.seeds != first.seeds)
-    {
+    let first_plan = &world.machines[0].plan;
+    let has_varied_seeds = world.machines.iter().any(|machine| machine.plan.seeds != first_plan.seeds);
+    if has_varied_seeds && first_plan.cluster_name.is_none() {
         return Ok(());
     }
+
     let is_partitioned = world.rng().chance(50);
     world.record_event(&format!("the seeds lose their disks; partitioned: {is_partitioned}"));
     for seed in seeds {
@@ -81,30 +100,49 @@ pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
         }
         sim.bounce(&*seed.name);
     }
-    if !is_partitioned {
-        let end_ms = world.now_ms() + FORMATION_MS_MAX;
-        return wait(sim, world, "the time stands still", || world.now_ms() > end_ms);
+
+    if is_partitioned {
+        form_second_cluster(sim, world, &clients)
+    } else {
+        pass_time(sim, world, FORMATION_MS_MAX)
     }
+}
+
+/// Partitions the empty seeds from their cluster until they have formed a second one. After the partition, one of the two
+/// clusters must suspend itself.
+fn form_second_cluster(
+    sim: &mut Sim<'_>,
+    world: &World,
+    clients: &[Arc<SimulatedClient>],
+) -> Result<(), String> {
+    let (seeds, others) = world.machines.split_at(COMMON_SEEDS);
     world.allows_second_cluster.store(true, Ordering::Relaxed);
+
     // The client of the seeds is on their side of the partition. It would keep to the old cluster otherwise.
-    let mut links = Vec::new();
-    for host in seeds.iter().map(|seed| &*seed.name).chain(["client0"]) {
-        links.extend(others.iter().map(|other| (host, &*other.name)));
+    let mut isolated_hosts: Vec<&str> = seeds.iter().map(|seed| &*seed.name).collect();
+    isolated_hosts.push("client0");
+    for host in &isolated_hosts {
+        for other in others {
+            sim.partition(*host, &*other.name);
+        }
     }
-    for &(host, other) in &links {
-        sim.partition(host, other);
+    wait(sim, world, "INV-RECOVER: an empty seed is not ready", || seeds.iter().all(|seed| seed.is_ready()))?;
+
+    for client in clients {
+        client.is_current.store(false, Ordering::Relaxed);
     }
-    wait(sim, world, "INV-RECOVER: an empty seed is not ready", || all(seeds, Cluster::is_ready))?;
-    clients.iter().for_each(|client| client.is_current.store(false, Ordering::Relaxed));
-    wait(sim, world, "INV-RECOVER: a client does not follow its seed", are_current)?;
+    wait(sim, world, "INV-RECOVER: a client does not follow its seed", || are_current(clients))?;
+
     world.record_event("the partition ends");
-    for (host, other) in links {
-        sim.repair(host, other);
+    for host in &isolated_hosts {
+        for other in others {
+            sim.repair(*host, &*other.name);
+        }
     }
     // A single remaining node does not stop the newer cluster.
     let yielding = if others.len() > 1 { seeds } else { others };
     wait(sim, world, "INV-MEMBER: two clusters serve", || {
-        all(yielding, |cluster| cluster.suspension().is_some())
+        yielding.iter().all(|machine| is_suspended(machine))
     })
 }
 
@@ -116,50 +154,72 @@ struct SimulatedClient {
 }
 
 impl SimulatedClient {
+    /// Creates a client whose seed is a random one of `machines`.
+    fn with_seed_among(machines: &[Arc<Machine>]) -> Arc<Self> {
+        let position = world().rng().index(machines.len());
+        Arc::new(Self { seed: machines[position].clone(), is_current: AtomicBool::new(false) })
+    }
+
+    /// Lists the nodes again and again, and checks that the answers come from the seed's first or present cluster.
     async fn run(self: Arc<Self>) -> turmoil::Result {
-        let client = Client::new(ClientConfig::new([format!("{}:{CURRENT_PORT}", self.seed.name)]))?;
-        let first = self.seed.cluster_id();
+        let client = Client::new(ClientConfig::new([self.seed.seed_address()]))?;
+        let first_cluster = self.seed.cluster_id();
         loop {
             if let Ok(answer) = client.nodes().await {
-                let found = answer.cluster_id[..].try_into().ok();
-                self.is_current.store(found == self.seed.cluster_id(), Ordering::Relaxed);
-                if ![first, self.seed.cluster_id()].contains(&found) {
-                    world().report_violation(format!(
-                        "INV-MEMBER: a client of {} uses another cluster",
-                        self.seed.name
-                    ));
+                let answering_cluster: Option<ClusterId> = answer.cluster_id[..].try_into().ok();
+                let is_current = answering_cluster == self.seed.cluster_id();
+                self.is_current.store(is_current, Ordering::Relaxed);
+                if !is_current && answering_cluster != first_cluster {
+                    let name = &self.seed.name;
+                    world().report_violation(format!("INV-MEMBER: a client of {name} uses another cluster"));
                 }
             }
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            tokio::time::sleep(CLIENT_PAUSE).await;
         }
     }
 }
 
-fn all(machines: &[Arc<Machine>], condition: impl Fn(&Cluster) -> bool) -> bool {
-    machines.iter().all(|machine| machine.cluster().as_ref().is_some_and(&condition))
+/// Whether each client has received its last answer from the present cluster of its seed.
+fn are_current(clients: &[Arc<SimulatedClient>]) -> bool {
+    clients.iter().all(|client| client.is_current.load(Ordering::Relaxed))
+}
+
+fn is_suspended(machine: &Machine) -> bool {
+    machine.cluster().is_some_and(|cluster| cluster.suspension().is_some())
 }
 
 /// Runs the simulation until `is_done`.
 ///
 /// # Errors
-/// A violation that the world has found, the error of a node that has stopped, or `violation` after a timeout.
+/// A violation that the world has found, the error of a node that has stopped, or `timeout_violation` after
+/// [`WAIT_TIMEOUT_MS`].
 pub(crate) fn wait(
     sim: &mut Sim<'_>,
     world: &World,
-    violation: &str,
+    timeout_violation: &str,
     is_done: impl Fn() -> bool,
 ) -> Result<(), String> {
-    let deadline_ms = world.now_ms() + TIMEOUT_MS;
+    let deadline_ms = world.now_ms() + WAIT_TIMEOUT_MS;
     while !is_done() {
-        sim.step().map_err(|error| format!("PANIC: {error}"))?;
-        world.set_now_ms(sim.elapsed().as_millis() as u64);
-        let stopped = || world.machines.iter().find_map(|machine| machine.exit_error());
-        let is_late = world.now_ms() > deadline_ms;
-        if let Some(violation) =
-            world.violation().or_else(stopped).or_else(|| is_late.then(|| violation.to_owned()))
-        {
+        world.step(sim)?;
+        if let Some(violation) = world.violation() {
             return Err(violation);
+        }
+        if let Some(error) = world.machines.iter().find_map(|machine| machine.exit_error()) {
+            return Err(error);
+        }
+        if world.now_ms() > deadline_ms {
+            return Err(timeout_violation.to_owned());
         }
     }
     Ok(())
+}
+
+/// Runs the simulation for `duration_ms`, which must be shorter than [`WAIT_TIMEOUT_MS`].
+///
+/// # Errors
+/// A violation that the world has found, or the error of a node that has stopped.
+pub(crate) fn pass_time(sim: &mut Sim<'_>, world: &World, duration_ms: u64) -> Result<(), String> {
+    let end_ms = world.now_ms() + duration_ms;
+    wait(sim, world, "the time stands still", || world.now_ms() > end_ms)
 }

@@ -11,11 +11,15 @@ mod run;
 mod workload;
 mod world;
 
+use std::fmt::Debug;
 use std::process::ExitCode;
 
 use clap::Parser;
 use hearth_client::planted_bugs::PlantedBug as ClientBug;
 use hearth_cluster::planted_bugs::PlantedBug;
+
+/// Exit status after a violated invariant or a panic.
+const VIOLATION_STATUS: u8 = 5;
 
 /// Simulates a cluster of metadata nodes under faults, and checks every invariant during the run.
 #[derive(Debug, Parser)]
@@ -42,18 +46,26 @@ fn main() -> ExitCode {
         tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
     }
     if let Some(name) = &arguments.planted_bug {
-        if let Some(bug) = PlantedBug::ALL.iter().find(|bug| format!("{bug:?}") == *name) {
+        if let Some(bug) = find_by_name(PlantedBug::ALL, name) {
             bug.switch_on();
-        } else if let Some(bug) = ClientBug::ALL.iter().find(|bug| format!("{bug:?}") == *name) {
+        } else if let Some(bug) = find_by_name(ClientBug::ALL, name) {
             bug.switch_on();
         } else {
             eprintln!("unknown planted bug {name}; cluster/PLANTED_BUGS.md lists them");
             return ExitCode::FAILURE;
         }
     }
+
     // A new thread, because this one may have drawn random numbers already, which do not depend on the seed.
-    let history = move || run::run(arguments.seed, arguments.faults_ms, arguments.verbose);
-    let Ok(outcome) = std::thread::spawn(history).join() else { return ExitCode::from(5) };
+    let history =
+        std::thread::spawn(move || run::run(arguments.seed, arguments.faults_ms, arguments.verbose));
+    let Ok(outcome) = history.join() else { return ExitCode::from(VIOLATION_STATUS) };
+
     println!("{}", outcome.to_json());
-    if outcome.violation.is_some() { ExitCode::from(5) } else { ExitCode::SUCCESS }
+    if outcome.violation.is_some() { ExitCode::from(VIOLATION_STATUS) } else { ExitCode::SUCCESS }
+}
+
+/// Returns the planted bug whose variant is called `name`.
+fn find_by_name<'a, Bug: Debug>(bugs: &'a [Bug], name: &str) -> Option<&'a Bug> {
+    bugs.iter().find(|bug| format!("{bug:?}") == name)
 }

@@ -21,16 +21,25 @@ const FOUNDING_MS: u64 = 7_000;
 /// Virtual time within which the cluster must recover after the last fault.
 pub(crate) const HEALING_MS: u64 = 20_000;
 /// Interval between checks of the invariants.
-const CHECK_EVERY_MS: u64 = 3;
+const CHECK_INTERVAL_MS: u64 = 3;
 /// Interval between recovery checks, which cost more.
-const HEALED_EVERY_MS: u64 = 50;
+const RECOVERY_CHECK_INTERVAL_MS: u64 = 50;
+/// Virtual time of one step of the simulation. Checks run when the time is a multiple of their interval, so no
+/// millisecond may be skipped.
+const TICK: Duration = Duration::from_millis(1);
+/// Shortest delay of a message. The seed draws the longest.
+const MESSAGE_LATENCY_MIN: Duration = Duration::from_micros(100);
+/// Virtual time after which turmoil ends a simulation. It is far longer than a history, which has deadlines of its own.
+const SIMULATION_DURATION_MAX: Duration = Duration::from_secs(3_600);
 
 /// What happens in a history.
 #[derive(Clone, Copy)]
 enum HistoryKind {
     /// One cluster under load and faults.
     Workload,
+    /// A cluster with an irregular shape forms, and loses the disks of its seeds. See [`formation`].
     Formation,
+    /// Two clusters exchange hosts, names and addresses. See [`exchange`].
     Exchange,
 }
 
@@ -68,57 +77,47 @@ pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
     };
     let plans = match kind {
         HistoryKind::Exchange => exchange::draw_plans(&mut rng),
-        HistoryKind::Formation => formation::draw_plans(&mut rng, seed % 16 == 6),
+        HistoryKind::Formation => formation::draw_plans(seed, &mut rng),
         HistoryKind::Workload => draw_plans(seed, &mut rng),
     };
-    let nodes = plans.len();
+
     // The system draws a random folder name, so create the folder before the simulation replaces random numbers.
     let folder = tempfile::tempdir().expect("the system can create a temporary folder");
-    let machines = plans
-        .into_iter()
-        .enumerate()
-        .map(|(index, plan)| Arc::new(Machine::new(index, plan, folder.path())))
-        .collect();
+    let mut machines = Vec::new();
+    for (index, plan) in plans.into_iter().enumerate() {
+        machines.push(Arc::new(Machine::new(index, plan, folder.path())));
+    }
+
     mad_turmoil::rand::set_rng(rand_010::rngs::StdRng::seed_from_u64(seed));
     let _clocks = SimClocksGuard::init();
-    let mut sim = turmoil::Builder::new()
-        .rng_seed(rng.next())
-        .tick_duration(Duration::from_millis(1))
-        .min_message_latency(Duration::from_micros(100))
-        .max_message_latency(Duration::from_millis(rng.between(2, 12)))
-        .tcp_capacity(1 << 14)
-        .simulation_duration(Duration::from_secs(3_600))
-        .enable_random_order()
-        .build();
+    let mut sim = build_simulation(&mut rng);
     let world = World::install(machines, rng, Trace::new(verbose));
     let clients = Clients::default();
     for machine in &world.machines {
         let machine = machine.clone();
         sim.host(machine.name.clone(), move || machine.clone().power_on());
     }
+
     let mut faults = Faults::new(seed, FOUNDING_MS);
     let mut checks = InvariantChecks::new(clients.clone());
     let result = match kind {
         HistoryKind::Exchange => exchange::run(&mut sim, world),
         HistoryKind::Formation => formation::run(&mut sim, world),
         HistoryKind::Workload => {
-            let of_host = clients.clone();
-            sim.host("clients", move || of_host.clone().run());
-            run_until_healed(&mut sim, world, &mut faults, &mut checks, faults_ms)
+            let clients = clients.clone();
+            sim.host("clients", move || clients.clone().run());
+            run_workload(&mut sim, world, &mut faults, &mut checks, faults_ms)
         }
     };
     let violation = result.err();
     if let Some(violation) = &violation {
-        world.record_event(&format!("VIOLATION: {violation}"));
-        for machine in &world.machines {
-            let groups = machine.cluster().map(|cluster| cluster.describe()).unwrap_or_default();
-            groups.iter().for_each(|group| world.record_event(&format!("{}, {group}", machine.name)));
-        }
+        record_violation(world, violation);
     }
+
     let trace = world.trace();
     let outcome = Outcome {
         seed,
-        nodes,
+        nodes: world.machines.len(),
         digest: format!("{:016x}", trace.digest()),
         events: trace.events(),
         virtual_ms: world.now_ms(),
@@ -138,54 +137,95 @@ pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
 /// Draws three to five directory nodes, which are the seeds of all nodes. Every fifth seed adds one or two storage nodes.
 fn draw_plans(seed: u64, rng: &mut Rng) -> Vec<StartPlan> {
     let directory_nodes = rng.between(3, 5) as usize;
-    let nodes = directory_nodes + if seed % 5 == 4 { 1 + (seed / 5 % 2) as usize } else { 0 };
-    let plan = |index| StartPlan {
-        seeds: (0..directory_nodes).collect(),
-        cluster_name: None,
-        expected_nodes: directory_nodes,
-        storage_only: index >= directory_nodes,
-        delay_ms: rng.below(1_000),
-        uuid_rank: rng.next() as u8,
+    let storage_nodes = match seed % 10 {
+        4 => 1,
+        9 => 2,
+        _ => 0,
     };
-    (0..nodes).map(plan).collect()
+
+    let mut plans = Vec::new();
+    for index in 0..directory_nodes + storage_nodes {
+        plans.push(StartPlan {
+            seeds: (0..directory_nodes).collect(),
+            cluster_name: None,
+            expected_nodes: directory_nodes,
+            storage_only: index >= directory_nodes,
+            delay_ms: rng.below(1_000),
+            uuid_rank: rng.next() as u8,
+        });
+    }
+    plans
 }
 
-fn run_until_healed(
+/// Creates the simulated network and its scheduler, without hosts.
+fn build_simulation<'a>(rng: &mut Rng) -> Sim<'a> {
+    let scheduler_seed = rng.next();
+    let message_latency_max = Duration::from_millis(rng.between(2, 12));
+    turmoil::Builder::new()
+        .rng_seed(scheduler_seed)
+        .tick_duration(TICK)
+        .min_message_latency(MESSAGE_LATENCY_MIN)
+        .max_message_latency(message_latency_max)
+        .tcp_capacity(1 << 14)
+        .simulation_duration(SIMULATION_DURATION_MAX)
+        .enable_random_order()
+        .build()
+}
+
+/// Lets the cluster form, injects faults for `faults_ms`, and waits for the recovery. Checks the invariants throughout.
+fn run_workload(
     sim: &mut Sim<'_>,
     world: &World,
     faults: &mut Faults,
     checks: &mut InvariantChecks,
     faults_ms: u64,
 ) -> Result<(), String> {
-    let mut until = FOUNDING_MS + faults_ms;
-    loop {
-        sim.step().map_err(|error| format!("PANIC: {error}"))?;
-        let now = u64::try_from(sim.elapsed().as_millis()).unwrap_or(u64::MAX);
-        world.set_now_ms(now);
+    let faults_end_ms = FOUNDING_MS + faults_ms;
+    while world.now_ms() < faults_end_ms {
+        world.step(sim)?;
         Faults::restart_leavers(sim, world);
-        if !world.is_healing() {
-            faults.step(sim, world, checks.leaderships());
-        }
-        if now.is_multiple_of(CHECK_EVERY_MS) {
+        faults.step(sim, world, checks.leaderships());
+        if world.now_ms().is_multiple_of(CHECK_INTERVAL_MS) {
             checks.check(world)?;
         }
-        if world.is_healing() && now.is_multiple_of(HEALED_EVERY_MS) && checks.is_healed(world)? {
+    }
+
+    world.record_event("the faults end");
+    faults.heal(sim, world);
+    world.begin_healing();
+    checks.begin_healing();
+    run_until_healed(sim, world, checks)
+}
+
+/// Runs without faults until the cluster has recovered, for at most [`HEALING_MS`].
+fn run_until_healed(sim: &mut Sim<'_>, world: &World, checks: &mut InvariantChecks) -> Result<(), String> {
+    let deadline_ms = world.now_ms() + HEALING_MS;
+    while world.now_ms() < deadline_ms {
+        world.step(sim)?;
+        Faults::restart_leavers(sim, world);
+
+        let now_ms = world.now_ms();
+        if now_ms.is_multiple_of(CHECK_INTERVAL_MS) {
+            checks.check(world)?;
+        }
+        if now_ms.is_multiple_of(RECOVERY_CHECK_INTERVAL_MS) && checks.is_healed(world)? {
             world.record_event("the cluster has recovered");
             return Ok(());
         }
-        if now < until {
-            continue;
+    }
+    Err(format!(
+        "INV-RECOVER: the cluster has not recovered {HEALING_MS} ms after the last fault: {}",
+        checks.recovery_problem()
+    ))
+}
+
+/// Adds a violation to the trace, with the Raft state of every running node.
+fn record_violation(world: &World, violation: &str) {
+    world.record_event(&format!("VIOLATION: {violation}"));
+    for machine in &world.machines {
+        let Some(cluster) = machine.cluster() else { continue };
+        for group in cluster.describe() {
+            world.record_event(&format!("{}, {group}", machine.name));
         }
-        if world.is_healing() {
-            return Err(format!(
-                "INV-RECOVER: the cluster has not recovered {HEALING_MS} ms after the last fault: {}",
-                checks.recovery_problem()
-            ));
-        }
-        world.record_event("the faults end");
-        faults.heal(sim, world);
-        world.begin_healing();
-        checks.begin_healing(world);
-        until = now + HEALING_MS;
     }
 }

@@ -13,8 +13,11 @@ use crate::world::AppliedEvent;
 
 /// The applied entries of all groups, by index.
 #[derive(Default)]
-pub(super) struct AppliedLog(BTreeMap<(GroupId, u64), AppliedEntry>);
+pub(super) struct AppliedLog {
+    entries: BTreeMap<(GroupId, u64), AppliedEntry>,
+}
 
+/// An entry with its result on the first node that applied it.
 pub(super) struct AppliedEntry {
     pub(super) applied: AppliedView,
     /// Index of the machine that applied the entry first.
@@ -44,29 +47,29 @@ impl AppliedEntry {
 impl AppliedLog {
     /// Adds the entries that no other node has applied before.
     pub(super) fn add(&mut self, events: &[AppliedEvent]) {
-        for AppliedEvent { machine, applied, .. } in events {
-            let new = || AppliedEntry { applied: applied.clone(), machine: *machine };
-            self.0.entry((applied.group, applied.index)).or_insert_with(new);
+        for AppliedEvent { machine, applied } in events {
+            self.entries
+                .entry((applied.group, applied.index))
+                .or_insert_with(|| AppliedEntry { applied: applied.clone(), machine: *machine });
         }
     }
 
     pub(super) fn entry(&self, group: GroupId, index: u64) -> Option<&AppliedEntry> {
-        self.0.get(&(group, index))
+        self.entries.get(&(group, index))
     }
 
-    /// Returns the entries of a group from `from` up to the first gap.
+    /// Returns the entries of a group with their indexes, from `from` up to the first gap.
     pub(super) fn entries_from(
         &self,
         group: GroupId,
         from: u64,
     ) -> impl Iterator<Item = (u64, &AppliedEntry)> {
-        let entries = self.0.range((group, from)..=(group, u64::MAX));
-        let numbered = entries.map(|((_, index), entry)| (*index, entry)).zip(from..);
-        numbered.take_while(|((index, _), wanted)| index == wanted).map(|(numbered, _)| numbered)
+        (from..).map_while(move |index| self.entry(group, index).map(|entry| (index, entry)))
     }
 
     /// Returns the index of the last entry of a group that any node has applied.
     pub(super) fn last_index(&self, group: GroupId) -> u64 {
-        self.0.range((group, 0)..=(group, u64::MAX)).next_back().map_or(0, |((_, index), _)| *index)
+        let mut group_entries = self.entries.range((group, 0)..=(group, u64::MAX));
+        group_entries.next_back().map_or(0, |(_, entry)| entry.applied.index)
     }
 }

@@ -1,13 +1,13 @@
 //! Linearizable reads: the result contains every write that was acknowledged before the read began (INV-LINEAR).
 //!
-//! It is the state after an entry that a node has applied and that is not older than those writes. A read with a
+//! The result is the state after an entry that a node has applied and that is not older than those writes. A read with a
 //! minimum index reflects at least that entry.
 //!
 //! *Source*: Herlihy and Wing, "Linearizability: A Correctness Condition for Concurrent Objects", TOPLAS 1990; Ongaro,
 //! "Consensus: Bridging Theory and Practice", section 6.4 (ReadIndex);
 //! docs/adr/0018-linearizable-reads-without-leases.md.
 
-use hearth_proto::{GroupId, v1};
+use hearth_proto::{GroupId, NamespaceId, v1};
 
 use super::applied_log::AppliedLog;
 use super::retention::{NamespaceHistory, NamespaceState};
@@ -22,50 +22,60 @@ pub(super) fn check(
     namespaces: &NamespaceHistory,
 ) -> Result<(), String> {
     for read in reads {
-        check_read(read, applied_log, namespaces).map_err(|what| {
-            format!("INV-LINEAR: read: {what}; {} returned {read:?}", world.machines[read.machine].name)
-        })?;
+        let checked = match &read.result {
+            ReadResult::Lookup(index) => check_lookup(*index, &read.freshness, applied_log),
+            ReadResult::Pins(pins) => check_pins(pins, &read.freshness, namespaces),
+        };
+        if let Err(problem) = checked {
+            let name = &world.machines[read.machine].name;
+            return Err(format!("INV-LINEAR: read: {problem}; {name} returned {read:?}"));
+        }
     }
     Ok(())
 }
 
-fn check_read(
-    read: &ReadRecord,
-    applied_log: &AppliedLog,
-    namespaces: &NamespaceHistory,
-) -> Result<(), String> {
-    let index_min = |indexes: &LogIndexes, group: GroupId| indexes.get(&group).copied().unwrap_or(0);
-    match (&read.result, &read.freshness) {
-        (ReadResult::Lookup(index), freshness) => {
-            let index_min = match freshness {
-                ReadFreshness::Any => 0,
-                ReadFreshness::AtLeast(index) => *index,
-                ReadFreshness::Linearizable(indexes) => index_min(indexes, GroupId::DIRECTORY),
-            };
-            let last = applied_log.last_index(GroupId::DIRECTORY);
-            match index {
-                index if *index < index_min => {
-                    Err(format!("it reflects entry {index}, the minimum is {index_min}"))
-                }
-                index if *index > last => {
-                    Err(format!("it reflects entry {index}, the last applied one is {last}"))
-                }
-                _ => Ok(()),
-            }
-        }
-        (ReadResult::Pins(found), ReadFreshness::Linearizable(indexes)) => {
-            let index_min = index_min(indexes, GroupId::CONTROL);
-            match namespaces.states_from(index_min).iter().any(|state| is_state(state, found)) {
-                true => Ok(()),
-                false => Err(format!("no state from entry {index_min} on has these pins")),
-            }
-        }
-        (ReadResult::Pins(_), _) => Ok(()),
+/// Checks that a lookup reflects an entry that is as new as required, and that a node has applied.
+fn check_lookup(index: u64, freshness: &ReadFreshness, applied_log: &AppliedLog) -> Result<(), String> {
+    let index_min = match freshness {
+        ReadFreshness::Any => 0,
+        ReadFreshness::AtLeast(index_min) => *index_min,
+        ReadFreshness::Linearizable(acknowledged) => latest_index(acknowledged, GroupId::DIRECTORY),
+    };
+    if index < index_min {
+        return Err(format!("it reflects entry {index}, the minimum is {index_min}"));
     }
+
+    let last_index = applied_log.last_index(GroupId::DIRECTORY);
+    if index > last_index {
+        return Err(format!("it reflects entry {index}, the last applied one is {last_index}"));
+    }
+    Ok(())
 }
 
-fn is_state(state: &NamespaceState, found: &v1::ListPinsResponse) -> bool {
-    (state.time_ms, state.pinned_bytes(0), state.quota(0))
-        == (found.time_ms, found.pinned_bytes, Some(found.pin_quota_bytes))
-        && state.list_pins(0) == found.pins
+/// Checks that a linearizable list of pins shows the state after the last acknowledged entry, or after a later one.
+fn check_pins(
+    pins: &v1::ListPinsResponse,
+    freshness: &ReadFreshness,
+    namespaces: &NamespaceHistory,
+) -> Result<(), String> {
+    let ReadFreshness::Linearizable(acknowledged) = freshness else { return Ok(()) };
+    let index_min = latest_index(acknowledged, GroupId::CONTROL);
+    let is_explained = namespaces.states_from(index_min).iter().any(|state| shows_state(pins, state));
+    if !is_explained {
+        return Err(format!("no state from entry {index_min} on has these pins"));
+    }
+    Ok(())
+}
+
+fn latest_index(acknowledged: &LogIndexes, group: GroupId) -> u64 {
+    acknowledged.get(&group).copied().unwrap_or(0)
+}
+
+/// Whether a response equals the default namespace in `state`.
+fn shows_state(response: &v1::ListPinsResponse, state: &NamespaceState) -> bool {
+    let namespace = NamespaceId::DEFAULT.0;
+    response.time_ms == state.time_ms
+        && response.pinned_bytes == state.pinned_bytes(namespace)
+        && Some(response.pin_quota_bytes) == state.quota(namespace)
+        && response.pins == state.list_pins(namespace)
 }

@@ -79,7 +79,10 @@ impl InvariantChecks {
     /// # Errors
     /// The violated invariant, and how it is violated.
     pub(crate) fn check(&mut self, world: &World) -> Result<(), String> {
-        if let Some(violation) = self.clients.violation().or_else(|| world.violation()) {
+        if let Some(violation) = self.clients.violation() {
+            return Err(violation);
+        }
+        if let Some(violation) = world.violation() {
             return Err(violation);
         }
         for machine in &world.machines {
@@ -87,6 +90,7 @@ impl InvariantChecks {
                 return Err(format!("a node stopped: {}: {why}", machine.name));
             }
         }
+
         let nodes = observe_nodes(world);
         self.committed.check(&nodes)?;
         self.log_matching.check(world)?;
@@ -95,10 +99,12 @@ impl InvariantChecks {
         self.state_machine_safety.check(&nodes)?;
         let acknowledged = self.clients.take_acknowledged();
         self.acknowledged.check(&acknowledged, &self.committed, &self.applied_log)?;
+
         self.incarnations.check(&nodes)?;
         self.incarnations.check(&observe_storage_nodes(world))?;
         self.reports.check(&nodes, &self.committed)?;
         self.fence.check(world, &nodes)?;
+
         self.check_applied(world, &nodes, &acknowledged)
     }
 
@@ -112,7 +118,9 @@ impl InvariantChecks {
         let events = world.take_applied();
         self.applied_log.add(&events);
         self.namespaces.extend_from(&self.applied_log);
-        let (applied_log, namespaces) = (&self.applied_log, &self.namespaces);
+
+        let applied_log = &self.applied_log;
+        let namespaces = &self.namespaces;
         self.one_outcome.check(world, &events, acknowledged, applied_log)?;
         self.replicated_time.check(world, nodes, &events, applied_log)?;
         self.one_claimant.check(nodes, applied_log)?;
@@ -122,8 +130,8 @@ impl InvariantChecks {
     }
 
     /// Starts the recovery check. No faults are injected from here on.
-    pub(crate) fn begin_healing(&mut self, world: &World) {
-        self.recovery.begin(world, &self.clients);
+    pub(crate) fn begin_healing(&mut self) {
+        self.recovery.begin(&self.clients);
     }
 
     /// Whether the cluster has recovered.
@@ -144,14 +152,17 @@ impl InvariantChecks {
         self.recovery.problem()
     }
 
+    /// Returns the number of committed entries in all groups.
     pub(crate) fn committed_count(&self) -> u64 {
         self.committed.count()
     }
 
+    /// Returns the number of leaderships that were observed in all groups.
     pub(crate) fn leaderships(&self) -> u64 {
         self.vote_quorum.leaderships()
     }
 
+    /// Returns how often a node has skipped entries by a snapshot.
     pub(crate) fn snapshots_installed(&self) -> u64 {
         self.committed.snapshots_installed()
     }
@@ -159,18 +170,27 @@ impl InvariantChecks {
 
 /// Returns the running directory nodes. A node that has just joined may not be one yet.
 fn observe_nodes(world: &World) -> Vec<NodeView> {
-    let view = |machine: &Arc<Machine>| {
-        let cluster = machine.cluster().filter(Cluster::holds_directory)?;
+    let mut nodes = Vec::new();
+    for machine in world.directory_machines() {
+        let Some(cluster) = machine.cluster() else { continue };
+        if !cluster.holds_directory() {
+            continue;
+        }
         let groups = cluster.observe();
-        (groups.len() == GROUPS.len()).then(|| NodeView { machine: machine.clone(), cluster, groups })
-    };
-    world.directory_machines().filter_map(view).collect()
+        if groups.len() == GROUPS.len() {
+            nodes.push(NodeView { machine: machine.clone(), cluster, groups });
+        }
+    }
+    nodes
 }
 
 /// Returns the running storage nodes, which have a copy of the control state but no groups.
 fn observe_storage_nodes(world: &World) -> Vec<NodeView> {
-    let view = |machine: &Arc<Machine>| {
-        Some(NodeView { machine: machine.clone(), cluster: machine.cluster()?, groups: Vec::new() })
-    };
-    world.machines.iter().filter(|machine| machine.plan.storage_only).filter_map(view).collect()
+    let mut nodes = Vec::new();
+    for machine in world.machines.iter().filter(|machine| machine.plan.storage_only) {
+        if let Some(cluster) = machine.cluster() {
+            nodes.push(NodeView { machine: machine.clone(), cluster, groups: Vec::new() });
+        }
+    }
+    nodes
 }

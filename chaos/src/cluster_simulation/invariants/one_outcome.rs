@@ -21,19 +21,12 @@ impl OneOutcome {
         acknowledged: &[AcknowledgedWrite],
         applied_log: &AppliedLog,
     ) -> Result<(), String> {
-        for AppliedEvent { machine, applied, .. } in events {
-            let Some(first) = applied_log.entry(applied.group, applied.index) else { continue };
-            if first.applied.outcome != applied.outcome {
-                let (name, other) = (&world.machines[*machine].name, &world.machines[first.machine].name);
-                return Err(format!(
-                    "one outcome: group {}: entry {} had the outcome {:?} on {name} and {:?} on {other}",
-                    applied.group, applied.index, applied.outcome.kind, first.applied.outcome.kind
-                ));
-            }
+        for event in events {
+            check_same_outcome(world, event, applied_log)?;
         }
+
         self.waiting.extend_from_slice(acknowledged);
-        let mut waiting = std::mem::take(&mut self.waiting);
-        for write in &waiting {
+        for write in &self.waiting {
             let Some(entry) = applied_log.entry(write.group, write.index) else { continue };
             if entry.outcome() != Some(&write.outcome) {
                 return Err(format!(
@@ -42,16 +35,30 @@ impl OneOutcome {
                 ));
             }
         }
-        waiting.retain(|write| applied_log.entry(write.group, write.index).is_none());
-        self.waiting = waiting;
+        self.waiting.retain(|write| applied_log.entry(write.group, write.index).is_none());
         Ok(())
     }
 
     /// Checks that every acknowledged write is applied. Call it after the cluster has recovered.
     pub(super) fn finish(&self) -> Result<(), String> {
-        let lost = self.waiting.first();
-        lost.map_or(Ok(()), |lost| {
-            Err(format!("INV-ACK: no node has applied an acknowledged write: {lost:?}"))
-        })
+        match self.waiting.first() {
+            Some(lost) => Err(format!("INV-ACK: no node has applied an acknowledged write: {lost:?}")),
+            None => Ok(()),
+        }
     }
+}
+
+/// Checks that an entry has the outcome that it had on the first node that applied it.
+fn check_same_outcome(world: &World, event: &AppliedEvent, applied_log: &AppliedLog) -> Result<(), String> {
+    let applied = &event.applied;
+    let Some(first) = applied_log.entry(applied.group, applied.index) else { return Ok(()) };
+    if first.applied.outcome != applied.outcome {
+        let name = &world.machines[event.machine].name;
+        let first_name = &world.machines[first.machine].name;
+        return Err(format!(
+            "one outcome: group {}: entry {} had the outcome {:?} on {name} and {:?} on {first_name}",
+            applied.group, applied.index, applied.outcome.kind, first.applied.outcome.kind
+        ));
+    }
+    Ok(())
 }

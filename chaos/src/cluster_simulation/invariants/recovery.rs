@@ -5,113 +5,159 @@
 
 use std::collections::BTreeMap;
 
-use hearth_proto::{Fingerprint, GroupId, Tier};
+use hearth_proto::{Fingerprint, GroupId};
 
 use super::{GROUPS, NodeView};
 use crate::workload::{Clients, REPORTERS, marker_block, reporter_id};
 use crate::world::World;
-use crate::world::block_source::{BLOCKS, block};
+use crate::world::block_source::{BLOCKS, block, tier_bit};
 
 /// The progress of reporters and readers when the faults ended, and the last unmet condition.
 #[derive(Default)]
 pub(super) struct Recovery {
-    reported: BTreeMap<u64, u64>,
-    linearizable_reads: BTreeMap<usize, u64>,
+    /// The last acknowledged report of each reporter when the faults ended.
+    reports_before: BTreeMap<u64, u64>,
+    /// The number of linearizable reads that each machine had answered when the faults ended.
+    reads_before: BTreeMap<usize, u64>,
     problem: String,
 }
 
 impl Recovery {
-    pub(super) fn begin(&mut self, _: &World, clients: &Clients) {
+    /// Records the progress of the clients at the end of the faults.
+    pub(super) fn begin(&mut self, clients: &Clients) {
         let ledger = clients.ledger();
-        (self.reported, self.linearizable_reads) =
-            (ledger.last_reports.clone(), ledger.linearizable_reads.clone());
+        self.reports_before = ledger.last_reports.clone();
+        self.reads_before = ledger.linearizable_reads.clone();
     }
 
+    /// Returns the condition that the last check found unmet.
     pub(super) fn problem(&self) -> &str {
         &self.problem
     }
 
+    /// Returns whether the cluster has recovered, and otherwise keeps the first unmet condition.
     pub(super) fn check(&mut self, world: &World, nodes: &[NodeView], clients: &Clients) -> bool {
-        let found = self.find_problem(world, nodes, clients);
-        self.problem = found.clone().unwrap_or_default();
-        found.is_none()
+        match self.check_conditions(world, nodes, clients) {
+            Ok(()) => {
+                self.problem.clear();
+                true
+            }
+            Err(problem) => {
+                self.problem = problem;
+                false
+            }
+        }
     }
 
-    fn find_problem(&self, world: &World, nodes: &[NodeView], clients: &Clients) -> Option<String> {
-        for machine in &world.machines {
-            let Some(cluster) = machine.cluster() else { return Some("not every node is running".into()) };
-            if let Some(reason) = cluster.failure().or_else(|| cluster.not_ready_reason()) {
-                return Some(format!("{} is not ready: {reason}", machine.name));
-            }
-            let holds_directory = cluster.holds_directory();
-            if holds_directory == machine.plan.storage_only {
-                return Some(format!(
-                    "{} has the wrong role: holds_directory is {holds_directory}",
-                    machine.name
-                ));
-            }
+    fn check_conditions(&self, world: &World, nodes: &[NodeView], clients: &Clients) -> Result<(), String> {
+        check_nodes_ready(world)?;
+        check_one_leader(nodes)?;
+        self.check_new_reports(nodes, clients)?;
+        self.check_new_reads(world, clients)?;
+        for node in nodes {
+            check_directory(world, node)?;
         }
-        for group in GROUPS {
-            let leaders = nodes.iter().filter(|node| node.group(group).leads.is_some()).count();
-            if leaders != 1 {
-                return Some(format!("group {group} has {leaders} leaders"));
-            }
-        }
-        let reported = clients.ledger().last_reports.clone();
-        for number in 0..REPORTERS {
-            let (before, now) = (self.reported.get(&number), reported.get(&number));
-            let Some(sequence) = now.filter(|_| now > before) else {
-                return Some(format!(
-                    "reporter {number} has had no report acknowledged since the last fault: {before:?}, {now:?}"
-                ));
+        Ok(())
+    }
+
+    /// Checks that each reporter has had a report acknowledged since the faults ended, and that every node has applied it.
+    fn check_new_reports(&self, nodes: &[NodeView], clients: &Clients) -> Result<(), String> {
+        let last_reports = clients.ledger().last_reports.clone();
+        for reporter in 0..REPORTERS {
+            let before = self.reports_before.get(&reporter);
+            let latest = last_reports.get(&reporter);
+            let sequence = match latest {
+                Some(sequence) if latest > before => *sequence,
+                _ => {
+                    return Err(format!(
+                        "reporter {reporter} has had no report acknowledged since the last fault: {before:?}, {latest:?}"
+                    ));
+                }
             };
+
             for node in nodes {
                 // A later report may have replaced the marker block of this one.
-                let shown = [*sequence, sequence + 1].into_iter().any(|sequence| {
-                    let claims = node.cluster.block_replicas(
-                        GroupId::DIRECTORY,
-                        &Fingerprint::of(&marker_block(number, sequence)),
-                    );
-                    claims.iter().any(|(of, ..)| *of == reporter_id(number))
-                });
-                if !shown {
-                    return Some(format!(
-                        "{} lacks report {sequence} of reporter {number}",
+                if !has_marker(node, reporter, sequence) && !has_marker(node, reporter, sequence + 1) {
+                    return Err(format!(
+                        "{} lacks report {sequence} of reporter {reporter}",
                         node.machine.name
                     ));
                 }
             }
         }
-        let linearizable_reads = clients.ledger().linearizable_reads.clone();
-        if let Some(machine) = world.machines.iter().find(|machine| {
-            linearizable_reads.get(&machine.index) <= self.linearizable_reads.get(&machine.index)
-        }) {
-            return Some(format!("{} has answered no linearizable read since the last fault", machine.name));
+        Ok(())
+    }
+
+    /// Checks that every machine has answered a linearizable read since the faults ended.
+    fn check_new_reads(&self, world: &World, clients: &Clients) -> Result<(), String> {
+        let reads = clients.ledger().linearizable_reads.clone();
+        for machine in &world.machines {
+            if reads.get(&machine.index) <= self.reads_before.get(&machine.index) {
+                return Err(format!(
+                    "{} has answered no linearizable read since the last fault",
+                    machine.name
+                ));
+            }
         }
-        nodes.iter().find_map(|node| find_difference(world, node))
+        Ok(())
     }
 }
 
-/// Returns a difference between a node's directory and the stores of all nodes.
-fn find_difference(world: &World, node: &NodeView) -> Option<String> {
+/// Checks that every machine runs a node that is ready and has the planned role.
+fn check_nodes_ready(world: &World) -> Result<(), String> {
+    for machine in &world.machines {
+        let name = &machine.name;
+        let Some(cluster) = machine.cluster() else { return Err("not every node is running".into()) };
+        if let Some(reason) = cluster.failure().or_else(|| cluster.not_ready_reason()) {
+            return Err(format!("{name} is not ready: {reason}"));
+        }
+
+        let holds_directory = cluster.holds_directory();
+        let should_hold_directory = !machine.plan.storage_only;
+        if holds_directory != should_hold_directory {
+            return Err(format!("{name} has the wrong role: holds_directory is {holds_directory}"));
+        }
+    }
+    Ok(())
+}
+
+fn check_one_leader(nodes: &[NodeView]) -> Result<(), String> {
+    for group in GROUPS {
+        let leaders = nodes.iter().filter(|node| node.group(group).leads.is_some()).count();
+        if leaders != 1 {
+            return Err(format!("group {group} has {leaders} leaders"));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a node's directory lists the block that marks a report.
+fn has_marker(node: &NodeView, reporter: u64, sequence: u64) -> bool {
+    let marker = Fingerprint::of(&marker_block(reporter, sequence));
+    let replicas = node.cluster.block_replicas(GroupId::DIRECTORY, &marker);
+    replicas.iter().any(|(replica_node, ..)| *replica_node == reporter_id(reporter))
+}
+
+/// Checks that a node's directory lists exactly the blocks in the stores of all machines.
+fn check_directory(world: &World, node: &NodeView) -> Result<(), String> {
     for number in 0..BLOCKS {
-        let answer = node.cluster.lookup(block(number).namespace, &[block(number).key]);
+        let id = block(number);
+        let answer = node.cluster.lookup(id.namespace, &[id.key]);
         for machine in &world.machines {
-            let id = machine.node_id()?;
-            let of_machine = answer.replicas[0].iter().filter(|replica| replica.node == id);
-            let listed = of_machine.fold(0, |tiers, replica| tiers | tier_bit(replica.tier));
-            let held = machine.store.tiers(number);
-            if listed != held {
-                let (name, of) = (&node.machine.name, &machine.name);
-                return Some(format!(
-                    "{name} lists block {number} in the tiers {listed:b} of {of}, which has it in {held:b}"
+            let node_id = machine.node_id().expect("every machine runs a node, which has an id");
+            let mut listed_tiers = 0;
+            for replica in answer.replicas[0].iter().filter(|replica| replica.node == node_id) {
+                listed_tiers |= tier_bit(replica.tier);
+            }
+
+            let stored_tiers = machine.store.tiers(number);
+            if listed_tiers != stored_tiers {
+                return Err(format!(
+                    "{} lists block {number} in the tiers {listed_tiers:b} of {}, which has it in {stored_tiers:b}",
+                    node.machine.name, machine.name
                 ));
             }
         }
     }
-    None
-}
-
-fn tier_bit(tier: Tier) -> u8 {
-    1 << tier as u8
+    Ok(())
 }

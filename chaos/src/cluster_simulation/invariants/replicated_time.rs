@@ -9,15 +9,23 @@ use hearth_proto::GroupId;
 
 use super::applied_log::AppliedLog;
 use super::{GROUPS, NodeView};
+use crate::world::machine::Boot;
 use crate::world::{AppliedEvent, World};
 
 /// What was observed of the replicated time.
 #[derive(Default)]
 pub(super) struct ReplicatedTime {
-    /// For each group: the next entry to check, and the time after the entry before it.
-    checked: BTreeMap<GroupId, (u64, u64)>,
-    /// The latest time by machine, boot and group.
-    latest_by_boot: BTreeMap<(usize, u8, GroupId), u64>,
+    progress: BTreeMap<GroupId, GroupProgress>,
+    /// The latest time of each group in each boot.
+    latest_ms_by_boot: BTreeMap<(Boot, GroupId), u64>,
+}
+
+/// How far the log of a group was checked.
+#[derive(Default)]
+struct GroupProgress {
+    next_index: u64,
+    /// The time after the last entry that was checked.
+    time_ms: u64,
 }
 
 impl ReplicatedTime {
@@ -28,45 +36,64 @@ impl ReplicatedTime {
         events: &[AppliedEvent],
         applied_log: &AppliedLog,
     ) -> Result<(), String> {
-        for AppliedEvent { machine, applied, .. } in events {
-            let Some(first) = applied_log.entry(applied.group, applied.index) else { continue };
-            if first.time_ms() != applied.time_ms {
-                return Err(format!(
-                    "replicated time: group {}: after entry {} it is {} on {} and {} on {}",
-                    applied.group,
-                    applied.index,
-                    applied.time_ms,
-                    world.machines[*machine].name,
-                    first.time_ms(),
-                    world.machines[first.machine].name
-                ));
-            }
+        for event in events {
+            check_same_time(world, event, applied_log)?;
         }
         for group in GROUPS {
-            let (next, latest) = self.checked.entry(group).or_default();
-            for (index, entry) in applied_log.entries_from(group, *next) {
-                if entry.time_ms() < *latest {
-                    let time = entry.time_ms();
-                    return Err(format!(
-                        "replicated time: group {group}: it went from {latest} back to {time} at entry {index}"
-                    ));
-                }
-                (*next, *latest) = (index + 1, entry.time_ms());
-            }
+            self.check_log(group, applied_log)?;
         }
         for node in nodes {
-            for group in GROUPS {
-                let time = node.cluster.replicated_time_ms(group);
-                let boot = (node.machine.index, node.machine.boot_number(), group);
-                let before = self.latest_by_boot.insert(boot, time).unwrap_or(0);
-                if time < before {
-                    let name = &node.machine.name;
-                    return Err(format!(
-                        "replicated time: group {group}: on {name} it went from {before} back to {time}"
-                    ));
-                }
+            self.check_node(node)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that no new entry of a group sets the time back.
+    fn check_log(&mut self, group: GroupId, applied_log: &AppliedLog) -> Result<(), String> {
+        let progress = self.progress.entry(group).or_default();
+        for (index, entry) in applied_log.entries_from(group, progress.next_index) {
+            let before_ms = progress.time_ms;
+            let time_ms = entry.time_ms();
+            if time_ms < before_ms {
+                return Err(format!(
+                    "replicated time: group {group}: it went from {before_ms} back to {time_ms} at entry {index}"
+                ));
+            }
+            *progress = GroupProgress { next_index: index + 1, time_ms };
+        }
+        Ok(())
+    }
+
+    /// Checks that the time on a node has not gone back since the last check in the same boot.
+    fn check_node(&mut self, node: &NodeView) -> Result<(), String> {
+        for group in GROUPS {
+            let time_ms = node.cluster.replicated_time_ms(group);
+            let before_ms = self.latest_ms_by_boot.insert((node.machine.boot(), group), time_ms).unwrap_or(0);
+            if time_ms < before_ms {
+                let name = &node.machine.name;
+                return Err(format!(
+                    "replicated time: group {group}: on {name} it went from {before_ms} back to {time_ms}"
+                ));
             }
         }
         Ok(())
     }
+}
+
+/// Checks that the time after an entry is the same as on the first node that applied the entry.
+fn check_same_time(world: &World, event: &AppliedEvent, applied_log: &AppliedLog) -> Result<(), String> {
+    let applied = &event.applied;
+    let Some(first) = applied_log.entry(applied.group, applied.index) else { return Ok(()) };
+    if first.time_ms() != applied.time_ms {
+        return Err(format!(
+            "replicated time: group {}: after entry {} it is {} on {} and {} on {}",
+            applied.group,
+            applied.index,
+            applied.time_ms,
+            world.machines[event.machine].name,
+            first.time_ms(),
+            world.machines[first.machine].name
+        ));
+    }
+    Ok(())
 }

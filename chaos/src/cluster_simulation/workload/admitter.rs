@@ -6,7 +6,7 @@ use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{GroupId, v1};
 
-use super::caller::{Caller, pause};
+use super::caller::{Caller, sleep_between_ms};
 use super::{Clients, command};
 use crate::world::world;
 
@@ -16,7 +16,7 @@ const UUIDS: u64 = 4;
 /// Runs one client until the simulation ends.
 pub(super) async fn run(clients: Clients) {
     let mut caller = Caller::new();
-    let mut ids: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut first_id_by_uuid: BTreeMap<u64, u64> = BTreeMap::new();
     loop {
         let uuid = world().rng().below(UUIDS);
         let admit = v1::AdmitNode {
@@ -24,13 +24,15 @@ pub(super) async fn run(clients: Clients) {
             name: format!("admitted-{uuid}"),
             ..Default::default()
         };
-        let admit = command(Body::AdmitNode(admit));
-        match clients.write(&mut caller, GroupId::CONTROL, admit).await {
+        let outcome = clients.write(&mut caller, GroupId::CONTROL, command(Body::AdmitNode(admit))).await;
+
+        match outcome {
             Kind::Admitted(admitted) => {
-                let (known, now) = (*ids.entry(uuid).or_insert(admitted.node_id), admitted.node_id);
-                if known != now {
+                let node_id = admitted.node_id;
+                let first_id = *first_id_by_uuid.entry(uuid).or_insert(node_id);
+                if node_id != first_id {
                     clients.report_violation(format!(
-                        "INV-IDEMPOTENT: one node was admitted as {known} and then as {now}"
+                        "INV-IDEMPOTENT: one node was admitted as {first_id} and then as {node_id}"
                     ));
                 }
             }
@@ -45,6 +47,6 @@ pub(super) async fn run(clients: Clients) {
             Kind::Refused(_) => {}
             other => clients.report_violation(format!("an admission had the outcome {other:?}")),
         }
-        pause(50, 600).await;
+        sleep_between_ms(50, 600).await;
     }
 }

@@ -13,9 +13,15 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
 use crate::world::network::connect;
-use crate::world::world;
+use crate::world::services::DEADLINE;
+use crate::world::{FIRST_CLUSTER_BYTE, world};
 
+/// Timeout of a call, and interval and timeout of the keep-alive pings that detect a broken connection.
 const CALL_TIMEOUT: Duration = Duration::from_millis(400);
+const _: () = assert!(
+    DEADLINE.as_millis() < CALL_TIMEOUT.as_millis(),
+    "a client must receive the answer that a node gives at its deadline"
+);
 
 /// The gRPC clients of one node.
 pub(super) struct NodeClient {
@@ -28,27 +34,37 @@ pub(super) struct NodeClient {
 /// A client's connections to all nodes.
 pub(super) struct Caller {
     pub(super) nodes: Vec<NodeClient>,
+    /// Index of the node that receives the next proposal.
     target: usize,
+}
+
+/// The log entry of an acknowledged command.
+pub(super) struct CommittedCommand {
+    pub(super) index: u64,
+    pub(super) outcome: Kind,
+}
+
+impl NodeClient {
+    fn new(host: &str) -> Self {
+        let endpoint = Endpoint::from_shared(format!("http://{host}"))
+            .expect("a host name is a valid address")
+            .http2_keep_alive_interval(CALL_TIMEOUT)
+            .keep_alive_timeout(CALL_TIMEOUT)
+            .keep_alive_while_idle(true);
+        let channel = connect(&endpoint);
+        Self {
+            cluster: ClusterClient::new(channel.clone()),
+            directory: DirectoryClient::new(channel.clone()),
+            claims: ClaimsClient::new(channel.clone()),
+            retention: RetentionClient::new(channel),
+        }
+    }
 }
 
 impl Caller {
     pub(super) fn new() -> Self {
-        let node = |name: &str| {
-            let endpoint =
-                Endpoint::from_shared(format!("http://{name}")).expect("a host name is a valid address");
-            let endpoint = endpoint
-                .http2_keep_alive_interval(CALL_TIMEOUT)
-                .keep_alive_timeout(CALL_TIMEOUT)
-                .keep_alive_while_idle(true);
-            let channel = connect(&endpoint);
-            NodeClient {
-                cluster: ClusterClient::new(channel.clone()),
-                directory: DirectoryClient::new(channel.clone()),
-                claims: ClaimsClient::new(channel.clone()),
-                retention: RetentionClient::new(channel),
-            }
-        };
-        Self { nodes: world().machines.iter().map(|machine| node(&machine.name)).collect(), target: 0 }
+        let nodes = world().machines.iter().map(|machine| NodeClient::new(&machine.name)).collect();
+        Self { nodes, target: 0 }
     }
 
     /// Returns the index of a random node.
@@ -57,41 +73,40 @@ impl Caller {
     }
 
     /// Proposes a command until it is acknowledged. It may be committed more than once.
-    pub(super) async fn propose(&mut self, group: GroupId, command: &v1::Command) -> (u64, Kind) {
+    pub(super) async fn propose(&mut self, group: GroupId, command: &v1::Command) -> CommittedCommand {
         loop {
-            let request = v1::ProposeCommandRequest {
-                epoch: vec![0xc5; 16].into(),
+            let request = Request::new(v1::ProposeCommandRequest {
+                epoch: vec![FIRST_CLUSTER_BYTE; 16].into(),
                 group_id: group.0,
                 command: Some(command.clone()),
-            };
-            let answer =
-                call_with_timeout(self.nodes[self.target].cluster.propose_command(Request::new(request)))
-                    .await;
-            let hint = match answer.and_then(|answer| answer.result) {
+            });
+            let response = call_with_timeout(self.nodes[self.target].cluster.propose_command(request)).await;
+
+            let hinted_leader = match response.and_then(|response| response.result) {
                 // A refusal without a log entry, as before the cluster exists, is not an outcome.
                 Some(Answer::Applied(applied)) if applied.log_index > 0 => {
-                    if let Some(kind) = applied.outcome.and_then(|outcome| outcome.kind) {
-                        return (applied.log_index, kind);
+                    if let Some(outcome) = applied.outcome.and_then(|outcome| outcome.kind) {
+                        return CommittedCommand { index: applied.log_index, outcome };
                     }
-                    String::new()
+                    None
                 }
-                Some(Answer::NotLeader(other) | Answer::Unknown(other)) => other.leader_address,
-                Some(Answer::Applied(_)) | None => String::new(),
+                Some(Answer::NotLeader(hint) | Answer::Unknown(hint)) => find_machine(&hint.leader_address),
+                Some(Answer::Applied(_)) | None => None,
             };
-            let name = hint.split(':').next().unwrap_or_default();
-            let hinted = world().machines.iter().position(|machine| machine.name == name);
-            let pause = {
-                let mut rng = world().rng();
-                self.target = match hinted {
-                    // The hint may be out of date for a long time.
-                    Some(leader) if leader != self.target && rng.chance(80) => leader,
-                    _ => rng.index(self.nodes.len()),
-                };
-                rng.between(5, 50)
+            self.target = match hinted_leader {
+                // The hint may be out of date for a long time.
+                Some(leader) if leader != self.target && world().rng().chance(80) => leader,
+                _ => self.choose_node(),
             };
-            tokio::time::sleep(Duration::from_millis(pause)).await;
+            sleep_between_ms(5, 50).await;
         }
     }
+}
+
+/// Returns the index of the machine with the host name of `address`.
+fn find_machine(address: &str) -> Option<usize> {
+    let host = address.split(':').next()?;
+    world().machines.iter().position(|machine| machine.name == host)
 }
 
 /// Returns the response, or `None` after an error or a timeout.
@@ -102,7 +117,8 @@ pub(super) async fn call_with_timeout<T>(
     answer.ok().map(Response::into_inner)
 }
 
-pub(super) async fn pause(low_ms: u64, high_ms: u64) {
-    let pause = world().rng().between(low_ms, high_ms);
-    tokio::time::sleep(Duration::from_millis(pause)).await;
+/// Sleeps for a random time from `low_ms` to `high_ms`.
+pub(super) async fn sleep_between_ms(low_ms: u64, high_ms: u64) {
+    let pause_ms = world().rng().between(low_ms, high_ms);
+    tokio::time::sleep(Duration::from_millis(pause_ms)).await;
 }

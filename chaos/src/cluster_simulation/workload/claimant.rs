@@ -10,8 +10,8 @@ use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{BlockId, GroupId, v1};
 use tonic::Request;
 
-use super::caller::{Caller, call_with_timeout, pause};
-use super::{AcknowledgedWrite, Clients, command};
+use super::caller::{Caller, call_with_timeout, sleep_between_ms};
+use super::{AcknowledgedWrite, Clients, command, key_to_wire};
 use crate::world::block_source::{BLOCKS, block};
 use crate::world::world;
 
@@ -26,29 +26,30 @@ const FIRST_CLAIMED_BLOCK: u64 = 500;
 pub(super) async fn run(clients: Clients, number: u64) {
     let mut worker = Worker { clients, caller: Caller::new(), name: format!("worker-{number}").into() };
     loop {
-        let (id, ttl_ms, via_service) = {
-            let mut rng = world().rng();
-            // Claim blocks that nodes store as well: storing a block ends its claim.
-            let number = if rng.chance(70) {
-                FIRST_CLAIMED_BLOCK + rng.below(CLAIMED_BLOCKS)
-            } else {
-                rng.below(BLOCKS)
-            };
-            (block(number), rng.between(CLAIM_TTL_MS_MIN, 1_500), rng.chance(50))
-        };
-        let outcome = match via_service {
-            true => worker.claim_via_service(&id, ttl_ms).await,
-            false => Some(worker.propose_claim(&id, ttl_ms).await),
+        let id = choose_block();
+        let ttl_ms = world().rng().between(CLAIM_TTL_MS_MIN, 1_500);
+        let via_service = world().rng().chance(50);
+
+        let outcome = if via_service {
+            worker.claim_via_service(&id, ttl_ms).await
+        } else {
+            Some(worker.propose_claim(&id, ttl_ms).await)
         };
         match outcome {
             Some(Kind::ClaimGranted(granted)) => worker.hold_claim(&id, granted.token, ttl_ms).await,
             Some(Kind::ClaimHeld(_)) => worker.watch(&id).await,
             _ => {}
         }
-        if world().is_healing() { pause(100, 600).await } else { pause(10, 250).await }
+
+        if world().is_healing() {
+            sleep_between_ms(100, 600).await;
+        } else {
+            sleep_between_ms(10, 250).await;
+        }
     }
 }
 
+/// A client that claims one block at a time.
 struct Worker {
     clients: Clients,
     caller: Caller,
@@ -58,10 +59,11 @@ struct Worker {
 impl Worker {
     /// Claims a block through the service of a random node.
     async fn claim_via_service(&mut self, id: &BlockId, ttl_ms: u64) -> Option<Kind> {
-        let keys = vec![id.key.0.to_vec().into()];
+        let keys = vec![key_to_wire(id.key)];
         let request = Request::new(v1::ClaimBlockRequest { keys, claimant: self.name.clone(), ttl_ms });
         let node = self.caller.choose_node();
         let answer = call_with_timeout(self.caller.nodes[node].claims.claim_block(request)).await?;
+
         let outcome = match answer.result {
             Some(Claimed::Granted(granted)) => Kind::ClaimGranted(granted),
             Some(Claimed::Held(held)) => Kind::ClaimHeld(held),
@@ -78,50 +80,77 @@ impl Worker {
 
     /// Proposes the claim to the leader until it is acknowledged.
     async fn propose_claim(&mut self, id: &BlockId, ttl_ms: u64) -> Kind {
-        let ((namespace_id, key), claimant) = (namespace_and_key(id), self.name.clone());
-        let claim = v1::ClaimPrefill { namespace_id, key, claimant, ttl_ms, dead_nodes: Vec::new() };
-        self.clients.write(&mut self.caller, GroupId::DIRECTORY, command(Body::ClaimPrefill(claim))).await
+        let claim = v1::ClaimPrefill {
+            namespace_id: id.namespace.0,
+            key: key_to_wire(id.key),
+            claimant: self.name.clone(),
+            ttl_ms,
+            dead_nodes: Vec::new(),
+        };
+        self.propose(Body::ClaimPrefill(claim)).await
     }
 
     /// Renews the claim up to three times, then releases it or lets it expire.
     async fn hold_claim(&mut self, id: &BlockId, token: u64, ttl_ms: u64) {
-        let (namespace_id, key) = namespace_and_key(id);
-        let renewals = world().rng().below(4);
-        for _ in 0..renewals {
-            let wait_ms = {
-                let mut rng = world().rng();
-                if rng.chance(70) { ttl_ms * rng.between(10, 80) / 100 } else { ttl_ms + rng.below(1_000) }
-            };
-            tokio::time::sleep(Duration::from_millis(wait_ms)).await;
-            let renew = v1::RenewClaim { namespace_id, key: key.clone(), token, ttl_ms };
-            let renew = command(Body::RenewClaim(renew));
-            let outcome = self.clients.write(&mut self.caller, GroupId::DIRECTORY, renew).await;
+        let renewal_count = world().rng().below(4);
+        for _ in 0..renewal_count {
+            tokio::time::sleep(choose_renewal_delay(ttl_ms)).await;
+            let renewal =
+                v1::RenewClaim { namespace_id: id.namespace.0, key: key_to_wire(id.key), token, ttl_ms };
+            let outcome = self.propose(Body::RenewClaim(renewal)).await;
             if !matches!(outcome, Kind::ClaimGranted(_)) {
                 return;
             }
         }
-        if world().rng().chance(50) {
-            return;
+
+        let lets_claim_expire = world().rng().chance(50);
+        if !lets_claim_expire {
+            self.release_claim(id, token).await;
         }
-        if world().rng().chance(30) {
+    }
+
+    /// Releases a claim, either through the service of a random node or by a proposal to the leader.
+    async fn release_claim(&mut self, id: &BlockId, token: u64) {
+        let key = key_to_wire(id.key);
+        let via_service = world().rng().chance(30);
+        if via_service {
             let request = Request::new(v1::ReleaseClaimRequest { key, token });
             let node = self.caller.choose_node();
             call_with_timeout(self.caller.nodes[node].claims.release_claim(request)).await;
-            return;
+        } else {
+            let release = v1::ReleaseClaim { namespace_id: id.namespace.0, key, token };
+            self.propose(Body::ReleaseClaim(release)).await;
         }
-        let release = command(Body::ReleaseClaim(v1::ReleaseClaim { namespace_id, key, token }));
-        self.clients.write(&mut self.caller, GroupId::DIRECTORY, release).await;
+    }
+
+    /// Proposes a command to the directory group until it is acknowledged.
+    async fn propose(&mut self, body: Body) -> Kind {
+        self.clients.write(&mut self.caller, GroupId::DIRECTORY, command(body)).await
     }
 
     /// Waits on a random node until the block can be claimed.
     async fn watch(&mut self, id: &BlockId) {
-        let request = Request::new(v1::WatchClaimRequest { key: id.key.0.to_vec().into(), wait_ms: 0 });
+        let request = Request::new(v1::WatchClaimRequest { key: key_to_wire(id.key), wait_ms: 0 });
         let node = self.caller.choose_node();
         let end = call_with_timeout(self.caller.nodes[node].claims.watch_claim(request)).await;
         world().record_event(&format!("a watch on {} ends with {end:?}", world().machines[node].name));
     }
 }
 
-fn namespace_and_key(id: &BlockId) -> (u32, Bytes) {
-    (id.namespace.0, id.key.0.to_vec().into())
+/// Returns the block to claim next. Some are blocks that nodes store, because storing a block ends its claim.
+fn choose_block() -> BlockId {
+    let mut rng = world().rng();
+    if rng.chance(70) {
+        block(FIRST_CLAIMED_BLOCK + rng.below(CLAIMED_BLOCKS))
+    } else {
+        block(rng.below(BLOCKS))
+    }
+}
+
+/// Returns the time until a claim is renewed: mostly a part of its duration, sometimes more than all of it.
+fn choose_renewal_delay(ttl_ms: u64) -> Duration {
+    let mut rng = world().rng();
+    let is_in_time = rng.chance(70);
+    let delay_ms = if is_in_time { ttl_ms * rng.between(10, 80) / 100 } else { ttl_ms + rng.below(1_000) };
+    Duration::from_millis(delay_ms)
 }

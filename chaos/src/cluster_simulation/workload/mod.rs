@@ -13,10 +13,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
-use hearth_proto::{GroupId, v1};
+use hearth_proto::{BlockKey, GroupId, v1};
 use parking_lot::{Mutex, MutexGuard};
 
-use self::caller::Caller;
+use self::caller::{Caller, CommittedCommand};
 pub(crate) use self::reader::{ReadFreshness, ReadRecord, ReadResult};
 pub(crate) use self::reporter::{REPORTERS, marker_block, reporter_id};
 use crate::world::world;
@@ -59,8 +59,9 @@ pub(crate) struct WorkloadCounts {
 pub(crate) struct Ledger {
     /// Acknowledged writes that no checker has taken yet.
     acknowledged: Vec<AcknowledgedWrite>,
-    /// Reads and pins that no checker has taken yet.
+    /// Reads that no checker has taken yet.
     reads: Vec<ReadRecord>,
+    /// Pins that no checker has taken yet.
     pins: Vec<ObservedPin>,
     /// Responses that violate an invariant.
     violations: Vec<String>,
@@ -87,14 +88,17 @@ impl Clients {
         std::mem::take(&mut self.ledger().acknowledged)
     }
 
+    /// Returns the reads that were answered since the last call.
     pub(crate) fn take_reads(&self) -> Vec<ReadRecord> {
         std::mem::take(&mut self.ledger().reads)
     }
 
+    /// Returns the pins that the services of nodes have confirmed since the last call.
     pub(crate) fn take_pins(&self) -> Vec<ObservedPin> {
         std::mem::take(&mut self.ledger().pins)
     }
 
+    /// Returns the first violation that a client has found in a response.
     pub(crate) fn violation(&self) -> Option<String> {
         self.ledger().violations.first().cloned()
     }
@@ -120,7 +124,7 @@ impl Clients {
 
     /// Proposes a command until it is acknowledged.
     async fn write(&self, caller: &mut Caller, group: GroupId, command: v1::Command) -> Kind {
-        let (index, outcome) = caller.propose(group, &command).await;
+        let CommittedCommand { index, outcome } = caller.propose(group, &command).await;
         self.record_write(AcknowledgedWrite {
             group,
             index,
@@ -133,10 +137,14 @@ impl Clients {
     fn record_write(&self, write: AcknowledgedWrite) {
         world()
             .record_event(&format!("acknowledged at {}/{}: {:?}", write.group, write.index, write.outcome));
+
         let mut ledger = self.ledger();
         ledger.counts.acknowledged += 1;
-        ledger.counts.claims_granted += u64::from(matches!(write.outcome, Kind::ClaimGranted(_)));
-        ledger.counts.pins_made += u64::from(matches!(write.outcome, Kind::Pinned(_)));
+        match write.outcome {
+            Kind::ClaimGranted(_) => ledger.counts.claims_granted += 1,
+            Kind::Pinned(_) => ledger.counts.pins_made += 1,
+            _ => {}
+        }
         ledger.observe_index(write.group, write.index);
         ledger.acknowledged.push(write);
     }
@@ -168,12 +176,18 @@ impl Clients {
 }
 
 impl Ledger {
+    /// Records that a client has received a log index, so that later linearizable reads must reflect it.
     fn observe_index(&mut self, group: GroupId, index: u64) {
         let latest = self.latest_indexes.entry(group).or_default();
         *latest = index.max(*latest);
     }
 }
 
+/// Returns a command without a timestamp, which the leader adds.
 fn command(body: Body) -> v1::Command {
     v1::Command { version: 1, stamp_ms: 0, body: Some(body) }
+}
+
+fn key_to_wire(key: BlockKey) -> Bytes {
+    key.0.to_vec().into()
 }

@@ -1,12 +1,11 @@
 //! Clients that read from random nodes with different freshness requirements.
 
-use bytes::Bytes;
 use hearth_proto::v1::freshness::Kind as Fresh;
 use hearth_proto::{GroupId, v1};
 use tonic::Request;
 
-use super::caller::{Caller, call_with_timeout, pause};
-use super::{Clients, LogIndexes};
+use super::caller::{Caller, call_with_timeout, sleep_between_ms};
+use super::{Clients, LogIndexes, key_to_wire};
 use crate::world::block_source::{BLOCKS, block};
 use crate::world::world;
 
@@ -22,12 +21,15 @@ pub(crate) struct ReadRecord {
 /// The required freshness.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadFreshness {
+    /// Any state, however old.
     Any,
+    /// At least this index of the directory's log.
     AtLeast(u64),
     /// At least the log indexes that were acknowledged before the read began.
     Linearizable(LogIndexes),
 }
 
+/// What a read has returned.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadResult {
     /// The last entry of the directory's log that a lookup reflects.
@@ -40,37 +42,55 @@ pub(crate) enum ReadResult {
 pub(super) async fn run(clients: Clients) {
     let mut caller = Caller::new();
     loop {
-        let machine = caller.choose_node();
-        let kind = world().rng().below(100);
-        let indexes = clients.ledger().latest_indexes.clone();
-        let of_directory = indexes.get(&GroupId::DIRECTORY).copied().unwrap_or(0);
-        let (freshness, result) = match kind {
-            0..45 => {
-                let fresh = Fresh::Linearizable(v1::Linearizable {});
-                (ReadFreshness::Linearizable(indexes), look_up(&mut caller, machine, Some(fresh)).await)
-            }
-            45..75 => {
-                let pins = caller.nodes[machine].retention.list_pins(Request::new(v1::ListPinsRequest {}));
-                (ReadFreshness::Linearizable(indexes), call_with_timeout(pins).await.map(ReadResult::Pins))
-            }
-            75..90 => {
-                let index = v1::GroupIndex { group_id: GroupId::DIRECTORY.0, index: of_directory };
-                let fresh = Fresh::AtLeast(v1::AtLeast { indexes: vec![index] });
-                (ReadFreshness::AtLeast(of_directory), look_up(&mut caller, machine, Some(fresh)).await)
-            }
-            _ => (ReadFreshness::Any, look_up(&mut caller, machine, None).await),
-        };
-        if let Some(result) = result {
-            clients.record_read(ReadRecord { machine, freshness, result });
+        if let Some(read) = read_once(&clients, &mut caller).await {
+            clients.record_read(read);
         }
-        if world().is_healing() { pause(40, 200).await } else { pause(10, 120).await }
+        if world().is_healing() {
+            sleep_between_ms(40, 200).await;
+        } else {
+            sleep_between_ms(10, 120).await;
+        }
     }
 }
 
+/// Sends a random kind of read to a random node. Returns `None` if the read fails.
+async fn read_once(clients: &Clients, caller: &mut Caller) -> Option<ReadRecord> {
+    let machine = caller.choose_node();
+    let kind_percentile = world().rng().below(100);
+    let acknowledged = clients.ledger().latest_indexes.clone();
+
+    match kind_percentile {
+        0..45 => {
+            let result = look_up(caller, machine, Some(Fresh::Linearizable(v1::Linearizable {}))).await?;
+            Some(ReadRecord { machine, freshness: ReadFreshness::Linearizable(acknowledged), result })
+        }
+        45..75 => {
+            let request = Request::new(v1::ListPinsRequest {});
+            let pins = call_with_timeout(caller.nodes[machine].retention.list_pins(request)).await?;
+            let result = ReadResult::Pins(pins);
+            Some(ReadRecord { machine, freshness: ReadFreshness::Linearizable(acknowledged), result })
+        }
+        75..90 => {
+            let index = acknowledged.get(&GroupId::DIRECTORY).copied().unwrap_or(0);
+            let indexes = vec![v1::GroupIndex { group_id: GroupId::DIRECTORY.0, index }];
+            let result = look_up(caller, machine, Some(Fresh::AtLeast(v1::AtLeast { indexes }))).await?;
+            Some(ReadRecord { machine, freshness: ReadFreshness::AtLeast(index), result })
+        }
+        _ => {
+            let result = look_up(caller, machine, None).await?;
+            Some(ReadRecord { machine, freshness: ReadFreshness::Any, result })
+        }
+    }
+}
+
+/// Looks up all blocks on a node. Returns the log index that the answer reflects, or `None` if the lookup fails.
 async fn look_up(caller: &mut Caller, machine: usize, fresh: Option<Fresh>) -> Option<ReadResult> {
-    let keys: Vec<Bytes> = (0..BLOCKS).map(|number| block(number).key.0.to_vec().into()).collect();
+    let keys = (0..BLOCKS).map(|number| key_to_wire(block(number).key)).collect();
     let freshness = fresh.map(|kind| v1::Freshness { kind: Some(kind) });
     let request = Request::new(v1::LookupBlocksRequest { keys, freshness, ..Default::default() });
-    let found = call_with_timeout(caller.nodes[machine].directory.lookup_blocks(request)).await?;
-    found.applied.first().map(|of_group| ReadResult::Lookup(of_group.index))
+    let response = call_with_timeout(caller.nodes[machine].directory.lookup_blocks(request)).await?;
+
+    // A simulated cluster has one directory group.
+    let applied = response.applied.first()?;
+    Some(ReadResult::Lookup(applied.index))
 }

@@ -11,7 +11,7 @@ use hearth_proto::{BlockDelta, BlockId, GroupId, NodeId, Tier, v1};
 
 use super::caller::Caller;
 use super::{Clients, command};
-use crate::world::block_source::{BLOCKS, block};
+use crate::world::block_source::{BLOCK_BYTES, BLOCKS, block};
 use crate::world::world;
 
 /// Number of reporters.
@@ -31,78 +31,112 @@ pub(crate) fn marker_block(reporter: u64, sequence: u64) -> BlockId {
 
 /// Sends one report after the other, and repeats some of them later, as a network can.
 pub(super) async fn run(clients: Clients, number: u64) {
-    let mut caller = Caller::new();
-    let (mut incarnation, mut reset) = (1, true);
+    let mut reporter = Reporter { clients, caller: Caller::new(), number, incarnation: 1 };
     for sequence in 1.. {
-        let outcome =
-            propose_report(&clients, &mut caller, build_report(number, incarnation, sequence, reset)).await;
-        match &outcome {
-            Kind::ReportApplied(applied) if applied.next_sequence == sequence + 1 => {}
+        reporter.send_next(sequence).await;
+
+        let repeats_previous = world().rng().chance(30);
+        let sends_early = world().rng().chance(10);
+        let restarts = world().rng().chance(5);
+        let pause_ms_max = if world().is_healing() { 400 } else { 150 };
+        let pause_ms = world().rng().between(5, pause_ms_max);
+
+        if repeats_previous && sequence > 1 {
+            let previous = reporter.build_report(sequence - 1);
+            reporter.propose(previous).await;
+        }
+        if sends_early {
+            reporter.send_early(sequence).await;
+        }
+        if restarts {
+            reporter.restart(sequence).await;
+        }
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+    }
+}
+
+/// A client that reports for one node.
+struct Reporter {
+    clients: Clients,
+    caller: Caller,
+    number: u64,
+    incarnation: u64,
+}
+
+impl Reporter {
+    /// Sends the report that follows the acknowledged ones, which the directory must apply.
+    async fn send_next(&mut self, sequence: u64) {
+        let number = self.number;
+        let report = v1::BlockReport { reset: sequence == 1, ..self.build_report(sequence) };
+        let outcome = self.propose(report).await;
+
+        let is_applied =
+            matches!(&outcome, Kind::ReportApplied(applied) if applied.next_sequence == sequence + 1);
+        if !is_applied {
             // The directory has lost or skipped reports, since no other client reports for this node.
-            other => clients.report_violation(format!(
-                "INV-ACK: report {sequence} of reporter {number} follows acknowledged ones and got {other:?}"
-            )),
+            self.clients.report_violation(format!(
+                "INV-ACK: report {sequence} of reporter {number} follows acknowledged ones and got {outcome:?}"
+            ));
         }
-        clients.ledger().last_reports.insert(number, sequence);
-        reset = false;
-        let (again, ahead, renew, pause) = {
-            let mut rng = world().rng();
-            let longest = if world().is_healing() { 400 } else { 150 };
-            (rng.chance(30), rng.chance(10), rng.chance(5), rng.between(5, longest))
-        };
-        if again && sequence > 1 {
-            propose_report(&clients, &mut caller, build_report(number, incarnation, sequence - 1, false))
-                .await;
-        }
-        if ahead {
-            // A report that arrives before its predecessor must be refused as a gap.
-            let early = build_report(number, incarnation, sequence + 2, false);
-            let outcome = propose_report(&clients, &mut caller, early).await;
-            if !matches!(&outcome, Kind::ReportGap(gap) if gap.next_sequence == sequence + 1) {
-                clients.report_violation(format!(
-                    "INV-IDEMPOTENT: a report ahead of {sequence} got {outcome:?}"
-                ));
-            }
-        }
-        if renew {
-            let late = build_report(number, incarnation, sequence + 1, false);
-            incarnation += 1;
-            propose_report(&clients, &mut caller, build_report(number, incarnation, sequence, true)).await;
-            // A report of the previous incarnation that is still in flight must be refused.
-            let outcome = propose_report(&clients, &mut caller, late).await;
-            if !matches!(outcome, Kind::Superseded(_)) {
-                clients.report_violation(format!(
-                    "INV-FENCE: a report of an earlier incarnation got {outcome:?}"
-                ));
-            }
-        }
-        tokio::time::sleep(Duration::from_millis(pause)).await;
+        self.clients.ledger().last_reports.insert(number, sequence);
     }
-}
 
-async fn propose_report(clients: &Clients, caller: &mut Caller, report: v1::Command) -> Kind {
-    clients.write(caller, GroupId::DIRECTORY, report).await
-}
+    /// Sends a report before its predecessor, which the directory must refuse as a gap.
+    async fn send_early(&mut self, last_sequence: u64) {
+        let early_report = self.build_report(last_sequence + 2);
+        let outcome = self.propose(early_report).await;
 
-/// Builds a report that adds its marker block, removes the previous one, and changes one of a few shared blocks.
-///
-/// It depends only on the arguments, so that a repeated report is identical.
-fn build_report(reporter_number: u64, incarnation: u64, sequence: u64, reset: bool) -> v1::Command {
-    let delta = |id, tier, added| BlockDelta { id, tier, added, payload_len: 4_096 };
-    let mut deltas = vec![delta(marker_block(reporter_number, sequence), Tier::Nvme, true)];
-    if sequence > 1 {
-        deltas.push(delta(marker_block(reporter_number, sequence - 1), Tier::Nvme, false));
+        let is_gap = matches!(&outcome, Kind::ReportGap(gap) if gap.next_sequence == last_sequence + 1);
+        if !is_gap {
+            self.clients.report_violation(format!(
+                "INV-IDEMPOTENT: a report ahead of {last_sequence} got {outcome:?}"
+            ));
+        }
     }
-    let number = sequence.wrapping_mul(7) % BLOCKS;
-    deltas.push(delta(block(number), Tier::Host, !sequence.is_multiple_of(3)));
-    let (node_id, runs) = (reporter_id(reporter_number).0, pack_runs(deltas.into_iter()));
-    command(Body::BlockReport(v1::BlockReport {
-        node_id,
-        incarnation,
-        sequence,
-        reset,
-        runs,
-        is_directory_full: false,
-        is_inventory: false,
-    }))
+
+    /// Begins a new incarnation while a report of the previous one is in flight, which the directory must refuse.
+    async fn restart(&mut self, last_sequence: u64) {
+        let late_report = self.build_report(last_sequence + 1);
+        self.incarnation += 1;
+        let first_report = v1::BlockReport { reset: true, ..self.build_report(last_sequence) };
+        self.propose(first_report).await;
+
+        let outcome = self.propose(late_report).await;
+        if !matches!(outcome, Kind::Superseded(_)) {
+            self.clients
+                .report_violation(format!("INV-FENCE: a report of an earlier incarnation got {outcome:?}"));
+        }
+    }
+
+    async fn propose(&mut self, report: v1::BlockReport) -> Kind {
+        self.clients.write(&mut self.caller, GroupId::DIRECTORY, command(Body::BlockReport(report))).await
+    }
+
+    /// Builds a report that adds its marker block, removes the previous one, and changes one of a few shared blocks.
+    ///
+    /// The report contains nothing random, so that a repeated one is identical.
+    fn build_report(&self, sequence: u64) -> v1::BlockReport {
+        let id = marker_block(self.number, sequence);
+        let marker = BlockDelta { id, tier: Tier::Nvme, added: true, payload_len: BLOCK_BYTES };
+        let mut deltas = vec![marker];
+        if sequence > 1 {
+            deltas.push(BlockDelta { id: marker_block(self.number, sequence - 1), added: false, ..marker });
+        }
+        deltas.push(BlockDelta {
+            id: block(sequence.wrapping_mul(7) % BLOCKS),
+            tier: Tier::Host,
+            added: !sequence.is_multiple_of(3),
+            payload_len: BLOCK_BYTES,
+        });
+
+        v1::BlockReport {
+            node_id: reporter_id(self.number).0,
+            incarnation: self.incarnation,
+            sequence,
+            reset: false,
+            runs: pack_runs(deltas.into_iter()),
+            is_directory_full: false,
+            is_inventory: false,
+        }
+    }
 }

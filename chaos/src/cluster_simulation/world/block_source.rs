@@ -13,12 +13,19 @@ use tokio::sync::Notify;
 pub(crate) const BLOCKS: u64 = 12;
 /// Capacity of the queue of changes to report. After an overflow the node reports its whole inventory.
 const QUEUE_MAX: usize = 8;
+/// Payload length of every block.
+pub(crate) const BLOCK_BYTES: u32 = 4_096;
 
 /// Returns the block with a number.
 pub(crate) fn block(number: u64) -> BlockId {
     let mut key = [0; 32];
     key[..8].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
     BlockId { namespace: NamespaceId::DEFAULT, key: BlockKey(key) }
+}
+
+/// Returns the bit that stands for a tier in a set of tiers.
+pub(crate) fn tier_bit(tier: Tier) -> u8 {
+    1 << tier as u8
 }
 
 /// The store of one node, as the directory sees it.
@@ -32,14 +39,12 @@ pub(crate) struct SimulatedStore {
 struct StoredBlocks {
     /// The tiers of each block, one bit each.
     tiers: BTreeMap<u64, u8>,
+    /// The changes that the node has not taken yet.
     queue: VecDeque<BlockDelta>,
+    /// Whether the queue has lost changes since the node last took some.
     overflowed: bool,
     /// Every block and tier that this boot has stored at any time.
-    ever_stored: BTreeSet<(u64, u8)>,
-}
-
-fn delta(number: u64, tier: Tier, added: bool) -> BlockDelta {
-    BlockDelta { id: block(number), tier, added, payload_len: 4_096 }
+    ever_stored: BTreeSet<(u64, Tier)>,
 }
 
 impl SimulatedStore {
@@ -47,12 +52,13 @@ impl SimulatedStore {
     pub(crate) fn toggle(&self, number: u64, tier: Tier) {
         let mut blocks = self.blocks.lock();
         let tiers = blocks.tiers.entry(number).or_default();
-        *tiers ^= 1 << tier as u8;
-        let added = *tiers & (1 << tier as u8) != 0;
+        *tiers ^= tier_bit(tier);
+        let added = *tiers & tier_bit(tier) != 0;
         if added {
-            blocks.ever_stored.insert((number, tier as u8));
+            blocks.ever_stored.insert((number, tier));
         }
-        blocks.queue.push_back(delta(number, tier, added));
+
+        blocks.queue.push_back(BlockDelta { id: block(number), tier, added, payload_len: BLOCK_BYTES });
         if blocks.queue.len() > QUEUE_MAX {
             blocks.queue.clear();
             blocks.overflowed = true;
@@ -64,12 +70,13 @@ impl SimulatedStore {
     /// Removes the blocks in memory and the unreported changes, as a crash does.
     pub(crate) fn crash(&self) {
         let mut blocks = self.blocks.lock();
-        let on_disk = 1 << Tier::Nvme as u8;
-        blocks.tiers.values_mut().for_each(|tiers| *tiers &= on_disk);
+        for tiers in blocks.tiers.values_mut() {
+            *tiers &= tier_bit(Tier::Nvme);
+        }
         blocks.tiers.retain(|_, tiers| *tiers != 0);
         blocks.queue.clear();
         blocks.overflowed = false;
-        blocks.ever_stored = blocks.tiers.keys().map(|number| (*number, Tier::Nvme as u8)).collect();
+        blocks.ever_stored = blocks.tiers.keys().map(|number| (*number, Tier::Nvme)).collect();
     }
 
     /// Removes all blocks.
@@ -84,26 +91,36 @@ impl SimulatedStore {
 
     /// Whether this boot has ever stored the block on the tier.
     pub(crate) fn has_ever_stored(&self, number: u64, tier: Tier) -> bool {
-        self.blocks.lock().ever_stored.contains(&(number, tier as u8))
+        self.blocks.lock().ever_stored.contains(&(number, tier))
+    }
+
+    fn has_unreported_changes(&self) -> bool {
+        let blocks = self.blocks.lock();
+        blocks.overflowed || !blocks.queue.is_empty()
     }
 }
 
 impl BlockSource for SimulatedStore {
     fn for_each_replica(&self, visit: &mut dyn FnMut(BlockDelta) -> ControlFlow<()>) -> ControlFlow<()> {
-        let blocks = self.blocks.lock().tiers.clone();
-        let tiers = |number: u64, bits: u8| {
-            let on = Tier::ALL.into_iter().filter(move |tier| bits & (1 << *tier as u8) != 0);
-            on.map(move |tier| delta(number, tier, true))
-        };
-        blocks.iter().flat_map(|(number, bits)| tiers(*number, *bits)).try_for_each(visit)
+        let tiers_by_block = self.blocks.lock().tiers.clone();
+        for (number, tiers) in tiers_by_block {
+            for tier in Tier::ALL {
+                if tiers & tier_bit(tier) != 0 {
+                    visit(BlockDelta { id: block(number), tier, added: true, payload_len: BLOCK_BYTES })?;
+                }
+            }
+        }
+        ControlFlow::Continue(())
     }
 
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
         let mut blocks = self.blocks.lock();
-        if std::mem::take(&mut blocks.overflowed) {
+        if blocks.overflowed {
+            blocks.overflowed = false;
             blocks.queue.clear();
             return DeltaStatus::Overflowed;
         }
+
         let taken = max.min(blocks.queue.len());
         out.extend(blocks.queue.drain(..taken));
         if blocks.queue.is_empty() { DeltaStatus::Complete } else { DeltaStatus::More }
@@ -116,11 +133,8 @@ impl BlockSource for SimulatedStore {
         Box::pin(async {
             loop {
                 let changed = self.changed.notified();
-                {
-                    let blocks = self.blocks.lock();
-                    if blocks.overflowed || !blocks.queue.is_empty() {
-                        return;
-                    }
+                if self.has_unreported_changes() {
+                    return;
                 }
                 changed.await;
             }

@@ -4,11 +4,12 @@
 use std::time::{Duration, Instant};
 
 use hearth_proto::NodeId;
+use hearth_proto::limits::DEADLINE_GRACE_MS;
 
 use super::world;
 
-/// Tolerance after the deadline.
-const SLACK: Duration = Duration::from_millis(50);
+/// Time after its deadline within which INV-DEADLINE still allows a call to return.
+const SLACK: Duration = Duration::from_millis(DEADLINE_GRACE_MS);
 
 /// A call in progress. Its drop reports a violation if the deadline has passed.
 #[derive(Debug)]

@@ -9,6 +9,7 @@ use anyhow::bail;
 use hearth_cluster::sim::{Limits, SimDisk, start};
 use hearth_cluster::{
     Cluster, ClusterConfig, DiscoveryResult, JoinError, JoinRequest, JoiningNode, MemberError, NodeAddresses,
+    WaitReason,
 };
 use hearth_proto::{ClusterEpoch, ClusterId, ClusterName, DirectoryGroups, NodeId, Tier};
 use parking_lot::Mutex;
@@ -22,11 +23,18 @@ use super::network::{CURRENT_PORT, FIRST_PORT, listen};
 use super::services::NodeServices;
 use super::world;
 
+/// Limits that are low enough for a short history to reach them.
 const LIMITS: Limits =
     Limits { snapshot_every_entries: 80, snapshot_keep_entries: 10, node_down_after_ms: 3_000 };
 
 /// Timeout of one attempt to remove a node.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause after a failed attempt to remove a node. A refusal returns at once, and must not be repeated in a busy loop.
+const REMOVAL_RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Interval and timeout of the server's keep-alive pings, as in [`hearth_cluster::grpc_server`].
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
+/// Number of blocks that a burst changes at once. It overflows the store's queue of unreported changes.
+const BURST_BLOCKS: u64 = 10;
 
 /// The flags of a node, and the time of its first start.
 #[derive(Debug)]
@@ -85,13 +93,28 @@ struct MachineState {
 #[derive(Clone, Debug)]
 struct FolderIdentity {
     node_uuid: [u8; 16],
-    member: Option<(ClusterId, NodeId)>,
+    /// `None` until the node has joined or formed a cluster.
+    member: Option<Membership>,
     cluster_name: ClusterName,
     /// Whether the node has formed the cluster and not finished that.
     is_forming: bool,
     start_count: u64,
     /// Whether the folder lacks votes and entries that the node has acknowledged.
     is_restored: bool,
+}
+
+/// The cluster of a node, and its id there.
+#[derive(Clone, Copy, Debug)]
+struct Membership {
+    cluster_id: ClusterId,
+    node_id: NodeId,
+}
+
+/// One boot of one machine, which identifies a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Boot {
+    machine: usize,
+    number: u8,
 }
 
 /// A copy of a data folder.
@@ -140,12 +163,17 @@ impl Machine {
         self.state.lock().cluster.clone()
     }
 
+    /// Whether the node runs and is ready.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.is_ready())
+    }
+
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
-        self.state.lock().identity.member.map(|(cluster, _)| cluster)
+        self.state.lock().identity.member.map(|member| member.cluster_id)
     }
 
     pub(crate) fn node_id(&self) -> Option<NodeId> {
-        self.state.lock().identity.member.map(|(_, node)| node)
+        self.state.lock().identity.member.map(|member| member.node_id)
     }
 
     /// Whether the node's votes on this disk are valid.
@@ -156,6 +184,11 @@ impl Machine {
     /// Returns the number of boots until now, which identifies the running process.
     pub(crate) fn boot_number(&self) -> u8 {
         self.state.lock().boot_count
+    }
+
+    /// Returns the current boot, which differs from every boot of another machine.
+    pub(crate) fn boot(&self) -> Boot {
+        Boot { machine: self.index, number: self.boot_number() }
     }
 
     /// Returns how often a node has started with the current data folder, according to that folder.
@@ -173,6 +206,12 @@ impl Machine {
         self.state.lock().port
     }
 
+    /// Returns the address for seed lists, which leads to the machine also after a change of its port.
+    pub(crate) fn seed_address(&self) -> String {
+        format!("{}:{CURRENT_PORT}", self.name)
+    }
+
+    /// Returns why the node has stopped without a crash, which is a violation.
     pub(crate) fn exit_error(&self) -> Option<String> {
         self.state.lock().exit_error.clone()
     }
@@ -183,6 +222,16 @@ impl Machine {
         self.state.lock().cluster = None;
         self.store.crash();
         self.disk.crash(keep)
+    }
+
+    /// Completes a crash after the runtime was dropped, without losing any write to the disk.
+    pub(crate) fn crash_keeping_writes(&self) {
+        self.crash(|unsynced| unsynced);
+    }
+
+    /// Sets how far the machine's clock is ahead.
+    pub(crate) fn set_clock_ahead(&self, ahead_ms: u64) {
+        self.clock_ahead_ms.store(ahead_ms, Ordering::Relaxed);
     }
 
     /// Changes the seeds and the node's name of the stopped machine.
@@ -214,10 +263,13 @@ impl Machine {
     /// recognise: the node must have started since.
     pub(crate) fn restore_backup(&self) -> bool {
         let mut state = self.state.lock();
-        let starts = (state.identity.node_uuid, state.identity.start_count);
-        let is_older =
-            |backup: &Backup| backup.identity.node_uuid == starts.0 && backup.identity.start_count < starts.1;
-        let Some(backup) = state.backup.take().filter(is_older) else { return false };
+        let Some(backup) = state.backup.take() else { return false };
+        let is_same_node = backup.identity.node_uuid == state.identity.node_uuid;
+        let has_started_since = backup.identity.start_count < state.identity.start_count;
+        if !is_same_node || !has_started_since {
+            return false;
+        }
+
         replace_dir(&backup.dir, &self.dir);
         self.disk.replace(&backup.disk);
         state.identity = FolderIdentity { is_restored: true, ..backup.identity };
@@ -254,19 +306,11 @@ impl Machine {
             tokio::time::sleep(Duration::from_millis(self.plan.delay_ms)).await;
         }
         self.state.lock().boot_count += 1;
+
         if let Err(error) = self.run().await {
             world().record_event(&format!("{} stopped: {error:#}", self.name));
-            let is_old = |error: &MemberError| {
-                matches!(
-                    error,
-                    MemberError::OldFolder { .. }
-                        | MemberError::Damaged { .. }
-                        | MemberError::LeftBehind { .. }
-                )
-            };
-            let was_copied = matches!(error.downcast_ref(), Some(JoinError::OldFolder { .. }));
             let mut state = self.state.lock();
-            if was_copied || error.downcast_ref().is_some_and(is_old) {
+            if requires_new_identity(&error) {
                 state.has_left = true;
             } else {
                 state.exit_error = Some(format!("{error:#}"));
@@ -275,30 +319,49 @@ impl Machine {
         Ok(())
     }
 
+    /// Runs the node until it fails.
     async fn run(&self) -> anyhow::Result<()> {
-        let member = self.state.lock().identity.member;
-        let (cluster_id, node_id) = match member {
+        let saved_member = self.state.lock().identity.member;
+        let member = match saved_member {
             Some(member) => member,
             None => self.find_cluster().await?,
         };
-        let (start_count, node_uuid) = {
-            let identity = &mut self.state.lock().identity;
-            identity.start_count += 1;
-            (identity.start_count, identity.node_uuid)
-        };
-        let cluster_name = self.state.lock().identity.cluster_name.clone();
-        let config = ClusterConfig {
+        self.state.lock().identity.start_count += 1;
+
+        let cluster = start(self.cluster_config(member), LIMITS).await?;
+        self.spawn_server(&cluster).await?;
+        self.state.lock().cluster = Some(cluster.clone());
+
+        if self.state.lock().identity.is_forming {
+            let node_uuid = self.state.lock().identity.node_uuid;
+            while cluster.bootstrap(node_uuid).await.is_err() {}
+            self.state.lock().identity.is_forming = false;
+        }
+
+        tokio::spawn(change_blocks(self.store.clone()));
+        tokio::spawn(remove_nodes(cluster.clone(), self.removal.subscribe()));
+        tokio::select! {
+            biased;
+            ended = cluster.run_member(self.store.clone(), CancellationToken::new()) => ended?,
+            never = cluster.advance_start_count(|count| self.save_start_count(count)) => match never {},
+        }
+        bail!("the member task ended")
+    }
+
+    fn cluster_config(&self, member: Membership) -> ClusterConfig {
+        let identity = self.state.lock().identity.clone();
+        ClusterConfig {
             dir: self.dir().into(),
-            node_id,
-            cluster_id,
-            cluster_name,
-            epoch: ClusterEpoch(cluster_id.0),
+            node_id: member.node_id,
+            cluster_id: member.cluster_id,
+            cluster_name: identity.cluster_name,
+            epoch: ClusterEpoch(member.cluster_id.0),
             seeds: self.seeds(),
             expected_nodes: self.plan.expected_nodes as u32,
             directory_groups: DirectoryGroups::ONE,
             name: self.node_name(),
             boot_id: [self.boot_number(); 16],
-            start_count,
+            start_count: identity.start_count,
             addresses: self.addresses(),
             tls: None,
             host_capacity_bytes: 1 << 30,
@@ -309,44 +372,36 @@ impl Machine {
             directory_memory_bytes: u64::MAX,
             voter_lost_after_ms: hearth_proto::limits::VOTER_LOST_AFTER_MS,
             remove_down_after_ms: u64::MAX,
-        };
-        let cluster = start(config, LIMITS).await?;
+        }
+    }
+
+    /// Starts the task that serves the node's peers and clients until the machine crashes.
+    async fn spawn_server(&self, cluster: &Cluster) -> std::io::Result<()> {
         let incoming = listen(self.port(), CancellationToken::new()).await?;
         let routes = NodeServices::new(cluster.clone()).add_to_routes(cluster.services());
         let label = cluster.label();
         // The simulated TCP never retransmits, so a connection can lose one direction for good. Its client does not
         // notice that while it receives a stream. The server closes it, with the keep-alive of a real node.
-        let keep_alive = Some(Duration::from_secs(5));
         let server = tonic::transport::Server::builder()
-            .http2_keepalive_interval(keep_alive)
-            .http2_keepalive_timeout(keep_alive)
+            .http2_keepalive_interval(Some(KEEP_ALIVE))
+            .http2_keepalive_timeout(Some(KEEP_ALIVE))
             .layer(InterceptorLayer::new(move |request: Request<()>| {
                 label.check_call(request.metadata())?;
                 Ok(request)
             }))
             .add_routes(routes);
         tokio::spawn(server.serve_with_incoming(incoming));
-        self.state.lock().cluster = Some(cluster.clone());
-        if self.state.lock().identity.is_forming {
-            while cluster.bootstrap(node_uuid).await.is_err() {}
-            self.state.lock().identity.is_forming = false;
-        }
-        tokio::spawn(change_blocks(self.store.clone()));
-        tokio::spawn(remove_nodes(cluster.clone(), self.removal.subscribe()));
-        let save = |count| {
-            self.state.lock().identity.start_count = count;
-            true
-        };
-        tokio::select! {
-            biased;
-            ended = cluster.run_member(self.store.clone(), CancellationToken::new()) => ended?,
-            never = cluster.advance_start_count(save) => match never {},
-        }
-        bail!("the member task ended")
+        Ok(())
+    }
+
+    /// Writes the start count to the data folder. Returns whether it is durable, which it always is in the simulation.
+    fn save_start_count(&self, start_count: u64) -> bool {
+        self.state.lock().identity.start_count = start_count;
+        true
     }
 
     /// Joins the cluster, or forms it together with the other directory machines.
-    async fn find_cluster(&self) -> anyhow::Result<(ClusterId, NodeId)> {
+    async fn find_cluster(&self) -> anyhow::Result<Membership> {
         let node_uuid = self.state.lock().identity.node_uuid;
         let request = JoinRequest {
             node_uuid,
@@ -356,41 +411,57 @@ impl Machine {
             expected_cluster: None,
             storage_only: self.plan.storage_only,
         };
-        let expected_nodes = (!self.plan.storage_only).then_some(self.plan.expected_nodes as u32);
+        let expected_nodes =
+            if self.plan.storage_only { None } else { Some(self.plan.expected_nodes as u32) };
         let joining_node =
             JoiningNode::new(request, self.seeds(), self.plan.cluster_name.clone(), expected_nodes, None);
+
         let close = CancellationToken::new();
         let incoming = listen(self.port(), close.clone()).await?;
         let server = tonic::transport::Server::builder().add_routes(joining_node.services());
-        let report = |reason: &hearth_cluster::WaitReason| {
-            world().record_event(&format!("{} waits: {reason}", self.name));
-        };
-        let found = tokio::select! {
-            found = joining_node.find_cluster(report) => found?,
+        let discovery = tokio::select! {
+            discovery = joining_node.find_cluster(|reason| self.record_wait(reason)) => discovery?,
             _ = server.serve_with_incoming(incoming) => bail!("the listener ended"),
         };
         // Clients reconnect to the services of the member.
         close.cancel();
-        let is_forming = matches!(found, DiscoveryResult::NoCluster);
-        let (id, cluster_name) = match found {
-            DiscoveryResult::Admitted(grant) => ((grant.cluster_id, grant.node_id), grant.cluster_name),
-            DiscoveryResult::NoCluster => {
-                let name =
-                    self.plan.cluster_name.clone().unwrap_or_else(|| ClusterName::from_seeds(&self.seeds()));
-                ((world().form_cluster(self), NodeId(1)), name)
+
+        match discovery {
+            DiscoveryResult::Admitted(grant) => {
+                let member = Membership { cluster_id: grant.cluster_id, node_id: grant.node_id };
+                let identity = &mut self.state.lock().identity;
+                identity.member = Some(member);
+                identity.cluster_name = grant.cluster_name;
+                identity.is_forming = false;
+                Ok(member)
             }
+            DiscoveryResult::NoCluster => Ok(self.form_cluster()),
+        }
+    }
+
+    /// Makes the node the first member of a new cluster, which it still has to bootstrap.
+    fn form_cluster(&self) -> Membership {
+        let cluster_name = match &self.plan.cluster_name {
+            Some(name) => name.clone(),
+            None => ClusterName::from_seeds(&self.seeds()),
         };
+        let member = Membership { cluster_id: world().form_cluster(self), node_id: NodeId(1) };
+
         let identity = &mut self.state.lock().identity;
-        identity.member = Some(id);
+        identity.member = Some(member);
         identity.cluster_name = cluster_name;
-        identity.is_forming = is_forming;
-        Ok(id)
+        identity.is_forming = true;
+        member
+    }
+
+    fn record_wait(&self, reason: &WaitReason) {
+        world().record_event(&format!("{} waits: {reason}", self.name));
     }
 
     /// The value of `--join`. Each name leads to the current address of its machine.
     fn seeds(&self) -> Vec<String> {
         let state = self.state.lock();
-        state.seeds.iter().map(|seed| format!("{}:{CURRENT_PORT}", world().machines[*seed].name)).collect()
+        state.seeds.iter().map(|seed| world().machines[*seed].seed_address()).collect()
     }
 
     fn node_name(&self) -> String {
@@ -407,7 +478,8 @@ impl FolderIdentity {
     /// The identity in a new folder.
     fn new(machine: usize, uuid_rank: u8, folder_count: u8) -> Self {
         let mut node_uuid = [machine as u8 + 1; 16];
-        (node_uuid[0], node_uuid[15]) = (uuid_rank, folder_count);
+        node_uuid[0] = uuid_rank;
+        node_uuid[15] = folder_count;
         Self {
             node_uuid,
             member: None,
@@ -417,6 +489,16 @@ impl FolderIdentity {
             is_restored: false,
         }
     }
+}
+
+/// Whether a node has stopped because its data folder is outdated or damaged, so that it has to join as a new node.
+fn requires_new_identity(error: &anyhow::Error) -> bool {
+    let is_refused_at_join = matches!(error.downcast_ref(), Some(JoinError::OldFolder { .. }));
+    let is_refused_as_member = matches!(
+        error.downcast_ref(),
+        Some(MemberError::OldFolder { .. } | MemberError::Damaged { .. } | MemberError::LeftBehind { .. })
+    );
+    is_refused_at_join || is_refused_as_member
 }
 
 /// Replaces the folder `to` by a copy of `from`, which may not exist.
@@ -445,8 +527,9 @@ fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
 async fn remove_nodes(cluster: Cluster, mut removal: watch::Receiver<Option<NodeId>>) {
     while removal.changed().await.is_ok() {
         let Some(node) = *removal.borrow_and_update() else { continue };
-        while cluster.remove_node(node, true, Instant::now() + REMOVAL_TIMEOUT).await.is_err() {
-            tokio::time::sleep(REMOVAL_TIMEOUT / 4).await;
+        let force = true;
+        while cluster.remove_node(node, force, Instant::now() + REMOVAL_TIMEOUT).await.is_err() {
+            tokio::time::sleep(REMOVAL_RETRY_PAUSE).await;
         }
     }
 }
@@ -454,27 +537,17 @@ async fn remove_nodes(cluster: Cluster, mut removal: watch::Receiver<Option<Node
 /// Adds and removes blocks at random until the faults end.
 async fn change_blocks(store: Arc<SimulatedStore>) {
     while !world().is_healing() {
-        let (pause, number, tier) = {
-            let mut rng = world().rng();
-            let tier = if rng.chance(50) { Tier::Host } else { Tier::Nvme };
-            (rng.between(20, 500), rng.below(BLOCKS), tier)
-        };
+        let tier = if world().rng().chance(50) { Tier::Host } else { Tier::Nvme };
+        let pause_ms = world().rng().between(20, 500);
+        let number = world().rng().below(BLOCKS);
         store.toggle(number, tier);
-        // Sometimes change enough blocks at once for the queue of unreported changes to overflow.
-        let burst = {
-            let mut rng = world().rng();
-            if rng.chance(3) { 10 } else { 0 }
-        };
-        for more in 0..burst {
-            store.toggle((number + more) % BLOCKS, tier);
-        }
-        tokio::time::sleep(Duration::from_millis(pause)).await;
-    }
-}
 
-impl Machine {
-    /// Sets how far the machine's clock is ahead.
-    pub(crate) fn set_clock_ahead(&self, ahead_ms: u64) {
-        self.clock_ahead_ms.store(ahead_ms, Ordering::Relaxed);
+        let is_burst = world().rng().chance(3);
+        if is_burst {
+            for offset in 0..BURST_BLOCKS {
+                store.toggle((number + offset) % BLOCKS, tier);
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
     }
 }

@@ -5,7 +5,7 @@ mod deadline;
 pub(crate) mod machine;
 pub(crate) mod network;
 pub(crate) mod rng;
-mod services;
+pub(crate) mod services;
 pub(crate) mod trace;
 
 use std::collections::HashMap;
@@ -18,11 +18,15 @@ use hearth_cluster::sim::{AppliedView, Hooks, SimDisk};
 use hearth_proto::ClusterId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime;
+use turmoil::Sim;
 
 use self::machine::Machine;
 use self::network::connect;
 use self::rng::Rng;
 use self::trace::Trace;
+
+/// Every byte of the id and of the epoch of the first cluster. Each later cluster has the next number.
+pub(crate) const FIRST_CLUSTER_BYTE: u8 = 0xc5;
 
 static WORLD: OnceLock<World> = OnceLock::new();
 
@@ -39,7 +43,7 @@ pub(crate) struct World {
     /// Applied entries that were not checked yet.
     applied: Mutex<Vec<AppliedEvent>>,
     /// The number of clusters that machines have formed.
-    clusters: AtomicU8,
+    cluster_count: AtomicU8,
     /// Whether a partition hides the first cluster from its empty seeds, which may then form a second one.
     pub(crate) allows_second_cluster: AtomicBool,
     /// Violations that the nodes' services found.
@@ -64,7 +68,7 @@ impl World {
             now_ms: AtomicU64::new(0),
             healing: AtomicBool::new(false),
             applied: Mutex::default(),
-            clusters: AtomicU8::new(0),
+            cluster_count: AtomicU8::new(0),
             allows_second_cluster: AtomicBool::new(false),
             violations: Mutex::default(),
         };
@@ -79,11 +83,27 @@ impl World {
         WORLD.get_or_init(|| world)
     }
 
+    /// Runs all hosts for one tick, and advances the virtual time.
+    ///
+    /// # Errors
+    /// A host has failed.
+    pub(crate) fn step(&self, sim: &mut Sim<'_>) -> Result<(), String> {
+        sim.step().map_err(|error| format!("PANIC: {error}"))?;
+        self.now_ms.store(sim.elapsed().as_millis() as u64, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Whether every machine runs a node that is ready.
+    pub(crate) fn are_all_ready(&self) -> bool {
+        self.machines.iter().all(|machine| machine.is_ready())
+    }
+
     /// Returns the machines that form the cluster and hold the directory.
     pub(crate) fn directory_machines(&self) -> impl Iterator<Item = &Arc<Machine>> {
         self.machines.iter().filter(|machine| !machine.plan.storage_only)
     }
 
+    /// Locks the random number generator. A second call deadlocks while the guard lives, also within one statement.
     pub(crate) fn rng(&self) -> MutexGuard<'_, Rng> {
         self.rng.lock()
     }
@@ -100,10 +120,6 @@ impl World {
         self.now_ms.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_now_ms(&self, now_ms: u64) {
-        self.now_ms.store(now_ms, Ordering::Relaxed);
-    }
-
     pub(crate) fn is_healing(&self) -> bool {
         self.healing.load(Ordering::Relaxed)
     }
@@ -118,17 +134,21 @@ impl World {
     }
 
     /// Records that a machine forms a cluster. Returns its id, which is higher for a later cluster.
-    fn form_cluster(&self, Machine { name, plan, .. }: &Machine) -> ClusterId {
+    fn form_cluster(&self, founder: &Machine) -> ClusterId {
+        let name = &founder.name;
         self.record_event(&format!("{name} forms the cluster"));
-        if self.directory_machines().filter(|machine| machine.boot_number() > 0).count() < plan.expected_nodes
-        {
+
+        let started_nodes = self.directory_machines().filter(|machine| machine.boot_number() > 0).count();
+        if started_nodes < founder.plan.expected_nodes {
             self.report_violation(format!("INV-MEMBER: {name} does not wait for the nodes that it expects"));
         }
-        let earlier = self.clusters.fetch_add(1, Ordering::Relaxed);
-        if earlier > u8::from(self.allows_second_cluster.load(Ordering::Relaxed)) {
+
+        let earlier_clusters = self.cluster_count.fetch_add(1, Ordering::Relaxed);
+        let clusters_max = if self.allows_second_cluster.load(Ordering::Relaxed) { 2 } else { 1 };
+        if earlier_clusters >= clusters_max {
             self.report_violation(format!("INV-MEMBER: {name} forms a second cluster"));
         }
-        ClusterId([0xc5 + earlier; 16])
+        ClusterId([FIRST_CLUSTER_BYTE + earlier_clusters; 16])
     }
 
     /// Reports a violated invariant. The next check ends the run.
@@ -136,15 +156,16 @@ impl World {
         self.violations.lock().push(what);
     }
 
+    /// Returns the first violation that was reported.
     pub(crate) fn violation(&self) -> Option<String> {
         self.violations.lock().first().cloned()
     }
 
     /// Returns the machine to which the calling runtime belongs.
     fn current_machine(&self) -> Option<&Arc<Machine>> {
-        let here = runtime::Handle::try_current().ok()?.id();
+        let runtime_id = runtime::Handle::try_current().ok()?.id();
         let runtimes = self.runtimes.lock();
-        runtimes.get(&here).map(|machine| &self.machines[*machine])
+        runtimes.get(&runtime_id).map(|machine| &self.machines[*machine])
     }
 
     /// Assigns the calling runtime to a machine.
@@ -159,8 +180,10 @@ pub(crate) fn world() -> &'static World {
     WORLD.get().expect("the world is installed before any host starts")
 }
 
+/// Returns the disk of the machine with this data folder.
 fn disk(dir: &Path) -> Option<SimDisk> {
-    world().machines.iter().find(|machine| machine.dir() == dir).map(|machine| machine.disk.clone())
+    let machine = world().machines.iter().find(|machine| machine.dir() == dir)?;
+    Some(machine.disk.clone())
 }
 
 /// Returns the duration of a sync: mostly short, sometimes as long as on a busy disk.
@@ -170,15 +193,18 @@ fn sync_duration() -> Duration {
     Duration::from_micros(micros)
 }
 
+/// Runs blocking work, which takes no virtual time.
 fn run_blocking(work: &mut dyn FnMut()) -> Duration {
     work();
     Duration::ZERO
 }
 
+/// Returns how far the clock of the calling machine is ahead.
 fn clock_ahead_ms() -> u64 {
     world().current_machine().map_or(0, |machine| machine.clock_ahead_ms.load(Ordering::Relaxed))
 }
 
+/// Keeps an entry that the calling machine has applied for the next check of the invariants.
 fn applied(applied: AppliedView) {
     let Some(machine) = world().current_machine() else { return };
     let event = AppliedEvent { machine: machine.index, applied };

@@ -24,19 +24,31 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns a channel that connects on first use. Without a port it connects to the current one of the node.
 pub(crate) fn connect(endpoint: &Endpoint) -> Channel {
-    endpoint.connect_with_connector_lazy(tower::service_fn(async |uri: Uri| {
-        let host = uri.host().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
-        let current =
-            || world().machines.iter().find(|machine| machine.name == host).map(|machine| machine.port());
-        let port = uri.port_u16().filter(|port| *port != CURRENT_PORT);
-        let port = port.or_else(current).ok_or(io::ErrorKind::InvalidInput)?;
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((host.as_str(), port))).await;
-        Ok::<_, io::Error>(TokioIo::new(stream.map_err(|_| io::ErrorKind::TimedOut)??))
-    }))
+    endpoint.connect_with_connector_lazy(tower::service_fn(open_connection))
 }
 
-/// Accepts connections on the calling host until the stream is dropped. They break when `close` is cancelled: a lost
-/// request to close them is not repeated, because the network does not retransmit.
+async fn open_connection(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
+    let host = uri.host().ok_or(io::ErrorKind::InvalidInput)?;
+    let port = match uri.port_u16() {
+        None | Some(CURRENT_PORT) => current_port(host).ok_or(io::ErrorKind::InvalidInput)?,
+        Some(port) => port,
+    };
+    match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await {
+        Ok(connected) => connected.map(TokioIo::new),
+        Err(_) => Err(io::ErrorKind::TimedOut.into()),
+    }
+}
+
+/// Returns the port on which a machine listens now, or `None` if no machine has this host name.
+fn current_port(host: &str) -> Option<u16> {
+    let machine = world().machines.iter().find(|machine| machine.name == host)?;
+    Some(machine.port())
+}
+
+/// Accepts connections on the calling host until the stream is dropped.
+///
+/// The connections break when `close` is cancelled. Asking the client to close them would not be enough, because the
+/// network does not retransmit a lost request.
 pub(crate) async fn listen(
     port: u16,
     close: CancellationToken,
@@ -45,7 +57,8 @@ pub(crate) async fn listen(
     Ok(futures::stream::unfold((listener, close), async |(listener, close)| {
         let accepted = listener.accept().await;
         let closed = Box::pin(close.clone().cancelled_owned());
-        Some((accepted.map(|(stream, _)| AcceptedStream { stream, closed }), (listener, close)))
+        let connection = accepted.map(|(stream, _)| AcceptedStream { stream, closed });
+        Some((connection, (listener, close)))
     }))
 }
 

@@ -4,11 +4,11 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_cluster::{ClaimGrant, ClaimState, Cluster, Freshness, WatchResult};
+use hearth_cluster::{ClaimGrant, ClaimState, Cluster, Freshness, ReplicaLocation, WatchResult};
 use hearth_proto::v1::claims_server::{Claims, ClaimsServer};
 use hearth_proto::v1::directory_server::{Directory, DirectoryServer};
 use hearth_proto::v1::retention_server::{Retention as RetentionRpc, RetentionServer};
-use hearth_proto::{BlockKey, GroupId, LogIndex, NamespaceId, v1};
+use hearth_proto::{BlockKey, NamespaceId, v1};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use v1::claim_block_response::Result as Claimed;
@@ -25,11 +25,13 @@ const NAMESPACE: NamespaceId = NamespaceId::DEFAULT;
 
 /// The services of one node.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeServices(Cluster);
+pub(crate) struct NodeServices {
+    cluster: Cluster,
+}
 
 impl NodeServices {
     pub(crate) fn new(cluster: Cluster) -> Self {
-        Self(cluster)
+        Self { cluster }
     }
 
     pub(crate) fn add_to_routes(self, routes: Routes) -> Routes {
@@ -41,18 +43,20 @@ impl NodeServices {
 
     /// Reports a call whose argument is the id of another cluster. The clients of two clusters mark their calls like this.
     fn check_not_crossed(&self, call: &str, argument: &[u8]) {
-        let mut clusters = world().machines.iter().filter_map(|machine| machine.cluster_id());
-        if argument != self.0.cluster_id().0 && clusters.any(|id| argument == id.0) {
-            world().report_violation(format!(
-                "INV-MEMBER: {} executes {call} for another cluster",
-                self.0.name()
-            ));
+        if argument == self.cluster.cluster_id().0 {
+            return;
+        }
+        let mut cluster_ids = world().machines.iter().filter_map(|machine| machine.cluster_id());
+        if cluster_ids.any(|id| argument == id.0) {
+            let name = self.cluster.name();
+            world().report_violation(format!("INV-MEMBER: {name} executes {call} for another cluster"));
         }
     }
 
-    /// Starts a call: returns its guard and its deadline.
+    /// Starts a call. Returns a guard that reports a violation if it is dropped too late, and the call's deadline.
     fn begin_call(&self, name: &'static str) -> (DeadlineGuard, Instant) {
-        (DeadlineGuard::new(self.0.node_id(), name, DEADLINE), Instant::now() + DEADLINE)
+        let guard = DeadlineGuard::new(self.cluster.node_id(), name, DEADLINE);
+        (guard, Instant::now() + DEADLINE)
     }
 }
 
@@ -69,27 +73,24 @@ impl Directory for NodeServices {
             self.check_not_crossed("a lookup", &key.0[..16]);
         }
         let freshness = Freshness::from_wire(request.freshness).ok_or_else(malformed_request)?;
-        let answer = self.0.lookup_fresh(NAMESPACE, &keys, &freshness, deadline).await;
-        let answer = answer.map_err(|error| Status::aborted(error.to_string()))?;
-        let index =
-            |(group, index): &(GroupId, LogIndex)| v1::GroupIndex { group_id: group.0, index: index.0 };
-        let applied = answer.applied.iter().map(index).collect();
-        let blocks = answer.replicas.iter().map(|found| v1::BlockReplicas {
-            replicas: found
-                .iter()
-                .map(|replica| v1::Replica {
-                    node_id: replica.node.0,
-                    incarnation: replica.incarnation.0,
-                    tier: i32::from(replica.tier as u8),
-                })
-                .collect(),
-        });
+
+        let answer =
+            self.cluster.lookup_fresh(NAMESPACE, &keys, &freshness, deadline).await.map_err(aborted)?;
+
+        let mut applied = Vec::new();
+        for (group, index) in &answer.applied {
+            applied.push(v1::GroupIndex { group_id: group.0, index: index.0 });
+        }
+        let mut blocks = Vec::new();
+        for replicas in answer.replicas.iter() {
+            blocks.push(v1::BlockReplicas { replicas: replicas.iter().map(replica_to_wire).collect() });
+        }
         Ok(Response::new(v1::LookupBlocksResponse {
-            blocks: blocks.collect(),
+            blocks,
             applied,
-            node_id: self.0.node_id().0,
-            cluster_id: self.0.cluster_id().0.to_vec().into(),
-            cluster_name: self.0.label().name.into(),
+            node_id: self.cluster.node_id().0,
+            cluster_id: self.cluster.cluster_id().0.to_vec().into(),
+            cluster_name: self.cluster.label().name.into(),
             ..Default::default()
         }))
     }
@@ -99,11 +100,11 @@ impl Directory for NodeServices {
         _: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesResponse>, Status> {
         Ok(Response::new(v1::ListNodesResponse {
-            cluster_id: self.0.cluster_id().0.to_vec().into(),
-            cluster_name: self.0.label().name.into(),
-            is_suspended: self.0.suspension().is_some(),
-            is_detached: self.0.is_detached(),
-            nodes: self.0.nodes(),
+            cluster_id: self.cluster.cluster_id().0.to_vec().into(),
+            cluster_name: self.cluster.label().name.into(),
+            is_suspended: self.cluster.suspension().is_some(),
+            is_detached: self.cluster.is_detached(),
+            nodes: self.cluster.nodes(),
             ..Default::default()
         }))
     }
@@ -120,7 +121,8 @@ impl Claims for NodeServices {
         let request = request.into_inner();
         let keys = parse_keys(&request.keys)?;
         let key = *keys.first().ok_or_else(malformed_request)?;
-        let answer = self.0.claim(NAMESPACE, key, request.claimant, request.ttl_ms, deadline).await;
+
+        let answer = self.cluster.claim(NAMESPACE, key, request.claimant, request.ttl_ms, deadline).await;
         let answer = answer.map_err(aborted)?;
         let result = match answer.state {
             ClaimState::Granted(grant) => Some(Claimed::Granted(claim_granted(grant))),
@@ -129,8 +131,9 @@ impl Claims for NodeServices {
             }
             ClaimState::Present => None,
         };
+        let present_blocks = if result.is_none() { 1 } else { 0 };
         Ok(Response::new(v1::ClaimBlockResponse {
-            present_blocks: u32::from(result.is_none()),
+            present_blocks,
             result,
             group_id: answer.group.0,
             log_index: answer.log_index.0,
@@ -143,7 +146,7 @@ impl Claims for NodeServices {
     ) -> Result<Response<v1::RenewClaimResponse>, Status> {
         let (_guard, deadline) = self.begin_call("a renewal");
         let v1::RenewClaimRequest { key, token, ttl_ms } = request.into_inner();
-        let renewed = self.0.renew_claim(NAMESPACE, parse_key(&key)?, token, ttl_ms, deadline).await;
+        let renewed = self.cluster.renew_claim(NAMESPACE, parse_key(&key)?, token, ttl_ms, deadline).await;
         let result = match renewed.map_err(aborted)? {
             Some(grant) => Renewed::Granted(claim_granted(grant)),
             None => Renewed::Ended(v1::ClaimEnded {}),
@@ -157,7 +160,7 @@ impl Claims for NodeServices {
     ) -> Result<Response<v1::ReleaseClaimResponse>, Status> {
         let (_guard, deadline) = self.begin_call("a release");
         let v1::ReleaseClaimRequest { key, token } = request.into_inner();
-        let released = self.0.release_claim(NAMESPACE, parse_key(&key)?, token, deadline).await;
+        let released = self.cluster.release_claim(NAMESPACE, parse_key(&key)?, token, deadline).await;
         Ok(Response::new(v1::ReleaseClaimResponse { released: released.map_err(aborted)? }))
     }
 
@@ -167,7 +170,7 @@ impl Claims for NodeServices {
     ) -> Result<Response<v1::WatchClaimResponse>, Status> {
         let (_guard, deadline) = self.begin_call("a watch");
         let key = parse_key(&request.get_ref().key)?;
-        let end = self.0.watch_claim(NAMESPACE, key, deadline, || false).await;
+        let end = self.cluster.watch_claim(NAMESPACE, key, deadline, || false).await;
         let result = match end.map_err(aborted)? {
             WatchResult::Present => Watched::Present(v1::BlockPresent {}),
             WatchResult::Free => Watched::Free(v1::ClaimEnded {}),
@@ -187,8 +190,11 @@ impl RetentionRpc for NodeServices {
     ) -> Result<Response<v1::PinBlocksResponse>, Status> {
         let (_guard, deadline) = self.begin_call("a pin");
         let v1::PinBlocksRequest { pin_id, keys, ttl_ms } = request.into_inner();
-        let (id, keys) = (parse_pin_id(&pin_id)?, parse_keys(&keys)?);
-        let pinned = self.0.pin(NAMESPACE, id, &keys, ttl_ms, |_| None, deadline).await.map_err(aborted)?;
+        let id = parse_pin_id(&pin_id)?;
+        let keys = parse_keys(&keys)?;
+
+        let pinned =
+            self.cluster.pin(NAMESPACE, id, &keys, ttl_ms, |_| None, deadline).await.map_err(aborted)?;
         Ok(Response::new(v1::PinBlocksResponse {
             expires_at_ms: pinned.expires_at_ms,
             pinned_bytes: pinned.pinned_bytes,
@@ -204,7 +210,7 @@ impl RetentionRpc for NodeServices {
         let (_guard, deadline) = self.begin_call("an unpin");
         let id = parse_pin_id(&request.get_ref().pin_id)?;
         self.check_not_crossed("a command", &id);
-        let changed = self.0.unpin(NAMESPACE, id, deadline).await.map_err(aborted)?;
+        let changed = self.cluster.unpin(NAMESPACE, id, deadline).await.map_err(aborted)?;
         Ok(Response::new(v1::UnpinBlocksResponse { changed }))
     }
 
@@ -214,10 +220,11 @@ impl RetentionRpc for NodeServices {
         _: Request<v1::ListPinsRequest>,
     ) -> Result<Response<v1::ListPinsResponse>, Status> {
         let (_guard, deadline) = self.begin_call("a list of pins");
-        match self.0.refresh_control(deadline).await {
-            true => Ok(Response::new(self.0.pins(NAMESPACE))),
-            false => Err(Status::aborted("the control state cannot be refreshed before the deadline")),
+        let is_refreshed = self.cluster.refresh_control(deadline).await;
+        if !is_refreshed {
+            return Err(Status::aborted("the control state cannot be refreshed before the deadline"));
         }
+        Ok(Response::new(self.cluster.pins(NAMESPACE)))
     }
 
     async fn prefetch_blocks(
@@ -225,6 +232,14 @@ impl RetentionRpc for NodeServices {
         _: Request<v1::PrefetchBlocksRequest>,
     ) -> Result<Response<v1::PrefetchBlocksResponse>, Status> {
         Err(Status::unimplemented("simulated nodes have no blocks"))
+    }
+}
+
+fn replica_to_wire(replica: &ReplicaLocation) -> v1::Replica {
+    v1::Replica {
+        node_id: replica.node.0,
+        incarnation: replica.incarnation.0,
+        tier: i32::from(replica.tier as u8),
     }
 }
 

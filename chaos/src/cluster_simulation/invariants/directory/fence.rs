@@ -4,58 +4,73 @@
 
 use std::collections::BTreeMap;
 
+use hearth_cluster::ReplicaLocation;
 use hearth_proto::{BlockKey, NamespaceId, NodeId};
 
 use crate::invariants::NodeView;
 use crate::world::World;
 use crate::world::block_source::{BLOCKS, block};
+use crate::world::machine::Machine;
 
 /// The boot number of each incarnation of each node.
 #[derive(Default)]
 pub(in crate::invariants) struct FencedLookups {
     boots: BTreeMap<(NodeId, u64), u8>,
-    round: usize,
+    /// The number of lookups until now, which selects the next node.
+    lookup_count: usize,
 }
 
 impl FencedLookups {
     pub(in crate::invariants) fn check(&mut self, world: &World, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes {
-            if let (Some(id), Some(incarnation)) = (node.machine.node_id(), node.cluster.incarnation()) {
-                self.boots.entry((id, incarnation.0)).or_insert(node.machine.boot_number());
-            }
+            let Some(node_id) = node.machine.node_id() else { continue };
+            let Some(incarnation) = node.cluster.incarnation() else { continue };
+            self.boots.entry((node_id, incarnation.0)).or_insert(node.machine.boot_number());
         }
         if nodes.is_empty() {
             return Ok(());
         }
+
         // One node at a time, in turn: a lookup costs more than the other checks.
-        self.round += 1;
-        let queried = &nodes[self.round % nodes.len()];
+        self.lookup_count += 1;
+        self.check_lookup(world, &nodes[self.lookup_count % nodes.len()])
+    }
+
+    /// Looks up all blocks on a node, and checks every replica that it returns.
+    fn check_lookup(&self, world: &World, node: &NodeView) -> Result<(), String> {
+        let name = &node.machine.name;
         let keys: Vec<BlockKey> = (0..BLOCKS).map(|number| block(number).key).collect();
-        let current: BTreeMap<NodeId, u64> = queried.cluster.incarnations().into_iter().collect();
-        let answer = queried.cluster.lookup(NamespaceId::DEFAULT, &keys);
+        let incarnations: BTreeMap<NodeId, u64> = node.cluster.incarnations().into_iter().collect();
+        let answer = node.cluster.lookup(NamespaceId::DEFAULT, &keys);
+
         for (number, replicas) in answer.replicas.iter().enumerate() {
             for replica in replicas {
-                if current.get(&replica.node) != Some(&replica.incarnation.0) {
-                    let name = &queried.machine.name;
+                if incarnations.get(&replica.node) != Some(&replica.incarnation.0) {
                     return Err(format!(
-                        "INV-FENCE: {name} knows the incarnations {current:?} and returns {replica:?}"
+                        "INV-FENCE: {name} knows the incarnations {incarnations:?} and returns {replica:?}"
                     ));
                 }
-                let machine = world.machines.iter().find(|machine| machine.node_id() == Some(replica.node));
-                let Some(machine) = machine else { continue };
-                let boot = self.boots.get(&(replica.node, replica.incarnation.0));
+
                 // The blocks of an earlier boot are unknown, and so are those of a node that is down.
-                if boot == Some(&machine.boot_number())
-                    && machine.cluster().is_some()
-                    && !machine.store.has_ever_stored(number as u64, replica.tier)
-                {
+                let Some(machine) = self.find_running_machine(world, replica) else { continue };
+                if !machine.store.has_ever_stored(number as u64, replica.tier) {
                     return Err(format!(
-                        "INV-FENCE: {} returns block {number} in {:?} of {} with incarnation {}, which never stored it",
-                        queried.machine.name, replica.tier, machine.name, replica.incarnation
+                        "INV-FENCE: {name} returns block {number} in {:?} of {} with incarnation {}, which never stored it",
+                        replica.tier, machine.name, replica.incarnation
                     ));
                 }
             }
         }
         Ok(())
+    }
+
+    /// Returns the machine of a replica, if the boot that has reported the replica still runs.
+    fn find_running_machine<'a>(&self, world: &'a World, replica: &ReplicaLocation) -> Option<&'a Machine> {
+        let machine = world.machines.iter().find(|machine| machine.node_id() == Some(replica.node))?;
+        let reporting_boot = *self.boots.get(&(replica.node, replica.incarnation.0))?;
+        if reporting_boot != machine.boot_number() || machine.cluster().is_none() {
+            return None;
+        }
+        Some(machine)
     }
 }

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use hearth_cluster::sim::ClaimView;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{BlockId, BlockKey, Fingerprint, GroupId, NamespaceId, v1};
@@ -15,6 +16,7 @@ use hearth_proto::{BlockId, BlockKey, Fingerprint, GroupId, NamespaceId, v1};
 use super::reports::added_blocks;
 use crate::invariants::NodeView;
 use crate::invariants::applied_log::{AppliedEntry, AppliedLog};
+use crate::world::machine::Boot;
 
 /// A claim as it follows from the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,15 +31,18 @@ struct ExpectedClaim {
 
 type ExpectedClaims = BTreeMap<BlockId, ExpectedClaim>;
 
-/// The expected claims after each entry, and the block and claimant of every token.
+/// The expected claims after each entry.
 #[derive(Default)]
 pub(in crate::invariants) struct OneClaimant {
     next_index: u64,
+    /// The claims before the entry `next_index`.
     current: ExpectedClaims,
     /// The claims after each entry that changed them.
     after_entry: BTreeMap<u64, ExpectedClaims>,
-    tokens: BTreeMap<u64, (BlockId, Bytes)>,
-    checked: BTreeMap<(usize, u8), u64>,
+    /// The highest token that was granted.
+    newest_token: u64,
+    /// The index of the last entry that was checked in each boot.
+    last_checked: BTreeMap<Boot, u64>,
 }
 
 impl OneClaimant {
@@ -47,97 +52,81 @@ impl OneClaimant {
         applied_log: &AppliedLog,
     ) -> Result<(), String> {
         for (index, entry) in applied_log.entries_from(GroupId::DIRECTORY, self.next_index) {
-            self.apply(entry).map_err(|what| {
-                format!("INV-LINEAR: one claimant: entry {index}: {what}: {:?}", entry.applied)
-            })?;
+            if let Err(problem) = self.apply(entry) {
+                return Err(format!(
+                    "INV-LINEAR: one claimant: entry {index}: {problem}: {:?}",
+                    entry.applied
+                ));
+            }
             self.next_index = index + 1;
-            if self.after_entry.last_key_value().is_none_or(|(_, last)| *last != self.current) {
+
+            let has_changed = self.after_entry.last_key_value().is_none_or(|(_, last)| *last != self.current);
+            if has_changed {
                 self.after_entry.insert(index, self.current.clone());
             }
         }
-        nodes.iter().try_for_each(|node| self.compare(node))
+
+        for node in nodes {
+            self.compare(node)?;
+        }
+        Ok(())
     }
 
     /// Compares the claims in a node's state with those that follow from the log.
     fn compare(&mut self, node: &NodeView) -> Result<(), String> {
-        let Some((applied, _)) = node.group(GroupId::DIRECTORY).applied else { return Ok(()) };
-        let boot = (node.machine.index, node.machine.boot_number());
-        if applied >= self.next_index || self.checked.insert(boot, applied) == Some(applied) {
+        let Some((applied_index, _)) = node.group(GroupId::DIRECTORY).applied else { return Ok(()) };
+        let is_ahead_of_model = applied_index >= self.next_index;
+        if is_ahead_of_model {
             return Ok(());
         }
-        let Some((_, expected)) = self.after_entry.range(..=applied).next_back() else { return Ok(()) };
-        let found = node.cluster.prefill_claims(GroupId::DIRECTORY);
-        let known = found.iter().all(|claim| {
-            expected.get(&claim.block).is_some_and(|expected_claim| {
-                (&expected_claim.claimant, expected_claim.token, expected_claim.expires_at_ms)
-                    == (&claim.claimant, claim.token, claim.expires_at_ms)
-            })
-        });
-        let is_found = |id: &BlockId| found.iter().any(|claim| claim.block == *id);
-        if known && expected.iter().all(|(id, expected_claim)| expected_claim.may_have_ended || is_found(id))
-        {
+        let checked_before = self.last_checked.insert(node.machine.boot(), applied_index);
+        if checked_before == Some(applied_index) {
             return Ok(());
         }
-        Err(format!(
-            "INV-LINEAR: one claimant: after entry {applied}, {} has the claims {found:?}, but the log gives {expected:?}",
-            node.machine.name
-        ))
+
+        let Some((_, expected)) = self.after_entry.range(..=applied_index).next_back() else { return Ok(()) };
+        let actual = node.cluster.prefill_claims(GroupId::DIRECTORY);
+        if !are_all_expected(&actual, expected) || lacks_claim(&actual, expected) {
+            return Err(format!(
+                "INV-LINEAR: one claimant: after entry {applied_index}, {} has the claims {actual:?}, but the log gives {expected:?}",
+                node.machine.name
+            ));
+        }
+        Ok(())
     }
 
+    /// Applies an entry to the model. Returns an error if the entry's outcome contradicts the model.
     fn apply(&mut self, entry: &AppliedEntry) -> Result<(), &'static str> {
         let now_ms = entry.time_ms();
         if entry.advances_time() {
             self.current.retain(|_, claim| claim.expires_at_ms > now_ms);
         }
+
         match (entry.body(), entry.outcome()) {
             (Some(Body::ClaimPrefill(request)), Some(outcome)) => self.apply_claim(now_ms, request, outcome),
-            (Some(Body::RenewClaim(renew)), Some(outcome)) => {
-                let id = block_id(renew.namespace_id, &renew.key);
-                let claim = self.current.get_mut(&id).filter(|claim| claim.token == renew.token);
-                match (claim, outcome) {
-                    (Some(claim), Kind::ClaimGranted(granted)) => {
-                        apply_renewal(now_ms, claim, granted, renew.ttl_ms)
-                    }
-                    (None, Kind::ClaimGranted(_)) => Err("a claim was renewed after its end"),
-                    (Some(claim), Kind::ClaimEnded(_)) if !claim.may_have_ended => {
-                        Err("a claim was removed before its end")
-                    }
-                    (Some(_), Kind::ClaimEnded(_)) => {
-                        self.current.remove(&id);
-                        Ok(())
-                    }
-                    _ => Ok(()),
-                }
-            }
-            (Some(Body::ReleaseClaim(release)), Some(Kind::Done(done))) => {
-                let id = block_id(release.namespace_id, &release.key);
-                let claim = self.current.get(&id).filter(|claim| claim.token == release.token);
-                match (claim, done.changed) {
-                    (None, true) => Err("a claim was released with a token that does not hold it"),
-                    (Some(claim), false) if !claim.may_have_ended => {
-                        Err("a claim was removed before its end")
-                    }
-                    (Some(_), _) => {
-                        self.current.remove(&id);
-                        Ok(())
-                    }
-                    (None, false) => Ok(()),
-                }
-            }
+            (Some(Body::RenewClaim(request)), Some(outcome)) => self.apply_renewal(now_ms, request, outcome),
+            (Some(Body::ReleaseClaim(request)), Some(Kind::Done(done))) => self.apply_release(request, done),
             (Some(Body::BlockReport(report)), _) => {
-                let names = added_blocks(report);
-                let arrived = self.current.iter_mut().filter(|(id, _)| names.contains(&Fingerprint::of(id)));
-                arrived.for_each(|(_, claim)| claim.may_have_ended = true);
+                let added = added_blocks(report);
+                for (id, claim) in &mut self.current {
+                    if added.contains(&Fingerprint::of(id)) {
+                        claim.may_have_ended = true;
+                    }
+                }
                 Ok(())
             }
             (Some(Body::ResyncNode(_)), _) => {
-                self.current.values_mut().for_each(|claim| claim.may_have_ended = true);
+                // A finished resync ends the claims on the node's blocks, which the command does not name.
+                for claim in self.current.values_mut() {
+                    claim.may_have_ended = true;
+                }
                 Ok(())
             }
             _ => Ok(()),
         }
     }
 
+    /// Applies a request for a claim. A claimant that repeats its request renews its claim.
     fn apply_claim(
         &mut self,
         now_ms: u64,
@@ -150,28 +139,14 @@ impl OneClaimant {
                 if claim.claimant != request.claimant {
                     return Err("two claimants have the same token");
                 }
-                apply_renewal(now_ms, claim, granted, request.ttl_ms)
+                extend_claim(now_ms, claim, granted, request.ttl_ms)
             }
             (Some(claim), Kind::ClaimGranted(_)) if !claim.may_have_ended => {
                 Err("a claimed block was granted to another claimant")
             }
-            (_, Kind::ClaimGranted(granted)) => {
-                let newest = self.tokens.last_key_value().map_or(0, |(token, _)| *token);
-                if granted.token <= newest {
-                    return Err("a token is not greater than all earlier ones");
-                }
-                if granted.expires_at_ms != now_ms + request.ttl_ms {
-                    return Err("a claim does not last for the requested time");
-                }
-                self.tokens.insert(granted.token, (id, request.claimant.clone()));
-                let (claimant, token) = (request.claimant.clone(), granted.token);
-                let expires_at_ms = granted.expires_at_ms;
-                self.current
-                    .insert(id, ExpectedClaim { claimant, token, expires_at_ms, may_have_ended: false });
-                Ok(())
-            }
+            (_, Kind::ClaimGranted(granted)) => self.add_claim(now_ms, id, request, granted),
             (Some(claim), Kind::ClaimHeld(held))
-                if (&claim.claimant, claim.expires_at_ms) == (&held.claimant, held.expires_at_ms) =>
+                if claim.claimant == held.claimant && claim.expires_at_ms == held.expires_at_ms =>
             {
                 Ok(())
             }
@@ -179,16 +154,109 @@ impl OneClaimant {
             _ => Ok(()),
         }
     }
+
+    /// Adds a claim that was granted for a block without a claimant.
+    fn add_claim(
+        &mut self,
+        now_ms: u64,
+        id: BlockId,
+        request: &v1::ClaimPrefill,
+        granted: &v1::ClaimGranted,
+    ) -> Result<(), &'static str> {
+        if granted.token <= self.newest_token {
+            return Err("a token is not greater than all earlier ones");
+        }
+        if granted.expires_at_ms != now_ms + request.ttl_ms {
+            return Err("a claim does not last for the requested time");
+        }
+
+        self.newest_token = granted.token;
+        let claim = ExpectedClaim {
+            claimant: request.claimant.clone(),
+            token: granted.token,
+            expires_at_ms: granted.expires_at_ms,
+            may_have_ended: false,
+        };
+        self.current.insert(id, claim);
+        Ok(())
+    }
+
+    /// Applies a renewal, which must succeed if and only if its token still holds the claim.
+    fn apply_renewal(
+        &mut self,
+        now_ms: u64,
+        request: &v1::RenewClaim,
+        outcome: &Kind,
+    ) -> Result<(), &'static str> {
+        let id = block_id(request.namespace_id, &request.key);
+        let claim = self.current.get_mut(&id).filter(|claim| claim.token == request.token);
+        match (claim, outcome) {
+            (Some(claim), Kind::ClaimGranted(granted)) => {
+                extend_claim(now_ms, claim, granted, request.ttl_ms)
+            }
+            (None, Kind::ClaimGranted(_)) => Err("a claim was renewed after its end"),
+            (Some(claim), Kind::ClaimEnded(_)) if !claim.may_have_ended => {
+                Err("a claim was removed before its end")
+            }
+            (Some(_), Kind::ClaimEnded(_)) => {
+                self.current.remove(&id);
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Applies a release, which must change the state if and only if its token still holds the claim.
+    fn apply_release(&mut self, request: &v1::ReleaseClaim, done: &v1::Done) -> Result<(), &'static str> {
+        let id = block_id(request.namespace_id, &request.key);
+        let Some(claim) = self.current.get(&id).filter(|claim| claim.token == request.token) else {
+            if done.changed {
+                return Err("a claim was released with a token that does not hold it");
+            }
+            return Ok(());
+        };
+        if !done.changed && !claim.may_have_ended {
+            return Err("a claim was removed before its end");
+        }
+        self.current.remove(&id);
+        Ok(())
+    }
 }
 
-/// Checks that a renewal extends the claim by the requested time and never shortens it.
-fn apply_renewal(
+/// Whether the model has every claim of a node, with the same claimant, token and end.
+fn are_all_expected(actual: &[ClaimView], expected: &ExpectedClaims) -> bool {
+    for claim in actual {
+        let Some(expected_claim) = expected.get(&claim.block) else { return false };
+        let is_same = claim.claimant == expected_claim.claimant
+            && claim.token == expected_claim.token
+            && claim.expires_at_ms == expected_claim.expires_at_ms;
+        if !is_same {
+            return false;
+        }
+    }
+    true
+}
+
+/// Whether a node lacks a claim of the model that cannot have ended.
+fn lacks_claim(actual: &[ClaimView], expected: &ExpectedClaims) -> bool {
+    for (id, expected_claim) in expected {
+        let is_present = actual.iter().any(|claim| claim.block == *id);
+        if !is_present && !expected_claim.may_have_ended {
+            return true;
+        }
+    }
+    false
+}
+
+/// Extends a claim as granted. The grant must last for the requested time, and must not shorten the claim.
+fn extend_claim(
     now_ms: u64,
     claim: &mut ExpectedClaim,
     granted: &v1::ClaimGranted,
     ttl_ms: u64,
 ) -> Result<(), &'static str> {
-    if (granted.token, granted.expires_at_ms) != (claim.token, claim.expires_at_ms.max(now_ms + ttl_ms)) {
+    let expected_end_ms = claim.expires_at_ms.max(now_ms + ttl_ms);
+    if granted.token != claim.token || granted.expires_at_ms != expected_end_ms {
         return Err("a renewed claim does not last for the requested time");
     }
     claim.expires_at_ms = granted.expires_at_ms;

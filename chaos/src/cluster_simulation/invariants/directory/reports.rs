@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hearth_cluster::sim::EntryView;
 use hearth_proto::limits::PURGE_RANGES;
 use hearth_proto::v1::command::Body;
 use hearth_proto::{Fingerprint, GroupId, Incarnation, NamespaceId, NodeId, v1};
@@ -14,37 +15,51 @@ use prost::Message;
 
 use crate::invariants::NodeView;
 use crate::invariants::raft::CommittedLog;
+use crate::world::machine::Boot;
 
-/// Bytes before the fingerprints of a run: namespace, tier, added, length, number.
-const RUN_BYTES: usize = 14;
+/// Bytes before the fingerprints of a run: namespace, tier, added, payload length, block count.
+const RUN_HEADER_BYTES: usize = 14;
 /// Ranges of hashes, and the largest number of parts of a range.
 const RANGES: usize = 256;
 /// Every n-th entry compares the whole directory, the others only the blocks that they changed.
 const FULL_COMPARE_EVERY: u64 = 16;
 
+/// The model, and the next entry that it applies.
+#[derive(Default)]
+pub(in crate::invariants) struct ReportsAppliedOnce {
+    replicas_by_node: BTreeMap<NodeId, NodeReplicas>,
+    /// Every block that an applied report has named.
+    all_blocks: BTreeSet<Fingerprint>,
+    /// The blocks that the last entry may have changed.
+    changed_blocks: BTreeSet<Fingerprint>,
+    next_index: u64,
+    /// The index of the last entry that was checked in each boot.
+    last_checked: BTreeMap<Boot, u64>,
+}
+
 /// The blocks of one node according to its reports.
 #[derive(Clone, Debug, Default)]
 struct NodeReplicas {
     incarnation: u64,
-    next: u64,
+    /// The number of the next report, or zero before the first report of the incarnation.
+    next_sequence: u64,
     /// The number of ranges that are in sync. Replicas in later ranges are not returned.
     synced_ranges: usize,
     /// One bit for each tier, by its number in the protocol.
     tiers: BTreeMap<Fingerprint, u8>,
 }
 
-/// The model, and the next entry that it applies.
-#[derive(Default)]
-pub(in crate::invariants) struct ReportsAppliedOnce {
-    replicas_by_node: BTreeMap<NodeId, NodeReplicas>,
-    names: BTreeSet<Fingerprint>,
-    /// The blocks that the last entry may have changed.
-    changed: BTreeSet<Fingerprint>,
-    next_index: u64,
-    checked: BTreeMap<(usize, u8), u64>,
+/// One change in a report.
+struct ReportedChange {
+    block: Fingerprint,
+    /// The number of the tier in the protocol.
+    tier: u8,
+    added: bool,
 }
 
 impl ReportsAppliedOnce {
+    /// Applies the new committed entries one by one. The model keeps no earlier states, so the nodes are compared with it
+    /// after each entry.
     pub(in crate::invariants) fn check(
         &mut self,
         nodes: &[NodeView],
@@ -54,42 +69,30 @@ impl ReportsAppliedOnce {
             for node in nodes {
                 self.compare(node)?;
             }
-            let Some(entry) = committed.entries_from(GroupId::DIRECTORY, self.next_index).next() else {
-                return Ok(());
-            };
-            self.next_index = entry.index + 1;
-            self.changed.clear();
-            if let Some(bytes) = &entry.command {
-                let command = v1::Command::decode(&bytes[..])
-                    .map_err(|error| format!("a committed command cannot be decoded: {error}"))?;
-                match command.body {
-                    Some(Body::BlockReport(report)) => self.report(&report),
-                    Some(Body::PurgeReplicas(purge)) => self.purge(&purge),
-                    Some(Body::ResyncNode(resync)) => self.resync(&resync),
-                    _ => {}
-                }
-            }
+            let Some(entry) = committed.entry(GroupId::DIRECTORY, self.next_index) else { return Ok(()) };
+            self.apply(entry)?;
         }
     }
 
     /// Compares a node's directory with the model if both have applied the same entries.
     fn compare(&mut self, node: &NodeView) -> Result<(), String> {
-        let Some((applied, _)) = node.group(GroupId::DIRECTORY).applied else { return Ok(()) };
-        let boot = (node.machine.index, node.machine.boot_number());
-        if applied + 1 != self.next_index || self.checked.insert(boot, applied) == Some(applied) {
+        let Some((applied_index, _)) = node.group(GroupId::DIRECTORY).applied else { return Ok(()) };
+        if applied_index + 1 != self.next_index {
             return Ok(());
         }
-        let names = if applied.is_multiple_of(FULL_COMPARE_EVERY) { &self.names } else { &self.changed };
-        for name in names {
-            let found = node.cluster.block_replicas(GroupId::DIRECTORY, name);
-            let of = |(of, replicas): (&NodeId, &NodeReplicas)| {
-                let counts = range_of(name) < replicas.synced_ranges;
-                Some((*of, Incarnation(replicas.incarnation), *replicas.tiers.get(name).filter(|_| counts)?))
-            };
-            let expected: Vec<_> = self.replicas_by_node.iter().filter_map(of).collect();
-            if found != expected {
+        let checked_before = self.last_checked.insert(node.machine.boot(), applied_index);
+        if checked_before == Some(applied_index) {
+            return Ok(());
+        }
+
+        let compares_all = applied_index.is_multiple_of(FULL_COMPARE_EVERY);
+        let blocks = if compares_all { &self.all_blocks } else { &self.changed_blocks };
+        for block in blocks {
+            let actual = node.cluster.block_replicas(GroupId::DIRECTORY, block);
+            let expected = self.expected_replicas(block);
+            if actual != expected {
                 return Err(format!(
-                    "INV-IDEMPOTENT: after entry {applied}, {} has the replicas {found:?} of a block, but the log gives {expected:?}",
+                    "INV-IDEMPOTENT: after entry {applied_index}, {} has the replicas {actual:?} of a block, but the log gives {expected:?}",
                     node.machine.name
                 ));
             }
@@ -97,131 +100,221 @@ impl ReportsAppliedOnce {
         Ok(())
     }
 
-    fn report(&mut self, report: &v1::BlockReport) {
+    /// Returns the replicas of a block in the form of `Cluster::block_replicas`: node, incarnation and tiers.
+    fn expected_replicas(&self, block: &Fingerprint) -> Vec<(NodeId, Incarnation, u8)> {
+        let mut expected = Vec::new();
+        for (node, replicas) in &self.replicas_by_node {
+            let is_synced = range_of(block) < replicas.synced_ranges;
+            if is_synced && let Some(tiers) = replicas.tiers.get(block) {
+                expected.push((*node, Incarnation(replicas.incarnation), *tiers));
+            }
+        }
+        expected
+    }
+
+    /// Applies the next committed entry to the model.
+    fn apply(&mut self, entry: &EntryView) -> Result<(), String> {
+        self.next_index = entry.index + 1;
+        self.changed_blocks.clear();
+
+        let Some(bytes) = &entry.command else { return Ok(()) };
+        let command = v1::Command::decode(&bytes[..])
+            .map_err(|error| format!("a committed command cannot be decoded: {error}"))?;
+        match command.body {
+            Some(Body::BlockReport(report)) => self.apply_report(&report),
+            Some(Body::PurgeReplicas(purge)) => self.apply_purge(&purge),
+            Some(Body::ResyncNode(resync)) => self.apply_resync(&resync),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Applies a report that resets its node or is the next one of a node in sync. Ignores all other reports.
+    fn apply_report(&mut self, report: &v1::BlockReport) {
         let replicas = self.replicas_by_node.entry(NodeId(report.node_id)).or_default();
-        let new = report.incarnation > replicas.incarnation || replicas.next == 0;
-        let stale = report.incarnation < replicas.incarnation;
-        if stale || (!new && report.sequence < replicas.next) {
+        if replicas.is_outdated(report.incarnation, report.sequence) {
             return;
         }
         if report.reset {
-            self.changed.extend(replicas.tiers.keys());
+            self.changed_blocks.extend(replicas.tiers.keys());
             *replicas = NodeReplicas { synced_ranges: RANGES, ..NodeReplicas::default() };
-        } else if new || replicas.synced_ranges != RANGES || report.sequence != replicas.next {
+        } else if !replicas.is_next(report.incarnation, report.sequence) || replicas.synced_ranges != RANGES {
             return;
         }
-        replicas.incarnation = report.incarnation;
-        replicas.next = report.sequence + 1;
-        for (name, tier, added) in changes(report) {
-            self.names.insert(name);
-            self.changed.insert(name);
-            let tiers = replicas.tiers.entry(name).or_default();
-            *tiers = if added { *tiers | 1 << tier } else { *tiers & !(1 << tier) };
-        }
-        replicas.tiers.retain(|_, tiers| *tiers != 0);
-    }
 
-    fn resync(&mut self, resync: &v1::ResyncNode) {
-        let replicas = self.replicas_by_node.entry(NodeId(resync.node_id)).or_default();
-        let new = resync.incarnation > replicas.incarnation || replicas.next == 0;
-        if resync.incarnation < replicas.incarnation || (!new && resync.sequence < replicas.next) {
-            return;
-        }
-        let (first, parts) = (resync.first_range as usize, resync.parts as usize);
-        if first > 0 && (new || resync.sequence > replicas.next || first != replicas.synced_ranges) {
-            return;
-        }
-        let end = first + resync.ranges as usize;
-        self.changed.extend(replicas.tiers.keys());
-        let reported = |tier: u8, range: usize, part: usize| {
-            let of_tier = resync.tiers.iter().find(|of| of.tier == i32::from(tier));
-            let words = of_tier.map(|of| of.digests.as_chunks::<8>().0);
-            words.map_or(0, |words| u64::from_le_bytes(words[(range - first) * parts + part]))
-        };
-        for range in first..end {
-            let differs = |tier: u8| {
-                let sum = (0..parts).fold(0_u64, |sum, part| sum.wrapping_add(reported(tier, range, part)));
-                replicas.sum(tier, |name| range_of(name) == range) != sum
-            };
-            let tiers: Vec<u8> = (0..u8::BITS as u8).filter(|tier| differs(*tier)).collect();
-            for part in 0..parts {
-                let is_in_part = |name: &Fingerprint| range_of(name) == range && part_of(name, parts) == part;
-                for tier in &tiers {
-                    if replicas.sum(*tier, is_in_part) != reported(*tier, range, part) {
-                        replicas.tiers.iter_mut().filter(|(name, _)| is_in_part(name)).for_each(
-                            |(_, held)| {
-                                *held &= !(1 << tier);
-                            },
-                        );
-                    }
-                }
+        replicas.incarnation = report.incarnation;
+        replicas.next_sequence = report.sequence + 1;
+        for change in decode_changes(report) {
+            self.all_blocks.insert(change.block);
+            self.changed_blocks.insert(change.block);
+            let tiers = replicas.tiers.entry(change.block).or_default();
+            if change.added {
+                *tiers |= 1 << change.tier;
+            } else {
+                *tiers &= !(1 << change.tier);
             }
         }
         replicas.tiers.retain(|_, tiers| *tiers != 0);
-        (replicas.incarnation, replicas.next, replicas.synced_ranges) =
-            (resync.incarnation, resync.sequence + 1, end);
     }
 
-    fn purge(&mut self, purge: &v1::PurgeReplicas) {
-        let Some(replicas) = self.replicas_by_node.get_mut(&NodeId(purge.node_id)) else { return };
-        let fence = purge.incarnation + 1;
-        if replicas.incarnation > fence || (replicas.incarnation == fence && replicas.next != 0) {
+    /// Applies a command that begins a resync, or continues one where the previous command ended. Ignores all others.
+    fn apply_resync(&mut self, resync: &v1::ResyncNode) {
+        let replicas = self.replicas_by_node.entry(NodeId(resync.node_id)).or_default();
+        if replicas.is_outdated(resync.incarnation, resync.sequence) {
             return;
         }
-        self.changed.extend(replicas.tiers.keys());
-        (replicas.incarnation, replicas.next, replicas.synced_ranges) = (fence, 0, 0);
-        let ranges: BTreeSet<usize> = replicas.tiers.keys().map(range_of).collect();
-        let dropped: BTreeSet<usize> = ranges.into_iter().take(PURGE_RANGES).collect();
-        replicas.tiers.retain(|name, _| !dropped.contains(&range_of(name)));
+        let first_range = resync.first_range as usize;
+        let begins = first_range == 0;
+        let continues =
+            replicas.is_next(resync.incarnation, resync.sequence) && first_range == replicas.synced_ranges;
+        if !begins && !continues {
+            return;
+        }
+
+        self.changed_blocks.extend(replicas.tiers.keys());
+        let end_range = first_range + resync.ranges as usize;
+        for range in first_range..end_range {
+            // The model has eight bits for tiers.
+            for tier in 0..u8::BITS as u8 {
+                replicas.drop_differing_parts(resync, range, tier);
+            }
+        }
+        replicas.tiers.retain(|_, tiers| *tiers != 0);
+
+        replicas.incarnation = resync.incarnation;
+        replicas.next_sequence = resync.sequence + 1;
+        replicas.synced_ranges = end_range;
+    }
+
+    /// Hides all replicas of a node, refuses further reports of its incarnation, and drops the replicas of a few ranges.
+    fn apply_purge(&mut self, purge: &v1::PurgeReplicas) {
+        let node = NodeId(purge.node_id);
+        let Some(replicas) = self.replicas_by_node.get_mut(&node) else { return };
+        let next_incarnation = purge.incarnation + 1;
+        // A purge that comes after a report of a later incarnation changes nothing.
+        if replicas.incarnation > next_incarnation {
+            return;
+        }
+        if replicas.incarnation == next_incarnation && replicas.next_sequence != 0 {
+            return;
+        }
+
+        self.changed_blocks.extend(replicas.tiers.keys());
+        replicas.incarnation = next_incarnation;
+        replicas.next_sequence = 0;
+        replicas.synced_ranges = 0;
+
+        let occupied_ranges: BTreeSet<usize> = replicas.tiers.keys().map(range_of).collect();
+        let dropped_ranges: BTreeSet<usize> = occupied_ranges.into_iter().take(PURGE_RANGES).collect();
+        replicas.tiers.retain(|block, _| !dropped_ranges.contains(&range_of(block)));
         if purge.forget_node && replicas.tiers.is_empty() {
-            self.replicas_by_node.remove(&NodeId(purge.node_id));
+            self.replicas_by_node.remove(&node);
         }
     }
 }
 
 impl NodeReplicas {
+    /// Whether a command comes from an earlier incarnation, or repeats a number of the current one.
+    fn is_outdated(&self, incarnation: u64, sequence: u64) -> bool {
+        incarnation < self.incarnation || (incarnation == self.incarnation && sequence < self.next_sequence)
+    }
+
+    /// Whether a command directly follows an applied command of the same incarnation.
+    fn is_next(&self, incarnation: u64, sequence: u64) -> bool {
+        incarnation == self.incarnation && self.next_sequence != 0 && sequence == self.next_sequence
+    }
+
+    /// Removes a tier from the blocks in those parts of a range whose digests differ from the reported ones. If the
+    /// digest of the whole range is equal, the parts are not compared.
+    fn drop_differing_parts(&mut self, resync: &v1::ResyncNode, range: usize, tier: u8) {
+        let parts = resync.parts as usize;
+        let reported_digests = (0..parts).map(|part| reported_digest(resync, tier, range, part));
+        let reported_range_digest = reported_digests.fold(0, u64::wrapping_add);
+        if self.digest_sum(tier, |block| range_of(block) == range) == reported_range_digest {
+            return;
+        }
+
+        for part in 0..parts {
+            let is_in_part = |block: &Fingerprint| range_of(block) == range && part_of(block, parts) == part;
+            if self.digest_sum(tier, is_in_part) == reported_digest(resync, tier, range, part) {
+                continue;
+            }
+            for (block, tiers) in &mut self.tiers {
+                if is_in_part(block) {
+                    *tiers &= !(1 << tier);
+                }
+            }
+        }
+    }
+
     /// Returns the sum of the digests of the chosen blocks on a tier.
-    fn sum(&self, tier: u8, is_chosen: impl Fn(&Fingerprint) -> bool) -> u64 {
-        let held = self.tiers.iter().filter(|(name, tiers)| *tiers & 1 << tier != 0 && is_chosen(name));
-        held.fold(0, |sum, (name, _)| sum.wrapping_add(digest(name)))
+    fn digest_sum(&self, tier: u8, is_chosen: impl Fn(&Fingerprint) -> bool) -> u64 {
+        let mut sum = 0_u64;
+        for (block, tiers) in &self.tiers {
+            let is_on_tier = tiers & (1 << tier) != 0;
+            if is_on_tier && is_chosen(block) {
+                sum = sum.wrapping_add(digest(block));
+            }
+        }
+        sum
     }
 }
 
-fn hash(name: &Fingerprint) -> u64 {
-    name.words[1] ^ u64::from(name.namespace.0).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+/// Returns the digest that a resync has for one part of a range. A tier that it omits has no blocks there.
+fn reported_digest(resync: &v1::ResyncNode, tier: u8, range: usize, part: usize) -> u64 {
+    let Some(reported) = resync.tiers.iter().find(|reported| reported.tier == i32::from(tier)) else {
+        return 0;
+    };
+    let (digests, _) = reported.digests.as_chunks::<8>();
+    let earlier_ranges = range - resync.first_range as usize;
+    u64::from_le_bytes(digests[earlier_ranges * resync.parts as usize + part])
 }
 
-fn range_of(name: &Fingerprint) -> usize {
-    (hash(name) >> 56) as usize
+/// Returns the hash that determines the range, the part and the digest of a block.
+fn hash(block: &Fingerprint) -> u64 {
+    block.words[1] ^ u64::from(block.namespace.0).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-fn part_of(name: &Fingerprint, parts: usize) -> usize {
-    (hash(name) >> 48) as usize % RANGES * parts / RANGES
+/// Returns the range of a block, which the first byte of its hash selects.
+fn range_of(block: &Fingerprint) -> usize {
+    let [first_byte, ..] = hash(block).to_be_bytes();
+    usize::from(first_byte)
 }
 
-fn digest(name: &Fingerprint) -> u64 {
-    let mixed = hash(name).rotate_left(32).wrapping_mul(0xd6e8_feb8_6659_fd93);
+/// Returns the part of its range that a block is in, which the first bits of the second byte of its hash select.
+fn part_of(block: &Fingerprint, parts: usize) -> usize {
+    let [_, second_byte, ..] = hash(block).to_be_bytes();
+    usize::from(second_byte) * parts / RANGES
+}
+
+/// Returns what a block adds to the digest of its part.
+fn digest(block: &Fingerprint) -> u64 {
+    let mixed = hash(block).rotate_left(32).wrapping_mul(0xd6e8_feb8_6659_fd93);
     let mixed = (mixed ^ (mixed >> 29)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed ^ (mixed >> 32)
 }
 
-/// Returns the changes in a report: the block, the number of its tier, and whether the block was added.
-fn changes(report: &v1::BlockReport) -> Vec<(Fingerprint, u8, bool)> {
+/// Returns the changes in the runs of a report, in order.
+fn decode_changes(report: &v1::BlockReport) -> Vec<ReportedChange> {
     let mut changes = Vec::new();
-    let mut rest = &report.runs[..];
-    while let Some((head, behind)) = rest.split_first_chunk::<RUN_BYTES>() {
-        let namespace = NamespaceId(u32::from_le_bytes([head[0], head[1], head[2], head[3]]));
-        let count = u32::from_le_bytes([head[10], head[11], head[12], head[13]]);
-        let (run, behind) = behind.split_at(count as usize * Fingerprint::BYTES);
-        let (run, _) = run.as_chunks::<{ Fingerprint::BYTES }>();
-        let named = run.iter().map(|name| Fingerprint::from_bytes(namespace, name));
-        changes.extend(named.map(|name| (name, head[4], head[5] == 1)));
-        rest = behind;
+    let mut unread = &report.runs[..];
+    while let Some((header, after_header)) = unread.split_first_chunk::<RUN_HEADER_BYTES>() {
+        let namespace = NamespaceId(u32::from_le_bytes([header[0], header[1], header[2], header[3]]));
+        let tier = header[4];
+        let added = header[5] == 1;
+        let block_count = u32::from_le_bytes([header[10], header[11], header[12], header[13]]);
+
+        let (run, after_run) = after_header.split_at(block_count as usize * Fingerprint::BYTES);
+        let (fingerprints, _) = run.as_chunks::<{ Fingerprint::BYTES }>();
+        for bytes in fingerprints {
+            changes.push(ReportedChange { block: Fingerprint::from_bytes(namespace, bytes), tier, added });
+        }
+        unread = after_run;
     }
     changes
 }
 
 /// Returns the fingerprints of the blocks that a report adds.
 pub(in crate::invariants) fn added_blocks(report: &v1::BlockReport) -> BTreeSet<Fingerprint> {
-    changes(report).into_iter().filter(|(.., added)| *added).map(|(name, ..)| name).collect()
+    decode_changes(report).into_iter().filter(|change| change.added).map(|change| change.block).collect()
 }

@@ -1,7 +1,5 @@
 //! Durability: an acknowledged write stays committed at the index that the client received (INV-ACK).
 
-use std::collections::VecDeque;
-
 use hearth_proto::v1;
 use prost::Message;
 
@@ -11,44 +9,59 @@ use crate::workload::AcknowledgedWrite;
 
 /// Acknowledged writes whose entry was not found on a running node yet.
 #[derive(Default)]
-pub(in crate::invariants) struct WriteDurability(VecDeque<AcknowledgedWrite>);
+pub(in crate::invariants) struct WriteDurability {
+    waiting: Vec<AcknowledgedWrite>,
+}
 
 impl WriteDurability {
     pub(in crate::invariants) fn check(
         &mut self,
-        new: &[AcknowledgedWrite],
+        acknowledged: &[AcknowledgedWrite],
         committed: &CommittedLog,
         applied_log: &AppliedLog,
     ) -> Result<(), String> {
-        self.0.extend(new.iter().cloned());
-        let mut waiting = VecDeque::new();
-        for write in self.0.drain(..) {
-            let (group, index) = (write.group, write.index);
-            let command = match (committed.entry(group, index), applied_log.entry(group, index)) {
-                (Some(entry), _) => entry.command.as_ref().map(|bytes| v1::Command::decode(&bytes[..])),
-                // All nodes may apply an entry and replace it by a snapshot between two checks.
-                (None, Some(entry)) if committed.last_entry(group).is_some_and(|last| last.index > index) => {
-                    entry.applied.command.clone().map(Ok)
-                }
-                (None, _) => {
-                    waiting.push_back(write);
-                    continue;
-                }
-            };
-            let proposed = write.command.as_ref().map(|command| &command.body);
-            let same = matches!(&command, Some(Ok(found)) if proposed.is_none_or(|body| found.body == *body));
-            if !same {
-                return Err(format!(
-                    "INV-ACK: {write:?} was acknowledged, the committed command is {command:?}"
-                ));
+        self.waiting.extend_from_slice(acknowledged);
+        for write in std::mem::take(&mut self.waiting) {
+            if let Some(entry) = committed.entry(write.group, write.index) {
+                let command = entry.command.as_ref().map(|bytes| v1::Command::decode(&bytes[..]));
+                check_command(&write, command)?;
+                continue;
             }
+
+            // All nodes may apply an entry and replace it by a snapshot between two checks.
+            let was_skipped = committed.last_entry(write.group).is_some_and(|last| last.index > write.index);
+            if was_skipped && let Some(entry) = applied_log.entry(write.group, write.index) {
+                check_command(&write, entry.applied.command.clone().map(Ok))?;
+                continue;
+            }
+
+            self.waiting.push(write);
         }
-        self.0 = waiting;
         Ok(())
     }
 
     /// Checks that every acknowledged write is committed. Call it after the cluster has recovered.
     pub(in crate::invariants) fn finish(&self) -> Result<(), String> {
-        self.0.front().map_or(Ok(()), |lost| Err(format!("INV-ACK: an acknowledged write is lost: {lost:?}")))
+        match self.waiting.first() {
+            Some(lost) => Err(format!("INV-ACK: an acknowledged write is lost: {lost:?}")),
+            None => Ok(()),
+        }
     }
+}
+
+/// Checks that the entry of a write contains the proposed command. `committed` is `None` for an entry without a command.
+fn check_command(
+    write: &AcknowledgedWrite,
+    committed: Option<Result<v1::Command, prost::DecodeError>>,
+) -> Result<(), String> {
+    let is_same = match (&committed, &write.command) {
+        (Some(Ok(committed)), Some(proposed)) => committed.body == proposed.body,
+        // A node has created the command, so the client does not know it.
+        (Some(Ok(_)), None) => true,
+        (Some(Err(_)) | None, _) => false,
+    };
+    if !is_same {
+        return Err(format!("INV-ACK: {write:?} was acknowledged, the committed command is {committed:?}"));
+    }
+    Ok(())
 }

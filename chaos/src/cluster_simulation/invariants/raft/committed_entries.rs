@@ -6,17 +6,18 @@
 
 use std::collections::BTreeMap;
 
-use hearth_cluster::sim::EntryView;
+use hearth_cluster::sim::{EntryView, GroupView};
 use hearth_proto::GroupId;
 
 use crate::invariants::NodeView;
+use crate::world::machine::Boot;
 
 /// The entries of all groups that some node has applied.
 #[derive(Default)]
 pub(in crate::invariants) struct CommittedLog {
     entries: BTreeMap<(GroupId, u64), EntryView>,
-    /// The last entry of each boot of each machine that was checked.
-    checked: BTreeMap<(usize, u8, GroupId), u64>,
+    /// The index of the last entry that was checked in each boot and group.
+    last_checked: BTreeMap<(Boot, GroupId), u64>,
     snapshots_installed: u64,
 }
 
@@ -24,38 +25,49 @@ impl CommittedLog {
     pub(in crate::invariants) fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes {
             for view in &node.groups {
-                let Some((applied, leader)) = view.applied else { continue };
-                let boot = (node.machine.index, node.machine.boot_number(), view.group);
-                let from = self.checked.get(&boot).map_or(0, |checked| checked + 1);
-                if applied < from {
-                    continue;
-                }
-                self.checked.insert(boot, applied);
-                let name = &node.machine.name;
-                let log = node.machine.disk.entries(view.group, from);
-                let log = log.map_err(|error| format!("log: {name}, group {}: {error}", view.group))?;
-                // Entries that a snapshot contains are not in the log. `state_machine_safety` compares the states.
-                if log.first().is_none_or(|first| first.index > from) {
-                    self.snapshots_installed += u64::from(from > 0);
-                }
-                for entry in log.into_iter().take_while(|entry| entry.index <= applied) {
-                    if entry.index == applied && entry.leader != leader {
-                        return Err(format!(
-                            "{name} applied entry {applied} of leader {leader:?}, and its log has {entry:?}"
-                        ));
-                    }
-                    self.add(view.group, entry, name)?;
-                }
+                self.check_group(node, view)?;
             }
         }
         Ok(())
     }
 
+    /// Adds the entries of a group that a node has applied since the last check.
+    fn check_group(&mut self, node: &NodeView, view: &GroupView) -> Result<(), String> {
+        let Some((applied_index, leader)) = view.applied else { return Ok(()) };
+        let key = (node.machine.boot(), view.group);
+        let from_index = self.last_checked.get(&key).map_or(0, |index| index + 1);
+        if applied_index < from_index {
+            return Ok(());
+        }
+        self.last_checked.insert(key, applied_index);
+
+        let name = &node.machine.name;
+        let log = node.machine.disk.entries(view.group, from_index);
+        let log = log.map_err(|error| format!("log: {name}, group {}: {error}", view.group))?;
+        // Entries that a snapshot contains are not in the log. `state_machine_safety` compares the states.
+        let has_gap = log.first().is_none_or(|first| first.index > from_index);
+        let is_first_check_of_boot = from_index == 0;
+        if has_gap && !is_first_check_of_boot {
+            self.snapshots_installed += 1;
+        }
+
+        for entry in log.into_iter().take_while(|entry| entry.index <= applied_index) {
+            if entry.index == applied_index && entry.leader != leader {
+                return Err(format!(
+                    "{name} applied entry {applied_index} of leader {leader:?}, and its log has {entry:?}"
+                ));
+            }
+            self.add(view.group, entry, name)?;
+        }
+        Ok(())
+    }
+
+    /// Adds an entry that the machine `name` has applied. It must equal what was applied at its index before.
     fn add(&mut self, group: GroupId, entry: EntryView, name: &str) -> Result<(), String> {
-        let known = self.entries.entry((group, entry.index)).or_insert_with(|| entry.clone());
-        if *known != entry {
+        let first = self.entries.entry((group, entry.index)).or_insert_with(|| entry.clone());
+        if *first != entry {
             return Err(format!(
-                "committed entries never change: group {group}: {name} applied {entry:?} where {known:?} was applied"
+                "committed entries never change: group {group}: {name} applied {entry:?} where {first:?} was applied"
             ));
         }
         Ok(())
@@ -63,20 +75,6 @@ impl CommittedLog {
 
     pub(in crate::invariants) fn entry(&self, group: GroupId, index: u64) -> Option<&EntryView> {
         self.entries.get(&(group, index))
-    }
-
-    /// Returns the entries of a group from `from` up to the first gap.
-    pub(in crate::invariants) fn entries_from(
-        &self,
-        group: GroupId,
-        from: u64,
-    ) -> impl Iterator<Item = &EntryView> {
-        let entries = self.entries.range((group, from)..=(group, u64::MAX));
-        entries
-            .map(|(_, entry)| entry)
-            .zip(from..)
-            .take_while(|(entry, index)| entry.index == *index)
-            .map(|(entry, _)| entry)
     }
 
     /// Returns the last committed entry of a group.

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use hearth_cluster::sim::LeaderView;
+use hearth_cluster::sim::{GroupView, LeaderView};
 use hearth_proto::GroupId;
 
 use super::committed_entries::CommittedLog;
@@ -12,7 +12,9 @@ use crate::invariants::NodeView;
 
 /// The leaderships that were checked.
 #[derive(Default)]
-pub(in crate::invariants) struct LeaderCompleteness(BTreeSet<(GroupId, LeaderView)>);
+pub(in crate::invariants) struct LeaderCompleteness {
+    checked: BTreeSet<(GroupId, LeaderView)>,
+}
 
 impl LeaderCompleteness {
     pub(in crate::invariants) fn check(
@@ -22,22 +24,38 @@ impl LeaderCompleteness {
     ) -> Result<(), String> {
         for node in nodes {
             for view in &node.groups {
-                let Some(leadership) = view.leads else { continue };
-                let Some(last) = committed.last_entry(view.group) else { continue };
-                // A deposed leader that does not know of its successor may lack the successor's entries.
-                if last.leader > leadership || !self.0.insert((view.group, leadership)) {
-                    continue;
-                }
-                let log = node.machine.disk.entries(view.group, last.index)?;
-                let has =
-                    log.first().is_some_and(|entry| entry.leader == last.leader && entry.index == last.index);
-                if !has && view.applied.is_none_or(|(applied, _)| applied < last.index) {
-                    let name = &node.machine.name;
-                    return Err(format!(
-                        "leader completeness: {name} is leader {leadership:?} and lacks {last:?}"
-                    ));
-                }
+                self.check_group(node, view, committed)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Checks that a node that has newly become the leader of a group has the last committed entry.
+    fn check_group(
+        &mut self,
+        node: &NodeView,
+        view: &GroupView,
+        committed: &CommittedLog,
+    ) -> Result<(), String> {
+        let Some(leadership) = view.leads else { return Ok(()) };
+        let Some(last) = committed.last_entry(view.group) else { return Ok(()) };
+        // A deposed leader that does not know of its successor may lack the successor's entries.
+        if last.leader > leadership {
+            return Ok(());
+        }
+        let is_new = self.checked.insert((view.group, leadership));
+        if !is_new {
+            return Ok(());
+        }
+
+        let log = node.machine.disk.entries(view.group, last.index)?;
+        let is_in_log =
+            log.first().is_some_and(|entry| entry.leader == last.leader && entry.index == last.index);
+        // A snapshot may have replaced an applied entry in the log.
+        let is_applied = view.applied.is_some_and(|(applied_index, _)| applied_index >= last.index);
+        if !is_in_log && !is_applied {
+            let name = &node.machine.name;
+            return Err(format!("leader completeness: {name} is leader {leadership:?} and lacks {last:?}"));
         }
         Ok(())
     }

@@ -6,68 +6,117 @@
 
 use std::collections::BTreeMap;
 
-use hearth_cluster::sim::LeaderView;
+use hearth_cluster::sim::{EntryView, LeaderView};
 use hearth_proto::GroupId;
 
 use crate::invariants::GROUPS;
 use crate::world::World;
-
-/// The digest of an entry, and the leadership of its predecessor if that is known.
-type EntryContent = (u64, Option<LeaderView>);
-
-/// The index of an entry, and the leadership that created it.
-type EntryId = (u64, LeaderView);
+use crate::world::machine::Machine;
 
 /// Every entry found in any log.
 #[derive(Default)]
 pub(in crate::invariants) struct LogMatching {
-    entries: BTreeMap<(GroupId, u64, LeaderView), EntryContent>,
-    /// For each log: the index from which it has to be read again, and the entries found there last time.
-    checked: BTreeMap<(usize, u8, GroupId), (u64, Vec<EntryId>)>,
+    entries: BTreeMap<(GroupId, EntryId), EntryContent>,
+    tails: BTreeMap<LogId, LogTail>,
+}
+
+/// What identifies an entry within its group.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct EntryId {
+    index: u64,
+    /// The leadership that created the entry.
+    leader: LeaderView,
+}
+
+/// What all entries with one id must have in common.
+struct EntryContent {
+    digest: u64,
+    /// The leadership that created the entry before this one, if any log has shown it.
+    previous_leader: Option<LeaderView>,
+}
+
+/// The log of one group in one data folder of one machine.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LogId {
+    machine: usize,
+    folder_number: u8,
+    group: GroupId,
+}
+
+/// The end of a log, which may still change and is read again at each check.
+#[derive(Default)]
+struct LogTail {
+    from_index: u64,
+    /// The entries that the last check found there.
+    ids: Vec<EntryId>,
 }
 
 impl LogMatching {
     pub(in crate::invariants) fn check(&mut self, world: &World) -> Result<(), String> {
         for machine in world.directory_machines() {
             for group in GROUPS {
-                let applied =
-                    machine.cluster().and_then(|cluster| cluster.records_applied(group)).unwrap_or(0);
-                let checked =
-                    self.checked.entry((machine.index, machine.folder_number(), group)).or_default();
-                let log = machine.disk.entries(group, checked.0);
-                let log = log.map_err(|error| format!("log: {}, group {group}: {error}", machine.name))?;
-                let ids: Vec<_> = log.iter().map(|entry| (entry.index, entry.leader)).collect();
-                if ids == checked.1 {
-                    continue;
-                }
-                let mut previous: Option<EntryId> = None;
-                for entry in &log {
-                    let follows =
-                        previous.filter(|(index, _)| index + 1 == entry.index).map(|(_, leader)| leader);
-                    if previous.is_some() && follows.is_none() {
-                        return Err(format!(
-                            "log: {}, group {group}: an entry is missing before {}",
-                            machine.name, entry.index
-                        ));
-                    }
-                    let key = (group, entry.index, entry.leader);
-                    let known = self.entries.entry(key).or_insert((entry.digest, follows));
-                    let same_before = known.1.is_none() || follows.is_none() || known.1 == follows;
-                    if known.0 != entry.digest || !same_before {
-                        return Err(format!(
-                            "log matching: group {group}: {} has {entry:?} after {follows:?}, another log has {known:?}",
-                            machine.name
-                        ));
-                    }
-                    known.1 = known.1.or(follows);
-                    previous = Some((entry.index, entry.leader));
-                }
-                // Applied entries do not change, so the next check begins with the last of them.
-                let from = applied.max(checked.0);
-                let rest = ids.into_iter().filter(|(index, _)| *index >= from).collect();
-                *checked = (from, rest);
+                self.check_log(machine, group)?;
             }
         }
         Ok(())
+    }
+
+    /// Compares the tail of a machine's log with all other logs, if it has changed.
+    fn check_log(&mut self, machine: &Machine, group: GroupId) -> Result<(), String> {
+        let applied_index = machine.cluster().and_then(|cluster| cluster.records_applied(group)).unwrap_or(0);
+        let log_id = LogId { machine: machine.index, folder_number: machine.folder_number(), group };
+        let tail = self.tails.entry(log_id).or_default();
+        let log = machine.disk.entries(group, tail.from_index);
+        let log = log.map_err(|error| format!("log: {}, group {group}: {error}", machine.name))?;
+        let mut ids: Vec<EntryId> = log.iter().map(EntryId::of).collect();
+        if ids == tail.ids {
+            return Ok(());
+        }
+
+        // Applied entries do not change, so the next check begins with the last of them.
+        let from_index = applied_index.max(tail.from_index);
+        ids.retain(|id| id.index >= from_index);
+        *tail = LogTail { from_index, ids };
+
+        self.add_entries(&machine.name, group, &log)
+    }
+
+    /// Adds entries from the log of the machine `name`. They must have no gap, and match the entries of all other logs.
+    fn add_entries(&mut self, name: &str, group: GroupId, log: &[EntryView]) -> Result<(), String> {
+        let mut previous: Option<&EntryView> = None;
+        for entry in log {
+            if previous.is_some_and(|previous| previous.index + 1 != entry.index) {
+                return Err(format!(
+                    "log: {name}, group {group}: an entry is missing before {}",
+                    entry.index
+                ));
+            }
+
+            let previous_leader = previous.map(|previous| previous.leader);
+            let content = EntryContent { digest: entry.digest, previous_leader };
+            let seen = self.entries.entry((group, EntryId::of(entry))).or_insert(content);
+            let has_other_predecessor = match (seen.previous_leader, previous_leader) {
+                (Some(seen_leader), Some(leader)) => seen_leader != leader,
+                _ => false,
+            };
+            if seen.digest != entry.digest || has_other_predecessor {
+                return Err(format!(
+                    "log matching: group {group}: {name} has {entry:?} after {previous_leader:?}, another log has ({}, {:?})",
+                    seen.digest, seen.previous_leader
+                ));
+            }
+
+            if seen.previous_leader.is_none() {
+                seen.previous_leader = previous_leader;
+            }
+            previous = Some(entry);
+        }
+        Ok(())
+    }
+}
+
+impl EntryId {
+    fn of(entry: &EntryView) -> Self {
+        Self { index: entry.index, leader: entry.leader }
     }
 }

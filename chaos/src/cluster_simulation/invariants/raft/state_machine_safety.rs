@@ -5,40 +5,60 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use hearth_cluster::sim::GroupView;
 use hearth_proto::GroupId;
 
 use crate::invariants::NodeView;
+use crate::world::machine::Boot;
 
-/// The digest of the state after each entry, and the name of the first node that had it.
+/// The state of each group after each entry.
 #[derive(Default)]
 pub(in crate::invariants) struct StateMachineSafety {
-    states: BTreeMap<(GroupId, u64), (u64, String)>,
-    checked: BTreeMap<(usize, u8, GroupId), u64>,
+    states: BTreeMap<(GroupId, u64), FirstState>,
+    /// The index of the last entry that was checked in each boot and group.
+    last_checked: BTreeMap<(Boot, GroupId), u64>,
+}
+
+/// The state after an entry, on the first node that was observed with it.
+struct FirstState {
+    digest: u64,
+    machine_name: String,
 }
 
 impl StateMachineSafety {
     pub(in crate::invariants) fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes {
             for view in &node.groups {
-                let boot = (node.machine.index, node.machine.boot_number(), view.group);
-                let Some((applied, _)) = view.applied else { continue };
-                if self.checked.insert(boot, applied) == Some(applied) {
-                    continue;
-                }
-                let (Some(index), records) = node.cluster.records(view.group) else { continue };
-                let mut hasher = DefaultHasher::new();
-                records.hash(&mut hasher);
-                let digest = hasher.finish();
-                let name = &node.machine.name;
-                let (known, first) =
-                    self.states.entry((view.group, index)).or_insert_with(|| (digest, name.clone()));
-                if *known != digest {
-                    return Err(format!(
-                        "state machine safety: group {}: after entry {index} the states of {name} and {first} differ",
-                        view.group
-                    ));
-                }
+                self.check_group(node, view)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Compares a node's state of a group with the first state that was observed after the same entry.
+    fn check_group(&mut self, node: &NodeView, view: &GroupView) -> Result<(), String> {
+        let group = view.group;
+        let Some((applied_index, _)) = view.applied else { return Ok(()) };
+        let checked_before = self.last_checked.insert((node.machine.boot(), group), applied_index);
+        if checked_before == Some(applied_index) {
+            return Ok(());
+        }
+
+        let (Some(index), records) = node.cluster.records(group) else { return Ok(()) };
+        let mut hasher = DefaultHasher::new();
+        records.hash(&mut hasher);
+        let digest = hasher.finish();
+
+        let name = &node.machine.name;
+        let first = self
+            .states
+            .entry((group, index))
+            .or_insert_with(|| FirstState { digest, machine_name: name.clone() });
+        if first.digest != digest {
+            return Err(format!(
+                "state machine safety: group {group}: after entry {index} the states of {name} and {} differ",
+                first.machine_name
+            ));
         }
         Ok(())
     }

@@ -6,6 +6,7 @@
 //! whose vote a majority still has.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use hearth_cluster::sim::LeaderView;
 use hearth_proto::{GroupId, NodeId};
@@ -19,45 +20,24 @@ pub(in crate::invariants) struct VoteQuorum {
     leaderships: BTreeMap<(GroupId, LeaderView), Vec<NodeId>>,
 }
 
+/// Which writes of a disk count when its vote is read.
+#[derive(Clone, Copy)]
+enum CountedWrites {
+    Synced,
+    All,
+}
+
 impl VoteQuorum {
     pub(in crate::invariants) fn check(&mut self, world: &World, nodes: &[NodeView]) -> Result<(), String> {
-        let mut new_leaders = Vec::new();
-        for node in nodes {
-            for view in &node.groups {
-                let Some(leadership) = view.leads else { continue };
-                self.leaderships.entry((view.group, leadership)).or_insert_with(|| {
-                    world.record_event(&format!(
-                        "group {}: {} is the leader in term {}",
-                        view.group, node.machine.name, leadership.0
-                    ));
-                    new_leaders.push(view.group);
-                    view.voters.clone()
-                });
-            }
-        }
+        let groups_with_new_leader = self.record_leaderships(world, nodes);
         for group in GROUPS {
-            // Votes never decrease, so the latest leadership is the strictest case.
-            let of_group = self.leaderships.range((group, (0, 0))..=(group, (u64::MAX, u64::MAX)));
-            let Some(((_, leadership), voters)) = of_group.last() else { continue };
-            let votes = |node: &NodeId| {
-                // A node that has lost its folder never votes again, so it cannot help another leader.
-                let machine = world
-                    .machines
-                    .iter()
-                    .find(|machine| machine.node_id() == Some(*node) && machine.may_vote());
-                machine.is_none_or(|machine| {
-                    // The votes for a new leader must be synced already, and a copy has only what is synced.
-                    let disk =
-                        if new_leaders.contains(&group) { machine.disk.copy() } else { machine.disk.clone() };
-                    disk.vote_of(group).is_some_and(|vote| vote >= *leadership)
-                })
+            // The votes for a new leader must be synced already.
+            let writes = if groups_with_new_leader.contains(&group) {
+                CountedWrites::Synced
+            } else {
+                CountedWrites::All
             };
-            let lasting = voters.iter().filter(|node| votes(node)).count();
-            if lasting <= voters.len() / 2 {
-                return Err(format!(
-                    "votes are durable: group {group}: only {lasting} of the voters {voters:?} still have the vote for {leadership:?}"
-                ));
-            }
+            self.check_group(world, group, writes)?;
         }
         Ok(())
     }
@@ -65,4 +45,62 @@ impl VoteQuorum {
     pub(in crate::invariants) fn leaderships(&self) -> u64 {
         self.leaderships.len() as u64
     }
+
+    /// Records the leaderships that were not observed before, and returns their groups.
+    fn record_leaderships(&mut self, world: &World, nodes: &[NodeView]) -> Vec<GroupId> {
+        let mut groups = Vec::new();
+        for node in nodes {
+            for view in &node.groups {
+                let Some(leadership) = view.leads else { continue };
+                let Entry::Vacant(vacant) = self.leaderships.entry((view.group, leadership)) else {
+                    continue;
+                };
+                vacant.insert(view.voters.clone());
+                groups.push(view.group);
+
+                let (term, _) = leadership;
+                let name = &node.machine.name;
+                world.record_event(&format!("group {}: {name} is the leader in term {term}", view.group));
+            }
+        }
+        groups
+    }
+
+    /// Checks that a majority of the voters still has the vote for the latest leadership of a group.
+    fn check_group(&self, world: &World, group: GroupId, writes: CountedWrites) -> Result<(), String> {
+        // Votes never decrease, so the latest leadership is the strictest case.
+        let mut leaderships = self.leaderships.range((group, (0, 0))..=(group, (u64::MAX, u64::MAX)));
+        let Some((&(_, leadership), voters)) = leaderships.next_back() else { return Ok(()) };
+
+        let votes =
+            voters.iter().filter(|voter| keeps_vote(world, **voter, group, leadership, writes)).count();
+        if votes <= voters.len() / 2 {
+            return Err(format!(
+                "votes are durable: group {group}: only {votes} of the voters {voters:?} still have the vote for {leadership:?}"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Whether a voter has the vote for `leadership` or a later one on its disk, or can never vote again.
+fn keeps_vote(
+    world: &World,
+    voter: NodeId,
+    group: GroupId,
+    leadership: LeaderView,
+    writes: CountedWrites,
+) -> bool {
+    let machine =
+        world.machines.iter().find(|machine| machine.node_id() == Some(voter) && machine.may_vote());
+    let Some(machine) = machine else {
+        // A node that has lost its folder never votes again, so it cannot help another leader.
+        return true;
+    };
+    let vote = match writes {
+        // A copy of a disk has only what is synced.
+        CountedWrites::Synced => machine.disk.copy().vote_of(group),
+        CountedWrites::All => machine.disk.vote_of(group),
+    };
+    vote.is_some_and(|vote| vote >= leadership)
 }

@@ -13,12 +13,13 @@ use hearth_proto::{GroupId, NamespaceId, v1};
 use super::namespaces::{NamespaceHistory, NamespaceState};
 use crate::invariants::NodeView;
 use crate::invariants::applied_log::{AppliedEntry, AppliedLog};
+use crate::world::machine::Boot;
 
 /// The next entry to check, and the last entry checked on each boot of each machine.
 #[derive(Default)]
 pub(in crate::invariants) struct PinQuota {
     next_index: u64,
-    checked: BTreeMap<(usize, u8), u64>,
+    last_checked: BTreeMap<Boot, u64>,
 }
 
 impl PinQuota {
@@ -31,29 +32,36 @@ impl PinQuota {
         for (index, entry) in applied_log.entries_from(GroupId::CONTROL, self.next_index) {
             let Some(after) = namespaces.state_after(index) else { break };
             self.next_index = index + 1;
-            check_entry(&namespaces.state_before(index, entry), after, entry)
-                .map_err(|what| format!("INV-PIN: quota: entry {index}: {what}: {:?}", entry.applied))?;
+            let before = namespaces.state_before(index, entry);
+            if let Err(problem) = check_entry(&before, after, entry) {
+                return Err(format!("INV-PIN: quota: entry {index}: {problem}: {:?}", entry.applied));
+            }
         }
-        nodes.iter().try_for_each(|node| self.compare(node, namespaces))
+
+        for node in nodes {
+            self.compare(node, namespaces)?;
+        }
+        Ok(())
     }
 
     /// Compares the pinned bytes and quotas on a node with those that follow from the log.
     fn compare(&mut self, node: &NodeView, namespaces: &NamespaceHistory) -> Result<(), String> {
         // The node may answer from a relayed copy of the control state, which is ahead of its own log.
-        let applied = node.cluster.control_index();
-        let boot = (node.machine.index, node.machine.boot_number());
-        let Some(expected) = namespaces.state_after(applied) else { return Ok(()) };
-        if self.checked.insert(boot, applied) == Some(applied) {
+        let applied_index = node.cluster.control_index();
+        let Some(state) = namespaces.state_after(applied_index) else { return Ok(()) };
+        let checked_before = self.last_checked.insert(node.machine.boot(), applied_index);
+        if checked_before == Some(applied_index) {
             return Ok(());
         }
-        for namespace in expected.namespaces() {
+
+        for namespace in state.namespaces() {
             let pins = node.cluster.pins(NamespaceId(namespace));
-            let found = (pins.pinned_bytes, Some(pins.pin_quota_bytes));
-            let counted = (expected.pinned_bytes(namespace), expected.quota(namespace));
-            if found != counted {
+            let actual = (pins.pinned_bytes, Some(pins.pin_quota_bytes));
+            let expected = (state.pinned_bytes(namespace), state.quota(namespace));
+            if actual != expected {
                 return Err(format!(
-                    "INV-PIN: quota: after entry {applied}, {} counts {found:?} of namespace {namespace}, but the log gives \
-                     {counted:?}",
+                    "INV-PIN: quota: after entry {applied_index}, {} counts {actual:?} of namespace {namespace}, but the log \
+                     gives {expected:?}",
                     node.machine.name
                 ));
             }
@@ -62,43 +70,51 @@ impl PinQuota {
     }
 }
 
+/// Checks that the outcome of an entry agrees with the quotas and pins before and after it.
 fn check_entry(before: &NamespaceState, after: &NamespaceState, entry: &AppliedEntry) -> Result<(), String> {
     match (entry.body(), entry.outcome()) {
         (Some(Body::PinBlocks(pin)), Some(Kind::Pinned(pinned))) => {
             let namespace = pin.namespace_id;
-            let (used, quota) = (after.pinned_bytes(namespace), before.quota(namespace));
-            if quota.is_none_or(|quota| used > quota) {
-                return Err(format!("namespace {namespace} pins {used} bytes, its quota is {quota:?}"));
+            let pinned_bytes = after.pinned_bytes(namespace);
+            let quota = before.quota(namespace);
+            if quota.is_none_or(|quota_bytes| pinned_bytes > quota_bytes) {
+                return Err(format!(
+                    "namespace {namespace} pins {pinned_bytes} bytes, its quota is {quota:?}"
+                ));
             }
-            if pinned.pinned_bytes != used {
-                return Err(format!("it pins {used} bytes, and the caller received another number"));
+            if pinned.pinned_bytes != pinned_bytes {
+                return Err(format!("it pins {pinned_bytes} bytes, and the caller received another number"));
             }
             Ok(())
         }
         (Some(Body::PinBlocks(pin)), Some(Kind::Refused(refused)))
             if refused.reason() == RefusalReason::Quota =>
         {
-            let (others, size) = pin_costs(before, pin);
-            match before.quota(pin.namespace_id) {
-                Some(quota) if others + size <= quota => Err(format!(
-                    "a pin of {size} bytes was refused with {others} bytes pinned and a quota of {quota}"
-                )),
-                _ => Ok(()),
-            }
+            check_refusal(before, pin)
         }
         (Some(Body::DeleteNamespace(delete)), Some(Kind::Done(v1::Done { changed: true }))) => {
-            match before.pinned_bytes(delete.namespace_id) {
-                0 => Ok(()),
-                bytes => Err(format!("a namespace was deleted that pins {bytes} bytes")),
+            let pinned_bytes = before.pinned_bytes(delete.namespace_id);
+            if pinned_bytes > 0 {
+                return Err(format!("a namespace was deleted that pins {pinned_bytes} bytes"));
             }
+            Ok(())
         }
         _ => Ok(()),
     }
 }
 
-/// Returns the bytes of the other pins in the pin's namespace, and those of the pin itself.
-fn pin_costs(before: &NamespaceState, pin: &v1::PinBlocks) -> (u64, u64) {
-    let replaced = before.pins.get(&(pin.namespace_id, pin.pin_id.clone())).map_or(0, |pin| pin.size_bytes);
-    let size = if pin.keys.is_empty() { replaced } else { pin.size_bytes };
-    (before.pinned_bytes(pin.namespace_id) - replaced, size)
+/// Checks that a pin that was refused because of the quota would indeed have exceeded it.
+fn check_refusal(before: &NamespaceState, pin: &v1::PinBlocks) -> Result<(), String> {
+    let Some(quota_bytes) = before.quota(pin.namespace_id) else { return Ok(()) };
+    let replaced_bytes = before.pin(pin.namespace_id, &pin.pin_id).map_or(0, |replaced| replaced.size_bytes);
+    let other_pins_bytes = before.pinned_bytes(pin.namespace_id) - replaced_bytes;
+    let is_renewal = pin.keys.is_empty();
+    let size_bytes = if is_renewal { replaced_bytes } else { pin.size_bytes };
+
+    if other_pins_bytes + size_bytes <= quota_bytes {
+        return Err(format!(
+            "a pin of {size_bytes} bytes was refused with {other_pins_bytes} bytes pinned and a quota of {quota_bytes}"
+        ));
+    }
+    Ok(())
 }

@@ -8,19 +8,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use hearth_proto::v1::RefusalReason;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
-use hearth_proto::{GroupId, NamespaceId};
+use hearth_proto::{GroupId, NamespaceId, v1};
 
 use super::namespaces::{NamespaceHistory, NamespaceState};
 use crate::invariants::NodeView;
 use crate::invariants::applied_log::{AppliedEntry, AppliedLog};
 use crate::workload::ObservedPin;
+use crate::world::machine::Boot;
 
 /// The next entry to check, every pin that was created, and the last entry checked on each boot of each machine.
 #[derive(Default)]
 pub(in crate::invariants) struct PinLifetimes {
     next_index: u64,
     created: BTreeSet<ObservedPin>,
-    checked: BTreeMap<(usize, u8), u64>,
+    last_checked: BTreeMap<Boot, u64>,
 }
 
 impl PinLifetimes {
@@ -29,56 +30,74 @@ impl PinLifetimes {
         nodes: &[NodeView],
         applied_log: &AppliedLog,
         namespaces: &NamespaceHistory,
-        answered: &[ObservedPin],
+        received_pins: &[ObservedPin],
     ) -> Result<(), String> {
         for (index, entry) in applied_log.entries_from(GroupId::CONTROL, self.next_index) {
             if index >= namespaces.len() {
                 break;
             }
             self.next_index = index + 1;
-            self.check_entry(&namespaces.state_before(index, entry), entry)
-                .map_err(|what| format!("INV-PIN: entry {index}: {what}: {:?}", entry.applied))?;
-        }
-        for answer in answered {
-            if !self.created.contains(answer) {
-                return Err(format!("INV-PIN: a client received a pin that was never created: {answer:?}"));
+            let before = namespaces.state_before(index, entry);
+            if let Err(problem) = self.check_entry(&before, entry) {
+                return Err(format!("INV-PIN: entry {index}: {problem}: {:?}", entry.applied));
             }
         }
-        nodes.iter().try_for_each(|node| self.compare(node, namespaces))
+
+        for pin in received_pins {
+            if !self.created.contains(pin) {
+                return Err(format!("INV-PIN: a client received a pin that was never created: {pin:?}"));
+            }
+        }
+        for node in nodes {
+            self.compare(node, namespaces)?;
+        }
+        Ok(())
     }
 
+    /// Checks that the outcome of an entry agrees with the pins before it.
     fn check_entry(&mut self, before: &NamespaceState, entry: &AppliedEntry) -> Result<(), &'static str> {
         match (entry.body(), entry.outcome()) {
             (Some(Body::PinBlocks(pin)), Some(outcome)) => {
-                let exists = before.pins.contains_key(&(pin.namespace_id, pin.pin_id.clone()));
-                match outcome {
-                    Kind::Pinned(_) if pin.keys.is_empty() && !exists => {
-                        Err("a pin was renewed after its end")
-                    }
-                    Kind::Pinned(pinned) if pinned.expires_at_ms != entry.time_ms() + pin.ttl_ms => {
-                        Err("a pin does not last for the requested time")
-                    }
-                    Kind::Pinned(pinned) => {
-                        self.created.insert(ObservedPin {
-                            pin_id: pin.pin_id.clone(),
-                            expires_at_ms: pinned.expires_at_ms,
-                            pinned_bytes: pinned.pinned_bytes,
-                        });
-                        Ok(())
-                    }
-                    Kind::Refused(refused) if refused.reason() == RefusalReason::UnknownPin && exists => {
-                        Err("a pin was removed before its end")
-                    }
-                    _ => Ok(()),
-                }
+                self.check_pin(before, pin, outcome, entry.time_ms())
             }
             (Some(Body::UnpinBlocks(unpin)), Some(Kind::Done(done))) => {
-                let exists = before.pins.contains_key(&(unpin.namespace_id, unpin.pin_id.clone()));
-                if exists == done.changed {
-                    Ok(())
-                } else {
-                    Err("the outcome of an unpin does not match the log")
+                let existed = before.pin(unpin.namespace_id, &unpin.pin_id).is_some();
+                if done.changed != existed {
+                    return Err("the outcome of an unpin does not match the log");
                 }
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the outcome of a request that creates or renews a pin, and records the pin if it was granted.
+    fn check_pin(
+        &mut self,
+        before: &NamespaceState,
+        pin: &v1::PinBlocks,
+        outcome: &Kind,
+        now_ms: u64,
+    ) -> Result<(), &'static str> {
+        let existed = before.pin(pin.namespace_id, &pin.pin_id).is_some();
+        let is_renewal = pin.keys.is_empty();
+        match outcome {
+            Kind::Pinned(pinned) => {
+                if is_renewal && !existed {
+                    return Err("a pin was renewed after its end");
+                }
+                if pinned.expires_at_ms != now_ms + pin.ttl_ms {
+                    return Err("a pin does not last for the requested time");
+                }
+                self.created.insert(ObservedPin {
+                    pin_id: pin.pin_id.clone(),
+                    expires_at_ms: pinned.expires_at_ms,
+                    pinned_bytes: pinned.pinned_bytes,
+                });
+                Ok(())
+            }
+            Kind::Refused(refused) if refused.reason() == RefusalReason::UnknownPin && existed => {
+                Err("a pin was removed before its end")
             }
             _ => Ok(()),
         }
@@ -87,19 +106,20 @@ impl PinLifetimes {
     /// Compares the pins on a node with those that follow from the log.
     fn compare(&mut self, node: &NodeView, namespaces: &NamespaceHistory) -> Result<(), String> {
         // The node may answer from a relayed copy of the control state, which is ahead of its own log.
-        let applied = node.cluster.control_index();
-        let boot = (node.machine.index, node.machine.boot_number());
-        let Some(expected) = namespaces.state_after(applied) else { return Ok(()) };
-        if self.checked.insert(boot, applied) == Some(applied) {
+        let applied_index = node.cluster.control_index();
+        let Some(state) = namespaces.state_after(applied_index) else { return Ok(()) };
+        let checked_before = self.last_checked.insert(node.machine.boot(), applied_index);
+        if checked_before == Some(applied_index) {
             return Ok(());
         }
-        for namespace in expected.namespaces() {
-            let (found, expected) =
-                (node.cluster.pins(NamespaceId(namespace)).pins, expected.list_pins(namespace));
-            if found != expected {
+
+        for namespace in state.namespaces() {
+            let actual = node.cluster.pins(NamespaceId(namespace)).pins;
+            let expected = state.list_pins(namespace);
+            if actual != expected {
                 let name = &node.machine.name;
                 return Err(format!(
-                    "INV-PIN: after entry {applied}, {name} has the pins {found:?} of namespace {namespace}, \
+                    "INV-PIN: after entry {applied_index}, {name} has the pins {actual:?} of namespace {namespace}, \
                      but the log gives {expected:?}"
                 ));
             }
