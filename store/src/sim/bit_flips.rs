@@ -1,20 +1,20 @@
 //! Flips single bits in stored records, and checks that each damaged record is refused.
 
-use hearth_proto::Urgency;
+use hearth_proto::limits::SECTOR_BYTES;
+use hearth_proto::{AckLevel, Urgency};
 
 use super::disk::CrashEffect;
 use super::disk::faults::Faults;
 use super::oracle::history::{BrokenInvariant, violated};
-use super::run::{Violation, watch};
-use super::workload::payload::{BlockName, NAMES};
-use super::workload::{CallKind, payload_len};
+use super::run::{Violation, run_in_world};
+use super::workload::payload::{BlockName, NAMES, Payload};
+use super::workload::{CallKind, LONG_TIMEOUT_US, choose_payload_len};
 use super::world::{SimulationOptions, World};
 use crate::nvme::format::codec::Compression;
 use crate::nvme::format::{BlockEntry, FOOTER_BYTES, Footer};
 
 /// Flips before the set of blocks is replaced.
 const FLIPS_PER_SET: u64 = 2_000;
-const TIMEOUT_US: u64 = 60_000_000;
 
 /// Refused records, by the position of the flipped bit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,54 +53,39 @@ pub fn flip_bits(seed: u64, count: u64) -> Result<BitFlips, Box<Violation>> {
     let mut flips = BitFlips::default();
     let mut set = 0;
     while flips.total() < count {
-        let until = count.min(flips.total() + FLIPS_PER_SET);
-        watch(seed ^ set << 32, &SimulationOptions::default(), |world| {
-            // Every third set is compressed.
-            let compressed = (seed + set).is_multiple_of(3);
-            world.shape.compression = if compressed { Compression::Lz4 } else { Compression::Off };
-            flip_until(world, &mut flips, until)
+        let total_after_set = count.min(flips.total() + FLIPS_PER_SET);
+        let set_seed = seed ^ (set << 32);
+        // Every third set is compressed.
+        let compression = if (seed + set).is_multiple_of(3) { Compression::Lz4 } else { Compression::Off };
+        run_in_world(set_seed, &SimulationOptions::default(), |world| {
+            world.shape.compression = compression;
+            flip_until(world, &mut flips, total_after_set)
         })?;
         set += 1;
     }
     Ok(flips)
 }
 
-fn flip_until(world: &mut World, flips: &mut BitFlips, until: u64) -> Result<(), BrokenInvariant> {
+/// Stores one set of blocks, and then damages, reads and restores all its records until `flips` has reached `total`.
+fn flip_until(world: &mut World, flips: &mut BitFlips, total: u64) -> Result<(), BrokenInvariant> {
     world.faults = Faults::default();
-    world.open()?;
-    for name in (0..NAMES).map(BlockName) {
-        let payload = (world.oracle.history.new_version(), payload_len(&mut world.rng));
-        world.begin(CallKind::put(payload, true), name, TIMEOUT_US);
-        world.run_calls()?;
-    }
-    world.close()?;
+    store_all_names(world)?;
     let images: Vec<_> = world.medium.disks.iter().map(|disk| disk.lock().image()).collect();
     let blocks = world.medium.disk_index.lock().blocks.clone();
     let extents = world.medium.disk_index.lock().extents.clone();
-    while flips.total() < until {
-        let regions: Vec<_> = blocks.values().map(|entry| flip(world, entry)).collect();
-        world.open()?;
-        for (entry, location) in blocks.values().zip(regions) {
-            let hits = world.oracle.hits;
-            world.begin(CallKind::Get(Urgency::Normal), BlockName::of(&entry.id), TIMEOUT_US);
-            world.run_calls()?;
-            let region = match (location, world.oracle.hits > hits) {
-                (FlippedRegion::Payload, false) => &mut flips.payload,
-                (FlippedRegion::Padding, false) => &mut flips.padding,
-                (FlippedRegion::Footer, false) => &mut flips.footer,
-                // The oracle has compared the bytes.
-                (FlippedRegion::Payload, true) if world.shape.compression != Compression::Off => {
-                    &mut flips.meaningless
-                }
-                (location, true) => {
-                    let detail =
-                        format!("a record with a flipped bit in its {location:?} was served: {entry:?}");
-                    return violated("INV-BYTES", detail);
-                }
-            };
-            *region += 1;
+
+    while flips.total() < total {
+        let mut regions = Vec::new();
+        for entry in blocks.values() {
+            regions.push(flip(world, entry));
         }
-        world.crash_with(|lens| lens.end, |_| (), |_, _| CrashEffect::Lose)?;
+
+        world.open()?;
+        for (entry, region) in blocks.values().zip(regions) {
+            read_damaged(world, entry, region, flips)?;
+        }
+        world.crash_with(|possible_lens| possible_lens.end, |_| (), |_| CrashEffect::Lose)?;
+
         for (disk, image) in world.medium.disks.iter().zip(&images) {
             disk.lock().restore_image(image);
         }
@@ -108,7 +93,47 @@ fn flip_until(world: &mut World, flips: &mut BitFlips, until: u64) -> Result<(),
         disk_index.blocks.clone_from(&blocks);
         disk_index.extents.clone_from(&extents);
         drop(disk_index);
+        // The steps of all rounds would otherwise count against the limit of one run.
         world.oracle.step = 1;
+    }
+    Ok(())
+}
+
+/// Opens the store, puts a durable block under every name, and closes the store.
+fn store_all_names(world: &mut World) -> Result<(), BrokenInvariant> {
+    world.open()?;
+    for name in (0..NAMES).map(BlockName) {
+        let version = world.oracle.history.new_version();
+        let len = choose_payload_len(&mut world.rng);
+        world.begin_call(CallKind::put(Payload { version, len }, AckLevel::Durable), name, LONG_TIMEOUT_US);
+        world.run_calls()?;
+    }
+    world.close()
+}
+
+/// Gets a block whose record has a flipped bit in `region`, and counts the flip if the store has handled it correctly.
+fn read_damaged(
+    world: &mut World,
+    entry: &BlockEntry,
+    region: FlippedRegion,
+    flips: &mut BitFlips,
+) -> Result<(), BrokenInvariant> {
+    let hits_before = world.oracle.hits;
+    world.begin_call(CallKind::Get(Urgency::Normal), BlockName::of(&entry.id), LONG_TIMEOUT_US);
+    world.run_calls()?;
+
+    let is_refused = world.oracle.hits == hits_before;
+    let is_compressed = world.shape.compression != Compression::Off;
+    match region {
+        FlippedRegion::Payload if is_refused => flips.payload += 1,
+        FlippedRegion::Padding if is_refused => flips.padding += 1,
+        FlippedRegion::Footer if is_refused => flips.footer += 1,
+        // The oracle has compared the bytes.
+        FlippedRegion::Payload if is_compressed => flips.meaningless += 1,
+        _ => {
+            let detail = format!("a record with a flipped bit in its {region:?} was served: {entry:?}");
+            return violated("INV-BYTES", detail);
+        }
     }
     Ok(())
 }
@@ -125,22 +150,27 @@ enum FlippedRegion {
 fn flip(world: &mut World, entry: &BlockEntry) -> FlippedRegion {
     let location =
         world.medium.disk_index.lock().location_of(entry).expect("the store was closed without a crash");
-    let at = match world.rng.below(4) {
+    let last_byte = location.len - 1;
+    let byte = match world.rng.below(4) {
         // Footers and last sectors are chosen more often, because they are a small part of a record and would rarely be
         // hit otherwise.
-        0 => location.len - 1 - world.rng.index(FOOTER_BYTES),
-        1 => location.len - 1 - world.rng.index(location.len.min(4_096)),
+        0 => last_byte - world.rng.index(FOOTER_BYTES),
+        1 => last_byte - world.rng.index(location.len.min(SECTOR_BYTES)),
         _ => world.rng.index(location.len),
     };
     let bit = world.rng.below(8) as u8;
+
     let mut disk = world.medium.disks[location.slab].lock();
     let record = disk.durable(location.offset, location.len).unwrap_or_default();
     let footer = record.last_chunk().and_then(|footer| Footer::decode(footer).ok());
     let stored_len = footer.map_or(0, |footer| footer.stored_len as usize);
-    disk.flip_bit(location.offset + at, bit);
-    match at {
-        at if at < stored_len => FlippedRegion::Payload,
-        at if at < location.len - FOOTER_BYTES => FlippedRegion::Padding,
-        _ => FlippedRegion::Footer,
+    disk.flip_bit(location.offset + byte, bit);
+
+    if byte < stored_len {
+        FlippedRegion::Payload
+    } else if byte < location.len - FOOTER_BYTES {
+        FlippedRegion::Padding
+    } else {
+        FlippedRegion::Footer
     }
 }

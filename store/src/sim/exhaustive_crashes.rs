@@ -1,11 +1,13 @@
 //! Crashes a small history at every boundary, with every possible effect on each volatile write.
 
+use std::ops::Range;
+
 use super::disk::CrashEffect;
 use super::disk::disk_index::PowerFailure;
 use super::disk::faults::Faults;
 use super::oracle::history::BrokenInvariant;
-use super::run::{SimulationOutcome, Violation, watch};
-use super::world::{SimulationOptions, World};
+use super::run::{SimulationOutcome, Violation, run_in_world};
+use super::world::{SimulationOptions, StepOutcome, World};
 
 /// Number of calls in a history.
 const CALLS: u32 = 24;
@@ -44,96 +46,143 @@ enum Boundary {
     Commit(PowerFailure),
 }
 
+impl Boundary {
+    fn is_reached(self, world: &World) -> bool {
+        match self {
+            Self::Completions(count) => world.completions >= count || world.power_failed(),
+            Self::Commit(_) => world.power_failed(),
+        }
+    }
+}
+
+/// One of the numbered ways in which a crash can treat the volatile writes and lengths of the disks.
+#[derive(Clone, Copy)]
+struct CrashCombination(u64);
+
+impl CrashCombination {
+    /// Returns the length of a disk after the crash: the longest possible one in every second combination.
+    fn disk_len(self, possible_lens: Range<usize>) -> usize {
+        if self.0.is_multiple_of(2) { possible_lens.end } else { possible_lens.start }
+    }
+
+    /// Reverses the order in which the writes reach a disk in every third combination.
+    fn reorder(self, writes: &mut [usize]) {
+        if self.0.is_multiple_of(3) {
+            writes.reverse();
+        }
+    }
+
+    /// Returns the effect on a write of `atoms` atoms. The digits of the combination's number in base [`EFFECTS`] select
+    /// the effects on the writes, starting with the lowest digit.
+    fn effect(self, earlier_writes: u64, atoms: usize) -> CrashEffect {
+        let digit_value = EFFECTS.saturating_pow(earlier_writes as u32);
+        match self.0 / digit_value % EFFECTS {
+            0 => CrashEffect::Keep,
+            1 => CrashEffect::Lose,
+            2 => CrashEffect::Prefix(atoms / 2),
+            _ => CrashEffect::Suffix(atoms / 2),
+        }
+    }
+}
+
 /// Crashes the history of `seed` at every boundary, in every way.
 ///
 /// # Errors
 /// [`Violation`], whose detail contains the boundary.
 pub fn explore_crashes(seed: u64) -> Result<CrashCoverage, Box<Violation>> {
     let mut coverage = CrashCoverage::default();
-    let (mut completions, mut commits) = (0, 0);
-    play(seed, |world| {
-        begin(world)?;
-        while world.step()? {}
-        completions = world.completions;
-        commits = world.medium.disk_index.lock().commits;
-        Ok(())
-    })?;
-    let halves = [false, true];
-    let in_commit = |commit| halves.map(|applied| Boundary::Commit(PowerFailure { commit, applied }));
-    // The first commit is part of opening the store.
-    let boundaries = (0..=completions).map(Boundary::Completions).chain((1..commits).flat_map(in_commit));
-    for boundary in boundaries {
+    for boundary in find_boundaries(seed)? {
         coverage.boundaries += 1;
-        let mut effects = 0;
-        let mut combinations = 1;
-        while effects < combinations {
-            let volatile = crash_at(seed, boundary, effects)?;
-            combinations = EFFECTS.saturating_pow(volatile.min(8) as u32).min(CRASHES_PER_BOUNDARY_MAX);
+
+        // Only the first crash shows how many writes are volatile at this boundary.
+        let mut combination_count = 1;
+        let mut number = 0;
+        while number < combination_count {
+            let volatile_writes = crash_at(seed, boundary, CrashCombination(number))?;
+            combination_count = EFFECTS.saturating_pow(volatile_writes as u32).min(CRASHES_PER_BOUNDARY_MAX);
             coverage.crashes += 1;
-            coverage.volatile_max = coverage.volatile_max.max(volatile);
-            effects += 1;
+            coverage.volatile_max = coverage.volatile_max.max(volatile_writes);
+            number += 1;
         }
     }
     Ok(coverage)
 }
 
+/// Runs the history without a crash, and returns all boundaries at which it can crash.
+fn find_boundaries(seed: u64) -> Result<Vec<Boundary>, Box<Violation>> {
+    let mut completions = 0;
+    let mut commits = 0;
+    run_without_faults(seed, |world| {
+        begin_history(world)?;
+        while world.step()? == StepOutcome::Acted {}
+        completions = world.completions;
+        commits = world.medium.disk_index.lock().commits;
+        Ok(())
+    })?;
+
+    let mut boundaries: Vec<Boundary> = (0..=completions).map(Boundary::Completions).collect();
+    // The first commit is part of opening the store.
+    for commit in 1..commits {
+        boundaries.push(Boundary::Commit(PowerFailure { commit, applied: false }));
+        boundaries.push(Boundary::Commit(PowerFailure { commit, applied: true }));
+    }
+    Ok(boundaries)
+}
+
 /// Runs a history up to a boundary, crashes there, and verifies what is left. Returns the number of volatile
 /// writes.
-fn crash_at(seed: u64, boundary: Boundary, effects: u64) -> Result<u64, Box<Violation>> {
-    let mut volatile = 0;
-    let played = play(seed, |world| {
-        if let Boundary::Commit(power_failure) = boundary {
-            world.medium.disk_index.lock().power_failure = Some(power_failure);
-        }
-        begin(world)?;
-        let until = match boundary {
-            Boundary::Completions(count) => count,
-            Boundary::Commit(_) => u64::MAX,
-        };
-        while world.completions < until && !world.power_failed() && world.step()? {}
-        world.medium.disk_index.lock().power_failure = None;
-        let mut rest = effects;
+fn crash_at(seed: u64, boundary: Boundary, combination: CrashCombination) -> Result<u64, Box<Violation>> {
+    let mut volatile_writes = 0;
+    let result = run_without_faults(seed, |world| {
+        run_to_boundary(world, boundary)?;
         world.crash_with(
-            |lens| if effects.is_multiple_of(2) { lens.end } else { lens.start },
-            |order| {
-                if effects.is_multiple_of(3) {
-                    order.reverse();
-                }
-            },
-            |_, atoms| {
-                volatile += 1;
-                let effect = [
-                    CrashEffect::Keep,
-                    CrashEffect::Lose,
-                    CrashEffect::Prefix(atoms / 2),
-                    CrashEffect::Suffix(atoms / 2),
-                ];
-                let chosen = effect[(rest % EFFECTS) as usize];
-                rest /= EFFECTS;
-                chosen
+            |possible_lens| combination.disk_len(possible_lens),
+            |writes| combination.reorder(writes),
+            |atoms| {
+                let effect = combination.effect(volatile_writes, atoms);
+                volatile_writes += 1;
+                effect
             },
         )?;
         world.open()?;
         world.verify()?;
         world.close()
     });
-    played.map(|_| volatile).map_err(|mut violation| {
-        violation.detail = format!("{} (crash at {boundary:?}, effects {effects})", violation.detail);
-        violation
-    })
+
+    if let Err(mut violation) = result {
+        violation.detail = format!("{} (crash at {boundary:?}, effects {})", violation.detail, combination.0);
+        return Err(violation);
+    }
+    Ok(volatile_writes)
 }
 
-fn play(
+fn run_to_boundary(world: &mut World, boundary: Boundary) -> Result<(), BrokenInvariant> {
+    if let Boundary::Commit(power_failure) = boundary {
+        world.medium.disk_index.lock().power_failure = Some(power_failure);
+    }
+    begin_history(world)?;
+    while !boundary.is_reached(world) {
+        if world.step()? == StepOutcome::Idle {
+            break;
+        }
+    }
+    // The next run of the store numbers its commits from zero again, and must not fail.
+    world.medium.disk_index.lock().power_failure = None;
+    Ok(())
+}
+
+fn run_without_faults(
     seed: u64,
     history: impl FnOnce(&mut World) -> Result<(), BrokenInvariant>,
 ) -> Result<SimulationOutcome, Box<Violation>> {
-    watch(seed, &SimulationOptions::default(), |world| {
+    run_in_world(seed, &SimulationOptions::default(), |world| {
         world.faults = Faults::default();
         history(world)
     })
 }
 
-fn begin(world: &mut World) -> Result<(), BrokenInvariant> {
+/// Opens the store, and lets the following steps make the calls of the history.
+fn begin_history(world: &mut World) -> Result<(), BrokenInvariant> {
     world.open()?;
     world.calls_to_come = CALLS;
     Ok(())

@@ -26,12 +26,19 @@ impl Rng {
         self.next() % count
     }
 
+    /// An index into a list of `len` items, which must not be empty.
     pub(crate) fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }
 
+    /// A number from `low` to `high`, both included.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
+    }
+
+    /// True in one of `count` cases.
+    pub(crate) fn one_in(&mut self, count: u64) -> bool {
+        self.below(count) == 0
     }
 
     /// True in `count` of 10,000 cases.
@@ -39,6 +46,7 @@ impl Rng {
         self.below(10_000) < u64::from(count)
     }
 
+    /// One of the items. An item that is listed several times is chosen more often.
     pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
         from[self.index(from.len())]
     }

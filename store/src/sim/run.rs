@@ -1,12 +1,13 @@
 //! Runs one seed: several runs of a store, and their result.
 
+use std::any::Any;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::disk::faults::Faults;
-use super::oracle::history::BrokenInvariant;
+use super::oracle::history::{BrokenInvariant, violated};
 use super::rng::Rng;
-use super::world::{SimulationOptions, World};
+use super::world::{SimulationOptions, StepOutcome, World};
 
 /// Counts of the events in one simulation run, which show what the run exercised.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -82,21 +83,21 @@ impl SimulationCounters {
 /// # Errors
 /// [`Violation`], which contains the seed. The same run can be repeated with a log of every event.
 pub fn run(seed: u64, options: &SimulationOptions) -> Result<SimulationOutcome, Box<Violation>> {
-    watch(seed, options, run_plan)
+    run_in_world(seed, options, run_plan)
 }
 
 /// Creates a world, runs `play` in it, and converts panics of the store to violations.
-pub(crate) fn watch(
+pub(crate) fn run_in_world(
     seed: u64,
     options: &SimulationOptions,
     play: impl FnOnce(&mut World) -> Result<(), BrokenInvariant>,
 ) -> Result<SimulationOutcome, Box<Violation>> {
     let mut world = World::new(seed, options);
-    let result = catch_unwind(AssertUnwindSafe(|| play(&mut world))).unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let detail = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message").into();
-        Err(BrokenInvariant { invariant: "PANIC", detail })
-    });
+    let result = match catch_unwind(AssertUnwindSafe(|| play(&mut world))) {
+        Ok(result) => result,
+        Err(panic) => violated("PANIC", panic_message(&*panic)),
+    };
+
     let log = world.trace.take_log();
     match result {
         Ok(()) => {
@@ -108,42 +109,87 @@ pub(crate) fn watch(
     }
 }
 
-/// Runs one store several times, each time until a crash or a close, and verifies what is left at the end.
-fn run_plan(world: &mut World) -> Result<(), BrokenInvariant> {
-    let mut plan: Rng = world.rng.fork();
-    for _ in 0..plan.between(1, 5) {
-        world.open()?;
-        match plan.below(4) {
-            0 => world.verify()?,
-            1 | 2 => world.put_all_again()?,
-            _ => {}
-        }
-        world.calls_to_come = plan.between(4, 40) as u32;
-        let (step, completions) = match plan.below(5) {
-            0 => (u64::MAX, u64::MAX),
-            1 | 2 => (world.oracle.step + plan.between(10, 300), u64::MAX),
-            _ => (u64::MAX, world.completions + plan.between(1, 30)),
-        };
-        let crashes_by_plan = step < u64::MAX || completions < u64::MAX;
-        while !world.power_failed() && world.oracle.step < step && world.completions < completions {
-            if world.calls_to_come == 0 && !crashes_by_plan || !world.step()? {
-                break;
-            }
-        }
-        let crashes = world.power_failed() || crashes_by_plan;
-        world.calls_to_come = 0;
-        if crashes {
-            world.crash()?;
-        } else {
-            if plan.below(2) == 0 {
-                world.run_calls()?;
-            }
-            world.close()?;
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
+    if let Some(message) = panic.downcast_ref::<String>() {
+        return message;
+    }
+    if let Some(message) = panic.downcast_ref::<&str>() {
+        return message;
+    }
+    "no message"
+}
+
+/// When the power is planned to fail in one run of the store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PlannedCrash {
+    /// The store is closed instead, unless the power fails during a commit.
+    Never,
+    /// After this step of the simulation.
+    AtStep(u64),
+    /// After the devices have ended this number of operations.
+    AtCompletion(u64),
+}
+
+impl PlannedCrash {
+    fn choose(world: &World, plan_rng: &mut Rng) -> Self {
+        match plan_rng.below(5) {
+            0 => Self::Never,
+            1 | 2 => Self::AtStep(world.oracle.step + plan_rng.between(10, 300)),
+            _ => Self::AtCompletion(world.completions + plan_rng.between(1, 30)),
         }
     }
+
+    fn is_due(self, world: &World) -> bool {
+        match self {
+            Self::Never => false,
+            Self::AtStep(step) => world.oracle.step >= step,
+            Self::AtCompletion(completions) => world.completions >= completions,
+        }
+    }
+}
+
+/// Runs one store several times, each time until a crash or a close, and verifies what is left at the end.
+fn run_plan(world: &mut World) -> Result<(), BrokenInvariant> {
+    let mut plan_rng = world.rng.fork();
+    let run_count = plan_rng.between(1, 5);
+    for _ in 0..run_count {
+        run_store_once(world, &mut plan_rng)?;
+    }
+
     world.faults = Faults::default();
     world.open()?;
     world.verify()?;
+    world.close()
+}
+
+/// Opens the store, makes random calls, and then crashes or closes the store.
+fn run_store_once(world: &mut World, plan_rng: &mut Rng) -> Result<(), BrokenInvariant> {
+    world.open()?;
+    match plan_rng.below(4) {
+        0 => world.verify()?,
+        1 | 2 => world.put_all_again()?,
+        _ => {}
+    }
+
+    world.calls_to_come = plan_rng.between(4, 40) as u32;
+    let crash = PlannedCrash::choose(world, plan_rng);
+    while !world.power_failed() && !crash.is_due(world) {
+        if crash == PlannedCrash::Never && world.calls_to_come == 0 {
+            break;
+        }
+        if world.step()? == StepOutcome::Idle {
+            break;
+        }
+    }
+    world.calls_to_come = 0;
+
+    if world.power_failed() || crash != PlannedCrash::Never {
+        return world.crash();
+    }
+    let waits_for_calls = plan_rng.one_in(2);
+    if waits_for_calls {
+        world.run_calls()?;
+    }
     world.close()
 }
 

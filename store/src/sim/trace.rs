@@ -9,7 +9,8 @@ pub(crate) struct Trace {
 
 impl Trace {
     pub(crate) fn new(verbose: bool) -> Self {
-        Self { digest: 0xcbf2_9ce4_8422_2325, events: 0, log: verbose.then(Vec::new) }
+        let log = if verbose { Some(Vec::new()) } else { None };
+        Self { digest: 0xcbf2_9ce4_8422_2325, events: 0, log }
     }
 
     /// Records an event with its name and numbers.
@@ -39,6 +40,7 @@ impl Trace {
         self.log.take().unwrap_or_default()
     }
 
+    /// Adds a number to the digest.
     fn mix(&mut self, number: u64) {
         self.digest = (self.digest.rotate_left(23) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }

@@ -10,13 +10,15 @@ use parking_lot::Mutex;
 use super::faults::Faults;
 use super::{ATOM_BYTES, SimulatedDisk};
 use crate::nvme::device::transfer::TransferMemory;
-use crate::nvme::device::transfer_table::{Operation, TransferId, TransferTable};
+use crate::nvme::device::transfer_table::{Operation, RecordSpan, TransferId, TransferTable};
 use crate::nvme::device::{Device, FileSystemSpace, Request};
 use crate::sim::rng::Rng;
 use crate::sync::SimulatedTime;
 
+/// Maximum number of transfers in flight on one device.
 const TRANSFERS_MAX: usize = 16;
 
+/// The driver of one disk in one run of the store.
 pub(crate) struct SimulatedDevice {
     state: Mutex<DeviceState>,
     disk: Arc<Mutex<SimulatedDisk>>,
@@ -29,7 +31,7 @@ struct DeviceState {
     stopped: bool,
     /// Operations that failed because of an injected error.
     errors: u64,
-    misreads: u64,
+    misdirected_reads: u64,
     /// Offsets of writes that failed permanently.
     failed_writes: Vec<usize>,
 }
@@ -42,10 +44,32 @@ struct InFlightOperation {
 
 #[derive(Clone, Copy)]
 enum SimulatedOperation {
-    Read { offset: usize, start: usize, len: usize },
-    Write { offset: usize, start: usize, len: usize },
-    Sync { covered: u64 },
-    Discard { offset: usize, len: usize },
+    Read(TransferRange),
+    Write(TransferRange),
+    /// A sync that makes the first `covered` writes of the disk durable.
+    Sync {
+        covered: u64,
+    },
+    Discard {
+        offset: usize,
+        len: usize,
+    },
+}
+
+/// The bytes that a read or a write transfers.
+#[derive(Clone, Copy)]
+struct TransferRange {
+    /// Offset on the disk.
+    offset: usize,
+    /// Offset in the memory of the record.
+    start: usize,
+    len: usize,
+}
+
+impl From<RecordSpan> for TransferRange {
+    fn from(span: RecordSpan) -> Self {
+        Self { offset: span.offset as usize, start: span.start, len: span.len }
+    }
 }
 
 /// The result of an operation, for the trace.
@@ -63,7 +87,7 @@ impl SimulatedDevice {
             in_flight: Vec::new(),
             stopped: false,
             errors: 0,
-            misreads: 0,
+            misdirected_reads: 0,
             failed_writes: Vec::new(),
         };
         Arc::new(Self { state: Mutex::new(state), disk, time })
@@ -73,12 +97,16 @@ impl SimulatedDevice {
         self.state.lock().in_flight.len()
     }
 
-    /// The number of injected errors, and of reads from a wrong place.
-    pub(crate) fn injected_faults(&self) -> (u64, u64) {
-        let state = self.state.lock();
-        (state.errors, state.misreads)
+    pub(crate) fn injected_errors(&self) -> u64 {
+        self.state.lock().errors
     }
 
+    /// The number of reads that have returned the bytes of a wrong place.
+    pub(crate) fn misdirected_reads(&self) -> u64 {
+        self.state.lock().misdirected_reads
+    }
+
+    /// The offsets of the writes that have failed with an injected error.
     pub(crate) fn failed_writes(&self) -> Vec<usize> {
         self.state.lock().failed_writes.clone()
     }
@@ -86,11 +114,11 @@ impl SimulatedDevice {
     /// Starts the operations that can start now, and ends the reads whose deadline has passed.
     pub(crate) fn pump(&self) {
         loop {
-            let completed = {
-                let mut state = self.state.lock();
-                state.submit_all(&self.disk, &self.time);
-                state.transfers.pop_completed()
-            };
+            let mut state = self.state.lock();
+            state.submit_all(&self.disk, &self.time);
+            let completed = state.transfers.pop_completed();
+            drop(state);
+
             let Some(completed) = completed else { return };
             completed.notify();
         }
@@ -98,35 +126,12 @@ impl SimulatedDevice {
 
     /// Ends the operation with this index among those in flight.
     pub(crate) fn complete(&self, index: usize, rng: &mut Rng, faults: &Faults) -> Completion {
-        let completion = {
-            let mut state = self.state.lock();
-            let InFlightOperation { id, operation } = state.in_flight.swap_remove(index);
-            let (completion, result) = match operation {
-                _ if rng.chance(faults.interrupted) => {
-                    let completion = Completion { name: "interrupted", offset: 0, count: u64::from(id.0) };
-                    (completion, Err(io::ErrorKind::Interrupted.into()))
-                }
-                SimulatedOperation::Read { offset, start, len } => {
-                    self.read(&mut state, id, [offset, start, len], rng, faults)
-                }
-                SimulatedOperation::Write { offset, start, len } => {
-                    self.write(&mut state, id, [offset, start, len], rng, faults)
-                }
-                SimulatedOperation::Sync { covered } => self.sync(&mut state, covered, rng, faults),
-                SimulatedOperation::Discard { offset, len } => {
-                    let completion = Completion { name: "discard", offset: offset as u64, count: len as u64 };
-                    match faults.discards {
-                        true => {
-                            self.disk.lock().discard(offset, len);
-                            (completion, Ok(0))
-                        }
-                        false => (completion, Err(io::ErrorKind::Unsupported.into())),
-                    }
-                }
-            };
-            state.transfers.complete(id, result);
-            completion
-        };
+        let mut state = self.state.lock();
+        let in_flight = state.in_flight.swap_remove(index);
+        let (completion, result) = self.execute(&mut state, in_flight, rng, faults);
+        state.transfers.complete(in_flight.id, result);
+        drop(state);
+
         self.pump();
         completion
     }
@@ -137,60 +142,95 @@ impl SimulatedDevice {
         state.stopped = true;
         for InFlightOperation { id, operation } in std::mem::take(&mut state.in_flight) {
             match operation {
-                SimulatedOperation::Write { offset, start, len } => {
+                SimulatedOperation::Write(TransferRange { offset, start, len }) => {
                     let memory = state.transfers.take_memory(id).expect("a transfer in flight has memory");
                     self.disk.lock().write(offset, &record(&memory)[start..start + len]);
                     state.transfers.return_memory(id, memory);
                 }
                 SimulatedOperation::Discard { offset, len } => self.disk.lock().discard(offset, len),
-                SimulatedOperation::Read { .. } | SimulatedOperation::Sync { .. } => {}
+                SimulatedOperation::Read(_) | SimulatedOperation::Sync { .. } => {}
             }
         }
+
         // Dropped without the lock: the waiters hold references to the store and so to this device.
         let abandoned = std::mem::replace(&mut state.transfers, TransferTable::new(TRANSFERS_MAX));
         drop(state);
         drop(abandoned);
     }
 
+    /// Performs an operation on the disk, or a fault in its place. Returns the event for the trace, and the result for the
+    /// store.
+    fn execute(
+        &self,
+        state: &mut DeviceState,
+        in_flight: InFlightOperation,
+        rng: &mut Rng,
+        faults: &Faults,
+    ) -> (Completion, io::Result<usize>) {
+        let InFlightOperation { id, operation } = in_flight;
+        if rng.chance(faults.interrupted) {
+            let completion = Completion { name: "interrupted", offset: 0, count: u64::from(id.0) };
+            return (completion, Err(io::ErrorKind::Interrupted.into()));
+        }
+        match operation {
+            SimulatedOperation::Read(range) => self.read(state, id, range, rng, faults),
+            SimulatedOperation::Write(range) => self.write(state, id, range, rng, faults),
+            SimulatedOperation::Sync { covered } => self.sync(state, covered, rng, faults),
+            SimulatedOperation::Discard { offset, len } => {
+                let completion = Completion { name: "discard", offset: offset as u64, count: len as u64 };
+                if !faults.discards {
+                    return (completion, Err(io::ErrorKind::Unsupported.into()));
+                }
+                self.disk.lock().discard(offset, len);
+                (completion, Ok(0))
+            }
+        }
+    }
+
+    /// Reads into the memory of a transfer. The read may fail, come from a wrong place, or be short.
     fn read(
         &self,
         state: &mut DeviceState,
         id: TransferId,
-        [offset, start, len]: [usize; 3],
+        range: TransferRange,
         rng: &mut Rng,
         faults: &Faults,
     ) -> (Completion, io::Result<usize>) {
+        let TransferRange { offset, start, len } = range;
         let disk = self.disk.lock();
         if rng.chance(faults.read_error) {
             state.errors += 1;
             return (Completion { name: "read error", offset: offset as u64, count: 0 }, Err(eio()));
         }
-        let from = match rng.chance(faults.misdirected_read) {
-            true => {
-                state.misreads += 1;
-                misdirected_offset(rng, disk.len_bytes(), len)
-            }
-            false => offset,
-        };
+
+        let mut source_offset = offset;
+        if rng.chance(faults.misdirected_read) {
+            state.misdirected_reads += 1;
+            source_offset = misdirected_offset(rng, disk.len_bytes(), len);
+        }
         let len = shorten(len, rng, faults);
+
         let mut memory = state.transfers.take_memory(id).expect("a transfer in flight has memory");
         let TransferMemory::Slot(slot) = &mut memory else { panic!("a read fills a slot") };
-        let count = disk.read(from, &mut slot.record_mut()[start..start + len]);
+        let count = disk.read(source_offset, &mut slot.record_mut()[start..start + len]);
         state.transfers.return_memory(id, memory);
-        (Completion { name: "read", offset: from as u64, count: count as u64 }, Ok(count))
+        (Completion { name: "read", offset: source_offset as u64, count: count as u64 }, Ok(count))
     }
 
+    /// Writes the memory of a transfer. The write may fail after some atoms, go to a wrong place, or be short.
     fn write(
         &self,
         state: &mut DeviceState,
         id: TransferId,
-        [offset, start, len]: [usize; 3],
+        range: TransferRange,
         rng: &mut Rng,
         faults: &Faults,
     ) -> (Completion, io::Result<usize>) {
+        let TransferRange { offset, start, len } = range;
         let mut disk = self.disk.lock();
         let memory = state.transfers.take_memory(id).expect("a transfer in flight has memory");
         let data = &record(&memory)[start..start + len];
+
         let outcome = if rng.chance(faults.write_error) {
             state.errors += 1;
             state.failed_writes.push(offset);
@@ -198,19 +238,24 @@ impl SimulatedDevice {
             disk.write(offset, &data[..count]);
             (Completion { name: "write error", offset: offset as u64, count: count as u64 }, Err(eio()))
         } else if rng.chance(faults.misdirected_write) {
-            let to = misdirected_offset(rng, disk.len_bytes(), len);
-            let count = disk.write(to, data);
-            disk.taint(to, len);
+            let wrong_offset = misdirected_offset(rng, disk.len_bytes(), len);
+            let count = disk.write(wrong_offset, data);
+            disk.taint(wrong_offset, len);
             disk.taint(offset, len);
-            (Completion { name: "misdirected write", offset: to as u64, count: count as u64 }, Ok(len))
+            let completion =
+                Completion { name: "misdirected write", offset: wrong_offset as u64, count: count as u64 };
+            (completion, Ok(len))
         } else {
-            let count = disk.write(offset, &data[..shorten(len, rng, faults)]);
+            let len = shorten(len, rng, faults);
+            let count = disk.write(offset, &data[..len]);
             (Completion { name: "write", offset: offset as u64, count: count as u64 }, Ok(count))
         };
+
         state.transfers.return_memory(id, memory);
         outcome
     }
 
+    /// Makes the first `covered` writes durable. The sync may fail and lose writes, or succeed without an effect.
     fn sync(
         &self,
         state: &mut DeviceState,
@@ -222,7 +267,7 @@ impl SimulatedDevice {
         let volatile = disk.volatile_count() as u64;
         if rng.chance(faults.sync_error) {
             state.errors += 1;
-            disk.forget_volatile(|| rng.below(2) == 0);
+            disk.forget_volatile(|| rng.one_in(2));
             return (Completion { name: "sync error", offset: covered, count: volatile }, Err(eio()));
         }
         if rng.chance(faults.false_sync) {
@@ -235,19 +280,12 @@ impl SimulatedDevice {
 }
 
 impl DeviceState {
+    /// Puts every operation in flight that the transfer table allows now.
     fn submit_all(&mut self, disk: &Mutex<SimulatedDisk>, time: &SimulatedTime) {
         while let Some(submission) = self.transfers.next(time.now()) {
             let operation = match submission.operation {
-                Operation::Read(span) => SimulatedOperation::Read {
-                    offset: span.offset as usize,
-                    start: span.start,
-                    len: span.len,
-                },
-                Operation::Write(span) => SimulatedOperation::Write {
-                    offset: span.offset as usize,
-                    start: span.start,
-                    len: span.len,
-                },
+                Operation::Read(span) => SimulatedOperation::Read(span.into()),
+                Operation::Write(span) => SimulatedOperation::Write(span.into()),
                 Operation::Sync => SimulatedOperation::Sync { covered: disk.lock().writes_ended() },
                 Operation::Discard { offset, len } => {
                     SimulatedOperation::Discard { offset: offset as usize, len: len as usize }
@@ -268,24 +306,25 @@ impl Device for SimulatedDevice {
     }
 
     fn allocate(&self, len_bytes: u64) -> io::Result<()> {
-        match self.disk.lock().allocate(len_bytes as usize) {
-            true => Ok(()),
-            false => Err(io::Error::from_raw_os_error(libc::ENOSPC)),
+        let has_space = self.disk.lock().allocate(len_bytes as usize);
+        if !has_space {
+            return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
+        Ok(())
     }
 
     fn submit(&self, request: Request) {
-        {
-            let mut state = self.state.lock();
-            if !state.stopped {
-                state.transfers.push(request);
-                state.submit_all(&self.disk, &self.time);
-                return;
-            }
+        let mut state = self.state.lock();
+        if state.stopped {
+            drop(state);
+            request.refuse(io::Error::new(io::ErrorKind::NotConnected, "the device is stopped"));
+            return;
         }
-        request.refuse(io::Error::new(io::ErrorKind::NotConnected, "the device is stopped"));
+        state.transfers.push(request);
+        state.submit_all(&self.disk, &self.time);
     }
 
+    /// Refuses further requests, and ends the remaining operations without faults.
     fn stop(&self) {
         self.state.lock().stopped = true;
         let mut rng = Rng::new(0);
@@ -299,6 +338,7 @@ impl Device for SimulatedDevice {
     }
 }
 
+/// The bytes of the whole record that a transfer belongs to.
 fn record(memory: &TransferMemory) -> &[u8] {
     match memory {
         TransferMemory::Slot(slot) => slot.slot().record(),
@@ -306,18 +346,21 @@ fn record(memory: &TransferMemory) -> &[u8] {
     }
 }
 
-/// Shortens a transfer to whole atoms, but to at least one sector: real devices transfer less only at their
-/// end.
+/// Returns the length of a transfer, which a fault sometimes shortens to whole atoms. At least one sector remains: real
+/// devices transfer less only at their end.
 fn shorten(len: usize, rng: &mut Rng, faults: &Faults) -> usize {
-    match len > SECTOR_BYTES && rng.chance(faults.short) {
-        true => SECTOR_BYTES + rng.index((len - SECTOR_BYTES) / ATOM_BYTES) * ATOM_BYTES,
-        false => len,
+    let is_short = len > SECTOR_BYTES && rng.chance(faults.short);
+    if !is_short {
+        return len;
     }
+    let further_atoms = (len - SECTOR_BYTES) / ATOM_BYTES;
+    SECTOR_BYTES + rng.index(further_atoms) * ATOM_BYTES
 }
 
 /// A random other offset with enough space for the transfer.
 fn misdirected_offset(rng: &mut Rng, disk_bytes: usize, len: usize) -> usize {
-    rng.index(disk_bytes.saturating_sub(len) / ATOM_BYTES + 1) * ATOM_BYTES
+    let last_atom = disk_bytes.saturating_sub(len) / ATOM_BYTES;
+    rng.index(last_atom + 1) * ATOM_BYTES
 }
 
 fn eio() -> io::Error {

@@ -19,11 +19,18 @@ use crate::nvme::format::{BlockEntry, ExtentEntry, FOOTER_BYTES, Footer, StoreId
 use crate::sim::rng::Rng;
 use crate::writer::CommitQueue;
 
+/// The first generation of a simulated store.
+const FIRST_GENERATION: u64 = 1;
+const STORE: StoreId = StoreId([7; 16]);
+/// Offset of the first extent on every disk.
+pub(crate) const DATA_OFFSET: usize = SECTOR_BYTES;
+
 /// The contents of the index and its planned faults. It survives a crash.
 pub(crate) struct DiskIndexState {
     extent_bytes: usize,
     pub(crate) blocks: BTreeMap<BlockId, BlockEntry>,
     pub(crate) extents: BTreeMap<u32, ExtentEntry>,
+    /// The end of the generations that the store has reserved.
     generation: u64,
     /// The commit in flight.
     pending: Option<(DiskIndexChanges, CompletionCallback)>,
@@ -31,7 +38,9 @@ pub(crate) struct DiskIndexState {
     faults: Faults,
     /// Set by a crash during a commit: later changes are lost.
     pub(crate) crashed: bool,
+    /// Commits with changes in this run.
     pub(crate) commits: u64,
+    /// Commits that have failed with an injected error in this run.
     pub(crate) refusals: u64,
     /// Changes that were applied and not traced yet.
     pub(crate) committed: Vec<DiskIndexChange>,
@@ -85,49 +94,100 @@ impl DiskIndexState {
 
     /// The extents that are out of service according to the index.
     pub(crate) fn failed(&self) -> FailedExtents {
-        let failed = |extent: &u32| self.extents.get(extent).is_some_and(|entry| entry.failed);
-        let blocks = self.blocks.values().filter(|entry| failed(&self.extent_of(entry)));
-        FailedExtents {
-            extents: self.extents.keys().copied().filter(failed).collect(),
-            blocks: blocks.map(|entry| entry.id).collect(),
+        let extents: Vec<u32> =
+            self.extents.values().filter(|entry| entry.failed).map(|entry| entry.extent).collect();
+        let entries = self.blocks.values().filter(|entry| extents.contains(&self.extent_of(entry)));
+        let blocks = entries.map(|entry| entry.id).collect();
+        FailedExtents { extents, blocks }
+    }
+
+    /// The place of an entry's record; `None` if the index has no entry for its extent.
+    pub(crate) fn location_of(&self, entry: &BlockEntry) -> Option<RecordLocation> {
+        let extent = self.extents.get(&self.extent_of(entry))?;
+        Some(self.location_in(entry, extent))
+    }
+
+    /// The number of the extent that contains an entry's record.
+    pub(crate) fn extent_of(&self, entry: &BlockEntry) -> u32 {
+        (entry.sector as usize * SECTOR_BYTES / self.extent_bytes) as u32
+    }
+
+    /// The place of an entry's record, given the entry of its extent.
+    fn location_in(&self, entry: &BlockEntry, extent: &ExtentEntry) -> RecordLocation {
+        let extent_offset = DATA_OFFSET + extent.location.local as usize * self.extent_bytes;
+        let offset_in_extent = entry.sector as usize * SECTOR_BYTES % self.extent_bytes;
+        RecordLocation {
+            slab: usize::from(extent.location.slab),
+            offset: extent_offset + offset_in_extent,
+            len: entry.sectors as usize * SECTOR_BYTES,
         }
     }
 
+    /// The entry that an extent has after a commit of `changes`.
+    fn extent_after(&self, changes: &DiskIndexChanges, number: u32) -> Option<ExtentEntry> {
+        for change in changes.list.iter().rev() {
+            if let DiskIndexChange::PutExtent(entry) = change
+                && entry.extent == number
+            {
+                return Some(*entry);
+            }
+        }
+        self.extents.get(&number).copied()
+    }
+
+    /// Makes changes durable.
     fn apply(&mut self, changes: &DiskIndexChanges) {
         self.committed.extend_from_slice(&changes.list);
-        self.clock = changes.clock.or(self.clock);
+        if changes.clock.is_some() {
+            self.clock = changes.clock;
+        }
         for change in &changes.list {
             match change {
-                DiskIndexChange::PutBlock(entry) => drop(self.blocks.insert(entry.id, *entry)),
-                DiskIndexChange::DeleteBlock(id) => drop(self.blocks.remove(id)),
-                DiskIndexChange::PutExtent(entry) => drop(self.extents.insert(entry.extent, *entry)),
+                DiskIndexChange::PutBlock(entry) => {
+                    self.blocks.insert(entry.id, *entry);
+                }
+                DiskIndexChange::DeleteBlock(id) => {
+                    self.blocks.remove(id);
+                }
+                DiskIndexChange::PutExtent(entry) => {
+                    self.extents.insert(entry.extent, *entry);
+                }
                 DiskIndexChange::ReserveGenerations(reserved_until) => self.generation = *reserved_until,
             }
         }
     }
 
+    /// Ends a commit. After a power failure or an injected error, its changes may be durable or not.
     fn commit(&mut self, changes: &DiskIndexChanges) -> io::Result<()> {
         if changes.list.is_empty() {
             return Ok(());
         }
         let number = self.commits;
         self.commits += 1;
-        let planned = self.power_failure.filter(|planned| planned.commit == number);
-        if planned.is_some() || self.crashed || self.rng.chance(self.faults.commit_crash) {
-            let applied = planned.map_or_else(|| self.rng.below(2) == 0, |planned| planned.applied);
-            if applied && !self.crashed {
+
+        let planned_failure = self.power_failure.filter(|planned| planned.commit == number);
+        let loses_power =
+            planned_failure.is_some() || self.crashed || self.rng.chance(self.faults.commit_crash);
+        if loses_power {
+            let is_applied = match planned_failure {
+                Some(planned) => planned.applied,
+                None => self.rng.one_in(2),
+            };
+            if is_applied && !self.crashed {
                 self.apply(changes);
             }
             self.crashed = true;
             return Err(io::Error::other("the power failed"));
         }
+
         if self.rng.chance(self.faults.commit_error) {
             self.refusals += 1;
-            if self.rng.below(2) == 0 {
+            if self.rng.one_in(2) {
                 self.apply(changes);
             }
             return Err(io::ErrorKind::StorageFull.into());
         }
+
         self.apply(changes);
         Ok(())
     }
@@ -162,14 +222,13 @@ impl SimulatedDiskIndex {
     /// Fails the power. The changes of a commit in flight become durable or are lost.
     pub(crate) fn crash(&self) {
         let mut state = self.state.lock();
-        if let Some((changes, done)) = state.pending.take() {
-            if !state.crashed && state.rng.below(2) == 0 {
-                state.apply(&changes);
-            }
-            drop(state);
-            // The callback is dropped, because the store has ended.
-            drop(done);
+        let Some((changes, done)) = state.pending.take() else { return };
+        if !state.crashed && state.rng.one_in(2) {
+            state.apply(&changes);
         }
+        drop(state);
+        // The callback is dropped, because the store has ended.
+        drop(done);
     }
 
     fn check_and_commit(&self, changes: &DiskIndexChanges) -> io::Result<()> {
@@ -183,39 +242,34 @@ impl SimulatedDiskIndex {
         let mut state = self.state.lock();
         for change in &changes.list {
             let DiskIndexChange::PutBlock(entry) = change else { continue };
-            // A new rank for a listed record makes no new claim about its bytes.
-            let listed = state.blocks.get(&entry.id);
-            if listed
-                .is_some_and(|listed| listed.sector == entry.sector && listed.generation == entry.generation)
-            {
-                continue;
-            }
-            // The same commit may change the class of the extent.
-            let new_extent = changes.list.iter().rev().find_map(|change| match change {
-                DiskIndexChange::PutExtent(extent) if state.extent_of(entry) == extent.extent => Some(extent),
-                _ => None,
-            });
-            // Records in a failed extent are not read.
-            let extent = new_extent.or_else(|| state.extents.get(&state.extent_of(entry)));
-            if extent.is_some_and(|extent| extent.failed) {
-                continue;
-            }
-            let location = state.location_in(entry, new_extent);
-            if !location.is_some_and(|location| is_durable(&self.disks, entry, location)) {
+            if self.is_premature(&state, entry, changes) {
                 state.premature.get_or_insert(*entry);
             }
         }
+    }
+
+    /// True if an entry among `changes` names a record that could be read after a crash, but is not durable yet.
+    fn is_premature(&self, state: &DiskIndexState, entry: &BlockEntry, changes: &DiskIndexChanges) -> bool {
+        // A new rank for a listed record makes no new claim about its bytes.
+        if let Some(listed) = state.blocks.get(&entry.id)
+            && listed.sector == entry.sector
+            && listed.generation == entry.generation
+        {
+            return false;
+        }
+
+        // The same commit may add or change the entry of the extent.
+        let Some(extent) = state.extent_after(changes, state.extent_of(entry)) else { return true };
+        // Records in a failed extent are not read.
+        if extent.failed {
+            return false;
+        }
+        !is_durable(&self.disks, entry, state.location_in(entry, &extent))
     }
 }
 
 /// The disks of a store, by slab number.
 pub(crate) type Disks = Vec<Arc<Mutex<SimulatedDisk>>>;
-
-/// The first generation of a simulated store.
-const FIRST_GENERATION: u64 = 1;
-const STORE: StoreId = StoreId([7; 16]);
-/// Offset of the first extent on every disk.
-pub(crate) const DATA_OFFSET: usize = SECTOR_BYTES;
 
 /// The place of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -226,55 +280,30 @@ pub(crate) struct RecordLocation {
 }
 
 impl RecordLocation {
-    /// True if a fault may have changed the record.
-    pub(crate) fn is_excused(&self, disks: &Disks) -> bool {
-        disks[self.slab].lock().had_false_sync() || self.is_tainted(disks)
-    }
-
-    /// True if a misdirected write may have changed the record, or a write of the record went elsewhere.
-    fn is_tainted(&self, disks: &Disks) -> bool {
-        disks[self.slab].lock().is_tainted(self.offset, self.len)
-    }
-}
-
-impl DiskIndexState {
-    /// The place of an entry's record; `None` if the index has no entry for its extent.
-    pub(crate) fn location_of(&self, entry: &BlockEntry) -> Option<RecordLocation> {
-        self.location_in(entry, None)
-    }
-
-    pub(crate) fn extent_of(&self, entry: &BlockEntry) -> u32 {
-        (entry.sector as usize * SECTOR_BYTES / self.extent_bytes) as u32
-    }
-
-    fn location_in(&self, entry: &BlockEntry, new_extent: Option<&ExtentEntry>) -> Option<RecordLocation> {
-        let BlockEntry { sector, sectors, .. } = *entry;
-        let number = (sector as usize * SECTOR_BYTES / self.extent_bytes) as u32;
-        let extent = new_extent.or_else(|| self.extents.get(&number))?;
-        let within = sector as usize * SECTOR_BYTES % self.extent_bytes;
-        let offset = DATA_OFFSET + extent.location.local as usize * self.extent_bytes + within;
-        let len = sectors as usize * SECTOR_BYTES;
-        Some(RecordLocation { slab: usize::from(extent.location.slab), offset, len })
+    /// True if a fault may have changed the record without an error: a false sync, a flipped bit or a misdirected write.
+    pub(crate) fn may_be_damaged(&self, disks: &Disks) -> bool {
+        let disk = disks[self.slab].lock();
+        disk.had_false_sync() || disk.is_tainted(self.offset, self.len)
     }
 }
 
 /// True if the record of the entry is durable, or if a fault may have changed it.
 pub(crate) fn is_durable(disks: &Disks, entry: &BlockEntry, location: RecordLocation) -> bool {
-    if location.is_excused(disks) {
+    if location.may_be_damaged(disks) {
         return true;
     }
+
     let disk = disks[location.slab].lock();
     let Some(record) = disk.durable(location.offset, location.len) else { return false };
-    let Some(footer) = record.last_chunk::<FOOTER_BYTES>() else { return false };
-    Footer::decode(footer).is_ok_and(|footer| {
-        footer.id == entry.id
-            && footer.generation == entry.generation
-            && footer.payload_len == entry.payload_len
-            && payload_crc(&footer, record) == Some(entry.payload_crc)
-    })
+    let Some(footer_bytes) = record.last_chunk::<FOOTER_BYTES>() else { return false };
+    let Ok(footer) = Footer::decode(footer_bytes) else { return false };
+    footer.id == entry.id
+        && footer.generation == entry.generation
+        && footer.payload_len == entry.payload_len
+        && payload_crc(&footer, record) == Some(entry.payload_crc)
 }
 
-/// The checksum of a record's payload.
+/// The checksum of a record's payload; `None` if the payload cannot be decoded.
 fn payload_crc(footer: &Footer, record: &[u8]) -> Option<u32> {
     let stored = record.get(..footer.stored_len as usize)?;
     if footer.codec == Codec::Raw {

@@ -34,31 +34,31 @@ impl Faults {
     /// Chooses the faults of one run. In 40% of the runs, these are only crashes, delays, short transfers and
     /// full disks.
     pub(crate) fn choose(rng: &mut Rng) -> Self {
-        let honest = Self {
+        let harmless = Self {
             short: rng.pick(&[0, 300, 2_000]),
             interrupted: rng.pick(&[0, 300, 1_000]),
             full: rng.pick(&[0, 0, 1_000]),
             commit_crash: rng.pick(&[0, 300, 1_000]),
             stall: rng.pick(&[0, 0, 50]),
-            discards: rng.below(2) == 0,
+            discards: rng.one_in(2),
             ..Self::default()
         };
         match rng.below(10) {
-            0..=3 => honest,
+            0..=3 => harmless,
             4..=6 => Self {
                 read_error: rng.pick(&[0, 100, 400]),
                 write_error: rng.pick(&[0, 200, 800]),
                 sync_error: rng.pick(&[0, 500, 2_000]),
-                ..honest
+                ..harmless
             },
-            7 => Self { commit_error: rng.pick(&[300, 1_500]), ..honest },
+            7 => Self { commit_error: rng.pick(&[300, 1_500]), ..harmless },
             8 => Self {
                 bit_flip: rng.pick(&[0, 50, 200]),
                 misdirected_read: rng.pick(&[0, 200]),
                 misdirected_write: rng.pick(&[0, 200]),
-                ..honest
+                ..harmless
             },
-            _ => Self { false_sync: 3_000, ..honest },
+            _ => Self { false_sync: 3_000, ..harmless },
         }
     }
 }

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use super::device::SimulatedDevice;
 use super::disk_index::{DiskIndexState, Disks, RecordLocation, SimulatedDiskIndex, is_durable};
 
+/// Everything that a store writes to. The disks and the index outlast its runs.
 pub(crate) struct Medium {
     pub(crate) disks: Disks,
     pub(crate) disk_index: Arc<Mutex<DiskIndexState>>,
@@ -38,42 +39,40 @@ impl Medium {
         let Some(location) = disk_index.location_of(entry) else {
             return Err("the index does not know its extent");
         };
-        if location.is_excused(&self.disks) {
+        if location.may_be_damaged(&self.disks) {
             return Ok(None);
         }
-        match is_durable(&self.disks, entry, location) {
-            true => Ok(Some(DurableReplica { generation: entry.generation, location })),
-            false => Err("its record is not durable"),
+        if !is_durable(&self.disks, entry, location) {
+            return Err("its record is not durable");
         }
+        Ok(Some(DurableReplica { generation: entry.generation, location }))
     }
 
-    /// True if a fault may have caused a failed read of the record in this run.
+    /// True if a fault may have destroyed the record, or misdirected a read of it in this run.
     pub(crate) fn may_misread(&self, durable: &DurableReplica) -> bool {
-        self.devices.iter().any(|device| device.injected_faults().1 > 0) || self.may_have_lost(durable)
-    }
-
-    /// True if a fault may have destroyed the record.
-    pub(crate) fn may_have_lost(&self, durable: &DurableReplica) -> bool {
-        durable.location.is_excused(&self.disks)
+        let has_misdirected_reads = self.devices.iter().any(|device| device.misdirected_reads() > 0);
+        has_misdirected_reads || durable.location.may_be_damaged(&self.disks)
     }
 
     /// Length of a block's record; zero if the index on disk does not name it.
     pub(crate) fn record_len(&self, id: &BlockId) -> usize {
         let disk_index = self.disk_index.lock();
-        let named = disk_index.blocks.get(id).and_then(|entry| disk_index.location_of(entry));
-        named.map_or(0, |location| location.len)
+        let Some(entry) = disk_index.blocks.get(id) else { return 0 };
+        disk_index.location_of(entry).map_or(0, |location| location.len)
     }
 
+    /// The number of volatile writes on all disks.
     pub(crate) fn volatile_count(&self) -> usize {
         self.disks.iter().map(|disk| disk.lock().volatile_count()).sum()
     }
 
+    /// The number of operations in flight on all devices.
     pub(crate) fn in_flight(&self) -> usize {
         self.devices.iter().map(|device| device.in_flight()).sum()
     }
 
     /// Errors that the devices injected in this run.
     pub(crate) fn errors(&self) -> u64 {
-        self.devices.iter().map(|device| device.injected_faults().0).sum()
+        self.devices.iter().map(|device| device.injected_errors()).sum()
     }
 }

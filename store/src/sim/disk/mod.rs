@@ -29,6 +29,7 @@ pub(crate) enum CrashEffect {
     Atoms(u64),
 }
 
+/// The bytes of one disk, as reads see them and as a crash leaves them.
 pub(crate) struct SimulatedDisk {
     /// The bytes that reads return.
     visible: Vec<u8>,
@@ -44,13 +45,36 @@ pub(crate) struct SimulatedDisk {
     limit_bytes: usize,
     /// True after a sync that reported success without an effect.
     had_false_sync: bool,
+    /// Empty buffers of earlier writes, which save allocations.
     spare_buffers: Vec<Vec<u8>>,
 }
 
+/// A write that has ended, and that no sync has covered yet.
 struct VolatileWrite {
+    /// The number of writes that ended before this one.
     number: u64,
     offset: usize,
     data: Vec<u8>,
+}
+
+impl CrashEffect {
+    /// True if the atom with this index in a write reaches the disk.
+    fn keeps(self, atom: usize) -> bool {
+        match self {
+            Self::Keep => true,
+            Self::Lose => false,
+            Self::Prefix(end) => atom < end,
+            Self::Suffix(start) => atom >= start,
+            Self::Atoms(mask) => mask & (1 << (atom % 64)) != 0,
+        }
+    }
+}
+
+impl VolatileWrite {
+    /// The bytes of the disk that the write replaces.
+    fn range(&self) -> Range<usize> {
+        self.offset..self.offset + self.data.len()
+    }
 }
 
 impl SimulatedDisk {
@@ -98,9 +122,10 @@ impl SimulatedDisk {
         let data = &data[..range.len()];
         self.visible[range.clone()].copy_from_slice(data);
         self.tainted[atoms(&range)].fill(false);
-        let mut kept = self.spare_buffers.pop().unwrap_or_default();
-        kept.extend_from_slice(data);
-        self.volatile.push(VolatileWrite { number: self.writes_ended, offset: range.start, data: kept });
+
+        let mut buffer = self.spare_buffers.pop().unwrap_or_default();
+        buffer.extend_from_slice(data);
+        self.volatile.push(VolatileWrite { number: self.writes_ended, offset: range.start, data: buffer });
         self.writes_ended += 1;
         range.len()
     }
@@ -140,36 +165,46 @@ impl SimulatedDisk {
         self.had_false_sync
     }
 
-    /// A failing sync may lose volatile writes, and does not report which.
-    pub(crate) fn forget_volatile(&mut self, mut forget: impl FnMut() -> bool) {
-        let mut volatile = std::mem::take(&mut self.volatile);
-        for write in volatile.extract_if(.., |_| forget()) {
-            let range = write.offset..write.offset + write.data.len();
-            self.visible[range.clone()].copy_from_slice(&self.durable[range]);
-            self.recycle(write.data);
+    /// Loses each volatile write for which `is_lost` returns true, as a failing sync may without reporting which.
+    pub(crate) fn forget_volatile(&mut self, mut is_lost: impl FnMut() -> bool) {
+        for write in std::mem::take(&mut self.volatile) {
+            if is_lost() {
+                self.visible[write.range()].copy_from_slice(&self.durable[write.range()]);
+                self.recycle(write.data);
+            } else {
+                self.volatile.push(write);
+            }
         }
-        for write in &volatile {
-            self.visible[write.offset..write.offset + write.data.len()].copy_from_slice(&write.data);
+        // A lost write may have overlapped one that remains.
+        for write in &self.volatile {
+            self.visible[write.range()].copy_from_slice(&write.data);
         }
-        self.volatile = volatile;
     }
 
-    /// Loses power. `order` may reorder the volatile writes, and `effect` decides about each of them.
+    /// Loses power. The arguments make all decisions:
+    ///
+    /// - `choose_len` receives the range from the durable to the visible length, and returns the new length.
+    /// - `reorder` receives the indexes of the volatile writes, and may change the order in which they reach the disk.
+    /// - `choose_effect` receives the number of atoms of each write, in that order.
     pub(crate) fn crash(
         &mut self,
-        len_bytes: impl FnOnce(Range<usize>) -> usize,
-        order: impl FnOnce(&mut [usize]),
-        mut effect: impl FnMut(usize, usize) -> CrashEffect,
+        choose_len: impl FnOnce(Range<usize>) -> usize,
+        reorder: impl FnOnce(&mut [usize]),
+        mut choose_effect: impl FnMut(usize) -> CrashEffect,
     ) {
         let volatile = std::mem::take(&mut self.volatile);
-        let mut sequence: Vec<_> = (0..volatile.len()).collect();
-        order(&mut sequence);
-        for index in sequence {
+        let mut order: Vec<_> = (0..volatile.len()).collect();
+        reorder(&mut order);
+        for index in order {
             let write = &volatile[index];
-            self.persist(write, effect(index, write.data.len() / ATOM_BYTES));
+            let effect = choose_effect(write.data.len() / ATOM_BYTES);
+            self.persist(write, effect);
         }
-        volatile.into_iter().for_each(|write| self.recycle(write.data));
-        let len_bytes = len_bytes(self.durable_len..self.len_bytes());
+        for write in volatile {
+            self.recycle(write.data);
+        }
+
+        let len_bytes = choose_len(self.durable_len..self.len_bytes());
         self.durable_len = len_bytes;
         self.set_len(len_bytes);
         self.visible.clone_from(&self.durable);
@@ -200,8 +235,8 @@ impl SimulatedDisk {
         self.visible[offset] ^= 1 << bit;
         self.durable[offset] ^= 1 << bit;
         for write in &mut self.volatile {
-            if let Some(byte) = offset.checked_sub(write.offset).and_then(|at| write.data.get_mut(at)) {
-                *byte ^= 1 << bit;
+            if write.range().contains(&offset) {
+                write.data[offset - write.offset] ^= 1 << bit;
             }
         }
     }
@@ -212,25 +247,20 @@ impl SimulatedDisk {
         self.tainted[atoms(&range)].fill(true);
     }
 
+    /// True if a fault has changed any atom of a range since it was last written.
     pub(crate) fn is_tainted(&self, offset: usize, len: usize) -> bool {
         let range = self.clamp(offset, len);
         self.tainted[atoms(&range)].contains(&true)
     }
 
+    /// Makes those atoms of a write durable that `effect` keeps.
     fn persist(&mut self, write: &VolatileWrite, effect: CrashEffect) {
-        let reaches = |atom: usize| match effect {
-            CrashEffect::Keep => true,
-            CrashEffect::Lose => false,
-            CrashEffect::Prefix(end) => atom < end,
-            CrashEffect::Suffix(start) => atom >= start,
-            CrashEffect::Atoms(mask) => mask >> (atom % 64) & 1 == 1,
-        };
         if effect == CrashEffect::Keep {
-            self.durable[write.offset..write.offset + write.data.len()].copy_from_slice(&write.data);
+            self.durable[write.range()].copy_from_slice(&write.data);
             return;
         }
         for (atom, data) in write.data.chunks(ATOM_BYTES).enumerate() {
-            if reaches(atom) {
+            if effect.keeps(atom) {
                 let offset = write.offset + atom * ATOM_BYTES;
                 self.durable[offset..offset + data.len()].copy_from_slice(data);
             }
@@ -243,11 +273,14 @@ impl SimulatedDisk {
         self.tainted.resize(len_bytes.div_ceil(ATOM_BYTES), false);
     }
 
+    /// Returns the part of a range that is within the disk.
     fn clamp(&self, offset: usize, len: usize) -> Range<usize> {
         let start = offset.min(self.len_bytes());
-        start..offset.saturating_add(len).min(self.len_bytes()).max(start)
+        let end = offset.saturating_add(len).min(self.len_bytes());
+        start..end
     }
 
+    /// Keeps the buffer of a write for a later one.
     fn recycle(&mut self, mut data: Vec<u8>) {
         if self.spare_buffers.len() < SPARES_MAX {
             data.clear();
@@ -256,6 +289,7 @@ impl SimulatedDisk {
     }
 }
 
+/// Returns the indexes of the atoms that a range of bytes touches.
 fn atoms(range: &Range<usize>) -> Range<usize> {
     range.start / ATOM_BYTES..range.end.div_ceil(ATOM_BYTES)
 }
@@ -272,7 +306,7 @@ mod tests {
     }
 
     fn crash(disk: &mut SimulatedDisk, effect: CrashEffect) {
-        disk.crash(|lens| lens.end, |_| (), |_, _| effect);
+        disk.crash(|lens| lens.end, |_| (), |_| effect);
     }
 
     #[test]
@@ -309,7 +343,7 @@ mod tests {
         assert!(disk.allocate(ATOM_BYTES));
         disk.sync(0);
         assert!(disk.allocate(2 * ATOM_BYTES));
-        disk.crash(|lens| lens.start, |_| (), |_, _| CrashEffect::Keep);
+        disk.crash(|lens| lens.start, |_| (), |_| CrashEffect::Keep);
         assert_eq!(disk.len_bytes(), ATOM_BYTES);
         assert!(!disk.allocate(9 * ATOM_BYTES));
     }

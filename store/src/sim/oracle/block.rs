@@ -2,13 +2,15 @@
 
 use crate::sim::disk::medium::DurableReplica;
 
-/// End time that marks a state as still current.
+/// The last step of a condition that still holds. It is later than every real step.
 pub(crate) const NOW: u64 = u64::MAX;
 
 /// The state of one name.
 #[derive(Clone, Default)]
 pub(crate) struct BlockState {
+    /// True if the host tier holds the block.
     pub(crate) host: bool,
+    /// True if NVMe holds the block.
     pub(crate) nvme: bool,
     /// The last step in which no tier held the block.
     pub(crate) absent_at: u64,
@@ -24,6 +26,7 @@ pub(crate) struct BlockState {
     pub(crate) removes: u32,
 }
 
+/// A replica that was durable when the store published it, and that no fault had touched.
 #[derive(Clone, Copy)]
 pub(crate) struct IntactReplica {
     pub(crate) durable: DurableReplica,
@@ -32,16 +35,20 @@ pub(crate) struct IntactReplica {
 }
 
 impl BlockState {
-    /// Updates the steps for the current state.
+    /// Updates the last steps of all conditions after the tiers have changed in `step`.
     pub(crate) fn update_steps(&mut self, step: u64) {
-        let moment = |is: bool, before: u64| match (is, before) {
-            (true, _) => NOW,
-            (false, NOW) => step,
-            (false, before) => before,
-        };
-        let held = self.host || self.nvme;
-        self.absent_at = moment(!held, self.absent_at);
-        self.held_at = moment(held, self.held_at);
-        self.nvme_at = moment(self.nvme, self.nvme_at);
+        let is_held = self.host || self.nvme;
+        self.absent_at = last_step(!is_held, self.absent_at, step);
+        self.held_at = last_step(is_held, self.held_at, step);
+        self.nvme_at = last_step(self.nvme, self.nvme_at, step);
     }
+}
+
+/// Returns the last step in which a condition held, given the last step that was known before `step`.
+fn last_step(holds_now: bool, last_step_before: u64, step: u64) -> u64 {
+    if holds_now {
+        return NOW;
+    }
+    let has_just_ended = last_step_before == NOW;
+    if has_just_ended { step } else { last_step_before }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use hearth_proto::Generation;
 
 use crate::sim::rng::Rng;
-use crate::sim::workload::payload::{BlockName, PayloadVersion};
+use crate::sim::workload::payload::{BlockName, Payload, PayloadVersion};
 
 /// An invariant that was violated.
 #[derive(Clone, Debug)]
@@ -14,23 +14,41 @@ pub(crate) struct BrokenInvariant {
     pub(crate) detail: String,
 }
 
+/// Returns the error of a violated invariant.
 pub(crate) fn violated<T>(invariant: &'static str, detail: impl Into<String>) -> Result<T, BrokenInvariant> {
     Err(BrokenInvariant { invariant, detail: detail.into() })
 }
 
+/// The puts and removals of all runs.
 #[derive(Default)]
 pub(crate) struct PutHistory {
     attempts: BTreeMap<(BlockName, PayloadVersion), PutAttempts>,
+    /// The payload with which each generation was first observed.
     generations: BTreeMap<Generation, (BlockName, PayloadVersion)>,
-    /// The steps in which the last removal of a name began and ended.
-    removed_at: BTreeMap<BlockName, (u64, u64)>,
-    versions: u32,
+    /// Of the ended removals of each name, the one that began last.
+    last_removals: BTreeMap<BlockName, RemovalSteps>,
+    last_version: u32,
+}
+
+/// The steps in which a removal began and ended.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct RemovalSteps {
+    began: u64,
+    ended: u64,
+}
+
+/// What an ended put has done with its payload.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PutEffect {
+    MaybeStored,
+    NotStored,
 }
 
 /// All puts of one payload under one name.
 #[derive(Default)]
 struct PutAttempts {
     len: usize,
+    /// The number of puts in flight.
     running: u32,
     /// True if an ended put may have stored the payload.
     stored: bool,
@@ -40,23 +58,26 @@ struct PutAttempts {
 
 impl PutHistory {
     pub(crate) fn new_version(&mut self) -> PayloadVersion {
-        self.versions += 1;
-        PayloadVersion(self.versions)
+        self.last_version += 1;
+        PayloadVersion(self.last_version)
     }
 
-    /// The last payload that was put under a name.
-    pub(crate) fn latest(&self, name: BlockName) -> Option<(PayloadVersion, usize)> {
-        let range = (name, PayloadVersion(0))..=(name, PayloadVersion(u32::MAX));
-        self.attempts.range(range).next_back().map(|((_, version), attempts)| (*version, attempts.len))
+    /// The newest payload that was put under a name.
+    pub(crate) fn latest(&self, name: BlockName) -> Option<Payload> {
+        self.payloads(name).next_back()
     }
 
     /// A random payload that was put under a name.
-    pub(crate) fn some_version(&self, name: BlockName, rng: &mut Rng) -> Option<(PayloadVersion, usize)> {
-        let range = (name, PayloadVersion(0))..=(name, PayloadVersion(u32::MAX));
-        let count = self.attempts.range(range.clone()).count();
+    pub(crate) fn random_payload(&self, name: BlockName, rng: &mut Rng) -> Option<Payload> {
+        let count = self.payloads(name).count();
         let chosen = rng.index(count.max(1));
-        let ((_, version), attempts) = self.attempts.range(range).nth(chosen)?;
-        Some((*version, attempts.len))
+        self.payloads(name).nth(chosen)
+    }
+
+    /// All payloads that were put under a name, oldest first.
+    fn payloads(&self, name: BlockName) -> impl DoubleEndedIterator<Item = Payload> {
+        let versions = (name, PayloadVersion(0))..=(name, PayloadVersion(u32::MAX));
+        self.attempts.range(versions).map(|(&(_, version), attempts)| Payload { version, len: attempts.len })
     }
 
     pub(crate) fn put_began(&mut self, name: BlockName, version: PayloadVersion, len: usize) {
@@ -70,33 +91,34 @@ impl PutHistory {
         name: BlockName,
         version: PayloadVersion,
         step: u64,
-        maybe_stored: bool,
+        effect: PutEffect,
     ) {
         let attempts = self.attempts.entry((name, version)).or_default();
         attempts.running -= 1;
-        if maybe_stored {
+        if effect == PutEffect::MaybeStored {
             attempts.stored = true;
             attempts.ended_at = step;
         }
     }
 
+    /// Records a removal that has ended, with the steps in which it began and ended.
     pub(crate) fn removed(&mut self, name: BlockName, began: u64, ended: u64) {
-        let removed_at = self.removed_at.entry(name).or_default();
-        *removed_at = (began, ended).max(*removed_at);
+        let last_removal = self.last_removals.entry(name).or_default();
+        *last_removal = RemovalSteps { began, ended }.max(*last_removal);
     }
 
     /// Forgets removals that may not be durable, because the index refused changes before the crash.
     pub(crate) fn forget_removals(&mut self) {
-        self.removed_at.clear();
+        self.last_removals.clear();
     }
 
-    /// Checks that a read that began in step `began` may return this payload: a put may have stored it, and
+    /// Checks that a read that began in step `read_began` may return this payload: a put may have stored it, and
     /// no removal that ended before the read came after all puts of it.
-    pub(crate) fn may_be_read(
+    pub(crate) fn check_readable(
         &self,
         name: BlockName,
         version: PayloadVersion,
-        began: u64,
+        read_began: u64,
     ) -> Result<(), BrokenInvariant> {
         let Some(attempts) = self.attempts.get(&(name, version)) else {
             return violated("INV-BYTES", format!("{name:?} {version:?} was never put"));
@@ -107,26 +129,30 @@ impl PutHistory {
         if !attempts.stored {
             return violated("INV-BYTES", format!("{name:?} {version:?} was refused by every put"));
         }
-        match self.removed_at.get(&name) {
-            Some(removed_at) if attempts.ended_at < removed_at.0 && removed_at.1 < began => violated(
-                "INV-REMOVE",
-                format!("{name:?} {version:?}, put until {}, came back: {removed_at:?}", attempts.ended_at),
-            ),
-            _ => Ok(()),
+
+        let Some(removal) = self.last_removals.get(&name) else { return Ok(()) };
+        if attempts.ended_at < removal.began && removal.ended < read_began {
+            let detail = format!(
+                "{name:?} {version:?}, put until {}, came back: ({}, {})",
+                attempts.ended_at, removal.began, removal.ended
+            );
+            return violated("INV-REMOVE", detail);
         }
+        Ok(())
     }
 
     /// Checks that a generation always belongs to the same put.
-    pub(crate) fn generation_is(
+    pub(crate) fn check_generation(
         &mut self,
         generation: Generation,
         name: BlockName,
         version: PayloadVersion,
     ) -> Result<(), BrokenInvariant> {
-        let known = *self.generations.entry(generation).or_insert((name, version));
-        match known == (name, version) {
-            true => Ok(()),
-            false => violated("INV-FENCE", format!("{generation:?} is {known:?} and {:?}", (name, version))),
+        let observed = (name, version);
+        let first = *self.generations.entry(generation).or_insert(observed);
+        if first != observed {
+            return violated("INV-FENCE", format!("{generation:?} is {first:?} and {observed:?}"));
         }
+        Ok(())
     }
 }

@@ -11,32 +11,45 @@ use std::collections::BTreeMap;
 use block::{BlockState, IntactReplica, NOW};
 use hearth_proto::limits::DEADLINE_GRACE_MS;
 use hearth_proto::{BlockDelta, Tier};
-use history::{BrokenInvariant, PutHistory, violated};
+use history::{BrokenInvariant, PutEffect, PutHistory, violated};
 
 use super::disk::medium::{DurableReplica, Medium};
 use super::rng::Rng;
-use super::workload::payload::{
-    BlockName, NAMES, PAYLOAD_BYTES_MIN, PayloadVersion, identify, is_payload_of,
-};
-use super::workload::{Call, CallKind, CallResult, payload_len};
+use super::workload::payload::{BlockName, NAMES, PAYLOAD_BYTES_MIN, Payload, identify, is_payload_of};
+use super::workload::{Call, CallKind, CallResult, choose_payload_len};
 use crate::arena::Lease;
 use crate::error::{GetError, PutError, ReserveError};
 use crate::store::{GetOutcome, MissReason, PutOutcome, Store};
 use crate::tiers::deltas::DeltaStatus;
 
+/// What the store must contain, according to everything that it has returned and published.
 #[derive(Default)]
 pub(crate) struct Oracle {
+    /// The number of the current step, which orders all events.
     pub(crate) step: u64,
     pub(crate) history: PutHistory,
+    /// The state of each name, by its number.
     blocks: Vec<BlockState>,
+    /// The deltas of the last step.
     deltas: Vec<BlockDelta>,
     /// Records that were found damaged or stale in this run.
     rejected: u64,
     pub(crate) now_us: u64,
     pub(crate) hits: u64,
     pub(crate) misses: u64,
+    /// Puts that were acknowledged.
     pub(crate) acknowledged: u64,
+    /// Puts that were acknowledged as durable while NVMe held their block.
     pub(crate) durable: u64,
+}
+
+/// The replicas on NVMe that the deltas of one step have removed.
+#[derive(Default)]
+struct RemovedReplicas {
+    /// Those that are known to have been intact.
+    intact: Vec<DurableReplica>,
+    /// True if there are others, which may have been damaged.
+    has_uncertain: bool,
 }
 
 impl Oracle {
@@ -46,28 +59,31 @@ impl Oracle {
     }
 
     /// A payload for a put; often one that the name had before.
-    pub(crate) fn choose_version(&mut self, name: BlockName, rng: &mut Rng) -> (PayloadVersion, usize) {
-        let known = match rng.below(10) {
+    pub(crate) fn choose_payload(&mut self, name: BlockName, rng: &mut Rng) -> Payload {
+        let earlier = match rng.below(10) {
             0..=3 => self.history.latest(name),
-            4 | 5 => self.history.some_version(name, rng),
+            4 | 5 => self.history.random_payload(name, rng),
             _ => None,
         };
-        match known {
-            Some(known) => known,
-            None => {
-                let same = self.history.latest(name).filter(|_| rng.below(10) < 8);
-                let len = same.map_or_else(|| payload_len(rng), |(_, len)| len);
-                (self.history.new_version(), len)
-            }
+        if let Some(payload) = earlier {
+            return payload;
         }
+
+        // Most new payloads have the length of the previous one.
+        let len = match self.history.latest(name) {
+            Some(latest) if rng.below(10) < 8 => latest.len,
+            _ => choose_payload_len(rng),
+        };
+        Payload { version: self.history.new_version(), len }
     }
 
     /// New bytes for a name, with the length of its last payload.
-    pub(crate) fn replace_version(&mut self, name: BlockName) -> (PayloadVersion, usize) {
-        let len = self.history.latest(name).map_or(PAYLOAD_BYTES_MIN, |(_, len)| len);
-        (self.history.new_version(), len)
+    pub(crate) fn replace_payload(&mut self, name: BlockName) -> Payload {
+        let len = self.history.latest(name).map_or(PAYLOAD_BYTES_MIN, |latest| latest.len);
+        Payload { version: self.history.new_version(), len }
     }
 
+    /// Records the start of a call.
     pub(crate) fn began(&mut self, call: &Call) {
         match call.kind {
             CallKind::Put { version, len, .. } => self.history.put_began(call.name, version, len),
@@ -83,52 +99,94 @@ impl Oracle {
     /// Handles a call that was dropped. It may have had its effect.
     pub(crate) fn abandoned(&mut self, call: &Call) {
         match call.kind {
-            CallKind::Put { version, .. } => self.history.put_ended(call.name, version, self.step, true),
+            CallKind::Put { version, .. } => {
+                self.history.put_ended(call.name, version, self.step, PutEffect::MaybeStored);
+            }
             CallKind::Remove => self.blocks[call.name.0 as usize].removes -= 1,
             _ => {}
         }
     }
 
-    /// Applies the deltas of the store.
+    /// Takes the new deltas of the store, applies them, and checks what they add and remove.
     pub(crate) fn apply_deltas(&mut self, store: &Store, medium: &Medium) -> Result<(), BrokenInvariant> {
         let mut deltas = std::mem::take(&mut self.deltas);
         deltas.clear();
         if store.take_deltas(usize::MAX, &mut deltas) == DeltaStatus::Overflowed {
             return violated("INV-PUBLISH", "the queue of deltas overflowed");
         }
-        let mut lost_intact = Vec::new();
-        let mut lost_others = false;
-        let mut applied = Ok(());
-        for delta in &deltas {
-            match self.apply(delta) {
-                Err(violated) => applied = Err(violated),
-                Ok(Some(durable)) => lost_intact.push(durable),
-                Ok(None) => lost_others |= delta.tier == Tier::Nvme && !delta.added,
-            }
-        }
-        let published = deltas.iter().filter(|delta| delta.tier == Tier::Nvme && delta.added);
-        let checked = published.map(|delta| self.check_published(BlockName::of(&delta.id), medium));
-        applied = applied.and(checked.collect());
+
+        let applied = self.apply_all(&deltas, medium);
+        // The trace needs the deltas also after a violation.
         self.deltas = deltas;
-        applied?;
-        if lost_others || !lost_intact.is_empty() {
-            let stats = store.stats();
-            let rejected = stats.corrupt_blocks + stats.stale_blocks;
-            let newly = rejected > std::mem::replace(&mut self.rejected, rejected);
-            let excused = lost_others || lost_intact.iter().any(|durable| medium.may_misread(durable));
-            if rejected > 0 || medium.errors() > 0 {
-                // Damage also ends the pin of a block, and the store does not report which block it was.
-                self.blocks.iter_mut().for_each(|block| block.pinned_until_us = 0);
-            }
-            if newly && !excused {
-                return violated("INV-ACK", format!("an intact record was found damaged: {lost_intact:?}"));
+        let removed = applied?;
+
+        if removed.has_uncertain || !removed.intact.is_empty() {
+            self.check_removed_replicas(&removed, store, medium)?;
+        }
+        self.check_pins()
+    }
+
+    /// Applies the deltas of one step, and checks the replicas that they publish on NVMe.
+    fn apply_all(
+        &mut self,
+        deltas: &[BlockDelta],
+        medium: &Medium,
+    ) -> Result<RemovedReplicas, BrokenInvariant> {
+        let mut removed = RemovedReplicas::default();
+        let mut last_violation = None;
+        for delta in deltas {
+            if let Err(violation) = self.apply(delta, &mut removed) {
+                last_violation = Some(violation);
             }
         }
-        let is_lost = |block: &BlockState| block.held_at != NOW && block.pinned_until_us > self.now_us;
-        match self.blocks.iter().position(is_lost) {
-            Some(name) => violated("INV-PIN", format!("name {name} is pinned, but no longer stored")),
-            None => Ok(()),
+        if let Some(violation) = last_violation {
+            return Err(violation);
         }
+
+        for delta in deltas {
+            if delta.tier == Tier::Nvme && delta.added {
+                self.check_published(BlockName::of(&delta.id), medium)?;
+            }
+        }
+        Ok(removed)
+    }
+
+    /// Checks that the store has not removed an intact record as damaged (INV-ACK).
+    fn check_removed_replicas(
+        &mut self,
+        removed: &RemovedReplicas,
+        store: &Store,
+        medium: &Medium,
+    ) -> Result<(), BrokenInvariant> {
+        let stats = store.stats();
+        let rejected = stats.corrupt_blocks + stats.stale_blocks;
+        let has_new_rejections = rejected > self.rejected;
+        self.rejected = rejected;
+
+        if rejected > 0 || medium.errors() > 0 {
+            // Damage also ends the pin of a block, and the store does not report which block it was.
+            for block in &mut self.blocks {
+                block.pinned_until_us = 0;
+            }
+        }
+
+        let may_be_damaged =
+            removed.has_uncertain || removed.intact.iter().any(|replica| medium.may_misread(replica));
+        if has_new_rejections && !may_be_damaged {
+            return violated("INV-ACK", format!("an intact record was found damaged: {:?}", removed.intact));
+        }
+        Ok(())
+    }
+
+    /// Checks that every pinned block is still stored (INV-PIN).
+    fn check_pins(&self) -> Result<(), BrokenInvariant> {
+        for (number, block) in self.blocks.iter().enumerate() {
+            let is_pinned = block.pinned_until_us > self.now_us;
+            if is_pinned && block.held_at != NOW {
+                return violated("INV-PIN", format!("name {number} is pinned, but no longer stored"));
+            }
+        }
+        Ok(())
     }
 
     /// The deltas of the last step.
@@ -136,28 +194,35 @@ impl Oracle {
         &self.deltas
     }
 
-    /// Applies one delta. Returns the intact replica that it removed.
-    fn apply(&mut self, delta: &BlockDelta) -> Result<Option<DurableReplica>, BrokenInvariant> {
+    /// Applies one delta. If it removes a replica on NVMe, adds that to `removed`.
+    fn apply(&mut self, delta: &BlockDelta, removed: &mut RemovedReplicas) -> Result<(), BrokenInvariant> {
         let name = BlockName::of(&delta.id);
         let block = &mut self.blocks[name.0 as usize];
-        let held = match delta.tier {
+        let is_held = match delta.tier {
             Tier::Host => &mut block.host,
             Tier::Nvme => &mut block.nvme,
             Tier::Gpu | Tier::Remote => return foreign_tier(delta),
         };
-        if std::mem::replace(held, delta.added) == delta.added {
+        if *is_held == delta.added {
             return violated("INV-PUBLISH", format!("{name:?}: a delta changes nothing: {delta:?}"));
         }
+        *is_held = delta.added;
         block.update_steps(self.step);
-        match delta.tier {
-            Tier::Nvme => Ok(block.intact.take().map(|intact| intact.durable)),
-            Tier::Gpu | Tier::Host | Tier::Remote => Ok(None),
+
+        if delta.tier == Tier::Nvme {
+            match block.intact.take() {
+                Some(intact) => removed.intact.push(intact.durable),
+                None if delta.added => {}
+                None => removed.has_uncertain = true,
+            }
         }
+        Ok(())
     }
 
     /// Checks that a replica which was published in this step would survive every crash.
     fn check_published(&mut self, name: BlockName, medium: &Medium) -> Result<(), BrokenInvariant> {
         let block = &mut self.blocks[name.0 as usize];
+        // A later delta of this step may have removed the replica again.
         if !block.nvme {
             return Ok(());
         }
@@ -170,101 +235,114 @@ impl Oracle {
 
     /// Compares the sum of all deltas with the inventory of the store.
     pub(crate) fn compare(&self, store: &Store) -> Result<(), BrokenInvariant> {
-        let mut held = vec![(false, false); self.blocks.len()];
+        let mut host_inventory = [false; NAMES as usize];
+        let mut nvme_inventory = [false; NAMES as usize];
         for delta in store.inventory() {
-            let block = &mut held[BlockName::of(&delta.id).0 as usize];
+            let number = BlockName::of(&delta.id).0 as usize;
             match delta.tier {
-                Tier::Host => block.0 = true,
-                Tier::Nvme => block.1 = true,
+                Tier::Host => host_inventory[number] = true,
+                Tier::Nvme => nvme_inventory[number] = true,
                 Tier::Gpu | Tier::Remote => return foreign_tier(&delta),
             }
         }
-        for (number, (block, held)) in self.blocks.iter().zip(&held).enumerate() {
-            if (block.host, block.nvme) != *held {
-                let (host, nvme) = (block.host, block.nvme);
-                let detail = format!("name {number}: the deltas have {host} {nvme}, the inventory {held:?}");
+
+        for (number, block) in self.blocks.iter().enumerate() {
+            let is_on_host = host_inventory[number];
+            let is_on_nvme = nvme_inventory[number];
+            if block.host != is_on_host || block.nvme != is_on_nvme {
+                let detail = format!(
+                    "name {number}: the deltas have {} {}, the inventory ({is_on_host}, {is_on_nvme})",
+                    block.host, block.nvme
+                );
                 return violated("INV-PUBLISH", detail);
             }
         }
+
         let stats = store.stats();
-        let counted =
-            |tier: fn(&BlockState) -> bool| self.blocks.iter().filter(|block| tier(block)).count() as u64;
-        let expected = (counted(|block| block.host), counted(|block| block.nvme));
-        if (stats.host_blocks, stats.nvme_blocks) != expected {
-            return violated("INV-LEAK", format!("{expected:?} blocks are stored, counted are {stats:?}"));
+        let host_blocks = self.blocks.iter().filter(|block| block.host).count() as u64;
+        let nvme_blocks = self.blocks.iter().filter(|block| block.nvme).count() as u64;
+        if stats.host_blocks != host_blocks || stats.nvme_blocks != nvme_blocks {
+            let detail = format!("({host_blocks}, {nvme_blocks}) blocks are stored, counted are {stats:?}");
+            return violated("INV-LEAK", detail);
         }
         Ok(())
     }
 
-    /// Checks a result, and returns its lease.
+    /// Checks the result of a call. Returns the lease of a hit.
     pub(crate) fn check(
         &mut self,
         call: &Call,
-        answer: CallResult,
+        result: CallResult,
         now_us: u64,
         medium: &Medium,
     ) -> Result<Option<Lease>, BrokenInvariant> {
-        let pause_us = match call.kind {
-            CallKind::Put { pause_us, .. } | CallKind::Reserve { pause_us, .. } => pause_us,
-            _ => 0,
-        };
-        let late_us = call.deadline_us + pause_us + DEADLINE_GRACE_MS * 1_000;
-        let bounded = !matches!(call.kind, CallKind::Flush | CallKind::Remove | CallKind::Close);
-        if bounded && now_us > late_us {
-            return violated("INV-DEADLINE", format!("{call:?} ended at {now_us} us"));
-        }
-        let early = now_us < call.deadline_us;
-        match answer {
-            CallResult::Put(result) => self.check_put(call, result, early, medium).map(|()| None),
-            CallResult::NoSlot(error) => {
-                if let CallKind::Put { version, .. } = call.kind {
-                    self.history.put_ended(call.name, version, self.step, false);
-                }
-                match error {
-                    ReserveError::Closed => Ok(None),
-                    ReserveError::Deadline if !early => Ok(None),
-                    error => violated("INV-DEADLINE", format!("{call:?} got no slot: {error}")),
-                }
-            }
+        check_in_time(call, now_us)?;
+
+        match result {
             CallResult::Got(Ok(GetOutcome::Hit(lease))) | CallResult::GotHost(Some(lease)) => {
                 self.check_hit(call, &lease)?;
-                Ok(Some(lease))
+                return Ok(Some(lease));
             }
-            CallResult::Got(Ok(GetOutcome::Miss(reason))) => self.check_miss(call, reason).map(|()| None),
-            CallResult::GotHost(None) => Ok(None),
-            CallResult::Got(Err(GetError::Deadline)) if early => {
-                violated("INV-DEADLINE", format!("{call:?} gave up early"))
+            CallResult::Got(Ok(GetOutcome::Miss(reason))) => self.check_miss(call, reason)?,
+            CallResult::Got(Err(GetError::Deadline)) if now_us < call.deadline_us => {
+                return violated("INV-DEADLINE", format!("{call:?} gave up early"));
             }
-            CallResult::Removed(held) => self.check_removed(call, held).map(|()| None),
-            CallResult::Pinned(pinned) => {
-                self.pinned(call, pinned);
-                Ok(None)
-            }
-            CallResult::Got(Err(_)) | CallResult::Done => Ok(None),
+            CallResult::Put(result) => self.check_put(call, result, now_us, medium)?,
+            CallResult::NoSlot(error) => self.check_no_slot(call, error, now_us)?,
+            CallResult::Removed(was_stored) => self.check_removed(call, was_stored)?,
+            CallResult::Pinned(true) => self.record_pin(call),
+            CallResult::Pinned(false)
+            | CallResult::GotHost(None)
+            | CallResult::Got(Err(_))
+            | CallResult::Done => {}
+        }
+        Ok(None)
+    }
+
+    /// Checks that a call got no slot only because the store is closed or the deadline has passed.
+    fn check_no_slot(
+        &mut self,
+        call: &Call,
+        error: ReserveError,
+        now_us: u64,
+    ) -> Result<(), BrokenInvariant> {
+        if let CallKind::Put { version, .. } = call.kind {
+            self.history.put_ended(call.name, version, self.step, PutEffect::NotStored);
+        }
+        match error {
+            ReserveError::Closed => Ok(()),
+            ReserveError::Deadline if now_us >= call.deadline_us => Ok(()),
+            error => violated("INV-DEADLINE", format!("{call:?} got no slot: {error}")),
         }
     }
 
+    /// Records the end of a put, and checks that an acknowledged block is stored and that a refusal has a cause.
     fn check_put(
         &mut self,
         call: &Call,
         result: Result<PutOutcome, PutError>,
-        early: bool,
+        now_us: u64,
         medium: &Medium,
     ) -> Result<(), BrokenInvariant> {
         let CallKind::Put { version, durable, .. } = call.kind else {
             return violated("INV-BYTES", "a result of a put for another call");
         };
-        let nothing_stored = match &result {
-            Ok(outcome) => outcome.existed,
-            Err(error) => matches!(error, PutError::Overloaded | PutError::Conflict { .. }),
+        let effect = match &result {
+            Ok(outcome) if outcome.existed => PutEffect::NotStored,
+            Err(PutError::Overloaded | PutError::Conflict { .. }) => PutEffect::NotStored,
+            _ => PutEffect::MaybeStored,
         };
-        self.history.put_ended(call.name, version, self.step, !nothing_stored);
+        self.history.put_ended(call.name, version, self.step, effect);
+
+        // The block may be gone again when the call ends, but a tier must have held it at some time during the call.
         let block = &self.blocks[call.name.0 as usize];
+        let was_held = block.held_at >= call.began;
+        let was_on_nvme = block.nvme_at >= call.began;
         match result {
             Ok(outcome) => {
                 self.acknowledged += 1;
-                self.history.generation_is(outcome.generation, call.name, version)?;
-                if block.held_at < call.began || durable && block.nvme_at < call.began {
+                self.history.check_generation(outcome.generation, call.name, version)?;
+                if !was_held || (durable && !was_on_nvme) {
                     return violated("INV-ACK", format!("{call:?} was acknowledged, but is not stored"));
                 }
                 if durable && block.nvme_at == NOW {
@@ -275,10 +353,10 @@ impl Oracle {
                 }
                 Ok(())
             }
-            Err(PutError::Conflict { .. }) if block.held_at < call.began => {
+            Err(PutError::Conflict { .. }) if !was_held => {
                 violated("INV-BYTES", format!("{call:?} was refused, but no other bytes are stored"))
             }
-            Err(PutError::UnknownDurability) if early => {
+            Err(PutError::UnknownDurability) if now_us < call.deadline_us => {
                 violated("INV-DEADLINE", format!("{call:?} gave up early"))
             }
             Err(error @ (PutError::ChecksumMismatch { .. } | PutError::ForeignSlot | PutError::NoNvme)) => {
@@ -298,79 +376,88 @@ impl Oracle {
         if !is_payload_of(lease, name, version) || lease.crc32() != crc32fast::hash(lease) {
             return violated("INV-BYTES", format!("{call:?} got bytes that differ from {version:?}"));
         }
-        self.history.may_be_read(name, version, call.began)?;
-        self.history.generation_is(lease.generation(), name, version)?;
-        let block = &self.blocks[name.0 as usize];
-        match block.intact {
-            Some(IntactReplica { durable, since })
-                if since < call.began && durable.generation != lease.generation() =>
-            {
-                violated(
-                    "INV-FENCE",
-                    format!("{call:?} got {:?}, but NVMe has {durable:?}", lease.generation()),
-                )
-            }
-            _ => Ok(()),
+
+        self.history.check_readable(name, version, call.began)?;
+        self.history.check_generation(lease.generation(), name, version)?;
+
+        // A replica that NVMe has held throughout the call determines the generation.
+        if let Some(IntactReplica { durable, since }) = self.blocks[name.0 as usize].intact
+            && since < call.began
+            && durable.generation != lease.generation()
+        {
+            let detail = format!("{call:?} got {:?}, but NVMe has {durable:?}", lease.generation());
+            return violated("INV-FENCE", detail);
         }
+        Ok(())
     }
 
+    /// Checks that the block was absent at some time during a get that missed it.
     fn check_miss(&mut self, call: &Call, reason: MissReason) -> Result<(), BrokenInvariant> {
         self.misses += 1;
-        match self.blocks[call.name.0 as usize].absent_at >= call.began {
-            true => Ok(()),
-            false => violated("INV-ACK", format!("{call:?} missed a stored block: {reason:?}")),
+        let was_absent = self.blocks[call.name.0 as usize].absent_at >= call.began;
+        if !was_absent {
+            return violated("INV-ACK", format!("{call:?} missed a stored block: {reason:?}"));
         }
+        Ok(())
     }
 
-    /// Records a pin, unless another event may have ended it already.
-    fn pinned(&mut self, call: &Call, pinned: bool) {
+    /// Records a granted pin, unless another event may have ended it already.
+    fn record_pin(&mut self, call: &Call) {
         let CallKind::Pin { duration_us } = call.kind else { return };
         let block = &mut self.blocks[call.name.0 as usize];
-        if pinned && block.removes == 0 && block.absent_at < call.began {
-            // The pin starts at the deadline at the latest, and replaces the end of an earlier one.
+        let was_held_throughout = block.absent_at < call.began;
+        if was_held_throughout && block.removes == 0 {
+            // The deadline of this call is its start, so the pin lasts at least this long. It replaces an earlier pin.
             block.pinned_until_us = call.deadline_us + duration_us;
         }
     }
 
-    fn check_removed(&mut self, call: &Call, held: bool) -> Result<(), BrokenInvariant> {
-        let block = &self.blocks[call.name.0 as usize];
+    /// Checks that the block was absent at some time during a removal, and also held if the removal reports that.
+    fn check_removed(&mut self, call: &Call, was_stored: bool) -> Result<(), BrokenInvariant> {
+        let block = &mut self.blocks[call.name.0 as usize];
         if block.absent_at < call.began {
             return violated("INV-REMOVE", format!("{call:?} did not remove the block"));
         }
-        if held && block.held_at < call.began {
+        if was_stored && block.held_at < call.began {
             return violated("INV-REMOVE", format!("{call:?} removed a block that was not stored"));
         }
-        self.blocks[call.name.0 as usize].removes -= 1;
+
+        block.removes -= 1;
         self.history.removed(call.name, call.began, self.step);
         Ok(())
     }
 
     /// Compares the blocks of a newly opened store with those that must have survived.
     pub(crate) fn reopened(&mut self, store: &Store, medium: &Medium) -> Result<(), BrokenInvariant> {
-        let step = self.step;
-        let mut found = BTreeMap::new();
+        let mut inventory = BTreeMap::new();
         for delta in store.inventory() {
-            found.insert(BlockName::of(&delta.id), delta.tier);
+            inventory.insert(BlockName::of(&delta.id), delta.tier);
         }
         self.rejected = 0;
+
         for (number, block) in self.blocks.iter_mut().enumerate() {
             let name = BlockName(number as u32);
-            let intact = block.intact.filter(|_| block.nvme).map(|intact| intact.durable);
-            let expected = intact.filter(|durable| !medium.may_misread(durable));
+            let intact_before = if block.nvme { block.intact } else { None };
+
             block.pinned_until_us = 0;
             block.removes = 0;
             block.host = false;
-            block.nvme = found.get(&name).is_some_and(|tier| *tier == Tier::Nvme);
+            block.nvme = inventory.get(&name) == Some(&Tier::Nvme);
             block.intact = None;
-            block.update_steps(step);
-            let Some(durable) = expected else { continue };
+            block.update_steps(self.step);
+
+            // Only a replica that was intact, and that no fault has touched since, must have survived.
+            let Some(IntactReplica { durable, .. }) = intact_before else { continue };
+            if medium.may_misread(&durable) {
+                continue;
+            }
             if !block.nvme {
                 return violated("INV-ACK", format!("{name:?} did not survive: {durable:?}"));
             }
             match medium.durable(name.id()) {
                 // A failed write may have left the same record in another slot.
-                Ok(Some(found)) if found.generation == durable.generation => {
-                    block.intact = Some(IntactReplica { durable: found, since: step });
+                Ok(Some(recovered)) if recovered.generation == durable.generation => {
+                    block.intact = Some(IntactReplica { durable: recovered, since: self.step });
                 }
                 other => return violated("INV-ACK", format!("{name:?} {durable:?} is now {other:?}")),
             }
@@ -378,16 +465,25 @@ impl Oracle {
         Ok(())
     }
 
-    /// The last payload that was put under a name.
-    pub(crate) fn latest(&self, name: BlockName) -> Option<(PayloadVersion, usize)> {
-        self.history.latest(name)
-    }
-
     /// The names that any tier holds.
-    pub(crate) fn held(&self) -> Vec<BlockName> {
-        let is_held = |name: &BlockName| self.blocks[name.0 as usize].held_at == NOW;
-        (0..NAMES).map(BlockName).filter(is_held).collect()
+    pub(crate) fn stored_names(&self) -> Vec<BlockName> {
+        (0..NAMES).map(BlockName).filter(|name| self.blocks[name.0 as usize].held_at == NOW).collect()
     }
+}
+
+/// Checks that a call has ended by its deadline, not counting the pause of its caller (INV-DEADLINE).
+fn check_in_time(call: &Call, now_us: u64) -> Result<(), BrokenInvariant> {
+    let pause_us = match call.kind {
+        // These calls have no deadline.
+        CallKind::Flush | CallKind::Remove | CallKind::Close => return Ok(()),
+        CallKind::Put { pause_us, .. } | CallKind::Reserve { pause_us, .. } => pause_us,
+        CallKind::Get(_) | CallKind::GetHost | CallKind::Pin { .. } => 0,
+    };
+    let latest_end_us = call.deadline_us + pause_us + DEADLINE_GRACE_MS * 1_000;
+    if now_us > latest_end_us {
+        return violated("INV-DEADLINE", format!("{call:?} ended at {now_us} us"));
+    }
+    Ok(())
 }
 
 /// Returns the violation of a delta for a tier that a store does not have.

@@ -6,14 +6,18 @@ pub(crate) mod tasks;
 use std::future::pending;
 use std::time::{Duration, Instant};
 
+use hearth_proto::limits::{RECORD_FOOTER_BYTES, SECTOR_BYTES};
 use hearth_proto::{AckLevel, Priority, Retention, Urgency};
-use payload::{BlockName, NAMES, PAYLOAD_BYTES_MIN, PayloadVersion, fill};
+use payload::{BlockName, NAMES, PAYLOAD_BYTES_MIN, Payload, PayloadVersion, fill};
 use tasks::CallFuture;
 
 use super::rng::Rng;
 use crate::arena::Lease;
 use crate::error::{GetError, PutError, ReserveError};
 use crate::store::{GetOutcome, PutMeta, PutOutcome, Store};
+
+/// Timeout of the calls that fill, verify or close the store, long enough that none of them expires.
+pub(crate) const LONG_TIMEOUT_US: u64 = 60_000_000;
 
 /// One call, for the oracle.
 #[derive(Clone, Copy, Debug)]
@@ -26,8 +30,10 @@ pub(crate) struct Call {
     pub(crate) deadline_us: u64,
 }
 
+/// What a call does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
+    /// Reserves a slot, fills it, waits for `pause_us`, and puts it.
     Put {
         version: PayloadVersion,
         len: usize,
@@ -39,7 +45,7 @@ pub(crate) enum CallKind {
     GetHost,
     Remove,
     Flush,
-    /// Reserves a slot and frees it.
+    /// Reserves a slot, and frees it after `pause_us`.
     Reserve {
         len: usize,
         pause_us: u64,
@@ -51,6 +57,7 @@ pub(crate) enum CallKind {
     Close,
 }
 
+/// The arguments of a put that decide when its block is evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RequestedRetention {
     pub(crate) priority: u8,
@@ -58,12 +65,14 @@ pub(crate) struct RequestedRetention {
     pub(crate) depth: u32,
 }
 
+/// What a call has returned.
 pub(crate) enum CallResult {
     Put(Result<PutOutcome, PutError>),
     /// No slot was reserved for a put.
     NoSlot(ReserveError),
     Got(Result<GetOutcome, GetError>),
     GotHost(Option<Lease>),
+    /// True if the store had the block.
     Removed(bool),
     /// True if the block was pinned.
     Pinned(bool),
@@ -71,48 +80,54 @@ pub(crate) enum CallResult {
 }
 
 impl CallKind {
-    pub(crate) fn choose(rng: &mut Rng, same: impl FnOnce(&mut Rng) -> (PayloadVersion, usize)) -> Self {
+    /// Chooses a call with its arguments. `choose_payload` is called only for a put.
+    pub(crate) fn choose(rng: &mut Rng, choose_payload: impl FnOnce(&mut Rng) -> Payload) -> Self {
         match rng.below(100) {
             0..=44 => {
-                let (version, len) = same(rng);
+                let Payload { version, len } = choose_payload(rng);
                 let requested = RequestedRetention {
                     priority: rng.pick(&[0, 35, 50, 50, 50, 80, 100]),
                     duration_ms: rng.pick(&[None, None, Some(1), Some(5_000)]),
                     depth: rng.below(4) as u32,
                 };
-                let pause_us = pause(rng);
-                Self::Put { version, len, durable: rng.below(2) == 0, requested, pause_us }
+                let pause_us = choose_pause_us(rng);
+                let durable = rng.one_in(2);
+                Self::Put { version, len, durable, requested, pause_us }
             }
             45..=79 => Self::Get(rng.pick(&[Urgency::Background, Urgency::Normal, Urgency::Urgent])),
             80..=84 => Self::GetHost,
             85..=92 => Self::Remove,
             93 | 94 => Self::Flush,
             95 | 96 => Self::Pin { duration_us: rng.pick(&[1_000, 50_000, 5_000_000]) },
-            _ => Self::Reserve { len: payload_len(rng), pause_us: pause(rng) },
+            _ => Self::Reserve { len: choose_payload_len(rng), pause_us: choose_pause_us(rng) },
         }
     }
 
-    /// A put with default retention and no pause.
-    pub(crate) fn put((version, len): (PayloadVersion, usize), durable: bool) -> Self {
+    /// A put with a medium priority and no pause.
+    pub(crate) fn put(payload: Payload, ack: AckLevel) -> Self {
+        let Payload { version, len } = payload;
+        let durable = ack == AckLevel::Durable;
         let requested = RequestedRetention { priority: 50, duration_ms: None, depth: 0 };
         Self::Put { version, len, durable, requested, pause_us: 0 }
     }
 
-    pub(crate) fn number(&self) -> u64 {
+    /// Packs the kind and its main arguments into one number for the trace.
+    pub(crate) fn trace_code(&self) -> u64 {
         match self {
             Self::Put { version, len, durable, .. } => {
-                u64::from(version.0) << 32 | (*len as u64) << 1 | u64::from(*durable)
+                (u64::from(version.0) << 32) | ((*len as u64) << 1) | u64::from(*durable)
             }
-            Self::Get(urgency) => 1 | u64::from(urgency.to_wire()) << 3,
+            Self::Get(urgency) => (u64::from(urgency.to_wire()) << 3) | 1,
             Self::GetHost => 2,
             Self::Remove => 3,
             Self::Flush => 4,
             Self::Reserve { .. } => 5,
             Self::Close => 6,
-            Self::Pin { duration_us } => 7 | duration_us << 3,
+            Self::Pin { duration_us } => (duration_us << 3) | 7,
         }
     }
 
+    /// The name of the kind in the trace.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Put { durable: true, .. } => "put durable",
@@ -128,33 +143,34 @@ impl CallKind {
     }
 }
 
-/// Chooses a name. A few names are chosen more often than the others.
+/// Chooses a name. A few names are chosen more often than the others, and a store that `churns` uses only two.
 pub(crate) fn choose_name(rng: &mut Rng, churns: bool) -> BlockName {
-    let among = if churns { 2 } else { rng.pick(&[4, u64::from(NAMES)]) };
-    BlockName(rng.below(among) as u32)
+    let name_count = if churns { 2 } else { rng.pick(&[4, u64::from(NAMES)]) };
+    BlockName(rng.below(name_count) as u32)
 }
 
 /// Chooses the timeout of a call.
-pub(crate) fn timeout_us(rng: &mut Rng) -> u64 {
+pub(crate) fn choose_timeout_us(rng: &mut Rng) -> u64 {
     rng.pick(&[0, 500, 5_000, 100_000, 2_000_000, 2_000_000])
 }
 
 /// Chooses a payload length: records have one to five sectors, with and without padding.
-pub(crate) fn payload_len(rng: &mut Rng) -> usize {
-    let sectors = rng.pick(&[1, 1, 2, 2, 2, 3, 5]) as usize;
-    let most = sectors * 4_096 - 128;
-    match rng.below(3) {
-        0 => most,
-        1 => most - rng.index(200),
-        _ => most - rng.index(4_096 - 128 - PAYLOAD_BYTES_MIN),
-    }
+pub(crate) fn choose_payload_len(rng: &mut Rng) -> usize {
+    let sectors: usize = rng.pick(&[1, 1, 2, 2, 2, 3, 5]);
+    let padding_bytes = match rng.below(3) {
+        0 => 0,
+        1 => rng.index(200),
+        _ => rng.index(SECTOR_BYTES - RECORD_FOOTER_BYTES - PAYLOAD_BYTES_MIN),
+    };
+    sectors * SECTOR_BYTES - RECORD_FOOTER_BYTES - padding_bytes
 }
 
-fn pause(rng: &mut Rng) -> u64 {
+/// Chooses how long a caller holds a slot before it puts or frees the slot.
+fn choose_pause_us(rng: &mut Rng) -> u64 {
     rng.pick(&[0, 0, 0, 200, 20_000])
 }
 
-/// Performs a call.
+/// Returns the future of a call, which does nothing until it is polled.
 pub(crate) fn perform(store: &Store, call: &Call, deadline: Instant) -> CallFuture {
     let store = store.clone();
     let Call { kind, name, .. } = *call;
@@ -165,7 +181,8 @@ pub(crate) fn perform(store: &Store, call: &Call, deadline: Instant) -> CallFutu
                 Err(error) => return CallResult::NoSlot(error),
             };
             fill(&mut slot, name, version);
-            wait(&store, pause_us).await;
+            sleep(&store, pause_us).await;
+
             let priority = Priority::new(requested.priority).unwrap_or(Priority::DEFAULT);
             let retention = Retention { priority, duration_ms: requested.duration_ms };
             let meta = PutMeta { crc32: crc32fast::hash(&slot), retention, depth: requested.depth };
@@ -184,7 +201,7 @@ pub(crate) fn perform(store: &Store, call: &Call, deadline: Instant) -> CallFutu
         CallKind::Reserve { len, pause_us } => Box::pin(async move {
             match store.reserve(len, deadline).await {
                 Ok(slot) => {
-                    wait(&store, pause_us).await;
+                    sleep(&store, pause_us).await;
                     drop(slot);
                     CallResult::Done
                 }
@@ -192,7 +209,8 @@ pub(crate) fn perform(store: &Store, call: &Call, deadline: Instant) -> CallFutu
             }
         }),
         CallKind::Pin { duration_us } => Box::pin(async move {
-            CallResult::Pinned(store.pin(&name.id(), Duration::from_micros(duration_us), u64::MAX).is_ok())
+            let pinned = store.pin(&name.id(), Duration::from_micros(duration_us), u64::MAX);
+            CallResult::Pinned(pinned.is_ok())
         }),
         CallKind::Close => Box::pin(async move {
             store.close().await;
@@ -201,7 +219,8 @@ pub(crate) fn perform(store: &Store, call: &Call, deadline: Instant) -> CallFutu
     }
 }
 
-async fn wait(store: &Store, pause_us: u64) {
+/// Sleeps on the simulated clock of the store.
+async fn sleep(store: &Store, pause_us: u64) {
     if pause_us > 0 {
         let clock = &store.core().clock;
         let until = clock.now() + Duration::from_micros(pause_us);

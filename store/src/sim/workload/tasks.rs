@@ -39,27 +39,34 @@ impl Tasks {
         self.running.push(Task { call, future, ready, waker });
     }
 
+    /// The number of calls in flight.
     pub(crate) fn len(&self) -> usize {
         self.running.len()
     }
 
+    /// The number of calls that have to be polled.
     pub(crate) fn ready_count(&self) -> usize {
         self.running.iter().filter(|task| task.is_ready()).count()
     }
 
     /// Polls one of the tasks that are ready, selected by `choice`. Returns the number of its call.
     pub(crate) fn poll_any(&mut self, choice: u64) -> Option<u64> {
-        let count = self.ready_count() as u64;
-        let chosen = choice.checked_rem(count)? as usize;
-        let (index, _) = self.running.iter().enumerate().filter(|(_, task)| task.is_ready()).nth(chosen)?;
-        let task = &mut self.running[index];
-        let number = task.call.number;
-        task.ready.0.store(false, Ordering::Relaxed);
-        if let Poll::Ready(answer) = task.future.as_mut().poll(&mut Context::from_waker(&task.waker)) {
-            let task = self.running.swap_remove(index);
-            self.ended.push((task.call, answer));
+        let ready_count = self.ready_count() as u64;
+        if ready_count == 0 {
+            return None;
         }
-        Some(number)
+        let mut ready_indexes = (0..self.running.len()).filter(|index| self.running[*index].is_ready());
+        let index = ready_indexes.nth((choice % ready_count) as usize)?;
+
+        let task = &mut self.running[index];
+        let call = task.call;
+        task.ready.0.store(false, Ordering::Relaxed);
+        let polled = task.future.as_mut().poll(&mut Context::from_waker(&task.waker));
+        if let Poll::Ready(result) = polled {
+            self.running.swap_remove(index);
+            self.ended.push((call, result));
+        }
+        Some(call.number)
     }
 
     /// Drops the future of a call in flight.

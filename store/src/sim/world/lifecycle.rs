@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use hearth_proto::limits::SECTOR_BYTES;
-use hearth_proto::{BlockId, Tier, Urgency};
+use hearth_proto::{AckLevel, Tier, Urgency};
 
-use super::{StoreRun, World};
+use super::{StepOutcome, StoreRun, World};
 use crate::arena::Arena;
 use crate::arena::space::record_sectors;
 use crate::nvme::device::Device;
@@ -19,8 +19,8 @@ use crate::sim::disk::faults::Faults;
 use crate::sim::oracle::foreign_tier;
 use crate::sim::oracle::history::{BrokenInvariant, violated};
 use crate::sim::rng::Rng;
-use crate::sim::workload::CallKind;
 use crate::sim::workload::payload::BlockName;
+use crate::sim::workload::{CallKind, LONG_TIMEOUT_US};
 use crate::store::recovery::{AssembledStore, StoreParts, assemble};
 use crate::store::{NvmeConfig, Store, StoreConfig};
 use crate::sync::Clock;
@@ -29,71 +29,102 @@ use crate::writer::Writer;
 
 /// Attempts to open a store while the index refuses changes.
 const OPENINGS_MAX: usize = 4;
-/// Timeout of the calls that verify or close the store, long enough that none of them expires.
-const TIMEOUT_US: u64 = 60_000_000;
+
+/// What one crash does to the volatile writes of all disks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CrashStyle {
+    /// Keeps every write and the lengths of the disks.
+    KeepAll,
+    LoseAll,
+    /// Keeps, loses or tears each write at random.
+    Mixed,
+}
 
 impl World {
     /// Opens the store, even if the index refuses changes at first.
     pub(crate) fn open(&mut self) -> Result<(), BrokenInvariant> {
-        for attempt in 0..OPENINGS_MAX {
-            let faults = if attempt + 1 == OPENINGS_MAX { Faults::default() } else { self.faults };
+        for attempt in 1..=OPENINGS_MAX {
+            // The last attempt has no faults, so that a correct store opens.
+            let faults = if attempt == OPENINGS_MAX { Faults::default() } else { self.faults };
             self.medium.disk_index.lock().begin_run(faults);
-            self.reuses_failed_extents = self.rng.below(4) == 0;
-            let failed = self.medium.disk_index.lock().failed();
+            self.reuses_failed_extents = self.rng.one_in(4);
+            let failed_before = self.medium.disk_index.lock().failed();
+
             let config = self.config();
             let arena = Arena::new(config.arena_bytes, config.extent_bytes)
                 .map_err(|error| BrokenInvariant { invariant: "OPEN", detail: error.to_string() })?;
-            let parts = self.parts();
+            let parts = self.create_parts();
             match assemble(&config, Arc::clone(&arena), parts) {
-                Ok(AssembledStore { core, report, .. }) => {
-                    let writer = Writer::new(Arc::clone(&core), Box::new(self.medium.index()));
-                    let store = Store::new(core, None);
-                    self.oracle.reopened(&store, &self.medium)?;
-                    self.trace_changes();
-                    self.check_reused_extents(&store, &failed)?;
-                    self.note("opened", &[report.blocks, report.dropped]);
-                    self.store_run = Some(StoreRun::new(store, writer, arena));
-                    self.opens += 1;
-                    return Ok(());
-                }
-                Err(error) => {
-                    self.note("refused to open", &[error.to_string().len() as u64]);
-                }
+                Ok(assembled) => return self.begin_store_run(assembled, arena, &failed_before),
+                Err(error) => self.record_event("refused to open", &[error.to_string().len() as u64]),
             }
         }
         violated("OPEN", "a store does not open although the index accepts changes")
     }
 
+    /// Checks what a newly opened store has recovered, and makes it the store of the following steps.
+    fn begin_store_run(
+        &mut self,
+        assembled: AssembledStore,
+        arena: Arc<Arena>,
+        failed_before: &FailedExtents,
+    ) -> Result<(), BrokenInvariant> {
+        let AssembledStore { core, report, .. } = assembled;
+        let writer = Writer::new(Arc::clone(&core), Box::new(self.medium.index()));
+        let store = Store::new(core, None);
+
+        self.oracle.reopened(&store, &self.medium)?;
+        self.trace_changes();
+        self.check_reused_extents(&store, failed_before)?;
+
+        self.record_event("opened", &[report.blocks, report.dropped]);
+        self.store_run = Some(StoreRun::new(store, writer, arena));
+        self.opens += 1;
+        Ok(())
+    }
+
     /// Checks that failed extents returned to service if that was configured, without their old blocks
     /// (INV-EIO).
-    fn check_reused_extents(&self, store: &Store, failed: &FailedExtents) -> Result<(), BrokenInvariant> {
+    fn check_reused_extents(
+        &self,
+        store: &Store,
+        failed_before: &FailedExtents,
+    ) -> Result<(), BrokenInvariant> {
         let disk_index = self.medium.disk_index.lock();
-        let left = (store.stats().failed_extents, disk_index.failed().extents.len());
-        let expected = if self.reuses_failed_extents { 0 } else { failed.extents.len() };
-        if left != (expected as u64, expected) {
-            return violated("INV-EIO", format!("{left:?} extents have failed, expected {expected}"));
+        let failed_in_store = store.stats().failed_extents;
+        let failed_in_index = disk_index.failed().extents.len();
+        let expected = if self.reuses_failed_extents { 0 } else { failed_before.extents.len() };
+        if failed_in_store != expected as u64 || failed_in_index != expected {
+            let detail =
+                format!("({failed_in_store}, {failed_in_index}) extents have failed, expected {expected}");
+            return violated("INV-EIO", detail);
         }
-        let came_back = |block: &&BlockId| {
-            let entry = disk_index.blocks.get(block);
-            entry.is_some_and(|entry| failed.extents.contains(&disk_index.extent_of(entry)))
-        };
-        match failed.blocks.iter().find(came_back) {
-            Some(block) => violated("INV-EIO", format!("{block:?} came back from a failed extent")),
-            None => Ok(()),
+
+        for block in &failed_before.blocks {
+            let Some(entry) = disk_index.blocks.get(block) else { continue };
+            if failed_before.extents.contains(&disk_index.extent_of(entry)) {
+                return violated("INV-EIO", format!("{block:?} came back from a failed extent"));
+            }
         }
+        Ok(())
     }
 
     /// Creates the devices and the index for one run.
-    fn parts(&mut self) -> StoreParts {
-        let device = |disk| SimulatedDevice::new(Arc::clone(disk), Arc::clone(&self.time));
-        self.medium.devices = self.medium.disks.iter().map(device).collect();
-        let opened = |(number, device): (u16, &Arc<SimulatedDevice>)| VolumeSlab {
-            device: Arc::clone(device) as _,
-            number,
-            data_offset: DATA_OFFSET as u64,
-            extents_max: self.shape.disk_extents as u32,
-        };
-        let slabs = (0..).zip(&self.medium.devices).map(opened).collect();
+    fn create_parts(&mut self) -> StoreParts {
+        let mut devices = Vec::new();
+        let mut slabs = Vec::new();
+        for (number, disk) in self.medium.disks.iter().enumerate() {
+            let device = SimulatedDevice::new(Arc::clone(disk), Arc::clone(&self.time));
+            devices.push(Arc::clone(&device));
+            slabs.push(VolumeSlab {
+                device,
+                number: number as u16,
+                data_offset: DATA_OFFSET as u64,
+                extents_max: self.shape.disk_extents as u32,
+            });
+        }
+        self.medium.devices = devices;
+
         let disk_index = Box::new(self.medium.index());
         let clock = Clock::simulated(Arc::clone(&self.time));
         StoreParts { slabs, disk_index, clock, seed: self.rng.next() }
@@ -102,33 +133,27 @@ impl World {
     /// Fails the power with random effects.
     pub(crate) fn crash(&mut self) -> Result<(), BrokenInvariant> {
         let mut rng = self.rng.fork();
-        let style = rng.below(5);
-        let shuffles = rng.below(2) == 0;
-        let mut order = rng.fork();
-        let mut len = rng.fork();
+        let style = CrashStyle::choose(&mut rng);
+        let shuffles_writes = rng.one_in(2);
+        let mut order_rng = rng.fork();
+        let mut len_rng = rng.fork();
         self.crash_with(
-            |lens: Range<usize>| {
-                if style == 0 { lens.end } else { len.between(lens.start as u64, lens.end as u64) as usize }
-            },
-            |sequence| {
-                if shuffles {
-                    order.shuffle(sequence);
+            |possible_lens| style.choose_disk_len(&mut len_rng, possible_lens),
+            |writes| {
+                if shuffles_writes {
+                    order_rng.shuffle(writes);
                 }
             },
-            |_, atoms| match style {
-                0 => CrashEffect::Keep,
-                1 => CrashEffect::Lose,
-                _ => effect(&mut rng, atoms),
-            },
+            |atoms| style.choose_effect(&mut rng, atoms),
         )
     }
 
-    /// Fails the power. The caller decides the effect on each volatile write.
+    /// Fails the power. The arguments make the decisions of `SimulatedDisk::crash`, for one disk after the other.
     pub(crate) fn crash_with(
         &mut self,
-        mut len_bytes: impl FnMut(Range<usize>) -> usize,
-        mut order: impl FnMut(&mut [usize]),
-        mut effect: impl FnMut(usize, usize) -> CrashEffect,
+        mut choose_len: impl FnMut(Range<usize>) -> usize,
+        mut reorder: impl FnMut(&mut [usize]),
+        mut choose_effect: impl FnMut(usize) -> CrashEffect,
     ) -> Result<(), BrokenInvariant> {
         let Some(mut store_run) = self.store_run.take() else { return Ok(()) };
         self.oracle.apply_deltas(&store_run.store, &self.medium)?;
@@ -138,97 +163,117 @@ impl World {
         if self.medium.disk_index.lock().refusals > 0 {
             self.oracle.history.forget_removals();
         }
-        self.medium.devices.iter().for_each(|device| device.crash());
+
+        // The devices crash first, because their operations in flight become volatile writes of the disks.
+        for device in &self.medium.devices {
+            device.crash();
+        }
         self.medium.devices.clear();
         self.medium.index().crash();
-        let volatile = self.medium.volatile_count() as u64;
+        let volatile_writes = self.medium.volatile_count() as u64;
         for disk in &self.medium.disks {
-            disk.lock().crash(&mut len_bytes, &mut order, &mut effect);
+            disk.lock().crash(&mut choose_len, &mut reorder, &mut choose_effect);
         }
+
         self.crashes += 1;
-        self.note("crash", &[volatile]);
+        self.record_event("crash", &[volatile_writes]);
         Ok(())
     }
 
-    /// Closes the store while calls are open, and checks for leaks.
+    /// Closes the store while calls are open, and checks for leaks. The power may still fail during a commit.
     pub(crate) fn close(&mut self) -> Result<(), BrokenInvariant> {
-        self.begin(CallKind::Close, BlockName(0), TIMEOUT_US);
-        let Some(nvme) = self.store_run.as_ref().and_then(|store_run| store_run.store.core().nvme.as_ref())
-        else {
-            return Ok(());
-        };
+        self.begin_call(CallKind::Close, BlockName(0), LONG_TIMEOUT_US);
+        let Some(store_run) = &self.store_run else { return Ok(()) };
+        let Some(nvme) = &store_run.store.core().nvme else { return Ok(()) };
         let mailbox = Arc::clone(&nvme.mailbox);
         // Fails only if the writer has ended.
         let _ = mailbox.send(WriterMessage::Stop);
-        while !self.power_failed() && !self.writer_has_ended() {
-            if !self.step()? {
-                let writer = self.store_run.as_ref().and_then(|store_run| store_run.writer.as_ref());
-                let pending_work = writer.map_or_else(String::new, Writer::describe_pending_work);
-                return violated("INV-LEAK", format!("the writer does not end: {pending_work}"));
-            }
-        }
+        self.run_until_writer_ends()?;
         if self.power_failed() {
             return self.crash();
         }
-        if let Some(mut writer) = self.store_run.as_mut().and_then(|store_run| store_run.writer.take()) {
+
+        if let Some(store_run) = &mut self.store_run
+            && let Some(mut writer) = store_run.writer.take()
+        {
             writer.shut_down();
         }
-        self.medium.devices.iter().for_each(|device| device.stop());
+        for device in &self.medium.devices {
+            device.stop();
+        }
         self.check_step()?;
         if self.power_failed() {
             return self.crash();
         }
+
         self.calls_to_come = 0;
         self.run_calls()?;
         self.end_run()
     }
 
-    /// Checks that a closed store uses only the space of its blocks (INV-LEAK).
+    /// Runs steps until the writer has ended, or the power fails.
+    fn run_until_writer_ends(&mut self) -> Result<(), BrokenInvariant> {
+        while !self.power_failed() && self.writer().is_some_and(|writer| !writer.has_ended()) {
+            if self.step()? == StepOutcome::Idle {
+                let pending_work = self.writer().map(Writer::describe_pending_work).unwrap_or_default();
+                return violated("INV-LEAK", format!("the writer does not end: {pending_work}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the final state of a closed store, drops the store, and checks that its arena is empty.
     fn end_run(&mut self) -> Result<(), BrokenInvariant> {
         let Some(mut store_run) = self.store_run.take() else { return Ok(()) };
         store_run.end_leases()?;
         self.oracle.compare(&store_run.store)?;
+        self.check_used_space(&store_run.store)?;
+
         let stats = store_run.store.stats();
-        let (mut host_sectors, mut nvme_bytes) = (0, 0);
-        for delta in store_run.store.inventory() {
-            match delta.tier {
-                Tier::Host => host_sectors += u64::from(record_sectors(delta.payload_len as usize)),
-                Tier::Nvme => nvme_bytes += self.medium.record_len(&delta.id) as u64,
-                Tier::Gpu | Tier::Remote => return foreign_tier(&delta),
-            }
-        }
-        let host_bytes = host_sectors * SECTOR_BYTES as u64;
-        if (stats.host_used_bytes, stats.nvme_used_bytes) != (host_bytes, nvme_bytes) {
-            return violated(
-                "INV-LEAK",
-                format!("blocks take {host_bytes} and {nvme_bytes} bytes: {stats:?}"),
-            );
-        }
         if stats.pending_writes > 0 {
             return violated("INV-LEAK", format!("writes are pending after closing: {stats:?}"));
         }
-        let errors = self.medium.errors();
+        let injected_errors = self.medium.errors();
         let refusals = self.medium.disk_index.lock().refusals;
-        if errors + refusals == 0 && stats.io_errors > 0 {
+        if injected_errors == 0 && refusals == 0 && stats.io_errors > 0 {
             return violated("INV-EIO", format!("errors were counted without a cause: {stats:?}"));
         }
         self.check_failed_extents(&store_run)?;
         let numbers = [stats.puts, stats.gets_host, stats.gets_nvme, stats.gets_missed, stats.evicted_nvme];
-        self.note("closed", &numbers);
+        self.record_event("closed", &numbers);
+
         let arena = Arc::clone(&store_run.arena);
         drop(store_run);
         self.medium.devices.clear();
         if refusals > 0 {
             self.oracle.history.forget_removals();
         }
-        let space = arena.space().lock();
-        match space.used_bytes() {
-            0 if space.reserved_range().is_some() => {
-                violated("INV-LEAK", "a part of the arena is reserved, but no call waits for it")
+        check_arena_is_empty(&arena)
+    }
+
+    /// Checks that a closed store uses only the space of its blocks (INV-LEAK).
+    fn check_used_space(&self, store: &Store) -> Result<(), BrokenInvariant> {
+        let stats = store.stats();
+        let mut host_bytes = 0;
+        let mut nvme_bytes = 0;
+        for delta in store.inventory() {
+            match delta.tier {
+                Tier::Host => {
+                    let sectors = record_sectors(delta.payload_len as usize);
+                    host_bytes += u64::from(sectors) * SECTOR_BYTES as u64;
+                }
+                Tier::Nvme => nvme_bytes += self.medium.record_len(&delta.id) as u64,
+                Tier::Gpu | Tier::Remote => return foreign_tier(&delta),
             }
-            0 => Ok(()),
-            bytes => violated("INV-LEAK", format!("{bytes} bytes of the arena are allocated, but not used")),
         }
+
+        if stats.host_used_bytes != host_bytes || stats.nvme_used_bytes != nvme_bytes {
+            return violated(
+                "INV-LEAK",
+                format!("blocks take {host_bytes} and {nvme_bytes} bytes: {stats:?}"),
+            );
+        }
+        Ok(())
     }
 
     /// Checks that every extent with a failed write is out of service, and that the index on disk records
@@ -237,18 +282,22 @@ impl World {
         let Some(nvme) = &store_run.store.core().nvme else { return Ok(()) };
         let disk_index = self.medium.disk_index.lock();
         let space = nvme.space.lock();
-        for (slab, device) in (0..).zip(&self.medium.devices) {
+
+        for (slab, device) in self.medium.devices.iter().enumerate() {
             for offset in device.failed_writes() {
                 let local = ((offset - DATA_OFFSET) / self.shape.extent_bytes) as u32;
-                let location = Some(ExtentLocation { slab, local });
+                let location = Some(ExtentLocation { slab: slab as u16, local });
                 let extent = (0..space.count()).find(|extent| nvme.volume.location_of(*extent) == location);
-                if !extent.is_some_and(|extent| space.is_failed(extent)) {
+                let is_out_of_service = extent.is_some_and(|extent| space.is_failed(extent));
+                if !is_out_of_service {
                     return violated("INV-EIO", format!("{location:?} failed a write and is in service"));
                 }
             }
         }
+
         for extent in (0..space.count()).filter(|extent| space.is_failed(*extent)) {
             let is_recorded = disk_index.extents.get(&extent).is_some_and(|entry| entry.failed);
+            // A refused commit may have contained the record of the failure.
             if !is_recorded && disk_index.refusals == 0 {
                 return violated("INV-EIO", format!("extent {extent} is back in service after a restart"));
             }
@@ -260,10 +309,12 @@ impl World {
     pub(crate) fn verify(&mut self) -> Result<(), BrokenInvariant> {
         let faults = std::mem::take(&mut self.faults);
         self.medium.disk_index.lock().set_faults(Faults::default());
-        for name in self.oracle.held() {
-            self.begin(CallKind::Get(Urgency::Normal), name, TIMEOUT_US);
+
+        for name in self.oracle.stored_names() {
+            self.begin_call(CallKind::Get(Urgency::Normal), name, LONG_TIMEOUT_US);
             self.run_calls()?;
         }
+
         self.medium.disk_index.lock().set_faults(faults);
         self.faults = faults;
         Ok(())
@@ -271,28 +322,22 @@ impl World {
 
     /// Puts every block of the store again. The store must verify the replicas of previous runs for that.
     pub(crate) fn put_all_again(&mut self) -> Result<(), BrokenInvariant> {
-        for name in self.oracle.held() {
-            let Some((version, len)) = self.oracle.latest(name) else { continue };
-            self.begin(CallKind::put((version, len), true), name, TIMEOUT_US);
+        for name in self.oracle.stored_names() {
+            let Some(payload) = self.oracle.history.latest(name) else { continue };
+            self.begin_call(CallKind::put(payload, AckLevel::Durable), name, LONG_TIMEOUT_US);
         }
         self.run_calls()
     }
 
-    fn writer_has_ended(&self) -> bool {
-        self.store_run
-            .as_ref()
-            .and_then(|store_run| store_run.writer.as_ref())
-            .is_none_or(|writer| writer.has_ended())
-    }
-
+    /// Drops all calls at a crash, also those that have ended and whose results were not checked.
     fn abandon_calls(&mut self) {
         let mut tasks = self.tasks.lock();
         while tasks.len() > 0 {
             let call = tasks.cancel(0);
             self.oracle.abandoned(&call);
         }
-        for (call, answer) in tasks.take_ended() {
-            drop(answer);
+        for (call, result) in tasks.take_ended() {
+            drop(result);
             self.oracle.abandoned(&call);
         }
     }
@@ -313,12 +358,48 @@ impl World {
     }
 }
 
-fn effect(rng: &mut Rng, atoms: usize) -> CrashEffect {
-    match rng.below(10) {
-        0..=3 => CrashEffect::Keep,
-        4..=6 => CrashEffect::Lose,
-        7 => CrashEffect::Prefix(rng.index(atoms + 1)),
-        8 => CrashEffect::Suffix(rng.index(atoms + 1)),
-        _ => CrashEffect::Atoms(rng.next()),
+impl CrashStyle {
+    fn choose(rng: &mut Rng) -> Self {
+        match rng.below(5) {
+            0 => Self::KeepAll,
+            1 => Self::LoseAll,
+            _ => Self::Mixed,
+        }
     }
+
+    /// Chooses the length of a disk after the crash. Both ends of the range are possible.
+    fn choose_disk_len(self, rng: &mut Rng, possible_lens: Range<usize>) -> usize {
+        if self == Self::KeepAll {
+            return possible_lens.end;
+        }
+        rng.between(possible_lens.start as u64, possible_lens.end as u64) as usize
+    }
+
+    /// Chooses the effect on a write of `atoms` atoms.
+    fn choose_effect(self, rng: &mut Rng, atoms: usize) -> CrashEffect {
+        match self {
+            Self::KeepAll => CrashEffect::Keep,
+            Self::LoseAll => CrashEffect::Lose,
+            Self::Mixed => match rng.below(10) {
+                0..=3 => CrashEffect::Keep,
+                4..=6 => CrashEffect::Lose,
+                7 => CrashEffect::Prefix(rng.index(atoms + 1)),
+                8 => CrashEffect::Suffix(rng.index(atoms + 1)),
+                _ => CrashEffect::Atoms(rng.next()),
+            },
+        }
+    }
+}
+
+/// Checks that nothing is allocated or reserved in the arena of a store that was dropped (INV-LEAK).
+fn check_arena_is_empty(arena: &Arena) -> Result<(), BrokenInvariant> {
+    let space = arena.space().lock();
+    let used_bytes = space.used_bytes();
+    if used_bytes > 0 {
+        return violated("INV-LEAK", format!("{used_bytes} bytes of the arena are allocated, but not used"));
+    }
+    if space.reserved_range().is_some() {
+        return violated("INV-LEAK", "a part of the arena is reserved, but no call waits for it");
+    }
+    Ok(())
 }
