@@ -10,7 +10,7 @@ use hearth_fabric::{BlockStatus, Connection, PutItem, Transport};
 use hearth_proto::frame::CopyHead;
 use hearth_proto::v1::pool_client::PoolClient;
 use hearth_proto::{BlockId, NodeId, v1};
-use hearth_replication::{CopyAck, Host, OutgoingCopy};
+use hearth_replication::{CALL_TIMEOUT, CopyAck, Host, OutgoingCopy};
 use hearth_service_common::peers::open_channel;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -19,9 +19,6 @@ use tonic::{Request, Response, Status};
 
 use crate::peers::{BlockPeers, OwnRails};
 
-/// Time limit of a call that transfers no blocks, and of a lookup on a storage node. The simulation of the pool has the same
-/// limit.
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit of one request for copies of popular blocks. It is longer than [`CALL_TIMEOUT`], because the answer waits
 /// for the transfers. The next lookups request the rest.
 const POPULAR_TIMEOUT: Duration = Duration::from_secs(10);

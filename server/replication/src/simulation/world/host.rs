@@ -14,10 +14,8 @@ use tokio::time::Instant;
 
 use super::{LATENCY, SimulatedPoolNode, World};
 use crate::copies::incoming::IncomingCopy;
-use crate::host::{CopyAck, Host, OutgoingCopy};
+use crate::host::{CALL_TIMEOUT, CopyAck, Host, OutgoingCopy};
 
-/// Time after which a call without an answer fails, as in `hearthd`.
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for reading a block from a busy disk. The stores have no disks, so each transfer waits instead.
 const DISK_READ_TIME: Duration = Duration::from_millis(10);
 /// Time for writing a block durably, by which the acknowledgement of a copy follows its arrival.
