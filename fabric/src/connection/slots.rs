@@ -85,7 +85,8 @@ struct PeerConnections {
     open_count: usize,
     anonymous_count: usize,
     usage: Arc<PeerUsage>,
-    /// The connections, the oldest first. Closed ones remain until they exceed [`CLOSED_ENTRIES_MAX`].
+    /// The connections, the oldest first. Closed ones remain until they outnumber the open ones by more than
+    /// [`CLOSED_ENTRIES_MAX`].
     queue: Vec<Arc<SlotState>>,
 }
 

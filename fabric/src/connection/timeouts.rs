@@ -9,7 +9,7 @@ use hearth_proto::limits::{
 /// How long a frame may make no progress, in either direction. Without a limit, a peer that stops in the middle of a
 /// frame would occupy the memory of its payloads for ever.
 const FRAME_STALL_MS_MAX: u64 = 10_000;
-/// How long a client may send no frame. A client sends nothing while it waits for an answer, so this is as long as the
+/// How long a client may send no frame. A client may send nothing while it waits for an answer, so this is as long as the
 /// longest call.
 const CONNECTION_IDLE_MS_MAX: u64 = CALL_DEADLINE_MS_MAX;
 /// How long a put may wait for a slot. The server reads none of the frames behind the put during this time.
