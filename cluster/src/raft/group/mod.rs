@@ -436,7 +436,7 @@ impl Group {
             return;
         }
         self.time.observe(report.time_ms, report.received_at);
-        self.state_check.record_agreed(report.agreed_digest, report.received_at);
+        self.state_check.record_reported(report.agreed_digest, report.received_at);
         let applied = self.applied_index();
         self.staleness.lock().record_report(report, applied);
     }

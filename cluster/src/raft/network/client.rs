@@ -222,8 +222,8 @@ impl PeerClient {
             }
         };
 
-        let (body, mut requests) = mpsc::channel(1);
-        let requests = futures::stream::poll_fn(move |context| requests.poll_recv(context));
+        let (body, mut body_receiver) = mpsc::channel(1);
+        let requests = futures::stream::poll_fn(move |context| body_receiver.poll_recv(context));
         let (sent, unanswered) = mpsc::channel(STREAM_IN_FLIGHT_MAX);
         let opened = tokio::time::timeout(limit, client.stream_entries(requests)).await;
         let has_answered = matches!(&opened, Ok(Ok(_)));

@@ -126,7 +126,7 @@ struct BlockWaiters {
     count: usize,
 }
 
-/// A waiting call. It counts until it is dropped.
+/// A call that waits for the end of a claim. It counts against [`CLAIM_WAITERS_MAX`] until it is dropped.
 #[derive(Debug)]
 pub(crate) struct ClaimWaiter<'a> {
     waiters: &'a ClaimWaiters,

@@ -67,10 +67,13 @@ impl StateCheck {
         self.0.lock().agreed
     }
 
-    /// Records the digest of the majority that the leader has sent. It counts after [`AGREEMENT_DELAY`].
-    pub(in crate::raft) fn record_agreed(&self, agreed: Option<v1::StateDigest>, now: Instant) {
+    /// Records the digest that an append of the leader reports as that of the majority.
+    ///
+    /// This member accepts the digest only after all appends have contained it for [`AGREEMENT_DELAY`], because a single
+    /// wrong message must not make it discard its metadata. An append with another digest, or with none, restarts the delay.
+    pub(in crate::raft) fn record_reported(&self, in_append: Option<v1::StateDigest>, now: Instant) {
         let mut digests = self.0.lock();
-        let Some(digest) = agreed else {
+        let Some(digest) = in_append else {
             digests.reported = None;
             return;
         };
@@ -111,8 +114,10 @@ impl StateCheck {
         None
     }
 
-    /// Begins the next interval, and returns true, if the leader should append another entry at which the states are
-    /// compared. That is so once `interval` has passed, and only if entries were applied since the last comparison.
+    /// Returns whether the leader should append an entry at which the members compare their states. If so, the next
+    /// interval begins.
+    ///
+    /// A comparison is due once `interval` has passed, and only if entries were applied since the last comparison.
     pub(in crate::raft) fn begin_if_due(&self, interval: Duration, applied: u64, now: Instant) -> bool {
         let mut digests = self.0.lock();
         let interval_start = *digests.interval_start.get_or_insert(now);
@@ -145,10 +150,10 @@ mod tests {
         follower.record_own(digest(10, 7));
         let start = Instant::now();
         for (agreed, delays) in [(leader.agreed(), 0), (None, 1), (leader.agreed(), 2)] {
-            follower.record_agreed(agreed, start + AGREEMENT_DELAY * delays);
+            follower.record_reported(agreed, start + AGREEMENT_DELAY * delays);
             assert_eq!(follower.diverged_at(), None, "single messages do not count");
         }
-        follower.record_agreed(leader.agreed(), start + AGREEMENT_DELAY * 3);
+        follower.record_reported(leader.agreed(), start + AGREEMENT_DELAY * 3);
         assert_eq!(follower.diverged_at(), Some(10));
         follower.record_own(digest(20, 8));
         assert_eq!(follower.diverged_at(), None, "the digests are from different entries");

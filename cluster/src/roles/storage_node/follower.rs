@@ -113,7 +113,8 @@ impl Follower {
         !self.peers.addresses(directory_nodes.into_iter()).is_empty()
     }
 
-    /// Follows the preferred one of the directory nodes that were not tried yet, until its stream ends.
+    /// Chooses a directory node that was not tried yet, and applies its updates until its stream ends.
+    /// `directory_node_count` is the number of directory nodes other than this node.
     async fn follow_next(&mut self, directory_node_count: usize) {
         // Once all directory nodes were tried, each of them gets another turn.
         if self.preferred_directory_node(&self.tried).is_none() {
@@ -123,14 +124,16 @@ impl Follower {
             return;
         };
 
+        // Decide where lookups go until the first message of the chosen node arrives.
+        let has_tried_all = self.attempts_without_message >= directory_node_count;
         if self.is_rebalancing {
             // After a voluntary change, lookups use the previous directory node until the new one answers.
             self.is_rebalancing = false;
-        } else if self.attempts_without_message < directory_node_count {
-            self.set_followed(Some(node));
-        } else {
+        } else if has_tried_all {
             // No directory node has answered. Lookups miss at once until one of them sends a message (INV-HARMLESS).
-            self.set_followed(None);
+            self.direct_queries_to(None);
+        } else {
+            self.direct_queries_to(Some(node));
         }
 
         self.tried.push(node);
@@ -158,7 +161,7 @@ impl Follower {
     }
 
     /// Directs queries to a directory node. Queries in flight are notified only of a change, because they then start again.
-    fn set_followed(&self, node: Option<NodeId>) {
+    fn direct_queries_to(&self, node: Option<NodeId>) {
         self.followed.send_if_modified(|followed| {
             let previous = std::mem::replace(followed, node);
             previous != node
@@ -186,7 +189,7 @@ impl Follower {
             let staleness = staleness_from_wire(update.staleness_ms).unwrap_or(Duration::MAX);
             self.apply_update(update, &mut state_parts)?;
             self.attempts_without_message = 0;
-            self.set_followed(Some(node));
+            self.direct_queries_to(Some(node));
             self.save_control().await;
             if self.groups.has_whole_directory() {
                 return Ok(());

@@ -10,14 +10,14 @@ use tokio::sync::Notify;
 
 use crate::state::BlockMap;
 
-/// How long the answer about a block is used. It is then requested again, because the other node may have lost the block.
+/// How long the durability of a block is cached. It is then requested again, because the other node may have lost the block.
 const HINT_LIFETIME: Duration = Duration::from_secs(5);
-/// Blocks with an answer or a request.
+/// Largest number of blocks in the cache, and also in the queue of unsent requests (INV-BOUND).
 const HINTS_MAX: usize = 65_536;
 /// Age at which the usage of the nodes is requested again. The answer lists all nodes, so it grows with their number.
 const USAGE_LIFETIME_PER_NODE: Duration = Duration::from_millis(100);
 
-/// The answers, and the requests for missing ones.
+/// A cache of the directory's answers, with a queue of requests for the missing ones.
 #[derive(Debug, Default)]
 pub(crate) struct DirectoryHints {
     table: Mutex<HintTable>,
@@ -40,7 +40,7 @@ struct BlockHint {
     requested_at: Instant,
 }
 
-/// The answers that callers have missed.
+/// The questions to the directory for which the cache had no recent answer.
 #[derive(Debug, Default)]
 pub(crate) struct HintRequests {
     /// The blocks whose durability on other nodes is requested.
@@ -50,7 +50,8 @@ pub(crate) struct HintRequests {
 }
 
 impl DirectoryHints {
-    /// The recent answer about a block. Without one, requests it and returns `Pending`.
+    /// Returns whether another node has a durable replica of a block, according to the cache. If the cache has no recent
+    /// answer, this queues a request to the directory and returns `Pending`.
     pub(crate) fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
         let mut table = self.table.lock();
         if let Some(hint) = table.blocks.get(id)
@@ -63,12 +64,16 @@ impl DirectoryHints {
         if table.blocks.len() >= HINTS_MAX {
             table.blocks.clear();
         }
-        if table.requests.blocks.len() < HINTS_MAX {
-            let hint = BlockHint { durability: RemoteDurability::Pending, requested_at: Instant::now() };
-            table.blocks.insert(*id, hint);
-            table.requests.blocks.push(*id);
-            self.requested.notify_one();
+        if table.requests.blocks.len() >= HINTS_MAX {
+            // The queue is full. The block gets no new hint, so the next call tries again.
+            return RemoteDurability::Pending;
         }
+
+        // The pending hint keeps further calls from repeating the request.
+        let hint = BlockHint { durability: RemoteDurability::Pending, requested_at: Instant::now() };
+        table.blocks.insert(*id, hint);
+        table.requests.blocks.push(*id);
+        self.requested.notify_one();
         RemoteDurability::Pending
     }
 
@@ -92,7 +97,8 @@ impl DirectoryHints {
         std::mem::take(&mut self.table.lock().requests)
     }
 
-    /// Records the directory's answer about a block, unless the request was dropped meanwhile.
+    /// Caches whether another node has a durable replica of a block. Does nothing if the block has left the cache since the
+    /// request.
     pub(crate) fn set_durable_elsewhere(&self, id: &BlockId, is_durable: bool) {
         if let Some(hint) = self.table.lock().blocks.get_mut(id) {
             hint.durability =
