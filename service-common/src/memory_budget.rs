@@ -53,12 +53,16 @@ impl MemoryBudget {
     }
 }
 
-/// Returns the part of an arena that payloads may occupy while they arrive at one port: a quarter. A small arena gives up to
-/// half, so that the share of one peer, which is two thirds, holds two of the largest blocks and some small ones.
+/// Returns how many bytes of an arena the payloads that are arriving at one port may occupy together.
+///
+/// The limit is a quarter of the arena. If that is too little for a peer to send two of the largest blocks at once, the
+/// limit grows, to half of the arena at most.
 pub fn receive_bytes_max(arena_bytes: u64) -> usize {
     let arena_bytes = usize::try_from(arena_bytes).unwrap_or(usize::MAX);
-    // Two thirds of this size are a little more than two of the largest blocks.
-    let desired_bytes = 13 * BLOCK_BYTES_MAX / 4;
+    // A single peer may use two thirds of the limit, so a limit of three blocks lets it send two.
+    let large_blocks_bytes = 3 * BLOCK_BYTES_MAX;
+    let small_blocks_bytes = BLOCK_BYTES_MAX / 4;
+    let desired_bytes = large_blocks_bytes + small_blocks_bytes;
     desired_bytes.clamp(arena_bytes / 4, arena_bytes / 2)
 }
 
