@@ -300,10 +300,10 @@ impl InstanceName {
     /// Returns the name in the form in which the instance was registered: as a number or as text.
     pub(super) fn new(name: &str, has_numeric_name: bool) -> Self {
         if has_numeric_name {
-            if let Ok(number) = name.parse() {
+            if let Ok(number) = name.parse::<i64>() {
                 return Self::Number(number);
             }
-            if let Ok(number) = name.parse() {
+            if let Ok(number) = name.parse::<u64>() {
                 return Self::Large(number);
             }
         }
