@@ -49,8 +49,10 @@ impl AwaitedRetentions {
             return true;
         }
 
-        // A namespace may take as much as stays free, so that some space always remains for the others (INV-TENANT).
-        if by_key.len() >= AWAITED_MAX - self.count {
+        // A namespace may have only as many entries as are still free, so that space always remains for the other
+        // namespaces (INV-TENANT).
+        let free_count = AWAITED_MAX - self.count;
+        if by_key.len() >= free_count {
             return false;
         }
         by_key.insert(id.key, AwaitedRetention { retention, set_at: now });
@@ -101,7 +103,8 @@ impl AwaitedOfNamespace {
 }
 
 impl AwaitedRetention {
-    /// Whether this retention has the priority of an `other` one that is set now, and ends later. Both must have an end.
+    /// Whether this retention ends later than `other`, whose duration begins `now`. The result is false if the two
+    /// priorities differ, or if either retention has no end.
     fn outlasts(&self, other: Retention, now: Instant) -> bool {
         let Some(remaining) = self.remaining(now) else { return false };
         match (remaining.duration_ms, other.duration_ms) {

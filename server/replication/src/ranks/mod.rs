@@ -116,7 +116,8 @@ impl<H: Host> RankExchange<H> {
         absent
     }
 
-    /// Counts the stored blocks of a lookup as used, wherever they are.
+    /// Counts the blocks that a lookup has found as used. Copies on this node are marked at once, and replicas on other
+    /// nodes receive the use in the next round. `blocks` has the directory's answer for each of the `keys`.
     pub(crate) fn record_uses(
         &self,
         namespace: NamespaceId,
@@ -127,17 +128,22 @@ impl<H: Host> RankExchange<H> {
         let mut remote = Vec::new();
         for (&key, block) in keys.iter().zip(blocks) {
             let id = BlockId { namespace, key };
-            if block.replicas.iter().any(|replica| replica.node_id == own_id) {
+            let is_listed_here = block.replicas.iter().any(|replica| replica.node_id == own_id);
+            if is_listed_here {
                 self.node.store.mark_used(&id);
             }
-            // A replica here passes the use on by itself.
-            if block.replicas.iter().any(|replica| replica.node_id != own_id) && !self.has_replica(&id) {
+
+            // The store records the use of a replica as a changed rank, which the next round sends anyway. An additional
+            // copy, such as that of a popular block, is no replica.
+            let is_listed_elsewhere = block.replicas.iter().any(|replica| replica.node_id != own_id);
+            if is_listed_elsewhere && !self.has_replica(&id) {
                 remote.push(id);
             }
         }
 
         let now = Instant::now();
         let mut looked_up = self.looked_up.lock();
+        // A use that exceeds the limit is dropped. The block still counts as used when it is read.
         remote.truncate(LOOKED_UP_MAX - looked_up.len());
         looked_up.extend(remote.into_iter().map(|id| (id, now)));
     }
@@ -273,8 +279,10 @@ impl<H: Host> RankExchange<H> {
         Some(replicas)
     }
 
-    /// The other nodes whose copies are the replicas of a block: `count` of them, durable ones and low ids first, and those
-    /// that are being drained. A popular block has copies on hundreds of nodes, which need no uses from here.
+    /// Chooses the other nodes that receive the rank of a block: all draining nodes with a copy, and `count` further ones.
+    /// Nodes with a copy on NVMe come first, and then those with low ids.
+    ///
+    /// The number is limited because a popular block has additional copies on hundreds of nodes, which need no ranks.
     fn replica_nodes(&self, replicas: &[NodeReplica], count: usize) -> Vec<NodeId> {
         let mut others: Vec<&NodeReplica> =
             replicas.iter().filter(|replica| replica.node != self.node.host.node_id()).collect();

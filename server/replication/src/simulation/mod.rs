@@ -138,8 +138,10 @@ async fn run(world: &Arc<World>) -> Result<SimulationReport, String> {
     }
     world.await_first_reports().await;
 
-    let (started, next_request) = tokio::sync::watch::channel(0);
-    let (requests, ()) = tokio::join!(clients::run_requests(world, started), world.run_events(next_request));
+    // Each event begins with a certain request, so the clients publish the index of the latest request that has started.
+    let (index_sender, index_receiver) = tokio::sync::watch::channel(0);
+    let (requests, ()) =
+        tokio::join!(clients::run_requests(world, index_sender), world.run_events(index_receiver));
     let report = SimulationReport { requests, ..world.count_transfers() };
 
     world::check_at_rest(world).await;

@@ -167,10 +167,10 @@ impl World {
         tokio::time::sleep(3 * REPORT_INTERVAL).await;
     }
 
-    /// Runs the events. `next_request` has the index of the latest request, and closes after the last one.
-    pub(super) async fn run_events(self: &Arc<Self>, mut next_request: watch::Receiver<usize>) {
+    /// Runs the events. `latest_started` has the index of the latest request, and closes after the last one.
+    pub(super) async fn run_events(self: &Arc<Self>, mut latest_started: watch::Receiver<usize>) {
         for (at_request, event) in self.scenario.events.clone() {
-            next_request.wait_for(|index| *index >= at_request).await.ok();
+            latest_started.wait_for(|index| *index >= at_request).await.ok();
             match event {
                 ClusterEvent::Restart(index) => {
                     self.stop_process(index);
