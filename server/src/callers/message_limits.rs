@@ -89,7 +89,7 @@ impl MessageLimits {
         }
     }
 
-    /// Begins a message of `bytes`.
+    /// Starts the scan of the next message, whose length is `bytes`. Fails if that exceeds the limit.
     pub(super) fn begin(&mut self, bytes: usize) -> Result<(), Status> {
         self.scan = FieldScan::default();
         if bytes > self.bytes_max {
@@ -115,7 +115,7 @@ impl MessageLimits {
             let Some(varint) = scan.read_varint_byte(byte)? else { continue };
             match scan.key.take() {
                 None => scan.process_key(varint)?,
-                Some(key) => scan.process_value(key, varint, self.request_type),
+                Some(key) => scan.process_varint_after_key(key, varint, self.request_type),
             }
         }
         scan.position = data_start + data.len();
@@ -168,9 +168,11 @@ impl FieldScan {
         Ok(())
     }
 
-    /// Processes the varint after a key. If it is a length, the scan enters a nested message, and skips any other value.
-    fn process_value(&mut self, key: u64, varint: u64, request_type: Option<MessageType>) {
+    /// Processes the varint that follows the `key` of a field, which is either the field's value or the length of its value.
+    /// `request_type` is the type of the outermost message.
+    fn process_varint_after_key(&mut self, key: u64, varint: u64, request_type: Option<MessageType>) {
         if key & WIRE_TYPE_MASK != WIRE_LENGTH_DELIMITED {
+            // The varint was the whole value.
             return;
         }
         let value_bytes = usize::try_from(varint).unwrap_or(usize::MAX);
@@ -182,7 +184,9 @@ impl FieldScan {
         };
         let field_number = key >> WIRE_TYPE_BITS;
         match enclosing_type.and_then(|enclosing| enclosing.of_field(field_number)) {
+            // The fields of a nested message count too, so the scan continues inside it.
             Some(message_type) => self.nested.push(NestedMessage { end, message_type }),
+            // Strings, bytes, packed lists and unknown fields are skipped.
             None => self.value_end = end,
         }
     }

@@ -55,7 +55,7 @@ impl BodyKind {
     }
 }
 
-/// The memory of one request. It counts until the last part of the answer is sent.
+/// The memory of one request, which is charged to its connection until the last part of the answer is sent.
 pub(super) struct RequestMemory {
     slot: Arc<ConnectionSlot>,
     _request: HeldBytes,
@@ -260,7 +260,8 @@ pub(super) struct HeldBody {
     unread: HeldBytes,
 }
 
-/// A part of an answer. It counts by itself, because hyper drops the body while the part still waits for the peer.
+/// A part of an answer. Each part is charged to the connection separately, because hyper drops the body while the part
+/// still waits for the peer.
 struct HeldChunk {
     data: Bytes,
     _held: HeldBytes,

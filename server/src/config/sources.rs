@@ -233,7 +233,7 @@ fn to_flags(setting: &Arg, value: &Value) -> Result<Vec<OsString>, &'static str>
 
 /// Returns the value of a flag as TOML, with quotes unless it is a number, `true` or `false`.
 fn to_value(text: &str) -> Value {
-    if let Ok(is_on) = text.parse() {
+    if let Ok(is_on) = text.parse::<bool>() {
         return Value::Boolean(is_on);
     }
     match text.parse::<i64>() {

@@ -26,11 +26,14 @@ impl PutAdmission {
         Self { cluster, is_open: Arc::new(RwLock::new(true)) }
     }
 
-    /// Admits a put without waiting. `None` while new blocks are refused.
+    /// Admits a put without waiting, and reopens the gate if its drain has been cancelled. Returns `None` while new blocks
+    /// are refused: during a drain, or while the cluster is suspended.
     pub(crate) fn admit(&self) -> Option<AdmittedPut> {
         if self.cluster.suspension().is_some() {
             return None;
         }
+
+        // The put keeps the read lock, so that closing the gate waits for the end of the put.
         if let Ok(is_open) = Arc::clone(&self.is_open).try_read_owned()
             && *is_open
         {
@@ -46,8 +49,8 @@ impl PutAdmission {
         Some(AdmittedPut { _guard: is_open.downgrade() })
     }
 
-    /// Closes the gate if this node is draining, according to its copy of the control state. Then all
-    /// admitted puts have ended when this returns.
+    /// Closes the gate if this node is draining, according to its copy of the control state. Closing waits until all
+    /// admitted puts have ended.
     ///
     /// *Cancel safety*: the gate is unchanged.
     pub(crate) async fn refresh(&self) {
