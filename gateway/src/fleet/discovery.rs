@@ -7,7 +7,7 @@ use std::str::FromStr;
 use rustls::pki_types::ServerName;
 
 /// Prefix of an engine's URL whose host name resolves to one address for each engine.
-const DNS: &str = "dns+";
+const DNS_PREFIX: &str = "dns+";
 
 /// An engine, or a host name with several of them, as in the setting `engine`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -17,7 +17,7 @@ pub struct NamedEngine {
     /// The engine's URL, such as `http://10.0.0.7:8000`.
     pub url: String,
     /// Whether each address of the host is a separate engine, which is then called `NAME-ADDRESS`.
-    pub is_resolved: bool,
+    pub is_dns_group: bool,
     /// For an address behind a host name: that name, which the engine's certificate must have.
     pub server_name: Option<ServerName<'static>>,
 }
@@ -25,14 +25,15 @@ pub struct NamedEngine {
 impl FromStr for NamedEngine {
     type Err = String;
 
+    /// Parses `NAME=URL` or `URL`. With `dns+` before the URL, each address of its host is a separate engine.
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, url) = match text.split_once('=') {
             Some((name, url)) if !name.contains("://") => (name, url),
             // An engine without a name is called by its URL, which may contain `=` too.
             _ => (text, text),
         };
-        let is_resolved = url.starts_with(DNS);
-        let url = url.strip_prefix(DNS).unwrap_or(url);
+        let is_dns_group = url.starts_with(DNS_PREFIX);
+        let url = url.strip_prefix(DNS_PREFIX).unwrap_or(url);
 
         let (scheme, host) = url.split_once("://").unwrap_or_default();
         if !matches!(scheme, "http" | "https") || host.is_empty() {
@@ -43,7 +44,7 @@ impl FromStr for NamedEngine {
         Ok(Self {
             name: name.to_owned(),
             url: url.trim_end_matches('/').to_owned(),
-            is_resolved,
+            is_dns_group,
             server_name: None,
         })
     }
@@ -68,7 +69,7 @@ impl Resolver {
         self.last_answers.retain(|url, _| engines.iter().any(|engine| engine.url == *url));
         let mut all_engines = Vec::new();
         for engine in engines {
-            if !engine.is_resolved {
+            if !engine.is_dns_group {
                 all_engines.push(engine.clone());
                 continue;
             }
@@ -98,7 +99,7 @@ async fn resolve_host(engine: &NamedEngine) -> std::io::Result<Vec<NamedEngine>>
             name: format!("{}-{}", engine.name, address.ip()),
             url: format!("{scheme}://{address}"),
             server_name: host.to_owned().try_into().ok(),
-            is_resolved: false,
+            is_dns_group: false,
         })
         .collect();
     engines.sort_by(|a, b| a.name.cmp(&b.name));

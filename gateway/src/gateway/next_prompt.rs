@@ -16,8 +16,10 @@ use crate::protocols::{Answer, ApiError, OutputReader};
 const TEMPLATE_FIELDS: [&str; 3] = ["chat_template_kwargs", "reasoning_effort", "documents"];
 
 impl Gateway {
-    /// Computes the part of the next prompt that is known after an answer. Does nothing if the limit of such
-    /// computations is reached.
+    /// Lets `rank` compute the start of a conversation's next prompt, so that the client's next request finds it cached.
+    /// `prepared` is the request that has just been served, and `answer` is its answer.
+    ///
+    /// The tenant is charged for the computed tokens. Does nothing if too many such computations are running.
     pub(super) async fn compute_next_prompt(
         &self,
         mut prepared: EngineRequest,
@@ -34,6 +36,7 @@ impl Gateway {
 
         match request_one_token(&prepared, rank).await {
             Ok(body) => {
+                // This replaces the usage of the served request by that of the additional one.
                 OutputReader::default().read_usage(&body, &mut answer);
                 prepared.tenant.charge(answer.usage.computed_tokens());
             }

@@ -1,22 +1,32 @@
 //! Short conversations that reveal how a chat template renders each kind of message.
+//!
+//! A *script* describes such a conversation with one word for each item, such as `user call result`. [`messages`] lists the
+//! words.
 
 use serde_json::{Value, json};
 
-/// Returns the only tool of the probes.
+/// Returns the list of tools for a probe, which has a single tool.
 pub(super) fn tools() -> Vec<Value> {
+    vec![example_tool()]
+}
+
+/// Returns the definition of the tool that the probes call.
+fn example_tool() -> Value {
     let properties = json!({
         "name": { "type": "string", "description": "A <value> & more" },
         "size": { "type": "integer", "description": "A <value> & more" },
     });
     let parameters = json!({ "type": "object", "properties": properties, "required": ["name", "size"] });
     let function = json!({ "name": "probe", "description": "A tool", "parameters": parameters });
-    vec![json!({ "type": "function", "function": function })]
+    json!({ "type": "function", "function": function })
 }
 
-/// Returns the deferred tool that the `reference` in a script names; `None` if the script has no reference.
+/// Returns the additional tool that a probe needs if its `script` has the word `reference`; `None` for other scripts.
+///
+/// That word stands for a tool result that names a deferred tool, so the request has to define a tool of this name.
 pub(super) fn referred_tool(script: &str) -> Option<Value> {
     let index = script.split(' ').position(|kind| kind == "reference")?;
-    let mut tool = tools().remove(0);
+    let mut tool = example_tool();
     tool["function"]["name"] = marker("reference", index).into();
     tool["function"]["defer_loading"] = true.into();
     Some(tool)

@@ -282,7 +282,7 @@ impl Settings {
     /// Whether `name` is that of an engine, or could be that of an address behind a `dns+` host.
     fn has_engine(&self, name: &str) -> bool {
         self.engine.iter().any(|engine| {
-            if engine.is_resolved { is_called(name, &engine.name) } else { name == engine.name }
+            if engine.is_dns_group { is_called(name, &engine.name) } else { name == engine.name }
         })
     }
 
