@@ -358,7 +358,7 @@ impl LayoutArgs {
 
     /// Returns the key of each block. For a served model, `hashes` are those that [`Self::select_segments`] has set.
     pub(crate) fn keys(&self, hashes: &[PrefixHash]) -> Vec<BlockKey> {
-        let layout = self.layout.unwrap_or_else(|| raw_layout(&self.model));
+        let layout = self.layout.unwrap_or_else(|| derive_raw_layout(&self.model));
         let part_count = self.segments.as_ref().map_or(1, |segments| segments.parts as u16);
         // The repetitions of a hash are the parts 0, 1, 2, ... of its segment.
         let part_indices = (0..self.stored_parts() as u16).cycle();
@@ -372,7 +372,7 @@ impl LayoutArgs {
 }
 
 /// Derives a layout from a name, for blocks that belong to no engine.
-fn raw_layout(name: &str) -> LayoutId {
+fn derive_raw_layout(name: &str) -> LayoutId {
     let layout = Layout {
         model: name.to_owned(),
         revision: String::new(),

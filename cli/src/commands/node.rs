@@ -191,7 +191,7 @@ pub(crate) async fn upgrade(
 
 /// Returns the id of the node with this id or name.
 async fn find_node_id(client: &Client, name: &str) -> anyhow::Result<u64> {
-    if let Ok(id) = name.parse() {
+    if let Ok(id) = name.parse::<u64>() {
         return Ok(id);
     }
 

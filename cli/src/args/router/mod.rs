@@ -10,7 +10,7 @@ use hearth_proto::{LayoutId, PrefixHash, hex, router};
 use serde_json::{Map, Value, json};
 
 use self::number_file::{InputText, read_numbers, read_text};
-use super::{EngineUrl, raw_layout};
+use super::{EngineUrl, derive_raw_layout};
 use crate::exit::BadRequest;
 
 #[derive(Debug, Args)]
@@ -288,10 +288,11 @@ struct LayoutName(LayoutId);
 impl std::str::FromStr for LayoutName {
     type Err = std::convert::Infallible;
 
+    /// Parses a layout id. Any other text is a name, from which the id is derived.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.parse::<LayoutId>() {
             Ok(id) => Ok(Self(id)),
-            Err(_) => Ok(Self(raw_layout(text))),
+            Err(_) => Ok(Self(derive_raw_layout(text))),
         }
     }
 }

@@ -90,7 +90,10 @@ fn a_chain_has_its_tenant_layout_and_salts() {
     };
     assert_eq!(parse_chain(&flags), Ok(expected));
     let named = parse_chain(&["1", "--layout", "raw"]).expect("the arguments are valid");
-    assert_eq!(named.stored.map(|stored| stored.layout_id[..].to_vec()), Some(raw_layout("raw").0.to_vec()));
+    assert_eq!(
+        named.stored.map(|stored| stored.layout_id[..].to_vec()),
+        Some(derive_raw_layout("raw").0.to_vec())
+    );
 }
 
 #[test]
