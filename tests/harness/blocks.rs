@@ -11,7 +11,7 @@ use hearth_client::{
 use hearth_proto::{AckLevel, BlockKey, LayoutId, NodeId, PrefixHash, Tier};
 use hearth_workload::content;
 
-use crate::deadline::{TIMEOUT, measure_overrun};
+use crate::deadline::{POLL_INTERVAL, TIMEOUT, measure_overrun};
 
 /// Returns a chain of `count` blocks, which is different for each `seed`.
 ///
@@ -26,26 +26,26 @@ pub fn chain(seed: u64, count: usize) -> Chain {
 /// # Panics
 /// `count` is not between 1 and 4,096.
 pub fn chain_in(layout: LayoutId, seed: u64, count: usize) -> Chain {
-    let keys = (0..count as u64)
-        .map(|index| {
-            let mut bytes = [0; 16];
-            bytes[..8].copy_from_slice(&seed.to_le_bytes());
-            bytes[8..].copy_from_slice(&index.to_le_bytes());
-            let prefix = PrefixHash::new(&bytes).expect("16 bytes are a prefix hash");
-            BlockKey::derive(layout, &prefix)
-        })
-        .collect();
+    let mut keys = Vec::with_capacity(count);
+    for index in 0..count as u64 {
+        let mut bytes = [0; 16];
+        bytes[..8].copy_from_slice(&seed.to_le_bytes());
+        bytes[8..].copy_from_slice(&index.to_le_bytes());
+        let prefix = PrefixHash::new(&bytes).expect("16 bytes are a prefix hash");
+        keys.push(BlockKey::derive(layout, &prefix));
+    }
     Chain::from_keys(keys).expect("the count is within the limits")
 }
 
 /// Returns the payloads of a chain's blocks, `len` bytes each.
 pub fn blocks(chain: &Chain, len: usize) -> Vec<PutBlock> {
-    let block = |(index, key): (usize, &BlockKey)| {
+    let mut blocks = Vec::with_capacity(chain.len());
+    for (index, key) in chain.keys().iter().enumerate() {
         let mut payload = vec![0; len];
         content::fill(key, &mut payload);
-        PutBlock::new(index, payload)
-    };
-    chain.keys().iter().enumerate().map(block).collect()
+        blocks.push(PutBlock::new(index, payload));
+    }
+    blocks
 }
 
 /// Puts every block of a chain and returns the nodes that store them. Puts without an answer are repeated, because
@@ -59,29 +59,41 @@ pub async fn put_all(
     len: usize,
     ack: AckLevel,
 ) -> anyhow::Result<BTreeSet<NodeId>> {
-    let (options, until) = (PutOptions { ack, timeout: Some(TIMEOUT) }, Instant::now() + TIMEOUT);
+    let options = PutOptions { ack, timeout: Some(TIMEOUT) };
+    let deadline = Instant::now() + TIMEOUT;
     let blocks = blocks(chain, len);
-    let unanswered = [NotStoredReason::Unreachable, NotStoredReason::Unknown].map(PutResult::NotStored);
+
     let mut results = client.put(chain, &blocks, options).await?;
-    while results.iter().any(|result| unanswered.contains(result)) && Instant::now() < until {
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    while results.iter().any(is_unanswered) && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
         results = client.put(chain, &blocks, options).await?;
     }
-    let node_of = |(index, result): (usize, &PutResult)| match result {
-        PutResult::Stored { node, .. } => Ok(*node),
-        PutResult::NotStored(why) => bail!("block {index} of {} was not stored: {why:?}", results.len()),
-    };
-    results.iter().enumerate().map(node_of).collect()
+
+    let mut nodes = BTreeSet::new();
+    for (index, result) in results.iter().enumerate() {
+        match result {
+            PutResult::Stored { node, .. } => nodes.insert(*node),
+            PutResult::NotStored(reason) => {
+                bail!("block {index} of {} was not stored: {reason:?}", results.len())
+            }
+        };
+    }
+    Ok(nodes)
+}
+
+/// Whether the put of a block has reached no node, or has received no answer.
+fn is_unanswered(result: &PutResult) -> bool {
+    matches!(result, PutResult::NotStored(NotStoredReason::Unreachable | NotStoredReason::Unknown))
 }
 
 /// The result of a verified get of a chain.
 #[derive(Debug, Default)]
 pub struct ChainGetResult {
-    /// Blocks received with the correct bytes, and the tier that had them.
+    /// The index of each block that was received with the correct bytes, and the tier that had it.
     pub hits: Vec<(usize, Tier)>,
-    /// The transports that transferred them.
+    /// The transports that transferred the hits.
     pub transports: BTreeSet<TransportKind>,
-    /// Missing blocks, and the reasons.
+    /// The index of each missing block, and the reason.
     pub misses: Vec<(usize, MissReason)>,
     /// Time by which the lookup and the get together exceeded their deadline, measured by [`measure_overrun`].
     pub overrun: Duration,
@@ -97,8 +109,10 @@ pub async fn get_all(
     len: usize,
     timeout: Duration,
 ) -> anyhow::Result<ChainGetResult> {
-    let (overrun, got) = measure_overrun(timeout, get_and_verify(client, chain, len, timeout)).await;
-    Ok(ChainGetResult { overrun, ..got? })
+    let (overrun, result) = measure_overrun(timeout, get_and_verify(client, chain, len, timeout)).await;
+    let mut got = result?;
+    got.overrun = overrun;
+    Ok(got)
 }
 
 /// Like [`get_all`], but repeated for up to [`TIMEOUT`] until no block is missing. A node may learn of a block on another
@@ -107,16 +121,17 @@ pub async fn get_all(
 /// # Errors
 /// The errors of [`get_all`].
 pub async fn get_until_found(client: &Client, chain: &Chain, len: usize) -> anyhow::Result<ChainGetResult> {
-    let until = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let got = get_all(client, chain, len, TIMEOUT).await?;
-        if got.misses.is_empty() || Instant::now() > until {
+        if got.misses.is_empty() || Instant::now() > deadline {
             return Ok(got);
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+/// Looks up a chain and gets its blocks, both within one `timeout`, and verifies the results.
 async fn get_and_verify(
     client: &Client,
     chain: &Chain,
@@ -125,32 +140,40 @@ async fn get_and_verify(
 ) -> anyhow::Result<ChainGetResult> {
     let started = Instant::now();
     let lookup = client.lookup(chain, Some(timeout)).await;
-    let left = timeout.saturating_sub(started.elapsed());
+    let options = GetOptions::with_timeout(timeout.saturating_sub(started.elapsed()));
+
     let buffers = (0..chain.len()).map(|index| (index, BlockBuf::with_capacity(len))).collect();
     let mut got = ChainGetResult::default();
-    let mut wrong = None;
-    client
-        .get(&lookup, buffers, GetOptions::with_timeout(left), |index, result| match result {
-            GetResult::Hit(hit) => {
-                let bytes = hit.buffer.as_slice();
-                if content::verify(&chain.keys()[index], len, bytes).is_err() {
-                    wrong = Some(index);
-                }
-                got.hits.push((index, hit.tier));
-                got.transports.insert(hit.transport);
+    let mut wrong_index = None;
+    let get = client.get(&lookup, buffers, options, |index, result| match result {
+        GetResult::Hit(hit) => {
+            if content::verify(&chain.keys()[index], len, hit.buffer.as_slice()).is_err() {
+                wrong_index = Some(index);
             }
-            GetResult::Miss { reason, .. } => got.misses.push((index, reason)),
-        })
-        .await
-        .context("the request is well formed")?;
-    if let Some(index) = wrong {
+            got.hits.push((index, hit.tier));
+            got.transports.insert(hit.transport);
+        }
+        GetResult::Miss { reason, .. } => got.misses.push((index, reason)),
+    });
+    get.await.context("the request is well formed")?;
+
+    if let Some(index) = wrong_index {
         bail!("block {index} has wrong bytes");
     }
-    let mut completed: Vec<usize> =
-        got.hits.iter().map(|h| h.0).chain(got.misses.iter().map(|m| m.0)).collect();
-    completed.sort_unstable();
-    if completed != (0..chain.len()).collect::<Vec<_>>() {
-        bail!("{} blocks were requested and these completed: {completed:?}", chain.len());
-    }
+    ensure_each_completed_once(&got, chain.len())?;
     Ok(got)
+}
+
+/// Verifies that each of `block_count` blocks is either one hit or one miss.
+fn ensure_each_completed_once(got: &ChainGetResult, block_count: usize) -> anyhow::Result<()> {
+    let hit_indexes = got.hits.iter().map(|&(index, _)| index);
+    let miss_indexes = got.misses.iter().map(|&(index, _)| index);
+    let mut completed: Vec<usize> = hit_indexes.chain(miss_indexes).collect();
+    completed.sort_unstable();
+
+    let requested: Vec<usize> = (0..block_count).collect();
+    if completed != requested {
+        bail!("{block_count} blocks were requested and these completed: {completed:?}");
+    }
+    Ok(())
 }

@@ -1,12 +1,16 @@
 //! A certificate authority for tests, and folders with certificates that it issued.
 
-use std::path::Path;
-
 use anyhow::Context;
 use hearth_client::TENANT_URI_PREFIX;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, CustomExtension, IsCa, KeyPair, SanType};
 use tempfile::TempDir;
 use time::{Duration, OffsetDateTime};
+
+/// The object identifier of the extension `subjectAltName` (RFC 5280, section 4.2.1.6).
+const SUBJECT_ALT_NAME_OID: &[u64] = &[2, 5, 29, 17];
+/// The DER tags of a sequence, and of an alternative name that is a URI.
+const SEQUENCE_TAG: u8 = 0x30;
+const URI_TAG: u8 = 0x86;
 
 /// Signs the certificates of one cluster.
 #[derive(Debug)]
@@ -20,7 +24,8 @@ impl CertificateAuthority {
     pub fn new() -> anyhow::Result<Self> {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        Ok(Self(CertifiedIssuer::self_signed(params, KeyPair::generate()?)?))
+        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+        Ok(Self(issuer))
     }
 
     /// Returns the authority's own certificate.
@@ -41,10 +46,7 @@ impl CertificateAuthority {
     /// # Errors
     /// The folder cannot be created.
     pub fn issue_to_tenant(&self, namespace: &str) -> anyhow::Result<TempDir> {
-        let mut params = CertificateParams::new(["engine".to_owned()])?;
-        let uri = format!("{TENANT_URI_PREFIX}{namespace}");
-        params.subject_alt_names.push(SanType::URI(uri.as_str().try_into()?));
-        self.sign(params)
+        self.issue_role("engine", &format!("{TENANT_URI_PREFIX}{namespace}"))
     }
 
     /// Issues a certificate for the DNS name `name` with a role, and returns a folder for `--tls-dir`.
@@ -52,9 +54,7 @@ impl CertificateAuthority {
     /// # Errors
     /// The folder cannot be created.
     pub fn issue_role(&self, name: &str, uri: &str) -> anyhow::Result<TempDir> {
-        let mut params = CertificateParams::new([name.to_owned()])?;
-        params.subject_alt_names.push(SanType::URI(uri.try_into()?));
-        self.sign(params)
+        self.sign(params_with_role(name, uri)?)
     }
 
     /// Issues a certificate whose only name is a URI of at most 125 arbitrary bytes.
@@ -63,10 +63,10 @@ impl CertificateAuthority {
     /// The folder cannot be created.
     pub fn issue_raw_uri(&self, uri: &[u8]) -> anyhow::Result<TempDir> {
         let len = u8::try_from(uri.len())?;
-        // A sequence of alternative names with one URI (tag 6).
-        let names = [&[0x30, len + 2, 0x86, len], uri].concat();
+        // A sequence with one name. Its length includes the tag and the length of that name.
+        let names = [&[SEQUENCE_TAG, len + 2, URI_TAG, len], uri].concat();
         let mut params = CertificateParams::default();
-        params.custom_extensions = vec![CustomExtension::from_oid_content(&[2, 5, 29, 17], names)];
+        params.custom_extensions = vec![CustomExtension::from_oid_content(SUBJECT_ALT_NAME_OID, names)];
         self.sign(params)
     }
 
@@ -75,22 +75,29 @@ impl CertificateAuthority {
     /// # Errors
     /// The folder cannot be created.
     pub fn issue_for_time(&self, name: &str, uri: &str, begin: i64, end: i64) -> anyhow::Result<TempDir> {
-        let mut params = CertificateParams::new([name.to_owned()])?;
-        params.subject_alt_names.push(SanType::URI(uri.try_into()?));
+        let mut params = params_with_role(name, uri)?;
         let now = OffsetDateTime::now_utc();
-        (params.not_before, params.not_after) =
-            (now + Duration::seconds(begin), now + Duration::seconds(end));
+        params.not_before = now + Duration::seconds(begin);
+        params.not_after = now + Duration::seconds(end);
         self.sign(params)
     }
 
+    /// Signs a certificate with a new key, and returns a folder with both and the authority's certificate.
     fn sign(&self, params: CertificateParams) -> anyhow::Result<TempDir> {
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.0)?;
+
         let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
-        let write = |file: &str, text: String| std::fs::write(Path::join(folder.path(), file), text);
-        write("ca.crt", self.pem())?;
-        write("tls.crt", certificate.pem())?;
-        write("tls.key", key.serialize_pem())?;
+        std::fs::write(folder.path().join("ca.crt"), self.pem())?;
+        std::fs::write(folder.path().join("tls.crt"), certificate.pem())?;
+        std::fs::write(folder.path().join("tls.key"), key.serialize_pem())?;
         Ok(folder)
     }
+}
+
+/// Returns the parameters of a certificate with a DNS name and the URI of a role.
+fn params_with_role(name: &str, uri: &str) -> anyhow::Result<CertificateParams> {
+    let mut params = CertificateParams::new([name.to_owned()])?;
+    params.subject_alt_names.push(SanType::URI(uri.try_into()?));
+    Ok(params)
 }

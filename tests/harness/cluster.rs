@@ -1,20 +1,22 @@
 //! A cluster of hearthd processes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use hearth_client::{Chain, ChangeResult, Client, ClientConfig};
-use hearth_proto::{AckLevel, NodeId, v1};
+use hearth_proto::{AckLevel, GroupId, NodeId, v1};
 use tempfile::TempDir;
 
 use crate::blocks::put_all;
-use crate::deadline::TIMEOUT;
+use crate::deadline::{POLL_INTERVAL, TIMEOUT};
 use crate::node::{NodeNetwork, NodeOptions, NodeProcess};
 
 /// Maximum duration of a change of voters, from its first step to its last.
 const VOTER_CHANGE_MAX: Duration = Duration::from_millis(500);
+const _: () =
+    assert!(VOTER_CHANGE_MAX.as_millis() < TIMEOUT.as_millis(), "a wait for voters outlasts their change");
 
 /// The size and configuration of a cluster that a test starts.
 #[derive(Debug, Clone)]
@@ -62,9 +64,9 @@ impl TestCluster {
         options: ClusterOptions,
         node_options: impl Fn(usize) -> NodeOptions,
     ) -> anyhow::Result<Self> {
-        let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
-        let mut cluster = Self { nodes: Vec::new(), timeout: options.timeout, folder };
+        let mut cluster = Self::without_nodes(options.timeout)?;
         for index in 0..options.nodes {
+            // The first node has no seed, so it creates the cluster.
             let join = cluster.nodes.first().map(NodeProcess::control_address);
             let folder = cluster.folder.path().join(format!("node-{index}"));
             let network = options.networks.get(index).cloned();
@@ -72,14 +74,11 @@ impl TestCluster {
             node.wait_ready(options.timeout).await?;
             cluster.nodes.push(node);
         }
+
         cluster.wait_voters(options.nodes.min(3)).await?;
         for index in 0..options.nodes {
             let client = Client::new(cluster.client_config(index))?;
-            let knows_all = async || {
-                let known = client.nodes().await.map_or(Vec::new(), |answer| answer.nodes);
-                known.iter().filter(|node| node.state() == v1::NodeState::Up).count() == options.nodes
-            };
-            Self::wait_until("a node knows all others", options.timeout, knows_all).await?;
+            cluster.wait_all_listed(&client).await?;
         }
         Ok(cluster)
     }
@@ -90,20 +89,25 @@ impl TestCluster {
     /// # Errors
     /// A node does not become ready. The message contains the end of its log.
     pub async fn start_together(options: ClusterOptions) -> anyhow::Result<Self> {
-        let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
-        let mut cluster = Self { nodes: Vec::new(), timeout: options.timeout, folder };
-        let mut node_options = options.node;
-        node_options.extra.extend(["--expect".into(), options.nodes.to_string()]);
+        let mut cluster = Self::without_nodes(options.timeout)?;
+        let mut common_options = options.node;
+        common_options.extra.extend(["--expect".into(), options.nodes.to_string()]);
         for index in 0..options.nodes {
-            let folder = cluster.folder.path().join(format!("node-{index}"));
+            let name = format!("node-{index}");
+            let folder = cluster.folder.path().join(&name);
             let network = options.networks.get(index).cloned();
-            let node_options = NodeOptions { network, ..node_options.clone() };
-            let mut node = NodeProcess::new(folder, None, node_options)?;
-            node.name = Some(format!("node-{index}"));
+            let mut node = NodeProcess::new(folder, None, NodeOptions { network, ..common_options.clone() })?;
+            node.name = Some(name);
             cluster.nodes.push(node);
         }
+
         cluster.launch_all().await?;
         Ok(cluster)
+    }
+
+    fn without_nodes(timeout: Duration) -> anyhow::Result<Self> {
+        let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
+        Ok(Self { nodes: Vec::new(), timeout, folder })
     }
 
     /// Adds a node, which [`Self::launch_all`] starts.
@@ -112,6 +116,7 @@ impl TestCluster {
     /// The folder of the node cannot be created.
     pub fn add_node(&mut self, options: &NodeOptions) -> anyhow::Result<()> {
         let folder = tempfile::tempdir_in(self.folder.path())?.keep();
+        // The random name of the folder is also that of the node, so that a new node takes no name of a removed one.
         let name = folder.file_name().map(|name| name.to_string_lossy().replace('.', ""));
         let mut node = NodeProcess::new(folder, None, options.clone())?;
         node.name = name;
@@ -125,9 +130,11 @@ impl TestCluster {
     /// As for [`Self::start_together`].
     pub async fn launch_all(&mut self) -> anyhow::Result<()> {
         let seeds = self.seeds(0).join(",");
-        for node in self.nodes.iter_mut().filter(|node| node.process_id().is_none()) {
-            node.join = Some(seeds.clone());
-            node.launch()?;
+        for node in &mut self.nodes {
+            if node.process_id().is_none() {
+                node.join = Some(seeds.clone());
+                node.launch()?;
+            }
         }
         for node in &mut self.nodes {
             node.wait_ready(self.timeout).await?;
@@ -174,15 +181,20 @@ impl TestCluster {
         len: usize,
         ack: AckLevel,
     ) -> anyhow::Result<Client> {
-        let (client, node) = (self.client(index).await?, NodeId(self.node_id(index).await?));
-        let until = Instant::now() + self.timeout;
-        while put_all(&client, chain, len, ack).await? != BTreeSet::from([node]) {
-            while client.remove(chain, None).await.contains(&ChangeResult::Unknown) {
-                ensure!(Instant::now() < until, "blocks that are not on node {node} cannot be removed");
+        let client = self.client(index).await?;
+        let node = NodeId(self.node_id(index).await?);
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            let storing_nodes = put_all(&client, chain, len, ack).await?;
+            if storing_nodes == BTreeSet::from([node]) {
+                return Ok(client);
             }
-            ensure!(Instant::now() < until, "blocks are still put on nodes other than {node}");
+
+            while client.remove(chain, None).await.contains(&ChangeResult::Unknown) {
+                ensure!(Instant::now() < deadline, "blocks that are not on node {node} cannot be removed");
+            }
+            ensure!(Instant::now() < deadline, "blocks are still put on nodes other than {node}");
         }
-        Ok(client)
     }
 
     /// Returns the status of node `index`.
@@ -197,17 +209,25 @@ impl TestCluster {
     /// Returns the position of the leader of a Raft group according to the running node with the latest term. `None` if
     /// that node knows no leader, or the leader is not running.
     pub async fn leader(&mut self, group: u32) -> Option<usize> {
-        let mut ids = Vec::new();
-        let mut latest = (0, 0);
+        let mut positions_by_id = BTreeMap::new();
+        let mut group_statuses = Vec::new();
         for index in 0..self.nodes.len() {
-            let running = self.nodes[index].is_running();
-            let status = if running { self.status(index).await.ok() } else { None };
-            ids.push(status.as_ref().and_then(|s| s.node.as_ref()).map(|n| n.node_id));
-            let known = status.iter().flat_map(|s| &s.groups).find(|g| g.group_id == group);
-            latest = latest.max(known.map_or((0, 0), |g| (g.term, g.leader)));
+            if !self.nodes[index].is_running() {
+                continue;
+            }
+            let Ok(status) = self.status(index).await else { continue };
+            if let Some(node) = status.node {
+                positions_by_id.entry(node.node_id).or_insert(index);
+            }
+            group_statuses.extend(status.groups.into_iter().find(|status| status.group_id == group));
         }
-        let (_, leader) = latest;
-        ids.iter().position(|id| *id == Some(leader) && leader != 0)
+
+        // A node that knows no leader reports the id 0. Within one term, a node that knows the leader takes precedence.
+        let latest = group_statuses.iter().max_by_key(|status| (status.term, status.leader))?;
+        if latest.leader == 0 {
+            return None;
+        }
+        positions_by_id.get(&latest.leader).copied()
     }
 
     /// Waits until a running node is the leader of a Raft group, and returns its position.
@@ -215,15 +235,15 @@ impl TestCluster {
     /// # Errors
     /// The group has no leader within the cluster's timeout.
     pub async fn wait_leader(&mut self, group: u32) -> anyhow::Result<usize> {
-        let until = Instant::now() + self.timeout;
+        let deadline = Instant::now() + self.timeout;
         loop {
             if let Some(leader) = self.leader(group).await {
                 return Ok(leader);
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 bail!("group {group} has no leader:\n{}", self.nodes[0].log_tail());
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -233,7 +253,8 @@ impl TestCluster {
     /// The node does not answer.
     pub async fn committed_blocks(&self, index: usize) -> anyhow::Result<u64> {
         let status = self.status(index).await?;
-        Ok(status.groups.iter().filter(|group| group.group_id != 0).map(|group| group.blocks).sum())
+        let directory_groups = status.groups.iter().filter(|group| group.group_id != GroupId::CONTROL.0);
+        Ok(directory_groups.map(|group| group.blocks).sum())
     }
 
     /// Waits until the committed directory of every node has `count` blocks. A lookup may find a block earlier, because
@@ -249,7 +270,16 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Waits until both Raft groups have had `count` voters for `VOTER_CHANGE_MAX`.
+    /// Waits until the node that answers `client` lists all nodes of the cluster as up.
+    ///
+    /// # Errors
+    /// The cluster's timeout has passed.
+    pub async fn wait_all_listed(&self, client: &Client) -> anyhow::Result<()> {
+        let lists_all = async || count_up_nodes(client).await == self.nodes.len();
+        Self::wait_until("a node knows all others", self.timeout, lists_all).await
+    }
+
+    /// Waits until all Raft groups have had at least `count` voters for `VOTER_CHANGE_MAX`.
     ///
     /// A change of voters has two steps, which the status does not distinguish. Between them, the previous voters are
     /// still needed for a quorum.
@@ -257,21 +287,30 @@ impl TestCluster {
     /// # Errors
     /// The cluster's timeout has passed.
     pub async fn wait_voters(&mut self, count: usize) -> anyhow::Result<()> {
-        let until = Instant::now() + self.timeout;
-        let mut since = None;
+        let deadline = Instant::now() + self.timeout;
+        let mut complete_since = None;
         loop {
-            let has_all = self.status(0).await.is_ok_and(|status| {
-                !status.groups.is_empty() && status.groups.iter().all(|group| group.voters.len() >= count)
-            });
-            since = if has_all { since.or_else(|| Some(Instant::now())) } else { None };
-            if since.is_some_and(|since| count == 1 || since.elapsed() >= VOTER_CHANGE_MAX) {
-                return Ok(());
+            if self.has_voters(count).await {
+                let since = complete_since.get_or_insert_with(Instant::now);
+                // A group begins with one voter, so that number needs no change.
+                if count == 1 || since.elapsed() >= VOTER_CHANGE_MAX {
+                    return Ok(());
+                }
+            } else {
+                complete_since = None;
             }
-            if Instant::now() > until {
+
+            if Instant::now() > deadline {
                 bail!("the cluster did not get {count} voters:\n{}", self.nodes[0].log_tail());
             }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Whether the first node reports Raft groups, each with at least `count` voters.
+    async fn has_voters(&self, count: usize) -> bool {
+        let Ok(status) = self.status(0).await else { return false };
+        !status.groups.is_empty() && status.groups.iter().all(|group| group.voters.len() >= count)
     }
 
     /// Polls `condition` until it is true.
@@ -283,13 +322,19 @@ impl TestCluster {
         timeout: Duration,
         mut condition: impl AsyncFnMut() -> bool,
     ) -> anyhow::Result<()> {
-        let until = Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
         while !condition().await {
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 bail!("{what}: not within {timeout:?}");
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
+}
+
+/// Returns the number of nodes that are up according to the node that answers `client`; zero without an answer.
+async fn count_up_nodes(client: &Client) -> usize {
+    let Ok(answer) = client.nodes().await else { return 0 };
+    answer.nodes.iter().filter(|node| node.state() == v1::NodeState::Up).count()
 }

@@ -6,10 +6,14 @@ use hearth_proto::limits::DEADLINE_GRACE_MS;
 
 /// How long tests wait for an event that takes moments on an idle machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// Pause between two checks of a condition for which a test waits. It leaves the processor to the nodes.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time by which a call may exceed its deadline. A call that hangs exceeds it by seconds.
 pub const OVERRUN_MAX: Duration = Duration::from_millis(DEADLINE_GRACE_MS + 450);
 /// Maximum number of task switches between the timer of a call and the end of the call.
 const TASK_SWITCHES: u32 = 10;
+/// The sleep that stands for one task switch: the resolution of Tokio's timers.
+const TASK_SWITCH_SLEEP: Duration = Duration::from_millis(1);
 
 /// Runs a call and returns by how much it exceeded its deadline, which is `timeout` from now.
 ///
@@ -20,16 +24,18 @@ pub async fn measure_overrun<T>(timeout: Duration, call: impl Future<Output = T>
     let reference = tokio::spawn(async move {
         tokio::time::sleep_until(deadline.into()).await;
         for _ in 0..TASK_SWITCHES {
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            tokio::time::sleep(TASK_SWITCH_SLEEP).await;
         }
         Instant::now()
     });
+
     let output = call.await;
-    let ended = Instant::now();
-    if ended <= deadline {
+    let ended_at = Instant::now();
+    if ended_at <= deadline {
         reference.abort();
         return (Duration::ZERO, output);
     }
-    let reference = reference.await.expect("a task that only sleeps does not panic");
-    (ended.saturating_duration_since(reference), output)
+
+    let reference_ended_at = reference.await.expect("a task that only sleeps does not panic");
+    (ended_at.saturating_duration_since(reference_ended_at), output)
 }

@@ -4,6 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// The folders in which packages install libraries, directly or in a subfolder for the architecture.
+const LIBRARY_ROOTS: [&str; 3] = ["/usr/lib", "/usr/lib64", "/usr/local/lib"];
+/// The paths of the library within such a folder.
+const LIBRARY_PATHS: [&str; 2] = ["faketime/libfaketime.so.1", "libfaketime.so.1"];
+
 /// The library libfaketime, which changes the clock of a process. It changes the time of day, not monotonic clocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FakeClock {
@@ -13,13 +18,15 @@ pub struct FakeClock {
 impl FakeClock {
     /// Finds the library in the folders that packages use. Returns `None` if it is not installed.
     pub fn find() -> Option<Self> {
-        let folders = ["/usr/lib", "/usr/lib64", "/usr/local/lib"].map(PathBuf::from);
-        let below = folders.iter().flat_map(|folder| std::fs::read_dir(folder).into_iter().flatten());
-        let below = below.filter_map(|entry| Some(entry.ok()?.path()));
-        let all: Vec<PathBuf> = below.filter(|path| path.is_dir()).chain(folders.clone()).collect();
-        let names = ["faketime/libfaketime.so.1", "libfaketime.so.1"];
-        let mut found = all.iter().flat_map(|folder| names.map(|name| folder.join(name)));
-        found.find(|path| path.is_file()).map(|library| Self { library })
+        for folder in library_folders() {
+            for path in LIBRARY_PATHS {
+                let library = folder.join(path);
+                if library.is_file() {
+                    return Some(Self { library });
+                }
+            }
+        }
+        None
     }
 
     /// Configures `command` so that the process reads the offset of its clock from a file.
@@ -35,11 +42,25 @@ impl FakeClock {
     }
 }
 
+/// Returns the subfolders of all [`LIBRARY_ROOTS`], followed by the roots themselves.
+fn library_folders() -> Vec<PathBuf> {
+    let mut folders = Vec::new();
+    for root in LIBRARY_ROOTS {
+        let Ok(entries) = std::fs::read_dir(root) else { continue };
+        let paths = entries.flatten().map(|entry| entry.path());
+        folders.extend(paths.filter(|path| path.is_dir()));
+    }
+    folders.extend(LIBRARY_ROOTS.map(PathBuf::from));
+    folders
+}
+
 /// Writes the offset of a clock atomically, so that no process reads a part of it.
 pub(crate) fn write_offset(file: &Path, offset_ms: i64) -> io::Result<()> {
     let sign = if offset_ms < 0 { '-' } else { '+' };
-    let (seconds, ms) = (offset_ms.unsigned_abs() / 1_000, offset_ms.unsigned_abs() % 1_000);
-    let next = file.with_extension("next");
-    std::fs::write(&next, format!("{sign}{seconds}.{ms:03}\n"))?;
-    std::fs::rename(next, file)
+    let seconds = offset_ms.unsigned_abs() / 1_000;
+    let milliseconds = offset_ms.unsigned_abs() % 1_000;
+
+    let temporary_file = file.with_extension("next");
+    std::fs::write(&temporary_file, format!("{sign}{seconds}.{milliseconds:03}\n"))?;
+    std::fs::rename(temporary_file, file)
 }

@@ -56,26 +56,36 @@ pub async fn http_post_to(
     call(host, port, &[head.as_bytes(), body].concat(), timeout).await
 }
 
-/// Returns the status code and the body.
-fn parse(answer: &str) -> io::Result<(u16, String)> {
-    let not_http = || io::Error::new(io::ErrorKind::InvalidData, "the response is not HTTP");
-    let status = answer.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(not_http)?;
-    let (_, body) = answer.split_once("\r\n\r\n").ok_or_else(not_http)?;
-    Ok((status, body.to_owned()))
+/// Sends a request on a new connection. Returns the status code and the body of the response.
+async fn call(host: Ipv4Addr, port: u16, request: &[u8], timeout: Duration) -> io::Result<(u16, String)> {
+    let Ok(response) = tokio::time::timeout(timeout, exchange(host, port, request)).await else {
+        return Err(io::ErrorKind::TimedOut.into());
+    };
+    match parse_response(&response?) {
+        Some(status_and_body) => Ok(status_and_body),
+        None => Err(io::Error::new(io::ErrorKind::InvalidData, "the response is not HTTP")),
+    }
 }
 
-async fn call(host: Ipv4Addr, port: u16, request: &[u8], timeout: Duration) -> io::Result<(u16, String)> {
-    let fetch = async {
-        let mut stream = TcpStream::connect((host, port)).await?;
-        // A server may refuse a long request and close the connection before it has read all of it.
-        let sent = stream.write_all(request).await;
-        let mut answer = String::new();
-        let read = stream.read_to_string(&mut answer).await;
-        if answer.is_empty() {
-            sent?;
-            read?;
-        }
-        parse(&answer)
-    };
-    tokio::time::timeout(timeout, fetch).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+/// Sends a request, and returns all that the server sends until it closes the connection.
+async fn exchange(host: Ipv4Addr, port: u16, request: &[u8]) -> io::Result<String> {
+    let mut stream = TcpStream::connect((host, port)).await?;
+    let write_result = stream.write_all(request).await;
+    let mut response = String::new();
+    let read_result = stream.read_to_string(&mut response).await;
+
+    // A server may refuse a long request and close the connection before it has read all of it. Errors therefore
+    // count only without a response.
+    if response.is_empty() {
+        write_result?;
+        read_result?;
+    }
+    Ok(response)
+}
+
+/// Returns the status code and the body, or `None` if the response is not HTTP.
+fn parse_response(response: &str) -> Option<(u16, String)> {
+    let status = response.split(' ').nth(1)?.parse().ok()?;
+    let (_head, body) = response.split_once("\r\n\r\n")?;
+    Some((status, body.to_owned()))
 }

@@ -25,11 +25,12 @@ mod ports;
 
 pub use certificates::CertificateAuthority;
 pub use cluster::{ClusterOptions, TestCluster};
-pub use deadline::{OVERRUN_MAX, TIMEOUT, measure_overrun};
+pub use deadline::{OVERRUN_MAX, POLL_INTERVAL, TIMEOUT, measure_overrun};
 pub use fake_clock::FakeClock;
 pub use http::{http_get, http_get_from, http_post, http_post_to};
 pub use network::{Network, PartitionSupport, detect_partition_support};
 pub use node::{
-    NodeNetwork, NodeOptions, NodeProcess, can_replace_hosts, hearth_command, hearthd_binary, sibling_binary,
+    NodeHosts, NodeNetwork, NodeOptions, NodeProcess, can_replace_hosts, hearth_command, hearthd_binary,
+    sibling_binary,
 };
 pub use ports::free_port;

@@ -11,6 +11,11 @@ use crate::node::NodeNetwork;
 
 /// The nftables table in each namespace that drops packets.
 const TABLE: &str = "hearth";
+/// Number of networks that one process can have at the same time.
+const NETWORKS_PER_PROCESS: u32 = 8;
+/// The last byte of the bridge's address, and of the first node's address.
+const BRIDGE_HOST: u8 = 1;
+const FIRST_NODE_HOST: u8 = 10;
 
 /// The bridge and the links of the nodes.
 #[derive(Debug)]
@@ -44,38 +49,50 @@ pub fn detect_partition_support() -> PartitionSupport {
 }
 
 impl Network {
-    /// Creates the network.
+    /// Creates a network for `count` nodes.
     ///
     /// # Errors
     /// The process is not root, or the command `ip` or `bridge` is missing.
     pub fn new(count: usize) -> anyhow::Result<Self> {
-        // Networks of one process that exist at the same time need different names and addresses.
-        static CREATED: AtomicU32 = AtomicU32::new(0);
-        let id = std::process::id() * 8 + CREATED.fetch_add(1, Ordering::Relaxed) % 8;
-        let subnet = |host: u8| Ipv4Addr::new(10, 20 + (id % 200) as u8, (id / 200 % 250) as u8, host);
-        let bridge = format!("hcb{id}");
-        let mut network =
-            Self { bridge: bridge.clone(), links: Vec::new(), nodes: Vec::new(), can_drop_packets: false };
-        run_command("ip", &["link", "add", &bridge, "type", "bridge"])?;
-        run_command("ip", &["addr", "add", &format!("{}/24", subnet(1)), "dev", &bridge])?;
-        run_command("ip", &["link", "set", &bridge, "up"])?;
+        let id = next_network_id();
+        // The value exists before its parts, so that dropping it removes them after an error.
+        let mut network = Self {
+            bridge: format!("hcb{id}"),
+            links: Vec::new(),
+            nodes: Vec::new(),
+            can_drop_packets: false,
+        };
+
+        let bridge_address = format!("{}/24", subnet_address(id, BRIDGE_HOST));
+        run_command("ip", &["link", "add", &network.bridge, "type", "bridge"])?;
+        run_command("ip", &["addr", "add", &bridge_address, "dev", &network.bridge])?;
+        run_command("ip", &["link", "set", &network.bridge, "up"])?;
+
         for index in 0..count {
-            let (namespace, link) = (format!("hcn{id}-{index}"), format!("hcv{id}-{index}"));
-            let address = subnet(10 + index as u8);
-            run_command("ip", &["netns", "add", &namespace])?;
-            network.nodes.push(NodeNetwork { namespace: namespace.clone(), address });
-            run_command(
-                "ip",
-                &["link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &namespace],
-            )?;
-            network.links.push(link.clone());
-            run_command("ip", &["link", "set", &link, "master", &bridge, "up"])?;
-            run_command("ip", &["-n", &namespace, "addr", "add", &format!("{address}/24"), "dev", "eth0"])?;
-            run_command("ip", &["-n", &namespace, "link", "set", "eth0", "up"])?;
-            run_command("ip", &["-n", &namespace, "link", "set", "lo", "up"])?;
+            network.add_node(id, index)?;
         }
-        network.can_drop_packets = (0..count).try_for_each(|node| network.add_drop_chain(node)).is_ok();
+        network.can_drop_packets = network.add_drop_chains().is_ok();
         Ok(network)
+    }
+
+    /// Creates the namespace of a node, and links it to the bridge.
+    fn add_node(&mut self, network_id: u32, index: usize) -> anyhow::Result<()> {
+        let namespace = format!("hcn{network_id}-{index}");
+        let address = subnet_address(network_id, FIRST_NODE_HOST + index as u8);
+        run_command("ip", &["netns", "add", &namespace])?;
+        self.nodes.push(NodeNetwork { namespace: namespace.clone(), address });
+
+        let link = format!("hcv{network_id}-{index}");
+        run_command(
+            "ip",
+            &["link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &namespace],
+        )?;
+        self.links.push(link.clone());
+        run_command("ip", &["link", "set", &link, "master", &self.bridge, "up"])?;
+
+        run_command("ip", &["-n", &namespace, "addr", "add", &format!("{address}/24"), "dev", "eth0"])?;
+        run_command("ip", &["-n", &namespace, "link", "set", "eth0", "up"])?;
+        run_command("ip", &["-n", &namespace, "link", "set", "lo", "up"])
     }
 
     /// The namespace and the address of each node.
@@ -101,13 +118,14 @@ impl Network {
     /// # Errors
     /// The command `tc` or the kernel's token bucket filter is missing.
     pub fn limit_rate(&self, node: usize, bytes_per_second: u64) -> anyhow::Result<()> {
-        let (rate, burst) =
-            (format!("{bytes_per_second}bps"), (bytes_per_second / 250).max(16 << 10).to_string());
-        let filter = ["root", "tbf", "rate", &rate, "burst", &burst, "latency", "100ms"];
-        run_command(
-            "tc",
-            &[&["-n", &self.nodes[node].namespace, "qdisc", "replace", "dev", "eth0"][..], &filter].concat(),
-        )
+        // For `tc`, "bps" means bytes per second.
+        let rate = format!("{bytes_per_second}bps");
+        // The traffic of 4 ms, and at least 16 KiB.
+        let burst_bytes = (bytes_per_second / 250).max(16 << 10).to_string();
+
+        let mut arguments = vec!["-n", &self.nodes[node].namespace, "qdisc", "replace", "dev", "eth0"];
+        arguments.extend(["root", "tbf", "rate", &rate, "burst", &burst_bytes, "latency", "100ms"]);
+        run_command("tc", &arguments)
     }
 
     /// Restores all links that were cut.
@@ -132,26 +150,33 @@ impl Network {
     /// # Errors
     /// The command `bridge` fails.
     pub fn isolate(&self, nodes: &[usize]) -> anyhow::Result<()> {
-        nodes.iter().try_for_each(|node| {
-            run_command("bridge", &["link", "set", "dev", &self.links[*node], "isolated", "on"])
-        })
+        // A bridge forwards nothing between two isolated ports.
+        for &node in nodes {
+            run_command("bridge", &["link", "set", "dev", &self.links[node], "isolated", "on"])?;
+        }
+        Ok(())
     }
 
-    fn add_drop_chain(&self, node: usize) -> anyhow::Result<()> {
-        self.nft(node, &["add", "table", "inet", TABLE])?;
+    /// Gives each node an empty nftables chain for arriving packets, to which [`Self::drop_packets`] adds rules.
+    fn add_drop_chains(&self) -> anyhow::Result<()> {
         let hook = "{ type filter hook input priority 0; policy accept; }";
-        self.nft(node, &["add", "chain", "inet", TABLE, "arriving", hook])
+        for node in 0..self.nodes.len() {
+            self.nft(node, &["add", "table", "inet", TABLE])?;
+            self.nft(node, &["add", "chain", "inet", TABLE, "arriving", hook])?;
+        }
+        Ok(())
     }
 
-    /// Drops the packets from one node to another, also on open connections.
+    /// Drops the packets that arrive at the node `at` from the node `from`, also on open connections.
     ///
     /// # Errors
     /// The command `nft` fails.
     pub fn drop_packets(&self, at: usize, from: usize) -> anyhow::Result<()> {
-        let from = self.nodes[from].address.to_string();
-        self.nft(at, &["add", "rule", "inet", TABLE, "arriving", "ip", "saddr", &from, "drop"])
+        let source = self.nodes[from].address.to_string();
+        self.nft(at, &["add", "rule", "inet", TABLE, "arriving", "ip", "saddr", &source, "drop"])
     }
 
+    /// Runs `nft` in the namespace of a node.
     fn nft(&self, node: usize, arguments: &[&str]) -> anyhow::Result<()> {
         let netns_exec = ["netns", "exec", &self.nodes[node].namespace, "nft"];
         run_command("ip", &[&netns_exec[..], arguments].concat())
@@ -171,6 +196,22 @@ impl Drop for Network {
     }
 }
 
+/// Returns a number from which the names and addresses of a network are derived. Networks that exist at the same time
+/// need different ones, also within one process.
+fn next_network_id() -> u32 {
+    static CREATED_COUNT: AtomicU32 = AtomicU32::new(0);
+    let number = CREATED_COUNT.fetch_add(1, Ordering::Relaxed) % NETWORKS_PER_PROCESS;
+    std::process::id() * NETWORKS_PER_PROCESS + number
+}
+
+/// Returns an address in the /24 subnet of a network, which lies between 10.20.0.0 and 10.219.249.0.
+fn subnet_address(network_id: u32, host: u8) -> Ipv4Addr {
+    let second_byte = 20 + (network_id % 200) as u8;
+    let third_byte = (network_id / 200 % 250) as u8;
+    Ipv4Addr::new(10, second_byte, third_byte, host)
+}
+
+/// Runs a program to its end. If it fails, the error contains what it has printed to stderr.
 fn run_command(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let output =
         Command::new(program).args(arguments).output().with_context(|| format!("cannot run {program}"))?;

@@ -11,13 +11,17 @@ use rustix::process::{
     Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, getrlimit, kill_process, prlimit, waitid,
 };
 
-use crate::deadline::TIMEOUT;
+use crate::deadline::{POLL_INTERVAL, TIMEOUT};
 use crate::fake_clock::{FakeClock, write_offset};
 use crate::http::http_get_from;
 use crate::ports::free_port;
 
-/// Timeout of a readiness request.
+/// Timeout of one readiness request, after which a wait for readiness sends the next one.
 const READY_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const _: () =
+    assert!(READY_CALL_TIMEOUT.as_millis() < TIMEOUT.as_millis(), "a wait has time for several requests");
+/// Number of lines of a node's log that error messages contain.
+const LOG_TAIL_LINES: usize = 30;
 
 /// The configuration with which a test starts one node process.
 #[derive(Debug, Clone)]
@@ -33,9 +37,8 @@ pub struct NodeOptions {
     pub on_all_addresses: bool,
     /// The network of the node. `None` means loopback.
     pub network: Option<NodeNetwork>,
-    /// A file that the node sees as `/etc/hosts`, and the name that it advertises. [`can_replace_hosts`] returns whether
-    /// this machine allows that.
-    pub hosts: Option<(PathBuf, String)>,
+    /// Replaces the names of hosts for the node. [`can_replace_hosts`] returns whether this machine allows that.
+    pub hosts: Option<NodeHosts>,
     /// Allows [`NodeProcess::set_clock`]. Without it the node uses the system clock.
     pub clock: Option<FakeClock>,
     /// Additional environment variables, such as those of a fake host.
@@ -49,6 +52,15 @@ pub struct NodeNetwork {
     pub namespace: String,
     /// The address on which the node listens.
     pub address: Ipv4Addr,
+}
+
+/// The names of hosts that a node resolves, and its own name among them.
+#[derive(Debug, Clone)]
+pub struct NodeHosts {
+    /// The file that the node sees as `/etc/hosts`.
+    pub file: PathBuf,
+    /// Value of `--advertise-host`.
+    pub advertised_name: String,
 }
 
 impl Default for NodeOptions {
@@ -69,11 +81,8 @@ impl Default for NodeOptions {
 impl NodeOptions {
     /// Options of a node without a disk tier that needs little memory, with these additional flags.
     pub fn minimal(flags: &[&str]) -> Self {
-        let extra = ["--prefault-arena=false", "--router-memory=4MiB"]
-            .iter()
-            .chain(flags)
-            .map(ToString::to_string)
-            .collect();
+        let mut extra = vec!["--prefault-arena=false".to_owned(), "--router-memory=4MiB".to_owned()];
+        extra.extend(flags.iter().map(ToString::to_string));
         Self { host_capacity: "128MiB".into(), nvme_capacity: "0".into(), extra, ..Self::default() }
     }
 }
@@ -119,8 +128,12 @@ impl NodeProcess {
         if options.clock.is_some() {
             write_offset(&clock_file(&folder), 0)?;
         }
+        let host = match &options.network {
+            Some(network) => network.address,
+            None => Ipv4Addr::LOCALHOST,
+        };
         Ok(Self {
-            host: options.network.as_ref().map_or(Ipv4Addr::LOCALHOST, |network| network.address),
+            host,
             control_port: free_port(),
             data_port: free_port(),
             http_port: free_port(),
@@ -134,7 +147,9 @@ impl NodeProcess {
 
     /// Gives the stopped node other ports, as if it had moved to another host.
     pub fn change_ports(&mut self) {
-        (self.control_port, self.data_port, self.http_port) = (free_port(), free_port(), free_port());
+        self.control_port = free_port();
+        self.data_port = free_port();
+        self.http_port = free_port();
     }
 
     /// Starts the process again with the same ports and folder.
@@ -146,37 +161,53 @@ impl NodeProcess {
             bail!("the node is already running");
         }
         let log = File::options().create(true).append(true).open(self.log_path())?;
-        let mut command = match (&self.options.network, &self.options.hosts) {
-            (None, None) => Command::new(hearthd_binary()?),
-            (None, Some((hosts, name))) => {
-                let mut command = command_with_hosts(hosts);
-                command.arg(hearthd_binary()?).args(["--advertise-host", name]);
-                command
-            }
-            (Some(network), _) => {
-                // `ip` replaces itself by hearthd, so signals reach hearthd.
-                let mut command = Command::new("ip");
-                command.args(["netns", "exec", &network.namespace]).arg(hearthd_binary()?).arg("--insecure");
-                command
-            }
-        };
-        command
-            .args(["--data-dir".as_ref(), self.data_dir().as_os_str()])
-            .args(["--listen", &self.listen_address()])
-            .args(self.options.on_all_addresses.then_some("--insecure"))
-            .args(["--data-listen", &format!("{}:{}", self.host, self.data_port)])
-            .args(["--http-listen", &format!("{}:{}", self.host, self.http_port)])
-            .args(["--host-capacity", &self.options.host_capacity])
-            .args(
-                self.options
-                    .extra
-                    .iter()
-                    .map(|flag| flag.replace("{data}", &self.data_dir().to_string_lossy())),
-            )
-            .envs(self.options.environment.clone())
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log);
+
+        let mut command = self.hearthd_command()?;
+        self.add_flags(&mut command);
+        command.envs(self.options.environment.clone());
+        if let Some(clock) = &self.options.clock {
+            clock.apply(&mut command, &clock_file(&self.folder));
+        }
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+
+        self.child = Some(command.spawn().context("cannot start hearthd")?);
+        Ok(())
+    }
+
+    /// Returns a command that runs hearthd in the node's network namespace, or with the node's `/etc/hosts`.
+    fn hearthd_command(&self) -> anyhow::Result<Command> {
+        let hearthd = hearthd_binary()?;
+        if let Some(network) = &self.options.network {
+            // `ip` replaces itself by hearthd, so signals reach hearthd.
+            let mut command = Command::new("ip");
+            command.args(["netns", "exec", &network.namespace]).arg(hearthd).arg("--insecure");
+            return Ok(command);
+        }
+        if let Some(hosts) = &self.options.hosts {
+            let mut command = command_with_hosts(&hosts.file);
+            command.arg(hearthd).args(["--advertise-host", &hosts.advertised_name]);
+            return Ok(command);
+        }
+        Ok(Command::new(hearthd))
+    }
+
+    /// Adds the flags for the node's folder, addresses and options to a command that runs hearthd.
+    fn add_flags(&self, command: &mut Command) {
+        let data_dir = self.data_dir();
+        command.arg("--data-dir").arg(&data_dir);
+
+        if self.options.on_all_addresses {
+            command.args(["--listen", &format!("0.0.0.0:{}", self.control_port), "--insecure"]);
+        } else {
+            command.args(["--listen", &self.control_address()]);
+        }
+        command.args(["--data-listen", &format!("{}:{}", self.host, self.data_port)]);
+        command.args(["--http-listen", &format!("{}:{}", self.host, self.http_port)]);
+
+        command.args(["--host-capacity", &self.options.host_capacity]);
+        for flag in &self.options.extra {
+            command.arg(flag.replace("{data}", &data_dir.to_string_lossy()));
+        }
         if !self.options.nvme_capacity.is_empty() {
             command.args(["--nvme-capacity", &self.options.nvme_capacity]);
         }
@@ -186,23 +217,11 @@ impl NodeProcess {
         if let Some(name) = &self.name {
             command.args(["--name", name]);
         }
-        if let Some(clock) = &self.options.clock {
-            clock.apply(&mut command, &clock_file(&self.folder));
-        }
-        self.child = Some(command.spawn().context("cannot start hearthd")?);
-        Ok(())
     }
 
     /// Returns the address of the gRPC services, `host:port`.
     pub fn control_address(&self) -> String {
         format!("{}:{}", self.host, self.control_port)
-    }
-
-    fn listen_address(&self) -> String {
-        match self.options.on_all_addresses {
-            true => format!("0.0.0.0:{}", self.control_port),
-            false => self.control_address(),
-        }
     }
 
     /// Returns the node's data folder.
@@ -222,7 +241,8 @@ impl NodeProcess {
 
     /// Whether the process is running.
     pub fn is_running(&mut self) -> bool {
-        self.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
+        let Some(child) = &mut self.child else { return false };
+        matches!(child.try_wait(), Ok(None))
     }
 
     /// Waits until /readyz returns 200.
@@ -230,7 +250,7 @@ impl NodeProcess {
     /// # Errors
     /// The process ended, or `timeout` has passed. The message contains the end of its log.
     pub async fn wait_ready(&mut self, timeout: Duration) -> anyhow::Result<()> {
-        let until = Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
         loop {
             let answer = http_get_from(self.host, self.http_port, "/readyz", READY_CALL_TIMEOUT).await;
             if matches!(answer, Ok((200, _))) {
@@ -239,13 +259,13 @@ impl NodeProcess {
             if !self.is_running() {
                 bail!("hearthd ended before it was ready:\n{}", self.log_tail());
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 bail!(
                     "hearthd was not ready within {timeout:?}, and answered {answer:?}:\n{}",
                     self.log_tail()
                 );
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -288,7 +308,8 @@ impl NodeProcess {
     /// The process is not running.
     pub fn set_limit(&self, resource: Resource, limit: Option<u64>) -> anyhow::Result<()> {
         let maximum = getrlimit(resource).maximum;
-        prlimit(Some(self.pid()?), resource, Rlimit { current: limit.or(maximum), maximum })?;
+        let current = limit.or(maximum);
+        prlimit(Some(self.pid()?), resource, Rlimit { current, maximum })?;
         Ok(())
     }
 
@@ -315,17 +336,17 @@ impl NodeProcess {
     /// # Errors
     /// The process does not end within `timeout`.
     pub async fn wait_exit(&mut self, timeout: Duration) -> anyhow::Result<ExitStatus> {
-        let until = Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
         loop {
             let child = self.child.as_mut().context("the node is not running")?;
             if let Some(status) = child.try_wait()? {
                 self.child = None;
                 return Ok(status);
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 bail!("hearthd did not end within {timeout:?}:\n{}", self.log_tail());
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -338,7 +359,8 @@ impl NodeProcess {
     pub fn log_tail(&self) -> String {
         let log = self.read_log();
         let lines: Vec<&str> = log.lines().collect();
-        lines[lines.len().saturating_sub(30)..].join("\n")
+        let first_line = lines.len().saturating_sub(LOG_TAIL_LINES);
+        lines[first_line..].join("\n")
     }
 
     fn signal(&self, signal: Signal) -> anyhow::Result<()> {
@@ -365,7 +387,9 @@ impl Drop for NodeProcess {
 fn command_with_hosts(hosts: &Path) -> Command {
     let mut command = Command::new("unshare");
     // A user other than root becomes root in a namespace of its own.
-    command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+    if !rustix::process::geteuid().is_root() {
+        command.arg("--map-root-user");
+    }
     command.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]).arg(hosts);
     command
 }
@@ -404,11 +428,13 @@ pub fn hearth_command(address: &str) -> Command {
 /// # Errors
 /// The binary was not built.
 pub fn sibling_binary(name: &str) -> anyhow::Result<PathBuf> {
-    let own = std::env::current_exe()?;
-    own.ancestors()
-        .skip(1)
-        .take(2)
-        .map(|folder: &Path| folder.join(name))
-        .find(|path| path.is_file())
-        .with_context(|| format!("{name} was not built; run `cargo build --workspace --bins`"))
+    let running_program = std::env::current_exe()?;
+    // Cargo puts test programs into `deps/`, one folder below the binaries.
+    for folder in running_program.ancestors().skip(1).take(2) {
+        let path = folder.join(name);
+        if path.is_file() {
+            return Ok(path);
+        }
+    }
+    bail!("{name} was not built; run `cargo build --workspace --bins`")
 }

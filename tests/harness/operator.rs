@@ -1,7 +1,7 @@
 //! Operator commands of [`TestCluster`]: policies, drains and their progress.
 
 use anyhow::Context;
-use hearth_proto::v1;
+use hearth_proto::{GroupId, v1};
 use v1::operate_client::OperateClient;
 
 use crate::cluster::TestCluster;
@@ -12,7 +12,7 @@ impl TestCluster {
     /// # Errors
     /// The policy is refused, or no leader commits it in time.
     pub async fn set_policy(&mut self, policy: v1::ClusterPolicy) -> anyhow::Result<()> {
-        let leader = self.wait_leader(0).await?;
+        let leader = self.wait_leader(GroupId::CONTROL.0).await?;
         self.client(leader).await?.put_policy(policy).await?;
         Ok(())
     }
@@ -23,9 +23,13 @@ impl TestCluster {
     /// As [`Self::set_policy`] and [`Self::node_id`].
     pub async fn set_draining(&mut self, index: usize, is_draining: bool) -> anyhow::Result<()> {
         let node_id = self.node_id(index).await?;
-        let leader = self.wait_leader(0).await?;
+        let leader = self.wait_leader(GroupId::CONTROL.0).await?;
         let client = self.client(leader).await?;
-        if is_draining { client.drain_node(node_id).await } else { client.undrain_node(node_id).await }?;
+        if is_draining {
+            client.drain_node(node_id).await?;
+        } else {
+            client.undrain_node(node_id).await?;
+        }
         Ok(())
     }
 
@@ -34,7 +38,9 @@ impl TestCluster {
     /// # Errors
     /// The node does not answer, or has no id yet.
     pub async fn node_id(&self, index: usize) -> anyhow::Result<u64> {
-        self.status(index).await?.node.map(|node| node.node_id).context("the node has no id yet")
+        let status = self.status(index).await?;
+        let node = status.node.context("the node has no id yet")?;
+        Ok(node.node_id)
     }
 
     /// Returns the progress of drains and replication according to node `index`.

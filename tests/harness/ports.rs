@@ -5,17 +5,18 @@ use std::net::{Ipv4Addr, TcpListener};
 
 use parking_lot::Mutex;
 
-const FIRST: u16 = 20_000;
-const COUNT: u16 = 12_000;
+const FIRST_PORT: u16 = 20_000;
+const PORT_COUNT: u16 = 12_000;
 /// Number of ports that a process reserves at once, by listening on the first of them.
 const PORTS_PER_RESERVATION: u16 = 100;
 
 /// The ports reserved by this process. Other processes do not use them, even while a node restarts and does not listen.
-struct OwnPorts {
+struct ReservedPorts {
+    /// One listener for each reservation.
     listeners: Vec<TcpListener>,
     /// Unused ports, followed by those returned before, the oldest first.
     ports: VecDeque<u16>,
-    unused: usize,
+    unused_count: usize,
 }
 
 /// Returns a loopback port on which no process listens.
@@ -23,21 +24,30 @@ struct OwnPorts {
 /// # Panics
 /// None of 12,000 ports is free.
 pub fn free_port() -> u16 {
-    static OWN: Mutex<OwnPorts> =
-        Mutex::new(OwnPorts { listeners: Vec::new(), ports: VecDeque::new(), unused: 0 });
-    let mut own = OWN.lock();
-    (0..COUNT)
-        .filter_map(|_| own.next())
-        .find(|&port| listen(port).is_some())
-        .expect("one of 12,000 loopback ports is free")
+    static RESERVED: Mutex<ReservedPorts> =
+        Mutex::new(ReservedPorts { listeners: Vec::new(), ports: VecDeque::new(), unused_count: 0 });
+    RESERVED.lock().take_free().expect("one of 12,000 loopback ports is free")
 }
 
-impl OwnPorts {
-    fn next(&mut self) -> Option<u16> {
-        if self.unused == 0 {
+impl ReservedPorts {
+    /// Takes ports until it is possible to listen on one.
+    fn take_free(&mut self) -> Option<u16> {
+        for _ in 0..PORT_COUNT {
+            if let Some(port) = self.take_next()
+                && listen(port).is_some()
+            {
+                return Some(port);
+            }
+        }
+        None
+    }
+
+    /// Returns an unused port. If no more can be reserved, returns the port that was returned longest ago.
+    fn take_next(&mut self) -> Option<u16> {
+        if self.unused_count == 0 {
             self.reserve();
         }
-        self.unused = self.unused.saturating_sub(1);
+        self.unused_count = self.unused_count.saturating_sub(1);
         let port = self.ports.pop_front()?;
         self.ports.push_back(port);
         Some(port)
@@ -45,11 +55,16 @@ impl OwnPorts {
 
     /// Reserves more ports, if other processes have not reserved all of them.
     fn reserve(&mut self) {
-        let mut firsts = (FIRST..FIRST + COUNT).step_by(PORTS_PER_RESERVATION.into());
-        if let Some((first, listener)) = firsts.find_map(|port| Some((port, listen(port)?))) {
+        for first in (FIRST_PORT..FIRST_PORT + PORT_COUNT).step_by(PORTS_PER_RESERVATION.into()) {
+            let Some(listener) = listen(first) else { continue };
             self.listeners.push(listener);
-            (first + 1..first + PORTS_PER_RESERVATION).rev().for_each(|port| self.ports.push_front(port));
-            self.unused = usize::from(PORTS_PER_RESERVATION) - 1;
+
+            let new_ports = first + 1..first + PORTS_PER_RESERVATION;
+            self.unused_count = new_ports.len();
+            for port in new_ports.rev() {
+                self.ports.push_front(port);
+            }
+            return;
         }
     }
 }

@@ -19,15 +19,24 @@ const COMMIT_DIGITS: usize = 10;
 /// # Panics
 /// If `HEARTH_SIMULATION_SEED` is set and is not a number.
 pub fn commit_seeds(simulation: &str, count: u64) -> Range<u64> {
-    let first = match std::env::var(VARIABLE) {
-        Ok(value) => value.parse().unwrap_or_else(|_| panic!("{VARIABLE} is {value:?}; set it to a number")),
-        Err(_) => seed_of_commit().unwrap_or(FIRST_SEED_WITHOUT_COMMIT),
-    };
+    let first = first_seed();
     let seeds = first..first + count;
+
     // The test harness hides the output of `eprintln!` if the test passes, but not direct writes.
     let line = format!("{simulation}: seeds {seeds:?}; {VARIABLE}={first} repeats them\n");
     std::io::stderr().write_all(line.as_bytes()).expect("tests can write to stderr");
     seeds
+}
+
+/// Returns the seed in the environment variable if it is set, and otherwise that of the commit.
+fn first_seed() -> u64 {
+    let Ok(value) = std::env::var(VARIABLE) else {
+        return seed_of_commit().unwrap_or(FIRST_SEED_WITHOUT_COMMIT);
+    };
+    match value.parse() {
+        Ok(seed) => seed,
+        Err(_) => panic!("{VARIABLE} is {value:?}; set it to a number"),
+    }
 }
 
 /// Returns the start of the commit's hash as a number; `None` without git or outside a checkout.

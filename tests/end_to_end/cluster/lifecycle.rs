@@ -7,7 +7,7 @@ use hearth_proto::v1::NodeState;
 use hearth_proto::{AckLevel, v1};
 use hearth_tests::blocks::{chain, get_all, put_all};
 use hearth_tests::{
-    ClusterOptions, FakeClock, NodeOptions, NodeProcess, TIMEOUT, TestCluster, can_replace_hosts,
+    ClusterOptions, FakeClock, NodeHosts, NodeOptions, NodeProcess, TIMEOUT, TestCluster, can_replace_hosts,
 };
 
 use crate::support::{copy_folder, hearth_ok, start_nodes_with, wait_until};
@@ -148,7 +148,7 @@ async fn names_are_resolved_again_after_all_addresses_have_changed() {
     let mut nodes: Vec<NodeProcess> = (1..=3)
         .map(|node| {
             let options = NodeOptions {
-                hosts: Some((hosts.clone(), format!("node-{node}.test"))),
+                hosts: Some(NodeHosts { file: hosts.clone(), advertised_name: format!("node-{node}.test") }),
                 extra: vec!["--expect".into(), "3".into()],
                 ..NodeOptions::default()
             };
@@ -179,7 +179,9 @@ async fn names_are_resolved_again_after_all_addresses_have_changed() {
         };
         let waited = TestCluster::wait_until("all nodes are up", TIMEOUT, are_up).await;
         waited.unwrap_or_else(|error| panic!("{error}: {known}"));
-        nodes.iter_mut().for_each(|process| process.kill().expect("the node runs"));
+        for process in &mut nodes {
+            process.kill().expect("the node runs");
+        }
     }
 }
 
@@ -200,7 +202,9 @@ async fn a_clock_that_is_an_hour_off_ends_no_pin() {
     cluster.nodes[leader].set_clock(3_600_000).expect("the clock can be changed");
     for restarts in [false, true] {
         if restarts {
-            cluster.nodes.iter_mut().for_each(|node| node.kill().expect("the node runs"));
+            for node in &mut cluster.nodes {
+                node.kill().expect("the node runs");
+            }
             cluster.launch_all().await.expect("the nodes return");
         }
         // The command has a new time, by which everything that has ended is removed.

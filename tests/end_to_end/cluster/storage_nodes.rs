@@ -54,7 +54,9 @@ async fn a_storage_node_without_a_directory_serves_its_blocks_and_recovers() {
     let mut cluster = start_with_storage_nodes().await;
     let client = cluster.client(4).await.expect("a storage node answers");
     let prompt = chain(2, 16);
-    cluster.nodes[..4].iter_mut().for_each(|node| node.kill().expect("the node runs"));
+    for node in &mut cluster.nodes[..4] {
+        node.kill().expect("the node runs");
+    }
     wait_not_ready(cluster.nodes[4].http_port, "reaches no directory node").await;
     let show = ["--deadline-ms", "3000", "directory", "show"];
     hearth(&cluster.nodes[4].control_address(), &show).assert_printed(1, "no directory node answers");
@@ -62,7 +64,9 @@ async fn a_storage_node_without_a_directory_serves_its_blocks_and_recovers() {
     let got = get_all(&client, &prompt, BLOCK, TIMEOUT).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), prompt.len(), "INV-HARMLESS: {:?}", got.misses);
 
-    cluster.nodes[..4].iter_mut().for_each(|node| node.launch().expect("the node starts"));
+    for node in &mut cluster.nodes[..4] {
+        node.launch().expect("the node starts");
+    }
     for node in &mut cluster.nodes {
         node.wait_ready(TIMEOUT).await.expect("INV-RECOVER");
     }

@@ -35,16 +35,22 @@ async fn wait_seeds_ready(cluster: &mut TestCluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_seeds_form_no_second_cluster_and_one_from_behind_a_partition_stops() {
     let mut cluster = lose_seeds(4).await;
-    cluster.nodes[..3].iter_mut().for_each(|seed| seed.launch().expect("the node starts"));
+    for seed in &mut cluster.nodes[..3] {
+        seed.launch().expect("the node starts");
+    }
     for seed in &cluster.nodes[..3] {
         wait_not_ready(seed.http_port, "no second cluster is formed").await;
     }
 
-    cluster.nodes[3..].iter().for_each(|node| node.pause().expect("the node runs"));
+    for node in &cluster.nodes[3..] {
+        node.pause().expect("the node runs");
+    }
     wait_seeds_ready(&mut cluster).await;
     let client =
         Client::connect(ClientConfig::new(&cluster.seeds(0)[..3])).await.expect("the new cluster answers");
-    cluster.nodes[3..].iter().for_each(|node| node.resume().expect("the node runs"));
+    for node in &cluster.nodes[3..] {
+        node.resume().expect("the node runs");
+    }
     for seed in &cluster.nodes[..3] {
         wait_not_ready(seed.http_port, "there are two clusters").await;
     }

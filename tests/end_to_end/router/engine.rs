@@ -170,7 +170,9 @@ pub(crate) fn batch(events: &[Vec<u8>]) -> Vec<u8> {
     write_array_len(&mut batch, 3).expect("memory");
     write_f64(&mut batch, 1.5).expect("memory");
     write_array_len(&mut batch, events.len() as u32).expect("memory");
-    events.iter().for_each(|event| batch.extend_from_slice(event));
+    for event in events {
+        batch.extend_from_slice(event);
+    }
     write_nil(&mut batch).expect("memory");
     batch
 }

@@ -99,7 +99,9 @@ async fn put_blocks(cluster: &TestCluster, chain: &Chain, indexes: &[usize], ret
     let client = cluster.client(0).await.expect("the node answers");
     let mut blocks = blocks(chain, BLOCK_BYTES);
     blocks.retain(|block| indexes.contains(&block.index));
-    blocks.iter_mut().for_each(|block| block.retention = retention);
+    for block in &mut blocks {
+        block.retention = retention;
+    }
     let options = PutOptions { ack: AckLevel::Host, timeout: Some(TIMEOUT) };
     client.put(chain, &blocks, options).await.expect("the blocks are stored");
 }

@@ -100,12 +100,11 @@ async fn every_role_has_exactly_the_documented_permissions() {
         for row in &rows {
             let (path, is_allowed) = (row[0], row[1 + column] == "yes");
             let call = async {
-                match path.starts_with("/hearth.") {
-                    true => {
-                        grpc_status(connect(&client, node.control_port).await, path).await
-                            == Code::PermissionDenied
-                    }
-                    false => is_refused_by_http(connect(&client, node.http_port).await, path).await,
+                if path.starts_with("/hearth.") {
+                    grpc_status(connect(&client, node.control_port).await, path).await
+                        == Code::PermissionDenied
+                } else {
+                    is_refused_by_http(connect(&client, node.http_port).await, path).await
                 }
             };
             // Some calls that are allowed wait for an event.
