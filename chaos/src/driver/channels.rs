@@ -12,6 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 use v1::cluster_client::ClusterClient;
 use v1::propose_command_response::Result as Answer;
 
+/// Time after which connecting fails. A node behind a partition does not refuse a connection, but stays silent.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Interval and timeout of the pings that detect a connection without a peer.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
@@ -51,7 +52,13 @@ impl NodeChannels {
         let epoch = self.cluster_id.clone();
         let request = v1::ProposeCommandRequest { epoch, group_id: group.0, command: Some(command) };
         let mut client = ClusterClient::new(self.channels[node].clone());
-        Ok(client.propose_command(request).await?.into_inner().result)
+        let response = client.propose_command(request).await?;
+        Ok(response.into_inner().result)
+    }
+
+    /// Returns the position of the node with this control address.
+    pub(super) fn position_of(&self, address: &str) -> Option<usize> {
+        self.addresses.iter().position(|node_address| node_address == address)
     }
 }
 
@@ -76,6 +83,8 @@ impl WorkloadClient {
         {
             return Ok(client.clone());
         }
+
+        // The first seed is the client's local node.
         let mut seeds = self.nodes.borrow_and_update().addresses.clone();
         seeds.rotate_left(self.home);
         let mut config = ClientConfig { deadline: TIMEOUT, ..ClientConfig::new(seeds) };

@@ -8,6 +8,9 @@ use hearth_workload::{Figure, Goal};
 use super::cluster::FaultCluster;
 use super::fault::Fault;
 
+/// Pause between two checks of a condition that costs more than one call, such as a start of a program or a get of a chain.
+pub(super) const COSTLY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// A workload, and the verification of its results. The workload runs in background tasks through all faults.
 ///
 /// The driver waits for each call, so a fault lasts until `during_fault` has returned. An error ends the run.
@@ -63,9 +66,8 @@ impl ActiveFault {
     }
 
     /// Adds a symptom. `node` is a name or an address.
-    pub(super) fn with_symptom(mut self, node: String, cause: &'static str) -> Self {
+    pub(super) fn add_symptom(&mut self, node: String, cause: &'static str) {
         self.symptoms.push(Symptom { node, cause });
-        self
     }
 }
 
@@ -95,8 +97,11 @@ pub(super) fn summarize_times(name: &str, times: &[Duration], goal_ms: Option<f6
     let mut sorted_ms: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
     sorted_ms.sort_by(f64::total_cmp);
     let count = sorted_ms.len();
-    let median = Figure::new(format!("{name}, p50 of {count}"), "ms", sorted_ms[count.div_ceil(2) - 1]);
-    let mut tail = Figure::new(format!("{name}, p99"), "ms", sorted_ms[(count * 99).div_ceil(100) - 1]);
+    let median_rank = count.div_ceil(2);
+    let tail_rank = (count * 99).div_ceil(100);
+
+    let median = Figure::new(format!("{name}, p50 of {count}"), "ms", sorted_ms[median_rank - 1]);
+    let mut tail = Figure::new(format!("{name}, p99"), "ms", sorted_ms[tail_rank - 1]);
     if let Some(goal_ms) = goal_ms {
         tail = tail.with_goal(Goal::AtMost(goal_ms));
     }

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use hearth_proto::v1;
 use hearth_tests::{
-    ClusterOptions, FakeClock, Network, NodeNetwork, NodeOptions, TestCluster, hearth_command,
+    ClusterOptions, FakeClock, Network, NodeNetwork, NodeOptions, TIMEOUT, TestCluster, hearth_command,
 };
 use tokio::sync::watch;
 
@@ -14,8 +13,12 @@ use super::channels::{NodeChannels, WorkloadClient};
 
 /// Largest number of nodes.
 pub(super) const NODES_MAX: usize = 6;
-/// Time in which every node must be ready after a fault.
+/// Time in which every node must be ready after a fault (INV-RECOVER).
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(90);
+const _: () = assert!(
+    TIMEOUT.as_millis() <= READY_TIMEOUT.as_millis(),
+    "a recovery has at least the time of other waits"
+);
 /// The drives of a node, as files in its data folder.
 pub(super) const DRIVES: [&str; 2] = ["first.slab", "second.slab"];
 /// The node that is never removed and loses no single drive. With small disks, it has only one drive.
@@ -67,6 +70,7 @@ impl FaultCluster {
             clock_advance: Duration::ZERO,
             channels: watch::Sender::default(),
         };
+
         for _ in 0..shape.nodes {
             let mut options = cluster.next_node_options()?;
             options.extra.push(format!("--expect={}", shape.nodes));
@@ -76,14 +80,12 @@ impl FaultCluster {
         cluster.processes.wait_voters(3).await?;
         for index in 0..shape.nodes {
             let client = cluster.processes.client(index).await?;
-            let knows_all = async || {
-                let known = client.nodes().await.map_or(Vec::new(), |answer| answer.nodes);
-                known.iter().filter(|node| node.state() == v1::NodeState::Up).count() == shape.nodes
-            };
-            TestCluster::wait_until("a node knows all others", READY_TIMEOUT, knows_all).await?;
+            cluster.processes.wait_all_listed(&client).await?;
         }
+
         let cluster_id = cluster.processes.status(0).await?.cluster_id;
-        cluster.channels.send_replace(NodeChannels::connect(cluster_id, cluster.processes.seeds(0))?);
+        let channels = NodeChannels::connect(cluster_id, cluster.processes.seeds(0))?;
+        cluster.channels.send_replace(channels);
         Ok(cluster)
     }
 
@@ -105,10 +107,16 @@ impl FaultCluster {
         self.channels.subscribe()
     }
 
+    /// Returns the channels to the current addresses of the nodes.
+    pub(super) fn current_channels(&self) -> NodeChannels {
+        self.channels.borrow().clone()
+    }
+
     /// Returns a client whose local node is `home`.
     pub(super) fn workload_client(&self, home: usize) -> WorkloadClient {
         // Shared memory would bypass the partitions.
-        WorkloadClient::new(self.channels(), home, self.network.is_none())
+        let uses_shared_memory = self.network.is_none();
+        WorkloadClient::new(self.channels(), home, uses_shared_memory)
     }
 
     /// Adds a node without starting it.
@@ -117,6 +125,7 @@ impl FaultCluster {
         self.processes.add_node(&options)
     }
 
+    /// Returns the options of the node that is added next, which follow from the shape of the cluster.
     fn next_node_options(&self) -> anyhow::Result<NodeOptions> {
         let mut options = NodeOptions { nvme_capacity: String::new(), ..NodeOptions::default() };
         let mut drives = &DRIVES[..];
@@ -130,6 +139,7 @@ impl FaultCluster {
         }
         options.extra =
             drives.iter().map(|drive| format!("--nvme-slab={{data}}/{drive}:{drive_size}")).collect();
+
         if self.shape.has_one_directory_group {
             options.extra.push("--directory-groups=1".into());
         }
@@ -149,24 +159,33 @@ impl FaultCluster {
         namespaces.iter().find(|namespace| nodes.iter().all(|node| node.host != namespace.address)).cloned()
     }
 
-    /// Starts all stopped nodes, with `interval` between two of them. Does not wait until they are ready.
+    /// Starts all stopped nodes in `order`, with `interval` between two of them. Does not wait until they are ready.
     pub(super) async fn launch_stopped(&mut self, order: &[usize], interval: Duration) -> anyhow::Result<()> {
-        let addresses = self.processes.seeds(0);
-        let known = self.channels.borrow().clone();
-        if known.addresses != addresses {
-            self.channels.send_replace(NodeChannels::connect(known.cluster_id, addresses)?);
-        }
+        self.publish_addresses()?;
+
         let seeds = self.seeds();
         let mut pause = Duration::ZERO;
         for &index in order {
-            if let Some(node) = self.processes.nodes.get_mut(index)
-                && node.process_id().is_none()
-            {
-                tokio::time::sleep(pause).await;
-                node.join = Some(seeds.clone());
-                node.launch()?;
-                pause = interval;
+            // The order has all possible positions, including those without a node.
+            let Some(node) = self.processes.nodes.get_mut(index) else { continue };
+            if node.process_id().is_some() {
+                continue;
             }
+            tokio::time::sleep(pause).await;
+            node.join = Some(seeds.clone());
+            node.launch()?;
+            pause = interval;
+        }
+        Ok(())
+    }
+
+    /// Sends new channels to the workloads, if a fault has changed the addresses of the nodes.
+    fn publish_addresses(&self) -> anyhow::Result<()> {
+        let addresses = self.processes.seeds(0);
+        let published = self.current_channels();
+        if published.addresses != addresses {
+            let channels = NodeChannels::connect(published.cluster_id, addresses)?;
+            self.channels.send_replace(channels);
         }
         Ok(())
     }
@@ -180,6 +199,7 @@ impl FaultCluster {
         self.clock_offsets_ms.get(&self.node_name(node)).copied().unwrap_or(0)
     }
 
+    /// Sets the offset of a node's clock, and adds a forward jump to `clock_advance`.
     pub(super) fn set_clock(&mut self, node: usize, offset_ms: i64) -> anyhow::Result<()> {
         let advance_ms = (offset_ms - self.clock_offset_ms(node)).max(0);
         self.clock_advance += Duration::from_millis(advance_ms.unsigned_abs());
@@ -191,7 +211,8 @@ impl FaultCluster {
 /// Runs the program `hearth` with the nodes at `addresses`, and returns what it has printed.
 pub(super) fn run_hearth(addresses: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let output = hearth_command(addresses).args(arguments).output()?;
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let printed = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&printed).into_owned();
     ensure!(output.status.success(), "hearth {arguments:?}: {text}");
     Ok(text)
 }

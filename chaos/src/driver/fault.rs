@@ -2,6 +2,9 @@
 
 use hearth_tests::{FakeClock, PartitionSupport, detect_partition_support};
 
+/// Time by which the clock of a node is ahead or behind after [`Fault::WrongClock`]: an hour.
+pub(super) const WRONG_CLOCK_OFFSET_MS: i64 = 3_600_000;
+
 /// Something that happens to the nodes of a cluster in production.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Fault {

@@ -1,6 +1,7 @@
 //! The injection of one fault. The method of each fault causes it, calls `hold`, and undoes it. The nodes that it has
 //! stopped are restarted afterwards.
 
+use std::ops::Range;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -13,10 +14,11 @@ use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get_from
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rustix::process::Resource;
+use tonic::transport::Channel;
 
 use super::checker::{ActiveFault, Checker};
 use super::cluster::{BLOCK_BYTES, DRIVES, FIRST_NODE, FaultCluster, NODES_MAX, READY_TIMEOUT, run_hearth};
-use super::fault::Fault;
+use super::fault::{Fault, WRONG_CLOCK_OFFSET_MS};
 use super::partitions::inject_partition;
 use super::schedule::FaultStep;
 
@@ -29,7 +31,12 @@ const CLOCK_JUMP_MS_MIN: f64 = 200.0;
 const CLOCK_JUMP_MS_MAX: f64 = 200_000.0;
 /// Largest offset of a clock after several jumps.
 const CLOCK_OFFSET_MS_MAX: i64 = 1_800_000;
-const HOUR_MS: i64 = 3_600_000;
+/// Range of the time that a clock jump during a fault has to take effect before the fault ends.
+const PAUSE_AFTER_JUMP_MS: Range<u64> = 100..700;
+/// A limit of file descriptors that a running node already exceeds.
+const EXHAUSTED_DESCRIPTORS: u64 = 16;
+/// A limit of the size of files with which a node's writes fail.
+const EXHAUSTED_FILE_BYTES: u64 = 1;
 
 /// Injects one step of the schedule, and notifies the checkers.
 pub(super) struct Injector<'a> {
@@ -51,16 +58,11 @@ impl<'a> Injector<'a> {
     /// Causes the fault and ends it. All nodes run afterwards, but may not be ready.
     pub(super) async fn inject(&mut self) -> anyhow::Result<()> {
         tokio::time::sleep(self.step.pause_before).await;
-        for (index, node) in self.cluster.processes.nodes.iter_mut().enumerate() {
-            ensure!(
-                node.is_running(),
-                "node {index} stopped without an injected fault:\n{}",
-                node.log_tail()
-            );
-        }
+        self.ensure_all_running()?;
         for checker in self.checkers.iter_mut() {
             checker.before_fault(self.cluster, self.step.fault).await?;
         }
+
         let nodes = self.order_nodes().await?;
         if self.step.has_jump_before {
             self.jump_clock(nodes[0])?;
@@ -75,11 +77,23 @@ impl<'a> Injector<'a> {
         for node in &mut self.cluster.processes.nodes {
             node.wait_ready(READY_TIMEOUT).await?;
         }
-        let took = began.elapsed();
+        let recovery_time = began.elapsed();
+
         for checker in self.checkers.iter_mut() {
             checker.after_recovery(self.cluster).await?;
         }
-        Ok(took)
+        Ok(recovery_time)
+    }
+
+    fn ensure_all_running(&mut self) -> anyhow::Result<()> {
+        for (index, node) in self.cluster.processes.nodes.iter_mut().enumerate() {
+            ensure!(
+                node.is_running(),
+                "node {index} stopped without an injected fault:\n{}",
+                node.log_tail()
+            );
+        }
+        Ok(())
     }
 
     /// Returns all nodes, in the order in which the fault hits them.
@@ -94,9 +108,11 @@ impl<'a> Injector<'a> {
         Ok(nodes)
     }
 
+    /// Calls the method of the step's fault, which hits as many of the first `nodes` as it needs.
     async fn apply(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         let target = nodes[0];
         let majority = &nodes[..nodes.len() / 2 + 1];
+        // The target of the faults that spare the first node.
         let dispensable = if target == FIRST_NODE { nodes[1] } else { target };
         match self.step.fault {
             Fault::Kill | Fault::KillLeader => self.crash(&[target]).await,
@@ -118,9 +134,11 @@ impl<'a> Injector<'a> {
             Fault::AddressChanged => self.change_address(target).await,
             Fault::AllAddressesChanged => self.change_all_addresses(nodes).await,
             Fault::DescriptorsExhausted => {
-                self.exhaust(target, Resource::Nofile, 16, "file descriptors").await
+                self.exhaust(target, Resource::Nofile, EXHAUSTED_DESCRIPTORS, "file descriptors").await
             }
-            Fault::FilesNotWritable => self.exhaust(target, Resource::Fsize, 1, "disk").await,
+            Fault::FilesNotWritable => {
+                self.exhaust(target, Resource::Fsize, EXHAUSTED_FILE_BYTES, "disk").await
+            }
             Fault::NodeAdded => {
                 if self.cluster.node_count() == NODES_MAX {
                     self.remove_node(dispensable).await?;
@@ -140,21 +158,26 @@ impl<'a> Injector<'a> {
         }
     }
 
+    /// Kills nodes, and leaves them down for the duration of the fault.
     async fn crash(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         let fault = self.kill(nodes).await?;
         self.hold(fault).await
     }
 
     async fn kill_all_but_one(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
-        let fault = self.kill(&nodes[1..]).await?;
-        let fault = fault.with_symptom(self.cluster.node_name(nodes[0]), "no leader");
-        self.hold(fault.with_symptom(self.cluster.node_name(nodes[1]), REFUSED)).await
+        let survivor = nodes[0];
+        let killed = &nodes[1..];
+        let mut fault = self.kill(killed).await?;
+        fault.add_symptom(self.cluster.node_name(survivor), "no leader");
+        fault.add_symptom(self.cluster.node_name(killed[0]), REFUSED);
+        self.hold(fault).await
     }
 
     async fn kill_all(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
-        let fault = self.kill(nodes).await?;
+        let mut fault = self.kill(nodes).await?;
         // Without any node, the doctor knows no names.
-        self.hold(fault.with_symptom(self.node(nodes[0]).control_address(), REFUSED)).await
+        fault.add_symptom(self.node(nodes[0]).control_address(), REFUSED);
+        self.hold(fault).await
     }
 
     async fn terminate(&mut self, node: usize) -> anyhow::Result<()> {
@@ -169,7 +192,7 @@ impl<'a> Injector<'a> {
             self.node(node).pause()?;
         }
         if self.step.fault == Fault::LongPause {
-            fault = fault.with_symptom(self.cluster.node_name(nodes[0]), "no answer");
+            fault.add_symptom(self.cluster.node_name(nodes[0]), "no answer");
         }
         self.hold(fault).await?;
         for &node in nodes {
@@ -182,7 +205,9 @@ impl<'a> Injector<'a> {
         let description = inject_partition(self.cluster, nodes, &mut self.rng)?;
         eprintln!("  {description}");
         self.hold(self.begin(&[])).await?;
-        self.cluster.network.as_ref().context("the cluster has no network")?.heal()
+
+        let network = self.cluster.network.as_ref().context("the cluster has no network")?;
+        network.heal()
     }
 
     async fn set_wrong_clock(&mut self, node: usize) -> anyhow::Result<()> {
@@ -190,9 +215,13 @@ impl<'a> Injector<'a> {
         for other in 0..self.cluster.node_count() {
             self.cluster.set_clock(other, 0)?;
         }
-        let offset_ms = if self.rng.random_bool(0.5) { HOUR_MS } else { -HOUR_MS };
+        let offset_ms =
+            if self.rng.random_bool(0.5) { WRONG_CLOCK_OFFSET_MS } else { -WRONG_CLOCK_OFFSET_MS };
         self.cluster.set_clock(node, offset_ms)?;
-        self.hold(self.begin(&[]).with_symptom(self.cluster.node_name(node), "clocks differ")).await
+
+        let mut fault = self.begin(&[]);
+        fault.add_symptom(self.cluster.node_name(node), "clocks differ");
+        self.hold(fault).await
     }
 
     async fn lose_disk(&mut self, node: usize) -> anyhow::Result<()> {
@@ -200,19 +229,23 @@ impl<'a> Injector<'a> {
         let mut fault = self.kill(&[node]).await?;
         std::fs::remove_dir_all(self.node(node).data_dir())?;
         fault.emptied_node = Some(node_id);
-        self.hold(fault.with_symptom(self.cluster.node_name(node), REFUSED)).await
+        fault.add_symptom(self.cluster.node_name(node), REFUSED);
+        self.hold(fault).await
     }
 
     async fn lose_drive(&mut self, node: usize) -> anyhow::Result<()> {
         let drive = DRIVES[self.rng.random_range(0..DRIVES.len())];
         let path = self.node(node).data_dir().join(drive);
-        let mut fault = self.begin(&[]).with_symptom(self.cluster.node_name(node), drive);
+        let mut fault = self.begin(&[]);
+        fault.add_symptom(self.cluster.node_name(node), drive);
         fault.emptied_node = Some(self.node_id(node).await?);
+
         std::fs::remove_file(&path)?;
-        // Until then, the node still acknowledges blocks on the removed file.
+        // Until the node has detected the loss, it still acknowledges blocks on the removed file.
         let is_detected = async || self.count_drive_faults(node).await.is_ok_and(|count| count > 0);
         TestCluster::wait_until("the node detects the loss of its drive", READY_TIMEOUT, is_detected).await?;
         self.hold(fault).await?;
+
         std::fs::File::create(&path)?;
         let is_replaced = async || self.count_drive_faults(node).await.is_ok_and(|count| count == 0);
         TestCluster::wait_until("the new drive is in service", READY_TIMEOUT, is_replaced).await
@@ -226,18 +259,22 @@ impl<'a> Injector<'a> {
         let folder = self.node(node).data_dir();
         let copy = folder.with_extension("copy");
         self.kill(&[node]).await?;
-        let copied = Command::new("cp").arg("-a").arg(&folder).arg(&copy).status()?;
-        ensure!(copied.success(), "{} cannot be copied", folder.display());
+        let status = Command::new("cp").arg("-a").arg(&folder).arg(&copy).status()?;
+        ensure!(status.success(), "{} cannot be copied", folder.display());
+
         // The restart and the workloads make the copy outdated.
         self.launch_stopped().await?;
         self.recover().await?;
+
         self.lose_disk(node).await?;
-        Ok(std::fs::rename(&copy, &folder)?)
+        std::fs::rename(&copy, &folder)?;
+        Ok(())
     }
 
     async fn change_address(&mut self, node: usize) -> anyhow::Result<()> {
-        let fault = self.kill(&[node]).await?;
-        self.hold(fault.with_symptom(self.cluster.node_name(node), REFUSED)).await?;
+        let mut fault = self.kill(&[node]).await?;
+        fault.add_symptom(self.cluster.node_name(node), REFUSED);
+        self.hold(fault).await?;
         self.cluster.processes.nodes[node].change_ports();
         Ok(())
     }
@@ -250,7 +287,7 @@ impl<'a> Injector<'a> {
         Ok(())
     }
 
-    /// Lowers a limit of the node's process.
+    /// Lowers a limit of the node's process for the duration of the fault. The doctor must report `cause` meanwhile.
     async fn exhaust(
         &mut self,
         node: usize,
@@ -259,7 +296,9 @@ impl<'a> Injector<'a> {
         cause: &'static str,
     ) -> anyhow::Result<()> {
         self.node(node).set_limit(resource, Some(limit))?;
-        self.hold(self.begin(&[]).with_symptom(self.cluster.node_name(node), cause)).await?;
+        let mut fault = self.begin(&[]);
+        fault.add_symptom(self.cluster.node_name(node), cause);
+        self.hold(fault).await?;
         self.node(node).set_limit(resource, None)
     }
 
@@ -271,11 +310,13 @@ impl<'a> Injector<'a> {
 
     async fn remove_node(&mut self, node: usize) -> anyhow::Result<()> {
         let node_id = self.node_id(node).await?;
-        let others = self.cluster.processes.seeds(node)[1..].join(",");
+        // The list of seeds begins with the node itself.
+        let other_addresses = self.cluster.processes.seeds(node)[1..].join(",");
         self.announce_stop(&[node]).await?;
-        run_hearth(&others, &["node", "remove", &node_id.0.to_string(), "--force"])?;
+        run_hearth(&other_addresses, &["node", "remove", &node_id.0.to_string(), "--force"])?;
         self.cluster.processes.nodes[node].wait_exit(READY_TIMEOUT).await?;
         self.cluster.processes.nodes.remove(node);
+
         let mut fault = self.begin(&[]);
         fault.emptied_node = Some(node_id);
         self.hold(fault).await
@@ -291,22 +332,29 @@ impl<'a> Injector<'a> {
         };
         let mut stray = NodeProcess::start(folder.path().to_owned(), None, options)?;
         stray.wait_ready(READY_TIMEOUT).await?;
+
         stray.kill()?;
         stray.join = Some(self.cluster.seeds());
         stray.launch()?;
-        self.hold(self.begin(&[]).with_symptom(stray.control_address(), "another cluster")).await?;
+        let mut fault = self.begin(&[]);
+        fault.add_symptom(stray.control_address(), "another cluster");
+        self.hold(fault).await?;
+
         let is_suspended = async || {
-            matches!(http_get_from(stray.host, stray.http_port, "/readyz", TIMEOUT).await, Ok((503, _)))
+            let readiness = http_get_from(stray.host, stray.http_port, "/readyz", TIMEOUT).await;
+            matches!(readiness, Ok((503, _)))
         };
         TestCluster::wait_until("INV-MEMBER: the newer cluster stops serving", TIMEOUT, is_suspended).await
     }
 
+    /// Puts blocks on all nodes, purges them while `node` is down, and verifies that they are gone after its restart.
     async fn purge(&mut self, node: usize) -> anyhow::Result<()> {
         let layout = LayoutId(self.rng.random());
         let blocks = chain_in(layout, 0, 4);
         for index in 0..self.cluster.node_count() {
             self.cluster.processes.put_on(index, &blocks, BLOCK_BYTES, AckLevel::Durable).await?;
         }
+
         let survivor = (node + 1) % self.cluster.node_count();
         let client = self.cluster.processes.client(survivor).await?;
         let fault = self.kill(&[node]).await?;
@@ -319,21 +367,11 @@ impl<'a> Injector<'a> {
         self.launch_stopped().await?;
         self.recover().await?;
 
-        let channel = self.cluster.channels().borrow().channels[node].clone();
-        let is_finished = async || {
-            let listed = OperateClient::new(channel.clone()).list_purges(ListPurgesRequest {}).await;
-            // Some checks register nodes without a process and an address, which never finish a purge. A replaced
-            // node has lost its disk.
-            listed.is_ok_and(|listed| {
-                listed
-                    .get_ref()
-                    .pending_nodes
-                    .iter()
-                    .all(|node| node.control_address.is_empty() || node.is_replaced)
-            })
-        };
+        let channel = self.cluster.current_channels().channels[node].clone();
+        let is_finished = async || are_purges_finished(channel.clone()).await;
         TestCluster::wait_until("all nodes have finished the purge", READY_TIMEOUT, is_finished).await?;
-        let got = get_all(&self.cluster.processes.client(node).await?, &blocks, BLOCK_BYTES, TIMEOUT).await?;
+        let reader = self.cluster.processes.client(node).await?;
+        let got = get_all(&reader, &blocks, BLOCK_BYTES, TIMEOUT).await?;
         ensure!(got.hits.is_empty(), "purged blocks are readable: {got:?}");
         Ok(())
     }
@@ -346,16 +384,19 @@ impl<'a> Injector<'a> {
         for checker in self.checkers.iter_mut() {
             checker.during_fault(self.cluster, &fault).await?;
         }
-        tokio::time::sleep_until((fault.began_at + self.step.duration).into()).await;
+        let planned_end = fault.began_at + self.step.duration;
+        tokio::time::sleep_until(planned_end.into()).await;
+
         if self.step.has_jump_during {
             let node = self.rng.random_range(0..self.cluster.node_count());
             self.jump_clock(node)?;
-            // The jump needs some time to take effect before the fault ends.
-            tokio::time::sleep(Duration::from_millis(self.rng.random_range(100..700))).await;
+            let pause_ms = self.rng.random_range(PAUSE_AFTER_JUMP_MS);
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         }
         Ok(())
     }
 
+    /// Kills nodes, and returns the fault that begins with this. The caller passes it to `hold`.
     async fn kill(&mut self, nodes: &[usize]) -> anyhow::Result<ActiveFault> {
         self.announce_stop(nodes).await?;
         let fault = self.begin(nodes);
@@ -365,6 +406,7 @@ impl<'a> Injector<'a> {
         Ok(fault)
     }
 
+    /// Notifies the checkers that the processes of `nodes` are about to end.
     async fn announce_stop(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         for checker in self.checkers.iter_mut() {
             checker.before_stop(self.cluster, nodes).await?;
@@ -376,14 +418,18 @@ impl<'a> Injector<'a> {
         self.cluster.launch_stopped(&self.step.node_order, self.step.restart_interval).await
     }
 
+    /// Moves the clock of a node by a random time, more often forward than backward.
     fn jump_clock(&mut self, node: usize) -> anyhow::Result<()> {
         let exponent = self.rng.random_range(0.0..1.0);
-        let size_ms = (CLOCK_JUMP_MS_MIN * (CLOCK_JUMP_MS_MAX / CLOCK_JUMP_MS_MIN).powf(exponent)) as i64;
+        let factor = (CLOCK_JUMP_MS_MAX / CLOCK_JUMP_MS_MIN).powf(exponent);
+        let size_ms = (CLOCK_JUMP_MS_MIN * factor) as i64;
         let jump_ms = if self.rng.random_bool(0.6) { size_ms } else { -size_ms };
+
         let offset_ms = self.cluster.clock_offset_ms(node) + jump_ms;
         self.cluster.set_clock(node, offset_ms.clamp(-CLOCK_OFFSET_MS_MAX, CLOCK_OFFSET_MS_MAX))
     }
 
+    /// Returns the step's fault as beginning now.
     fn begin(&self, halted_nodes: &[usize]) -> ActiveFault {
         ActiveFault::begin(self.step.fault, halted_nodes)
     }
@@ -395,4 +441,14 @@ impl<'a> Injector<'a> {
     async fn node_id(&self, node: usize) -> anyhow::Result<NodeId> {
         Ok(NodeId(self.cluster.processes.node_id(node).await?))
     }
+}
+
+/// Whether a node answers that all nodes that can finish the purges have done so.
+async fn are_purges_finished(channel: Channel) -> bool {
+    let Ok(listed) = OperateClient::new(channel).list_purges(ListPurgesRequest {}).await else {
+        return false;
+    };
+    // Some checks register nodes without a process and an address, which never finish a purge. A replaced node has lost
+    // its disk.
+    listed.get_ref().pending_nodes.iter().all(|node| node.control_address.is_empty() || node.is_replaced)
 }

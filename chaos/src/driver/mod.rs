@@ -35,7 +35,7 @@ use futures::future::LocalBoxFuture;
 use hearth_workload::Figure;
 
 pub use self::checker::CheckReport;
-use self::checker::summarize_times;
+use self::checker::{Checker, summarize_times};
 pub use self::checks::Check;
 use self::checks::CheckSettings;
 use self::cluster::{ClusterShape, FaultCluster};
@@ -123,29 +123,18 @@ pub fn run(options: &RunOptions) -> LocalBoxFuture<'_, anyhow::Result<RunOutcome
 
 async fn run_schedule(options: &RunOptions) -> anyhow::Result<RunOutcome> {
     let schedule = draw_schedule(options.seed, &options.faults, options.rounds);
-    let shape = ClusterShape {
-        nodes: options.nodes,
-        has_small_disks: options.checks.contains(&Check::Moves),
-        has_network: options.faults.contains(&Fault::Partition),
-        has_fake_clocks: options.faults.iter().any(|fault| fault.changes_clocks()),
-        has_one_directory_group: options.checks.contains(&Check::Failover)
-            || options.checks.contains(&Check::Linearizability),
-    };
-    let mut cluster = FaultCluster::start(shape).await?;
+    let mut cluster = FaultCluster::start(cluster_shape(options)).await?;
+
     let settings = CheckSettings {
         seed: options.seed,
         planned_duration: schedule.iter().map(FaultStep::planned_duration).sum(),
         history_folder: options.history_folder.clone(),
     };
+    // The checks are called in the order of their variants.
     let mut checks = options.checks.clone();
     checks.sort_unstable();
     checks.dedup();
-    let mut checkers = Vec::new();
-    // The first checks have the heaviest workloads. They start last, so that they do not slow down the other starts.
-    for check in checks.iter().rev() {
-        let started = check.start(&mut cluster, &settings).await;
-        checkers.insert(0, started.with_context(|| format!("{check:?} does not start"))?);
-    }
+    let mut checkers = start_checkers(&checks, &mut cluster, &settings).await?;
 
     let started = Instant::now();
     let mut recoveries = BTreeMap::<Fault, Vec<Duration>>::new();
@@ -155,8 +144,8 @@ async fn run_schedule(options: &RunOptions) -> anyhow::Result<RunOutcome> {
         let mut injector = Injector::new(&mut cluster, &mut checkers, step);
         injector.inject().await.with_context(|| format!("during {fault:?}"))?;
         if step.awaits_recovery {
-            let took = injector.recover().await.with_context(|| format!("after {fault:?}"))?;
-            recoveries.entry(fault).or_default().push(took);
+            let recovery_time = injector.recover().await.with_context(|| format!("after {fault:?}"))?;
+            recoveries.entry(fault).or_default().push(recovery_time);
         }
     }
 
@@ -165,5 +154,34 @@ async fn run_schedule(options: &RunOptions) -> anyhow::Result<RunOutcome> {
         let report = checker.finish(&cluster).await.with_context(|| format!("at the end of {check:?}"))?;
         reports.insert(check, report);
     }
-    Ok(RunOutcome { faults: schedule.iter().map(|step| step.fault).collect(), recoveries, reports })
+    let faults = schedule.iter().map(|step| step.fault).collect();
+    Ok(RunOutcome { faults, recoveries, reports })
+}
+
+/// Returns what the faults and the checks of a run need from its cluster.
+fn cluster_shape(options: &RunOptions) -> ClusterShape {
+    ClusterShape {
+        nodes: options.nodes,
+        has_small_disks: options.checks.contains(&Check::Moves),
+        has_network: options.faults.contains(&Fault::Partition),
+        has_fake_clocks: options.faults.iter().any(|fault| fault.changes_clocks()),
+        has_one_directory_group: options.checks.contains(&Check::Failover)
+            || options.checks.contains(&Check::Linearizability),
+    }
+}
+
+/// Starts the workloads of `checks`, and returns their checkers in the same order.
+async fn start_checkers(
+    checks: &[Check],
+    cluster: &mut FaultCluster,
+    settings: &CheckSettings,
+) -> anyhow::Result<Vec<Box<dyn Checker>>> {
+    let mut checkers = Vec::new();
+    // The first checks have the heaviest workloads. They start last, so that they do not slow down the other starts.
+    for check in checks.iter().rev() {
+        let checker =
+            check.start(cluster, settings).await.with_context(|| format!("{check:?} does not start"))?;
+        checkers.insert(0, checker);
+    }
+    Ok(checkers)
 }

@@ -21,10 +21,12 @@ pub(super) fn inject_partition(
         let link = network.nodes().iter().position(|namespace| namespace.address == host);
         links.push(link.context("a node is outside the network")?);
     }
+
     let node = links[0];
     let other = links[1];
-    let kinds = if network.can_drop_packets() { 6 } else { 3 };
-    match rng.random_range(0..kinds) {
+    // The last three kinds cut one direction, which needs `drop_packets`.
+    let kind_count = if network.can_drop_packets() { 6 } else { 3 };
+    match rng.random_range(0..kind_count) {
         0 => {
             network.cut_off(node)?;
             Ok("cut off a node")

@@ -3,12 +3,32 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use hearth_proto::limits::NODE_DOWN_AFTER_MS;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::cluster::NODES_MAX;
 use super::fault::Fault;
+
+/// Duration of a kill or a pause of one node.
+const ONE_NODE_HALTED_MS: Range<u64> = 200..4_500;
+const _: () = assert!(
+    ONE_NODE_HALTED_MS.start < NODE_DOWN_AFTER_MS && NODE_DOWN_AFTER_MS < ONE_NODE_HALTED_MS.end,
+    "these faults end before or after the cluster declares the node down"
+);
+/// Duration of a lost majority, a termination or a partition.
+const MEDIUM_FAULT_MS: Range<u64> = 200..2_500;
+/// Duration of all faults without a constant of their own.
+const SHORT_FAULT_MS: Range<u64> = 200..1_000;
+/// Duration of [`Fault::LongPause`], in which the cluster has to declare the node down.
+const LONG_PAUSE: Duration = Duration::from_millis(2 * NODE_DOWN_AFTER_MS);
+/// Time for which a node has no file descriptors, or cannot write to its files.
+const EXHAUSTION_DURATION: Duration = Duration::from_secs(3);
+/// Time in which only the workloads run, before each fault.
+const PAUSE_BEFORE_FAULT_MS: Range<u64> = 100..1_500;
+/// Time between the starts of two nodes that restart one after the other.
+const RESTART_INTERVAL_MS: Range<u64> = 100..1_000;
 
 /// One fault of the schedule.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,32 +54,32 @@ pub(super) struct FaultStep {
 }
 
 impl FaultStep {
+    /// Draws the nodes and the times of a fault. The order of the draws is part of what a seed means.
     fn draw(rng: &mut ChaCha8Rng, fault: Fault, do_clocks_jump: bool) -> Self {
         let mut node_order: Vec<usize> = (0..NODES_MAX).collect();
         node_order.shuffle(rng);
         // Leaders are more likely than other nodes, because their faults affect all clients.
         let hits_leader = fault.targets_leader() || rng.random_bool(0.7);
+        // The control group, or the first directory group.
         let leader_group = if hits_leader { Some(rng.random_range(0..2)) } else { None };
-        let duration = match fault {
-            // These end before or after the cluster declares the node down.
-            Fault::Kill | Fault::Pause => draw_ms(rng, 200..4_500),
-            Fault::KillMajority | Fault::PauseMajority | Fault::Terminate | Fault::Partition => {
-                draw_ms(rng, 200..2_500)
-            }
-            Fault::LongPause => Duration::from_secs(6),
-            Fault::DescriptorsExhausted | Fault::FilesNotWritable => Duration::from_secs(3),
-            _ => draw_ms(rng, 200..1_000),
-        };
+
+        let duration = draw_duration(rng, fault);
         let restarts_in_turn = fault == Fault::KillAll && rng.random_bool(0.7);
+        let pause_before = draw_ms(rng, PAUSE_BEFORE_FAULT_MS);
+        let restart_interval =
+            if restarts_in_turn { draw_ms(rng, RESTART_INTERVAL_MS) } else { Duration::ZERO };
+
+        let has_jump_before = do_clocks_jump && rng.random_bool(0.7);
+        let has_jump_during = do_clocks_jump && rng.random_bool(0.3);
         Self {
             fault,
             node_order,
             leader_group,
-            pause_before: draw_ms(rng, 100..1_500),
+            pause_before,
             duration,
-            restart_interval: if restarts_in_turn { draw_ms(rng, 100..1_000) } else { Duration::ZERO },
-            has_jump_before: do_clocks_jump && rng.random_bool(0.7),
-            has_jump_during: do_clocks_jump && rng.random_bool(0.3),
+            restart_interval,
+            has_jump_before,
+            has_jump_during,
             awaits_recovery: true,
             seed: rng.random(),
         }
@@ -81,6 +101,7 @@ pub(super) fn draw_schedule(seed: u64, faults: &[Fault], rounds: usize) -> Vec<F
         round.shuffle(&mut rng);
         for fault in round {
             let mut step = FaultStep::draw(&mut rng, fault, do_clocks_jump);
+            // Where both faults allow it, the second one mostly begins while the nodes recover from the first.
             if let Some(previous) = schedule.last_mut()
                 && previous.fault.can_overlap_recovery()
                 && fault.can_overlap_recovery()
@@ -94,6 +115,18 @@ pub(super) fn draw_schedule(seed: u64, faults: &[Fault], rounds: usize) -> Vec<F
         }
     }
     schedule
+}
+
+fn draw_duration(rng: &mut ChaCha8Rng, fault: Fault) -> Duration {
+    match fault {
+        Fault::Kill | Fault::Pause => draw_ms(rng, ONE_NODE_HALTED_MS),
+        Fault::KillMajority | Fault::PauseMajority | Fault::Terminate | Fault::Partition => {
+            draw_ms(rng, MEDIUM_FAULT_MS)
+        }
+        Fault::LongPause => LONG_PAUSE,
+        Fault::DescriptorsExhausted | Fault::FilesNotWritable => EXHAUSTION_DURATION,
+        _ => draw_ms(rng, SHORT_FAULT_MS),
+    }
 }
 
 fn draw_ms(rng: &mut ChaCha8Rng, range: Range<u64>) -> Duration {

@@ -25,7 +25,8 @@ impl WorkloadTasks {
     pub(super) async fn stop(&mut self) -> anyhow::Result<()> {
         self.stop.cancel();
         while let Some(ended) = self.tasks.join_next().await {
-            ended.context("a task of the workload has panicked")??;
+            let task_result = ended.context("a task of the workload has panicked")?;
+            task_result?;
         }
         Ok(())
     }

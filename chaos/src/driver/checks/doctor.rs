@@ -1,12 +1,12 @@
 //! The check of `hearth doctor`: while a fault lasts, it must name the node and the cause.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::ensure;
 use hearth_tests::hearth_command;
 use hearth_workload::Figure;
 
-use crate::driver::checker::{ActiveFault, CheckReport, Checker, Symptom};
+use crate::driver::checker::{ActiveFault, COSTLY_POLL_INTERVAL, CheckReport, Checker, Symptom};
 use crate::driver::cluster::{FaultCluster, READY_TIMEOUT};
 
 #[derive(Debug, Default)]
@@ -34,20 +34,30 @@ impl Checker for DoctorChecker {
     }
 }
 
+/// Runs the doctor until one of its errors or warnings describes the symptom.
 async fn wait_until_reported(cluster: &FaultCluster, symptom: &Symptom) -> anyhow::Result<()> {
     let Symptom { node, cause } = symptom;
-    let until = Instant::now() + READY_TIMEOUT;
+    let deadline = Instant::now() + READY_TIMEOUT;
     loop {
-        let mut doctor = hearth_command(&cluster.seeds());
-        doctor.args(["doctor", "--only=cluster", "--deadline-ms=2000"]);
-        let output = tokio::task::spawn_blocking(move || doctor.output()).await??;
-        let printed = String::from_utf8_lossy(&output.stdout);
-        let mut problems =
-            printed.lines().filter(|line| line.starts_with("ERROR") || line.starts_with("WARNING"));
-        if problems.any(|line| line.contains(node) && line.contains(cause)) {
+        let printed = run_doctor(cluster).await?;
+        if printed.lines().any(|line| describes(line, symptom)) {
             return Ok(());
         }
-        ensure!(Instant::now() < until, "hearth doctor does not name {node} and {cause:?}:\n{printed}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        ensure!(Instant::now() < deadline, "hearth doctor does not name {node} and {cause:?}:\n{printed}");
+        tokio::time::sleep(COSTLY_POLL_INTERVAL).await;
     }
+}
+
+/// Returns what `hearth doctor` prints about the cluster, whatever its exit status.
+async fn run_doctor(cluster: &FaultCluster) -> anyhow::Result<String> {
+    let mut doctor = hearth_command(&cluster.seeds());
+    doctor.args(["doctor", "--only=cluster", "--deadline-ms=2000"]);
+    let output = tokio::task::spawn_blocking(move || doctor.output()).await??;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Whether a line of the doctor is an error or a warning with the node and the cause of a symptom.
+fn describes(line: &str, symptom: &Symptom) -> bool {
+    let is_problem = line.starts_with("ERROR") || line.starts_with("WARNING");
+    is_problem && line.contains(&symptom.node) && line.contains(symptom.cause)
 }

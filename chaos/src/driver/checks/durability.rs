@@ -2,6 +2,7 @@
 //! each of these blocks must be readable (INV-ACK), unless a fault has destroyed the disk of its node.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::findings::{Findings, get_and_record};
 use crate::driver::channels::WorkloadClient;
-use crate::driver::checker::{ActiveFault, CheckReport, Checker};
+use crate::driver::checker::{ActiveFault, COSTLY_POLL_INTERVAL, CheckReport, Checker};
 use crate::driver::cluster::{BLOCK_BYTES, FaultCluster};
 use crate::driver::tasks::WorkloadTasks;
 
@@ -25,6 +26,15 @@ const TASKS: usize = 4;
 const CHAIN_BLOCKS: usize = 16;
 /// Timeout of each read of the final check.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
+const _: () =
+    assert!(READ_TIMEOUT.as_millis() < TIMEOUT.as_millis(), "the final check has time to repeat a read");
+/// Range of the timeouts of the workload's puts and gets, against which INV-DEADLINE is checked.
+const CALL_TIMEOUT_MS: Range<u64> = 200..1_000;
+/// Range of the pauses between two calls of a task. An engine computes between its calls. Without a pause, the immediate
+/// misses of a dead cluster would occupy the threads on which the timeouts of other calls run.
+const PAUSE_MS: Range<u64> = 1..5;
+/// Range of the pauses between two calls on small disks, where fewer chains need fewer calls.
+const PAUSE_WITH_SMALL_DISKS_MS: Range<u64> = 1..200;
 
 pub(super) struct DurabilityChecker {
     load: Arc<BlockLoad>,
@@ -37,6 +47,7 @@ struct BlockLoad {
     chain_count: u64,
     block_bytes: usize,
     priority: Priority,
+    pause_ms: Range<u64>,
     started: Instant,
     findings: Mutex<Findings>,
     /// The latest durable acknowledgement of each block, by the seed of its chain.
@@ -53,12 +64,20 @@ struct DurableAck {
     since_start: Duration,
 }
 
+/// An acknowledged block that cannot be read.
+struct LostBlock {
+    /// Position of the block in its chain.
+    index: usize,
+    ack: DurableAck,
+}
+
 impl DurabilityChecker {
     pub(super) fn start(cluster: &FaultCluster, seed: u64) -> Self {
         let mut load = BlockLoad {
             chain_count: 1_000,
             block_bytes: 32 << 10,
             priority: Priority::DEFAULT,
+            pause_ms: PAUSE_MS,
             started: Instant::now(),
             findings: Mutex::default(),
             acks: Mutex::default(),
@@ -69,14 +88,17 @@ impl DurabilityChecker {
             load.chain_count = 8;
             load.block_bytes = BLOCK_BYTES;
             load.priority = Priority::MAX;
+            load.pause_ms = PAUSE_WITH_SMALL_DISKS_MS;
             homes.start = 1;
         }
+
         let load = Arc::new(load);
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut tasks = WorkloadTasks::default();
         for home in homes.cycle().take(TASKS) {
             let client = cluster.workload_client(home);
-            tasks.spawn(Arc::clone(&load).run(client, ChaCha8Rng::from_rng(&mut rng), tasks.stop_token()));
+            let task_rng = ChaCha8Rng::from_rng(&mut rng);
+            tasks.spawn(Arc::clone(&load).run(client, task_rng, tasks.stop_token()));
         }
         Self { load, tasks, has_halted_node: false }
     }
@@ -88,23 +110,38 @@ impl DurabilityChecker {
         // Nodes that have restarted may still be reporting their blocks.
         let mut timeout = TIMEOUT;
         for (&seed, chain_acks) in &acks {
-            for (index, ack) in self.find_lost_blocks(&client, seed, chain_acks, timeout).await? {
+            for lost in self.find_lost_blocks(&client, seed, chain_acks, timeout).await? {
+                self.record_lost_block(cluster, seed, lost).await?;
                 // After one lost block, check the other chains without waiting for them.
                 timeout = Duration::ZERO;
-                let mut locations = Vec::new();
-                for node in 0..cluster.node_count() {
-                    let client = cluster.processes.client(node).await?;
-                    let lookup = client.locate(&chain(seed, CHAIN_BLOCKS), Some(READ_TIMEOUT)).await;
-                    locations.push(lookup.replicas()[index].clone());
-                }
-                self.load.findings.lock().record_violation(format!(
-                    "INV-ACK: durable block {index} of chain {seed} is lost; node {} acknowledged it {:?} after the \
-                     start (existed: {}); the nodes report these locations: {locations:?}",
-                    ack.node, ack.since_start, ack.existed,
-                ));
             }
         }
-        Ok(acks.values().flatten().flatten().count())
+
+        let all_blocks = acks.values().flatten();
+        Ok(all_blocks.filter(|ack| ack.is_some()).count())
+    }
+
+    /// Records the violation of a lost block in the chain of `seed`, with the locations that each node reports for it.
+    async fn record_lost_block(
+        &self,
+        cluster: &FaultCluster,
+        seed: u64,
+        lost: LostBlock,
+    ) -> anyhow::Result<()> {
+        let LostBlock { index, ack } = lost;
+        let mut locations = Vec::new();
+        for node in 0..cluster.node_count() {
+            let client = cluster.processes.client(node).await?;
+            let lookup = client.locate(&chain(seed, CHAIN_BLOCKS), Some(READ_TIMEOUT)).await;
+            locations.push(lookup.replicas()[index].clone());
+        }
+
+        self.load.findings.lock().record_violation(format!(
+            "INV-ACK: durable block {index} of chain {seed} is lost; node {} acknowledged it {:?} after the \
+             start (existed: {}); the nodes report these locations: {locations:?}",
+            ack.node, ack.since_start, ack.existed,
+        ));
+        Ok(())
     }
 
     /// Returns the acknowledged blocks of a chain that cannot be read within `timeout`.
@@ -114,17 +151,22 @@ impl DurabilityChecker {
         seed: u64,
         chain_acks: &ChainAcks,
         timeout: Duration,
-    ) -> anyhow::Result<Vec<(usize, DurableAck)>> {
-        let until = Instant::now() + timeout;
+    ) -> anyhow::Result<Vec<LostBlock>> {
+        let chain = chain(seed, CHAIN_BLOCKS);
+        let deadline = Instant::now() + timeout;
         loop {
-            let got =
-                get_all(client, &chain(seed, CHAIN_BLOCKS), self.load.block_bytes, READ_TIMEOUT).await?;
-            let lost: Vec<_> =
-                got.misses.iter().filter_map(|&(index, _)| Some((index, chain_acks[index]?))).collect();
-            if lost.is_empty() || Instant::now() > until {
-                return Ok(lost);
+            let got = get_all(client, &chain, self.load.block_bytes, READ_TIMEOUT).await?;
+            let mut lost_blocks = Vec::new();
+            for (index, _reason) in got.misses {
+                if let Some(ack) = chain_acks[index] {
+                    lost_blocks.push(LostBlock { index, ack });
+                }
             }
-            tokio::time::sleep(Duration::from_millis(100)).await;
+
+            if lost_blocks.is_empty() || Instant::now() > deadline {
+                return Ok(lost_blocks);
+            }
+            tokio::time::sleep(COSTLY_POLL_INTERVAL).await;
         }
     }
 }
@@ -136,11 +178,7 @@ impl Checker for DurabilityChecker {
             self.has_halted_node = true;
         }
         if let Some(emptied) = fault.emptied_node {
-            for ack in self.load.acks.lock().values_mut().flatten() {
-                if ack.is_some_and(|ack| ack.node == emptied) {
-                    *ack = None;
-                }
-            }
+            self.load.forget_acks_of(emptied);
         }
         Ok(())
     }
@@ -148,6 +186,7 @@ impl Checker for DurabilityChecker {
     async fn finish(mut self: Box<Self>, cluster: &FaultCluster) -> anyhow::Result<CheckReport> {
         self.tasks.stop().await?;
         let verified_blocks = self.verify_acks(cluster).await?;
+
         let findings = self.load.findings.lock();
         let mut report = findings.to_report();
         report.figures.push(Figure::new("durable blocks verified", "blocks", verified_blocks as f64));
@@ -161,37 +200,41 @@ impl Checker for DurabilityChecker {
 }
 
 impl BlockLoad {
+    /// Puts and gets random chains until `stop` is cancelled.
     async fn run(
         self: Arc<Self>,
         mut client: WorkloadClient,
         mut rng: ChaCha8Rng,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
-        // An engine computes between its calls. Without a pause, the immediate misses of a dead cluster would
-        // occupy the threads on which the timeouts of other calls run. Fewer chains need fewer calls.
-        let pause_ms_max = if self.chain_count < 100 { 200 } else { 5 };
         while !stop.is_cancelled() {
-            tokio::time::sleep(Duration::from_millis(rng.random_range(1..pause_ms_max))).await;
+            let pause_ms = rng.random_range(self.pause_ms.clone());
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+
             let client = client.current()?;
             let seed = rng.random_range(0..self.chain_count);
-            let timeout = Duration::from_millis(rng.random_range(200..1_000));
+            let timeout = Duration::from_millis(rng.random_range(CALL_TIMEOUT_MS));
             if rng.random_bool(0.3) {
                 let ack = if rng.random_bool(0.5) { AckLevel::Durable } else { AckLevel::Host };
                 self.put(&client, seed, ack, timeout).await;
             } else {
-                get_and_record(
-                    &client,
-                    &chain(seed, CHAIN_BLOCKS),
-                    self.block_bytes,
-                    timeout,
-                    &self.findings,
-                )
-                .await;
+                let chain = chain(seed, CHAIN_BLOCKS);
+                get_and_record(&client, &chain, self.block_bytes, timeout, &self.findings).await;
             }
         }
         Ok(())
     }
 
+    /// Ends the promise for all blocks that a node has acknowledged until now.
+    fn forget_acks_of(&self, node: NodeId) {
+        for ack in self.acks.lock().values_mut().flatten() {
+            if ack.is_some_and(|ack| ack.node == node) {
+                *ack = None;
+            }
+        }
+    }
+
+    /// Puts the chain of `seed`, checks the deadline, and records the durable acknowledgements.
     async fn put(&self, client: &Client, seed: u64, ack: AckLevel, timeout: Duration) {
         let chain = chain(seed, CHAIN_BLOCKS);
         let mut payload = blocks(&chain, self.block_bytes);
@@ -200,6 +243,7 @@ impl BlockLoad {
         }
         let options = PutOptions { ack, timeout: Some(timeout) };
         let (overrun, results) = measure_overrun(timeout, client.put(&chain, &payload, options)).await;
+
         let mut findings = self.findings.lock();
         let results = match results {
             Ok(results) => results,
@@ -213,7 +257,9 @@ impl BlockLoad {
             match *result {
                 PutResult::Stored { node, existed, .. } if ack == AckLevel::Durable => {
                     let durable_ack = DurableAck { node, existed, since_start: self.started.elapsed() };
-                    self.acks.lock().entry(seed).or_default()[index] = Some(durable_ack);
+                    let mut acks = self.acks.lock();
+                    let chain_acks = acks.entry(seed).or_default();
+                    chain_acks[index] = Some(durable_ack);
                 }
                 PutResult::Stored { .. } => {}
                 PutResult::NotStored(reason) => findings.record_not_stored(reason.as_str()),

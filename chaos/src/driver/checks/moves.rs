@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use hearth_client::{Chain, Client, PutOptions, PutResult};
 use hearth_proto::{AckLevel, LayoutId, NodeId, Priority, v1};
-use hearth_tests::TIMEOUT;
 use hearth_tests::blocks::{blocks, chain_in, get_all};
+use hearth_tests::{POLL_INTERVAL, TIMEOUT};
 use hearth_workload::Figure;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -37,9 +37,20 @@ const FILLING_CHAINS: u64 = 60;
 const CHAINS: u64 = 170;
 /// One of this many chains is pinned.
 const PINNED_INTERVAL: u64 = 16;
+/// Lifetime of the pins. It is longer than a run, because they are never renewed.
 const PIN_TTL: Duration = Duration::from_secs(24 * 3_600);
+/// Timeout of the workload's puts and pins. A chain whose put times out is not verified.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of the workload's gets, against which INV-DEADLINE is checked, and of its requests for a status.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// Pause between two gets of the workload.
+const READ_INTERVAL: Duration = Duration::from_millis(100);
+/// Free space up to which the first node counts as full: one and a half chains.
+const FULL_FREE_BYTES: u64 = (3 * CHAIN_BLOCKS * BLOCK_BYTES / 2) as u64;
+/// Number of intervals for which the writer waits while the first node is full, before it puts a chain anyway.
+const SKIPPED_INTERVALS_MAX: u32 = 4;
+/// Priority of the filler blocks. It is below the default, so that all other blocks displace them.
+const FILLER_PRIORITY: u8 = 20;
 
 pub(super) struct MovesChecker {
     load: Arc<MovesLoad>,
@@ -88,6 +99,7 @@ impl MovesChecker {
         planned_duration: Duration,
     ) -> anyhow::Result<Self> {
         let load = Arc::new(MovesLoad {
+            // The remaining chains are spread over the schedule.
             interval: planned_duration / (CHAINS - FILLING_CHAINS) as u32,
             findings: parking_lot::Mutex::default(),
             chains: Arc::default(),
@@ -97,10 +109,13 @@ impl MovesChecker {
         for _ in 0..FILLING_CHAINS {
             load.put_next(&writer.current()?).await?;
         }
+
+        let filler = cluster.workload_client(1);
+        let reader = cluster.workload_client(2);
         let mut tasks = WorkloadTasks::default();
         tasks.spawn(Arc::clone(&load).write(writer, tasks.stop_token()));
-        tasks.spawn(Arc::clone(&load).fill(cluster.workload_client(1), tasks.stop_token()));
-        tasks.spawn(Arc::clone(&load).read(cluster.workload_client(2), seed, tasks.stop_token()));
+        tasks.spawn(Arc::clone(&load).fill(filler, tasks.stop_token()));
+        tasks.spawn(Arc::clone(&load).read(reader, seed, tasks.stop_token()));
         Ok(Self {
             load,
             tasks,
@@ -114,15 +129,15 @@ impl MovesChecker {
 
     /// Returns the number of blocks that all processes of the first node have evicted from its disk.
     async fn count_evictions(&self, cluster: &FaultCluster) -> anyhow::Result<u64> {
-        let until = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Ok(status) = cluster.processes.status(FIRST_NODE).await
                 && let Some(store) = status.store
             {
                 return Ok(self.earlier_evictions + store.evicted_nvme);
             }
-            ensure!(Instant::now() < until, "the first node does not report its evictions");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            ensure!(Instant::now() < deadline, "the first node does not report its evictions");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -131,7 +146,7 @@ impl MovesChecker {
         let chains = self.load.chains.lock().await;
         let client = cluster.processes.client(FIRST_NODE).await?;
         // Nodes that have restarted may still be reporting their blocks.
-        let until = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let counts = count_blocks(&client, &chains).await?;
             let evicted = self.count_evictions(cluster).await? - self.forgotten_evictions;
@@ -139,7 +154,7 @@ impl MovesChecker {
             if counts.lost <= evicted && counts.lost_pinned == 0 {
                 return Ok(());
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 self.load.findings.lock().record_violation(format!(
                     "INV-ACK, INV-PIN: {} durable blocks are lost, {} of them pinned; {evicted} were evicted",
                     counts.lost, counts.lost_pinned
@@ -149,12 +164,14 @@ impl MovesChecker {
         }
     }
 
+    /// Ends the promise for the blocks that are missing now, and excludes the evictions until now from later checks.
     async fn forget_missing_blocks(&mut self, cluster: &FaultCluster) -> anyhow::Result<()> {
         let mut chains = self.load.chains.lock().await;
         self.forgotten_evictions = self.count_evictions(cluster).await?;
         let client = cluster.processes.client(FIRST_NODE).await?;
         for durable in chains.iter_mut() {
-            for (index, _) in get_all(&client, &durable.chain, BLOCK_BYTES, CALL_TIMEOUT).await?.misses {
+            let got = get_all(&client, &durable.chain, BLOCK_BYTES, CALL_TIMEOUT).await?;
+            for (index, _reason) in got.misses {
                 durable.nodes[index] = None;
             }
         }
@@ -188,6 +205,7 @@ impl Checker for MovesChecker {
     }
 
     async fn after_recovery(&mut self, cluster: &FaultCluster) -> anyhow::Result<()> {
+        // `Fault::FolderRestored` stops and recovers a node without a call of `during_fault`.
         self.paused_writer = None;
         if self.has_lost_disk {
             self.forget_missing_blocks(cluster).await?;
@@ -217,36 +235,42 @@ impl MovesLoad {
         mut client: WorkloadClient,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
-        let needed_bytes = (3 * CHAIN_BLOCKS * BLOCK_BYTES / 2) as u64;
-        let mut waited_intervals = 0;
+        let mut skipped_intervals = 0;
         while !stop.is_cancelled() && self.next_seed.load(Ordering::Relaxed) < CHAINS {
             tokio::time::sleep(self.interval).await;
             let client = client.current()?;
-            let Some(pool) = local_status(&client).await.and_then(|status| status.pool) else { continue };
-            if pool.capacity_bytes.saturating_sub(pool.used_bytes) <= needed_bytes && waited_intervals < 4 {
-                waited_intervals += 1;
+            let Some(status) = local_status(&client).await else { continue };
+            let Some(pool) = status.pool else { continue };
+
+            let is_full = pool.capacity_bytes.saturating_sub(pool.used_bytes) <= FULL_FREE_BYTES;
+            if is_full && skipped_intervals < SKIPPED_INTERVALS_MAX {
+                skipped_intervals += 1;
                 continue;
             }
-            waited_intervals = 0;
+            skipped_intervals = 0;
             self.put_next(&client).await?;
         }
         Ok(())
     }
 
+    /// Puts the next chain durably, and pins some of them. Only a chain whose blocks are all stored is recorded.
     async fn put_next(&self, client: &Client) -> anyhow::Result<()> {
         let mut chains = self.chains.lock().await;
         let seed = self.next_seed.fetch_add(1, Ordering::Relaxed);
         let chain = chain_in(LAYOUT, seed, CHAIN_BLOCKS);
         let options = PutOptions { ack: AckLevel::Durable, timeout: Some(CALL_TIMEOUT) };
+        let results = client.put(&chain, &blocks(&chain, BLOCK_BYTES), options).await?;
+
         let mut nodes = Vec::new();
-        for result in client.put(&chain, &blocks(&chain, BLOCK_BYTES), options).await? {
+        for result in results {
             let PutResult::Stored { node, .. } = result else { return Ok(()) };
             nodes.push(Some(node));
         }
+
         let mut is_pinned = false;
         if seed.is_multiple_of(PINNED_INTERVAL) {
-            is_pinned =
-                client.pin(u128::from(seed).to_le_bytes(), &chain, PIN_TTL, Some(CALL_TIMEOUT)).await.is_ok();
+            let pin_id = u128::from(seed).to_le_bytes();
+            is_pinned = client.pin(pin_id, &chain, PIN_TTL, Some(CALL_TIMEOUT)).await.is_ok();
         }
         chains.push(DurableChain { chain, nodes, is_pinned });
         Ok(())
@@ -266,14 +290,14 @@ impl MovesLoad {
             if local_status(&client).await.is_none() {
                 continue;
             }
+
             let chain = chain_in(FILLER_LAYOUT, seed, 2 * CHAIN_BLOCKS);
             let mut payload = blocks(&chain, BLOCK_BYTES);
             for block in &mut payload {
-                block.retention.priority = Priority::new(20)?;
+                block.retention.priority = Priority::new(FILLER_PRIORITY)?;
             }
-            client
-                .put(&chain, &payload, PutOptions { ack: AckLevel::Host, timeout: Some(CALL_TIMEOUT) })
-                .await?;
+            let options = PutOptions { ack: AckLevel::Host, timeout: Some(CALL_TIMEOUT) };
+            client.put(&chain, &payload, options).await?;
             seed += 1;
         }
         Ok(())
@@ -288,10 +312,11 @@ impl MovesLoad {
     ) -> anyhow::Result<()> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         while !stop.is_cancelled() {
-            let chain_seed = rng.random_range(0..self.next_seed.load(Ordering::Relaxed));
+            let chain_count = self.next_seed.load(Ordering::Relaxed);
+            let chain_seed = rng.random_range(0..chain_count);
             let chain = chain_in(LAYOUT, chain_seed, CHAIN_BLOCKS);
             get_and_record(&client.current()?, &chain, BLOCK_BYTES, READ_TIMEOUT, &self.findings).await;
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            tokio::time::sleep(READ_INTERVAL).await;
         }
         Ok(())
     }
@@ -299,23 +324,27 @@ impl MovesLoad {
 
 /// Returns the status of the client's local node, or `None` if that node does not answer.
 async fn local_status(client: &Client) -> Option<v1::ReadStatusResponse> {
-    let status = client.status(&client.config().seeds[0]);
-    tokio::time::timeout(READ_TIMEOUT, status).await.ok()?.ok()
+    let local_address = &client.config().seeds[0];
+    let answer = tokio::time::timeout(READ_TIMEOUT, client.status(local_address)).await.ok()?;
+    answer.ok()
 }
 
+/// Gets and locates all chains, and counts their lost and moved blocks. Forgotten blocks are neither.
 async fn count_blocks(client: &Client, chains: &[DurableChain]) -> anyhow::Result<BlockCounts> {
     let mut counts = BlockCounts::default();
     for durable in chains {
-        for (index, _) in get_all(client, &durable.chain, BLOCK_BYTES, TIMEOUT).await?.misses {
-            if durable.nodes[index].is_some() {
-                counts.lost += 1;
-                counts.lost_pinned += u64::from(durable.is_pinned);
-            }
+        let got = get_all(client, &durable.chain, BLOCK_BYTES, TIMEOUT).await?;
+        let lost = got.misses.iter().filter(|&&(index, _)| durable.nodes[index].is_some()).count() as u64;
+        counts.lost += lost;
+        if durable.is_pinned {
+            counts.lost_pinned += lost;
         }
+
         let lookup = client.locate(&durable.chain, None).await;
-        for (replicas, first_node) in lookup.replicas().iter().zip(&durable.nodes) {
-            if let (Some(replica), Some(first_node)) = (replicas.first(), first_node)
-                && replica.node != *first_node
+        for (replicas, acknowledging_node) in lookup.replicas().iter().zip(&durable.nodes) {
+            if let Some(acknowledging_node) = acknowledging_node
+                && let Some(replica) = replicas.first()
+                && replica.node != *acknowledging_node
             {
                 counts.moved += 1;
             }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use hearth_client::{CallError, Chain, ClaimGrant, ClaimStatus, Client};
-use hearth_proto::{AckLevel, LayoutId, NodeId};
+use hearth_proto::{AckLevel, LayoutId, NodeId, v1};
 use hearth_tests::blocks::{chain_in, put_all};
-use hearth_tests::{TIMEOUT, TestCluster};
+use hearth_tests::{POLL_INTERVAL, TIMEOUT, TestCluster};
 use hearth_workload::Figure;
 
 use crate::driver::checker::CheckReport;
@@ -19,23 +19,32 @@ const PINNED_LAYOUT: LayoutId = LayoutId([0xfa; 32]);
 const CLAIMED_LAYOUT: LayoutId = LayoutId([0xfb; 32]);
 /// Number of blocks of each pin.
 const PINNED_BLOCKS: usize = 4;
-/// Longer than a run.
+/// Lifetime of the pins. It is longer than a run, because they are never renewed.
 const PIN_TTL: Duration = Duration::from_secs(24 * 3_600);
-/// The longest lifetime of a claim.
+/// Lifetime of the claims: the longest that the cluster allows, so that none expires between two renewals.
 const CLAIM_TTL: Duration = Duration::from_secs(600);
 /// Maximum number of claims that are held, and so the number of rounds that each must survive.
 const HELD_CLAIMS_MAX: usize = 8;
 const CLAIMANT: &[u8] = b"failover";
+/// Number of times that a call without a known result is repeated.
+const RETRIES_MAX: u32 = 20;
 
 /// Granted claims and pins.
 #[derive(Debug, Default)]
 pub(super) struct ClaimsAndPins {
-    claims: VecDeque<(Chain, ClaimGrant)>,
+    claims: VecDeque<GrantedClaim>,
     claims_granted: u64,
     claims_lost: u64,
     /// The cluster's `clock_advance` at the last renewal.
     renewed_at_advance: Duration,
     pins: Vec<GrantedPin>,
+}
+
+#[derive(Debug)]
+struct GrantedClaim {
+    /// A chain of one block that is never put.
+    chain: Chain,
+    grant: ClaimGrant,
 }
 
 #[derive(Debug)]
@@ -54,11 +63,9 @@ impl ClaimsAndPins {
         client: &Client,
         fault_at: Instant,
     ) -> anyhow::Result<Duration> {
-        let absent = chain_in(CLAIMED_LAYOUT, self.claims_granted, 1);
-        let claim =
-            retry_until_answered(async || client.claim(&absent, CLAIMANT, CLAIM_TTL, Some(TIMEOUT)).await);
-        match claim.await?.status {
-            ClaimStatus::Granted(grant) => self.claims.push_back((absent, grant)),
+        let chain = chain_in(CLAIMED_LAYOUT, self.claims_granted, 1);
+        match request_claim(client, &chain, CLAIMANT).await? {
+            ClaimStatus::Granted(grant) => self.claims.push_back(GrantedClaim { chain, grant }),
             other => bail!("a claim without competitors was not granted: {other:?}"),
         }
         self.claims_granted += 1;
@@ -70,6 +77,7 @@ impl ClaimsAndPins {
         let number = self.pins.len() as u64;
         let chain = chain_in(PINNED_LAYOUT, number, PINNED_BLOCKS);
         let nodes = put_all(client, &chain, BLOCK_BYTES, AckLevel::Durable).await?;
+
         let mut id = [0xfa; 16];
         id[..8].copy_from_slice(&number.to_le_bytes());
         let pinned =
@@ -85,28 +93,22 @@ impl ClaimsAndPins {
         client: &Client,
         clock_advance: Duration,
     ) -> anyhow::Result<()> {
+        // Forward jumps of clocks shorten the life of a claim, so its end is no violation after large ones.
         let may_have_expired = clock_advance - self.renewed_at_advance > CLAIM_TTL / 2;
         self.renewed_at_advance = clock_advance;
-        for (absent, grant) in std::mem::take(&mut self.claims) {
-            let rival = retry_until_answered(async || {
-                client.claim(&absent, b"rival", CLAIM_TTL, Some(TIMEOUT)).await
-            });
-            let is_ours =
-                matches!(rival.await?.status, ClaimStatus::Held { claimant, .. } if claimant == CLAIMANT);
-            let renewed =
-                retry_until_answered(async || client.renew_claim(&grant, CLAIM_TTL, Some(TIMEOUT)).await);
-            match renewed.await? {
-                Some(renewed) if renewed.token == grant.token && is_ours => {
-                    self.claims.push_back((absent, renewed));
-                }
-                _ if may_have_expired => {}
-                _ => self.claims_lost += 1,
+
+        for claim in std::mem::take(&mut self.claims) {
+            if let Some(renewed) = claim.renew(client).await? {
+                self.claims.push_back(renewed);
+            } else if !may_have_expired {
+                self.claims_lost += 1;
             }
         }
+
         if self.claims.len() > HELD_CLAIMS_MAX
-            && let Some((_, oldest)) = self.claims.pop_front()
+            && let Some(oldest) = self.claims.pop_front()
         {
-            retry_until_answered(async || client.release_claim(&oldest, Some(TIMEOUT)).await).await?;
+            retry_until_answered(async || client.release_claim(&oldest.grant, Some(TIMEOUT)).await).await?;
         }
         Ok(())
     }
@@ -122,7 +124,8 @@ impl ClaimsAndPins {
 
     /// Returns the number of pinned blocks that must still exist.
     pub(super) fn kept_block_count(&self) -> u64 {
-        (self.pins.iter().filter(|pin| !pin.nodes.is_empty()).count() * PINNED_BLOCKS) as u64
+        let kept_pins = self.pins.iter().filter(|pin| !pin.nodes.is_empty()).count();
+        (kept_pins * PINNED_BLOCKS) as u64
     }
 
     /// Verifies that no claim was lost, and that every node has all pins as they were granted and finds their blocks.
@@ -131,16 +134,12 @@ impl ClaimsAndPins {
         if self.claims_lost > 0 {
             report.violations.push(format!("INV-ACK: {} claims were lost", self.claims_lost));
         }
+
         for node in 0..cluster.node_count() {
             let client = cluster.processes.client(node).await?;
-            let listed = client.pins(Some(TIMEOUT)).await?.pins;
+            let listed_pins = client.pins(Some(TIMEOUT)).await?.pins;
             for pin in &self.pins {
-                let is_listed = listed.iter().any(|listed| {
-                    listed.pin_id == pin.id.as_slice()
-                        && listed.expires_at_ms == pin.expires_at_ms
-                        && listed.blocks == PINNED_BLOCKS as u32
-                });
-                if !is_listed {
+                if !listed_pins.iter().any(|listed| pin.is_listed_as(listed)) {
                     report.violations.push(format!("INV-PIN: node {node} lacks the pin {:?}", pin.id));
                 }
                 if pin.nodes.is_empty() {
@@ -152,6 +151,7 @@ impl ClaimsAndPins {
                 TestCluster::wait_until(&what, TIMEOUT, finds_all).await?;
             }
         }
+
         report.figures.push(Figure::new("claims granted", "claims", self.claims_granted as f64));
         report.figures.push(Figure::new("pins granted", "pins", self.pins.len() as f64));
         Ok(report)
@@ -159,13 +159,48 @@ impl ClaimsAndPins {
 }
 
 /// Repeats a call, up to 20 times, until its result is known. All of these calls are idempotent.
+impl GrantedClaim {
+    /// Returns the renewed claim, if the cluster refuses the block to another claimant and renews the claim with its token.
+    async fn renew(self, client: &Client) -> anyhow::Result<Option<Self>> {
+        let rival_status = request_claim(client, &self.chain, b"rival").await?;
+        let is_held = matches!(rival_status, ClaimStatus::Held { claimant, .. } if claimant == CLAIMANT);
+        let renewed =
+            retry_until_answered(async || client.renew_claim(&self.grant, CLAIM_TTL, Some(TIMEOUT)).await)
+                .await?;
+
+        match renewed {
+            Some(grant) if is_held && grant.token == self.grant.token => {
+                Ok(Some(Self { chain: self.chain, grant }))
+            }
+            _ => Ok(None),
+        }
+    }
+}
+
+impl GrantedPin {
+    /// Whether an entry in a node's list of pins is this pin, as it was granted.
+    fn is_listed_as(&self, listed: &v1::Pin) -> bool {
+        listed.pin_id == self.id.as_slice()
+            && listed.expires_at_ms == self.expires_at_ms
+            && listed.blocks == PINNED_BLOCKS as u32
+    }
+}
+
+/// Requests the claim of a chain for `claimant`, and returns the cluster's decision.
+async fn request_claim(client: &Client, chain: &Chain, claimant: &[u8]) -> anyhow::Result<ClaimStatus> {
+    let claim =
+        retry_until_answered(async || client.claim(chain, claimant, CLAIM_TTL, Some(TIMEOUT)).await).await?;
+    Ok(claim.status)
+}
+
+/// Repeats a call, up to [`RETRIES_MAX`] times, until its result is known. All of these calls are idempotent.
 async fn retry_until_answered<T>(call: impl AsyncFn() -> Result<T, CallError>) -> anyhow::Result<T> {
-    let mut attempts = 0;
+    let mut retries = 0;
     loop {
         match call().await {
-            Err(CallError::Unknown { .. } | CallError::Unavailable { .. }) if attempts < 20 => {
-                attempts += 1;
-                tokio::time::sleep(Duration::from_millis(20)).await;
+            Err(CallError::Unknown { .. } | CallError::Unavailable { .. }) if retries < RETRIES_MAX => {
+                retries += 1;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             answer => return Ok(answer?),
         }

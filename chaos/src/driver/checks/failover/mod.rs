@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use hearth_proto::GroupId;
+use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
 use hearth_tests::{TIMEOUT, TestCluster};
 use hearth_workload::{Figure, Goal};
 
@@ -25,6 +26,10 @@ use crate::driver::fault::Fault;
 const OUTAGE_GOAL_MS: f64 = 1_000.0;
 /// Time of writes before the first fault, in which no election should occur.
 const STEADY_DURATION: Duration = Duration::from_secs(3);
+const _: () = assert!(
+    RAFT_ELECTION_MS_MAX < STEADY_DURATION.as_millis() as u64,
+    "an election without a fault needs an election timeout to pass"
+);
 
 pub(super) struct FailoverChecker {
     writer: Writer,
@@ -38,22 +43,27 @@ pub(super) struct FailoverChecker {
 }
 
 impl FailoverChecker {
+    /// Starts the writer, and measures its rate and the elections for [`STEADY_DURATION`] without faults.
     pub(super) async fn start(cluster: &mut FaultCluster) -> anyhow::Result<Self> {
         let writer = Writer::start(cluster.channels());
         let control_leader = cluster.processes.wait_leader(GroupId::CONTROL.0).await?;
-        let terms_before = add_terms(cluster, control_leader).await?;
+
+        let terms_before = sum_terms(cluster, control_leader).await?;
         tokio::time::sleep(STEADY_DURATION).await;
-        let elections = add_terms(cluster, control_leader).await? - terms_before;
-        let rate = writer.acknowledged() as f64 / STEADY_DURATION.as_secs_f64();
+        let elections = sum_terms(cluster, control_leader).await? - terms_before;
+        let writes_per_second = writer.acknowledged() as f64 / STEADY_DURATION.as_secs_f64();
+        let steady_figures = vec![
+            Figure::new("rate of one writer without faults", "writes/s", writes_per_second),
+            Figure::new("elections without a fault", "elections", elections as f64)
+                .with_goal(Goal::AtMost(0.0)),
+        ];
+
         Ok(Self {
             writer,
             claims_and_pins: ClaimsAndPins::default(),
-            steady_figures: vec![
-                Figure::new("rate of one writer without faults", "writes/s", rate),
-                Figure::new("elections without a fault", "elections", elections as f64)
-                    .with_goal(Goal::AtMost(0.0)),
-            ],
+            steady_figures,
             control_leader,
+            // `before_fault` finds both leaders before they are used.
             directory_leader: control_leader,
             outages: BTreeMap::new(),
         })
@@ -63,22 +73,25 @@ impl FailoverChecker {
     async fn run_round(&mut self, cluster: &FaultCluster, fault: &ActiveFault) -> anyhow::Result<()> {
         let halted = fault.halted_nodes[0];
         self.writer.avoid_node(Some(halted));
-        let mut survivors = cluster.channels().borrow().channels.clone();
-        survivors.remove(halted);
-        let client = cluster.workload_client((halted + 1) % cluster.node_count()).current()?;
-        let (directory, control, claim) = tokio::try_join!(
+        let mut survivor_channels = cluster.current_channels().channels;
+        survivor_channels.remove(halted);
+        let survivor = (halted + 1) % cluster.node_count();
+        let client = cluster.workload_client(survivor).current()?;
+
+        let (directory_outage, control_outage, claim_outage) = tokio::try_join!(
             self.writer.wait_acknowledged_after(fault.began_at),
-            commit_control_write(&survivors, fault.began_at),
+            commit_control_write(&survivor_channels, fault.began_at),
             self.claims_and_pins.claim_block(&client, fault.began_at),
         )?;
-        self.record_outage(fault, "any group", control.max(directory));
-        self.record_outage(fault, "claims", claim);
+        self.record_outage(fault, "any group", control_outage.max(directory_outage));
+        self.record_outage(fault, "claims", claim_outage);
         if halted == self.control_leader {
-            self.record_outage(fault, "control", control);
+            self.record_outage(fault, "control", control_outage);
         }
         if halted == self.directory_leader {
-            self.record_outage(fault, "directory", directory);
+            self.record_outage(fault, "directory", directory_outage);
         }
+
         self.claims_and_pins.put_and_pin(&client).await?;
         self.claims_and_pins.renew_claims(&client, cluster.clock_advance).await
     }
@@ -120,26 +133,15 @@ impl Checker for FailoverChecker {
         // This write would be rejected if the last fault had lost an earlier one.
         self.writer.wait_acknowledged_after(Instant::now()).await?;
         let acknowledged = self.writer.stop().await?;
+
         let mut report = self.claims_and_pins.verify(cluster).await?;
         let expected_blocks = acknowledged + self.claims_and_pins.kept_block_count();
-        for node in 0..cluster.node_count() {
-            // A node without groups has no copy of the directory.
-            if cluster.processes.status(node).await?.groups.is_empty() {
-                continue;
-            }
-            let has_all = async || {
-                cluster.processes.committed_blocks(node).await.is_ok_and(|count| count >= expected_blocks)
-            };
-            let what =
-                format!("INV-ACK: the directory of node {node} has {expected_blocks} acknowledged blocks");
-            if let Err(error) = TestCluster::wait_until(&what, TIMEOUT, has_all).await {
-                report.violations.push(error.to_string());
-            }
-        }
+        report.violations.extend(find_incomplete_directories(cluster, expected_blocks).await?);
         if self.outages.is_empty() {
             report.inconclusive =
                 Some("no leader was killed or paused; add kill-leader or pause-leader".into());
         }
+
         report.figures.push(Figure::new("writes acknowledged", "writes", acknowledged as f64));
         report.figures.append(&mut self.steady_figures);
         for ((fault, kind), outages) in &self.outages {
@@ -151,25 +153,55 @@ impl Checker for FailoverChecker {
 }
 
 /// Returns the sum of the terms of all Raft groups, which each election increases.
-async fn add_terms(cluster: &FaultCluster, node: usize) -> anyhow::Result<u64> {
-    Ok(cluster.processes.status(node).await?.groups.iter().map(|group| group.term).sum())
+async fn sum_terms(cluster: &FaultCluster, node: usize) -> anyhow::Result<u64> {
+    let status = cluster.processes.status(node).await?;
+    Ok(status.groups.iter().map(|group| group.term).sum())
+}
+
+/// Returns a violation for each node whose directory does not reach `expected_blocks` within [`TIMEOUT`].
+async fn find_incomplete_directories(
+    cluster: &FaultCluster,
+    expected_blocks: u64,
+) -> anyhow::Result<Vec<String>> {
+    let mut violations = Vec::new();
+    for node in 0..cluster.node_count() {
+        // A node without groups has no copy of the directory.
+        if cluster.processes.status(node).await?.groups.is_empty() {
+            continue;
+        }
+        let has_all = async || {
+            cluster.processes.committed_blocks(node).await.is_ok_and(|count| count >= expected_blocks)
+        };
+        let what = format!("INV-ACK: the directory of node {node} has {expected_blocks} acknowledged blocks");
+        if let Err(error) = TestCluster::wait_until(&what, TIMEOUT, has_all).await {
+            violations.push(error.to_string());
+        }
+    }
+    Ok(violations)
 }
 
 /// Waits until every node has applied everything that any node has applied now.
 async fn wait_until_caught_up(cluster: &FaultCluster) -> anyhow::Result<()> {
-    let mut wanted = BTreeMap::<u32, u64>::new();
+    let mut highest_indexes = BTreeMap::<u32, u64>::new();
     for node in 0..cluster.node_count() {
         for group in cluster.processes.status(node).await?.groups {
-            let index = wanted.entry(group.group_id).or_default();
-            *index = group.applied_index.max(*index);
+            let highest_index = highest_indexes.entry(group.group_id).or_default();
+            *highest_index = group.applied_index.max(*highest_index);
         }
     }
+
     for node in 0..cluster.node_count() {
-        let has_caught_up = async || {
-            let Ok(status) = cluster.processes.status(node).await else { return false };
-            status.groups.iter().all(|group| Some(&group.applied_index) >= wanted.get(&group.group_id))
-        };
+        let has_caught_up = async || has_applied(cluster, node, &highest_indexes).await;
         TestCluster::wait_until(&format!("node {node} catches up"), TIMEOUT, has_caught_up).await?;
     }
     Ok(())
+}
+
+/// Whether a node answers that each of its groups has applied its log up to `indexes`, which are by group id.
+async fn has_applied(cluster: &FaultCluster, node: usize, indexes: &BTreeMap<u32, u64>) -> bool {
+    let Ok(status) = cluster.processes.status(node).await else { return false };
+    status.groups.iter().all(|group| {
+        let required_index = indexes.get(&group.group_id).copied().unwrap_or(0);
+        group.applied_index >= required_index
+    })
 }

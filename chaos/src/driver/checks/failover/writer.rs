@@ -19,9 +19,9 @@ use crate::driver::tasks::WorkloadTasks;
 
 /// Id of the reporting node, which does not exist.
 const REPORTER_NODE_ID: u64 = 1 << 40;
-/// Time after which a call is repeated with another node.
+/// Time after which a call is repeated with another node, because a paused node does not answer.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
-/// Pause if no leader is known.
+/// Pause if no leader is known. It is short, because it adds to the measured time without writes.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
 /// Handle of the task that reports blocks.
@@ -40,13 +40,14 @@ struct AcknowledgedReport {
 
 impl Writer {
     pub(super) fn start(nodes: watch::Receiver<NodeChannels>) -> Self {
-        let (sender, acknowledged) =
-            watch::channel(AcknowledgedReport { sequence: 0, sent_at: Instant::now() });
+        let no_report = AcknowledgedReport { sequence: 0, sent_at: Instant::now() };
+        let (sender, acknowledged) = watch::channel(no_report);
         let avoided_node = watch::Sender::new(None);
-        let work =
+        let writer_task =
             WriterTask { nodes, node: 0, avoided_node: avoided_node.subscribe(), acknowledged: sender };
+
         let mut task = WorkloadTasks::default();
-        task.spawn(work.run(task.stop_token()));
+        task.spawn(writer_task.run(task.stop_token()));
         Self { acknowledged, avoided_node, task }
     }
 
@@ -55,16 +56,17 @@ impl Writer {
         self.avoided_node.send_replace(node);
     }
 
+    /// Returns the number of acknowledged writes.
     pub(super) fn acknowledged(&self) -> u64 {
         self.acknowledged.borrow().sequence
     }
 
     /// Waits until a write is acknowledged that was first sent after `fault_at`. Returns the time since then.
     pub(super) async fn wait_acknowledged_after(&mut self, fault_at: Instant) -> anyhow::Result<Duration> {
-        let next = self.acknowledged.wait_for(|report| report.sent_at >= fault_at);
-        let has_ended =
-            tokio::time::timeout(TIMEOUT, next).await.context("no write is acknowledged any more")?.is_err();
-        if has_ended {
+        let next_report = self.acknowledged.wait_for(|report| report.sent_at >= fault_at);
+        let waited = tokio::time::timeout(TIMEOUT, next_report).await;
+        let has_task_ended = waited.context("no write is acknowledged any more")?.is_err();
+        if has_task_ended {
             // The task only ends by itself with an error, which this returns.
             self.task.stop().await?;
         }
@@ -109,21 +111,20 @@ impl WriterTask {
                 self.node += 1;
                 continue;
             }
+
             let call = nodes.propose(self.node, GroupId::DIRECTORY, report_command(sequence));
-            let leader_address = match tokio::time::timeout(ATTEMPT_TIMEOUT, call).await {
+            let leader = match tokio::time::timeout(ATTEMPT_TIMEOUT, call).await {
                 Ok(Ok(Some(Answer::Applied(applied)))) => {
-                    match applied.outcome.and_then(|outcome| outcome.kind) {
-                        Some(Kind::ReportApplied(_)) => return Ok(()),
-                        Some(Kind::ReportGap(gap)) => {
-                            bail!("INV-ACK: an acknowledged report before {sequence} is lost: {gap:?}")
-                        }
-                        other => bail!("unexpected outcome of a report: {other:?}"),
-                    }
+                    return ensure_report_applied(applied.outcome, sequence);
                 }
-                Ok(Ok(Some(Answer::NotLeader(other) | Answer::Unknown(other)))) => other.leader_address,
-                _ => String::new(),
+                Ok(Ok(Some(Answer::NotLeader(hint) | Answer::Unknown(hint)))) => {
+                    nodes.position_of(&hint.leader_address)
+                }
+                // The call has timed out or failed, or its answer is empty.
+                _ => None,
             };
-            match nodes.addresses.iter().position(|address| *address == leader_address) {
+
+            match leader {
                 Some(leader) if leader != self.node && avoided_node != Some(leader) => self.node = leader,
                 _ => {
                     self.node += 1;
@@ -134,10 +135,24 @@ impl WriterTask {
     }
 }
 
+/// Verifies that the directory has accepted the committed report with the number `sequence`.
+fn ensure_report_applied(outcome: Option<v1::Outcome>, sequence: u64) -> anyhow::Result<()> {
+    match outcome.and_then(|outcome| outcome.kind) {
+        Some(Kind::ReportApplied(_)) => Ok(()),
+        Some(Kind::ReportGap(gap)) => {
+            bail!("INV-ACK: an acknowledged report before {sequence} is lost: {gap:?}")
+        }
+        other => bail!("unexpected outcome of a report: {other:?}"),
+    }
+}
+
 /// Returns the report of one new block in the memory of the reporting node.
 fn report_command(sequence: u64) -> v1::Command {
+    // The multiplication distributes consecutive numbers evenly, as real keys are.
+    let key_start = sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut key = [0xfa; 32];
-    key[..8].copy_from_slice(&sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
+    key[..8].copy_from_slice(&key_start.to_le_bytes());
+
     let id = BlockId { namespace: NamespaceId::DEFAULT, key: BlockKey(key) };
     let delta = BlockDelta { id, tier: Tier::Host, added: true, payload_len: 4_096 };
     let report = v1::BlockReport {
@@ -166,10 +181,9 @@ pub(super) async fn commit_control_write(nodes: &[Channel], fault_at: Instant) -
         ensure!(fault_at.elapsed() < TIMEOUT, "the control group accepts no write any more");
         for node in nodes {
             let mut client = ClusterClient::new(node.clone());
-            if let Ok(Ok(response)) =
-                tokio::time::timeout(TIMEOUT, client.join_cluster(request.clone())).await
-                && let Some(v1::join_cluster_response::Result::NodeId(_)) = response.into_inner().result
-            {
+            let call = client.join_cluster(request.clone());
+            let Ok(Ok(response)) = tokio::time::timeout(TIMEOUT, call).await else { continue };
+            if let Some(v1::join_cluster_response::Result::NodeId(_)) = response.into_inner().result {
                 return Ok(fault_at.elapsed());
             }
         }

@@ -22,56 +22,66 @@ pub(super) struct Reporter {
     pub(super) boot_id: Bytes,
 }
 
+impl Reporter {
+    /// Whether the id and the incarnation of a node are those of this reporter.
+    pub(super) fn is(&self, node_id: u64, incarnation: u64) -> bool {
+        node_id == self.node_id && incarnation == self.incarnation
+    }
+}
+
 /// Returns the group and the command of an operation, or `None` for a read.
 pub(super) fn build_command(
     key: u64,
     reporter: &Reporter,
     operation: &Operation,
 ) -> Option<(GroupId, v1::Command)> {
-    let of =
-        |group: GroupId, body: Body| Some((group, v1::Command { version: 1, stamp_ms: 0, body: Some(body) }));
-    let directory = |body: Body| of(GroupId::DIRECTORY, body);
-    match *operation {
-        Operation::Read => None,
-        Operation::Report { incarnation, sequence, reset } => {
-            let (node_id, runs) = (reporter.node_id, pack_runs(deltas(key, sequence).into_iter()));
-            directory(Body::BlockReport(v1::BlockReport {
-                node_id,
-                incarnation,
-                sequence,
-                reset,
-                runs,
-                is_directory_full: false,
-                is_inventory: false,
-            }))
-        }
-        Operation::Claim { claimant, ttl_ms } => directory(Body::ClaimPrefill(v1::ClaimPrefill {
+    let body = match *operation {
+        Operation::Read => return None,
+        Operation::Report { incarnation, sequence, reset } => Body::BlockReport(v1::BlockReport {
+            node_id: reporter.node_id,
+            incarnation,
+            sequence,
+            reset,
+            runs: pack_runs(deltas(key, sequence).into_iter()),
+            is_directory_full: false,
+            is_inventory: false,
+        }),
+        Operation::Claim { claimant, ttl_ms } => Body::ClaimPrefill(v1::ClaimPrefill {
             namespace_id: 0,
             key: claimed_block(key),
             claimant: claimant.to_string().into_bytes().into(),
             ttl_ms,
             dead_nodes: Vec::new(),
-        })),
-        Operation::Renew { token, ttl_ms } => directory(Body::RenewClaim(v1::RenewClaim {
+        }),
+        Operation::Renew { token, ttl_ms } => {
+            Body::RenewClaim(v1::RenewClaim { namespace_id: 0, key: claimed_block(key), token, ttl_ms })
+        }
+        Operation::Release { token } => {
+            Body::ReleaseClaim(v1::ReleaseClaim { namespace_id: 0, key: claimed_block(key), token })
+        }
+        Operation::Pin { ttl_ms } => Body::PinBlocks(v1::PinBlocks {
+            pin_id: pin_id(key),
             namespace_id: 0,
-            key: claimed_block(key),
-            token,
+            size_bytes: 1,
+            keys: claimed_block(key),
             ttl_ms,
-        })),
-        Operation::Release { token } => directory(Body::ReleaseClaim(v1::ReleaseClaim {
+        }),
+        // A command without keys renews an existing pin.
+        Operation::Repin { ttl_ms } => Body::PinBlocks(v1::PinBlocks {
+            pin_id: pin_id(key),
             namespace_id: 0,
-            key: claimed_block(key),
-            token,
-        })),
-        Operation::Pin { ttl_ms } => {
-            of(GroupId::CONTROL, Body::PinBlocks(pin(key, ttl_ms, claimed_block(key))))
-        }
-        Operation::Repin { ttl_ms } => of(GroupId::CONTROL, Body::PinBlocks(pin(key, ttl_ms, Bytes::new()))),
-        Operation::Unpin => {
-            let unpin = v1::UnpinBlocks { pin_id: pin_id(key), namespace_id: 0 };
-            of(GroupId::CONTROL, Body::UnpinBlocks(unpin))
-        }
-    }
+            size_bytes: 0,
+            keys: Bytes::new(),
+            ttl_ms,
+        }),
+        Operation::Unpin => Body::UnpinBlocks(v1::UnpinBlocks { pin_id: pin_id(key), namespace_id: 0 }),
+    };
+
+    let group = match body {
+        Body::PinBlocks(_) | Body::UnpinBlocks(_) => GroupId::CONTROL,
+        _ => GroupId::DIRECTORY,
+    };
+    Some((group, v1::Command { version: 1, stamp_ms: 0, body: Some(body) }))
 }
 
 /// Converts an outcome to a reply. Returns `None` if no operation can have this outcome.
@@ -82,7 +92,9 @@ pub(super) fn interpret_outcome(kind: &Kind) -> Option<Reply> {
         Kind::Superseded(by) => Reply::Superseded { incarnation: by.incarnation },
         Kind::ClaimGranted(granted) => Reply::Granted { token: granted.token, end_ms: granted.expires_at_ms },
         Kind::ClaimHeld(held) => {
-            let claimant = std::str::from_utf8(&held.claimant).ok()?.parse().ok()?;
+            // A claimant is the number of its client, as text.
+            let text = std::str::from_utf8(&held.claimant).ok()?;
+            let claimant = text.parse().ok()?;
             Reply::Held { claimant, end_ms: held.expires_at_ms }
         }
         Kind::BlockPresent(_) => Reply::Present,
@@ -107,42 +119,34 @@ pub(super) fn lookup_request(key: u64) -> v1::LookupBlocksRequest {
     }
 }
 
-/// Decodes the number of the last report from a lookup.
-pub(super) fn decode_lookup(reporter: &Reporter, found: &v1::LookupBlocksResponse) -> Reply {
-    let holds = |block: &v1::BlockReplicas| {
-        let is_it = |replica: &v1::Replica| {
-            (replica.node_id, replica.incarnation) == (reporter.node_id, reporter.incarnation)
-        };
-        u64::from(block.replicas.iter().any(is_it))
-    };
-    let last = found.blocks.iter().rev().fold(0, |number, block| number << 1 | holds(block));
+/// Decodes the number of the last report from a lookup. A bit is set if the reporter has the block of that bit.
+pub(super) fn decode_lookup(reporter: &Reporter, response: &v1::LookupBlocksResponse) -> Reply {
+    let mut last = 0;
+    for block in response.blocks.iter().rev() {
+        last <<= 1;
+        if block.replicas.iter().any(|replica| reporter.is(replica.node_id, replica.incarnation)) {
+            last |= 1;
+        }
+    }
     Reply::Value { last }
 }
 
 /// Returns the deltas of a report, which set the state of every block of the reporter.
 fn deltas(key: u64, sequence: u64) -> Vec<BlockDelta> {
-    let bits = (0..SEQUENCE_BITS).map(|bit| (block(key, bit), sequence >> bit & 1 == 1));
-    let claimed = (claimed_block(key), report_holds_block(sequence));
-    let delta = |(block, added): (Bytes, bool)| {
-        let key = BlockKey(block[..].try_into().expect("a key has 32 bytes"));
-        BlockDelta {
-            id: BlockId { namespace: NamespaceId::DEFAULT, key },
-            tier: Tier::Host,
-            added,
-            payload_len: 1,
-        }
-    };
-    bits.chain([claimed]).map(delta).collect()
+    let mut deltas = Vec::new();
+    for bit in 0..SEQUENCE_BITS {
+        let is_set = sequence & (1 << bit) != 0;
+        deltas.push(delta(&block(key, bit), is_set));
+    }
+    deltas.push(delta(&claimed_block(key), report_holds_block(sequence)));
+    deltas
 }
 
-fn pin(key: u64, ttl_ms: u64, keys: Bytes) -> v1::PinBlocks {
-    v1::PinBlocks {
-        pin_id: pin_id(key),
-        namespace_id: 0,
-        size_bytes: u64::from(!keys.is_empty()),
-        keys,
-        ttl_ms,
-    }
+/// Returns the addition or the removal of a block of one byte in the reporter's memory.
+fn delta(block_key: &[u8], added: bool) -> BlockDelta {
+    let key = BlockKey(block_key.try_into().expect("a key has 32 bytes"));
+    let id = BlockId { namespace: NamespaceId::DEFAULT, key };
+    BlockDelta { id, tier: Tier::Host, added, payload_len: 1 }
 }
 
 fn pin_id(key: u64) -> Bytes {
@@ -154,11 +158,13 @@ fn claimed_block(key: u64) -> Bytes {
     block(key, SEQUENCE_BITS)
 }
 
-/// Returns a key that is distributed over the ranges of the directory, as real keys are.
+/// Returns the block key of block `number` of the object `key`. It is distributed over the ranges of the directory, as
+/// real keys are.
 fn block(key: u64, number: u64) -> Bytes {
-    let seed = (key << 8 | number).wrapping_add(1);
+    let seed = ((key << 8) | number).wrapping_add(1);
+    let distributed = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut bytes = [0x5c; 32];
-    bytes[..8].copy_from_slice(&seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
+    bytes[..8].copy_from_slice(&distributed.to_le_bytes());
     bytes[8..16].copy_from_slice(&seed.to_le_bytes());
     bytes.to_vec().into()
 }

@@ -9,7 +9,7 @@ mod command;
 mod reporters;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,10 +22,10 @@ use tokio::task::JoinSet;
 
 use self::client::{ObjectView, RecordingClient};
 use self::command::Reporter;
-use crate::driver::checker::{ActiveFault, CheckReport, Checker};
+use crate::driver::checker::{ActiveFault, COSTLY_POLL_INTERVAL, CheckReport, Checker};
 use crate::driver::cluster::FaultCluster;
 use crate::driver::tasks::WorkloadTasks;
-use crate::linearizability::{Operation, OperationCount, Recorder, check, count_operations};
+use crate::linearizability::{History, Operation, OperationCount, Recorder, check, count_operations};
 
 const CLIENTS: u32 = 8;
 /// Number of objects that the clients share. With so few, their operations often conflict.
@@ -55,9 +55,10 @@ impl LinearizabilityChecker {
         seed: u64,
         history_folder: Option<PathBuf>,
     ) -> anyhow::Result<Self> {
-        let nodes = cluster.channels().borrow().clone();
+        let nodes = cluster.current_channels();
         let reporters = Arc::new(reporters::register(&nodes, KEYS).await?);
         let heartbeats = reporters::send_heartbeats(&cluster.channels(), &reporters);
+
         let recorder = Arc::new(Recorder::default());
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut clients = WorkloadTasks::default();
@@ -88,10 +89,18 @@ impl LinearizabilityChecker {
     /// Extends the valid part of the history until now, if all reporters are still up.
     async fn extend_history(&mut self, cluster: &FaultCluster) {
         let now_ns = self.recorder.now_ns();
-        let nodes = cluster.channels().borrow().clone();
+        let nodes = cluster.current_channels();
         if reporters::are_all_up(&nodes, &self.reporters).await {
             self.valid_until_ns = now_ns;
             self.valid_fault_count = self.fault_count;
+        }
+    }
+
+    /// Lets the clients continue until the history has enough replies, or for [`TIMEOUT`].
+    async fn wait_for_answers(&self) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !have_enough_answers(&self.recorder.operations()) && Instant::now() < deadline {
+            tokio::time::sleep(COSTLY_POLL_INTERVAL).await;
         }
     }
 }
@@ -110,10 +119,7 @@ impl Checker for LinearizabilityChecker {
 
     async fn finish(mut self: Box<Self>, cluster: &FaultCluster) -> anyhow::Result<CheckReport> {
         tokio::time::sleep(RUN_AFTER_FAULTS).await;
-        let until = Instant::now() + TIMEOUT;
-        while !have_enough_answers(&self.recorder.operations()) && Instant::now() < until {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        self.wait_for_answers().await;
         self.clients.stop().await?;
         self.extend_history(cluster).await;
 
@@ -122,9 +128,7 @@ impl Checker for LinearizabilityChecker {
         history.truncate(self.valid_until_ns);
         let mut hint = String::new();
         if let Some(folder) = &self.history_folder {
-            std::fs::create_dir_all(folder)?;
-            let file = folder.join(format!("linear-{}.jsonl", self.seed));
-            history.write(&file)?;
+            let file = store_history(&history, folder)?;
             hint = format!("\nto check it again: hearth-chaos check-history {}", file.display());
         }
         let operations = count_operations(&history.records);
@@ -142,6 +146,7 @@ impl Checker for LinearizabilityChecker {
         } else if !have_enough_answers(&operations) {
             report.inconclusive = Some("the history has too few replies".into());
         }
+
         let faults = Figure::new("faults in the history", "faults", f64::from(self.valid_fault_count));
         report.figures.push(faults.with_peer("injected", f64::from(self.fault_count)));
         report.figures.push(Figure::new("states searched", "states", result.states as f64));
@@ -151,6 +156,14 @@ impl Checker for LinearizabilityChecker {
         }
         Ok(report)
     }
+}
+
+/// Writes a history to a file in `folder` that is named after its seed, and returns the path.
+fn store_history(history: &History, folder: &Path) -> anyhow::Result<PathBuf> {
+    std::fs::create_dir_all(folder)?;
+    let file = folder.join(format!("linear-{}.jsonl", history.header.seed));
+    history.write(&file)?;
+    Ok(file)
 }
 
 /// Whether clients received enough replies, and at least one to each kind of operation.

@@ -24,7 +24,12 @@ use crate::driver::cluster::NODES_MAX;
 
 /// Interval of heartbeats. Several can be lost before a node counts as down.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(NODE_DOWN_AFTER_MS / 12);
+/// Timeout of each call, because a paused node does not answer.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_000);
+const _: () = assert!(
+    CALL_TIMEOUT.as_millis() + HEARTBEAT_INTERVAL.as_millis() < NODE_DOWN_AFTER_MS as u128,
+    "one heartbeat that times out must not make a reporter count as down"
+);
 /// Number of attempts to commit a command, and the pause between them.
 const ATTEMPTS: u32 = 600;
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -36,31 +41,34 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub(super) async fn register(nodes: &NodeChannels, count: u64) -> anyhow::Result<Vec<Reporter>> {
     let mut reporters = Vec::new();
     for number in 0..count {
-        let id: Bytes = [[0xc4; 8], number.to_le_bytes()].concat().into();
-        let name = format!("reporter-{number}");
-        let admit = v1::AdmitNode { node_uuid: id.clone(), name: name.clone(), ..Default::default() };
-        let Kind::Admitted(admitted) = commit(nodes, Body::AdmitNode(admit)).await? else {
-            bail!("the cluster does not admit a reporter");
-        };
-        let register = v1::RegisterNode {
-            node_id: admitted.node_id,
-            boot_id: id.clone(),
-            name,
-            // A reporter applies no commands, so it fits every version of the cluster.
-            command_version: u32::MAX,
-            storage_only: true,
-            ..Default::default()
-        };
-        let Kind::Registered(registered) = commit(nodes, Body::RegisterNode(register)).await? else {
-            bail!("the cluster does not register a reporter");
-        };
-        reporters.push(Reporter {
-            node_id: admitted.node_id,
-            incarnation: registered.incarnation,
-            boot_id: id,
-        });
+        reporters.push(register_one(nodes, number).await?);
     }
     Ok(reporters)
+}
+
+/// Admits a reporter, which gives it a node id, and registers it, which gives it an incarnation.
+async fn register_one(nodes: &NodeChannels, number: u64) -> anyhow::Result<Reporter> {
+    // A reporter starts only once, so its UUID also serves as its boot id.
+    let uuid: Bytes = [[0xc4; 8], number.to_le_bytes()].concat().into();
+    let name = format!("reporter-{number}");
+    let admit = v1::AdmitNode { node_uuid: uuid.clone(), name: name.clone(), ..Default::default() };
+    let Kind::Admitted(admitted) = commit(nodes, Body::AdmitNode(admit)).await? else {
+        bail!("the cluster does not admit a reporter");
+    };
+
+    let register = v1::RegisterNode {
+        node_id: admitted.node_id,
+        boot_id: uuid.clone(),
+        name,
+        // A reporter applies no commands, so it fits every version of the cluster.
+        command_version: u32::MAX,
+        storage_only: true,
+        ..Default::default()
+    };
+    let Kind::Registered(registered) = commit(nodes, Body::RegisterNode(register)).await? else {
+        bail!("the cluster does not register a reporter");
+    };
+    Ok(Reporter { node_id: admitted.node_id, incarnation: registered.incarnation, boot_id: uuid })
 }
 
 /// Sends heartbeats of all reporters to all nodes until the set is dropped. Only the leader accepts them.
@@ -69,6 +77,7 @@ pub(super) fn send_heartbeats(
     reporters: &Arc<Vec<Reporter>>,
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
+    // Each possible node has a task of its own, so that a node that does not answer delays no heartbeat to another one.
     for node in 0..NODES_MAX {
         let nodes = nodes.clone();
         let reporters = Arc::clone(reporters);
@@ -83,7 +92,7 @@ pub(super) fn send_heartbeats(
     tasks
 }
 
-/// Sends a heartbeat of each reporter to a node, if that node exists.
+/// Sends a heartbeat of each reporter to a node, if that node exists. Ends with the first call that fails.
 async fn send_heartbeats_once(nodes: &NodeChannels, node: usize, reporters: &[Reporter]) {
     let Some(channel) = nodes.channels.get(node) else { return };
     let mut client = ClusterClient::new(channel.clone());
@@ -108,27 +117,25 @@ pub(super) async fn are_all_up(nodes: &NodeChannels, reporters: &[Reporter]) -> 
     let mut has_answer = false;
     for channel in &nodes.channels {
         let mut client = DirectoryClient::new(channel.clone());
-        let Ok(Ok(listed)) =
-            tokio::time::timeout(CALL_TIMEOUT, client.list_nodes(v1::ListNodesRequest {})).await
-        else {
-            continue;
-        };
+        let call = client.list_nodes(v1::ListNodesRequest {});
+        let Ok(Ok(response)) = tokio::time::timeout(CALL_TIMEOUT, call).await else { continue };
         has_answer = true;
-        let listed = listed.into_inner().nodes;
-        let is_up = |reporter: &Reporter| {
-            listed.iter().any(|node| {
-                (node.node_id, node.incarnation) == (reporter.node_id, reporter.incarnation)
-                    && node.state() == NodeState::Up
-            })
-        };
-        if !reporters.iter().all(is_up) {
+
+        let listed_nodes = response.into_inner().nodes;
+        if !reporters.iter().all(|reporter| is_listed_as_up(reporter, &listed_nodes)) {
             return false;
         }
     }
     has_answer
 }
 
-/// Commits a command in the control group.
+fn is_listed_as_up(reporter: &Reporter, listed_nodes: &[v1::Node]) -> bool {
+    listed_nodes
+        .iter()
+        .any(|node| reporter.is(node.node_id, node.incarnation) && node.state() == NodeState::Up)
+}
+
+/// Commits a command in the control group, and returns its outcome. Tries one node after the other.
 async fn commit(nodes: &NodeChannels, body: Body) -> anyhow::Result<Kind> {
     let command = v1::Command { version: 1, stamp_ms: 0, body: Some(body) };
     for attempt in 0..ATTEMPTS {
