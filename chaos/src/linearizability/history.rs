@@ -68,7 +68,9 @@ impl History {
     pub(crate) fn truncate(&mut self, end_ns: u64) {
         self.records.retain(|record| record.began_ns <= end_ns);
         for record in &mut self.records {
-            if matches!(record.outcome, Outcome::Replied { at_ns, .. } if at_ns > end_ns) {
+            if let Outcome::Replied { at_ns, .. } = record.outcome
+                && at_ns > end_ns
+            {
                 record.outcome = Outcome::Unknown;
             }
         }
@@ -97,10 +99,14 @@ impl History {
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let file = std::fs::File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
         let mut lines = std::io::BufReader::new(file).lines();
-        let header = lines.next().context("the file is empty")??;
+
+        let first_line = lines.next().context("the file is empty")??;
         let header =
-            serde_json::from_str(&header).context("the first line is not the header of a history")?;
-        let records = lines.map(|line| Ok(serde_json::from_str(&line?)?)).collect::<anyhow::Result<_>>()?;
+            serde_json::from_str(&first_line).context("the first line is not the header of a history")?;
+        let mut records = Vec::new();
+        for line in lines {
+            records.push(serde_json::from_str(&line?)?);
+        }
         Ok(Self { header, records })
     }
 }
@@ -120,7 +126,9 @@ pub(crate) fn count_operations(records: &[Record]) -> BTreeMap<&'static str, Ope
     for record in records {
         let count = operations.entry(record.operation.name()).or_default();
         count.all += 1;
-        count.answered += u64::from(matches!(record.outcome, Outcome::Replied { .. }));
+        if matches!(record.outcome, Outcome::Replied { .. }) {
+            count.answered += 1;
+        }
     }
     operations
 }
@@ -135,8 +143,8 @@ pub(crate) struct Recorder {
 
 impl Default for Recorder {
     fn default() -> Self {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let began_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let began_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
         Self { began: Instant::now(), began_ms, records: Mutex::default() }
     }
 }

@@ -27,14 +27,14 @@ pub enum Operation {
     },
     /// Extends a claim.
     Renew {
-        /// The claim's.
+        /// The token with which the claim was granted.
         token: u64,
         /// Minimum remaining lifetime.
         ttl_ms: u64,
     },
     /// Releases a claim.
     Release {
-        /// The claim's.
+        /// The token with which the claim was granted.
         token: u64,
     },
     /// Pins a block, or replaces the pin.

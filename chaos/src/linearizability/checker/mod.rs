@@ -25,6 +25,8 @@ const STATES_MAX: u64 = 4_000_000;
 /// Tolerance for timestamps from the same clock that were rounded to milliseconds in different places.
 const TOLERANCE_MS: u64 = 25;
 const NS_PER_MS: u64 = 1_000_000;
+/// Maximum number of operations that a violation lists.
+const STUCK_OPERATIONS_MAX: usize = 8;
 
 /// The verdict of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,37 +65,50 @@ pub struct CheckResult {
 
 /// Checks a history.
 pub fn check(history: &History) -> CheckResult {
-    let mut by_key: BTreeMap<u64, Vec<SearchEntry<'_>>> = BTreeMap::new();
+    let mut entries_by_key: BTreeMap<u64, Vec<SearchEntry<'_>>> = BTreeMap::new();
     for record in &history.records {
-        by_key.entry(record.key).or_default().extend(SearchEntry::new(record, &history.header));
+        if let Some(entry) = SearchEntry::new(record, &history.header) {
+            entries_by_key.entry(record.key).or_default().push(entry);
+        }
     }
+
     let mut states = 0;
-    for (key, mut entries) in by_key {
+    for (key, mut entries) in entries_by_key {
         entries.sort_by_key(|entry| entry.began_ns);
-        let stuck = search(&entries, &mut states);
-        let verdict = match stuck {
-            Ok(()) => continue,
-            Err(SearchFailure::NoOrder(stuck_before)) => Verdict::Violation { key, stuck_before },
-            Err(SearchFailure::Unfinished) => Verdict::Unfinished { key },
-        };
-        return CheckResult { verdict, states };
+        let result = search(key, &entries);
+        states += result.states;
+        if !result.verdict.is_pass() {
+            return CheckResult { verdict: result.verdict, states };
+        }
     }
-    CheckResult { verdict: find_shared_token(&history.records).unwrap_or(Verdict::Linearizable), states }
+
+    let verdict = find_shared_token(&history.records).unwrap_or(Verdict::Linearizable);
+    CheckResult { verdict, states }
+}
+
+/// The object and the client of a granted claim.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct TokenOwner {
+    key: u64,
+    claimant: u32,
 }
 
 /// Returns a violation if two claims have the same token.
 fn find_shared_token(records: &[Record]) -> Option<Verdict> {
-    let mut claims = HashMap::new();
+    let mut owners_by_token = HashMap::new();
     for record in records {
         let Operation::Claim { claimant, .. } = record.operation else { continue };
         let Outcome::Replied { reply: Reply::Granted { token, .. }, .. } = record.outcome else { continue };
-        let claim = *claims.entry(token).or_insert((record.key, claimant));
-        if claim != (record.key, claimant) {
-            let first = format!("token {token} was granted to claimant {} of key {}", claim.1, claim.0);
-            return Some(Verdict::Violation {
-                key: record.key,
-                stuck_before: vec![first, format!("{record:?}")],
-            });
+
+        let owner = TokenOwner { key: record.key, claimant };
+        let first_owner = *owners_by_token.entry(token).or_insert(owner);
+        if first_owner != owner {
+            let first_grant = format!(
+                "token {token} was granted to claimant {} of key {}",
+                first_owner.claimant, first_owner.key
+            );
+            let stuck_before = vec![first_grant, format!("{record:?}")];
+            return Some(Verdict::Violation { key: record.key, stuck_before });
         }
     }
     None
@@ -117,81 +132,107 @@ impl<'a> SearchEntry<'a> {
             Outcome::Unknown if record.operation == Operation::Read => return None,
             Outcome::Unknown => (None, u64::MAX),
         };
-        let at_ms = |ns: u64| header.began_ms.saturating_add(ns / NS_PER_MS);
+
         let window = if header.clocks_jump {
             Window::ANY
         } else {
+            let began_ms = header.began_ms.saturating_add(record.began_ns / NS_PER_MS);
+            let ended_ms = header.began_ms.saturating_add(ended_ns / NS_PER_MS);
             Window {
-                from_ms: at_ms(record.began_ns).saturating_sub(TOLERANCE_MS),
-                to_ms: at_ms(ended_ns).saturating_add(TOLERANCE_MS),
+                from_ms: began_ms.saturating_sub(TOLERANCE_MS),
+                to_ms: ended_ms.saturating_add(TOLERANCE_MS),
             }
         };
         Some(Self { record, reply, began_ns: record.began_ns, ended_ns, window })
     }
 }
 
-enum SearchFailure {
-    NoOrder(Vec<String>),
-    Unfinished,
-}
-
-/// Searches depth-first for the next operation in the order.
-fn search(entries: &[SearchEntry<'_>], states: &mut u64) -> Result<(), SearchFailure> {
+/// Searches depth-first for a valid order of the operations on one key.
+fn search(key: u64, entries: &[SearchEntry<'_>]) -> CheckResult {
     let mut order = Order::new(entries);
-    let initial = Model::default();
-    let mut path = vec![Step { next: order.successors(&initial), placed: None }];
-    let (mut best, mut searched) = ((0, Vec::new()), 0);
+    let mut path = vec![Step { untried: order.successors(&Model::default()), placed_index: None }];
+    let mut deepest = DeadEnd::default();
+    let mut states = 0;
+
     while let Some(step) = path.last_mut() {
-        if order.answered_left == 0 {
+        if order.unplaced_answered_count == 0 {
             // Operations without a reply may remain unordered: they may never have been applied.
-            return Ok(());
+            return CheckResult { verdict: Verdict::Linearizable, states };
         }
-        let Some((index, after)) = step.next.pop() else {
-            let placed = step.placed;
-            if order.placed_count >= best.0 {
-                best = (order.placed_count, order.candidates());
+
+        let Some(successor) = step.untried.pop() else {
+            // No operation can follow this order, so the search takes back the last one.
+            if order.placed_count >= deepest.placed_count {
+                deepest = DeadEnd { placed_count: order.placed_count, candidates: order.candidates() };
             }
-            if let Some(placed) = placed {
-                order.unplace(placed);
+            if let Some(index) = step.placed_index {
+                order.unplace(index);
             }
             path.pop();
             continue;
         };
-        (searched, *states) = (searched + 1, *states + 1);
-        if searched > STATES_MAX {
-            return Err(SearchFailure::Unfinished);
+
+        states += 1;
+        if states > STATES_MAX {
+            return CheckResult { verdict: Verdict::Unfinished { key }, states };
         }
-        order.place(index);
-        if order.is_new(&after) {
-            path.push(Step { next: order.successors(&after), placed: Some(index) });
-        } else {
-            order.unplace(index);
+        order.place(successor.index);
+        if order.is_covered(&successor.state) {
+            order.unplace(successor.index);
+            continue;
         }
+        order.mark_searched(&successor.state);
+        path.push(Step { untried: order.successors(&successor.state), placed_index: Some(successor.index) });
     }
-    let texts = best.1.into_iter().map(|index: usize| format!("{:?}", entries[index].record));
-    Err(SearchFailure::NoOrder(texts.take(8).collect()))
+
+    let stuck_indexes = deepest.candidates.iter().take(STUCK_OPERATIONS_MAX);
+    let stuck_before = stuck_indexes.map(|&index| format!("{:?}", entries[index].record)).collect();
+    CheckResult { verdict: Verdict::Violation { key, stuck_before }, states }
 }
 
 /// One position in the current order.
 struct Step {
-    /// The operations that can follow, with the state after each. The last one is tried first.
-    next: Vec<(usize, Model)>,
-    placed: Option<usize>,
+    /// The operations that can follow and were not tried yet. The last one is tried first.
+    untried: Vec<Successor>,
+    /// The operation at this position; `None` for the start of the order.
+    placed_index: Option<usize>,
 }
 
+/// An operation that can be next in the order, and one possible state after it.
+struct Successor {
+    index: usize,
+    state: Model,
+}
+
+/// A valid order that the search could not complete. The longest one explains a violation.
+#[derive(Default)]
+struct DeadEnd {
+    placed_count: usize,
+    /// The operations that real time allows to follow the order.
+    candidates: Vec<usize>,
+}
+
+/// The order that the search is building, and the cache of searched states. Operations are indexes of `entries`.
 struct Order<'a> {
     /// Sorted by start time.
     entries: &'a [SearchEntry<'a>],
-    /// The operations that are in the current order.
-    placed: OperationSet,
+    /// The operations with a reply that are in the current order.
+    placed_answered: OperationSet,
+    /// The operations without a reply that are in the current order.
     placed_unknown: OperationSet,
     placed_count: usize,
     /// Number of operations with a reply that are not in the order yet.
-    answered_left: usize,
+    unplaced_answered_count: usize,
     /// All entries before this index are in the order.
     first_unplaced: usize,
-    /// The states searched before, by the operations with a reply that were in the order.
-    tried: HashMap<(OperationSet, Object), Vec<(OperationSet, LeaseBounds)>>,
+    /// The states searched before, by the operations with a reply that were in the order and by the object after them.
+    searched: HashMap<(OperationSet, Object), Vec<SearchedState>>,
+}
+
+/// The parts of a searched state that need not be equal for it to cover another one.
+struct SearchedState {
+    placed_unknown: OperationSet,
+    lease: LeaseBounds,
 }
 
 /// A set of operations, one bit each.
@@ -199,12 +240,21 @@ struct Order<'a> {
 struct OperationSet(Vec<u64>);
 
 impl OperationSet {
+    /// Returns an empty set for the operations `0..count`.
+    fn new(count: usize) -> Self {
+        Self(vec![0; count.div_ceil(64)])
+    }
+
     fn contains(&self, index: usize) -> bool {
         self.0[index / 64] & (1 << (index % 64)) != 0
     }
 
-    fn toggle(&mut self, index: usize) {
-        self.0[index / 64] ^= 1 << (index % 64);
+    fn insert(&mut self, index: usize) {
+        self.0[index / 64] |= 1 << (index % 64);
+    }
+
+    fn remove(&mut self, index: usize) {
+        self.0[index / 64] &= !(1 << (index % 64));
     }
 
     fn is_subset_of(&self, other: &Self) -> bool {
@@ -214,26 +264,19 @@ impl OperationSet {
 
 impl<'a> Order<'a> {
     fn new(entries: &'a [SearchEntry<'a>]) -> Self {
-        let answered_left = entries.iter().filter(|entry| entry.reply.is_some()).count();
-        let placed = OperationSet(vec![0; entries.len().div_ceil(64)]);
         Self {
             entries,
-            placed: placed.clone(),
-            placed_unknown: placed,
+            placed_answered: OperationSet::new(entries.len()),
+            placed_unknown: OperationSet::new(entries.len()),
             placed_count: 0,
-            answered_left,
+            unplaced_answered_count: entries.iter().filter(|entry| entry.reply.is_some()).count(),
             first_unplaced: 0,
-            tried: HashMap::new(),
+            searched: HashMap::new(),
         }
     }
 
     fn is_placed(&self, index: usize) -> bool {
-        self.placed.contains(index) || self.placed_unknown.contains(index)
-    }
-
-    fn toggle(&mut self, index: usize) {
-        let is_answered = self.entries[index].reply.is_some();
-        if is_answered { self.placed.toggle(index) } else { self.placed_unknown.toggle(index) }
+        self.placed_answered.contains(index) || self.placed_unknown.contains(index)
     }
 
     /// Returns the operations that can be next: no other unordered operation ended before they began.
@@ -253,59 +296,86 @@ impl<'a> Order<'a> {
         candidates
     }
 
-    /// Returns the possible next operations with the states after them. Those that ended first are tried first, and
-    /// those with an unknown end last.
-    fn successors(&self, state: &Model) -> Vec<(usize, Model)> {
+    /// Returns the possible next operations with the states after them. The search tries the list from its end: first the
+    /// operations that ended first, and last those with an unknown end.
+    fn successors(&self, state: &Model) -> Vec<Successor> {
         let mut candidates = self.candidates();
         candidates.retain(|index| !self.is_interchangeable(*index));
         candidates.sort_by_key(|index| std::cmp::Reverse(self.entries[*index].ended_ns));
-        let after = |index: usize| {
-            let SearchEntry { record, window, reply, .. } = &self.entries[index];
-            state.step(&record.operation, *window, *reply).into_iter().map(move |after| (index, after))
-        };
-        candidates.into_iter().flat_map(after).collect()
+
+        let mut successors = Vec::new();
+        for index in candidates {
+            let entry = &self.entries[index];
+            for state_after in state.step(&entry.record.operation, entry.window, entry.reply) {
+                successors.push(Successor { index, state: state_after });
+            }
+        }
+        successors
     }
 
     /// Whether an earlier unordered operation is identical and neither has a reply. Such operations are
     /// interchangeable, so only the earlier one is tried.
     fn is_interchangeable(&self, index: usize) -> bool {
         let entry = &self.entries[index];
-        let is_like_it = |other: usize| {
-            let other_entry = &self.entries[other];
-            other_entry.reply.is_none()
-                && other_entry.record.operation == entry.record.operation
-                && !self.is_placed(other)
-        };
-        entry.reply.is_none() && (self.first_unplaced..index).any(is_like_it)
+        if entry.reply.is_some() {
+            return false;
+        }
+        for earlier_index in self.first_unplaced..index {
+            let earlier = &self.entries[earlier_index];
+            let is_identical = earlier.reply.is_none() && earlier.record.operation == entry.record.operation;
+            if is_identical && !self.is_placed(earlier_index) {
+                return true;
+            }
+        }
+        false
     }
 
+    /// Appends an operation to the order.
     fn place(&mut self, index: usize) {
-        self.toggle(index);
+        debug_assert!(!self.is_placed(index), "successors are not in the order");
+        if self.entries[index].reply.is_some() {
+            self.placed_answered.insert(index);
+            self.unplaced_answered_count -= 1;
+        } else {
+            self.placed_unknown.insert(index);
+        }
         self.placed_count += 1;
-        self.answered_left -= usize::from(self.entries[index].reply.is_some());
+
         while self.first_unplaced < self.entries.len() && self.is_placed(self.first_unplaced) {
             self.first_unplaced += 1;
         }
     }
 
+    /// Takes the last operation back out of the order.
     fn unplace(&mut self, index: usize) {
-        self.toggle(index);
+        debug_assert!(self.is_placed(index), "the search takes back only what it has placed");
+        if self.entries[index].reply.is_some() {
+            self.placed_answered.remove(index);
+            self.unplaced_answered_count += 1;
+        } else {
+            self.placed_unknown.remove(index);
+        }
         self.placed_count -= 1;
-        self.answered_left += usize::from(self.entries[index].reply.is_some());
         self.first_unplaced = self.first_unplaced.min(index);
     }
 
-    /// Returns false if a searched state covers this one: it had the same operations with a reply, used no other
-    /// operation without a reply, and had time bounds at least as wide.
-    fn is_new(&mut self, state: &Model) -> bool {
-        let tried = self.tried.entry((self.placed.clone(), state.object.clone())).or_default();
-        let is_covered = |(used, lease): &(OperationSet, LeaseBounds)| {
-            used.is_subset_of(&self.placed_unknown) && lease.covers(&state.lease)
-        };
-        if tried.iter().any(is_covered) {
-            return false;
-        }
-        tried.push((self.placed_unknown.clone(), state.lease));
-        true
+    /// Whether a searched state covers `state` after the current order: it had the same operations with a reply, used no
+    /// other operation without a reply, and had time bounds at least as wide.
+    fn is_covered(&self, state: &Model) -> bool {
+        let Some(similar_states) = self.searched.get(&self.cache_key(state)) else { return false };
+        similar_states.iter().any(|searched| {
+            searched.placed_unknown.is_subset_of(&self.placed_unknown) && searched.lease.covers(&state.lease)
+        })
+    }
+
+    /// Adds `state` after the current order to the cache.
+    fn mark_searched(&mut self, state: &Model) {
+        let key = self.cache_key(state);
+        let searched = SearchedState { placed_unknown: self.placed_unknown.clone(), lease: state.lease };
+        self.searched.entry(key).or_default().push(searched);
+    }
+
+    fn cache_key(&self, state: &Model) -> (OperationSet, Object) {
+        (self.placed_answered.clone(), state.object.clone())
     }
 }

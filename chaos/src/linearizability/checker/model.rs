@@ -2,6 +2,9 @@
 //!
 //! An object of the directory consists of a reporter, whose blocks encode the number of its last report, and a block
 //! that every second report adds and that clients claim while it is absent. An object of the control group is a pin.
+//!
+//! The methods of [`Model`] return all states that are possible after an operation with its `reply`. An empty list means
+//! that the reply is impossible. `to_ms` is the latest replicated time at which the operation can have been applied.
 
 use super::time_bounds::{LeaseBounds, Window};
 use crate::linearizability::operation::{Operation, Reply, report_holds_block};
@@ -28,7 +31,16 @@ pub(super) struct Object {
     /// The number of the next report; zero before the first one.
     next: u64,
     grant: Option<Grant>,
+    /// The largest token that a reply has revealed. Each new claim has a larger one.
     token_max: u64,
+}
+
+/// A block report, with the fields of [`Operation::Report`].
+#[derive(Clone, Copy)]
+struct NumberedReport {
+    incarnation: u64,
+    sequence: u64,
+    reset: bool,
 }
 
 /// The state of one object.
@@ -45,29 +57,33 @@ impl Model {
     pub(super) fn step(&self, operation: &Operation, window: Window, reply: Option<&Reply>) -> Vec<Self> {
         match *operation {
             Operation::Report { incarnation, sequence, reset } => {
-                self.report((incarnation, sequence, reset), reply)
+                self.report(NumberedReport { incarnation, sequence, reset }, reply)
             }
-            Operation::Read => match reply {
-                Some(Reply::Value { last }) if *last == self.object.next.saturating_sub(1) => {
-                    vec![self.clone()]
-                }
-                _ => Vec::new(),
-            },
+            Operation::Read => {
+                let last = self.object.last_sequence();
+                self.clone().expect_reply(reply, &Reply::Value { last })
+            }
             _ => self.apply_timed(operation, window, reply),
         }
     }
 
     /// Applies a report. Its stamp may expire a claim, but only a later command with a later stamp can observe that, so the
     /// model leaves the expiry to that command.
-    fn report(&self, report: (u64, u64, bool), reply: Option<&Reply>) -> Vec<Self> {
+    fn report(&self, report: NumberedReport, reply: Option<&Reply>) -> Vec<Self> {
         let mut after = self.clone();
         let answer = after.object.report(report);
-        let is_new = after.object != self.object;
-        if is_new && after.object.holds_block() && after.object.grant.take().is_some() {
+        let has_changed = after.object != self.object;
+        // A block that is stored ends its claim.
+        if has_changed && after.object.holds_block() && after.object.grant.is_some() {
+            after.object.grant = None;
             after.lease = after.lease.without_expiry();
         }
-        let fits = reply.map_or(is_new, |reply| *reply == answer);
-        if fits { vec![after] } else { Vec::new() }
+
+        let is_possible = match reply {
+            Some(reply) => *reply == answer,
+            None => has_changed,
+        };
+        if is_possible { vec![after] } else { Vec::new() }
     }
 
     /// Applies a command with a timestamp: expires what is due, then applies the operation.
@@ -75,21 +91,29 @@ impl Model {
         let Some(lease) = self.lease.advance_to(window) else { return Vec::new() };
         if self.object.grant.is_none() || !self.object.depends_on_grant(operation) {
             // Do not decide whether a claim or pin has expired before an operation depends on it.
-            return Self { lease, ..self.clone() }.apply(operation, window.to_ms, reply);
+            let advanced = Self { object: self.object.clone(), lease };
+            return advanced.apply(operation, window.to_ms, reply);
         }
-        let active = lease.assume_active().map(|lease| Self { lease, ..self.clone() });
-        let ended = lease.assume_expired(window.to_ms).map(|lease| {
+
+        let mut states = Vec::new();
+        if let Some(lease) = lease.assume_active() {
+            let active = Self { object: self.object.clone(), lease };
+            states.extend(active.apply(operation, window.to_ms, reply));
+        }
+        if let Some(lease) = lease.assume_expired(window.to_ms) {
             let object = Object { grant: None, ..self.object.clone() };
-            Self { object, lease }
-        });
-        active.into_iter().chain(ended).flat_map(|now| now.apply(operation, window.to_ms, reply)).collect()
+            let expired = Self { object, lease };
+            states.extend(expired.apply(operation, window.to_ms, reply));
+        }
+        states
     }
 
+    /// Applies an operation on a claim or pin. If the operation depends on the grant, that grant has not expired.
     fn apply(self, operation: &Operation, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
         match *operation {
             Operation::Claim { claimant, ttl_ms } => self.claim(claimant, ttl_ms, to_ms, reply),
             Operation::Renew { token, ttl_ms } => match self.object.match_token(token) {
-                Some(known) => self.renew(known, ttl_ms, to_ms, reply),
+                Some(token) => self.renew(token, ttl_ms, to_ms, reply),
                 None => self.expect_reply(reply, &Reply::Gone),
             },
             Operation::Release { token } => {
@@ -119,56 +143,76 @@ impl Model {
             return self.expect_reply(reply, &Reply::Present);
         }
         match self.object.grant {
+            None => self.grant_claim(claimant, ttl_ms, to_ms, reply),
             Some(Grant::Claim { claimant: owner, token }) if owner == claimant => {
-                // The current claimant receives the same claim again.
-                let known = match reply {
-                    Some(Reply::Granted { token: granted, .. }) => self.object.match_token(*granted),
-                    Some(_) => None,
-                    None => Some(token),
-                };
-                known.map_or_else(Vec::new, |known| self.renew(known, ttl_ms, to_ms, reply))
+                self.repeat_claim(token, ttl_ms, to_ms, reply)
             }
             Some(Grant::Claim { claimant: owner, .. }) => match reply {
                 Some(Reply::Held { claimant, end_ms }) if *claimant == owner => self.expiring_at(*end_ms),
                 _ => Vec::new(),
             },
             Some(Grant::Pin) => Vec::new(),
-            None => {
-                // The cluster chooses the token. Without a reply, only a lower bound is known.
-                let token = match reply {
-                    Some(Reply::Granted { token, .. }) if *token > self.object.token_max => {
-                        Token::Known(*token)
-                    }
-                    Some(_) => return Vec::new(),
-                    None => Token::Above(self.object.token_max),
-                };
-                let mut object = self.object.clone();
-                object.set_grant(Grant::Claim { claimant, token });
-                Self { object, lease: self.lease.expiring_in(ttl_ms, to_ms) }.with_reply(reply)
-            }
         }
+    }
+
+    /// Grants the claim of a block that has none.
+    fn grant_claim(mut self, claimant: u32, ttl_ms: u64, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
+        // The cluster chooses the token. Without a reply, only a lower bound is known.
+        let token = match reply {
+            Some(Reply::Granted { token, .. }) if *token > self.object.token_max => Token::Known(*token),
+            Some(_) => return Vec::new(),
+            None => Token::Above(self.object.token_max),
+        };
+        self.object.set_grant(Grant::Claim { claimant, token });
+        self.lease = self.lease.expiring_in(ttl_ms, to_ms);
+        self.with_reply(reply)
+    }
+
+    /// Applies a claim of the current claimant, which renews its claim and receives `held_token` again.
+    fn repeat_claim(self, held_token: Token, ttl_ms: u64, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
+        let token = match reply {
+            Some(Reply::Granted { token, .. }) => self.object.match_token(*token),
+            Some(_) => None,
+            None => Some(held_token),
+        };
+        let Some(token) = token else { return Vec::new() };
+        self.renew(token, ttl_ms, to_ms, reply)
     }
 
     /// Extends a claim. `token` is what is known about its token afterwards.
-    fn renew(self, token: Token, ttl_ms: u64, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
+    fn renew(mut self, token: Token, ttl_ms: u64, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
         let Some(Grant::Claim { claimant, .. }) = self.object.grant else { return Vec::new() };
-        let mut object = self.object.clone();
-        object.set_grant(Grant::Claim { claimant, token });
-        if let Some(reply) = reply
-            && !matches!((reply, token), (Reply::Granted { token, .. }, Token::Known(known)) if *token == known)
-        {
+        let is_possible = match reply {
+            Some(Reply::Granted { token: granted, .. }) => token == Token::Known(*granted),
+            Some(_) => false,
+            None => true,
+        };
+        if !is_possible {
             return Vec::new();
         }
-        let [moves, stays] = self.lease.renewed(ttl_ms, to_ms);
+
+        self.object.set_grant(Grant::Claim { claimant, token });
+        let renewed = self.lease.renewed(ttl_ms, to_ms);
+        let mut states = Vec::new();
+        if let Some(lease) = renewed.extended {
+            let extended = Self { object: self.object.clone(), lease };
+            states.extend(extended.with_reply(reply));
+        }
         // Without a reply, an unchanged claim is the same as no operation.
-        let leases = moves.into_iter().chain(stays.filter(|_| reply.is_some()));
-        leases.flat_map(|lease| Self { object: object.clone(), lease }.with_reply(reply)).collect()
+        if reply.is_some()
+            && let Some(lease) = renewed.unchanged
+        {
+            let unchanged = Self { object: self.object, lease };
+            states.extend(unchanged.with_reply(reply));
+        }
+        states
     }
 
-    fn pin(self, ttl_ms: u64, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
-        let mut object = self.object.clone();
-        object.set_grant(Grant::Pin);
-        Self { object, lease: self.lease.expiring_in(ttl_ms, to_ms) }.with_reply(reply)
+    /// Creates or replaces the pin.
+    fn pin(mut self, ttl_ms: u64, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
+        self.object.set_grant(Grant::Pin);
+        self.lease = self.lease.expiring_in(ttl_ms, to_ms);
+        self.with_reply(reply)
     }
 
     /// Restricts the expiry to the one in the reply.
@@ -180,11 +224,15 @@ impl Model {
         }
     }
 
+    /// Returns the state in which the claim or pin expires at `end_ms`, if the bounds allow that.
     fn expiring_at(self, end_ms: u64) -> Vec<Self> {
-        let lease = self.lease.expiring_at(end_ms);
-        lease.map(|lease| Self { lease, ..self }).into_iter().collect()
+        match self.lease.expiring_at(end_ms) {
+            Some(lease) => vec![Self { lease, ..self }],
+            None => Vec::new(),
+        }
     }
 
+    /// Applies a release or an unpin. `is_held` says whether the claim or pin that it names exists.
     fn end_grant(self, is_held: bool, reply: Option<&Reply>) -> Vec<Self> {
         if !is_held {
             return self.expect_reply(reply, &Reply::Done { changed: false });
@@ -198,23 +246,37 @@ impl Model {
 }
 
 impl Object {
-    /// Whether the reporter has the block that clients claim.
-    fn holds_block(&self) -> bool {
-        report_holds_block(self.next.saturating_sub(1))
+    /// Returns the number of the last applied report; zero before the first one.
+    fn last_sequence(&self) -> u64 {
+        self.next.saturating_sub(1)
     }
 
-    fn report(&mut self, (incarnation, sequence, reset): (u64, u64, bool)) -> Reply {
+    /// Whether the reporter has the block that clients claim.
+    fn holds_block(&self) -> bool {
+        report_holds_block(self.last_sequence())
+    }
+
+    /// Applies a report if it is the next one or a reset, and returns the reply that the directory must give.
+    fn report(&mut self, report: NumberedReport) -> Reply {
+        let NumberedReport { incarnation, sequence, reset } = report;
         if incarnation < self.incarnation {
             return Reply::Superseded { incarnation: self.incarnation };
         }
-        let unknown = incarnation > self.incarnation || self.next == 0;
-        if !unknown && sequence < self.next {
+
+        let is_first_of_incarnation = incarnation > self.incarnation || self.next == 0;
+        if is_first_of_incarnation {
+            if !reset {
+                return Reply::Gap { next: 0 };
+            }
+        } else if sequence < self.next {
+            // A repeated report has no effect.
             return Reply::Applied { next: self.next };
+        } else if sequence > self.next && !reset {
+            return Reply::Gap { next: self.next };
         }
-        if !reset && (unknown || sequence > self.next) {
-            return Reply::Gap { next: if unknown { 0 } else { self.next } };
-        }
-        (self.incarnation, self.next) = (incarnation, sequence + 1);
+
+        self.incarnation = incarnation;
+        self.next = sequence + 1;
         Reply::Applied { next: self.next }
     }
 
@@ -230,14 +292,14 @@ impl Object {
         }
     }
 
-    /// Returns what is known about the claim's token if it can be `token`.
+    /// Returns `token` as the known token of the claim, if the object has a claim that can have this token.
     fn match_token(&self, token: u64) -> Option<Token> {
-        let Some(Grant::Claim { token: held, .. }) = self.grant else { return None };
-        let matches = match held {
-            Token::Known(known) => token == known,
-            Token::Above(least) => token > least,
+        let Some(Grant::Claim { token: held_token, .. }) = self.grant else { return None };
+        let is_possible = match held_token {
+            Token::Known(known_token) => token == known_token,
+            Token::Above(bound) => token > bound,
         };
-        matches.then_some(Token::Known(token))
+        if is_possible { Some(Token::Known(token)) } else { None }
     }
 
     fn set_grant(&mut self, grant: Grant) {

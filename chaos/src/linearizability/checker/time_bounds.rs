@@ -31,6 +31,14 @@ pub(super) struct LeaseBounds {
     expiry: Option<ExpiryBounds>,
 }
 
+/// The bounds after a renewal, for its two possible effects. `None` means that the bounds exclude that effect.
+pub(super) struct RenewedBounds {
+    /// The renewal has moved the expiry to a later time.
+    pub(super) extended: Option<LeaseBounds>,
+    /// The expiry was late enough already.
+    pub(super) unchanged: Option<LeaseBounds>,
+}
+
 impl LeaseBounds {
     /// Whether every time that is possible in `other` is also possible here.
     pub(super) fn covers(&self, other: &Self) -> bool {
@@ -46,7 +54,8 @@ impl LeaseBounds {
         are_expiries_covered && self.time_min_ms <= other.time_min_ms
     }
 
-    /// Advances to the next operation, whose timestamp is in `window` and not before that of the last one.
+    /// Advances to the next operation, whose timestamp is in `window` and not before that of the last one. Returns
+    /// `None` if that is impossible.
     pub(super) fn advance_to(mut self, window: Window) -> Option<Self> {
         self.time_min_ms = self.time_min_ms.max(window.from_ms);
         if let Some(expiry) = &mut self.expiry {
@@ -54,7 +63,10 @@ impl LeaseBounds {
             expiry.max_ms = expiry.max_ms.min(window.to_ms.saturating_add(expiry.ahead_ms));
             self.time_min_ms = self.time_min_ms.max(expiry.min_ms.saturating_sub(expiry.ahead_ms));
         }
-        (self.time_min_ms <= window.to_ms).then_some(self)?.if_consistent()
+        if self.time_min_ms > window.to_ms {
+            return None;
+        }
+        self.if_consistent()
     }
 
     /// Assumes that the claim or pin has not expired. Returns `None` if that is impossible.
@@ -69,7 +81,10 @@ impl LeaseBounds {
     pub(super) fn assume_expired(mut self, to_ms: u64) -> Option<Self> {
         let expiry = self.expiry.take()?;
         self.time_min_ms = self.time_min_ms.max(expiry.min_ms);
-        (self.time_min_ms <= to_ms).then_some(self)
+        if self.time_min_ms > to_ms {
+            return None;
+        }
+        Some(self)
     }
 
     /// Removes the expiry.
@@ -77,7 +92,7 @@ impl LeaseBounds {
         Self { expiry: None, ..self }
     }
 
-    /// Sets the expiry to `ttl_ms` after the timestamp of this operation.
+    /// Sets the expiry to `ttl_ms` after the timestamp of this operation, which ended at `to_ms`.
     pub(super) fn expiring_in(self, ttl_ms: u64, to_ms: u64) -> Self {
         let expiry = ExpiryBounds {
             min_ms: self.time_min_ms.saturating_add(ttl_ms),
@@ -87,33 +102,54 @@ impl LeaseBounds {
         Self { expiry: Some(expiry), ..self }
     }
 
-    /// Extends the expiry to `ttl_ms` after this operation, unless it is later already. Returns the bounds for both
-    /// cases: the expiry moves, or it stays.
-    pub(super) fn renewed(self, ttl_ms: u64, to_ms: u64) -> [Option<Self>; 2] {
-        let Some(expiry) = self.expiry else { return [None, None] };
-        let to_ms = to_ms.min(expiry.max_ms.saturating_sub(1));
-        let moved_from_ms = self.time_min_ms.max(expiry.min_ms.saturating_add(1).saturating_sub(ttl_ms));
-        let moved = (moved_from_ms <= to_ms)
-            .then(|| Self { time_min_ms: moved_from_ms, ..self }.expiring_in(ttl_ms, to_ms));
-        let stays_min_ms = expiry.min_ms.max(self.time_min_ms.saturating_add(ttl_ms));
-        let stays = Self { expiry: Some(ExpiryBounds { min_ms: stays_min_ms, ..expiry }), ..self };
-        [moved, stays.if_consistent()]
+    /// Extends the expiry to `ttl_ms` after this operation, which ended at `to_ms`, unless it is later already.
+    pub(super) fn renewed(self, ttl_ms: u64, to_ms: u64) -> RenewedBounds {
+        RenewedBounds {
+            extended: self.assume_extended(ttl_ms, to_ms),
+            unchanged: self.assume_not_extended(ttl_ms),
+        }
     }
 
-    /// Restricts the expiry to `end_ms`.
+    /// Assumes that a renewal for `ttl_ms` has moved the expiry. Returns `None` if that is impossible.
+    fn assume_extended(self, ttl_ms: u64, to_ms: u64) -> Option<Self> {
+        let expiry = self.expiry?;
+        // The renewal came before the old expiry, but late enough for the new expiry to be after the old one.
+        let latest_ms = to_ms.min(expiry.max_ms.saturating_sub(1));
+        let new_expiry_min_ms = expiry.min_ms.saturating_add(1);
+        let earliest_ms = self.time_min_ms.max(new_expiry_min_ms.saturating_sub(ttl_ms));
+        if earliest_ms > latest_ms {
+            return None;
+        }
+
+        let at_renewal = Self { time_min_ms: earliest_ms, ..self };
+        Some(at_renewal.expiring_in(ttl_ms, latest_ms))
+    }
+
+    /// Assumes that the expiry was at least `ttl_ms` after a renewal already. Returns `None` if that is impossible.
+    fn assume_not_extended(mut self, ttl_ms: u64) -> Option<Self> {
+        let expiry = self.expiry.as_mut()?;
+        expiry.min_ms = expiry.min_ms.max(self.time_min_ms.saturating_add(ttl_ms));
+        self.if_consistent()
+    }
+
+    /// Restricts the expiry to `end_ms`. Returns `None` if the bounds exclude that time.
     pub(super) fn expiring_at(mut self, end_ms: u64) -> Option<Self> {
         let expiry = self.expiry.as_mut()?;
         if !(expiry.min_ms..=expiry.max_ms).contains(&end_ms) {
             return None;
         }
-        (expiry.min_ms, expiry.max_ms) = (end_ms, end_ms);
+        expiry.min_ms = end_ms;
+        expiry.max_ms = end_ms;
         self.time_min_ms = self.time_min_ms.max(end_ms.saturating_sub(expiry.ahead_ms));
         self.if_consistent()
     }
 
     /// Returns `None` if no expiry satisfies the bounds.
     fn if_consistent(self) -> Option<Self> {
-        self.expiry.is_none_or(|expiry| expiry.min_ms <= expiry.max_ms).then_some(self)
+        match self.expiry {
+            Some(expiry) if expiry.min_ms > expiry.max_ms => None,
+            _ => Some(self),
+        }
     }
 }
 
@@ -174,7 +210,8 @@ mod tests {
         let lease = granted(100, 110, 300).expiring_at(405).unwrap();
         let at = lease.advance_to(window(200, 210)).unwrap().assume_active().unwrap();
         let can_expire_at = |ttl_ms, end_ms: u64| {
-            at.renewed(ttl_ms, 210).into_iter().flatten().any(|lease| lease.expiring_at(end_ms).is_some())
+            let RenewedBounds { extended, unchanged } = at.renewed(ttl_ms, 210);
+            [extended, unchanged].into_iter().flatten().any(|lease| lease.expiring_at(end_ms).is_some())
         };
         assert!(can_expire_at(100, 405) && !can_expire_at(100, 310), "it stays");
         assert!(
