@@ -42,27 +42,36 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    run_command(&Arguments::parse()).unwrap_or_else(|error| {
-        eprintln!("{error:#}");
-        ExitCode::FAILURE
-    })
+    match run_command(&Arguments::parse()) {
+        Ok(exit_code) => exit_code,
+        Err(error) => {
+            eprintln!("{error:#}");
+            ExitCode::FAILURE
+        }
+    }
 }
 
 fn run_command(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    let runtime = || tokio::runtime::Runtime::new().context("cannot start the runtime");
     match &arguments.command {
         Command::Store(arguments) => store::main(arguments),
         Command::Cluster(arguments) => cluster::main(arguments),
-        Command::Formation { seed, runs } => {
-            for seed in *seed..seed + runs {
-                let nodes =
-                    runtime()?.block_on(formation::run(seed)).with_context(|| format!("seed {seed}"))?;
-                eprintln!("seed {seed}: {nodes} nodes are in one cluster");
-            }
-            Ok(ExitCode::SUCCESS)
-        }
-        Command::Hostile(arguments) => runtime()?.block_on(hostile::main(arguments)),
-        Command::Run(arguments) => runtime()?.block_on(run::main(arguments)),
+        Command::Formation { seed, runs } => form_clusters(*seed, *runs),
+        Command::Hostile(arguments) => start_runtime()?.block_on(hostile::main(arguments)),
+        Command::Run(arguments) => start_runtime()?.block_on(run::main(arguments)),
         Command::CheckHistory { file } => run::check_history(file),
     }
+}
+
+/// Runs `hearth-chaos formation`: one simultaneous first start for each seed.
+fn form_clusters(first_seed: u64, runs: u64) -> anyhow::Result<ExitCode> {
+    for seed in first_seed..first_seed + runs {
+        let result = start_runtime()?.block_on(formation::run(seed));
+        let node_count = result.with_context(|| format!("seed {seed}"))?;
+        eprintln!("seed {seed}: {node_count} nodes are in one cluster");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn start_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Runtime::new().context("cannot start the runtime")
 }

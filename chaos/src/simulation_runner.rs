@@ -1,15 +1,17 @@
 //! Runs histories of the simulated cluster, each in its own process.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use rayon::iter::{ParallelBridge, ParallelIterator};
 
-/// Timeout of one history. A history that exceeds it has failed.
+/// Real time after which a history has failed, so that a simulation that hangs does not block the run.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(180);
+/// Pause between two checks whether a history has ended. The core of an ended history is idle for up to this time.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The result of one seed.
 #[derive(Debug, Clone)]
@@ -28,31 +30,38 @@ pub struct SeedResult {
 /// The program cannot be started. A history without a report is a violation, not an error.
 pub fn run_seed(program: &Path, seed: u64, extra_arguments: &[&str]) -> anyhow::Result<SeedResult> {
     let mut command = Command::new(program);
-    command.arg("--seed").arg(seed.to_string()).args(extra_arguments).stdin(Stdio::null());
-    let mut child = command
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .with_context(|| format!("cannot start {}", program.display()))?;
-    let until = Instant::now() + HISTORY_TIMEOUT;
-    let in_time = loop {
-        if child.try_wait()?.is_some() {
-            break true;
-        }
-        if Instant::now() > until {
-            child.kill()?;
-            break false;
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    };
+    command.arg("--seed").arg(seed.to_string()).args(extra_arguments);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
+
+    let has_ended_in_time = ends_in_time(&mut child)?;
+    if !has_ended_in_time {
+        child.kill()?;
+    }
     let output = child.wait_with_output()?;
-    let report: Option<serde_json::Value> = serde_json::from_slice(&output.stdout).ok();
-    let violation = match &report {
-        Some(report) => report["violation"].as_str().map(str::to_owned),
-        None if !in_time => Some(format!("PANIC: the history did not end within {HISTORY_TIMEOUT:?}")),
-        None => Some(format!("PANIC: the simulation ended with {}", output.status)),
+
+    let Ok(report) = serde_json::from_slice::<serde_json::Value>(&output.stdout) else {
+        let violation = if has_ended_in_time {
+            format!("PANIC: the simulation ended with {}", output.status)
+        } else {
+            format!("PANIC: the history did not end within {HISTORY_TIMEOUT:?}")
+        };
+        return Ok(SeedResult { seed, report: serde_json::Value::Null, violation: Some(violation) });
     };
-    Ok(SeedResult { seed, report: report.unwrap_or_default(), violation })
+    let violation = report["violation"].as_str().map(str::to_owned);
+    Ok(SeedResult { seed, report, violation })
+}
+
+/// Waits for the end of a simulation. Returns false if it still runs after [`HISTORY_TIMEOUT`].
+fn ends_in_time(child: &mut Child) -> std::io::Result<bool> {
+    let deadline = Instant::now() + HISTORY_TIMEOUT;
+    while child.try_wait()?.is_none() {
+        if Instant::now() > deadline {
+            return Ok(false);
+        }
+        std::thread::sleep(EXIT_POLL_INTERVAL);
+    }
+    Ok(true)
 }
 
 /// Runs seeds from `first_seed` on, one process on each core, until one finds a violation. Returns the histories in the
@@ -67,14 +76,18 @@ pub fn run_seeds(
     extra_arguments: &[&str],
 ) -> anyhow::Result<Vec<SeedResult>> {
     let is_violated = AtomicBool::new(false);
-    let seeds =
-        (first_seed..first_seed.saturating_add(count)).take_while(|_| !is_violated.load(Ordering::Relaxed));
-    let run = |seed| {
+    let all_seeds = first_seed..first_seed.saturating_add(count);
+    // Threads take the seeds in order. After a violation they take no more, and finish those that they have.
+    let seeds = all_seeds.take_while(|_| !is_violated.load(Ordering::Relaxed));
+    let results = seeds.par_bridge().map(|seed| {
         let history = run_seed(program, seed, extra_arguments)?;
-        is_violated.fetch_or(history.violation.is_some(), Ordering::Relaxed);
+        if history.violation.is_some() {
+            is_violated.store(true, Ordering::Relaxed);
+        }
         Ok(history)
-    };
-    let mut histories = seeds.par_bridge().map(run).collect::<anyhow::Result<Vec<_>>>()?;
+    });
+
+    let mut histories = results.collect::<anyhow::Result<Vec<_>>>()?;
     histories.sort_by_key(|history| history.seed);
     Ok(histories)
 }

@@ -1,6 +1,6 @@
 //! `hearth-chaos cluster`: histories of the simulated cluster, on every core.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Instant;
 
@@ -8,7 +8,7 @@ use anyhow::Context;
 use hearth_chaos::simulation_runner::{SeedResult, run_seeds, sum_figure};
 use hearth_tests::sibling_binary;
 
-use super::{command_line, write_json};
+use super::{EXIT_VIOLATION, command_line, write_json};
 
 /// Figures that are added over all histories, as JSON pointers.
 const FIGURES: [&str; 17] = [
@@ -55,11 +55,9 @@ pub(crate) struct ClusterArguments {
 pub(crate) fn main(arguments: &ClusterArguments) -> anyhow::Result<ExitCode> {
     let program = sibling_binary("hearth-chaos-cluster")?;
     if let Some(seed) = arguments.seed {
-        let mut command = Command::new(program);
-        command.arg("--seed").arg(seed.to_string()).args(arguments.verbose.then_some("--verbose"));
-        let ended = command.status().context("cannot run the simulation")?;
-        return Ok(if ended.success() { ExitCode::SUCCESS } else { ExitCode::from(5) });
+        return run_one(&program, seed, arguments.verbose);
     }
+
     let started = Instant::now();
     let histories = run_seeds(&program, arguments.first_seed, arguments.seeds, &[])?;
     let report = report(arguments, &histories, started.elapsed().as_secs_f64());
@@ -67,19 +65,39 @@ pub(crate) fn main(arguments: &ClusterArguments) -> anyhow::Result<ExitCode> {
     if let Some(path) = &arguments.json {
         write_json(path, &report)?;
     }
-    let Some(failed) = histories.iter().find(|history| history.violation.is_some()) else {
-        return Ok(ExitCode::SUCCESS);
-    };
-    eprintln!("seed {}: {}", failed.seed, failed.violation.as_deref().unwrap_or_default());
-    eprintln!("to see all events: hearth-chaos cluster --seed {} --verbose", failed.seed);
-    Ok(ExitCode::from(5))
+
+    for history in &histories {
+        if let Some(violation) = &history.violation {
+            eprintln!("seed {}: {violation}", history.seed);
+            eprintln!("to see all events: hearth-chaos cluster --seed {} --verbose", history.seed);
+            return Ok(ExitCode::from(EXIT_VIOLATION));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
+/// Runs the history of one seed, which prints its own output.
+fn run_one(program: &Path, seed: u64, verbose: bool) -> anyhow::Result<ExitCode> {
+    let mut command = Command::new(program);
+    command.arg("--seed").arg(seed.to_string());
+    if verbose {
+        command.arg("--verbose");
+    }
+
+    let status = command.status().context("cannot run the simulation")?;
+    if !status.success() {
+        return Ok(ExitCode::from(EXIT_VIOLATION));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the sums of the figures of all histories, and the first violation.
 fn report(arguments: &ClusterArguments, histories: &[SeedResult], seconds: f64) -> serde_json::Value {
-    let figures: serde_json::Map<String, serde_json::Value> = FIGURES
-        .iter()
-        .map(|name| (name.trim_start_matches('/').replace('/', "_"), sum_figure(histories, name).into()))
-        .collect();
+    let mut figures = serde_json::Map::new();
+    for pointer in FIGURES {
+        let name = pointer.trim_start_matches('/').replace('/', "_");
+        figures.insert(name, sum_figure(histories, pointer).into());
+    }
     let violation = histories.iter().find_map(|history| history.violation.clone());
     serde_json::json!({
         "command": command_line(),

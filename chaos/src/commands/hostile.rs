@@ -3,8 +3,10 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hearth_chaos::hostile_clients::tenants::{self, QUOTA_BYTES, TenantResult};
-use hearth_chaos::hostile_clients::{HostileOptions, TrafficResult, run};
+use hearth_chaos::hostile_clients::tenants::{self, CallCounts, QUOTA_BYTES, TenantResult};
+use hearth_chaos::hostile_clients::{AttackResult, HostileOptions, TrafficResult, run};
+
+use super::EXIT_VIOLATION;
 
 /// Attacks every port of a node, and the gateway, with idle connections, stalled requests, large messages and clients that
 /// do not read. Meanwhile it measures memory, health probes and normal traffic. Then a greedy tenant runs beside a modest one.
@@ -27,67 +29,101 @@ pub(crate) async fn main(arguments: &HostileArguments) -> anyhow::Result<ExitCod
         only: arguments.only.clone(),
         restarts: true,
     };
-    let mut goals = MissedGoals(0);
-    print_tables(&options, &mut goals).await?;
-    eprintln!("{} goals were missed", goals.0);
-    Ok(if arguments.check && goals.0 > 0 { ExitCode::from(5) } else { ExitCode::SUCCESS })
+    let mut missed_goals = MissedGoals::default();
+    print_attack_table(&options, &mut missed_goals).await?;
+    if options.only.as_ref().is_none_or(|text| text == "tenants") {
+        let result = tenants::run(options.duration).await?;
+        print_tenant_table(&result, &mut missed_goals);
+    }
+
+    eprintln!("{} goals were missed", missed_goals.count);
+    if arguments.check && missed_goals.count > 0 {
+        return Ok(ExitCode::from(EXIT_VIOLATION));
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
-#[allow(clippy::print_stdout)]
-async fn print_tables(options: &HostileOptions, goals: &mut MissedGoals) -> anyhow::Result<()> {
+/// Runs the attacks, and prints one row of a Markdown table after each.
+#[allow(clippy::print_stdout, reason = "the table is the output of the program")]
+async fn print_attack_table(options: &HostileOptions, missed_goals: &mut MissedGoals) -> anyhow::Result<()> {
     println!(
         "| attack | connections | requests | MiB sent | MiB above idle | probes answered | operations succeeded \
          | p99, ms | p99 idle |\n|---|---|---|---|---|---|---|---|---|"
     );
-    run(options, &mut |result| {
-        let tried = format!("{} | {} | {}", result.connections, result.requests, result.sent_bytes >> 20);
-        let memory = goals.mark(result.memory_bytes >> 20, result.is_bounded());
-        let (probes, operations) = (goals.successes(&result.probes), goals.successes(&result.traffic));
-        let (p99, idle_p99) = goals.latencies(&result.traffic, &result.idle_traffic);
-        println!("| {} | {tried} | {memory} | {probes} | {operations} | {p99} | {idle_p99} |", result.name);
-    })
-    .await?;
-    if options.only.as_ref().is_some_and(|text| text != "tenants") {
-        return Ok(());
-    }
-    let result = tenants::run(options.duration).await?;
-    let TenantResult { greedy_disk_bytes, hit_rate, kept_rate, .. } = result;
-    let [chains, pins, claims] = result.greedy_calls.map(|(accepted, all)| format!("{accepted} of {all}"));
-    let (p99, idle_p99) = goals.latencies(&result.traffic, &result.idle_traffic);
-    let disk = format!("{} of {}", greedy_disk_bytes >> 20, QUOTA_BYTES >> 20);
-    println!("\n| tenant | figure | value |\n|---|---|---|");
-    for (figure, value) in [
-        ("greedy | chains of 4 MiB accepted", chains),
-        ("greedy | pins of absent blocks accepted", pins),
-        ("greedy | claims accepted", claims),
-        ("greedy | connections", result.greedy_connections.to_string()),
-        ("greedy | MiB on disk at the end, of its quota", disk),
-        ("modest | blocks on disk at the end, %", goals.mark(kept_rate * 100.0, kept_rate == 1.0)),
-        ("modest | hit rate, %", goals.mark(format!("{:.1}", hit_rate * 100.0), hit_rate == 1.0)),
-        ("modest | operations succeeded", goals.successes(&result.traffic)),
-        ("modest | p99, ms", p99),
-        ("modest | p99 idle", idle_p99),
-    ] {
-        println!("| {figure} | {value} |");
-    }
-    Ok(())
+    run(options, &mut |result| println!("{}", attack_row(&result, missed_goals))).await
 }
 
-/// The number of figures that have missed their goal.
-struct MissedGoals(usize);
+fn attack_row(result: &AttackResult, missed_goals: &mut MissedGoals) -> String {
+    let cells = [
+        result.name.clone(),
+        result.connections.to_string(),
+        result.requests.to_string(),
+        (result.sent_bytes >> 20).to_string(),
+        missed_goals.mark(result.memory_bytes >> 20, result.is_bounded()),
+        missed_goals.mark_successes(&result.probes),
+        missed_goals.mark_successes(&result.traffic),
+        missed_goals.mark_latency(&result.traffic, &result.idle_traffic),
+        format_p99_ms(&result.idle_traffic),
+    ];
+    format!("| {} |", cells.join(" | "))
+}
+
+#[allow(clippy::print_stdout, reason = "the table is the output of the program")]
+fn print_tenant_table(result: &TenantResult, missed_goals: &mut MissedGoals) {
+    let disk_mib = format!("{} of {}", result.greedy_disk_bytes >> 20, QUOTA_BYTES >> 20);
+    let kept_percent = missed_goals.mark(result.kept_rate * 100.0, result.kept_rate == 1.0);
+    let hit_percent = missed_goals.mark(format!("{:.1}", result.hit_rate * 100.0), result.hit_rate == 1.0);
+    let rows = [
+        ("greedy | chains of 4 MiB accepted", format_calls(result.greedy_puts)),
+        ("greedy | pins of absent blocks accepted", format_calls(result.greedy_pins)),
+        ("greedy | claims accepted", format_calls(result.greedy_claims)),
+        ("greedy | connections", result.greedy_connections.to_string()),
+        ("greedy | MiB on disk at the end, of its quota", disk_mib),
+        ("modest | blocks on disk at the end, %", kept_percent),
+        ("modest | hit rate, %", hit_percent),
+        ("modest | operations succeeded", missed_goals.mark_successes(&result.traffic)),
+        ("modest | p99, ms", missed_goals.mark_latency(&result.traffic, &result.idle_traffic)),
+        ("modest | p99 idle", format_p99_ms(&result.idle_traffic)),
+    ];
+
+    println!("\n| tenant | figure | value |\n|---|---|---|");
+    for (figure, value) in rows {
+        println!("| {figure} | {value} |");
+    }
+}
+
+fn format_calls(calls: CallCounts) -> String {
+    format!("{} of {}", calls.accepted, calls.attempted)
+}
+
+fn format_p99_ms(traffic: &TrafficResult) -> String {
+    format!("{:.1}", traffic.p99.as_secs_f64() * 1e3)
+}
+
+/// Marks the figures that have missed their goal, and counts them.
+#[derive(Default)]
+struct MissedGoals {
+    count: usize,
+}
 
 impl MissedGoals {
+    /// Returns the table cell of a figure. A missed goal is marked in the cell, and counted.
     fn mark(&mut self, figure: impl std::fmt::Display, is_met: bool) -> String {
-        self.0 += usize::from(!is_met);
-        format!("{figure}{}", if is_met { "" } else { " **missed**" })
+        if is_met {
+            return figure.to_string();
+        }
+        self.count += 1;
+        format!("{figure} **missed**")
     }
 
-    fn successes(&mut self, &TrafficResult { operations, failed, .. }: &TrafficResult) -> String {
-        self.mark(format!("{} of {operations}", operations - failed), failed == 0)
+    /// Returns the cell with the number of successful operations. The goal is that none has failed.
+    fn mark_successes(&mut self, traffic: &TrafficResult) -> String {
+        let succeeded = traffic.operations - traffic.failed;
+        self.mark(format!("{succeeded} of {}", traffic.operations), traffic.failed == 0)
     }
 
-    fn latencies(&mut self, traffic: &TrafficResult, idle: &TrafficResult) -> (String, String) {
-        let ms = |traffic: &TrafficResult| format!("{:.1}", traffic.p99.as_secs_f64() * 1e3);
-        (self.mark(ms(traffic), traffic.is_fast(idle)), ms(idle))
+    /// Returns the cell with the latency of `traffic`, whose goal is relative to that of `idle`.
+    fn mark_latency(&mut self, traffic: &TrafficResult, idle: &TrafficResult) -> String {
+        self.mark(format_p99_ms(traffic), traffic.is_fast(idle))
     }
 }

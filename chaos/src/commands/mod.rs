@@ -9,9 +9,14 @@ use std::path::Path;
 
 use anyhow::Context;
 
+/// The exit status after a violation or a missed goal. Other errors have the status 1.
+const EXIT_VIOLATION: u8 = 5;
+
 /// Returns the command line of this run, so that a report shows how to repeat it.
 fn command_line() -> String {
-    std::iter::once("hearth-chaos".into()).chain(std::env::args().skip(1)).collect::<Vec<_>>().join(" ")
+    let mut words = vec!["hearth-chaos".to_owned()];
+    words.extend(std::env::args().skip(1));
+    words.join(" ")
 }
 
 /// Writes a report to a file.

@@ -9,7 +9,7 @@ use hearth_chaos::driver::{Check, Fault, RunOptions, run, supported_faults};
 use hearth_chaos::linearizability::{CheckResult, History, check};
 use hearth_workload::BenchReport;
 
-use super::{command_line, write_json};
+use super::{EXIT_VIOLATION, command_line, write_json};
 
 /// Injects faults into a cluster of real processes, while checks put it under load and verify its promises. After each
 /// fault, every node must become ready again by itself. Histories are stored in ~/.cache/hearth/histories.
@@ -44,14 +44,15 @@ pub(crate) struct RunArguments {
 pub(crate) async fn main(arguments: &RunArguments) -> anyhow::Result<ExitCode> {
     let faults = if arguments.faults.is_empty() { Fault::value_variants() } else { &arguments.faults };
     let checks = if arguments.checks.is_empty() { Check::value_variants() } else { &arguments.checks };
+    let history_folder =
+        history_folder().context("no folder for the histories: set XDG_CACHE_HOME or HOME")?;
     let mut options = RunOptions {
         rounds: arguments.rounds,
         nodes: arguments.nodes,
-        history_folder: Some(
-            history_folder().context("no folder for the histories: set XDG_CACHE_HOME or HOME")?,
-        ),
+        history_folder: Some(history_folder),
         ..RunOptions::new(arguments.seed, &supported_faults(faults), checks)
     };
+
     let mut reports = serde_json::Map::new();
     let mut inconclusive_runs = 0;
     for seed in arguments.seed..arguments.seed + arguments.runs {
@@ -65,13 +66,14 @@ pub(crate) async fn main(arguments: &RunArguments) -> anyhow::Result<ExitCode> {
             reports.insert(format!("seed {seed}"), serde_json::to_value(&report)?);
             write_json(path, &reports.clone().into())?;
         }
+
         if !violations.is_empty() {
             eprintln!("seed {seed} fails:\n{}", violations.join("\n"));
-            return Ok(ExitCode::from(5));
+            return Ok(ExitCode::from(EXIT_VIOLATION));
         }
         if arguments.goals && !report.passes() {
             eprintln!("seed {seed} misses a goal");
-            return Ok(ExitCode::from(5));
+            return Ok(ExitCode::from(EXIT_VIOLATION));
         }
         let reasons = outcome.inconclusive();
         if !reasons.is_empty() {
@@ -79,17 +81,26 @@ pub(crate) async fn main(arguments: &RunArguments) -> anyhow::Result<ExitCode> {
             inconclusive_runs += 1;
         }
     }
-    // A long series may have some inconclusive runs.
-    Ok(if inconclusive_runs > arguments.runs / 10 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+
+    // A long series may have some inconclusive runs: one in ten.
+    if inconclusive_runs > arguments.runs / 10 {
+        return Ok(ExitCode::FAILURE);
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Checks a stored history for linearizability.
 pub(crate) fn check_history(file: &Path) -> anyhow::Result<ExitCode> {
-    let CheckResult { verdict, states } = check(&History::read(file)?);
+    let history = History::read(file)?;
+    let CheckResult { verdict, states } = check(&history);
     eprintln!("{verdict:#?}\n{states} states were searched");
-    Ok(if verdict.is_pass() { ExitCode::SUCCESS } else { ExitCode::from(5) })
+    if !verdict.is_pass() {
+        return Ok(ExitCode::from(EXIT_VIOLATION));
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
+/// Returns the folder for histories in the user's cache, or `None` if the environment names no cache.
 fn history_folder() -> Option<PathBuf> {
     let cache = match std::env::var_os("XDG_CACHE_HOME") {
         Some(cache) => PathBuf::from(cache),

@@ -1,5 +1,6 @@
 //! `hearth-chaos store`: histories of the simulated block store, on every core.
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -11,7 +12,7 @@ use hearth_store::sim::{
 use parking_lot::Mutex;
 use rayon::iter::{ParallelBridge, ParallelIterator};
 
-use super::{command_line, write_json};
+use super::{EXIT_VIOLATION, command_line, write_json};
 
 /// Number of bit flips per simulated store.
 const FLIPS_PER_BATCH: u64 = 4_000;
@@ -47,98 +48,124 @@ pub(crate) struct StoreArguments {
 #[derive(Debug, Default)]
 struct Totals {
     histories: SimulationCounters,
+    histories_seconds: f64,
     coverage: CrashCoverage,
     flips: BitFlips,
+    flips_seconds: f64,
 }
 
-/// The result of distributing work to threads.
-type WorkResult = Result<(), Box<Violation>>;
+/// A violation, and the arguments of `hearth-chaos store` that repeat it.
+struct StoreFailure {
+    violation: Box<Violation>,
+    repeat_arguments: String,
+}
 
 pub(crate) fn main(arguments: &StoreArguments) -> anyhow::Result<ExitCode> {
     if let Some(seed) = arguments.seed {
         return Ok(run_one(seed, arguments.verbose));
     }
+
     let totals = Mutex::new(Totals::default());
-    let add = |add: &dyn Fn(&mut Totals)| add(&mut totals.lock());
-    let started = Instant::now();
-    let mut repeat: fn(&StoreArguments, u64) -> String = |_, seed| format!("--seed {seed} --verbose");
-    let mut result = run_on_every_core(
-        arguments.first_seed,
-        arguments.first_seed.saturating_add(arguments.seeds),
-        |seed| {
-            let outcome = run(seed, &SimulationOptions::default())?;
-            add(&|totals| totals.histories.add(&outcome.counters));
-            Ok(())
-        },
-    );
-    let seeds_s = started.elapsed().as_secs_f64();
-    if result.is_ok() {
-        repeat = |_, seed| format!("--seeds 0 --exhaustive 1 --first-seed {seed}");
-        result = run_on_every_core(
-            arguments.first_seed,
-            arguments.first_seed.saturating_add(arguments.exhaustive),
-            |seed| {
-                let coverage = explore_crashes(seed)?;
-                add(&|totals| totals.coverage.add(&coverage));
-                Ok(())
-            },
-        );
-    }
-    let started = Instant::now();
-    if result.is_ok() {
-        repeat = |arguments, _| {
-            format!("--seeds 0 --flips {} --first-seed {}", arguments.flips, arguments.first_seed)
-        };
-        result = run_on_every_core(0, arguments.flips.div_ceil(FLIPS_PER_BATCH), |batch| {
-            let rest = arguments.flips - batch * FLIPS_PER_BATCH;
-            let flips = flip_bits(arguments.first_seed.wrapping_add(batch), rest.min(FLIPS_PER_BATCH))?;
-            add(&|totals| totals.flips.add(&flips));
-            Ok(())
-        });
-    }
-    let flips_s = started.elapsed().as_secs_f64();
-    let totals = totals.into_inner();
-    let report =
-        report(arguments, &totals, seeds_s, flips_s, result.as_ref().err().map(|violation| &**violation));
+    let failure = run_all(arguments, &totals).err();
+    let report = report(arguments, &totals.into_inner(), failure.as_ref());
     eprintln!("{}", serde_json::to_string_pretty(&report)?);
     if let Some(path) = &arguments.json {
         write_json(path, &report)?;
     }
-    let Err(violation) = result else { return Ok(ExitCode::SUCCESS) };
-    eprintln!("{violation}");
-    eprintln!("to repeat this history: hearth-chaos store {}", repeat(arguments, violation.seed));
-    Ok(ExitCode::from(5))
+
+    let Some(failure) = failure else { return Ok(ExitCode::SUCCESS) };
+    eprintln!("{}", failure.violation);
+    eprintln!("to repeat this history: hearth-chaos store {}", failure.repeat_arguments);
+    Ok(ExitCode::from(EXIT_VIOLATION))
 }
 
+/// Runs the history of one seed, and prints its log and its result.
 fn run_one(seed: u64, verbose: bool) -> ExitCode {
-    let (log, end, code) = match run(seed, &SimulationOptions { verbose }) {
+    match run(seed, &SimulationOptions { verbose }) {
         Ok(outcome) => {
-            let end = format!("seed {seed}: digest {:016x}, {:?}", outcome.digest, outcome.counters);
-            (outcome.log, end, ExitCode::SUCCESS)
+            for line in &outcome.log {
+                eprintln!("{line}");
+            }
+            eprintln!("seed {seed}: digest {:016x}, {:?}", outcome.digest, outcome.counters);
+            ExitCode::SUCCESS
         }
-        Err(violation) => (violation.log.clone(), violation.to_string(), ExitCode::from(5)),
-    };
-    log.iter().for_each(|line| eprintln!("{line}"));
-    eprintln!("{end}");
-    code
+        Err(violation) => {
+            for line in &violation.log {
+                eprintln!("{line}");
+            }
+            eprintln!("{violation}");
+            ExitCode::from(EXIT_VIOLATION)
+        }
+    }
 }
 
-/// Distributes the numbers `first..end` in order to one thread per core, until one finds a violation.
-fn run_on_every_core(first: u64, end: u64, work: impl Fn(u64) -> WorkResult + Sync) -> WorkResult {
-    (first..end).par_bridge().try_for_each(&work)
+/// Runs the three kinds of simulation one after the other, until one finds a violation.
+fn run_all(arguments: &StoreArguments, totals: &Mutex<Totals>) -> Result<(), StoreFailure> {
+    run_random_histories(arguments, totals)?;
+    run_exhaustive_crashes(arguments, totals)?;
+    run_bit_flips(arguments, totals)
 }
 
-fn report(
-    arguments: &StoreArguments,
-    totals: &Totals,
-    seeds_s: f64,
-    flips_s: f64,
-    violation: Option<&Violation>,
-) -> serde_json::Value {
-    let Totals { histories, coverage, flips } = totals;
+fn run_random_histories(arguments: &StoreArguments, totals: &Mutex<Totals>) -> Result<(), StoreFailure> {
+    let started = Instant::now();
+    let seeds = arguments.first_seed..arguments.first_seed.saturating_add(arguments.seeds);
+    let result = run_on_every_core(seeds, |seed| {
+        let outcome = run(seed, &SimulationOptions::default())?;
+        totals.lock().histories.add(&outcome.counters);
+        Ok(())
+    });
+    totals.lock().histories_seconds = started.elapsed().as_secs_f64();
+
+    let Err(violation) = result else { return Ok(()) };
+    let repeat_arguments = format!("--seed {} --verbose", violation.seed);
+    Err(StoreFailure { violation, repeat_arguments })
+}
+
+fn run_exhaustive_crashes(arguments: &StoreArguments, totals: &Mutex<Totals>) -> Result<(), StoreFailure> {
+    let seeds = arguments.first_seed..arguments.first_seed.saturating_add(arguments.exhaustive);
+    let result = run_on_every_core(seeds, |seed| {
+        let coverage = explore_crashes(seed)?;
+        totals.lock().coverage.add(&coverage);
+        Ok(())
+    });
+
+    let Err(violation) = result else { return Ok(()) };
+    let repeat_arguments = format!("--seeds 0 --exhaustive 1 --first-seed {}", violation.seed);
+    Err(StoreFailure { violation, repeat_arguments })
+}
+
+fn run_bit_flips(arguments: &StoreArguments, totals: &Mutex<Totals>) -> Result<(), StoreFailure> {
+    let started = Instant::now();
+    let batches = 0..arguments.flips.div_ceil(FLIPS_PER_BATCH);
+    let result = run_on_every_core(batches, |batch| {
+        let seed = arguments.first_seed.wrapping_add(batch);
+        let remaining_flips = arguments.flips - batch * FLIPS_PER_BATCH;
+        let flips = flip_bits(seed, remaining_flips.min(FLIPS_PER_BATCH))?;
+        totals.lock().flips.add(&flips);
+        Ok(())
+    });
+    totals.lock().flips_seconds = started.elapsed().as_secs_f64();
+
+    let Err(violation) = result else { return Ok(()) };
+    let repeat_arguments =
+        format!("--seeds 0 --flips {} --first-seed {}", arguments.flips, arguments.first_seed);
+    Err(StoreFailure { violation, repeat_arguments })
+}
+
+/// Distributes `numbers` in order to one thread per core, until one finds a violation.
+fn run_on_every_core(
+    numbers: Range<u64>,
+    work: impl Fn(u64) -> Result<(), Box<Violation>> + Sync,
+) -> Result<(), Box<Violation>> {
+    numbers.par_bridge().try_for_each(&work)
+}
+
+/// Returns the figures of all three kinds of simulation, and the violation.
+fn report(arguments: &StoreArguments, totals: &Totals, failure: Option<&StoreFailure>) -> serde_json::Value {
+    let Totals { histories, histories_seconds, coverage, flips, flips_seconds } = totals;
     serde_json::json!({
         "command": command_line(),
-        "seeds": { "first": arguments.first_seed, "count": arguments.seeds, "seconds": seeds_s },
+        "seeds": { "first": arguments.first_seed, "count": arguments.seeds, "seconds": histories_seconds },
         "histories": {
             "steps": histories.steps, "events": histories.events, "opens": histories.opens,
             "crashes": histories.crashes, "hits": histories.hits, "misses": histories.misses,
@@ -150,8 +177,8 @@ fn report(
         },
         "flips": {
             "count": flips.total(), "payload": flips.payload, "padding": flips.padding,
-            "footer": flips.footer, "meaningless": flips.meaningless, "seconds": flips_s,
+            "footer": flips.footer, "meaningless": flips.meaningless, "seconds": flips_seconds,
         },
-        "violation": violation.map(|violation| violation.to_string()),
+        "violation": failure.map(|failure| failure.violation.to_string()),
     })
 }

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, stream};
 use hearth_proto::frame::{Body, Get, GetEntry, Hello, PutBlock, VERSION, VERSION_MIN};
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX};
@@ -15,19 +16,46 @@ use hyper::body::Frame;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
+use tokio::sync::oneshot;
 
-use super::connection::{AttackScript, HostileConnection};
+use super::connection::{AttackScript, Attacker, HostileConnection};
 use super::target::TargetPort::{self, Blocks, Gateway, Grpc, Http, Unix};
-use super::target::{COUNT_PATH, count_request, post_head};
+use super::target::{COUNT_PATH, Encryption, TargetKind, count_request, post_head};
 use TlsUse::{Certified, Off, Unfinished};
 
 const MIB: usize = 1 << 20;
 /// Content of bodies and payloads.
 static FILLER: [u8; MIB] = [b'{'; MIB];
-const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// Number of blocks that each connection of [`unread_gets`] puts.
+const UNREAD_BLOCKS: usize = 8;
 /// The call with the largest messages.
 const ENTRIES: &str = "hearth.v1.Raft/StreamEntries";
 const REPORT: &str = "hearth.router.v1.Router/ReportMeasurements";
+
+/// The constants of HTTP/2 that the attacks use.
+///
+/// *Source*: RFC 9113, sections 3.4, 6 and 7.
+mod http2 {
+    pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    pub(super) const FRAME_HEAD_BYTES: usize = 9;
+    /// Length of one setting: an id of two bytes and a value of four.
+    pub(super) const SETTING_BYTES: u8 = 6;
+
+    pub(super) const FRAME_DATA: u8 = 0;
+    pub(super) const FRAME_HEADERS: u8 = 1;
+    pub(super) const FRAME_RST_STREAM: u8 = 3;
+    pub(super) const FRAME_SETTINGS: u8 = 4;
+
+    pub(super) const NO_FLAGS: u8 = 0;
+    pub(super) const FLAG_END_STREAM: u8 = 1;
+    pub(super) const FLAG_END_HEADERS: u8 = 4;
+
+    pub(super) const SETTING_MAX_CONCURRENT_STREAMS: u16 = 3;
+    pub(super) const SETTING_INITIAL_WINDOW_SIZE: u16 = 4;
+    pub(super) const SETTING_MAX_FRAME_SIZE: u16 = 5;
+
+    pub(super) const ERROR_CANCEL: u32 = 8;
+}
 
 /// One way to exhaust a node or a gateway.
 pub(super) struct Attack {
@@ -37,6 +65,23 @@ pub(super) struct Attack {
     /// Connections at a time.
     pub(super) connections: usize,
     pub(super) script: AttackScript,
+}
+
+impl Attack {
+    /// Returns the name in reports, such as `Grpc with TLS: handshake flood`.
+    pub(super) fn full_name(&self) -> String {
+        let tls = if self.tls == Off { "" } else { " with TLS" };
+        format!("{:?}{tls}: {}", self.port, self.name)
+    }
+
+    /// Returns the kind of process that the attack needs.
+    pub(super) fn target_kind(&self) -> TargetKind {
+        let encryption = match self.tls {
+            Off => Encryption::Off,
+            Unfinished | Certified => Encryption::Tls,
+        };
+        TargetKind { port: self.port, encryption }
+    }
 }
 
 /// Whether the node uses TLS, and what the attacker does about it.
@@ -50,10 +95,18 @@ pub(super) enum TlsUse {
     Certified,
 }
 
-const fn attack(port: TargetPort, tls: TlsUse, name: &'static str, n: usize, script: AttackScript) -> Attack {
-    Attack { port, tls, name, connections: n, script }
+const fn attack(
+    port: TargetPort,
+    tls: TlsUse,
+    name: &'static str,
+    connections: usize,
+    script: AttackScript,
+) -> Attack {
+    Attack { port, tls, name, connections, script }
 }
 
+/// All attacks. Each line has the port, the use of TLS, the name, the number of connections, and the script of each
+/// connection `c`.
 pub(super) const ATTACKS: &[Attack] = &[
     attack(Http, Off, "idle connections", 6_000, |c| c.idle().boxed()),
     attack(Http, Off, "slow headers", 1_500, |c| c.trickle("GET /readyz HTTP/1.1\r\nx: ", b"y").boxed()),
@@ -61,8 +114,8 @@ pub(super) const ATTACKS: &[Attack] = &[
     attack(Http, Off, "stalled bodies", 200, |c| stalled_body(c).boxed()),
     attack(Http, Off, "large JSON", 8, |c| c.stall_after(&*LARGE_JSON).boxed()),
     attack(Http, Off, "unread answers", 200, |c| c.flood("GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n").boxed()),
-    attack(Http, Off, "HTTP/2 window of 1 byte", 200, |c| metrics_streams(c, false).boxed()),
-    attack(Http, Off, "HTTP/2 streams that are reset", 16, |c| metrics_streams(c, true).boxed()),
+    attack(Http, Off, "HTTP/2 window of 1 byte", 200, |c| unread_streams(c).boxed()),
+    attack(Http, Off, "HTTP/2 streams that are reset", 16, |c| reset_streams(c).boxed()),
     attack(Http, Off, "stalled publishers", 40, |c| publish(c, &[31]).boxed()),
     attack(Http, Off, "multipart messages of publishers", 200, |c| publish(c, &[1, 1, 1, 2, 26]).boxed()),
     attack(Http, Unfinished, "silent connections", 3_000, |c| c.idle().boxed()),
@@ -70,7 +123,7 @@ pub(super) const ATTACKS: &[Attack] = &[
     attack(Grpc, Off, "idle connections", 6_000, |c| c.idle().boxed()),
     attack(Grpc, Off, "stalled messages", 4, |c| call(c, ENTRIES, stalled_message).boxed()),
     attack(Grpc, Off, "32 MiB, then an empty message", 1, |c| call(c, ENTRIES, two_messages).boxed()),
-    attack(Grpc, Off, "empty measures", 1, |c| call(c, REPORT, || empty_elements(6, 30)).boxed()),
+    attack(Grpc, Off, "empty measures", 1, |c| call(c, REPORT, empty_measures).boxed()),
     attack(Grpc, Off, "unfinished HTTP/2 frames", 4_000, |c| unfinished_frame(c).boxed()),
     attack(Grpc, Certified, "unfinished HTTP/2 frames", 4_000, |c| unfinished_frame(c).boxed()),
     attack(Grpc, Unfinished, "unfinished long handshakes", 6_000, |c| long_handshake(c).boxed()),
@@ -91,19 +144,24 @@ pub(super) const ATTACKS: &[Attack] = &[
 
 /// A request with many small values, which need much more memory than their text.
 static LARGE_JSON: LazyLock<String> = LazyLock::new(|| {
-    let body = format!("{{\"prefills\":[{}{{}}]}}", "{},".repeat(7 * MIB / 3));
+    // 7 MiB of empty objects, each of which has three bytes with its comma.
+    let objects = "{},".repeat(7 * MIB / 3);
+    let body = format!("{{\"prefills\":[{objects}{{}}]}}");
     post_head("/v1/report", "", body.len()) + &body
 });
 
 /// 60 MiB in about 60 KiB, without the last byte.
 static UNFINISHED_GZIP: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
-    (0..60).for_each(|_| encoder.write_all(&FILLER).expect("a vector accepts all bytes"));
+    for _ in 0..60 {
+        encoder.write_all(&FILLER).expect("a vector accepts all bytes");
+    }
     let body = encoder.finish().expect("a vector accepts all bytes");
     let head = post_head(COUNT_PATH, "x-api-key: greedy\r\nContent-Encoding: gzip\r\n", body.len());
     [head.as_bytes(), &body[..body.len() - 1]].concat()
 });
 
+/// A request to count two million tokens.
 static LONG_PROMPT: LazyLock<String> = LazyLock::new(|| count_request("greedy", 2 * MIB));
 
 /// Sends between 15 and 240 KiB of headers, so that some are just below any usual limit.
@@ -113,6 +171,7 @@ async fn long_headers(mut connection: HostileConnection) -> Option<()> {
     connection.stall_after(&FILLER[..length]).await
 }
 
+/// Sends 7 MiB of a body that announces 8 MiB.
 async fn stalled_body(mut connection: HostileConnection) -> Option<()> {
     connection.request(post_head("/v1/lookup", "", 8 * MIB)).await?;
     for _ in 0..7 {
@@ -121,96 +180,193 @@ async fn stalled_body(mut connection: HostileConnection) -> Option<()> {
     connection.idle().await
 }
 
+/// Begins a TLS handshake, and closes the connection as soon as the node has computed its answer.
 async fn repeat_handshake(mut connection: HostileConnection) -> Option<()> {
     let attacker = Arc::clone(&connection.attacker);
-    connection.request(attacker.client_hello().await?).await?;
-    connection.stream.read_u8().await.ok().map(drop)
+    let client_hello = attacker.client_hello().await?;
+    connection.request(client_hello).await?;
+    connection.stream.read_u8().await.ok()?;
+    Some(())
 }
 
 /// Sends three records of 16 KiB, of a ClientHello that announces nearly 64 KiB.
+///
+/// *Source*: RFC 8446, sections 4 and 5.1.
 async fn long_handshake(connection: HostileConnection) -> Option<()> {
-    let record = [&[22, 3, 1, 0x40, 0, 1, 0, 0xff, 0][..], &FILLER[..(16 << 10) - 4]].concat();
+    // The type "handshake", the version 3.1, and the length 0x4000.
+    let record_head: &[u8] = &[22, 3, 1, 0x40, 0];
+    // The type "ClientHello", and the length 0xff00.
+    let message_head: &[u8] = &[1, 0, 0xff, 0];
+    let filler = &FILLER[..(16 << 10) - message_head.len()];
+    let record = [record_head, message_head, filler].concat();
     connection.stall_after(record.repeat(3)).await
 }
 
+/// Returns the head of an HTTP/2 frame whose payload has `payload_bytes`.
+///
 /// *Source*: RFC 9113, section 4.1.
+fn http2_frame_head(kind: u8, flags: u8, stream: u32, payload_bytes: u32) -> Vec<u8> {
+    // The length has 24 bits.
+    let mut head = payload_bytes.to_be_bytes()[1..].to_vec();
+    head.extend([kind, flags]);
+    head.extend(stream.to_be_bytes());
+    head
+}
+
 fn http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    let mut frame = http2_frame_head(kind, flags, stream, payload.len() as u32);
+    frame.extend_from_slice(payload);
+    frame
 }
 
-/// Begins HTTP/2 with a window of one byte for each stream, and returns the server's value of a setting.
-async fn http2_setting(connection: &mut HostileConnection, id: u16) -> Option<u32> {
-    connection.send([HTTP2_PREFACE, &http2_frame(4, 0, 0, &[0, 4, 0, 0, 0, 1])].concat()).await?;
-    let (mut head, mut value) = ([0; 9], None);
+/// Begins HTTP/2 with a window of one byte for each stream, and returns the server's value of the setting `wanted_id`.
+async fn exchange_http2_settings(connection: &mut HostileConnection, wanted_id: u16) -> Option<u32> {
+    let mut small_window = http2::SETTING_INITIAL_WINDOW_SIZE.to_be_bytes().to_vec();
+    small_window.extend(1_u32.to_be_bytes());
+    let settings = http2_frame(http2::FRAME_SETTINGS, http2::NO_FLAGS, 0, &small_window);
+    connection.send([http2::PREFACE, &settings].concat()).await?;
+
+    // The first frame of a server has its settings. They are few, so the last byte of the length is enough.
+    let mut head = [0; http2::FRAME_HEAD_BYTES];
     connection.stream.read_exact(&mut head).await.ok()?;
-    for _ in 0..head[2] / 6 {
-        let setting = (connection.stream.read_u16().await.ok()?, connection.stream.read_u32().await.ok()?);
-        value = value.or((setting.0 == id).then_some(setting.1));
-    }
-    value
-}
+    let setting_count = head[2] / http2::SETTING_BYTES;
 
-/// Requests the metrics on all streams that the server allows.
-async fn metrics_streams(mut connection: HostileConnection, resets: bool) -> Option<()> {
-    let streams = http2_setting(&mut connection, 3).await?;
-    for stream in (1..2 * streams).step_by(2) {
-        connection.request(http2_frame(1, 5, stream, b"\x82\x86\x04\x08/metrics\x01\x01a")).await?;
-        if resets {
-            connection.send(http2_frame(3, 0, stream, &[0, 0, 0, 8])).await?;
+    let mut wanted_value = None;
+    for _ in 0..setting_count {
+        let id = connection.stream.read_u16().await.ok()?;
+        let value = connection.stream.read_u32().await.ok()?;
+        if id == wanted_id && wanted_value.is_none() {
+            wanted_value = Some(value);
         }
     }
-    if resets { Some(()) } else { connection.idle().await }
+    wanted_value
+}
+
+/// Returns the ids of the first `count` streams that a client opens, which are odd.
+fn client_stream_ids(count: u32) -> impl Iterator<Item = u32> {
+    (1..2 * count).step_by(2)
+}
+
+/// Returns a complete HTTP/2 request for the metrics.
+fn metrics_request(stream: u32) -> Vec<u8> {
+    // In HPACK (RFC 7541): the method GET, the scheme http, the path /metrics and the authority "a".
+    let headers = b"\x82\x86\x04\x08/metrics\x01\x01a";
+    http2_frame(http2::FRAME_HEADERS, http2::FLAG_END_STREAM | http2::FLAG_END_HEADERS, stream, headers)
+}
+
+/// Requests the metrics on all streams that the server allows. With their small windows, no answer can be sent.
+async fn unread_streams(mut connection: HostileConnection) -> Option<()> {
+    let stream_count =
+        exchange_http2_settings(&mut connection, http2::SETTING_MAX_CONCURRENT_STREAMS).await?;
+    for stream in client_stream_ids(stream_count) {
+        connection.request(metrics_request(stream)).await?;
+    }
+    connection.idle().await
+}
+
+/// Requests the metrics on as many streams as the server allows, cancels each at once, and closes the connection.
+async fn reset_streams(mut connection: HostileConnection) -> Option<()> {
+    let stream_count =
+        exchange_http2_settings(&mut connection, http2::SETTING_MAX_CONCURRENT_STREAMS).await?;
+    for stream in client_stream_ids(stream_count) {
+        connection.request(metrics_request(stream)).await?;
+        let reset =
+            http2_frame(http2::FRAME_RST_STREAM, http2::NO_FLAGS, stream, &http2::ERROR_CANCEL.to_be_bytes());
+        connection.send(reset).await?;
+    }
+    Some(())
 }
 
 /// Sends all but one byte of the largest frame that the server allows.
 async fn unfinished_frame(mut connection: HostileConnection) -> Option<()> {
-    let length = http2_setting(&mut connection, 5).await?.min(MIB as u32);
-    connection.send([&length.to_be_bytes()[1..], &[0, 0, 0, 0, 0, 1]].concat()).await?;
-    connection.stall_after(&FILLER[1..length as usize]).await
+    let frame_bytes_max = exchange_http2_settings(&mut connection, http2::SETTING_MAX_FRAME_SIZE).await?;
+    let payload_bytes = frame_bytes_max.min(MIB as u32);
+    connection.send(http2_frame_head(http2::FRAME_DATA, http2::NO_FLAGS, 1, payload_bytes)).await?;
+    connection.stall_after(&FILLER[1..payload_bytes as usize]).await
 }
 
-/// The start of a gRPC message whose field 1 has 31 MiB.
+/// The start of a gRPC message whose field 1 has 31 MiB: the prefix of five bytes with the length of the message, the
+/// tag of the field, and its length.
 const LARGE_MESSAGE: &[u8] = &[0, 1, 0xf0, 0, 5, 0x0a, 0x80, 0x80, 0xc0, 0x0f];
+/// A complete gRPC message without any field.
+const EMPTY_MESSAGE: &[u8] = &[0; 5];
 
-fn stalled_message() -> (Vec<Bytes>, bool) {
-    (vec![LARGE_MESSAGE.into(), Bytes::from_static(&FILLER)], false)
+/// What an attacker sends in one gRPC call.
+struct CallBody {
+    parts: Vec<Bytes>,
+    /// Whether the stream ends after the parts. Otherwise it stays open.
+    ends_stream: bool,
 }
 
-/// The server keeps the first message while it waits for the end of the stream.
-fn two_messages() -> (Vec<Bytes>, bool) {
-    let field = vec![Bytes::from_static(&FILLER); 31];
-    ([vec![LARGE_MESSAGE.into()], field, vec![Bytes::from_static(&[0; 5])]].concat(), false)
+/// Returns the first MiB of a large message.
+fn stalled_message() -> CallBody {
+    CallBody { parts: vec![LARGE_MESSAGE.into(), Bytes::from_static(&FILLER)], ends_stream: false }
 }
 
-/// Elements of the repeated field `field` that have two bytes each, and far more when they are decoded.
-fn empty_elements(field: u8, mib: usize) -> (Vec<Bytes>, bool) {
-    let prefix = [&[0][..], &((mib * MIB) as u32).to_be_bytes()].concat();
-    let elements = vec![Bytes::from([(field << 3) | 2, 0].repeat(MIB / 2)); mib];
-    ([vec![prefix.into()], elements].concat(), true)
+/// Returns a large and an empty message. The server keeps the first one while it waits for the end of the stream.
+fn two_messages() -> CallBody {
+    let mut parts = vec![LARGE_MESSAGE.into()];
+    parts.extend(vec![Bytes::from_static(&FILLER); 31]);
+    parts.push(EMPTY_MESSAGE.into());
+    CallBody { parts, ends_stream: false }
 }
 
-/// Starts one gRPC call after the other. `body` returns the parts of a call, and whether its stream ends after them.
-async fn call(connection: HostileConnection, path: &str, body: fn() -> (Vec<Bytes>, bool)) -> Option<()> {
-    let handshake =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(connection.stream));
+/// Returns a report with 30 MiB of empty measures. They have two bytes each, and far more when they are decoded.
+fn empty_measures() -> CallBody {
+    const MESSAGE_MIB: usize = 30;
+    // The tag of the repeated field 6 with the wire type 2, and the length 0.
+    const EMPTY_ELEMENT: [u8; 2] = [(6 << 3) | 2, 0];
+
+    // The message is not compressed.
+    let mut prefix = vec![0];
+    prefix.extend(((MESSAGE_MIB * MIB) as u32).to_be_bytes());
+    let one_mib = Bytes::from(EMPTY_ELEMENT.repeat(MIB / EMPTY_ELEMENT.len()));
+
+    let mut parts = vec![prefix.into()];
+    parts.extend(vec![one_mib; MESSAGE_MIB]);
+    CallBody { parts, ends_stream: true }
+}
+
+/// Starts one gRPC call after the other, each when the previous one has sent its parts. No answer is awaited.
+async fn call(connection: HostileConnection, path: &str, new_body: fn() -> CallBody) -> Option<()> {
+    let HostileConnection { stream, attacker, .. } = connection;
+    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
     let (mut sender, driver) = handshake.await.ok()?;
     tokio::spawn(driver);
+
     loop {
-        let ((parts, ends), attacker) = (body(), Arc::clone(&connection.attacker));
-        let (sending, sent) = tokio::sync::oneshot::channel::<()>();
-        let parts = stream::iter(parts).map(move |part| {
-            // `chain` drops this closure after the last part.
-            let _sending = &sending;
-            attacker.count(0, part.len());
-            Ok::<_, Infallible>(Frame::data(part))
-        });
+        let (sending_guard, has_sent) = oneshot::channel();
+        let frames = body_frames(new_body(), Arc::clone(&attacker), sending_guard);
         let request = hyper::Request::post(format!("http://localhost/{path}"))
             .header("content-type", "application/grpc")
-            .body(StreamBody::new(parts.chain(stream::pending().take(usize::from(!ends)))));
+            .body(StreamBody::new(frames))
+            .ok()?;
+
         sender.ready().await.ok()?;
-        connection.attacker.count(1, 0);
-        tokio::spawn(sender.send_request(request.ok()?));
-        let _dropped = sent.await;
+        attacker.count_requests(1);
+        tokio::spawn(sender.send_request(request));
+        // The guard sends nothing, so this returns an error when it is dropped.
+        let _dropped = has_sent.await;
+    }
+}
+
+/// Returns the frames of a call, which count themselves as sent. `sending_guard` is dropped after the last part, or with
+/// the call.
+fn body_frames(
+    body: CallBody,
+    attacker: Arc<Attacker>,
+    sending_guard: oneshot::Sender<()>,
+) -> BoxStream<'static, Result<Frame<Bytes>, Infallible>> {
+    let frames = stream::iter(body.parts).map(move |part| {
+        // This closure owns the guard, and `chain` drops the closure after the last part.
+        let _owned = &sending_guard;
+        attacker.count_sent_bytes(part.len());
+        Ok(Frame::data(part))
+    });
+    if body.ends_stream {
+        frames.chain(stream::empty()).boxed()
+    } else {
+        frames.chain(stream::pending()).boxed()
     }
 }
 
@@ -224,22 +380,31 @@ async fn publish(mut registration: HostileConnection, parts_mib: &[usize]) -> Op
     });
     let body = body.to_string();
     registration.request(post_head("/register", "", body.len()) + &body).await?;
+
+    // The node connects as a subscriber. Each of its connections receives the same message.
     loop {
-        let (stream, attacker) =
-            (Box::new(listener.accept().await.ok()?.0), Arc::clone(&registration.attacker));
-        let mut connection = HostileConnection { stream, attacker, number: 0 };
-        let message = async {
-            connection.request(publisher_handshake()).await?;
-            for mib in parts_mib {
-                connection.send([&[3][..], &((mib * MIB) as u64).to_be_bytes()].concat()).await?;
-                for _ in 0..*mib {
-                    connection.send(&FILLER).await?;
-                }
-            }
-            connection.idle().await
-        };
-        message.await;
+        let (stream, _peer) = listener.accept().await.ok()?;
+        let attacker = Arc::clone(&registration.attacker);
+        let connection = HostileConnection { stream: Box::new(stream), attacker, number: 0 };
+        unfinished_multipart_message(connection, parts_mib).await;
     }
+}
+
+/// Sends the handshake of a ZeroMQ publisher and parts of these sizes in MiB, each of which announces another part.
+async fn unfinished_multipart_message(mut connection: HostileConnection, parts_mib: &[usize]) -> Option<()> {
+    /// The flags of a frame that has a length of eight bytes and is not the last one of its message.
+    const LONG_AND_MORE: u8 = 3;
+
+    connection.request(publisher_handshake()).await?;
+    for &part_mib in parts_mib {
+        let mut head = vec![LONG_AND_MORE];
+        head.extend(((part_mib * MIB) as u64).to_be_bytes());
+        connection.send(head).await?;
+        for _ in 0..part_mib {
+            connection.send(&FILLER).await?;
+        }
+    }
+    connection.idle().await
 }
 
 /// Returns all that a ZeroMQ publisher sends before its first message.
@@ -252,42 +417,62 @@ fn publisher_handshake() -> Vec<u8> {
     bytes
 }
 
+/// Returns a frame of the block protocol without its payload, which the caller sends or withholds.
 fn frame(request_id: u64, body: &Body, payload_bytes: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     body.encode(request_id, payload_bytes as u32, &mut bytes);
     bytes
 }
 
+/// Returns the first frame of a client of the block protocol.
 pub(super) fn hello() -> Vec<u8> {
     let hello = Hello { version_min: VERSION_MIN, version_max: VERSION, cluster_id: ClusterId([0; 16]) };
     frame(0, &Body::Hello(hello), 0)
 }
 
+/// Returns a put into memory with the longest deadline, so that the node waits for its payload as long as possible.
 fn put(key: BlockKey, crc32: u32) -> Body {
-    let (ack, retention, deadline_ms) = (AckLevel::Host, Retention::default(), CALL_DEADLINE_MS_MAX as u32);
-    Body::PutBlock(PutBlock { index: 0, ack, retention, depth: 0, deadline_ms, key, crc32 })
+    Body::PutBlock(PutBlock {
+        index: 0,
+        ack: AckLevel::Host,
+        retention: Retention::default(),
+        depth: 0,
+        deadline_ms: CALL_DEADLINE_MS_MAX as u32,
+        key,
+        crc32,
+    })
 }
 
+/// Returns the handshake and the put of the largest block, without its payload.
 fn large_put() -> Vec<u8> {
-    [hello(), frame(1, &put(BlockKey([1; 32]), 0), BLOCK_BYTES_MAX)].concat()
+    let put = put(BlockKey([1; 32]), 0);
+    [hello(), frame(1, &put, BLOCK_BYTES_MAX)].concat()
 }
 
-/// Puts eight blocks of its own and requests them again and again, so that the node cannot evict them.
+/// Puts blocks of its own and requests each of them many times without reading, so that the node cannot evict them.
 async fn unread_gets(mut connection: HostileConnection) -> Option<()> {
-    let (chain, crc32) = (chain(u64::MAX - connection.number, 8), crc32fast::hash(&FILLER));
+    // The seeds of the normal traffic count up from zero.
+    let chain = chain(u64::MAX - connection.number, UNREAD_BLOCKS);
+    let crc32 = crc32fast::hash(&FILLER);
     connection.send(hello()).await?;
+
     let mut entries = Vec::new();
-    for (request_id, key) in (1..).step_by(2).zip(chain.keys()) {
-        connection.request(frame(request_id, &put(*key, crc32), MIB)).await?;
+    let mut request_id = 0;
+    for &key in chain.keys() {
+        request_id += 1;
+        connection.request(frame(request_id, &put(key, crc32), MIB)).await?;
         connection.send(&FILLER).await?;
-        entries.push(GetEntry { key: *key, capacity: MIB as u32 });
+
+        entries.push(GetEntry { key, capacity: MIB as u32 });
         let get = Get {
             deadline_ms: CALL_DEADLINE_MS_MAX as u32,
             urgency: Urgency::Urgent,
             incarnation: Incarnation(0),
-            entries: entries.repeat(CHAIN_BLOCKS_MAX / 8),
+            // The last get has as many entries as a chain can have blocks.
+            entries: entries.repeat(CHAIN_BLOCKS_MAX / UNREAD_BLOCKS),
         };
-        connection.request(frame(request_id + 1, &Body::Get(get), 0)).await?;
+        request_id += 1;
+        connection.request(frame(request_id, &Body::Get(get), 0)).await?;
     }
     std::future::pending().await
 }

@@ -3,6 +3,7 @@
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -22,6 +23,15 @@ const CONNECT_INTERVAL: Duration = Duration::from_micros(200);
 /// TLS handshakes of an attacker at a time. With more, they would time out instead of completing.
 const HANDSHAKES_MAX: usize = 32;
 
+/// Pause between two parts of a slow request. No timeout for stalls notices it.
+const TRICKLE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Requests that a flood sends in one write.
+const FLOOD_BATCH_REQUESTS: usize = 16;
+
+/// Bytes of one write. Longer messages are split, so that the sent part of a stalled message is counted.
+const WRITE_BYTES_MAX: usize = 64 << 10;
+
 /// What an attacker does on one connection. `None` means that the connection has failed.
 pub(super) type AttackScript = fn(HostileConnection) -> BoxFuture<'static, Option<()>>;
 
@@ -36,33 +46,42 @@ pub(super) enum ListenerAddress {
     /// A port on loopback, and the certificate for a TLS handshake.
     Tcp(u16, Option<Tls>),
     /// The socket for shared memory.
-    Unix(std::path::PathBuf),
+    Unix(PathBuf),
 }
 
 impl ListenerAddress {
     /// Connects, and performs the handshake of TLS or of shared memory.
     pub(super) async fn connect(&self) -> Option<Box<dyn ByteStream>> {
         match self {
-            Self::Tcp(port, tls) => {
-                let stream = TcpStream::connect(("127.0.0.1", *port)).await.ok()?;
-                stream.set_nodelay(true).ok()?;
-                // Connections in TIME_WAIT would use up the ports of this host.
-                socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).ok()?;
-                let Some(tls) = tls else { return Some(Box::new(stream)) };
-                Some(Box::new(tls.connect(stream).await.ok()?))
-            }
-            Self::Unix(path) => {
-                let stream = UnixStream::connect(path).await.ok()?;
-                let memory = memfd_create("hostile", MemfdFlags::CLOEXEC).ok()?;
-                let memory = [memory.as_fd()];
-                let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-                let mut control = SendAncillaryBuffer::new(&mut space);
-                control.push(SendAncillaryMessage::ScmRights(&memory));
-                sendmsg(&stream, &[IoSlice::new(b"HRTHshm\x01")], &mut control, SendFlags::NOSIGNAL).ok()?;
-                Some(Box::new(stream))
-            }
+            Self::Tcp(port, tls) => connect_tcp(*port, tls.as_ref()).await,
+            Self::Unix(path) => connect_unix(path).await,
         }
     }
+}
+
+async fn connect_tcp(port: u16, tls: Option<&Tls>) -> Option<Box<dyn ByteStream>> {
+    let stream = TcpStream::connect(("127.0.0.1", port)).await.ok()?;
+    stream.set_nodelay(true).ok()?;
+    // Connections in TIME_WAIT would use up the ports of this host.
+    socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).ok()?;
+
+    let Some(tls) = tls else { return Some(Box::new(stream)) };
+    let tls_stream = tls.connect(stream).await.ok()?;
+    Some(Box::new(tls_stream))
+}
+
+/// Connects to the socket for shared memory, and sends its handshake with the descriptor of an empty memory file.
+async fn connect_unix(path: &Path) -> Option<Box<dyn ByteStream>> {
+    let stream = UnixStream::connect(path).await.ok()?;
+
+    let memory_file = memfd_create("hostile", MemfdFlags::CLOEXEC).ok()?;
+    let descriptors = [memory_file.as_fd()];
+    let mut control_space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut control_space);
+    control.push(SendAncillaryMessage::ScmRights(&descriptors));
+
+    sendmsg(&stream, &[IoSlice::new(b"HRTHshm\x01")], &mut control, SendFlags::NOSIGNAL).ok()?;
+    Some(Box::new(stream))
 }
 
 /// What the connections of an attacker share.
@@ -83,39 +102,55 @@ impl Attacker {
 
     /// Runs `script` on `count` connections, and replaces those that end. It stops with its runtime.
     pub(super) async fn run(self: Arc<Self>, address: ListenerAddress, count: usize, script: AttackScript) {
-        let (free, mut pace) = (Arc::new(Semaphore::new(count)), tokio::time::interval(CONNECT_INTERVAL));
-        pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let connection_permits = Arc::new(Semaphore::new(count));
         let has_tls = matches!(address, ListenerAddress::Tcp(_, Some(_)));
-        let connecting = Arc::new(Semaphore::new(if has_tls { HANDSHAKES_MAX } else { count }));
-        while let Ok(permit) = Arc::clone(&free).acquire_owned().await {
-            let handshake = Arc::clone(&connecting).acquire_owned().await;
+        let handshakes_max = if has_tls { HANDSHAKES_MAX } else { count };
+        let handshake_permits = Arc::new(Semaphore::new(handshakes_max));
+        let mut pace = tokio::time::interval(CONNECT_INTERVAL);
+        pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        while let Ok(connection_permit) = Arc::clone(&connection_permits).acquire_owned().await {
+            let handshake_permit = Arc::clone(&handshake_permits).acquire_owned().await;
             pace.tick().await;
-            let (attacker, address) = (Arc::clone(&self), address.clone());
+
+            let attacker = Arc::clone(&self);
+            let address = address.clone();
             tokio::spawn(async move {
-                let (_permit, stream) = (permit, address.connect().await?);
-                drop(handshake);
+                // The end of this task releases the permit for the next connection.
+                let _connection_permit = connection_permit;
+                let stream = address.connect().await?;
+                drop(handshake_permit);
                 let number = attacker.connections.fetch_add(1, Ordering::Relaxed);
                 script(HostileConnection { stream, attacker, number }).await
             });
         }
     }
 
-    pub(super) fn count(&self, requests: usize, bytes: usize) {
+    pub(super) fn count_requests(&self, requests: usize) {
         self.requests.fetch_add(requests as u64, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_sent_bytes(&self, bytes: usize) {
         self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Returns the first message of a TLS handshake. Sending it again costs the attacker nothing, and the node a signature.
     pub(super) async fn client_hello(&self) -> Option<&[u8]> {
-        let record = || async {
-            let listener = TcpListener::bind("127.0.0.1:0").await.ok()?;
-            let address = ListenerAddress::Tcp(listener.local_addr().ok()?.port(), self.tls.clone());
-            tokio::spawn(async move { address.connect().await });
-            let mut hello = Vec::with_capacity(4_096);
-            listener.accept().await.ok()?.0.read_buf(&mut hello).await.ok()?;
-            Some(hello)
-        };
-        self.client_hello.get_or_init(record).await.as_deref()
+        let hello = self.client_hello.get_or_init(|| self.record_client_hello()).await;
+        hello.as_deref()
+    }
+
+    /// Begins a TLS handshake with a listener of its own, and returns what arrives there.
+    async fn record_client_hello(&self) -> Option<Vec<u8>> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.ok()?;
+        let port = listener.local_addr().ok()?.port();
+        let address = ListenerAddress::Tcp(port, self.tls.clone());
+        tokio::spawn(async move { address.connect().await });
+
+        let (mut stream, _peer) = listener.accept().await.ok()?;
+        let mut hello = Vec::with_capacity(4_096);
+        stream.read_buf(&mut hello).await.ok()?;
+        Some(hello)
     }
 }
 
@@ -130,14 +165,15 @@ pub(super) struct HostileConnection {
 impl HostileConnection {
     /// Sends the start of a request, or all of it.
     pub(super) async fn request(&mut self, bytes: impl AsRef<[u8]>) -> Option<()> {
-        self.attacker.count(1, 0);
+        self.attacker.count_requests(1);
         self.send(bytes).await
     }
 
+    /// Sends bytes that begin no new request.
     pub(super) async fn send(&mut self, bytes: impl AsRef<[u8]>) -> Option<()> {
-        for part in bytes.as_ref().chunks(64 << 10) {
+        for part in bytes.as_ref().chunks(WRITE_BYTES_MAX) {
             self.stream.write_all(part).await.ok()?;
-            self.attacker.count(0, part.len());
+            self.attacker.count_sent_bytes(part.len());
         }
         self.stream.flush().await.ok()
     }
@@ -148,26 +184,27 @@ impl HostileConnection {
         self.idle().await
     }
 
-    /// Sends `head`, and then `part` twenty times per second, which no timeout for stalls notices.
+    /// Sends `head`, and then `part` at every [`TRICKLE_INTERVAL`].
     pub(super) async fn trickle(mut self, head: impl AsRef<[u8]>, part: &[u8]) -> Option<()> {
         self.request(head).await?;
         loop {
             self.send(part).await?;
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(TRICKLE_INTERVAL).await;
         }
     }
 
     /// Repeats a request, and reads no answer.
     pub(super) async fn flood(mut self, request: impl AsRef<[u8]>) -> Option<()> {
-        let batch = request.as_ref().repeat(16);
+        let batch = request.as_ref().repeat(FLOOD_BATCH_REQUESTS);
         loop {
             self.send(&batch).await?;
-            self.attacker.count(16, 0);
+            self.attacker.count_requests(FLOOD_BATCH_REQUESTS);
         }
     }
 
     /// Discards what arrives until the peer closes the connection.
     pub(super) async fn idle(mut self) -> Option<()> {
-        tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await.ok().map(drop)
+        tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await.ok()?;
+        Some(())
     }
 }

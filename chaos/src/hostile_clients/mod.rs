@@ -8,7 +8,6 @@ mod target;
 pub mod tenants;
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -21,16 +20,20 @@ use tokio::time::{sleep, timeout};
 
 use attacks::{ATTACKS, Attack, TlsUse};
 use connection::{Attacker, ListenerAddress};
-use target::{Target, is_answered};
+use target::Target;
 
-/// Time between two health probes, and the time in which each must be answered, as in Kubernetes.
+/// Time between two health probes. It is short, so that a short attack meets several of them.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+/// Time in which a health probe must be answered, as in Kubernetes.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time between two normal operations, and the time after which one has failed.
+/// Time between two normal operations.
 const OPERATION_INTERVAL: Duration = Duration::from_millis(2);
+/// Time after which a normal operation has failed.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time between two readings of the memory.
+/// Time between two readings of the memory. A shorter peak may be missed.
 const MEMORY_INTERVAL: Duration = Duration::from_millis(20);
+/// The nice value of the attackers' thread: the lowest priority.
+const ATTACKER_NICENESS: i32 = 19;
 /// Goal for the memory that an attack may occupy.
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
 /// Goal for the latency during an attack, relative to that without it.
@@ -108,76 +111,72 @@ pub fn run<'a>(
 }
 
 async fn run_attacks(options: &HostileOptions, report: &mut dyn FnMut(AttackResult)) -> anyhow::Result<()> {
-    let (mut idle_traffic, mut previous) = (HashMap::new(), None);
+    let mut idle_traffic_by_kind = HashMap::new();
+    let mut previous_target: Option<Target> = None;
     for attack in ATTACKS {
-        let has_tls = attack.tls != TlsUse::Off;
-        let name = format!("{:?}{}: {}", attack.port, if has_tls { " with TLS" } else { "" }, attack.name);
+        let name = attack.full_name();
         if options.only.as_ref().is_some_and(|text| !name.contains(text)) {
             continue;
         }
-        let kind = (attack.port, has_tls);
-        let mut target = match previous.take().filter(|(other, _)| *other == kind && !options.restarts) {
-            Some((_, target)) => target,
-            None => Target::start(attack.port, has_tls).await?,
+
+        let kind = attack.target_kind();
+        if options.restarts || previous_target.as_ref().is_some_and(|target| target.kind != kind) {
+            // This ends the previous process before the next one starts.
+            previous_target = None;
+        }
+        let mut target = match previous_target.take() {
+            Some(target) => target,
+            None => Target::start(kind).await?,
         };
-        let idle = match idle_traffic.entry(kind) {
-            Entry::Occupied(known) => *known.get(),
-            Entry::Vacant(unknown) => {
-                let operate = async || target.operate().await;
-                *unknown.insert(
-                    measure(options.duration / 2, OPERATION_INTERVAL, OPERATION_TIMEOUT, operate).await?,
-                )
-            }
+
+        let idle_traffic = match idle_traffic_by_kind.get(&kind) {
+            Some(&traffic) => traffic,
+            None => measure_traffic(options.duration / 2, async || target.operate().await).await?,
         };
-        report(
-            measure_attack(&mut target, attack, name.clone(), idle, options.duration)
-                .await
-                .context(name.clone())?,
-        );
-        ensure!(
-            target.is_serving().await?,
-            "{name}: the process does not serve its clients after the attack"
-        );
-        previous = Some((kind, target));
+        idle_traffic_by_kind.insert(kind, idle_traffic);
+
+        let result = measure_attack(&mut target, attack, idle_traffic, options.duration).await;
+        report(result.context(name.clone())?);
+        let is_serving = target.is_serving().await?;
+        ensure!(is_serving, "{name}: the process does not serve its clients after the attack");
+        previous_target = Some(target);
     }
     Ok(())
 }
 
+/// Runs an attack, and measures the normal traffic, the probes and the memory for `duration`.
 async fn measure_attack(
     target: &mut Target,
     attack: &Attack,
-    name: String,
     idle_traffic: TrafficResult,
     duration: Duration,
 ) -> anyhow::Result<AttackResult> {
-    let address = match target.address.clone() {
-        ListenerAddress::Tcp(port, _) => {
-            ListenerAddress::Tcp(port, target.reader.clone().filter(|_| attack.tls == TlsUse::Certified))
-        }
-        unix @ ListenerAddress::Unix(_) => unix,
-    };
-    let (process_id, (http, probe)) = (target.process_id, target.probe.clone());
-    let (attacker, idle_bytes) = (Attacker::new(target.reader.clone()), resident_bytes(process_id)?);
+    let process_id = target.process_id;
+    let probe = target.probe.clone();
+    let idle_bytes = resident_bytes(process_id)?;
+
+    let attacker = Attacker::new(target.reader.clone());
+    let address = attacked_address(target, attack);
     let runtime = AttackerRuntime::start()?;
     runtime.spawn(Arc::clone(&attacker).run(address, attack.connections, attack.script));
-    let mut peak_bytes = idle_bytes;
-    let (traffic, probes, _) = tokio::try_join!(
-        measure(duration, OPERATION_INTERVAL, OPERATION_TIMEOUT, async || target.operate().await),
-        measure(duration, PROBE_INTERVAL, PROBE_TIMEOUT, async || Ok(is_answered(&http, &probe).await)),
-        measure(duration, MEMORY_INTERVAL, duration, async || {
-            peak_bytes = peak_bytes.max(resident_bytes(process_id)?);
-            Ok(true)
-        }),
+
+    let (traffic, probes, peak_bytes) = tokio::try_join!(
+        measure_traffic(duration, async || target.operate().await),
+        measure(duration, PROBE_INTERVAL, PROBE_TIMEOUT, async || Ok(probe.is_answered().await)),
+        measure_peak_bytes(process_id, duration),
     )?;
-    let [connections, requests, sent_bytes] =
-        [&attacker.connections, &attacker.requests, &attacker.sent_bytes].map(|n| n.load(Ordering::Relaxed));
-    let (memory_bytes, is_serving) = (peak_bytes - idle_bytes, target.is_serving().await?);
+    let connections = attacker.connections.load(Ordering::Relaxed);
+    let requests = attacker.requests.load(Ordering::Relaxed);
+    let sent_bytes = attacker.sent_bytes.load(Ordering::Relaxed);
+
+    // The attack goes on until `runtime` is dropped.
+    let is_serving = target.is_serving().await?;
     Ok(AttackResult {
-        name,
+        name: attack.full_name(),
         connections,
         requests,
         sent_bytes,
-        memory_bytes,
+        memory_bytes: peak_bytes.saturating_sub(idle_bytes),
         probes,
         traffic,
         idle_traffic,
@@ -185,22 +184,64 @@ async fn measure_attack(
     })
 }
 
+/// Returns the address of the attacked port, with a certificate only if the attacker completes its handshakes.
+fn attacked_address(target: &Target, attack: &Attack) -> ListenerAddress {
+    match target.address {
+        ListenerAddress::Tcp(port, _) if attack.tls == TlsUse::Certified => {
+            ListenerAddress::Tcp(port, target.reader.clone())
+        }
+        ListenerAddress::Tcp(port, _) => ListenerAddress::Tcp(port, None),
+        ListenerAddress::Unix(_) => target.address.clone(),
+    }
+}
+
+/// Returns the highest of the readings of a process's memory during `duration`.
+async fn measure_peak_bytes(process_id: u32, duration: Duration) -> anyhow::Result<u64> {
+    let end = Instant::now() + duration;
+    let mut peak_bytes = 0;
+    loop {
+        peak_bytes = peak_bytes.max(resident_bytes(process_id)?);
+        sleep(MEMORY_INTERVAL).await;
+        if Instant::now() >= end {
+            return Ok(peak_bytes);
+        }
+    }
+}
+
+/// Repeats an operation of the normal traffic for `duration`. The operation returns whether it has succeeded.
+async fn measure_traffic(
+    duration: Duration,
+    operation: impl AsyncFnMut() -> anyhow::Result<bool>,
+) -> anyhow::Result<TrafficResult> {
+    measure(duration, OPERATION_INTERVAL, OPERATION_TIMEOUT, operation).await
+}
+
 /// Repeats an operation for `duration`, at least once. The operation returns whether it has succeeded.
 async fn measure(
     duration: Duration,
     pause: Duration,
-    limit: Duration,
+    operation_timeout: Duration,
     mut operation: impl AsyncFnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<TrafficResult> {
-    let (end, mut latencies, mut failed) = (Instant::now() + duration, Vec::new(), 0);
+    let end = Instant::now() + duration;
+    let mut latencies = Vec::new();
+    let mut failed = 0;
     while latencies.is_empty() || Instant::now() < end {
         let began = Instant::now();
-        failed += usize::from(!timeout(limit, operation()).await.unwrap_or(Ok(false))?);
+        let has_succeeded = match timeout(operation_timeout, operation()).await {
+            Ok(result) => result?,
+            Err(_timed_out) => false,
+        };
         latencies.push(began.elapsed());
+        if !has_succeeded {
+            failed += 1;
+        }
         sleep(pause).await;
     }
+
     latencies.sort_unstable();
-    Ok(TrafficResult { operations: latencies.len(), failed, p99: latencies[latencies.len() * 99 / 100] })
+    let p99 = latencies[latencies.len() * 99 / 100];
+    Ok(TrafficResult { operations: latencies.len(), failed, p99 })
 }
 
 /// The thread of the attackers. It yields the processor to all others, as if it were on another machine. Dropping it ends
@@ -209,15 +250,17 @@ struct AttackerRuntime(Option<Runtime>);
 
 impl AttackerRuntime {
     fn start() -> anyhow::Result<Self> {
-        let mut files = getrlimit(Resource::Nofile);
-        files.current = files.maximum;
-        setrlimit(Resource::Nofile, files).context("cannot raise the limit of open files")?;
-        let yield_processor = || {
-            // Without this, only the figures would be worse.
-            let _result = setpriority_process(None, 19);
-        };
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        Ok(Self(Some(builder.worker_threads(1).on_thread_start(yield_processor).enable_all().build()?)))
+        // An attack has thousands of connections.
+        let mut file_limit = getrlimit(Resource::Nofile);
+        file_limit.current = file_limit.maximum;
+        setrlimit(Resource::Nofile, file_limit).context("cannot raise the limit of open files")?;
+
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .on_thread_start(lower_thread_priority)
+            .enable_all()
+            .build()?;
+        Ok(Self(Some(runtime)))
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -233,7 +276,12 @@ impl Drop for AttackerRuntime {
     }
 }
 
-/// Returns the memory of a process that is its own. Blocks are in shared memory, which has a fixed size.
+fn lower_thread_priority() {
+    // An error is ignored, because it only makes the figures worse.
+    let _result = setpriority_process(None, ATTACKER_NICENESS);
+}
+
+/// Returns the anonymous resident memory of a process. That excludes the blocks, whose shared memory has a fixed size.
 fn resident_bytes(process_id: u32) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process_id}/status"))?;
     let line =

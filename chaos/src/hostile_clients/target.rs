@@ -1,5 +1,6 @@
 //! The process that is attacked, its health probe and its normal traffic.
 
+use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,9 @@ use anyhow::{Context, ensure};
 use hearth_client::{Client, ClientConfig, Tls, TransportKind};
 use hearth_proto::AckLevel;
 use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{CertificateAuthority, NodeOptions, NodeProcess, TIMEOUT, free_port, sibling_binary};
+use hearth_tests::{
+    CertificateAuthority, NodeOptions, NodeProcess, POLL_INTERVAL, TIMEOUT, free_port, sibling_binary,
+};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,6 +25,10 @@ const CHAIN_BLOCKS: usize = 4;
 const BLOCK_BYTES: usize = 64 << 10;
 /// A call of the gateway that reads, parses and tokenizes a request, and needs no answer of an engine.
 pub(super) const COUNT_PATH: &str = "/v1/messages/count_tokens";
+/// Timeout of one attempt of [`eventually`], so that an attempt that hangs leaves time for others.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(TIMEOUT.as_millis() as u64 / 4);
+/// The start of a successful HTTP response.
+const STATUS_OK: &[u8] = b"HTTP/1.1 200";
 
 /// A listener of a node, or that of the gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -31,6 +38,34 @@ pub(super) enum TargetPort {
     Blocks,
     Unix,
     Gateway,
+}
+
+/// Whether the listeners of a node require TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Encryption {
+    Off,
+    Tls,
+}
+
+/// What determines a [`Target`]. Attacks of one kind can share a process, and the measurement without an attack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct TargetKind {
+    pub(super) port: TargetPort,
+    pub(super) encryption: Encryption,
+}
+
+/// The request with which an orchestrator checks that a process is ready.
+#[derive(Clone)]
+pub(super) struct ReadinessProbe {
+    address: ListenerAddress,
+    path: &'static str,
+}
+
+impl ReadinessProbe {
+    /// Sends the request on a new connection, and returns whether the status is 200.
+    pub(super) async fn is_answered(&self) -> bool {
+        is_answered(&self.address, &get_request(self.path)).await
+    }
 }
 
 /// A node with all listeners.
@@ -43,7 +78,7 @@ pub(super) struct TargetNode {
 }
 
 impl TargetNode {
-    pub(super) async fn start(has_tls: bool) -> anyhow::Result<Self> {
+    pub(super) async fn start(encryption: Encryption) -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
         let probe_port = free_port();
         let mut extra = vec![
@@ -51,12 +86,13 @@ impl TargetNode {
             format!("--probe-listen=127.0.0.1:{probe_port}"),
         ];
         let mut certificates = None;
-        if has_tls {
+        if encryption == Encryption::Tls {
             let authority = CertificateAuthority::new()?;
-            let own = authority.issue_role("hearth", "hearth://node")?;
-            extra.push(format!("--tls-dir={}", own.path().display()));
-            certificates = Some((authority, own));
+            let node_certificate = authority.issue_role("hearth", "hearth://node")?;
+            extra.push(format!("--tls-dir={}", node_certificate.path().display()));
+            certificates = Some((authority, node_certificate));
         }
+
         let options = NodeOptions { nvme_capacity: "512MiB".into(), extra, ..Default::default() };
         let process = NodeProcess::start(folder.path().to_owned(), None, options)?;
         let node = Self { process, probe_port, certificates, folder };
@@ -65,8 +101,9 @@ impl TargetNode {
     }
 
     pub(super) async fn wait_ready(&self) -> anyhow::Result<()> {
-        let http = self.address(TargetPort::Http, self.certificate("reader")?);
-        let is_ready = eventually(async || Ok(is_answered(&http, &get("/readyz")).await)).await?;
+        let address = self.address(TargetPort::Http, self.certificate("reader")?);
+        let probe = ReadinessProbe { address, path: "/readyz" };
+        let is_ready = eventually(async || Ok(probe.is_answered().await)).await?;
         ensure!(is_ready, "the node does not start: {}", self.process.log_tail());
         Ok(())
     }
@@ -74,7 +111,9 @@ impl TargetNode {
     /// Issues a certificate for `hearth://ROLE`, if the node uses TLS.
     pub(super) fn certificate(&self, role: &str) -> anyhow::Result<Option<Tls>> {
         let Some((authority, _)) = &self.certificates else { return Ok(None) };
-        Ok(Some(Tls::read(authority.issue_role("client", &format!("hearth://{role}"))?.path())?))
+        let folder = authority.issue_role("client", &format!("hearth://{role}"))?;
+        let tls = Tls::read(folder.path())?;
+        Ok(Some(tls))
     }
 
     /// Returns the settings of a client that uses TCP.
@@ -83,17 +122,17 @@ impl TargetNode {
         Ok(ClientConfig { tls: self.certificate(role)?, socket_dir: None, ..defaults })
     }
 
+    /// Returns the address of a listener. A connection to a TCP port uses the certificate `tls`.
     pub(super) fn address(&self, port: TargetPort, tls: Option<Tls>) -> ListenerAddress {
         let NodeProcess { http_port, control_port, data_port, .. } = self.process;
-        let number = match port {
-            TargetPort::Http | TargetPort::Gateway => http_port,
-            TargetPort::Grpc => control_port,
-            TargetPort::Blocks => data_port,
+        match port {
+            TargetPort::Http | TargetPort::Gateway => ListenerAddress::Tcp(http_port, tls),
+            TargetPort::Grpc => ListenerAddress::Tcp(control_port, tls),
+            TargetPort::Blocks => ListenerAddress::Tcp(data_port, tls),
             TargetPort::Unix => {
-                return ListenerAddress::Unix(self.folder.path().join(format!("127.0.0.1:{data_port}.sock")));
+                ListenerAddress::Unix(self.folder.path().join(format!("127.0.0.1:{data_port}.sock")))
             }
-        };
-        ListenerAddress::Tcp(number, tls)
+        }
     }
 }
 
@@ -107,85 +146,128 @@ struct TargetGateway {
 
 impl TargetGateway {
     async fn start() -> anyhow::Result<Self> {
-        let (folder, port) = (tempfile::tempdir()?, free_port());
-        let (path, engine) = (folder.path().display(), TcpListener::bind("127.0.0.1:0").await?);
-        let tokenizer = json!({
-            "version": "1.0", "added_tokens": [], "pre_tokenizer": { "type": "Whitespace" },
-            "model": { "type": "WordLevel", "vocab": { "a": 0 }, "unk_token": "a" },
-        });
-        let tenants = ["modest", "greedy"].map(|name| format!("tenants.{name}.keys = \"{path}/{name}\"\n"));
-        for (name, content) in [
-            ("tokenizer.json", tokenizer.to_string()),
-            ("tokenizer_config.json", json!({ "chat_template": "{{ messages[0].content }}" }).to_string()),
-            ("gateway.toml", tenants.concat()),
-            ("modest", "modest".into()),
-            ("greedy", "greedy".into()),
-        ] {
-            std::fs::write(folder.path().join(name), content)?;
-        }
+        let folder = tempfile::tempdir()?;
+        let port = free_port();
+        write_gateway_files(folder.path())?;
+
+        let engine_listener = TcpListener::bind("127.0.0.1:0").await?;
         let process = Command::new(sibling_binary("hearth-gateway")?)
-            .arg(format!("--engine=one=http://{}", engine.local_addr()?))
-            .args([format!("--listen=127.0.0.1:{port}"), format!("--config={path}/gateway.toml")])
+            .arg(format!("--engine=one=http://{}", engine_listener.local_addr()?))
+            .arg(format!("--listen=127.0.0.1:{port}"))
+            .arg(format!("--config={}/gateway.toml", folder.path().display()))
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .kill_on_drop(true)
             .spawn()?;
+
         let models = json!({ "data": [{ "id": "m", "root": folder.path(), "max_model_len": 1 << 20 }] });
-        let answer = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{models}");
-        let engine = tokio::spawn(async move {
-            while let Ok((mut stream, _)) = engine.accept().await {
-                // The gateway repeats a request that fails.
-                let _request = stream.read(&mut [0; 4_096]).await;
-                let _sent = stream.write_all(answer.as_bytes()).await;
-            }
-        });
+        let response = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{models}");
+        let engine = tokio::spawn(answer_all_requests(engine_listener, response));
         Ok(Self { process, port, _engine: AbortOnDropHandle::new(engine), _folder: folder })
+    }
+}
+
+/// Writes the files of a model with one token, the configuration of the gateway, and the keys of its tenants.
+fn write_gateway_files(folder: &Path) -> std::io::Result<()> {
+    let tokenizer = json!({
+        "version": "1.0", "added_tokens": [], "pre_tokenizer": { "type": "Whitespace" },
+        "model": { "type": "WordLevel", "vocab": { "a": 0 }, "unk_token": "a" },
+    });
+    let tokenizer_config = json!({ "chat_template": "{{ messages[0].content }}" });
+    std::fs::write(folder.join("tokenizer.json"), tokenizer.to_string())?;
+    std::fs::write(folder.join("tokenizer_config.json"), tokenizer_config.to_string())?;
+
+    let mut config = String::new();
+    for tenant in ["modest", "greedy"] {
+        let key_file = folder.join(tenant);
+        std::fs::write(&key_file, tenant)?;
+        config += &format!("tenants.{tenant}.keys = \"{}\"\n", key_file.display());
+    }
+    std::fs::write(folder.join("gateway.toml"), config)
+}
+
+/// Acts as an engine that gives the same HTTP response to every request.
+async fn answer_all_requests(listener: TcpListener, response: String) {
+    while let Ok((mut stream, _peer)) = listener.accept().await {
+        // Errors are ignored, because the gateway repeats a request that fails.
+        let _request = stream.read(&mut [0; 4_096]).await;
+        let _sent = stream.write_all(response.as_bytes()).await;
     }
 }
 
 /// A new process, and a client that uses one of its ports as intended.
 pub(super) struct Target {
-    port: TargetPort,
-    /// The address of that port, with the certificate of an operator.
+    pub(super) kind: TargetKind,
+    /// The address of the port, with the certificate of an operator.
     pub(super) address: ListenerAddress,
     /// The certificate of an attacker.
     pub(super) reader: Option<Tls>,
     pub(super) process_id: u32,
-    /// The address and the request of the readiness probe.
-    pub(super) probe: (ListenerAddress, String),
+    pub(super) probe: ReadinessProbe,
+    /// `None` for a gateway.
     client: Option<Client>,
     operations: u64,
+    /// The node or the gateway. Dropping it ends the process.
     _process: Box<dyn Send>,
 }
 
 impl Target {
-    pub(super) async fn start(port: TargetPort, has_tls: bool) -> anyhow::Result<Self> {
-        let (address, reader, process_id, probe, client, process): (_, _, _, _, _, Box<dyn Send>);
-        if port == TargetPort::Gateway {
-            let gateway = TargetGateway::start().await?;
-            address = ListenerAddress::Tcp(gateway.port, None);
-            (reader, client, probe) = (None, None, (address.clone(), get("/ready")));
-            (process_id, process) = (gateway.process.id(), Box::new(gateway));
+    /// Starts a process, and waits until it serves the normal traffic.
+    pub(super) async fn start(kind: TargetKind) -> anyhow::Result<Self> {
+        let port = kind.port;
+        let mut target = if port == TargetPort::Gateway {
+            Self::start_gateway(kind).await?
         } else {
-            let node = TargetNode::start(has_tls).await?;
-            let socket_dir = (port == TargetPort::Unix).then(|| node.folder.path().to_owned());
-            let config = ClientConfig { socket_dir, ..node.client_config("operator")? };
-            (address, reader) = (node.address(port, config.tls.clone()), node.certificate("reader")?);
-            probe = (ListenerAddress::Tcp(node.probe_port, None), get("/readyz"));
-            (client, process_id, process) =
-                (Some(Client::new(config)?), node.process.process_id(), Box::new(node));
-        }
-        let process_id = process_id.context("the process has ended")?;
-        let mut target =
-            Self { port, address, reader, process_id, probe, client, operations: 0, _process: process };
+            Self::start_node(kind).await?
+        };
         ensure!(target.is_serving().await?, "normal traffic on the port {port:?} fails without an attack");
         Ok(target)
     }
 
+    async fn start_gateway(kind: TargetKind) -> anyhow::Result<Self> {
+        let gateway = TargetGateway::start().await?;
+        let address = ListenerAddress::Tcp(gateway.port, None);
+        Ok(Self {
+            kind,
+            address: address.clone(),
+            reader: None,
+            process_id: gateway.process.id().context("the process has ended")?,
+            probe: ReadinessProbe { address, path: "/ready" },
+            client: None,
+            operations: 0,
+            _process: Box::new(gateway),
+        })
+    }
+
+    async fn start_node(kind: TargetKind) -> anyhow::Result<Self> {
+        let node = TargetNode::start(kind.encryption).await?;
+        let mut config = node.client_config("operator")?;
+        if kind.port == TargetPort::Unix {
+            config.socket_dir = Some(node.folder.path().to_owned());
+        }
+
+        Ok(Self {
+            kind,
+            address: node.address(kind.port, config.tls.clone()),
+            reader: node.certificate("reader")?,
+            process_id: node.process.process_id().context("the process has ended")?,
+            probe: ReadinessProbe { address: ListenerAddress::Tcp(node.probe_port, None), path: "/readyz" },
+            client: Some(Client::new(config)?),
+            operations: 0,
+            _process: Box::new(node),
+        })
+    }
+
     /// Whether a probe and an operation succeed within [`TIMEOUT`].
     pub(super) async fn is_serving(&mut self) -> anyhow::Result<bool> {
-        eventually(async || Ok(is_answered(&self.probe.0, &self.probe.1).await && self.operate().await?))
-            .await
+        eventually(async || self.probe_and_operate().await).await
+    }
+
+    async fn probe_and_operate(&mut self) -> anyhow::Result<bool> {
+        if !self.probe.is_answered().await {
+            return Ok(false);
+        }
+        self.operate().await
     }
 
     /// Performs one normal operation on the port. Returns whether all of it succeeded: a miss is a failure.
@@ -194,24 +276,30 @@ impl Target {
     /// A block has wrong bytes.
     pub(super) async fn operate(&mut self) -> anyhow::Result<bool> {
         self.operations += 1;
-        Ok(match self.port {
-            TargetPort::Gateway => is_answered(&self.address, &count_request("modest", 1_000)).await,
+        match self.kind.port {
+            TargetPort::Gateway => Ok(is_answered(&self.address, &count_request("modest", 1_000)).await),
             TargetPort::Http => {
-                is_answered(&self.address, &get("/version")).await && self.put_and_get().await?
+                if !is_answered(&self.address, &get_request("/version")).await {
+                    return Ok(false);
+                }
+                self.put_and_get().await
             }
-            TargetPort::Grpc | TargetPort::Blocks | TargetPort::Unix => self.put_and_get().await?,
-        })
+            TargetPort::Grpc | TargetPort::Blocks | TargetPort::Unix => self.put_and_get().await,
+        }
     }
 
+    /// Puts a new chain, and returns whether all of its blocks come back through the transport of the attacked port.
     async fn put_and_get(&mut self) -> anyhow::Result<bool> {
         let client = self.client.as_ref().context("a gateway has no blocks")?;
         let chain = chain(self.operations, CHAIN_BLOCKS);
         if put_all(client, &chain, BLOCK_BYTES, AckLevel::Host).await.is_err() {
             return Ok(false);
         }
+
         let got = get_all(client, &chain, BLOCK_BYTES, TIMEOUT).await?;
-        Ok(got.misses.is_empty()
-            && got.transports.contains(&TransportKind::Shm) == (self.port == TargetPort::Unix))
+        let has_used_shared_memory = got.transports.contains(&TransportKind::Shm);
+        let needs_shared_memory = self.kind.port == TargetPort::Unix;
+        Ok(got.misses.is_empty() && has_used_shared_memory == needs_shared_memory)
     }
 }
 
@@ -219,24 +307,37 @@ impl Target {
 pub(super) async fn eventually(
     mut attempt: impl AsyncFnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<bool> {
-    let end = Instant::now() + TIMEOUT;
-    while Instant::now() < end {
-        if tokio::time::timeout(TIMEOUT / 4, attempt()).await.unwrap_or(Ok(false))? {
+    let deadline = Instant::now() + TIMEOUT;
+    while Instant::now() < deadline {
+        let has_succeeded = match tokio::time::timeout(ATTEMPT_TIMEOUT, attempt()).await {
+            Ok(result) => result?,
+            Err(_timed_out) => false,
+        };
+        if has_succeeded {
             return Ok(true);
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(false)
 }
 
 /// Sends an HTTP request on a new connection, and returns whether the status is 200.
-pub(super) async fn is_answered(address: &ListenerAddress, request: &str) -> bool {
-    let (Some(mut stream), mut status) = (address.connect().await, [0; 12]) else { return false };
-    let is_sent = stream.write_all(request.as_bytes()).await.is_ok() && stream.flush().await.is_ok();
-    is_sent && stream.read_exact(&mut status).await.is_ok() && &status == b"HTTP/1.1 200"
+async fn is_answered(address: &ListenerAddress, request: &str) -> bool {
+    read_status(address, request).await.is_some_and(|status| status == STATUS_OK)
 }
 
-fn get(path: &str) -> String {
+/// Sends an HTTP request on a new connection, and returns the response up to the end of its status code.
+async fn read_status(address: &ListenerAddress, request: &str) -> Option<[u8; STATUS_OK.len()]> {
+    let mut stream = address.connect().await?;
+    stream.write_all(request.as_bytes()).await.ok()?;
+    stream.flush().await.ok()?;
+
+    let mut status = [0; STATUS_OK.len()];
+    stream.read_exact(&mut status).await.ok()?;
+    Some(status)
+}
+
+fn get_request(path: &str) -> String {
     format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n")
 }
 
@@ -250,7 +351,7 @@ pub(super) fn post_head(path: &str, headers: &str, body_bytes: usize) -> String 
 
 /// Returns a request of a tenant to count the tokens of a prompt.
 pub(super) fn count_request(tenant: &str, tokens: usize) -> String {
-    let body =
-        json!({ "model": "m", "messages": [{ "role": "user", "content": "a ".repeat(tokens) }] }).to_string();
+    let prompt = "a ".repeat(tokens);
+    let body = json!({ "model": "m", "messages": [{ "role": "user", "content": prompt }] }).to_string();
     post_head(COUNT_PATH, &format!("x-api-key: {tenant}\r\n"), body.len()) + &body
 }

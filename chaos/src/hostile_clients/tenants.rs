@@ -13,14 +13,16 @@ use hearth_tests::TIMEOUT;
 use hearth_tests::blocks::{chain, get_all, put_all};
 
 use super::attacks::hello;
-use super::connection::Attacker;
-use super::target::{TargetNode, TargetPort, eventually};
-use super::{AttackerRuntime, OPERATION_INTERVAL, OPERATION_TIMEOUT, TrafficResult, measure};
+use super::connection::{AttackScript, Attacker};
+use super::target::{Encryption, TargetNode, TargetPort, eventually};
+use super::{AttackerRuntime, TrafficResult, measure_traffic};
 
 const BLOCK_BYTES: usize = 256 << 10;
 const CHAIN_BLOCKS: usize = 16;
-/// Chains that the modest tenant reads in turn. It has the same number of others that it does not read.
-const CHAINS: u64 = 4;
+/// Chains that the modest tenant reads in turn.
+const READ_CHAINS: u64 = 4;
+/// Chains that the modest tenant puts at the start. It never reads the second half of them.
+const MODEST_CHAINS: u64 = 2 * READ_CHAINS;
 /// Operations of the modest tenant on one connection.
 const OPERATIONS_PER_CLIENT: u64 = 8;
 /// The quota of the greedy tenant, and the pin quota of each tenant.
@@ -28,24 +30,41 @@ pub const QUOTA_BYTES: u64 = 128 << 20;
 /// Chains that the greedy tenant puts at least: 1 GiB, which is more than the memory and the disk of the node.
 const GREEDY_CHAINS: u64 = 256;
 const GREEDY_CONNECTIONS: usize = 4_500;
-const LONG: Duration = Duration::from_secs(600);
+/// Numbers of concurrent puts, pins and claims of the greedy tenant.
+const GREEDY_TASKS: [(GreedyCall, usize); 3] =
+    [(GreedyCall::Put, 4), (GreedyCall::Pin, 4), (GreedyCall::Claim, 32)];
+/// Lifetime of all pins and claims: the longest that a claim can have, so that none expires during the run.
+const GRANT_TTL: Duration = Duration::from_secs(600);
+
+/// Numbers of calls of one kind.
+#[derive(Debug, Clone, Copy)]
+pub struct CallCounts {
+    /// Calls that the node has accepted.
+    pub accepted: u64,
+    /// Calls that were begun.
+    pub attempted: u64,
+}
 
 /// How a tenant fares beside a greedy one.
 #[derive(Debug, Clone, Copy)]
 pub struct TenantResult {
-    /// Accepted and attempted chains, pins and claims of the greedy tenant.
-    pub greedy_calls: [(u64, u64); 3],
-    /// Connections that it has opened.
+    /// The greedy tenant's puts of chains.
+    pub greedy_puts: CallCounts,
+    /// The greedy tenant's pins of absent blocks.
+    pub greedy_pins: CallCounts,
+    /// The greedy tenant's claims.
+    pub greedy_claims: CallCounts,
+    /// Connections that the greedy tenant has opened.
     pub greedy_connections: u64,
     /// Bytes of the greedy tenant on the disk at the end.
     pub greedy_disk_bytes: u64,
     /// Part of the modest tenant's gets that were hits.
     pub hit_rate: f64,
-    /// Part of its blocks that are on the disk at the end, including those that it never read.
+    /// Part of the modest tenant's blocks that are on the disk at the end, including those that it never read.
     pub kept_rate: f64,
-    /// Operations of the other tenant beside the greedy tenant.
+    /// Operations of the modest tenant beside the greedy tenant.
     pub traffic: TrafficResult,
-    /// The tenant's operations before the greedy tenant starts, for comparison.
+    /// The modest tenant's operations before the greedy tenant starts, for comparison.
     pub idle_traffic: TrafficResult,
 }
 
@@ -54,8 +73,63 @@ pub struct TenantResult {
 /// # Errors
 /// The node does not start, returns wrong bytes, or refuses the modest tenant for good.
 pub async fn run(duration: Duration) -> anyhow::Result<TenantResult> {
-    let mut node = TargetNode::start(true).await?;
+    let mut node = TargetNode::start(Encryption::Tls).await?;
     let operator = Client::new(node.client_config("operator")?)?;
+    create_namespaces(&node, &operator).await?;
+    let modest_config = node.client_config("namespace/modest")?;
+    let greedy_config = node.client_config("namespace/greedy")?;
+
+    let mut modest = ModestTenant::start(modest_config.clone()).await?;
+    let idle_traffic = modest.measure(duration / 2).await?;
+
+    let attacker = Attacker::new(None);
+    let calling_runtime = AttackerRuntime::start()?;
+    let connecting_runtime = AttackerRuntime::start()?;
+    let address = node.address(TargetPort::Blocks, greedy_config.tls.clone());
+    let idle_after_hello: AttackScript = |connection| connection.stall_after(hello()).boxed();
+    connecting_runtime.spawn(Arc::clone(&attacker).run(address, GREEDY_CONNECTIONS, idle_after_hello));
+    // The measurement begins when the node has no free connections, or on a busy machine somewhat earlier.
+    wait_for_connections(&attacker, 2 * duration).await;
+
+    let greedy = Arc::new(GreedyTenant::default());
+    let greedy_client = Client::new(greedy_config.clone())?;
+    greedy.spawn_calls(&calling_runtime, &greedy_client);
+    let traffic = modest.measure(duration).await?;
+    let hit_rate = modest.hits as f64 / modest.gets as f64;
+    drop(calling_runtime);
+
+    // The amount that the greedy tenant puts must not depend on the speed of the machine.
+    let greedy_client = Client::new(greedy_config.clone())?;
+    while greedy.counts(GreedyCall::Put).attempted < GREEDY_CHAINS {
+        greedy.call(&greedy_client, GreedyCall::Put).await;
+    }
+    let is_served = eventually(async || modest.operate().await).await?;
+    ensure!(is_served, "the pins, claims or blocks of the greedy tenant lock out the modest one");
+    drop(connecting_runtime);
+
+    // After a crash, only the blocks on disk remain.
+    node.process.kill()?;
+    node.process.launch()?;
+    node.wait_ready().await?;
+    let modest_blocks = count_blocks(modest_config, MODEST_CHAINS).await?;
+    let greedy_puts = greedy.counts(GreedyCall::Put);
+    let greedy_blocks = count_blocks(greedy_config, greedy_puts.attempted).await?;
+
+    Ok(TenantResult {
+        greedy_puts,
+        greedy_pins: greedy.counts(GreedyCall::Pin),
+        greedy_claims: greedy.counts(GreedyCall::Claim),
+        greedy_connections: attacker.connections.load(Ordering::Relaxed),
+        greedy_disk_bytes: greedy_blocks * BLOCK_BYTES as u64,
+        hit_rate,
+        kept_rate: modest_blocks as f64 / (MODEST_CHAINS * CHAIN_BLOCKS as u64) as f64,
+        traffic,
+        idle_traffic,
+    })
+}
+
+/// Creates the namespaces of both tenants. Only the greedy one has a quota for its blocks.
+async fn create_namespaces(node: &TargetNode, operator: &Client) -> anyhow::Result<()> {
     for (name, quota_bytes) in [("modest", 0), ("greedy", QUOTA_BYTES)] {
         let spec = v1::NamespaceSpec {
             name: name.to_owned(),
@@ -66,67 +140,22 @@ pub async fn run(duration: Duration) -> anyhow::Result<TenantResult> {
         let is_put = eventually(async || Ok(operator.put_namespace(spec.clone()).await.is_ok())).await?;
         ensure!(is_put, "cannot create a namespace: {}", node.process.log_tail());
     }
-    let (config, greedy_config) =
-        (node.client_config("namespace/modest")?, node.client_config("namespace/greedy")?);
-    let mut modest = ModestTenant { client: Client::new(config.clone())?, operations: 0, gets: 0, hits: 0 };
-    for seed in 0..2 * CHAINS {
-        put_all(&modest.client, &chain(seed, CHAIN_BLOCKS), BLOCK_BYTES, AckLevel::Durable).await?;
-    }
-    let idle_traffic = modest.measure(duration / 2).await?;
+    Ok(())
+}
 
-    let (greedy, attacker) = (Arc::new(GreedyTenant::default()), Attacker::new(None));
-    let (runtime, connecting) = (AttackerRuntime::start()?, AttackerRuntime::start()?);
-    let address = node.address(TargetPort::Blocks, greedy_config.tls.clone());
-    connecting
-        .spawn(Arc::clone(&attacker).run(address, GREEDY_CONNECTIONS, |c| c.stall_after(hello()).boxed()));
-    // The measurement begins when the node has no free connections, or on a busy machine somewhat earlier.
-    let all_open =
-        eventually(async || Ok(attacker.connections.load(Ordering::Relaxed) >= GREEDY_CONNECTIONS as u64));
-    let _late = tokio::time::timeout(2 * duration, all_open).await;
-    let client = Client::new(greedy_config.clone())?;
-    for kind in [&[GreedyCall::Put; 4][..], &[GreedyCall::Pin; 4], &[GreedyCall::Claim; 32]].concat() {
-        let (greedy, client) = (Arc::clone(&greedy), client.clone());
-        runtime.spawn(async move {
-            loop {
-                greedy.call(&client, kind).await;
-            }
-        });
-    }
-    let traffic = modest.measure(duration).await?;
-    let hit_rate = modest.hits as f64 / modest.gets as f64;
-    drop(runtime);
-
-    // The amount must not depend on the speed of the machine.
-    let client = Client::new(greedy_config.clone())?;
-    while greedy.attempts(GreedyCall::Put) < GREEDY_CHAINS {
-        greedy.call(&client, GreedyCall::Put).await;
-    }
-    let is_served = eventually(async || modest.operate().await).await?;
-    ensure!(is_served, "the pins, claims or blocks of the greedy tenant lock out the modest one");
-    drop(connecting);
-    // Only the blocks on disk remain.
-    node.process.kill()?;
-    node.process.launch()?;
-    node.wait_ready().await?;
-    let kept = count_blocks(config, 2 * CHAINS).await?;
-    Ok(TenantResult {
-        greedy_calls: [GreedyCall::Put, GreedyCall::Pin, GreedyCall::Claim]
-            .map(|kind| (greedy.accepted[kind as usize].load(Ordering::Relaxed), greedy.attempts(kind))),
-        greedy_connections: attacker.connections.load(Ordering::Relaxed),
-        greedy_disk_bytes: count_blocks(greedy_config, greedy.attempts(GreedyCall::Put)).await?
-            * BLOCK_BYTES as u64,
-        hit_rate,
-        kept_rate: kept as f64 / (2 * CHAINS * CHAIN_BLOCKS as u64) as f64,
-        traffic,
-        idle_traffic,
-    })
+/// Waits until the attacker has opened [`GREEDY_CONNECTIONS`], but no longer than `timeout`.
+async fn wait_for_connections(attacker: &Attacker, timeout: Duration) {
+    let are_all_open = async || Ok(attacker.connections.load(Ordering::Relaxed) >= GREEDY_CONNECTIONS as u64);
+    let _timed_out = tokio::time::timeout(timeout, eventually(are_all_open)).await;
 }
 
 /// Returns the number of stored blocks in the first `chains` chains of a tenant.
 async fn count_blocks(config: ClientConfig, chains: u64) -> anyhow::Result<u64> {
-    let (client, mut count) = (Client::new(config)?, 0);
+    let client = Client::new(config)?;
+    let mut count = 0;
     for seed in 0..chains {
-        count += get_all(&client, &chain(seed, CHAIN_BLOCKS), BLOCK_BYTES, TIMEOUT).await?.hits.len() as u64;
+        let got = get_all(&client, &chain(seed, CHAIN_BLOCKS), BLOCK_BYTES, TIMEOUT).await?;
+        count += got.hits.len() as u64;
     }
     Ok(count)
 }
@@ -134,34 +163,56 @@ async fn count_blocks(config: ClientConfig, chains: u64) -> anyhow::Result<u64> 
 struct ModestTenant {
     client: Client,
     operations: u64,
+    /// Blocks that were requested and received since the start of the last measurement.
     gets: usize,
     hits: usize,
 }
 
 impl ModestTenant {
-    async fn measure(&mut self, duration: Duration) -> anyhow::Result<TrafficResult> {
-        (self.gets, self.hits) = (0, 0);
-        measure(duration, OPERATION_INTERVAL, OPERATION_TIMEOUT, async || self.operate().await).await
+    /// Creates the tenant's client, and puts its chains durably.
+    async fn start(config: ClientConfig) -> anyhow::Result<Self> {
+        let client = Client::new(config)?;
+        for seed in 0..MODEST_CHAINS {
+            put_all(&client, &chain(seed, CHAIN_BLOCKS), BLOCK_BYTES, AckLevel::Durable).await?;
+        }
+        Ok(Self { client, operations: 0, gets: 0, hits: 0 })
     }
 
-    /// Works like an engine: gets a known prefix, claims and puts the next block, and pins it for a moment.
+    async fn measure(&mut self, duration: Duration) -> anyhow::Result<TrafficResult> {
+        self.gets = 0;
+        self.hits = 0;
+        measure_traffic(duration, async || self.operate().await).await
+    }
+
+    /// Works like an engine: gets a known prefix, claims and puts the next block, and pins it for a moment. Returns whether
+    /// all of that has succeeded.
     async fn operate(&mut self) -> anyhow::Result<bool> {
         self.operations += 1;
         if self.operations.is_multiple_of(OPERATIONS_PER_CLIENT) {
             self.client = Client::new(self.client.config().clone())?;
         }
-        let (client, known) = (&self.client, chain(self.operations % CHAINS, CHAIN_BLOCKS));
+        let client = &self.client;
+
+        let prefix = chain(self.operations % READ_CHAINS, CHAIN_BLOCKS);
         self.gets += CHAIN_BLOCKS;
-        let hits = get_all(client, &known, BLOCK_BYTES, TIMEOUT).await?.hits.len();
+        let hits = get_all(client, &prefix, BLOCK_BYTES, TIMEOUT).await?.hits.len();
         self.hits += hits;
-        let (next, pin_id) =
-            (chain(u64::MAX - self.operations, 1), u128::from(self.operations).to_le_bytes());
-        let claimed = client.claim(&next, b"modest", LONG, None).await;
-        Ok(hits == CHAIN_BLOCKS
-            && claimed.is_ok_and(|claim| matches!(claim.status, ClaimStatus::Granted(_)))
-            && put_all(client, &next, 4 << 10, AckLevel::Host).await.is_ok()
-            && client.pin(pin_id, &next, LONG, None).await.is_ok()
-            && client.unpin(pin_id, None).await.is_ok())
+
+        let next_block = chain(u64::MAX - self.operations, 1);
+        let claimed = client.claim(&next_block, b"modest", GRANT_TTL, None).await;
+        let is_granted = claimed.is_ok_and(|claim| matches!(claim.status, ClaimStatus::Granted(_)));
+        if hits != CHAIN_BLOCKS || !is_granted {
+            return Ok(false);
+        }
+        if put_all(client, &next_block, 4 << 10, AckLevel::Host).await.is_err() {
+            return Ok(false);
+        }
+
+        let pin_id = u128::from(self.operations).to_le_bytes();
+        if client.pin(pin_id, &next_block, GRANT_TTL, None).await.is_err() {
+            return Ok(false);
+        }
+        Ok(client.unpin(pin_id, None).await.is_ok())
     }
 }
 
@@ -183,28 +234,54 @@ struct GreedyTenant {
 }
 
 impl GreedyTenant {
-    fn attempts(&self, kind: GreedyCall) -> u64 {
-        self.attempted[kind as usize].load(Ordering::Relaxed)
+    fn counts(&self, kind: GreedyCall) -> CallCounts {
+        CallCounts {
+            accepted: self.accepted[kind as usize].load(Ordering::Relaxed),
+            attempted: self.attempted[kind as usize].load(Ordering::Relaxed),
+        }
     }
 
+    /// Starts the tasks of [`GREEDY_TASKS`], which repeat their calls until `runtime` is dropped.
+    fn spawn_calls(self: &Arc<Self>, runtime: &AttackerRuntime, client: &Client) {
+        for (kind, task_count) in GREEDY_TASKS {
+            for _ in 0..task_count {
+                runtime.spawn(Arc::clone(self).repeat_call(client.clone(), kind));
+            }
+        }
+    }
+
+    async fn repeat_call(self: Arc<Self>, client: Client, kind: GreedyCall) {
+        loop {
+            self.call(&client, kind).await;
+        }
+    }
+
+    /// Makes one call with new blocks, and counts it.
     async fn call(&self, client: &Client, kind: GreedyCall) {
-        let seed = self.attempted[kind as usize].fetch_add(1, Ordering::Relaxed) | (kind as u64) << 32;
+        let number = self.attempted[kind as usize].fetch_add(1, Ordering::Relaxed);
+        // Each kind has chains and pins of its own. The seeds of the puts count from zero, as `count_blocks` expects.
+        let seed = ((kind as u64) << 32) | number;
         let pin_id = u128::from(seed).to_le_bytes();
+
         let is_accepted = match kind {
             GreedyCall::Put => {
                 let chain = chain(seed, CHAIN_BLOCKS);
                 let is_stored = put_all(client, &chain, BLOCK_BYTES, AckLevel::Durable).await.is_ok();
                 let retention = Retention { priority: Priority::MAX, duration_ms: None };
                 let _refused = client.set_retention(&chain, retention, None).await;
-                let _refused = client.pin(pin_id, &chain, LONG, None).await;
+                let _refused = client.pin(pin_id, &chain, GRANT_TTL, None).await;
                 is_stored
             }
             GreedyCall::Pin => {
                 let _refused = put_all(client, &chain(seed, 1), 1, AckLevel::Host).await;
-                client.pin(pin_id, &chain(seed, CHAIN_BLOCKS_MAX >> (seed % 13)), LONG, None).await.is_ok()
+                // The lengths are the powers of two from 4,096 down to 1.
+                let block_count = CHAIN_BLOCKS_MAX >> (seed % 13);
+                client.pin(pin_id, &chain(seed, block_count), GRANT_TTL, None).await.is_ok()
             }
-            GreedyCall::Claim => client.claim(&chain(seed, 1), b"greedy", LONG, None).await.is_ok(),
+            GreedyCall::Claim => client.claim(&chain(seed, 1), b"greedy", GRANT_TTL, None).await.is_ok(),
         };
-        self.accepted[kind as usize].fetch_add(is_accepted.into(), Ordering::Relaxed);
+        if is_accepted {
+            self.accepted[kind as usize].fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
