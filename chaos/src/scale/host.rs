@@ -24,15 +24,19 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::Options;
-use crate::network::{Connection, HANDSHAKE};
+use crate::network::{Connection, ConnectionEnd, HANDSHAKE};
 use crate::rng::Rng;
-use crate::scheduler::{DIRECTORY_NODES, current_node, now, post, run_blocking};
+use crate::scheduler::{DIRECTORY_NODES, current_node, now, post, post_task, run_blocking};
 
 /// Starts the work of the engines on a host.
 type StartLoad = fn(&'static Arc<Host>, &Cluster, Options);
 
 /// Time after which connecting to a node without power fails.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
+/// Time in which a new node must be admitted, including all retries.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+const _: () =
+    assert!(CONNECT_TIMEOUT.as_millis() < JOIN_TIMEOUT.as_millis(), "a join can connect several times");
 const CLUSTER_ID: ClusterId = ClusterId([0x5c; 16]);
 /// Duration of a sync of the Raft log.
 const SYNC_DURATION: Duration = Duration::from_micros(500);
@@ -65,18 +69,36 @@ pub(crate) struct HostState {
     pub(crate) blocks: Vec<Range<u64>>,
     /// The blocks that are in memory as well. A power cut destroys them, so that the directory differs in every range.
     in_memory: Range<u64>,
-    /// Blocks that were added (true) or removed and are not reported yet.
-    unreported: VecDeque<(Range<u64>, Tier, bool)>,
+    /// The changes that the member has not taken yet, oldest first.
+    unreported: VecDeque<UnreportedBlocks>,
     start_count: u64,
+}
+
+/// Blocks that were all added to one tier, or all removed from it.
+struct UnreportedBlocks {
+    numbers: Range<u64>,
+    tier: Tier,
+    change: BlockChange,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BlockChange {
+    Added,
+    Removed,
 }
 
 /// Creates the hosts, and replaces the environment of `hearth_cluster`.
 pub(crate) fn install(count: usize, folder: &Path) {
-    let host = |index| Arc::new(Host { index, dir: folder.join(format!("n{index}")), ..Host::default() });
-    HOSTS.get_or_init(|| (0..count).map(host).collect());
+    let mut hosts = Vec::with_capacity(count);
+    for index in 0..count {
+        let dir = folder.join(host_name(index));
+        hosts.push(Arc::new(Host { index, dir, ..Host::default() }));
+    }
+    HOSTS.get_or_init(|| hosts);
+
     hearth_cluster::sim::install(Hooks {
         connect,
-        disk: |dir| Some(host_named(dir.file_name()?.to_str()?)?.disk.clone()),
+        disk: disk_of_folder,
         sync_duration: || SYNC_DURATION,
         // The replaced system clock stands still outside a simulation of turmoil.
         clock_ahead_ms: || now().as_millis() as u64,
@@ -89,14 +111,32 @@ pub(crate) fn hosts() -> &'static [Arc<Host>] {
     HOSTS.get().expect("the hosts are installed first")
 }
 
-pub(crate) fn host_named(name: &str) -> Option<&'static Arc<Host>> {
-    hosts().get(name.strip_prefix('n')?.parse::<usize>().ok()?)
+fn host_name(index: usize) -> String {
+    format!("n{index}")
+}
+
+fn host_address(index: usize) -> String {
+    format!("{}:7000", host_name(index))
+}
+
+fn host_named(name: &str) -> Option<&'static Arc<Host>> {
+    let index: usize = name.strip_prefix('n')?.parse().ok()?;
+    hosts().get(index)
+}
+
+/// Returns the disk of the host after which a metadata folder is named.
+fn disk_of_folder(folder: &Path) -> Option<SimDisk> {
+    let name = folder.file_name()?.to_str()?;
+    Some(host_named(name)?.disk.clone())
 }
 
 /// Returns the key of a block, which is distributed like a digest.
 pub(crate) fn block_key(number: u64) -> BlockKey {
-    let (mut rng, mut key) = (Rng::new(number), [0; 32]);
-    key.chunks_exact_mut(8).for_each(|word| word.copy_from_slice(&rng.next().to_le_bytes()));
+    let mut rng = Rng::new(number);
+    let mut key = [0; 32];
+    for word in key.chunks_exact_mut(8) {
+        word.copy_from_slice(&rng.next().to_le_bytes());
+    }
     BlockKey(key)
 }
 
@@ -113,12 +153,28 @@ impl Host {
         self.lock().cluster.clone()
     }
 
-    /// Stores a range of blocks, or removes a range that was stored before.
-    pub(crate) fn change_blocks(&self, numbers: Range<u64>, added: bool) {
+    /// Stores a range of blocks on the host's NVMe.
+    pub(crate) fn store_blocks(&self, numbers: Range<u64>) {
         let mut state = self.lock();
         state.blocks.retain(|stored| *stored != numbers);
-        state.blocks.extend(added.then(|| numbers.clone()));
-        state.unreported.push_back((numbers, Tier::Nvme, added));
+        state.blocks.push(numbers.clone());
+        state.unreported.push_back(UnreportedBlocks {
+            numbers,
+            tier: Tier::Nvme,
+            change: BlockChange::Added,
+        });
+        self.changed.notify_one();
+    }
+
+    /// Removes a range that was passed to [`Self::store_blocks`] before.
+    pub(crate) fn remove_blocks(&self, numbers: Range<u64>) {
+        let mut state = self.lock();
+        state.blocks.retain(|stored| *stored != numbers);
+        state.unreported.push_back(UnreportedBlocks {
+            numbers,
+            tier: Tier::Nvme,
+            change: BlockChange::Removed,
+        });
         self.changed.notify_one();
     }
 
@@ -126,107 +182,165 @@ impl Host {
     pub(crate) fn promote_blocks(&self, numbers: Range<u64>) {
         let mut state = self.lock();
         state.in_memory = numbers.clone();
-        state.unreported.push_back((numbers, Tier::Host, true));
+        state.unreported.push_back(UnreportedBlocks {
+            numbers,
+            tier: Tier::Host,
+            change: BlockChange::Added,
+        });
     }
 
     /// Starts the member in the host's new runtime.
     pub(crate) fn boot(self: &'static Arc<Self>, options: Options, start_load: StartLoad) {
         let (listener, accepted) = unbounded_channel();
         self.lock().listener = Some(listener);
-        let member = async move {
+        post_task(self.index, async move {
             let result = self.run_member(options, start_load, accepted).await;
             self.lock().error = Some(format!("{result:?}"));
-        };
-        post(self.index, now(), move || drop(tokio::spawn(member)));
+        });
     }
 
     /// Discards everything that a power cut destroys.
     pub(crate) fn crash(&self) {
         let mut state = self.lock();
-        (state.cluster, state.listener, state.in_memory) = (None, None, 0..0);
+        state.cluster = None;
+        state.listener = None;
+        state.in_memory = 0..0;
         state.unreported.clear();
         self.disk.crash(|_| 0);
     }
 
+    /// Starts the member and the load as hearthd would, and runs until the member ends.
     async fn run_member(
         self: &'static Arc<Self>,
         options: Options,
         start_load: StartLoad,
         mut accepted: UnboundedReceiver<Connection>,
     ) -> anyhow::Result<()> {
-        let address = |index: usize| format!("n{index}:7000");
-        let (name, storage_only) = (format!("n{}", self.index), self.index >= DIRECTORY_NODES);
-        let zone =
-            if storage_only { format!("rack-{}", self.index / options.rack_nodes()) } else { name.clone() };
-        let addresses = NodeAddresses { control: address(self.index), data: address(self.index), rdma: None };
-        let node_uuid = (self.index as u128 + 1).to_le_bytes();
-        let known_id = self.lock().node_id;
-        let node_id = match known_id {
+        let earlier_node_id = self.lock().node_id;
+        let creates_cluster = self.index == 0 && earlier_node_id.is_none();
+        let node_id = match earlier_node_id {
             Some(node_id) => node_id,
-            None if self.index == 0 => NodeId(1),
-            None => {
-                let seed = address(if storage_only { self.index % DIRECTORY_NODES } else { 0 });
-                let (name, zone, addresses) = (name.clone(), zone.clone(), addresses.clone());
-                let request =
-                    JoinRequest { node_uuid, name, zone, addresses, expected_cluster: None, storage_only };
-                request_join(&seed, request, None, Instant::now() + Duration::from_secs(60)).await?.node_id
-            }
+            None if creates_cluster => NodeId(1),
+            None => self.join(options).await?,
         };
-        let start_count = {
-            let mut state = self.lock();
-            (state.node_id, state.start_count) = (Some(node_id), state.start_count + 1);
-            state.start_count
+        let start_count = self.record_start(node_id);
+        let cluster = Cluster::start(self.cluster_config(options, node_id, start_count)?).await?;
+
+        let incoming = futures::stream::poll_fn(move |context| {
+            accepted.poll_recv(context).map(|connection| connection.map(Ok::<_, std::io::Error>))
+        });
+        tokio::spawn(grpc_server().add_routes(cluster.services()).serve_with_incoming(incoming));
+        if creates_cluster {
+            cluster.bootstrap(self.node_uuid()).await?;
+        }
+
+        self.lock().cluster = Some(cluster.clone());
+        start_load(self, &cluster, options);
+        Ok(cluster.run_member(Arc::<Self>::clone(self), CancellationToken::new()).await?)
+    }
+
+    /// Asks a directory node to admit this host, and returns its new node id.
+    async fn join(&self, options: Options) -> anyhow::Result<NodeId> {
+        // Storage nodes start when all directory nodes run, so they can spread over them.
+        let seed_index = if self.is_storage_only() { self.index % DIRECTORY_NODES } else { 0 };
+        let request = JoinRequest {
+            node_uuid: self.node_uuid(),
+            name: host_name(self.index),
+            zone: self.zone(options),
+            addresses: self.addresses(),
+            expected_cluster: None,
+            storage_only: self.is_storage_only(),
         };
-        let config = ClusterConfig {
+        let joined =
+            request_join(&host_address(seed_index), request, None, Instant::now() + JOIN_TIMEOUT).await?;
+        Ok(joined.node_id)
+    }
+
+    /// Keeps the node id for later starts, and returns the number of starts including this one.
+    fn record_start(&self, node_id: NodeId) -> u64 {
+        let mut state = self.lock();
+        state.node_id = Some(node_id);
+        state.start_count += 1;
+        state.start_count
+    }
+
+    fn cluster_config(
+        &self,
+        options: Options,
+        node_id: NodeId,
+        start_count: u64,
+    ) -> anyhow::Result<ClusterConfig> {
+        let boot_id = (u128::from(start_count) << 64) | self.index as u128;
+        Ok(ClusterConfig {
             dir: self.dir.clone(),
             node_id,
             cluster_id: CLUSTER_ID,
             cluster_name: hearth_proto::ClusterName::default(),
             epoch: ClusterEpoch(CLUSTER_ID.0),
-            seeds: (0..DIRECTORY_NODES).map(address).collect(),
+            seeds: (0..DIRECTORY_NODES).map(host_address).collect(),
             expected_nodes: 1,
             directory_groups: DirectoryGroups::new(options.groups)?,
-            name,
-            zone,
-            storage_only,
+            name: host_name(self.index),
+            zone: self.zone(options),
+            storage_only: self.is_storage_only(),
             election_timeout_ms: options.election_timeout_ms,
             directory_memory_bytes: u64::MAX,
             voter_lost_after_ms: VOTER_LOST_AFTER_MS,
             remove_down_after_ms: u64::MAX,
-            boot_id: (u128::from(start_count) << 64 | self.index as u128).to_le_bytes(),
+            boot_id: boot_id.to_le_bytes(),
             start_count,
-            addresses,
+            addresses: self.addresses(),
             tls: None,
             host_capacity_bytes: 1 << 38,
             nvme_capacity_bytes: 30_000_000_000_000,
-        };
-        let cluster = Cluster::start(config).await?;
-        let incoming = futures::stream::poll_fn(move |context| {
-            accepted.poll_recv(context).map(|connection| connection.map(Ok::<_, std::io::Error>))
-        });
-        tokio::spawn(grpc_server().add_routes(cluster.services()).serve_with_incoming(incoming));
-        if self.index == 0 && known_id.is_none() {
-            cluster.bootstrap(node_uuid).await?;
+        })
+    }
+
+    pub(crate) fn is_storage_only(&self) -> bool {
+        self.index >= DIRECTORY_NODES
+    }
+
+    /// Returns the rack of a storage node. Each directory node has a zone of its own.
+    fn zone(&self, options: Options) -> String {
+        if self.is_storage_only() {
+            format!("rack-{}", self.index / options.rack_nodes())
+        } else {
+            host_name(self.index)
         }
-        self.lock().cluster = Some(cluster.clone());
-        start_load(self, &cluster, options);
-        Ok(cluster.run_member(Arc::<Self>::clone(self), CancellationToken::new()).await?)
+    }
+
+    fn addresses(&self) -> NodeAddresses {
+        NodeAddresses { control: host_address(self.index), data: host_address(self.index), rdma: None }
+    }
+
+    fn node_uuid(&self) -> [u8; 16] {
+        (self.index as u128 + 1).to_le_bytes()
     }
 }
 
 impl BlockSource for Host {
     fn for_each_replica(&self, visit: &mut dyn FnMut(BlockDelta) -> ControlFlow<()>) -> ControlFlow<()> {
-        let blocks = self.lock().blocks.clone();
-        blocks.into_iter().flatten().try_for_each(|number| visit(delta(number, Tier::Nvme, true)))?;
-        self.lock().in_memory.clone().try_for_each(|number| visit(delta(number, Tier::Host, true)))
+        let stored = self.lock().blocks.clone();
+        for number in stored.into_iter().flatten() {
+            visit(delta(number, Tier::Nvme, BlockChange::Added))?;
+        }
+        let in_memory = self.lock().in_memory.clone();
+        for number in in_memory {
+            visit(delta(number, Tier::Host, BlockChange::Added))?;
+        }
+        ControlFlow::Continue(())
     }
 
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
-        let (mut state, end) = (self.lock(), out.len() + max);
-        while let Some((numbers, tier, added)) = state.unreported.front_mut() {
-            out.extend(numbers.by_ref().take(end - out.len()).map(|number| delta(number, *tier, *added)));
-            if !Range::is_empty(numbers) {
-                return DeltaStatus::More;
+        let mut state = self.lock();
+        let full_len = out.len() + max;
+        while let Some(oldest) = state.unreported.front_mut() {
+            while !oldest.numbers.is_empty() {
+                if out.len() == full_len {
+                    return DeltaStatus::More;
+                }
+                out.push(delta(oldest.numbers.start, oldest.tier, oldest.change));
+                oldest.numbers.start += 1;
             }
             state.unreported.pop_front();
         }
@@ -245,25 +359,33 @@ impl BlockSource for Host {
     }
 }
 
-fn delta(number: u64, tier: Tier, added: bool) -> BlockDelta {
+fn delta(number: u64, tier: Tier, change: BlockChange) -> BlockDelta {
     // The fill reports all blocks of a host at once. Alternating lengths split them into the runs that the interleaved
     // turns of many hosts leave in the directory.
     let payload_len = PAYLOAD_BYTES + (number / TURN_BLOCKS % 2) as u32;
-    BlockDelta { id: block_id(number), tier, added, payload_len }
+    BlockDelta { id: block_id(number), tier, added: change == BlockChange::Added, payload_len }
 }
 
 /// Returns a channel that connects on first use.
 fn connect(endpoint: &Endpoint) -> Channel {
-    endpoint.connect_with_connector_lazy(tower::service_fn(async |uri: Uri| {
-        let host = uri.host().and_then(host_named).ok_or(std::io::ErrorKind::InvalidInput)?;
-        let listener = host.lock().listener.clone();
-        let Some((listener, node)) = listener.zip(current_node()) else {
-            tokio::time::sleep(CONNECT_TIMEOUT).await;
-            return Err(std::io::Error::from(std::io::ErrorKind::TimedOut));
-        };
-        let [client, server] =
-            Connection::pair((node, &hosts()[node].sent_bytes), (host.index, &host.sent_bytes));
-        post(host.index, now() + HANDSHAKE, move || drop(listener.send(server)));
-        Ok(TokioIo::new(client))
-    }))
+    endpoint.connect_with_connector_lazy(tower::service_fn(open_connection))
+}
+
+/// Connects the running node to the host in `uri`, which accepts the connection after the handshake.
+async fn open_connection(uri: Uri) -> std::io::Result<TokioIo<Connection>> {
+    let host = uri.host().and_then(host_named).ok_or(std::io::ErrorKind::InvalidInput)?;
+    let listener = host.lock().listener.clone();
+    let (Some(listener), Some(node)) = (listener, current_node()) else {
+        tokio::time::sleep(CONNECT_TIMEOUT).await;
+        return Err(std::io::ErrorKind::TimedOut.into());
+    };
+
+    let client_end = ConnectionEnd { node, sent_bytes: &hosts()[node].sent_bytes };
+    let server_end = ConnectionEnd { node: host.index, sent_bytes: &host.sent_bytes };
+    let [client, server] = Connection::pair(client_end, server_end);
+    post(host.index, now() + HANDSHAKE, move || {
+        // The host may have restarted with another listener.
+        let _closed = listener.send(server);
+    });
+    Ok(TokioIo::new(client))
 }

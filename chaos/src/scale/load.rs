@@ -8,14 +8,14 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use hearth_cluster::{Cluster, Freshness, ReplicaLocation};
-use hearth_proto::{BlockKey, NamespaceId};
+use hearth_cluster::{Cluster, Freshness};
+use hearth_proto::{BlockKey, NamespaceId, NodeId};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::Options;
 use crate::host::{Host, block_id, block_key, hosts};
 use crate::rng::Rng;
-use crate::scheduler::{DIRECTORY_NODES, now, post, sleep};
+use crate::scheduler::{now, post_task, sleep};
 
 /// Keys of a prompt with 128,000 tokens, if each segment has one part or eight.
 const PROMPT_BLOCKS: u64 = 500;
@@ -29,7 +29,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 /// The default of `--announce-timeout-ms`.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(20);
 /// Time after which a new block counts as invisible. The percentiles include it with this time.
-const VISIBLE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const VISIBLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause between two lookups of a new block, which is the resolution of its measured visibility.
+const VISIBLE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A turn is evicted after this number of later turns of its host.
 const TURNS_KEPT: u64 = 3;
 /// Number of turns per second, in the whole cluster, whose visibility is measured.
@@ -67,7 +69,9 @@ pub(crate) fn load() -> MutexGuard<'static, Load> {
 /// Returns the blocks with which a host is filled.
 pub(crate) fn session_blocks(host: usize, options: Options) -> Range<u64> {
     let first = (host as u64 + 1) << 40;
-    first..first + (options.blocks / options.nodes as u64).max(PROMPT_BLOCKS_MAX)
+    // The longest prompt must fit into the blocks of one host.
+    let count = (options.blocks / options.nodes as u64).max(PROMPT_BLOCKS_MAX);
+    first..first + count
 }
 
 /// Returns the blocks that a host writes in one second of the simulation.
@@ -77,105 +81,152 @@ pub(crate) fn turn_blocks(host: usize, second: u64, options: Options) -> Range<u
 }
 
 /// Stores and announces one turn each second, and evicts an earlier one.
-pub(crate) async fn write_turns(host: &'static Host, cluster: Cluster, options: Options) {
+async fn write_turns(host: &'static Host, cluster: Cluster, options: Options) {
     let mut rng = Rng::new(host.index as u64);
+    // Each host writes at its own time within the second.
     let offset = Duration::from_micros(rng.below(1_000_000));
     for second in now().as_secs() + 1.. {
-        sleep((Duration::from_secs(second) + offset).saturating_sub(now())).await;
+        let turn_at = Duration::from_secs(second) + offset;
+        sleep(turn_at.saturating_sub(now())).await;
         if load().factor == 0 {
             continue;
         }
+
         let turn = turn_blocks(host.index, second, options);
-        let expired = session_blocks(host.index, options).end
-            ..turn.end.saturating_sub(TURNS_KEPT * options.writes_per_s);
-        let stored = host.lock().blocks.clone();
-        for evicted in stored.into_iter().filter(|blocks| expired.contains(&blocks.start)) {
-            host.change_blocks(evicted, false);
-        }
-        let probed =
-            (rng.below(options.nodes as u64) < PROBES_PER_S).then(|| rng.between(turn.start, turn.end - 1));
-        let step = if load().writes_single_blocks { 1 } else { options.writes_per_s };
-        for first in turn.clone().step_by(step as usize) {
-            if first > turn.start {
-                sleep(Duration::from_secs(1) / options.writes_per_s as u32).await;
-            }
-            let blocks = first..first + step;
-            host.change_blocks(blocks.clone(), true);
-            if let Some(probed) =
-                probed.filter(|probed| blocks.contains(probed) && load().measures_visibility)
-            {
-                let reader = (host.index + 1 + rng.index(options.nodes - 1)) % options.nodes;
-                let probe = measure_visibility(reader, block_key(probed), now());
-                post(reader, now(), move || drop(tokio::spawn(probe)));
-            }
-            let cluster = cluster.clone();
-            tokio::spawn(async move {
-                join_all(blocks.map(|number| cluster.announce(block_id(number), ANNOUNCE_TIMEOUT))).await;
-            });
+        evict_old_turns(host, &turn, options);
+        store_turn(host, &cluster, turn, &mut rng, options).await;
+    }
+}
+
+/// Removes the turns that are [`TURNS_KEPT`] or more before `turn`. The sessions of the fill stay.
+fn evict_old_turns(host: &Host, turn: &Range<u64>, options: Options) {
+    let first_of_turns = session_blocks(host.index, options).end;
+    let first_kept = turn.end.saturating_sub(TURNS_KEPT * options.writes_per_s);
+    let expired = first_of_turns..first_kept;
+
+    let stored = host.lock().blocks.clone();
+    for blocks in stored {
+        if expired.contains(&blocks.start) {
+            host.remove_blocks(blocks);
         }
     }
 }
 
+/// Stores and announces the blocks of a turn, at once or spread over a second. Another host may probe one of them.
+async fn store_turn(host: &Host, cluster: &Cluster, turn: Range<u64>, rng: &mut Rng, options: Options) {
+    let is_probed = rng.below(options.nodes as u64) < PROBES_PER_S;
+    let probed_block = if is_probed { Some(rng.between(turn.start, turn.end - 1)) } else { None };
+    let blocks_per_write = if load().writes_single_blocks { 1 } else { options.writes_per_s };
+
+    for first in turn.clone().step_by(blocks_per_write as usize) {
+        if first > turn.start {
+            sleep(Duration::from_secs(1) / options.writes_per_s as u32).await;
+        }
+        let blocks = first..first + blocks_per_write;
+        host.store_blocks(blocks.clone());
+
+        if let Some(probed_block) = probed_block
+            && blocks.contains(&probed_block)
+            && load().measures_visibility
+        {
+            // Any host but this one.
+            let reader = (host.index + 1 + rng.index(options.nodes - 1)) % options.nodes;
+            post_task(reader, measure_visibility(reader, block_key(probed_block), now()));
+        }
+        tokio::spawn(announce_blocks(cluster.clone(), blocks));
+    }
+}
+
+async fn announce_blocks(cluster: Cluster, blocks: Range<u64>) {
+    let announcements = blocks.map(|number| cluster.announce(block_id(number), ANNOUNCE_TIMEOUT));
+    join_all(announcements).await;
+}
+
+/// Looks up a new block on the host `reader` until it has a replica, and records the time since `stored_at`.
 async fn measure_visibility(reader: usize, key: BlockKey, stored_at: Duration) {
     let Some(cluster) = hosts()[reader].cluster() else { return };
     while now() < stored_at + VISIBLE_TIMEOUT {
-        let (keys, deadline) = ([key], Instant::now() + VISIBLE_TIMEOUT);
-        let found = cluster.lookup_fresh(NamespaceId::DEFAULT, &keys, &Freshness::Any, deadline).await;
-        if found.is_ok_and(|found| !found.replicas[0].is_empty()) {
+        let deadline = Instant::now() + VISIBLE_TIMEOUT;
+        let answer = cluster.lookup_fresh(NamespaceId::DEFAULT, &[key], &Freshness::Any, deadline).await;
+        if answer.is_ok_and(|answer| !answer.replicas[0].is_empty()) {
             break;
         }
-        sleep(Duration::from_millis(1)).await;
+        sleep(VISIBLE_POLL_INTERVAL).await;
     }
-    load().samples.visible_ms.push(now().saturating_sub(stored_at).as_secs_f64() * 1e3);
+
+    let visible_after = now().saturating_sub(stored_at);
+    load().samples.visible_ms.push(visible_after.as_secs_f64() * 1e3);
 }
 
 /// Starts lookups on a storage node at random times, without waiting for earlier answers.
-pub(crate) async fn look_up_prompts(host: &'static Host, cluster: Cluster, options: Options) {
-    if host.index < DIRECTORY_NODES {
+async fn look_up_prompts(host: &'static Host, cluster: Cluster, options: Options) {
+    if !host.is_storage_only() {
         return;
     }
+    // The complement gives other numbers than those of `write_turns`.
     let mut rng = Rng::new(!(host.index as u64));
     loop {
-        let per_s = options.lookups_per_s * u64::from(load().factor.max(1));
-        sleep(Duration::from_micros(rng.below(2_000_000 / per_s + 1))).await;
-        if load().factor > 0 {
-            let owner = rng.index(options.nodes);
-            let sessions = session_blocks(owner, options);
-            let first = rng.between(sessions.start, sessions.end - PROMPT_BLOCKS_MAX);
-            tokio::spawn(look_up_prompt(cluster.clone(), owner, first));
+        // Pauses of up to twice the mean give this rate. While the load is off, the loop keeps the normal pace.
+        let lookups_per_s = options.lookups_per_s * u64::from(load().factor.max(1));
+        let pause_us_max = 2_000_000 / lookups_per_s;
+        sleep(Duration::from_micros(rng.below(pause_us_max + 1))).await;
+        if load().factor == 0 {
+            continue;
         }
+
+        let owner = rng.index(options.nodes);
+        let sessions = session_blocks(owner, options);
+        let first = rng.between(sessions.start, sessions.end - PROMPT_BLOCKS_MAX);
+        tokio::spawn(look_up_prompt(cluster.clone(), owner, first));
     }
 }
 
-/// Looks up the system prompt, a session of the host `owner`, and one block that is not stored.
+/// Looks up the system prompt, a session of the host `owner` from the block `first` on, and one block that is not stored.
+/// Records wrong locations, and the latency of a complete answer.
 async fn look_up_prompt(cluster: Cluster, owner: usize, first: u64) {
-    let blocks = if load().has_parts { PROMPT_BLOCKS_MAX } else { PROMPT_BLOCKS };
-    let session = first..first + blocks - SYSTEM_PROMPT.end - 1;
-    let keys: Vec<BlockKey> = SYSTEM_PROMPT.chain(session).chain([!first]).map(block_key).collect();
-    let (began, deadline) = (now(), Instant::now() + LOOKUP_TIMEOUT);
+    let prompt_blocks = if load().has_parts { PROMPT_BLOCKS_MAX } else { PROMPT_BLOCKS };
+    let session_block_count = prompt_blocks - SYSTEM_PROMPT.end - 1;
+    let session = first..first + session_block_count;
+    // The complement is above the numbers of all stored blocks.
+    let absent_block = !first;
+    let keys: Vec<BlockKey> = SYSTEM_PROMPT.chain(session).chain([absent_block]).map(block_key).collect();
+
+    let began = now();
+    let deadline = Instant::now() + LOOKUP_TIMEOUT;
     let answer = cluster.lookup_fresh(NamespaceId::DEFAULT, &keys, &Freshness::Any, deadline).await;
     let latency = now().saturating_sub(began);
+
     let mut load = load();
     load.samples.lookups += 1;
     let Ok(answer) = answer else { return };
-    let ids = |range: Range<usize>| {
-        hosts()[range].iter().filter_map(|host| host.lock().node_id).collect::<Vec<_>>()
-    };
-    let (of_system_prompt, of_session) = (ids(SYSTEM_PROMPT_HOSTS), ids(owner..owner + 1));
+
+    let system_prompt_nodes = node_ids(SYSTEM_PROMPT_HOSTS);
+    let session_nodes = node_ids(owner..owner + 1);
     let mut is_complete = answer.replicas.len() == keys.len();
-    for (position, found) in (0..).zip(answer.replicas.iter()) {
-        let expected = match position {
-            _ if SYSTEM_PROMPT.contains(&position) => &of_system_prompt[..],
-            _ if position < blocks - 1 => &of_session[..],
-            _ => &[],
+    for (position, replicas) in (0..).zip(answer.replicas.iter()) {
+        let expected_nodes: &[NodeId] = if SYSTEM_PROMPT.contains(&position) {
+            &system_prompt_nodes
+        } else if position < prompt_blocks - 1 {
+            &session_nodes
+        } else {
+            &[]
         };
-        let is_expected = |replica: &ReplicaLocation| expected.contains(&replica.node);
-        load.wrong += u64::from(!found.iter().all(is_expected));
-        is_complete &= found.is_empty() == expected.is_empty();
+        if replicas.iter().any(|replica| !expected_nodes.contains(&replica.node)) {
+            load.wrong += 1;
+        }
+        if replicas.is_empty() != expected_nodes.is_empty() {
+            is_complete = false;
+        }
     }
+
     if is_complete && latency <= LOOKUP_TIMEOUT {
         load.samples.lookup_ms.push(latency.as_secs_f64() * 1e3);
     }
+}
+
+/// Returns the node ids of the hosts with these indexes that have joined the cluster.
+fn node_ids(indexes: Range<usize>) -> Vec<NodeId> {
+    hosts()[indexes].iter().filter_map(|host| host.lock().node_id).collect()
 }
 
 /// Starts the writes and lookups of a host in its runtime.

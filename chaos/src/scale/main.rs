@@ -74,7 +74,49 @@ impl Options {
     fn rack_nodes(self) -> usize {
         (self.nodes / 5).min(40)
     }
+
+    /// Returns the number of hosts, including those that join later.
+    fn host_count(self) -> usize {
+        self.nodes + self.nodes / 5
+    }
+
+    /// Refuses values that the simulation cannot run.
+    fn validate(self) -> anyhow::Result<()> {
+        let Self { nodes, blocks, groups, starved_share, .. } = self;
+        ensure!((0.01..=1.0).contains(&starved_share), "--starved-share is {starved_share}; use 0.01 to 1");
+        ensure!(nodes >= 10, "--nodes is {nodes}; use at least 10");
+
+        // A simulated node cannot wait during the scan of its inventory, so the scan must fit one batch of reports.
+        let blocks_per_node_and_group = blocks / nodes as u64 / u64::from(groups);
+        ensure!(
+            blocks_per_node_and_group <= 30_000,
+            "more than 30,000 blocks per node and group; raise --groups"
+        );
+        Ok(())
+    }
+
+    /// Returns the command that repeats a run with these options.
+    fn command_line(self) -> String {
+        let Self {
+            nodes,
+            blocks,
+            groups,
+            cores,
+            writes_per_s,
+            lookups_per_s,
+            election_timeout_ms,
+            starved_share,
+        } = self;
+        format!(
+            "hearth-bench scale --nodes {nodes} --blocks {blocks} --groups {groups} --cores {cores} --writes-per-s \
+             {writes_per_s} --lookups-per-s {lookups_per_s} --election-timeout-ms {election_timeout_ms} \
+             --starved-share {starved_share}"
+        )
+    }
 }
+
+/// The exit status after a wrong answer or a missed goal.
+const EXIT_FAILED_CHECK: u8 = 5;
 
 /// The allocator of hearthd, because allocations are a part of the measured time.
 #[global_allocator]
@@ -85,8 +127,7 @@ fn main() -> ExitCode {
         tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
     }
     match run(&Arguments::parse()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(5),
+        Ok(exit_code) => exit_code,
         Err(error) => {
             eprintln!("hearth-bench: {error:#}");
             ExitCode::FAILURE
@@ -94,48 +135,36 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the benchmark. Returns false if an answer was wrong or, with `--check`, a goal was missed.
-#[allow(clippy::print_stdout)]
-fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+/// Runs the benchmark. It fails if an answer was wrong or, with `--check`, a goal was missed.
+#[allow(clippy::print_stdout, reason = "the table is the output of the program")]
+fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let options = arguments.options;
-    let Options {
-        nodes,
-        blocks,
-        groups,
-        cores,
-        writes_per_s,
-        lookups_per_s,
-        election_timeout_ms,
-        starved_share,
-    } = options;
-    ensure!((0.01..=1.0).contains(&starved_share), "--starved-share is {starved_share}; use 0.01 to 1");
-    ensure!(nodes >= 10, "--nodes is {nodes}; use at least 10");
-    // A simulated node cannot wait during the scan of its inventory, so the scan must fit one batch of reports.
-    ensure!(
-        blocks / nodes as u64 / u64::from(groups) <= 30_000,
-        "more than 30,000 blocks per node and group; raise --groups"
-    );
+    options.validate()?;
+
     // Snapshots are real files. They are kept in memory, because the syncs of all nodes would share one disk.
     let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
     mad_turmoil::rand::set_rng(rand_010::rngs::StdRng::seed_from_u64(1));
     let clocks = mad_turmoil::time::SimClocksGuard::init();
-    host::install(nodes + nodes / 5, folder.path());
+    host::install(options.host_count(), folder.path());
+
     let mut scenarios = Scenarios::new(options);
     let outcome = scenarios.run();
     let figures = std::mem::take(&mut scenarios.figures);
     // Dropping a thousand members would only take time.
     std::mem::forget(scenarios);
     drop(clocks);
-    let command = format!(
-        "hearth-bench scale --nodes {nodes} --blocks {blocks} --groups {groups} --cores {cores} --writes-per-s \
-         {writes_per_s} --lookups-per-s {lookups_per_s} --election-timeout-ms {election_timeout_ms} \
-         --starved-share {starved_share}"
-    );
-    let report = BenchReport::new(command, figures, load::load().wrong);
+
+    // The figures of the finished phases are printed also if a later phase has failed.
+    let report = BenchReport::new(options.command_line(), figures, load::load().wrong);
     println!("{}\nwrong answers: {}", report.table(), report.wrong);
     outcome?;
     if let Some(file) = &arguments.json {
         report.write_json(file).with_context(|| format!("cannot write {}", file.display()))?;
     }
-    Ok(report.wrong == 0 && (!arguments.check || report.passes()))
+
+    let has_missed_goal = arguments.check && !report.passes();
+    if report.wrong > 0 || has_missed_goal {
+        return Ok(ExitCode::from(EXIT_FAILED_CHECK));
+    }
+    Ok(ExitCode::SUCCESS)
 }

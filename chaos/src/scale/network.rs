@@ -30,24 +30,38 @@ pub(crate) struct Connection {
     last_arrival: Duration,
 }
 
+/// The node at one end of a connection, and the counter of its sent bytes.
+#[derive(Clone, Copy)]
+pub(crate) struct ConnectionEnd {
+    pub(crate) node: usize,
+    pub(crate) sent_bytes: &'static AtomicU64,
+}
+
 impl Connection {
-    /// Returns the ends of the client and of the server. Each is given by its node and the counter of its sent bytes.
-    pub(crate) fn pair(
-        client: (usize, &'static AtomicU64),
-        server: (usize, &'static AtomicU64),
-    ) -> [Self; 2] {
-        let ((to_server, from_client), (to_client, from_server)) = (unbounded_channel(), unbounded_channel());
-        let end = |peer, sent_bytes, to_peer, received| Self {
-            peer,
-            sent_bytes,
+    /// Returns the client's and the server's side of a new connection.
+    pub(crate) fn pair(client: ConnectionEnd, server: ConnectionEnd) -> [Self; 2] {
+        let (to_server, from_client) = unbounded_channel();
+        let (to_client, from_server) = unbounded_channel();
+        [Self::new(client, server, to_server, from_server), Self::new(server, client, to_client, from_client)]
+    }
+
+    fn new(
+        local: ConnectionEnd,
+        peer: ConnectionEnd,
+        to_peer: UnboundedSender<Bytes>,
+        received: UnboundedReceiver<Bytes>,
+    ) -> Self {
+        Self {
+            peer: peer.node,
+            sent_bytes: local.sent_bytes,
             to_peer,
             received,
             unread: Some(Bytes::new()),
             last_arrival: now() + HANDSHAKE,
-        };
-        [end(server.0, client.1, to_server, from_server), end(client.0, server.1, to_client, from_client)]
+        }
     }
 
+    /// Schedules the arrival of a message at the peer.
     fn send(&mut self, bytes: Bytes) {
         // A node that loses power drops its connections outside a step, and sends nothing.
         if current_node().is_none() {
@@ -56,7 +70,10 @@ impl Connection {
         self.sent_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         self.last_arrival = self.last_arrival.max(now() + LATENCY);
         let to_peer = self.to_peer.clone();
-        post(self.peer, self.last_arrival, move || drop(to_peer.send(bytes)));
+        post(self.peer, self.last_arrival, move || {
+            // The peer may have dropped its side.
+            let _closed = to_peer.send(bytes);
+        });
     }
 }
 
@@ -81,10 +98,14 @@ impl AsyncRead for Connection {
         if self.unread.as_ref().is_some_and(Bytes::is_empty) {
             // The connection to a peer without power stays silent.
             let Some(bytes) = ready!(self.received.poll_recv(cx)) else { return Poll::Pending };
-            self.unread = Some(bytes).filter(|bytes| !bytes.is_empty());
+            let is_closed = bytes.is_empty();
+            self.unread = if is_closed { None } else { Some(bytes) };
         }
+
+        // After the close, reading no bytes reports the end of the stream.
         if let Some(unread) = &mut self.unread {
-            buffer.put_slice(&unread.split_to(unread.len().min(buffer.remaining())));
+            let len = unread.len().min(buffer.remaining());
+            buffer.put_slice(&unread.split_to(len));
         }
         Poll::Ready(Ok(()))
     }
@@ -92,6 +113,7 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        // An empty message would close the connection.
         if !bytes.is_empty() {
             self.send(Bytes::copy_from_slice(bytes));
         }

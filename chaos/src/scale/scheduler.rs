@@ -22,18 +22,41 @@ const STORAGE_TIMER_MS: usize = 20;
 
 /// Code that runs in the runtime of a node.
 type Action = Box<dyn FnOnce()>;
-/// A node, and the action that arrives at it. Without an action, the event is a step of the node.
-type Event = (usize, Option<Action>);
+
+/// Something that happens at a node.
+enum Event {
+    /// An action arrives, and waits for the node's next step.
+    Arrival { node: usize, action: Action },
+    /// The node runs until all its tasks wait.
+    Step { node: usize },
+}
+
+/// The place of an event in the queue. Events with the same time keep the order in which they were added.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EventKey {
+    time: Duration,
+    sequence: u64,
+}
+
+/// The step that is running.
+#[derive(Clone, Copy)]
+struct RunningStep {
+    node: usize,
+    /// The processor time of this thread from which the step's own time counts.
+    cpu_at_start: Duration,
+}
 
 thread_local! {
-    /// Future events by time and sequence number.
-    static EVENTS: RefCell<BTreeMap<(Duration, u64), Event>> = const { RefCell::new(BTreeMap::new()) };
+    /// Future events.
+    static EVENTS: RefCell<BTreeMap<EventKey, Event>> = const { RefCell::new(BTreeMap::new()) };
     static EVENT_COUNT: Cell<u64> = const { Cell::new(0) };
+    /// The simulated time of the current event.
     static EVENT_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-    /// The running node, and the processor time at which its step began.
-    static STEP: Cell<Option<(usize, Duration)>> = const { Cell::new(None) };
+    static STEP: Cell<Option<RunningStep>> = const { Cell::new(None) };
+    /// Whether all tasks of the running node wait.
     static IS_IDLE: Cell<bool> = const { Cell::new(false) };
 }
+/// Wakes the running step when `IS_IDLE` is set.
 static STEP_END: AtomicWaker = AtomicWaker::new();
 
 /// The runtimes of all nodes.
@@ -50,31 +73,34 @@ struct RunningNode {
     runtime: Runtime,
     /// The time of the runtime's own clock.
     clock: Duration,
+    /// The actions that run at the start of the next step.
     inbox: Vec<Action>,
+    /// The earliest time of the next step.
     busy_until: Duration,
+    /// Whether the next step is in the queue of events.
     is_scheduled: bool,
+    /// The processor time of all steps.
     cpu: Duration,
     cores: f64,
 }
 
 impl Scheduler {
-    pub(crate) fn new(nodes: usize, cores: u32) -> Self {
-        Self { nodes: (0..nodes).map(|_| None).collect(), cores, elapsed_ms: 0, longest_step: Duration::ZERO }
+    /// Creates a scheduler in which no node has power.
+    pub(crate) fn new(node_count: usize, cores: u32) -> Self {
+        let nodes = (0..node_count).map(|_| None).collect();
+        Self { nodes, cores, elapsed_ms: 0, longest_step: Duration::ZERO }
     }
 
     /// Gives a node a new runtime without tasks.
     pub(crate) fn power_on(&mut self, node: usize) -> std::io::Result<()> {
         // Ending the step before the runtime parks keeps Tokio from advancing the clock to the next timer.
-        let end_step = || {
-            IS_IDLE.set(true);
-            STEP_END.wake();
-        };
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .on_thread_park(end_step)
+            .build()?;
         self.nodes[node] = Some(RunningNode {
-            runtime: Builder::new_current_thread()
-                .enable_time()
-                .start_paused(true)
-                .on_thread_park(end_step)
-                .build()?,
+            runtime,
             clock: Duration::ZERO,
             inbox: Vec::new(),
             busy_until: Duration::ZERO,
@@ -91,19 +117,25 @@ impl Scheduler {
     }
 
     /// Calls `read` with the clock of a node, at no cost to the node. Returns `None` if the node has no power.
-    pub(crate) fn inspect<T>(&self, node: usize, read: impl FnOnce() -> Option<T>) -> Option<T> {
-        let _clock = self.nodes[node].as_ref()?.runtime.enter();
-        read()
+    pub(crate) fn inspect<T>(&self, node: usize, read: impl FnOnce() -> T) -> Option<T> {
+        let running = self.nodes[node].as_ref()?;
+        let _clock = running.runtime.enter();
+        Some(read())
     }
 
     /// Returns the processor time of a node since it was powered on.
     pub(crate) fn cpu(&self, node: usize) -> Duration {
-        self.nodes[node].as_ref().map_or(Duration::ZERO, |running| running.cpu)
+        match &self.nodes[node] {
+            Some(running) => running.cpu,
+            None => Duration::ZERO,
+        }
     }
 
     /// Changes the number of cores of a running node. It may be less than one.
     pub(crate) fn set_cores(&mut self, node: usize, cores: f64) {
-        self.nodes[node].iter_mut().for_each(|running| running.cores = cores);
+        if let Some(running) = &mut self.nodes[node] {
+            running.cores = cores;
+        }
     }
 
     /// Advances the simulation.
@@ -111,76 +143,121 @@ impl Scheduler {
         for _ in 0..duration_ms {
             self.elapsed_ms += 1;
             let tick = Duration::from_millis(self.elapsed_ms as u64);
-            let next_event = |events: &mut BTreeMap<(Duration, u64), Event>| {
-                events.first_entry().filter(|first| first.key().0 < tick).map(|first| first.remove_entry())
-            };
-            while let Some(((at, _), (node, action))) = EVENTS.with_borrow_mut(next_event) {
-                EVENT_TIME.set(at);
-                match action {
-                    Some(_) => self.schedule_step(node, action),
-                    None => self.step(node),
+            while let Some((key, event)) = take_event_before(tick) {
+                EVENT_TIME.set(key.time);
+                match event {
+                    Event::Arrival { node, action } => self.deliver(node, action),
+                    Event::Step { node } => self.step(node),
                 }
             }
+
             EVENT_TIME.set(tick);
-            let storage = DIRECTORY_NODES + self.elapsed_ms % STORAGE_TIMER_MS..self.nodes.len();
-            for node in (0..DIRECTORY_NODES).chain(storage.step_by(STORAGE_TIMER_MS)) {
-                self.schedule_step(node, None);
-            }
+            self.schedule_timer_checks();
         }
     }
 
-    fn schedule_step(&mut self, node: usize, action: Option<Action>) {
+    /// Schedules a step for all directory nodes, and for the storage nodes whose turn is in this millisecond.
+    fn schedule_timer_checks(&mut self) {
+        for node in 0..DIRECTORY_NODES {
+            self.schedule_step(node);
+        }
+        let first_storage_node = DIRECTORY_NODES + self.elapsed_ms % STORAGE_TIMER_MS;
+        for node in (first_storage_node..self.nodes.len()).step_by(STORAGE_TIMER_MS) {
+            self.schedule_step(node);
+        }
+    }
+
+    /// Queues an action for the next step of a node. Drops it if the node has no power.
+    fn deliver(&mut self, node: usize, action: Action) {
         let Some(running) = &mut self.nodes[node] else { return };
-        running.inbox.extend(action);
-        if !std::mem::replace(&mut running.is_scheduled, true) {
-            add_event(running.busy_until.max(EVENT_TIME.get()), (node, None));
-        }
+        running.inbox.push(action);
+        self.schedule_step(node);
     }
 
+    /// Schedules a step of a running node for the time at which it is free, unless one is scheduled.
+    fn schedule_step(&mut self, node: usize) {
+        let Some(running) = &mut self.nodes[node] else { return };
+        if running.is_scheduled {
+            return;
+        }
+        running.is_scheduled = true;
+        let begins_at = running.busy_until.max(EVENT_TIME.get());
+        add_event(begins_at, Event::Step { node });
+    }
+
+    /// Runs the arrived actions and the tasks of a node until all of them wait, and charges the processor time to the node.
     fn step(&mut self, node: usize) {
         let Some(running) = &mut self.nodes[node] else { return };
         let began = EVENT_TIME.get();
-        let lag = began - std::mem::replace(&mut running.clock, began);
+        let clock_lag = began - running.clock;
+        running.clock = began;
         running.is_scheduled = false;
-        STEP.set(Some((node, thread_cpu())));
+
+        STEP.set(Some(RunningStep { node, cpu_at_start: thread_cpu() }));
         running.runtime.block_on(async {
-            tokio::time::advance(lag).await;
-            running.inbox.drain(..).for_each(|action| action());
-            IS_IDLE.set(false);
-            std::future::poll_fn(|context| {
-                STEP_END.register(context.waker());
-                if IS_IDLE.get() { Poll::Ready(()) } else { Poll::Pending }
-            })
-            .await;
+            tokio::time::advance(clock_lag).await;
+            for action in running.inbox.drain(..) {
+                action();
+            }
+            wait_until_idle().await;
         });
         let used = now() - began;
         STEP.set(None);
+
         running.cpu += used;
         self.longest_step = self.longest_step.max(used);
         running.busy_until = began + used.div_f64(running.cores);
     }
 }
 
+/// Waits until the runtime of the running node has no task that can run.
+async fn wait_until_idle() {
+    IS_IDLE.set(false);
+    std::future::poll_fn(|context| {
+        STEP_END.register(context.waker());
+        if IS_IDLE.get() { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+}
+
+/// Ends [`wait_until_idle`]. A runtime calls it when it is about to park.
+fn end_step() {
+    IS_IDLE.set(true);
+    STEP_END.wake();
+}
+
 /// Returns the simulated time, including the processor time that the running step has used.
 pub(crate) fn now() -> Duration {
-    EVENT_TIME.get() + STEP.get().map_or(Duration::ZERO, |(_, began)| thread_cpu().saturating_sub(began))
+    match STEP.get() {
+        Some(step) => EVENT_TIME.get() + thread_cpu().saturating_sub(step.cpu_at_start),
+        None => EVENT_TIME.get(),
+    }
 }
 
 /// Returns the node whose step is running.
 pub(crate) fn current_node() -> Option<usize> {
-    STEP.get().map(|(node, _)| node)
+    STEP.get().map(|step| step.node)
 }
 
 /// Runs `action` in the runtime of `node` at a future time. It is dropped if the node has no power then.
 pub(crate) fn post(node: usize, at: Duration, action: impl FnOnce() + 'static) {
-    add_event(at, (node, Some(Box::new(action))));
+    add_event(at, Event::Arrival { node, action: Box::new(action) });
+}
+
+/// Starts a task in the runtime of `node` with its next step. It is dropped if the node has no power then.
+pub(crate) fn post_task(node: usize, task: impl Future<Output = ()> + Send + 'static) {
+    post(node, now(), move || {
+        tokio::spawn(task);
+    });
 }
 
 /// Waits for an exact time, independently of the interval at which timers are checked.
 pub(crate) async fn sleep(duration: Duration) {
+    let node = current_node().expect("tasks run in steps");
+    // Dropping the sender wakes the receiver.
     let (sender, due) = tokio::sync::oneshot::channel::<()>();
-    post(current_node().expect("tasks run in steps"), now() + duration, move || drop(sender));
-    let _ = due.await;
+    post(node, now() + duration, move || drop(sender));
+    let _dropped = due.await;
 }
 
 /// Runs work that has a thread of its own on a real node. Returns its processor time, which does not delay the step.
@@ -188,7 +265,11 @@ pub(crate) fn run_blocking(work: &mut dyn FnMut()) -> Duration {
     let began = thread_cpu();
     work();
     let used = thread_cpu() - began;
-    STEP.set(STEP.get().map(|(node, began)| (node, began + used)));
+
+    if let Some(mut step) = STEP.get() {
+        step.cpu_at_start += used;
+        STEP.set(Some(step));
+    }
     used
 }
 
@@ -197,7 +278,16 @@ pub(crate) fn thread_cpu() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
-fn add_event(at: Duration, event: Event) {
-    let sequence = EVENT_COUNT.replace(EVENT_COUNT.get() + 1);
-    EVENTS.with_borrow_mut(|events| events.insert((at, sequence), event));
+fn add_event(time: Duration, event: Event) {
+    let sequence = EVENT_COUNT.get();
+    EVENT_COUNT.set(sequence + 1);
+    EVENTS.with_borrow_mut(|events| events.insert(EventKey { time, sequence }, event));
+}
+
+/// Removes the next event from the queue, if its time is before `limit`.
+fn take_event_before(limit: Duration) -> Option<(EventKey, Event)> {
+    EVENTS.with_borrow_mut(|events| {
+        let first = events.first_entry()?;
+        if first.key().time < limit { Some(first.remove_entry()) } else { None }
+    })
 }
