@@ -36,7 +36,8 @@ impl Gateway {
 
         match request_one_token(&prepared, rank).await {
             Ok(body) => {
-                // This replaces the usage of the served request by that of the additional one.
+                // The served request is charged already, also if the engine reports no usage for this one.
+                answer.usage = Default::default();
                 OutputReader::default().read_usage(&body, &mut answer);
                 prepared.tenant.charge(answer.usage.computed_tokens());
             }
