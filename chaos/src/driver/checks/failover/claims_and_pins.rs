@@ -158,7 +158,6 @@ impl ClaimsAndPins {
     }
 }
 
-/// Repeats a call, up to 20 times, until its result is known. All of these calls are idempotent.
 impl GrantedClaim {
     /// Returns the renewed claim, if the cluster refuses the block to another claimant and renews the claim with its token.
     async fn renew(self, client: &Client) -> anyhow::Result<Option<Self>> {
