@@ -36,8 +36,9 @@ class HearthL2Adapter(NativeConnectorL2Adapter):
             return super().submit_store_task(keys, objects)
 
     def submit_lookup_and_lock_task(self, keys: list[ObjectKey], group_layout_descs: dict[int, MemoryLayoutDesc]) -> int:
-        groups = {group: format_of(desc.shapes, desc.dtypes) for group, desc in group_layout_descs.items()}
-        with self._chunks.with_formats([groups.get(key.object_group_id, UNKNOWN_FORMAT) for key in keys]):
+        group_formats = {group: format_of(layout.shapes, layout.dtypes) for group, layout in group_layout_descs.items()}
+        formats = [group_formats.get(key.object_group_id, UNKNOWN_FORMAT) for key in keys]
+        with self._chunks.with_formats(formats):
             return super().submit_lookup_and_lock_task(keys, group_layout_descs)
 
     def submit_load_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
@@ -72,5 +73,6 @@ def require_interface() -> None:
 
 
 def _chunk_format(chunk: MemoryObj) -> str:
+    """Returns the format of a chunk, whose metadata describes either several tensors or a single one."""
     meta = chunk.metadata
     return format_of(meta.shapes or [meta.shape], meta.dtypes or [meta.dtype])

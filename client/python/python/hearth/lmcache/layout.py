@@ -7,6 +7,7 @@ changing them makes stored chunks unreachable.
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from hashlib import sha256
 from importlib.metadata import version
 from typing import Any
@@ -27,6 +28,16 @@ SEPARATOR = "@"
 hash."""
 
 
+@dataclass(frozen=True)
+class ChunkDescription:
+    """What a server registers in the cluster about one kind of its chunks."""
+
+    model: str
+    kind: str
+    traits: dict[str, str]
+    """The traits that servers must have in common to share such chunks."""
+
+
 def memory_tags() -> Any:
     """Returns the tags that describe Hearth to LMCache."""
     return api.MemoryTags(api.MemorySegment.STORAGE, api.MemoryResidency.REMOTE)
@@ -37,12 +48,16 @@ def layout_of(weights: str) -> Layout:
     return Layout("chunks of LMCache", weights, page_order=format_traits({"LMCache": RELEASE}))
 
 
-def traits_of(name: str, chunk_format: str, revision: str) -> tuple[str, str, dict[str, str]]:
-    """Returns the model of a chunk, its kind, and the traits that servers must have in common to share it."""
-    model, ranks, group, *_ = [*name.split(SEPARATOR), "", ""]
-    traits = {"revision": revision, "LMCache": RELEASE, "ranks": ranks[:2], "chunks": chunk_format}
+def describe_chunk(name: str, chunk_format: str, revision: str) -> ChunkDescription:
+    """Returns the description of a chunk from its name in LMCache. Parts that the name lacks are empty."""
+    model, _, rest = name.partition(SEPARATOR)
+    ranks, _, rest = rest.partition(SEPARATOR)
+    group, _, _ = rest.partition(SEPARATOR)
+    rank_count = ranks[:2]
+
     kind = "serialized" if chunk_format == UNKNOWN_FORMAT else f"group {group}"
-    return model, f"LMCache, {kind}", traits
+    traits = {"revision": revision, "LMCache": RELEASE, "ranks": rank_count, "chunks": chunk_format}
+    return ChunkDescription(model, f"LMCache, {kind}", traits)
 
 
 def key_of(name: str, chunk_format: str) -> bytes:
@@ -52,7 +67,8 @@ def key_of(name: str, chunk_format: str) -> bytes:
 
 def format_of(shapes: Sequence[torch.Size], dtypes: Sequence[torch.dtype]) -> str:
     """Describes the shapes and data types of a chunk's tensors."""
-    parts = list(zip(shapes, dtypes, strict=True))
-    if all(dtype == torch.uint8 and len(shape) == 1 for shape, dtype in parts):
+    tensors = list(zip(shapes, dtypes, strict=True))
+    is_serialized = all(dtype == torch.uint8 and len(shape) == 1 for shape, dtype in tensors)
+    if is_serialized:
         return UNKNOWN_FORMAT
-    return ", ".join(f"{tuple(shape)} {dtype}" for shape, dtype in parts)
+    return ", ".join(f"{tuple(shape)} {dtype}" for shape, dtype in tensors)

@@ -70,7 +70,7 @@ class NoStoreAdapter(L2AdapterInterface):
         return self._loads.event_fd
 
     def submit_store_task(self, *_args: Any, **_kwargs: Any) -> int:
-        return self._stores.add(L2StoreResult(False, 0))
+        return self._stores.add(L2StoreResult(success=False, bytes_transferred=0))
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
         return self._stores.pop_all()
