@@ -2,6 +2,7 @@
 
 import ctypes
 import re
+from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any
 
@@ -19,6 +20,15 @@ one per layer, is a single block, for which the client must gather the parts."""
 PAGE_HASH = re.compile("[0-9a-f]{64}")
 
 
+@dataclass(frozen=True)
+class Shard:
+    """The place of one rank among the ranks that have distinct pages in a pool."""
+
+    position: int
+    count: int
+    """Number of the ranks with distinct pages."""
+
+
 class PagePool:
     """The pages of one memory pool, and the clients that store them.
 
@@ -30,7 +40,7 @@ class PagePool:
         client: Client,
         host_pool: HostKVCache,
         part_bytes: tuple[int, ...],
-        shard: tuple[int, int],
+        shard: Shard,
         head_groups: range | None = None,
     ) -> None:
         """Creates the mapping for a pool.
@@ -39,7 +49,7 @@ class PagePool:
             client: The client with the layout of the pages.
             host_pool: The pool.
             part_bytes: The sizes of the parts of each page, or of each group of heads in a page.
-            shard: The position of this rank among those with distinct pages, and their number.
+            shard: The place of this rank among those with distinct pages.
             head_groups: The groups of heads of this rank, counted over all ranks, if each is stored apart.
 
         Raises:
@@ -47,18 +57,21 @@ class PagePool:
         """
         self.layout = client.layout
         self.page_tokens = client.layout.block_tokens
-        self.shard_count = shard[1]
+        self.shard_count = shard.count
         self._host_pool = host_pool
-        self._head_groups = head_groups or range(1)
-        self._parts = len(part_bytes) * len(self._head_groups)
-        self.page_bytes = sum(part_bytes) * len(self._head_groups)
+        self._head_group_count = len(head_groups) if head_groups else 1
+        self._parts_per_page = len(part_bytes) * self._head_group_count
+        self.page_bytes = sum(part_bytes) * self._head_group_count
+
         is_gathered = len(part_bytes) > BLOCKS_MAX
-        self.blocks = 1 if is_gathered else self._parts
+        self.blocks = 1 if is_gathered else self._parts_per_page
         """Number of blocks per page."""
         self.parts = self.shard_count * self.blocks
         """Number of blocks per page on all ranks."""
-        self.clients = [client.with_parts(self.parts, shard[0] * self.blocks + block) for block in range(self.blocks)]
+        first_part = shard.position * self.blocks
+        self.clients = [client.with_parts(self.parts, first_part + block) for block in range(self.blocks)]
         """The client for each block of a page."""
+
         block_bytes = self.page_bytes if is_gathered else max(part_bytes, default=0)
         if block_bytes > BLOCK_BYTES_MAX:
             raise ConfigError(
@@ -73,30 +86,38 @@ class PagePool:
         # References to the pool's tensors keep the memory allocated while a job uses it, even if SGLang destroys the
         # pool.
         owner = vars(self._host_pool).copy()
-        if len(self._head_groups) > 1:
-            meta = self._host_pool.get_split_heads_page_buffer_meta(host_indices, len(self._head_groups))
+        if self._head_group_count > 1:
+            addresses, sizes = self._host_pool.get_split_heads_page_buffer_meta(host_indices, self._head_group_count)
         else:
-            meta = self._host_pool.get_page_buffer_meta(host_indices)
-        addresses, sizes = meta
-        parts = [_memory(*part, owner) for part in zip(addresses, sizes, strict=True)]
-        if self.blocks == self._parts:
-            return parts
-        return [parts[first : first + self._parts] for first in range(0, len(parts), self._parts)]
+            addresses, sizes = self._host_pool.get_page_buffer_meta(host_indices)
+        buffers = [_buffer_at(address, size, owner) for address, size in zip(addresses, sizes, strict=True)]
+        if self.blocks == self._parts_per_page:
+            return buffers
+
+        # Each page is one block, which the client gathers from a list of buffers.
+        page_starts = range(0, len(buffers), self._parts_per_page)
+        return [buffers[start : start + self._parts_per_page] for start in page_starts]
 
 
 def part_bytes_of(host_pool: HostKVCache) -> tuple[int, ...]:
     """Returns the sizes of the parts of each page. Empty if the pool has no memory of its own."""
-    meta = host_pool.get_page_buffer_meta(torch.arange(l3_page_span(host_pool)))
-    return tuple(meta[1]) if meta else ()
+    first_page = torch.arange(l3_page_span(host_pool))
+    meta = host_pool.get_page_buffer_meta(first_page)
+    if not meta:
+        return ()
+    sizes = meta[1]
+    return tuple(sizes)
 
 
 def key_of(name: str) -> bytes:
     """Returns SGLang's hash of a page as bytes, or a digest of any other name."""
-    return bytes.fromhex(name) if PAGE_HASH.fullmatch(name) else sha256(name.encode()).digest()
+    if PAGE_HASH.fullmatch(name):
+        return bytes.fromhex(name)
+    return sha256(name.encode()).digest()
 
 
-def _memory(address: int, size: int, owner: object) -> ctypes.Array[ctypes.c_ubyte]:
-    memory = (ctypes.c_ubyte * size).from_address(address)
-    # The array keeps the owner of its memory alive.
-    vars(memory)["owner"] = owner
-    return memory
+def _buffer_at(address: int, size_bytes: int, owner: object) -> ctypes.Array[ctypes.c_ubyte]:
+    """Returns a buffer for existing memory, without a copy. The buffer keeps `owner` alive."""
+    buffer = (ctypes.c_ubyte * size_bytes).from_address(address)
+    vars(buffer)["owner"] = owner
+    return buffer

@@ -5,9 +5,9 @@ harmless. The texts here are part of the keys: changing them makes stored pages 
 """
 
 import os
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import sglang
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, PoolName
@@ -21,13 +21,19 @@ from ..engine.settings import EngineSettings
 from ..engine.weight_versions import WeightVersions
 from ..engine.weights import digest_of
 from ..layout import Layout
+from .host_pool import Shard
 from .settings import Settings
 from .weight_changes import identify_at_start
 
 CLASSIFICATION = Path(__file__).with_name("classification.toml")
 FILE_ARGUMENTS = (
-    *("decrypted_config_file", "decrypted_draft_config_file", "kt_weight_path", "modelopt_checkpoint_restore_path"),
-    *("quantization_param_path", "speculative_draft_model_path", "uno_lora_path"),
+    "decrypted_config_file",
+    "decrypted_draft_config_file",
+    "kt_weight_path",
+    "modelopt_checkpoint_restore_path",
+    "quantization_param_path",
+    "speculative_draft_model_path",
+    "uno_lora_path",
 )
 """The server arguments with paths of further weights. The layout has the digests of the files in place of the paths."""
 
@@ -52,22 +58,28 @@ def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, transfer_mode: st
 
 def argument_traits(settings: EngineSettings) -> dict[str, str]:
     """Returns the traits from the server's arguments and environment variables, and from the files that these name."""
-    classes = Classification(CLASSIFICATION, settings.harmless)
+    classification = Classification(CLASSIFICATION, settings.harmless)
     arguments = get_context().resolved_server_args_dict()
-    return {
-        **dict(_file_traits({name: arguments[name] for name in FILE_ARGUMENTS if arguments[name]}, settings)),
-        **classes.traits((arguments | classes.variables(os.environ, "SGLANG_", "SGL_")).items()),
-    }
+    file_traits = _file_traits(arguments, settings)
+    variables = classification.variables(os.environ, "SGLANG_", "SGL_")
+    return file_traits | classification.traits((arguments | variables).items())
 
 
-def _file_traits(paths: dict[str, str], settings: EngineSettings) -> Iterator[tuple[str, str]]:
-    """Returns the digests of the files at `paths` and of the adapters with which the engine has started."""
+def _file_traits(arguments: dict[str, Any], settings: EngineSettings) -> dict[str, str]:
+    """Returns the digests of the files that the server's arguments name, and of the adapters with which it has started."""
+    paths = {name: arguments[name] for name in FILE_ARGUMENTS if arguments[name]}
     # For these adapters, SGLang's hashes distinguish only the name and the path.
-    adapters = {f"adapter {digest_of(lora.lora_name)}": lora.lora_path for lora in get_lora().lora_paths or ()}
-    for name, path in sorted((paths | adapters).items()):
-        revision = get_spec().speculative_draft_model_revision if name == "speculative_draft_model_path" else None
-        files = WeightVersions(settings, partial(identify_at_start, path, revision))
-        yield name, digest_of([files.id, files.other_files or path])
+    for lora in get_lora().lora_paths or ():
+        paths[f"adapter {digest_of(lora.lora_name)}"] = lora.lora_path
+
+    traits = {}
+    for name, path in sorted(paths.items()):
+        revision = None
+        if name == "speculative_draft_model_path":
+            revision = get_spec().speculative_draft_model_revision
+        weights = WeightVersions(settings, partial(identify_at_start, path, revision))
+        traits[name] = digest_of([weights.id, weights.other_files or path])
+    return traits
 
 
 def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | None:
@@ -78,16 +90,19 @@ def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | N
     """
     if config.is_rank_replicated or not config.tp_lcm_size or pool.layout != "page_head":
         return None
-    groups = config.tp_lcm_size // config.tp_size
-    return range(config.tp_rank * groups, (config.tp_rank + 1) * groups)
+    groups_per_rank = config.tp_lcm_size // config.tp_size
+    first_group = config.tp_rank * groups_per_rank
+    return range(first_group, first_group + groups_per_rank)
 
 
-def shard_of(config: HiCacheStorageConfig, name: str, pool: HostKVCache) -> tuple[int, int]:
-    """Returns the position of this rank among those with distinct pages in a pool, and their number. If all ranks have the
-    same bytes, one of them stores the pages for all.
+def shard_of(config: HiCacheStorageConfig, name: str, pool: HostKVCache) -> Shard:
+    """Returns the place of this rank among those with distinct pages in a pool. If all ranks have the same bytes, one of
+    them stores the pages for all.
     """
     is_replicated = config.is_rank_replicated and name != PoolName.MAMBA and not isinstance(pool, MHATokenToKVPoolHost)
-    return (0, 1) if is_replicated else (config.tp_rank, config.tp_size)
+    if is_replicated:
+        return Shard(position=0, count=1)
+    return Shard(position=config.tp_rank, count=config.tp_size)
 
 
 def layout_of(
@@ -96,6 +111,7 @@ def layout_of(
     name: str,
     pool: HostKVCache,
     part_bytes: tuple[int, ...],
+    *,
     has_groups: bool,
 ) -> Layout:
     """Returns the layout of one pool's pages on all tensor parallel ranks. `part_bytes` are the sizes of a page's parts, or
@@ -106,13 +122,15 @@ def layout_of(
         "context parallel rank": f"{config.attn_cp_rank}, in decoding {config.dcp_rank}",
         "groups of heads": str(config.tp_lcm_size if has_groups else 1),
     }
+    # Engines with different numbers of ranks share groups of heads, so that number is not in their layout.
+    shard_count = 1 if has_groups else shard_of(config, name, pool).count
     return Layout(
-        traits["weights"],
-        traits["revision"],
-        str(pool.dtype),
-        pool.page_size,
-        (0, 1 if has_groups else shard_of(config, name, pool)[1]),
-        (config.pp_rank, config.pp_size),
-        part_bytes,
-        format_traits(traits),
+        model=traits["weights"],
+        revision=traits["revision"],
+        dtype=str(pool.dtype),
+        block_tokens=pool.page_size,
+        tensor_parallel=(0, shard_count),
+        pipeline_parallel=(config.pp_rank, config.pp_size),
+        shape=part_bytes,
+        page_order=format_traits(traits),
     )

@@ -16,25 +16,35 @@ def loadable_prefixes(stored: Mapping[str, Sequence[bool]], transfers: Sequence[
 
     `stored` has for each pool whether each page of the prompt is stored.
     """
-    longest = prefix_length(stored[PoolName.KV])
-    hits = {PoolName.KV: longest}
-    prefixes = set(range(1, longest + 1))
+    kv_pages = prefix_length(stored[PoolName.KV])
+    longest_by_pool = {PoolName.KV: kv_pages}
+    loadable_lengths = set(range(1, kv_pages + 1))
     for transfer in transfers:
         if transfer.hit_policy == PoolHitPolicy.BLOCK_GROUPS:
             # Such a pool never shortens a loadable prefix.
             continue
-        window = max(1, len(transfer.keys or ())) if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES else longest
-        lengths = _prefix_lengths(stored[transfer.name][:longest], window)
-        hits[transfer.name] = max(lengths, default=0)
-        prefixes &= lengths
-    return PoolTransferResult(max(prefixes, default=0), {name: pages for name, pages in hits.items() if pages}, sorted(prefixes))
+        if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES:
+            window_pages = max(1, len(transfer.keys or ()))
+        else:
+            window_pages = kv_pages
+        pool_lengths = _prefix_lengths(stored[transfer.name][:kv_pages], window_pages)
+        longest_by_pool[transfer.name] = max(pool_lengths, default=0)
+        loadable_lengths &= pool_lengths
+
+    longest = max(loadable_lengths, default=0)
+    pools_with_hits = {name: pages for name, pages in longest_by_pool.items() if pages > 0}
+    return PoolTransferResult(longest, pools_with_hits, sorted(loadable_lengths))
 
 
-def _prefix_lengths(pages: Sequence[bool], window: int) -> set[int]:
-    """Returns the lengths of the prefixes whose last `window` pages are stored, or all pages of a shorter prefix."""
-    lengths, run_length = set(), 0
+def _prefix_lengths(pages: Sequence[bool], window_pages: int) -> set[int]:
+    """Returns the lengths of the prefixes whose last `window_pages` pages are stored, or all pages of a shorter prefix."""
+    lengths = set()
+    consecutive_stored = 0
     for length, is_stored in enumerate(pages, 1):
-        run_length = run_length + 1 if is_stored else 0
-        if run_length >= min(window, length):
+        if is_stored:
+            consecutive_stored += 1
+        else:
+            consecutive_stored = 0
+        if consecutive_stored >= min(window_pages, length):
             lengths.add(length)
     return lengths

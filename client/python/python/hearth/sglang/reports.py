@@ -47,22 +47,33 @@ def start_reports(client: Client, settings: EngineSettings, attention_rank: int)
 
 def describe_layout(pools: Mapping[str, PagePool], weights: str) -> EngineLayout:
     """Returns the registration of the pools of the first rank."""
-    pages = pools[PoolName.KV]
-    layout = EngineLayout.of_weights("SGLang", pages.layout, weights)
-    stored = [(name, pools[name]) for name in (PoolName.KV, *CHECKPOINT_POOLS) if name in pools and pools[name].blocks]
-    if not stored:
+    kv_pool = pools[PoolName.KV]
+    layout = EngineLayout.of_weights("SGLang", kv_pool.layout, weights)
+
+    series = []
+    for name in (PoolName.KV, *CHECKPOINT_POOLS):
+        pool = pools.get(name)
+        if pool is None or pool.blocks == 0:
+            continue
+        # A state has the key of the page that ends at it, although the pool of states has pages of one entry.
+        series.append(
+            KeySeries(
+                layout_id=pool.layout.id.hex(),
+                tokens=kv_pool.page_tokens,
+                parts=pool.parts,
+                stored_parts=pool.parts,
+                is_checkpoint=name in CHECKPOINT_POOLS,
+            )
+        )
+    if not series:
         return layout
-    # A state has the key of the page that ends at it, although the pool of states has pages of one entry.
-    series = [
-        KeySeries(pool.layout.id.hex(), pages.page_tokens, pool.parts, pool.parts, is_checkpoint=name in CHECKPOINT_POOLS)
-        for name, pool in stored
-    ]
+
     is_bigram = get_context().resolved_server_args_dict()["speculative_algorithm"] in BIGRAM_ALGORITHMS
     return replace(
         layout,
-        block_tokens=pages.page_tokens,
-        token_bytes=pages.page_bytes * pages.shard_count // pages.page_tokens,
-        hashing=PrefixHashing("sglang_sha256", pages.page_tokens, int(is_bigram)),
+        block_tokens=kv_pool.page_tokens,
+        token_bytes=kv_pool.page_bytes * kv_pool.shard_count // kv_pool.page_tokens,
+        hashing=PrefixHashing("sglang_sha256", kv_pool.page_tokens, lookahead_tokens=1 if is_bigram else 0),
         series=series,
     )
 
@@ -79,26 +90,30 @@ def _observe_requests() -> None:
 
         @wraps(stream_output)
         def stream_and_count(*args: Any, **kwargs: Any) -> Any:
-            ending = []
+            ending_requests = []
             with guard:
                 requests = kwargs["reqs"] if "reqs" in kwargs else args[1]
-                ending = [each for each in requests if each.finished() and not each.finished_output]
+                ending_requests = [each for each in requests if each.finished() and not each.finished_output]
             result = stream_output(*args, **kwargs)
             with guard:
-                for request in ending:
+                for request in ending_requests:
                     # SGLang may have held the output back.
                     if request.finished_output:
-                        _count(request)
+                        _count_prompt(request)
             return result
 
         SchedulerOutputStreamer.stream_output = stream_and_count
 
 
-def _count(request: Any) -> None:
+def _count_prompt(request: Any) -> None:
+    """Adds the prompt tokens of a finished request to the reports, by their source."""
     # A request without output has ended before its prompt was computed.
     if not request.output_ids or request.rid.startswith(HEALTH_CHECK_PREFIX):
         return
-    loaded = request.cached_tokens_storage
-    cached = max(loaded, request.cached_tokens)
+
+    loaded_tokens = request.cached_tokens_storage
+    # SGLang's figure of cached tokens includes the loaded ones.
+    reused_tokens = max(loaded_tokens, request.cached_tokens)
+    computed_tokens = max(0, len(request.origin_input_ids) - reused_tokens)
     for reporter in list(_reporters):
-        reporter.count_prompt(engine=cached - loaded, hearth=loaded, computed=max(0, len(request.origin_input_ids) - cached))
+        reporter.count_prompt(engine=reused_tokens - loaded_tokens, hearth=loaded_tokens, computed=computed_tokens)

@@ -2,8 +2,9 @@
 
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import wraps
 from importlib import import_module
 from threading import Lock
@@ -42,8 +43,29 @@ log = logging.getLogger("hearth")
 RETRY_SECONDS_MAX = 5
 """Limit of the retries between two successful saves. SGLang cannot evict the pages of waiting saves."""
 RETRY_PAUSE_SECONDS = 0.1
+"""Pause before a save is repeated. Without it the thread would spin, because calls to an unavailable store fail at once."""
 
 Method = TypeVar("Method", bound=Callable[..., Any])
+
+PageHashes = Mapping[str, list[str]]
+"""SGLang's hashes of some pages, by the name of their pool."""
+PageMemory = Mapping[str, Sequence[Any]]
+"""The buffers of all blocks of some pages, page by page, by the name of their pool."""
+PageResults = dict[str, list[bool]]
+"""Whether each page was found or transferred completely, by the name of its pool."""
+
+
+@dataclass(frozen=True)
+class BlockBatch:
+    """The work of one job: the same block, such as K or V, of consecutive pages in one pool."""
+
+    pool_name: str
+    client: Client
+    page_keys: list[bytes]
+    first_page: int
+    """Position of the first page among those of SGLang's call."""
+    block_positions: slice
+    """Positions of the blocks in the pool's `PageMemory`."""
 
 
 def guarded(method: Method) -> Method:
@@ -98,6 +120,7 @@ class HearthHiCache(HiCacheStorage):
         if self._is_copied:
             config_name = self._settings.config_name
             log.warning('SGLang copies every page twice; set "interface_v1": 1 in %s to avoid this', config_name)
+
         self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir)
         self._resources.callback(self._client.close)
         self._pools: dict[str, PagePool] = {}
@@ -106,10 +129,11 @@ class HearthHiCache(HiCacheStorage):
         self._hints = FinishedHints(self._settings.save_timeout_ms)
         self._resources.callback(self._hints.close)
         self._retry_until: float | None = None
-        self._is_first_rank = (storage_config.tp_rank, storage_config.attn_cp_rank) == (0, 0)
         self._stats = StorageMetrics()
+
         self._reporter: EngineReporter | None = None
-        if self._is_first_rank and storage_config.pp_rank == 0:
+        is_first_rank = storage_config.tp_rank == 0 and storage_config.attn_cp_rank == 0 and storage_config.pp_rank == 0
+        if is_first_rank:
             check_release()
             self._reporter = start_reports(self._client, self._settings, storage_config.dp_rank)
             self._resources.callback(self._reporter.close)
@@ -147,7 +171,8 @@ class HearthHiCache(HiCacheStorage):
     @guarded
     def batch_exists(self, keys: list[str], extra_info: HiCacheStorageExtraInfo | None = None) -> int:
         """Returns the number of consecutive stored pages, starting with the first one."""
-        return prefix_length(self._find({PoolName.KV: keys}, extra_info)[PoolName.KV])
+        stored = self._look_up({PoolName.KV: keys}, extra_info)
+        return prefix_length(stored[PoolName.KV])
 
     @guarded
     def batch_exists_v2(
@@ -158,36 +183,41 @@ class HearthHiCache(HiCacheStorage):
     ) -> PoolTransferResult:
         """Returns the loadable prefixes. `pool_transfers` specify which pages the other pools must have."""
         transfers = pool_transfers or []
-        found = self._find({PoolName.KV: keys} | {transfer.name: keys for transfer in transfers}, extra_info)
-        return loadable_prefixes(found, transfers)
+        pages = {PoolName.KV: keys}
+        for transfer in transfers:
+            pages[transfer.name] = keys
+        stored = self._look_up(pages, extra_info)
+        return loadable_prefixes(stored, transfers)
 
     @guarded
     def batch_get_v1(
         self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
     ) -> list[bool]:
         """Loads pages to `host_indices`, and returns whether each was loaded."""
-        return self.batch_get_v2([PoolTransfer(PoolName.KV, host_indices, keys=keys)], extra_info)[PoolName.KV]
+        transfer = PoolTransfer(PoolName.KV, host_indices, keys=keys)
+        return self.batch_get_v2([transfer], extra_info)[PoolName.KV]
 
     @guarded
     def batch_set_v1(
         self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
     ) -> list[bool]:
         """Stores the pages at `host_indices`, and returns whether each is stored."""
-        return self.batch_set_v2([PoolTransfer(PoolName.KV, host_indices, keys=keys)], extra_info)[PoolName.KV]
+        transfer = PoolTransfer(PoolName.KV, host_indices, keys=keys)
+        return self.batch_set_v2([transfer], extra_info)[PoolName.KV]
 
     @guarded
     def batch_get_v2(
         self, transfers: list[PoolTransfer], extra_info: HiCacheStorageExtraInfo | None = None
     ) -> dict[str, list[bool]]:
         """Loads pages of several pools, like `batch_get_v1`."""
-        return self._load(*self._memory(transfers), extra_info)
+        return self._load(_hashes_of(transfers), self._memory_of(transfers), extra_info)
 
     @guarded
     def batch_set_v2(
         self, transfers: list[PoolTransfer], extra_info: HiCacheStorageExtraInfo | None = None
     ) -> dict[str, list[bool]]:
         """Stores pages of several pools, like `batch_set_v1`."""
-        return self._save(*self._memory(transfers), extra_info)
+        return self._save(_hashes_of(transfers), self._memory_of(transfers), extra_info)
 
     @guarded
     def batch_get(
@@ -195,12 +225,13 @@ class HearthHiCache(HiCacheStorage):
     ) -> list[torch.Tensor | None]:
         """Loads pages to tensors, and returns `None` for each missing page."""
         tensors = target_locations or [self.mem_pool_host.get_dummy_flat_data_page() for _ in keys]
-        results = self._load({PoolName.KV: keys}, {PoolName.KV: tensors})[PoolName.KV]
-        return [tensor if is_stored else None for tensor, is_stored in zip(tensors, results, strict=True)]
+        results = self._load({PoolName.KV: keys}, {PoolName.KV: tensors})
+        return [tensor if is_loaded else None for tensor, is_loaded in zip(tensors, results[PoolName.KV], strict=True)]
 
     def get(self, key: str, target_location: torch.Tensor | None = None, target_sizes: Any = None) -> torch.Tensor | None:
         """Loads one page, like `batch_get`."""
-        return self.batch_get([key], None if target_location is None else [target_location])[0]
+        targets = None if target_location is None else [target_location]
+        return self.batch_get([key], targets)[0]
 
     @guarded
     def batch_set(
@@ -211,11 +242,13 @@ class HearthHiCache(HiCacheStorage):
         target_sizes: Any = None,
     ) -> bool:
         """Stores pages from tensors, and returns whether all are stored."""
-        return all(self._save({PoolName.KV: keys}, {PoolName.KV: values or []})[PoolName.KV])
+        results = self._save({PoolName.KV: keys}, {PoolName.KV: values or []})
+        return all(results[PoolName.KV])
 
     def set(self, key: str, value: torch.Tensor | None = None, target_location: Any = None, target_sizes: Any = None) -> bool:
         """Stores one page, like `batch_set`."""
-        return self.batch_set([key], [] if value is None else [value])
+        values = [] if value is None else [value]
+        return self.batch_set([key], values)
 
     def exists(self, key: str) -> bool:
         """Returns whether a page is stored."""
@@ -228,79 +261,88 @@ class HearthHiCache(HiCacheStorage):
     @guarded
     def get_stats(self) -> StorageMetrics:
         """Returns the transfer statistics since the last call."""
-        stats, self._stats = self._stats, StorageMetrics()
+        stats = self._stats
+        self._stats = StorageMetrics()
         return stats
 
     def close(self) -> None:
         """Closes the connections."""
         self._resources.close()
 
-    def _memory(self, transfers: list[PoolTransfer]) -> tuple[dict[str, list[str]], dict[str, list[Any]]]:
-        """Returns the pages of each pool, and the memory of their blocks."""
-        pages = {transfer.name: transfer.keys or [] for transfer in transfers}
-        memory = {transfer.name: self._pools[transfer.name].memory(transfer.host_indices) for transfer in transfers}
-        return pages, memory
+    def _memory_of(self, transfers: list[PoolTransfer]) -> PageMemory:
+        return {transfer.name: self._pools[transfer.name].memory(transfer.host_indices) for transfer in transfers}
 
-    def _find(self, pages: Mapping[str, list[str]], extra_info: HiCacheStorageExtraInfo | None) -> dict[str, list[bool]]:
-        pools, deadline_ms = self._current_pools(), self._settings.lookup_timeout_ms
-        if pools and extra_info and (hints := hints_of(extra_info)) and self._config.is_storage_writer:
-            pool = pools[PoolName.KV]
-            keys = list(map(key_of, [*(extra_info.prefix_keys or ()), *pages[PoolName.KV]]))
-            for client in pool.clients:
-                self._hints.execute(hints, client, keys, pool.page_tokens)
-        return _run(pools, pages, lambda client, name, keys, blocks: client.submit_lookup(keys, deadline_ms=deadline_ms))
+    def _look_up(self, pages: PageHashes, extra_info: HiCacheStorageExtraInfo | None) -> PageResults:
+        """Returns whether each page is stored, and starts to execute the hints of the request."""
+        pools = self._current_pools()
+        if pools and extra_info:
+            self._execute_hints(pools[PoolName.KV], pages[PoolName.KV], extra_info)
 
-    def _load(
-        self,
-        pages: Mapping[str, list[str]],
-        memory: Mapping[str, Sequence[Any]],
-        extra_info: HiCacheStorageExtraInfo | None = None,
-    ) -> dict[str, list[bool]]:
+        deadline_ms = self._settings.lookup_timeout_ms
+        return _run_jobs(pools, pages, lambda batch: batch.client.submit_lookup(batch.page_keys, deadline_ms=deadline_ms))
+
+    def _execute_hints(self, pool: PagePool, hashes: list[str], extra_info: HiCacheStorageExtraInfo) -> None:
+        """Starts to execute the hints of a request for its whole prompt, which ends with the pages `hashes`."""
+        hints = hints_of(extra_info)
+        if not hints or not self._config.is_storage_writer:
+            return
+        earlier_hashes = extra_info.prefix_keys or ()
+        keys = [key_of(page_hash) for page_hash in [*earlier_hashes, *hashes]]
+        for client in pool.clients:
+            self._hints.execute(hints, client, keys, pool.page_tokens)
+
+    def _load(self, pages: PageHashes, memory: PageMemory, extra_info: HiCacheStorageExtraInfo | None = None) -> PageResults:
         # SGLang does not pass the priority of the request.
-        urgency, deadline_ms = hints_of(extra_info).urgency(0), self._settings.load_timeout_ms
+        urgency = hints_of(extra_info).urgency(vllm_priority=0)
 
-        def submit(client: Client, name: str, keys: list[bytes], blocks: slice) -> Job:
-            self._used.add(keys)
-            return client.submit_get(keys, memory[name][blocks], deadline_ms=deadline_ms, urgency=urgency)
+        def submit_get(batch: BlockBatch) -> Job:
+            self._used.add(batch.page_keys)
+            buffers = memory[batch.pool_name][batch.block_positions]
+            return batch.client.submit_get(batch.page_keys, buffers, deadline_ms=self._settings.load_timeout_ms, urgency=urgency)
 
-        pools, began = self._current_pools(), time.monotonic()
-        results = _run(pools, pages, submit)
+        pools = self._current_pools()
+        began = time.monotonic()
+        results = _run_jobs(pools, pages, submit_get)
         self._record_stats(results, time.monotonic() - began, self._stats.prefetch_pgs, self._stats.prefetch_bandwidth)
         return results
 
-    def _save(
-        self,
-        pages: Mapping[str, list[str]],
-        memory: Mapping[str, Sequence[Any]],
-        extra_info: HiCacheStorageExtraInfo | None = None,
-    ) -> dict[str, list[bool]]:
-        depth = len(extra_info.prefix_keys or ()) if extra_info else 0
+    def _save(self, pages: PageHashes, memory: PageMemory, extra_info: HiCacheStorageExtraInfo | None = None) -> PageResults:
+        pages_before = 0
+        if extra_info and extra_info.prefix_keys:
+            pages_before = len(extra_info.prefix_keys)
 
-        def submit(client: Client, name: str, keys: list[bytes], blocks: slice) -> Job:
-            self._used.add(keys)
-            first = depth + blocks.start // self._pools[name].blocks
-            return client.submit_put(keys, memory[name][blocks], deadline_ms=self._settings.save_timeout_ms, depth=first)
+        def submit_put(batch: BlockBatch) -> Job:
+            self._used.add(batch.page_keys)
+            buffers = memory[batch.pool_name][batch.block_positions]
+            depth = pages_before + batch.first_page
+            return batch.client.submit_put(batch.page_keys, buffers, deadline_ms=self._settings.save_timeout_ms, depth=depth)
 
-        pools, began = self._current_pools(is_save=True), time.monotonic()
+        pools = self._current_pools(is_save=True)
         if pools is None:
             # SGLang would log a warning for every failed save. A later lookup finds that the pages are missing.
             return {name: [True] * len(hashes) for name, hashes in pages.items()}
-        results = self._retry(lambda: _run(pools, pages, submit))
+        began = time.monotonic()
+        results = self._retry(lambda: _run_jobs(pools, pages, submit_put))
         self._record_stats(results, time.monotonic() - began, self._stats.backup_pgs, self._stats.backup_bandwidth)
         return results
 
-    def _retry(self, save: Callable[[], dict[str, list[bool]]]) -> dict[str, list[bool]]:
+    def _retry(self, save: Callable[[], PageResults]) -> PageResults:
         """Repeats a save during a short stall of the store. SGLang does not repeat it, and the later pages of a prompt
         are useless without the earlier ones.
         """
-        seconds = min(RETRY_SECONDS_MAX, self._settings.save_timeout_ms / 1_000)
-        self._retry_until = self._retry_until or time.monotonic() + seconds
-        while not all(map(all, (results := save()).values())):
+        # Only a success resets the deadline, so that each save during a long outage has a single attempt.
+        if self._retry_until is None:
+            retry_seconds = min(RETRY_SECONDS_MAX, self._settings.save_timeout_ms / 1_000)
+            self._retry_until = time.monotonic() + retry_seconds
+
+        while True:
+            results = save()
+            if all(all(pool_results) for pool_results in results.values()):
+                self._retry_until = None
+                return results
             if time.monotonic() > self._retry_until:
                 return results
             time.sleep(RETRY_PAUSE_SECONDS)
-        self._retry_until = None
-        return results
 
     def _current_pools(self, *, is_save: bool = False) -> dict[str, PagePool] | None:
         """Returns the pools with the layouts of the current weights; `None` if `WeightChanges.weights_id` has no id."""
@@ -309,12 +351,20 @@ class HearthHiCache(HiCacheStorage):
             if weights is None:
                 return None
             if weights != self._traits["weights"]:
-                self._used.demote([client for pool in self._pools.values() for client in pool.clients])
-                self._traits = self._traits | {"weights": weights}
-                # A new dictionary, because running calls keep the former layouts.
-                self._pools = {name: self._page_pool(pool, name) for name, pool in self.registered_pools.items()}
-                self._register_layout()
+                self._change_weights(weights)
             return self._pools
+
+    def _change_weights(self, weights: str) -> None:
+        """Demotes the pages of the former weights, and creates layouts for the new ones. The caller holds the pools' lock."""
+        former_clients = []
+        for pool in self._pools.values():
+            former_clients += pool.clients
+        self._used.demote(former_clients)
+
+        self._traits = self._traits | {"weights": weights}
+        # A new dictionary, because running calls keep the former layouts.
+        self._pools = {name: self._page_pool(pool, name) for name, pool in self.registered_pools.items()}
+        self._register_layout()
 
     def _register_layout(self) -> None:
         """Registers the layout of the current weights in the cluster. The caller holds the lock of the pools."""
@@ -322,55 +372,70 @@ class HearthHiCache(HiCacheStorage):
             self._reporter.set_layout(describe_layout(self._pools, self._traits["weights"]), self._traits)
 
     def _page_pool(self, host_pool: HostKVCache, name: str) -> PagePool:
-        part_bytes, head_groups = part_bytes_of(host_pool), None
+        """Maps a pool to blocks with the layout of the current weights."""
+        part_bytes = part_bytes_of(host_pool)
+        head_groups = None
         if self._is_copied and part_bytes and name == PoolName.KV:
+            # SGLang copies all parts of a page into one tensor.
             part_bytes = (sum(part_bytes),)
-        elif head_groups := head_groups_of(self._config, host_pool):
+        else:
+            head_groups = head_groups_of(self._config, host_pool)
+        if head_groups:
             part_bytes = tuple(size // len(head_groups) for size in part_bytes)
-        layout = layout_of(self._config, self._traits, name, host_pool, part_bytes, bool(head_groups))
+
+        layout = layout_of(self._config, self._traits, name, host_pool, part_bytes, has_groups=bool(head_groups))
         log.info("`hearth purge --layout-model %r` erases the pages of these weights", layout.model)
         shard = shard_of(self._config, name, host_pool)
         return PagePool(self._client.with_layout(layout), host_pool, part_bytes, shard, head_groups)
 
-    def _record_stats(self, results: Mapping[str, list[bool]], seconds: float, pages: list[int], bandwidth: list[float]) -> None:
-        """Records a transfer, if SGLang collects metrics. *Units*: GiB per second."""
-        moved_pages = {name: sum(done) for name, done in results.items()}
+    def _record_stats(self, results: PageResults, seconds: float, page_counts: list[int], bandwidths: list[float]) -> None:
+        """Appends a transfer to two lists of SGLang's metrics, if it collects any. *Units*: bandwidths are GiB per second."""
+        moved_pages = {name: pool_results.count(True) for name, pool_results in results.items()}
         if self._config.enable_storage_metrics and any(moved_pages.values()):
             moved_bytes = sum(count * self._pools[name].page_bytes for name, count in moved_pages.items())
-            pages.append(max(moved_pages.values()))
-            bandwidth.append(moved_bytes / seconds / (1 << 30))
+            page_counts.append(max(moved_pages.values()))
+            bandwidths.append(moved_bytes / seconds / (1 << 30))
 
 
-def _run(
-    pools: Mapping[str, PagePool] | None,
-    pages: Mapping[str, list[str]],
-    submit: Callable[[Client, str, list[bytes], slice], Job],
-) -> dict[str, list[bool]]:
-    """Submits jobs for the blocks of all pages, waits for them, and returns whether each page succeeded completely.
-    `submit` receives the positions of a job's blocks among those of all pages. Without `pools`, every page is a miss.
+def _hashes_of(transfers: list[PoolTransfer]) -> PageHashes:
+    return {transfer.name: transfer.keys or [] for transfer in transfers}
+
+
+def _run_jobs(pools: Mapping[str, PagePool] | None, pages: PageHashes, submit: Callable[[BlockBatch], Job]) -> PageResults:
+    """Submits jobs for the blocks of all pages, waits for them, and returns whether each page succeeded completely. Without
+    `pools`, every page is a miss.
     """
     if pools is None:
         return {name: [False] * len(hashes) for name, hashes in pages.items()}
-    # Each job with its pool and its first page.
-    jobs: list[tuple[str, int, Job]] = []
+
+    jobs: dict[Job, BlockBatch] = {}
     try:
         for name, hashes in pages.items():
-            keys, count = list(map(key_of, hashes)), pools[name].blocks
-            for batch in key_batches(len(keys)):
-                for block, client in enumerate(pools[name].clients):
-                    blocks = slice(batch.start * count + block, batch.stop * count, count)
-                    jobs.append((name, batch.start, submit(client, name, keys[batch], blocks)))
+            for batch in _block_batches(name, pools[name], hashes):
+                job = submit(batch)
+                jobs[job] = batch
     except BaseException:
         # Running jobs must not write to pages that SGLang reuses after the exception.
-        for *_, job in jobs:
+        for job in jobs:
             job.cancel()
         raise
-    # In a pool without memory of its own, all pages are complete.
+
+    # A page succeeds unless one of its blocks fails. A pool without memory of its own has no blocks.
     results = {name: [True] * len(hashes) for name, hashes in pages.items()}
-    for name, first, job in jobs:
-        for page, is_done in enumerate(job.result(), first):
-            results[name][page] &= is_done
+    for job, batch in jobs.items():
+        for page, has_succeeded in enumerate(job.result(), batch.first_page):
+            if not has_succeeded:
+                results[batch.pool_name][page] = False
     return results
+
+
+def _block_batches(pool_name: str, pool: PagePool, hashes: list[str]) -> Iterator[BlockBatch]:
+    """Divides the blocks of some pages into batches that each fit into one call of the client."""
+    keys = [key_of(page_hash) for page_hash in hashes]
+    for page_range in key_batches(len(keys)):
+        for block, client in enumerate(pool.clients):
+            positions = slice(page_range.start * pool.blocks + block, page_range.stop * pool.blocks, pool.blocks)
+            yield BlockBatch(pool_name, client, keys[page_range], page_range.start, positions)
 
 
 def hints_of(extra_info: HiCacheStorageExtraInfo | None) -> Hints:
@@ -379,7 +444,10 @@ def hints_of(extra_info: HiCacheStorageExtraInfo | None) -> Hints:
     `kv.demote` is omitted. SGLang does not report the end of a request, and the request's own load would cancel an
     earlier demotion.
     """
-    fields = extra_info.extra_info if extra_info else None
-    envelope = fields.get("kv_hints") if fields else None
-    actions = [each for each in envelope.actions if "demote" not in each.action_type.lower()] if envelope else []
+    envelope = None
+    if extra_info and extra_info.extra_info:
+        envelope = extra_info.extra_info.get("kv_hints")
+    actions = []
+    if envelope:
+        actions = [each for each in envelope.actions if "demote" not in each.action_type.lower()]
     return Hints(SimpleNamespace(actions=actions))

@@ -88,22 +88,35 @@ class WeightChanges:
         self.other_files = self._versions.other_files or model.model_path
         """Identifies the model's configuration and code. Without readable files it is the path, which may be secret."""
         self._version = get_serving().weight_version
+
         # An update may consist of many requests, so the change and its version are recorded when the id is next needed.
         self._new_change: str | None = None
         self._new_version: str | None = None
         self._recorded_version: str | None = None
-        self._is_updating = self._is_in_session = self._awaits_version = False
-        self._has_pages = self._has_old_pages = self._has_warned = False
+        self._is_updating = False
+        # Whether the scheduler is between `BeginWeightUpdateReqInput` and `EndWeightUpdateReqInput`.
+        self._is_in_session = False
+        # Whether the last update had no version, so that a later `UpdateWeightVersionReqInput` names its weights.
+        self._awaits_version = False
+
+        # Whether the caches may have any pages since the last flush, and whether some may be from earlier weights.
+        self._has_pages = False
+        self._has_old_pages = False
+        self._has_warned = False
+
         clear = pool.clear
-        if _observe_dispatcher():
+        is_engine_running = _observe_dispatcher()
+        if is_engine_running:
             self._new_change = "Hearth was attached to a running engine, whose weights may have been replaced"
-            self._has_pages = self._has_old_pages = True
+            self._has_pages = True
+            self._has_old_pages = True
         _observers.add(self)
 
         def clear_and_record(*args: Any, **kwargs: Any) -> None:
             # SGLang has emptied its tree and stopped the threads that call the backend.
             clear(*args, **kwargs)
-            self._has_pages = self._has_old_pages = False
+            self._has_pages = False
+            self._has_old_pages = False
 
         pool.clear = clear_and_record
 
@@ -126,7 +139,8 @@ class WeightChanges:
         weights, because SGLang computes new pages from those.
         """
         with self._lock:
-            self._has_pages |= is_save
+            if is_save:
+                self._has_pages = True
             if self._is_updating or self._is_in_session:
                 return None
             if is_save and self._has_old_pages:
@@ -149,21 +163,31 @@ class WeightChanges:
             with self._lock:
                 self._set_version(request.new_version)
             return handle()
+        return self._observe_update(kind, request, handle)
+
+    def _observe_update(self, kind: str, request: Any, handle: Callable[[], Any]) -> Any:
+        """Calls the handler of a request that may change the weights. A failed update counts as a change too."""
         with self._lock:
             self._is_updating = True
-            self._has_old_pages |= self._has_pages
-        began_ns, reply, has_succeeded = time.time_ns(), None, False
+            if self._has_pages:
+                self._has_old_pages = True
+
+        began_ns = time.time_ns()
+        has_succeeded = False
         try:
             reply = handle()
             has_succeeded = getattr(reply, "success", True)
             return reply
         finally:
-            self._end_update(kind, request, began_ns, has_succeeded)
+            self._end_update(kind, request, began_ns, has_succeeded=has_succeeded)
 
     def _keeps_weights(self, kind: str, request: Any) -> bool:
         """Returns whether a request of a kind that can change weights does not do so."""
         if kind == "ReleaseMemoryOccupationReqInput":
-            return not self._discards_weights or (bool(request.tags) and "weights" not in request.tags)
+            if not self._discards_weights:
+                return True
+            # A request without tags releases all memory.
+            return bool(request.tags) and "weights" not in request.tags
         if kind == "CheckWeightsReqInput":
             return request.action in ("checksum", "compare", "snapshot")
         if kind == "RpcReqInput":
@@ -172,35 +196,49 @@ class WeightChanges:
             return request.new_version == self._version and not self._awaits_version
         return kind in self._settings.harmless
 
-    def _end_update(self, kind: str, request: Any, began_ns: int, has_succeeded: bool) -> None:
+    def _end_update(self, kind: str, request: Any, began_ns: int, *, has_succeeded: bool) -> None:
+        """Records what is known about the weights after a request that may have changed them."""
         version = getattr(request, "weight_version", None) or getattr(request, "new_version", None)
-        is_checkpoint = kind == "UpdateWeightFromDiskReqInput" and has_succeeded and not (version and self._settings.run)
+        # In a named run, the version identifies the weights in place of their files.
+        has_run_version = bool(version and self._settings.run)
+        is_checkpoint = kind == "UpdateWeightFromDiskReqInput" and has_succeeded and not has_run_version
         if is_checkpoint:
             # The backend's threads do not use the id during an update, so they need not wait for the digests.
             self._record_update()
             self._versions.record_checkpoint(partial(_identify_update, request, began_ns))
+
         with self._lock:
             if not is_checkpoint:
                 self._new_change = f"the weights may have been changed by {kind}"
+
+            # The version in one request of a session also holds for its later requests.
+            keeps_session_version = has_succeeded and self._is_in_session and bool(self._new_version)
             if has_succeeded and version:
                 self._set_version(version)
-            elif not (has_succeeded and self._is_in_session and self._new_version):
-                self._new_version, self._awaits_version = None, True
-            self._is_in_session |= kind == "BeginWeightUpdateReqInput" and has_succeeded
-            self._is_in_session &= kind != "EndWeightUpdateReqInput"
+            elif not keeps_session_version:
+                self._new_version = None
+                self._awaits_version = True
+
+            if kind == "BeginWeightUpdateReqInput" and has_succeeded:
+                self._is_in_session = True
+            elif kind == "EndWeightUpdateReqInput":
+                self._is_in_session = False
             self._is_updating = False
 
     def _set_version(self, version: str) -> None:
-        self._version = self._new_version = version
+        self._version = version
+        self._new_version = version
         self._awaits_version = False
 
     def _record_update(self) -> None:
+        """Gives the weights a new id after an update: that of its version in a named run, and otherwise a random one."""
         if self._settings.run and self._new_version and self._new_version != self._recorded_version:
             self._versions.record_version(self._new_version)
             self._recorded_version = self._new_version
         elif self._new_change:
             self._versions.record_change(self._new_change)
-        self._new_change = self._new_version = None
+        self._new_change = None
+        self._new_version = None
 
 
 def identify_at_start(path: str, revision: str | None = None) -> Checkpoint:
@@ -213,6 +251,7 @@ def identify_at_start(path: str, revision: str | None = None) -> Checkpoint:
 
 
 def _identify_model() -> Checkpoint:
+    """Returns the identity of the checkpoint with which SGLang has started."""
     model = get_model()
     if model.load_format not in FILE_FORMATS or model.weight_cache_mode == "client":
         raise UnknownWeightsError("SGLang does not read the weights from the model's files")
@@ -220,6 +259,7 @@ def _identify_model() -> Checkpoint:
 
 
 def _identify_update(request: Any, began_ns: int) -> Checkpoint:
+    """Returns the identity of the checkpoint that an update from disk has read since `began_ns`."""
     model = get_model()
     # The format selects among the files of a folder.
     if request.load_format not in (None, model.load_format) or request.manifest:
@@ -228,6 +268,7 @@ def _identify_update(request: Any, began_ns: int) -> Checkpoint:
 
 
 def _require_messages() -> None:
+    """Checks that this release of SGLang has all `MESSAGE_FIELDS`."""
     from sglang.srt.managers import io_struct
 
     for kind, names in MESSAGE_FIELDS.items():
@@ -246,12 +287,16 @@ def _observe_dispatcher() -> bool:
     if not hasattr(TypeBasedDispatcher, "hearth_dispatch"):
         TypeBasedDispatcher.hearth_dispatch = TypeBasedDispatcher.__call__
         TypeBasedDispatcher.__call__ = _dispatch
-    return any(frame.f_code is TypeBasedDispatcher.hearth_dispatch.__code__ for frame, _ in traceback.walk_stack(None))
+
+    # In a running engine, a request attaches the backend, so SGLang's own dispatcher is among the callers.
+    dispatcher_code = TypeBasedDispatcher.hearth_dispatch.__code__
+    return any(frame.f_code is dispatcher_code for frame, _ in traceback.walk_stack(None))
 
 
 def _dispatch(self: Any, obj: Any) -> Any:
     """Replaces `TypeBasedDispatcher.__call__`, and has its parameters. `obj` is a request."""
     handle = partial(self.hearth_dispatch, obj)
+    # Each observer wraps the handler of the previous one, so SGLang handles the request once.
     for observer in list(_observers):
         handle = partial(observer.observe, obj, handle)
     return handle()

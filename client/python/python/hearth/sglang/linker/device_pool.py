@@ -53,7 +53,7 @@ class DevicePool:
         # Page 0 is a placeholder, which SGLang does not count.
         page_count = pool.size // params.page_size + 1
         layers = _layers_of(pool, page_count, params.page_size)
-        shapes = [(tuple(layer.shape[1:]), str(layer.dtype), memory_order(layer)) for layer in layers]
+        page_formats = [(tuple(layer.shape[1:]), str(layer.dtype), memory_order(layer)) for layer in layers]
         is_latent = type(pool) is not MHATokenToKVPool
         rank_count = get_parallel().attn_tp_size
         pages = CachePages([layers], [1])
@@ -62,7 +62,7 @@ class DevicePool:
             page_count=page_count,
             page_tokens=params.page_size,
             dtype=str(pool.dtype),
-            arrangement=f"{type(pool).__name__}, {shapes}, {pages.order}",
+            arrangement=f"{type(pool).__name__}, {page_formats}, {pages.order}",
             is_latent=is_latent,
             rank=get_parallel().attn_tp_rank,
             rank_count=rank_count,
@@ -81,6 +81,7 @@ class DevicePool:
 
 
 def _check_engine(params: Any, components: set[Any]) -> None:
+    """Raises `ConfigError` if the engine has a kind of cache or a feature that the linker does not support."""
     allocator = params.token_to_kv_pool_allocator
     pool = allocator.get_kvcache()
     if components != {ComponentType.FULL}:
@@ -124,7 +125,9 @@ def _layers_of(pool: Any, page_count: int, page_tokens: int) -> list[torch.Tenso
         by_page = list(pool.index_k_with_scale_buffer)
 
     token_count = page_count * page_tokens
-    if any(len(tensor) < token_count for tensor in by_token) or any(len(tensor) < page_count for tensor in by_page):
+    lacks_tokens = any(len(tensor) < token_count for tensor in by_token)
+    lacks_pages = any(len(tensor) < page_count for tensor in by_page)
+    if lacks_tokens or lacks_pages:
         _refuse("a cache in which some layers have fewer pages")
     layers = [tensor[:token_count].unflatten(0, (page_count, page_tokens)) for tensor in by_token]
     return layers + [tensor[:page_count] for tensor in by_page]

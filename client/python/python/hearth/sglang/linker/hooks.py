@@ -20,7 +20,7 @@ from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCache
 from ...engine.interface import Guard, require_parameters
 
 POLL_SECONDS = 0.001
-"""Interval at which a pause checks whether the transfers have ended."""
+"""Interval at which a pause checks whether the transfers have ended. It is short, because the scheduler waits meanwhile."""
 
 
 @dataclass(frozen=True)
@@ -32,22 +32,31 @@ class LookupCaller:
     """Number of the prompt's tokens that precede the pages of the lookup."""
 
 
-_request: ContextVar[tuple[Any, Any]] = ContextVar("the caller of a lookup, and its request")
-_node: ContextVar[tuple[Any, Any]] = ContextVar("the caller of a save, and its node")
+@dataclass(frozen=True)
+class WrappedCall:
+    """A running call of a wrapped method. Its arguments are read only later, within the linker's `Guard`."""
+
+    wrapper: UnifiedCacheLinkerWrapper
+    argument: Any
+    """The request of a lookup, or the tree's node of a save."""
+
+
+_lookup_call: ContextVar[WrappedCall] = ContextVar("the caller of a lookup, and its request")
+_save_call: ContextVar[WrappedCall] = ContextVar("the caller of a save, and its node")
 
 
 def caller_of_lookup() -> LookupCaller:
     """Returns the origin of the current lookup."""
-    wrapper, request = _request.get()
-    return LookupCaller(wrapper, request.prefix_len)
+    call = _lookup_call.get()
+    return LookupCaller(call.wrapper, tokens_before=call.argument.prefix_len)
 
 
 def slots_up_to_save() -> torch.Tensor:
     """Returns the position of each token in the device's pool, from the start of the prompt to the end of the current save.
     SGLang keeps all of them until the save has ended.
     """
-    wrapper, node = _node.get()
-    return wrapper.cache.path_device_indices(node)
+    call = _save_call.get()
+    return call.wrapper.cache.path_device_indices(call.argument)
 
 
 @cache
@@ -65,18 +74,18 @@ def install_hooks() -> None:
     pause = Scheduler.pause_generation
 
     def prefetch_request(self: Any, req: Any, *args: Any, **kwargs: Any) -> Any:
-        token = _request.set((self, req))
+        token = _lookup_call.set(WrappedCall(self, req))
         try:
             return prefetch(self, req, *args, **kwargs)
         finally:
-            _request.reset(token)
+            _lookup_call.reset(token)
 
     def save_node(self: Any, node_id: Any, *args: Any, **kwargs: Any) -> Any:
-        token = _node.set((self, node_id))
+        token = _save_call.set(WrappedCall(self, node_id))
         try:
             return offload_node(self, node_id, *args, **kwargs)
         finally:
-            _node.reset(token)
+            _save_call.reset(token)
 
     def pause_and_end_transfers(self: Any, recv_req: Any) -> Any:
         result = pause(self, recv_req)

@@ -26,7 +26,7 @@ from ..weight_changes import WeightChanges
 from .device_pool import DevicePool
 from .hooks import caller_of_lookup, install_hooks, slots_up_to_save
 from .lookup import LookupFuture
-from .saver import completed
+from .saver import completed_save
 from .segment_store import SegmentStore
 
 log = logging.getLogger("hearth")
@@ -59,6 +59,7 @@ class HearthLinker(UnifiedCacheLinker):
         self._store: SegmentStore | None = None
         self._guard = Guard("SGLang")
         self._resources = ExitStack()
+        # After an error, the inner stack closes what was started so far.
         with self._guard, ExitStack() as resources:
             settings = LinkerSettings.read(extra_config)
             _check_load_options()
@@ -75,14 +76,16 @@ class HearthLinker(UnifiedCacheLinker):
 
     def submit_lookup(self, rid: str, transfers: list[PoolTransfer], peer_hint: str | None = None) -> LookupFuture | None:
         """Starts a lookup, whose result has each number of the pages that this rank can load. `None` is a miss."""
-        if self._store and not self._guard.has_failed:
-            with self._guard:
-                (transfer,) = transfers
-                caller = caller_of_lookup()
-                if found := self._store.lookup(transfer.keys, caller.tokens_before):
-                    lookup = LookupFuture(found, transfer.keys, caller, self._guard)
-                    self._lookups.add(lookup)
-                    return lookup
+        if self._store is None or self._guard.has_failed:
+            return None
+        with self._guard:
+            (transfer,) = transfers
+            caller = caller_of_lookup()
+            stored_ends = self._store.lookup(transfer.keys, caller.tokens_before)
+            if stored_ends is not None:
+                lookup = LookupFuture(stored_ends, transfer.keys, caller, self._guard)
+                self._lookups.add(lookup)
+                return lookup
         return None
 
     def lookup(self, rid: str, transfers: list[PoolTransfer]) -> list[int]:
@@ -96,15 +99,16 @@ class HearthLinker(UnifiedCacheLinker):
 
     def prefetch(self, transfers: list[PoolTransfer]) -> Future[bool] | None:
         """Starts a load, whose result is whether all pages have arrived. `None` is a miss."""
-        if self._store and not self._guard.has_failed:
-            with self._guard:
-                (transfer,) = transfers
-                return self._store.load(transfer.keys, transfer.device_indices, self._record_events)
+        if self._store is None or self._guard.has_failed:
+            return None
+        with self._guard:
+            (transfer,) = transfers
+            return self._store.load(transfer.keys, transfer.device_indices, self._record_events)
         return None
 
     def offload(self, transfers: list[PoolTransfer], session_id: str | None = None) -> bool:
-        """Starts the save of one node of the radix tree."""
-        save = completed(False)
+        """Starts the save of one node of the radix tree. Always accepts it, because all ranks must have the same saves."""
+        save = completed_save(is_saved=False)
         # SGLang offers all nodes again that were not saved, so an outage must cost little for each.
         if self._store and not self._guard.has_failed and not self._store.is_unavailable:
             with self._guard:
@@ -160,6 +164,7 @@ class HearthLinker(UnifiedCacheLinker):
         self._resources.close()
 
     def _record_events(self) -> list[torch.Event]:
+        """Returns events after the work that the engine has queued so far."""
         # There is no event for the forward pass if it runs in the current stream.
         return [event for event in self.record_transfer_ready() if event is not None]
 
@@ -167,6 +172,7 @@ class HearthLinker(UnifiedCacheLinker):
 def _check_load_options() -> None:
     """Refuses the options with which SGLang would abort a request, or wait for a lookup on the scheduler's thread."""
     options = get_memory().unified_cache_external_linker_config
-    for name, needed in (("load_mode", "prefetch"), ("prefetch_async_lookup", True)):
-        if options.get(name) not in (None, needed):
+    needed_options = {"load_mode": "prefetch", "prefetch_async_lookup": True}
+    for name, needed_value in needed_options.items():
+        if options.get(name) not in (None, needed_value):
             raise ConfigError(f"{name} in --unified-cache-external-linker-config is {options[name]!r}; remove this key")

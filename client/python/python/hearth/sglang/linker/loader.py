@@ -43,7 +43,9 @@ class RankLoads:
     def submit(self, transfer: SegmentTransfer, client: Client, start_events: Sequence[torch.Event]) -> Future[bool]:
         """Starts a load after `start_events`. Its transfer must have a unique name as its `request`."""
         future = LoadFuture(self._loader, transfer.request)
-        self._loader.submit([(PlannedLoad(transfer.request, [transfer]), [client])], future.record_result, start_events)
+        planned = PlannedLoad(transfer.request, [transfer])
+        self._loader.submit([(planned, [client])], future.record_result, start_events)
+
         self._futures = [each for each in self._futures if not each.done()]
         self._futures.append(future)
         return future

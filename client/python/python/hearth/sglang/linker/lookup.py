@@ -9,6 +9,7 @@ still in the queue. It adds these pages to its radix tree when the load has ende
 """
 
 from concurrent.futures import Future
+from dataclasses import dataclass
 from typing import Any
 
 from ...engine.device.transfer import SHARED_LENGTH_FACTOR
@@ -17,6 +18,15 @@ from .hooks import LookupCaller
 
 RESERVE_DIVISOR = 16
 """Loads leave 1/N of the pool to running requests, where N is this value. That suffices for some seconds of decoding."""
+
+
+@dataclass(frozen=True)
+class Leader:
+    """The prefetch of another request, for which a lookup waits."""
+
+    handle: Any
+    """Its key in SGLang's dictionary of running prefetches."""
+    prefetch: Any
 
 
 class LookupFuture:
@@ -35,8 +45,8 @@ class LookupFuture:
         self._guard = guard
         self._is_cancelled = False
         self._is_done = False
-        # The handle and the state of the prefetch for which this lookup waits, or has waited.
-        self._leader: tuple[Any, Any] | None = None
+        # The prefetch for which this lookup waits, or has waited.
+        self._leader: Leader | None = None
 
     def cancel(self) -> bool:
         """Ends the lookup at once."""
@@ -55,7 +65,8 @@ class LookupFuture:
             self._is_done = True
             with self._guard:
                 self._choose_leader()
-                self._is_done = self._leader is None or self._leader[0] not in self._wrapper.prefetches
+                is_leader_running = self._leader is not None and self._leader.handle in self._wrapper.prefetches
+                self._is_done = not is_leader_running
         return self._is_done
 
     def result(self) -> list[int]:
@@ -66,7 +77,8 @@ class LookupFuture:
         with self._guard:
             tree = self._wrapper.cache
             allocator = tree.token_to_kv_pool_allocator
-            usable_tokens = allocator.available_size() + tree.evictable_size() - allocator.size // RESERVE_DIVISOR
+            free_tokens = allocator.available_size() + tree.evictable_size()
+            usable_tokens = free_tokens - allocator.size // RESERVE_DIVISOR
             return [pages for pages in self._found.result() if pages * self._page_tokens <= usable_tokens]
         return []
 
@@ -74,28 +86,37 @@ class LookupFuture:
         """Chooses the prefetch to wait for, unless the former choice is still good."""
         if not self._found.result():
             return
-        if self._leader and self._is_worth_waiting_for(self._leader[1]):
+        if self._leader and self._is_worth_waiting_for(self._leader.prefetch):
             return
+
         self._leader = None
         # A lookup never waits for a later lookup, which might wait for this one.
         is_earlier = True
         for handle, prefetch in self._wrapper.prefetches.items():
             if prefetch.lookup_future is self:
                 is_earlier = False
-            elif (is_earlier or prefetch.lookup_future is None) and self._is_worth_waiting_for(prefetch):
-                self._leader = handle, prefetch
+                continue
+            is_loading = prefetch.lookup_future is None
+            if (is_earlier or is_loading) and self._is_worth_waiting_for(prefetch):
+                self._leader = Leader(handle, prefetch)
                 return
 
     def _is_worth_waiting_for(self, prefetch: Any) -> bool:
         """Returns whether a prefetch has the last page that this lookup has found, and is not much longer."""
         if prefetch.discard:
             return False
-        own_pages = self._found.result()[-1]
+        found_pages = self._found.result()[-1]
         # SGLang shortens the key to the stored pages when it starts the load.
         other_pages = (len(prefetch.key) - prefetch.device_hit_len) // self._page_tokens
         is_loading = prefetch.lookup_future is None
-        if is_loading and other_pages > SHARED_LENGTH_FACTOR * own_pages:
+        if is_loading and other_pages > SHARED_LENGTH_FACTOR * found_pages:
+            return False
+
+        # Each list of hashes begins where the engine's cache ended for its request.
+        last_found_index = found_pages - 1
+        offset_pages = (self._tokens_before - prefetch.device_hit_len) // self._page_tokens
+        other_index = offset_pages + last_found_index
+        if not 0 <= other_index < other_pages:
             return False
         # A hash covers all earlier pages too.
-        position = (self._tokens_before - prefetch.device_hit_len) // self._page_tokens + own_pages - 1
-        return bool(0 <= position < other_pages and prefetch.hashes[position] == self._hashes[own_pages - 1])
+        return prefetch.hashes[other_index] == self._hashes[last_found_index]

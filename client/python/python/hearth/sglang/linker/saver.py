@@ -16,7 +16,8 @@ from ...engine.device.saver import SegmentSaver
 from ...engine.device.transfer import SegmentTransfer, WorkerPart
 
 WAIT_SECONDS_MAX = 1
-"""Time after its submission for which a save may wait until earlier puts release staging memory."""
+"""Time after its submission for which a save may wait until earlier puts release staging memory. It is short,
+because SGLang cannot evict the pages meanwhile."""
 POLL_SECONDS = 0.002
 """Interval at which such a save checks the staging memory. A batch takes several times as long to store."""
 
@@ -27,7 +28,7 @@ class RankSaves:
     def __init__(self, saver: SegmentSaver, device: torch.device) -> None:
         self._saver = saver
         self._device = device
-        self._thread = ThreadPoolExecutor(1, "hearth-copies", use_own_stream, (device,))
+        self._thread = ThreadPoolExecutor(1, "hearth-copies", initializer=use_own_stream, initargs=(device,))
 
     def submit(
         self, transfer: SegmentTransfer, part: WorkerPart, client: Client, start_events: Sequence[torch.Event]
@@ -36,7 +37,8 @@ class RankSaves:
 
         The result is whether all of them were copied. Otherwise SGLang passes the pages again at their next use.
         """
-        return self._thread.submit(self._save, transfer, part, client, start_events, time.monotonic() + WAIT_SECONDS_MAX)
+        deadline = time.monotonic() + WAIT_SECONDS_MAX
+        return self._thread.submit(self._save, transfer, part, client, start_events, deadline)
 
     def close(self) -> None:
         """Ends the thread after the queued saves."""
@@ -45,8 +47,10 @@ class RankSaves:
     def _save(
         self, transfer: SegmentTransfer, part: WorkerPart, client: Client, start_events: Sequence[torch.Event], deadline: float
     ) -> bool:
+        """Copies segments to staging memory as it becomes free, until `deadline`. Returns whether all were copied."""
         for event in start_events:
             event.synchronize()
+
         while True:
             self._saver.process_completions()
             try:
@@ -55,20 +59,25 @@ class RankSaves:
             finally:
                 # The device reads the pages in the stream of this thread.
                 wait_for_device(self._device)
+
             skipped = self._saver.take_skipped()
-            if not is_copied or not skipped:
-                return is_copied
+            if not is_copied:
+                return False
+            if not skipped:
+                return True
             if time.monotonic() > deadline:
                 return False
+
+            # The staging memory is full. The next attempt begins with the first segment that did not fit.
             (first_skipped,) = skipped.values()
             transfer = transfer.cut(first_skipped - transfer.depth, len(transfer.keys))
             time.sleep(POLL_SECONDS)
 
 
-def completed(result: bool) -> Future[bool]:
+def completed_save(*, is_saved: bool) -> Future[bool]:
     """Returns the future of a save that has ended without any work."""
     future: Future[bool] = Future()
-    future.set_result(result)
+    future.set_result(is_saved)
     return future
 
 

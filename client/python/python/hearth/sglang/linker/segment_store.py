@@ -34,7 +34,7 @@ from ..settings import LinkerSettings
 from ..weight_changes import WeightChanges
 from .device_pool import DevicePool
 from .loader import RankLoads
-from .saver import WAIT_SECONDS_MAX, RankSaves, completed
+from .saver import WAIT_SECONDS_MAX, RankSaves, completed_save
 
 log = logging.getLogger("hearth")
 
@@ -92,7 +92,8 @@ class SegmentStore:
         ends = self._segment_ends(pages_before, len(hashes))
         if not ends or not self._follow_weights():
             return None
-        keys = [key_of(hashes[end - 1]) for end in ends]
+
+        keys = _segment_keys(hashes, ends)
         client = self._for_own_part(self._transfers.load_client)
         timeout_ms = self._settings.lookup_timeout_ms
         jobs = [client.submit_lookup(keys[batch], deadline_ms=timeout_ms) for batch in key_batches(len(keys))]
@@ -103,45 +104,56 @@ class SegmentStore:
         """Starts to load pages that end with a segment. `slots` are the positions of their tokens in the device's pool."""
         if not self._follow_weights():
             return None
-        # The engine already has the first pages of the first segment.
+
+        # The engine already has the first pages of the first segment. They get the number 0, which no load writes.
         skipped_pages = -len(hashes) % self._segment_pages
-        keys = [key_of(hashes[end - 1]) for end in self._segment_ends(skipped_pages, len(hashes))]
+        keys = _segment_keys(hashes, self._segment_ends(skipped_pages, len(hashes)))
         pages = torch.nn.functional.pad(self._pages_of(slots), (skipped_pages, 0))
         transfer = self._transfer_of(keys, pages)
+
         self._transfers.transport.report_changes()
-        return self._loads.submit(transfer, self._for_own_part(self._transfers.load_client), record_events())
+        client = self._for_own_part(self._transfers.load_client)
+        return self._loads.submit(transfer, client, record_events())
 
     def save(self, hashes: list[str], prompt_slots: torch.Tensor, record_events: RecordEvents) -> Future[bool]:
         """Starts to save the segments that end in some pages. `prompt_slots` are the positions of all tokens of the prompt
         up to the end of these pages.
         """
         if not self._follow_weights(is_save=True):
-            return completed(False)
+            return completed_save(is_saved=False)
+
         pages_before = len(prompt_slots) // self._pool.page_tokens - len(hashes)
-        keys = [key_of(hashes[end - 1]) for end in self._segment_ends(pages_before, len(hashes))]
+        keys = _segment_keys(hashes, self._segment_ends(pages_before, len(hashes)))
         depth = pages_before // self._segment_pages
         part = self._pool.part
         if self._weights.is_unknown:
             # Each rank then has a random id for its weights, and cannot load what another one has stored.
             part = WorkerPart(part.index)
         if not part.own_positions(depth, len(keys)):
-            return completed(True)
+            return completed_save(is_saved=True)
+
         # The first segment may begin in earlier nodes of the tree.
         segment_tokens = self._segment_pages * self._pool.page_tokens
-        pages = self._pages_of(prompt_slots[depth * segment_tokens : (depth + len(keys)) * segment_tokens])
+        first_token = depth * segment_tokens
+        end_token = first_token + len(keys) * segment_tokens
+        pages = self._pages_of(prompt_slots[first_token:end_token])
         transfer = self._transfer_of(keys, pages, depth)
-        return self._saves.submit(transfer, part, self._for_own_part(self._transfers.save_client), record_events())
+        client = self._for_own_part(self._transfers.save_client)
+        return self._saves.submit(transfer, part, client, record_events())
 
     def stop_loads(self) -> None:
         """Ends all loads without waiting for the store."""
         self._loads.stop_all()
 
     def _start_transfers(self, resources: ExitStack) -> None:
-        settings, cache = self._settings, self._pool.pages
+        """Opens the transport, and starts the loader and the saver."""
+        settings = self._settings
+        cache = self._pool.pages
         sizes = StagingSizes.of_parts(settings, [self._segment_bytes])
         transport = DeviceTransport(cache.device, settings, transport_sizes(settings))
         resources.callback(transport.close)
         transport.register([(cache, self._segment_pages)], self._pool.page_count)
+
         self._transfers = WorkerTransfers(transport, {SEGMENT_CACHE: cache}, sizes, settings)
         resources.callback(self._transfers.close, WAIT_SECONDS_MAX)
         self._loads = RankLoads(self._transfers.loader)
@@ -149,11 +161,16 @@ class SegmentStore:
         resources.callback(self._saves.close)
 
     def _segment_ends(self, pages_before: int, page_count: int) -> range:
-        """Returns where segments end among `page_count` pages that follow `pages_before`, as numbers of the former pages."""
-        return range(self._segment_pages - pages_before % self._segment_pages, page_count + 1, self._segment_pages)
+        """Returns where segments end within `page_count` pages that follow `pages_before` pages of a prompt. Each end is a
+        number of pages, counted from the first of the `page_count` pages.
+        """
+        first_end = self._segment_pages - pages_before % self._segment_pages
+        return range(first_end, page_count + 1, self._segment_pages)
 
     def _pages_of(self, slots: torch.Tensor) -> torch.Tensor:
-        return slots[:: self._pool.page_tokens] // self._pool.page_tokens
+        """Returns the numbers of pages from the positions of all their tokens in the device's pool."""
+        first_slots = slots[:: self._pool.page_tokens]
+        return first_slots // self._pool.page_tokens
 
     def _transfer_of(self, keys: list[bytes], pages: torch.Tensor, depth: int = 0) -> SegmentTransfer:
         """Describes a transfer, whose page numbers are valid only after the events that are recorded next."""
@@ -165,6 +182,7 @@ class SegmentStore:
         return SegmentTransfer(name, keys, [on_host], self._segment_pages, depth, weights=self._traits["weights"])
 
     def _for_own_part(self, client: Client) -> Client:
+        """Returns a client for this rank's part of the segments of the current weights."""
         return client.with_layout(self._layout).with_parts(self._pool.part_count, self._pool.part.index)
 
     def _follow_weights(self, *, is_save: bool = False) -> bool:
@@ -180,7 +198,8 @@ class SegmentStore:
 
     def _set_layout(self) -> None:
         """Derives the layout from the traits, and registers it in the cluster."""
-        pool, weights = self._pool, self._traits["weights"]
+        pool = self._pool
+        weights = self._traits["weights"]
         segment_tokens = self._segment_pages * pool.page_tokens
         self._layout = Layout(
             model=weights,
@@ -191,24 +210,32 @@ class SegmentStore:
             shape=(self._segment_bytes,),
             page_order=format_traits(self._traits),
         )
-        if self._reporter:
-            log.info("`hearth purge --layout-model %r` erases the pages of these weights", weights)
-            description = replace(
-                EngineLayout.of_weights("SGLang", self._layout, weights),
-                block_tokens=segment_tokens,
-                token_bytes=pool.pages.block_bytes * pool.part_count // pool.page_tokens,
-                hashing=PrefixHashing("sglang_sha256", pool.page_tokens),
-                series=[KeySeries(self._layout.id.hex(), segment_tokens, pool.part_count, pool.part_count)],
-            )
-            self._reporter.set_layout(description, self._traits)
+        if self._reporter is None:
+            return
+
+        log.info("`hearth purge --layout-model %r` erases the pages of these weights", weights)
+        series = KeySeries(self._layout.id.hex(), segment_tokens, parts=pool.part_count, stored_parts=pool.part_count)
+        description = replace(
+            EngineLayout.of_weights("SGLang", self._layout, weights),
+            block_tokens=segment_tokens,
+            token_bytes=pool.pages.block_bytes * pool.part_count // pool.page_tokens,
+            hashing=PrefixHashing("sglang_sha256", pool.page_tokens),
+            series=[series],
+        )
+        self._reporter.set_layout(description, self._traits)
+
+
+def _segment_keys(hashes: list[str], ends: range) -> list[bytes]:
+    """Returns the keys of the segments with these ends. The key of a segment is the hash of its last page."""
+    return [key_of(hashes[end - 1]) for end in ends]
 
 
 def _stored_ends(jobs: list[Job], ends: range) -> list[int]:
     """Waits for the lookups of consecutive segments, and returns the ends of those before the first missing one."""
-    stored = 0
+    stored_count = 0
     for job in jobs:
         results = job.result()
-        stored += results.prefix
+        stored_count += results.prefix
         if results.prefix < len(results):
             break
-    return list(ends[:stored])
+    return list(ends[:stored_count])
