@@ -18,12 +18,16 @@ from typing import Any, NamedTuple
 import pytest
 from nodes import free_port, until
 
-BINARIES, AGENTS_DIR, VLLM_DIR = (Path(os.environ[name]) for name in ("BINARIES", "AGENTS_DIR", "VLLM_DIR"))
+BINARIES = Path(os.environ["BINARIES"])
+AGENTS_DIR = Path(os.environ["AGENTS_DIR"])
+VLLM_DIR = Path(os.environ["VLLM_DIR"])
 MODEL = "scripted"
 # Contains Node.js if that of the machine is too old.
 os.environ["PATH"] = f"{AGENTS_DIR}/conda/bin:{os.environ['PATH']}"
-# The name of every model that vLLM serves, and the context window in tokens.
-VLLM_MODEL, WINDOW_TOKENS = "small", 1_024
+# The name of every model that vLLM serves.
+VLLM_MODEL = "small"
+# The context window of these models.
+WINDOW_TOKENS = 1_024
 START_SECONDS_MAX = 600
 
 
@@ -56,7 +60,8 @@ def metric(url: str, name: str, label: str = "", headers: dict[str, str] | None 
     """Returns the sum of the series of a metric whose labels contain `label`."""
     status, text = send(f"{url}/metrics", headers=headers)
     assert status == 200, text
-    return sum(float(line.split()[-1]) for line in text.splitlines() if re.match(f"{name}[{{ ]", line) and label in line)
+    series = [line for line in text.splitlines() if re.match(f"{name}[{{ ]", line) and label in line]
+    return sum(float(line.split()[-1]) for line in series)
 
 
 @contextmanager
@@ -120,7 +125,8 @@ def vllm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 def copy_tokenizer(vllm: str, folder: Path, template: str) -> None:
     """Writes the tokenizer of an engine with another template."""
-    shutil.copytree(ask(f"{vllm}/v1/models")["data"][0]["root"], folder, ignore=shutil.ignore_patterns("*.safetensors"))
+    model_folder = ask(f"{vllm}/v1/models")["data"][0]["root"]
+    shutil.copytree(model_folder, folder, ignore=shutil.ignore_patterns("*.safetensors"))
     (folder / "chat_template.jinja").write_text(template)
 
 
@@ -135,7 +141,8 @@ class Scripted(NamedTuple):
 def serve_scripted(folder: Path, steps: list[dict[str, Any]], *flags: str) -> Iterator[Scripted]:
     """`steps` are the tools that the engine calls one after the other: their arguments by their names."""
     (folder / "steps.jsonl").write_text("\n".join(map(json.dumps, steps)))
-    engine = f"http://127.0.0.1:{(port := free_port())}"
+    port = free_port()
+    engine = f"http://127.0.0.1:{port}"
     command = [BINARIES / "examples/scripted_engine", str(port), folder, folder / "steps.jsonl"]
     with serve(command, f"{engine}/v1/models", folder / "engine.log"), serve_gateway(engine, folder, *flags) as url:
         yield Scripted(url, engine)
@@ -147,7 +154,9 @@ def serve_proxy(answer: Callable[[str, Any], tuple[int, str]]) -> Iterator[str]:
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
-            status, text = answer(self.path, json.loads(self.rfile.read(int(self.headers["content-length"] or 0)) or "null"))
+            content = self.rfile.read(int(self.headers["content-length"] or 0))
+            body = json.loads(content) if content else None
+            status, text = answer(self.path, body)
             self.send_response(status)
             self.end_headers()
             self.wfile.write(text.encode())

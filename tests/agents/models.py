@@ -40,11 +40,14 @@ def main(folder: Path, kind: str) -> None:
         text = text.replace(f'"{old}"', f'"{new}"')
     tokenizer = json.loads(text)
     for token in tokenizer["added_tokens"]:
-        token["special"] &= token["content"] not in RENAMED.values()
+        if token["content"] in RENAMED.values():
+            token["special"] = False
     # Engines ignore the truncation in this file.
     tokenizer["truncation"] = {"direction": "Right", "max_length": 512, "strategy": "LongestFirst", "stride": 0}
     special = {"tokenizer_class": "PreTrainedTokenizerFast", "bos_token": "<|im_start|>", "eos_token": "<|im_end|>"}
-    config = json.loads((source / "config.json").read_text()) | (TINY if kind == "tiny" else {})
+    config = json.loads((source / "config.json").read_text())
+    if kind == "tiny":
+        config |= TINY
     for name, content in {"tokenizer": tokenizer, "tokenizer_config": special, "config": config}.items():
         (folder / f"{name}.json").write_text(json.dumps(content))
     (folder / "chat_template.jinja").write_text(TEMPLATE.strip())

@@ -100,34 +100,37 @@ def gateway(vllm: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str
         yield url
 
 
-def answer(url: str, case: dict[str, Any], protocol: str = "chat", is_streamed: bool = False) -> dict[str, Any]:
+def answer(url: str, case: dict[str, Any], protocol: str = "chat", *, is_streamed: bool = False) -> dict[str, Any]:
     """Returns the answer to a case, in a form that is the same for all protocols."""
-    status, text = send(url + PATHS[protocol], translate(BASE | case, protocol, is_streamed))
+    status, text = send(url + PATHS[protocol], translate(BASE | case, protocol, is_streamed=is_streamed))
     assert status == 200, text
     return read_answer(protocol, events_in(text) if is_streamed else [json.loads(text)])
 
 
 @functools.cache
-def direct_answer(vllm: str, name: str, is_streamed: bool) -> dict[str, Any]:
+def direct_answer(vllm: str, name: str, *, is_streamed: bool) -> dict[str, Any]:
     # vLLM refuses a limit that does not fit. The gateway gives the answer that vLLM gives without a limit.
-    return answer(vllm, CASES[name] | ({"max_tokens": None} if name.startswith("limit_beyond") else {}), "chat", is_streamed)
+    changes = {"max_tokens": None} if name.startswith("limit_beyond") else {}
+    return answer(vllm, CASES[name] | changes, "chat", is_streamed=is_streamed)
 
 
 @pytest.mark.parametrize("name", CASES)
 def test_answers_equal_those_of_the_engine(vllm: str, gateway: str, name: str):
-    def compare(protocol: str, is_streamed: bool) -> None:
+    def compare(protocol: str, *, is_streamed: bool) -> None:
         if reason := REFUSED.get((name, protocol)):
-            status, text = send(gateway + PATHS[protocol], translate(BASE | CASES[name], protocol, is_streamed))
+            status, text = send(gateway + PATHS[protocol], translate(BASE | CASES[name], protocol, is_streamed=is_streamed))
             assert status == 400 and reason in json.loads(text)["error"]["message"], text
             return
-        found, expected = answer(gateway, CASES[name], protocol, is_streamed), direct[is_streamed].result()
+        found, expected = answer(gateway, CASES[name], protocol, is_streamed=is_streamed), direct[is_streamed].result()
         # Batches and cached prefixes change the rounding.
         assert found == expected | {"logprobs": pytest.approx(expected["logprobs"], abs=1e-3)}, (found, expected)
 
     # The engine computes a batch in little more time than one request.
     with ThreadPoolExecutor(8) as pool:
-        direct = [pool.submit(direct_answer, vllm, name, is_streamed) for is_streamed in (False, True)]
-        results = {way: pool.submit(compare, *way) for way in product(PATHS, (False, True))}
+        direct = [pool.submit(direct_answer, vllm, name, is_streamed=is_streamed) for is_streamed in (False, True)]
+        results = {}
+        for protocol, is_streamed in product(PATHS, (False, True)):
+            results[protocol, is_streamed] = pool.submit(compare, protocol, is_streamed=is_streamed)
     failures = [f"{way}: {result.exception()!r}" for way, result in results.items() if result.exception()]
     assert not failures, "\n".join(failures)
     assert metric(gateway, "hearth_gateway_predictions_total", "wrong") == 0
@@ -135,7 +138,7 @@ def test_answers_equal_those_of_the_engine(vllm: str, gateway: str, name: str):
 
 def test_the_cases_have_an_effect_on_the_engine(vllm: str):
     def found(name: str) -> dict[str, Any]:
-        return direct_answer(vllm, name, False)
+        return direct_answer(vllm, name, is_streamed=False)
 
     for name in ("seed", "top_k", "logit_bias", "allowed_tokens", "regex"):
         assert found(name)["text"] != found("plain")["text"], name
@@ -153,8 +156,10 @@ def test_the_cases_have_an_effect_on_the_engine(vllm: str):
 
 @pytest.mark.parametrize("protocol", PATHS)
 @STREAMED
-def test_a_full_window_gives_the_error_of_the_protocol(gateway: str, is_streamed: bool, protocol: str):
-    status, text = send(gateway + PATHS[protocol], translate(BASE | say("one " * WINDOW_TOKENS), protocol, is_streamed))
+def test_a_full_window_gives_the_error_of_the_protocol(gateway: str, protocol: str, *, is_streamed: bool):
+    status, text = send(
+        gateway + PATHS[protocol], translate(BASE | say("one " * WINDOW_TOKENS), protocol, is_streamed=is_streamed)
+    )
     if protocol == "responses" and is_streamed:
         # Codex recognises a full window only in this event, as OpenAI sends it.
         assert events_in(text)[-1]["response"]["error"]["code"] == "context_length_exceeded"
@@ -164,7 +169,7 @@ def test_a_full_window_gives_the_error_of_the_protocol(gateway: str, is_streamed
 
 @STREAMED
 @pytest.mark.parametrize("fields", [{}, {"prompt": [504, 3575]}, {"prompt": ["A", "B"]}, {"echo": True, "stop": ","}])
-def test_completions_equal_those_of_the_engine(vllm: str, gateway: str, fields: dict[str, Any], is_streamed: bool):
+def test_completions_equal_those_of_the_engine(vllm: str, gateway: str, fields: dict[str, Any], *, is_streamed: bool):
     request = {"model": VLLM_MODEL, "prompt": "One, two", "temperature": 0, "max_tokens": 8, "stream": is_streamed} | fields
     texts = [send(f"{url}/v1/completions", request)[1] for url in (vllm, gateway)]
     expected, found = (read_answer("chat", events_in(text) if is_streamed else [json.loads(text)]) for text in texts)
@@ -201,14 +206,14 @@ def test_answers_do_not_depend_on_the_files_of_the_gateway(vllm: str, files: str
     try:
         with serve_gateway(vllm, tmp_path, *(["--model-folder", tmp_path / "model"] if files != "missing" else [])) as url:
             for name in ("plain", "tool_result", "900_tokens"):
-                assert answer(url, CASES[name]) == direct_answer(vllm, name, False)
+                assert answer(url, CASES[name]) == direct_answer(vllm, name, is_streamed=False)
             assert metric(url, "hearth_gateway_predictions_total", "right") == 3
     finally:
         hidden.rename(root)
     assert (tmp_path / "gateway.log").read_text().count("cannot use the files") == (files != "equal")
 
 
-def translate(request: dict[str, Any], protocol: str, is_streamed: bool) -> dict[str, Any]:
+def translate(request: dict[str, Any], protocol: str, *, is_streamed: bool) -> dict[str, Any]:
     """Returns a request of chat completions in a protocol. Fields that the protocol lacks keep their names."""
     request = request | {"stream": is_streamed}
     if protocol == "chat":
@@ -241,18 +246,24 @@ def to_responses(request: dict[str, Any]) -> dict[str, Any]:
     return request
 
 
+def to_message(message: dict[str, Any]) -> dict[str, Any]:
+    """Returns a message of chat completions in the form of Messages."""
+    role = message["role"]
+    content = message["content"]
+    if "tool_calls" in message:
+        call = {"type": "tool_use", "id": CALL["id"], "name": "weather", "input": json.loads(CALL["function"]["arguments"])}
+        content = [{"type": "thinking", "thinking": message["reasoning"], "signature": "-"}, call]
+    elif role == "tool":
+        image = [{"type": "image", "source": {"type": "base64", "media_type": "image/gif", "data": GIF}}]
+        result = image if content == [IMAGE] else content
+        role = "user"
+        content = [{"type": "tool_result", "tool_use_id": CALL["id"], "content": result}]
+    return {"role": role, "content": content}
+
+
 def to_messages(request: dict[str, Any]) -> dict[str, Any]:
-    messages, request["messages"] = request["messages"], []
-    for message in messages:
-        role, content = message["role"], message["content"]
-        if "tool_calls" in message:
-            call = {"type": "tool_use", "id": CALL["id"], "name": "weather", "input": json.loads(CALL["function"]["arguments"])}
-            content = [{"type": "thinking", "thinking": message["reasoning"], "signature": "-"}, call]
-        elif role == "tool":
-            image = [{"type": "image", "source": {"type": "base64", "media_type": "image/gif", "data": GIF}}]
-            result = image if content == [IMAGE] else content
-            role, content = "user", [{"type": "tool_result", "tool_use_id": CALL["id"], "content": result}]
-        request["messages"].append({"role": role, "content": content})
+    messages = request["messages"]
+    request["messages"] = [to_message(message) for message in messages]
     if messages[0]["role"] == "system":
         request["system"] = request["messages"].pop(0)["content"]
     functions = [dict(tool["function"]) for tool in request.get("tools", [])]

@@ -82,7 +82,7 @@ def served(vllm: str, model: str, tmp_path: Path) -> Iterator[tuple[str, Templat
         yield url, engine
 
 
-def agent_conversation(has_reasoning: bool) -> list[dict[str, Any]]:
+def agent_conversation(*, has_reasoning: bool) -> list[dict[str, Any]]:
     """Returns a conversation in which every text is a unique word of capital letters and a digit."""
 
     def answer(number: int, content: str, *calls: int) -> list[dict[str, Any]]:
@@ -108,7 +108,8 @@ def test_prompts_of_an_agent_contain_every_message_and_only_grow(served: tuple[s
     (url, engine), tools = served, AGENT_TOOLS[:2] if re.search(ONLY_PLAIN_SCHEMAS, model) else AGENT_TOOLS
     excused = {kind for kind, models in NOT_SHOWN.items() if re.search(models, model)} | {"REASONING"}
     for has_reasoning in (False, True):
-        messages, prompts = agent_conversation(has_reasoning), []
+        messages = agent_conversation(has_reasoning=has_reasoning)
+        prompts = []
         for end in [index for index, message in enumerate(messages) if message["role"] == "assistant"] + [len(messages)]:
             ask(f"{url}/v1/chat/completions", {"model": VLLM_MODEL, "messages": messages[:end], "tools": tools})
             prompt, sent = engine.prompt, json.dumps([tools, messages[:end]])

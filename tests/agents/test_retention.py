@@ -66,7 +66,7 @@ def flood(url: str, nodes: list[Node]) -> None:
 
 
 @pytest.mark.parametrize("retains", [True, False], ids=["default", "off"])
-def test_prefixes_survive_the_writes_of_another_tenant(cluster: tuple[list[Node], str], retains: bool, tmp_path: Path):
+def test_prefixes_survive_the_writes_of_another_tenant(cluster: tuple[list[Node], str], tmp_path: Path, *, retains: bool):
     nodes, vllm = cluster
     for name in "ab":
         (tmp_path / name).write_text(name)

@@ -210,7 +210,7 @@ def test_gateway_settings_keep_their_types_and_override_those_of_the_chart() -> 
 
 
 @pytest.mark.parametrize(("registers", "certificate"), [(True, "hearth-operator"), (False, "hearth-reader")])
-def test_gateway_settings_name_the_mounted_secrets(registers: bool, certificate: str) -> None:
+def test_gateway_settings_name_the_mounted_secrets(certificate: str, *, registers: bool) -> None:
     manifests = render({"gateway": ALL_OPTIONS["gateway"] | {"registerEngines": registers}})
     pod, settings = gateway_template(manifests)["spec"], gateway_settings(manifests)
     secrets = {volume["name"]: volume.get("secret", {}).get("secretName") for volume in pod["volumes"]}

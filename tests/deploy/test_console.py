@@ -78,10 +78,10 @@ class Engine:
         node.post("register", {"instance_id": name, "model_name": model, "block_size": BLOCK_TOKENS, "endpoint": endpoint})
 
     def store(self, tokens: list[int]) -> None:
-        self._publish(["BlockStored", block_hashes(tokens), None, tokens, BLOCK_TOKENS, None, "GPU"], tokens, True)
+        self._publish(["BlockStored", block_hashes(tokens), None, tokens, BLOCK_TOKENS, None, "GPU"], tokens, is_cached=True)
 
     def evict(self, tokens: list[int]) -> None:
-        self._publish(["BlockRemoved", block_hashes(tokens), "GPU"], tokens, False)
+        self._publish(["BlockRemoved", block_hashes(tokens), "GPU"], tokens, is_cached=False)
 
     def place(self, tokens: list[int], session: str = "") -> dict:
         return self._node.post("v1/place", {"chain": self._chain(tokens), "session": session})
@@ -95,7 +95,7 @@ class Engine:
     def _chain(self, tokens: list[int]) -> dict:
         return {"model": self._model, "token_ids": tokens}
 
-    def _publish(self, event: list, tokens: list[int], is_cached: bool) -> None:
+    def _publish(self, event: list, tokens: list[int], *, is_cached: bool) -> None:
         def is_applied() -> bool:
             # Batches are lost until the node has subscribed.
             self.socket.send_multipart([b"", self._batches.to_bytes(8), msgpack.packb([time.time(), [event], None])])
@@ -316,7 +316,7 @@ def test_themes_are_accessible(used: list[ConsoleNode], visit: Callable[..., Pag
 def test_page_is_small_and_needs_only_its_node(used: list[ConsoleNode], visit: Callable[..., Page]) -> None:
     page = visit("about:blank")
     requests = []
-    page.on("request", lambda request: requests.append(request))
+    page.on("request", requests.append)
     page.goto(used[0].url)
     expect(page.locator("#sessions")).to_be_visible()
     assert all(request.url.startswith(used[0].url) and request.method == "GET" for request in requests)

@@ -6,11 +6,13 @@ One client is in the default namespace, with the environment of the chart. The o
 import hashlib
 import os
 import threading
+from dataclasses import dataclass
 from xmlrpc.server import SimpleXMLRPCServer
 
 import hearth
 
-BLOCKS, BLOCK_BYTES = 16, 64 << 10
+BLOCKS = 16
+BLOCK_BYTES = 64 << 10
 READ_PAUSE_SECONDS = 0.1
 TLS_DIRS = (None, "/etc/hearth/tenant")
 
@@ -21,6 +23,14 @@ def keys(prompt: str) -> list[bytes]:
 
 def payload(key: bytes) -> bytes:
     return key * (BLOCK_BYTES // len(key))
+
+
+@dataclass
+class ReadCounts:
+    """The blocks that one client has missed and requested."""
+
+    misses: int = 0
+    reads: int = 0
 
 
 class Engine:
@@ -42,14 +52,11 @@ class Engine:
     def start_reading(self, prompts: list[str]) -> bool:
         """Reads the blocks again and again."""
         self._stop = threading.Event()
-        self._counts = [[0, 0] for _ in self._clients]
-
-        def read(client: hearth.Client, counts: list[int]) -> None:
-            while not self._stop.wait(READ_PAUSE_SECONDS):
-                counts[0] += self._misses(client, prompts)
-                counts[1] += len(prompts) * BLOCKS
-
-        self._readers = [threading.Thread(target=read, args=pair) for pair in zip(self._clients, self._counts, strict=True)]
+        self._counts = [ReadCounts() for _ in self._clients]
+        self._readers = [
+            threading.Thread(target=self._read_until_stopped, args=(client, prompts, counts))
+            for client, counts in zip(self._clients, self._counts, strict=True)
+        ]
         for reader in self._readers:
             reader.start()
         return True
@@ -59,7 +66,12 @@ class Engine:
         self._stop.set()
         for reader in self._readers:
             reader.join()
-        return self._counts
+        return [[counts.misses, counts.reads] for counts in self._counts]
+
+    def _read_until_stopped(self, client: hearth.Client, prompts: list[str], counts: ReadCounts) -> None:
+        while not self._stop.wait(READ_PAUSE_SECONDS):
+            counts.misses += self._misses(client, prompts)
+            counts.reads += len(prompts) * BLOCKS
 
     def _misses(self, client: hearth.Client, prompts: list[str]) -> int:
         misses = 0
@@ -69,7 +81,8 @@ class Engine:
                 if is_hit and buffer != payload(key):
                     print(f"INV-BYTES: block {key.hex()} has wrong bytes", flush=True)
                     os._exit(1)
-                misses += not is_hit
+                if not is_hit:
+                    misses += 1
         return misses
 
 

@@ -46,7 +46,8 @@ def wait(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     while True:
         try:
-            if result := condition():
+            result = condition()
+            if result:
                 return
         except CommandFailed as error:
             result = error
@@ -77,7 +78,8 @@ class Release:
     """
 
     def __init__(self, namespace: str, storage: list[str]) -> None:
-        self.namespace, self.storage = namespace, storage
+        self.namespace = namespace
+        self.storage = storage
         self.lost: list[str] = []
         self.folder = WORK / "volumes" / namespace
 
@@ -89,7 +91,8 @@ class Release:
         wait(lambda: self.kubectl("get", "serviceaccount", "default"))
         any_host = {"nodeSelectorTerms": [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}]}
         for index in range(VOLUME_COUNT):
-            (path := self.folder / f"{self.namespace}-{index}").mkdir(parents=True)
+            path = self.folder / f"{self.namespace}-{index}"
+            path.mkdir(parents=True)
             spec = {"capacity": {"storage": "1Ti"}, "accessModes": ["ReadWriteOnce"], "local": {"path": str(path)}}
             spec["nodeAffinity"] = {"required": any_host}
             self.create({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": path.name}, "spec": spec})
@@ -127,11 +130,13 @@ class Release:
     def create(self, item: dict) -> None:
         self.kubectl("create", "--filename=-", input=json.dumps(item))
 
-    def helm(self, values: dict, name: str = "hearth", waits: bool = True) -> None:
+    def helm(self, values: dict, name: str = "hearth", *, waits: bool = True) -> None:
         """Installs or upgrades the release. The values of earlier calls stay."""
-        (common := self.folder / "values.json").write_text(json.dumps(VALUES))
+        common = self.folder / "values.json"
+        common.write_text(json.dumps(VALUES))
         flags = ["--install", "--reuse-values", f"--namespace={self.namespace}", f"--values={common}", "--values=-"]
-        flags += ["--wait", f"--timeout={WAIT_SECONDS_MAX}s"] if waits else []
+        if waits:
+            flags += ["--wait", f"--timeout={WAIT_SECONDS_MAX}s"]
         run("helm", "upgrade", name, ROOT / "deploy/chart", *flags, input=json.dumps(values))
 
     def pods(self, selector: str = "app.kubernetes.io/component in (voter, storage)") -> dict[str, dict]:
@@ -163,8 +168,10 @@ class Release:
     def is_ready(self) -> bool:
         """Whether the pods of all nodes are ready, and none is being deleted."""
         pods = [pod for pod in self.pods().values() if "deletionTimestamp" not in pod["metadata"]]
-        ready_count = sum(status["ready"] for pod in pods for status in pod["status"].get("containerStatuses", []))
-        return ready_count == len(VOTERS + self.storage)
+        ready_containers = []
+        for pod in pods:
+            ready_containers += [status for status in pod["status"].get("containerStatuses", []) if status["ready"]]
+        return len(ready_containers) == len(VOTERS + self.storage)
 
     def wait_complete(self) -> None:
         """Waits until all nodes but the lost ones are ready and up, and exactly the voters vote."""

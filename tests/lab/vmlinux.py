@@ -6,7 +6,8 @@ Decompression in the emulated machine would take longer than the rest of its boo
 import lzma
 import sys
 
-XZ, ELF = b"\xfd7zXZ\0", b"\x7fELF"
+XZ = b"\xfd7zXZ\0"
+ELF = b"\x7fELF"
 
 packed = open(sys.argv[1], "rb").read()
 start = packed.find(XZ)

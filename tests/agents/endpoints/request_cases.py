@@ -121,24 +121,18 @@ class CaseGenerator:
         elif "properties" in schema:
             yield from self.objects(schema)
         elif schema.get("type") == "array":
-            elements = list(self.elements(field, schema["items"]))
-            for name, element in elements:
-                yield name, [element]
-            if field in ("content", "system", "summary", "output"):
-                name, element = elements[0]
-                yield f"{name} twice", [element, element]
-        elif schema.get("type") == "object":
-            if field not in FREE_OBJECTS:
-                raise KeyError(f"add `{field}` to VALUES or FREE_OBJECTS")
-            yield "", {"key": "value"}
-        elif schema.get("type") == "boolean":
-            yield from [("=true", True), ("=false", False)]
-        elif schema.get("type") in ("integer", "number"):
-            yield "", 2 if schema["type"] == "integer" else 0.5
-        elif schema.get("type") != "null":
-            yield "", f"The {field}"
-            if field in ("text", "content", "system", "instructions", "output", "description"):
-                yield " empty", ""
+            yield from self.arrays(field, schema)
+        else:
+            yield from simple_values(field, schema.get("type"))
+
+    def arrays(self, field: str, schema: Schema) -> Cases:
+        """Yields a list for each element, and for some fields one that has its first element twice."""
+        elements = list(self.elements(field, schema["items"]))
+        for name, element in elements:
+            yield name, [element]
+        if field in ("content", "system", "summary", "output"):
+            name, element = elements[0]
+            yield f"{name} twice", [element, element]
 
     def elements(self, field: str, schema: Schema) -> Cases:
         """Yields the elements of a list. vLLM's types leave out those of two lists."""
@@ -155,32 +149,52 @@ class CaseGenerator:
         """Yields, for each kind and role of an object, the smallest object and those with one other value."""
         properties = schema["properties"]
         kinds = [only_kind] if only_kind else constants_of(properties.get("type", {}))
-        for kind, role in product(kinds or [None], constants_of(properties.get("role", {})) or [None]):
-            required, varied = schema.get("required", []), list(properties)
-            if schema["title"] == "AnthropicContentBlock":
-                listed = {field for lists in BLOCK_FIELDS.values() for fields in lists for field in fields}
-                assert listed | {"type"} == set(properties)
-                required, optional = BLOCK_FIELDS[kind]
-                varied = required + optional
-            elif self.protocol == "responses" and kind and kind not in READ_KINDS:
-                varied = []
-            smallest = {field: value for field, value in [("type", kind), ("role", role)] if value}
-            label = f"[{' '.join(smallest.values())}]" if smallest else ""
-            for field in properties:
-                # The type of a result lacks the requirement of `call_id`, without which no result makes sense.
-                if field not in smallest and (field in required or field == "call_id"):
-                    smallest[field] = self.first_value(field, properties[field], is_read=bool(varied))
-            yield label, smallest
-            for field in varied:
-                if field not in ("type", "role"):
-                    for name, value in self.values(field, properties[field]):
-                        yield f"{label}.{field}{name}", smallest | {field: value}
+        roles = constants_of(properties.get("role", {}))
+        for kind, role in product(kinds or [None], roles or [None]):
+            yield from self.objects_of_kind(schema, kind, role)
 
-    def first_value(self, field: str, schema: Schema, is_read: bool) -> Any:
+    def objects_of_kind(self, schema: Schema, kind: str | None, role: str | None) -> Cases:
+        """Yields the smallest object of one kind and role, and those with one other value."""
+        properties = schema["properties"]
+        required, varied = self.required_and_varied_fields(schema, kind)
+
+        smallest = {}
+        if kind:
+            smallest["type"] = kind
+        if role:
+            smallest["role"] = role
+        label = f"[{' '.join(smallest.values())}]" if smallest else ""
+        for field in properties:
+            # The type of a result lacks the requirement of `call_id`, without which no result makes sense.
+            if field not in smallest and (field in required or field == "call_id"):
+                smallest[field] = self.first_value(field, properties[field], is_read=bool(varied))
+        yield label, smallest
+
+        for field in varied:
+            if field not in ("type", "role"):
+                for name, value in self.values(field, properties[field]):
+                    yield f"{label}.{field}{name}", smallest | {field: value}
+
+    def required_and_varied_fields(self, schema: Schema, kind: str | None) -> tuple[list[str], list[str]]:
+        """Returns the fields that every object of a kind has, and those for which there are cases."""
+        if schema["title"] == "AnthropicContentBlock":
+            listed = set()
+            for required, optional in BLOCK_FIELDS.values():
+                listed.update(required, optional)
+            assert listed | {"type"} == set(schema["properties"])
+            required, optional = BLOCK_FIELDS[kind]
+            return required, required + optional
+        required = schema.get("required", [])
+        if self.protocol == "responses" and kind and kind not in READ_KINDS:
+            return required, []
+        return required, list(schema["properties"])
+
+    def first_value(self, field: str, schema: Schema, *, is_read: bool) -> Any:
         """Returns the value of a required field. The lists of kinds that vLLM does not read are empty."""
         if schema.get("type") == "array" and not is_read:
             return []
-        return next(self.values(field, schema))[1]
+        _name, value = next(self.values(field, schema))
+        return value
 
     def sequences(self) -> Cases:
         """Yields the fields of requests in which several blocks or items affect each other."""
@@ -207,6 +221,25 @@ class CaseGenerator:
         messages = [QUESTION, {"role": "system", "content": changes}]
         yield "changes after an answer", {"messages": [QUESTION, ANSWER_ITEMS["text"], messages[1]]}
         yield "removal and addition of a deferred tool", {"messages": messages, "tools": [DEFERRED_TOOL]}
+
+
+def simple_values(field: str, json_type: str | None) -> Cases:
+    """Yields the values of a field whose schema has only a type. A field without a type is a text."""
+    if json_type == "object":
+        if field not in FREE_OBJECTS:
+            raise KeyError(f"add `{field}` to VALUES or FREE_OBJECTS")
+        yield "", {"key": "value"}
+    elif json_type == "boolean":
+        yield "=true", True
+        yield "=false", False
+    elif json_type == "integer":
+        yield "", 2
+    elif json_type == "number":
+        yield "", 0.5
+    elif json_type != "null":
+        yield "", f"The {field}"
+        if field in ("text", "content", "system", "instructions", "output", "description"):
+            yield " empty", ""
 
 
 def constants_of(schema: Schema) -> list[Any]:

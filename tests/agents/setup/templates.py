@@ -8,7 +8,8 @@ import urllib.parse
 import urllib.request
 from pathlib import Path
 
-PACKAGE, VERSION = "llama-cpp-python", "0.3.38"
+PACKAGE = "llama-cpp-python"
+VERSION = "0.3.38"
 
 
 def find_package() -> str:

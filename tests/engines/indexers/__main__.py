@@ -10,7 +10,7 @@ from .checks.compare import ComparisonResult
 from .engines import vllm_events
 from .servers import Indexer, Servers
 
-# Minimum shares of the compared figures: a workload without blocks, or with too many allowed differences, fails.
+# Limits for the shares of the compared figures: a workload without blocks, or with too many allowed differences, fails.
 HELD_SHARE_MIN = 0.2
 BY_DESIGN_SHARE_MAX = 0.1
 SHOWN_MAX = 20
@@ -29,8 +29,10 @@ def main() -> int:
     kv_events = vllm_events.load(options.vllm)
     failures: list[str] = []
     with Servers(options.hearthd) as servers:
+        hearth = servers.hearth()
         # Dynamo's single-threaded index is exact; the concurrent one is the default.
-        hearth, exact, concurrent = servers.hearth(), servers.dynamo(1), servers.dynamo(4)
+        exact = servers.dynamo(threads=1)
+        concurrent = servers.dynamo(threads=4)
         for seed in range(options.seed, options.seed + options.workloads):
             size = workload.Options(seed, options.chains, rounds=4, steps=40)
             failures += _report_workload(seed, workload.run(size, kv_events, hearth, exact, concurrent))
@@ -46,14 +48,15 @@ def main() -> int:
 
 
 def _report_workload(seed: int, result: ComparisonResult) -> list[str]:
-    held, by_design = result.held / max(result.fields, 1), result.by_design / max(result.fields, 1)
+    held_share = result.held / max(result.fields, 1)
+    by_design_share = result.by_design / max(result.fields, 1)
     print(
-        f"seed {seed}: {result.answers} answers with {result.fields} figures compared, {held:.0%} of them not zero, "
-        f"{by_design:.1%} different by design, {len(result.mismatches)} mismatches",
+        f"seed {seed}: {result.answers} answers with {result.fields} figures compared, {held_share:.0%} of them not zero, "
+        f"{by_design_share:.1%} different by design, {len(result.mismatches)} mismatches",
         flush=True,
     )
     failures = [f"seed {seed}: {mismatch}" for mismatch in result.mismatches]
-    if held < HELD_SHARE_MIN or by_design > BY_DESIGN_SHARE_MAX:
+    if held_share < HELD_SHARE_MIN or by_design_share > BY_DESIGN_SHARE_MAX:
         failures.append(f"seed {seed}: too few figures were compared")
     return failures
 

@@ -38,10 +38,12 @@ def new_keys(count: int) -> list[ObjectKey]:
 def new_chunks(count: int, layout: MemoryLayoutDesc = LAYOUT) -> list[MemoryObj]:
     """Returns chunks with random bytes."""
     size = sum(shape.numel() * dtype.itemsize for shape, dtype in zip(layout.shapes, layout.dtypes, strict=True))
-    memory = [torch.frombuffer(bytearray(os.urandom(size)), dtype=torch.uint8) for _ in range(count)]
-    types = {"shapes": layout.shapes, "dtypes": layout.dtypes}
-    meta = [MemoryObjMetadata(layout.shapes[0], layout.dtypes[0], 0, size, 1, **types) for _ in range(count)]
-    return [TensorMemoryObj(*parts, None) for parts in zip(memory, meta, strict=True)]
+    chunks = []
+    for _ in range(count):
+        memory = torch.frombuffer(bytearray(os.urandom(size)), dtype=torch.uint8)
+        meta = MemoryObjMetadata(layout.shapes[0], layout.dtypes[0], 0, size, 1, shapes=layout.shapes, dtypes=layout.dtypes)
+        chunks.append(TensorMemoryObj(memory, meta, None))
+    return chunks
 
 
 def content(chunks: list[MemoryObj]) -> list[bytes]:
@@ -65,27 +67,30 @@ class Adapter:
     def lookup(self, keys: list[ObjectKey], layout: MemoryLayoutDesc = LAYOUT) -> list[bool]:
         """Returns which chunks are stored."""
         task = self.inner.submit_lookup_and_lock_task(keys, {0: layout})
-        efd = self.inner.get_lookup_and_lock_event_fd()
-        found = _bools(self._wait(efd, lambda: self.inner.query_lookup_and_lock_result(task)), len(keys))
+        bitmap = self._wait(self.inner.get_lookup_and_lock_event_fd(), lambda: self.inner.query_lookup_and_lock_result(task))
+        found = _bools(bitmap, len(keys))
         self.inner.submit_unlock([key for key, is_found in zip(keys, found, strict=True) if is_found])
         return found
 
     def load(self, keys: list[ObjectKey], chunks: list[MemoryObj]) -> list[bool]:
         """Loads chunks, and returns which were loaded."""
         task = self.inner.submit_load_task(keys, chunks)
-        return _bools(self._wait(self.inner.get_load_event_fd(), lambda: self.inner.query_load_result(task)), len(keys))
+        bitmap = self._wait(self.inner.get_load_event_fd(), lambda: self.inner.query_load_result(task))
+        return _bools(bitmap, len(keys))
 
     def close(self) -> None:
         """Closes the adapter."""
         self.inner.close()
 
-    def _wait(self, efd: int, poll_result: Callable[[], Result | None]) -> Result:
-        poller, deadline = select.poll(), time.monotonic() + TIMEOUT_S
-        poller.register(efd, select.POLLIN)
+    def _wait(self, event_fd: int, poll_result: Callable[[], Result | None]) -> Result:
+        poller = select.poll()
+        deadline = time.monotonic() + TIMEOUT_S
+        poller.register(event_fd, select.POLLIN)
         while time.monotonic() < deadline:
             if poller.poll(1_000):
-                consume_fd(efd)
-                if (result := poll_result()) is not None:
+                consume_fd(event_fd)
+                result = poll_result()
+                if result is not None:
                     return result
         raise AssertionError("the adapter did not signal the end of the job")
 

@@ -30,7 +30,8 @@ def hearthd(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def cluster(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     """Two nodes that all tests share and no test stops."""
-    folder, nodes = tmp_path_factory.mktemp("cluster"), []
+    folder = tmp_path_factory.mktemp("cluster")
+    nodes = []
     try:
         for index in range(2):
             nodes.append(Node(hearthd, folder / str(index), nodes[0].addr if nodes else None, *CAPACITIES))

@@ -195,12 +195,13 @@ def start_load(ours: LinkedEngine, prompts: list[list[int]]) -> list[Req]:
 
 
 @pytest.mark.parametrize("is_first_aborted", [False, True])
-def test_twelve_requests_load_their_prefix_once_and_share_its_pages(linked, puts, monkeypatch, is_first_aborted: bool):
+def test_twelve_requests_load_their_prefix_once_and_share_its_pages(linked, puts, monkeypatch, *, is_first_aborted: bool):
     system, ours = prompt(SEGMENT_TOKENS), linked()
     stored = linked().compute(system)
     puts.wait()
     gets = Mock(wraps=Client.submit_get)
-    monkeypatch.setattr(Client, "submit_get", lambda *arguments, **options: gets(*arguments, **options))
+    # The lambda is necessary, because a mock in a class would not receive the client as its first argument.
+    monkeypatch.setattr(Client, "submit_get", lambda *arguments, **options: gets(*arguments, **options))  # noqa: PLW0108
     step = pending_step(monkeypatch)
     first, *others = start_load(ours, [system + prompt(PAGE_TOKENS) for _ in range(12)])
     assert ours.allocator.available_size() == TOKENS - SEGMENT_TOKENS

@@ -146,7 +146,7 @@ def test_a_request_is_counted_once_when_it_ends(engine, node):
     streamer = SimpleNamespace(defer_outputs=False, is_generation=True, _stream_output_generation=send)
     for reason in (None, FINISH_LENGTH(1), FINISH_LENGTH(1)):
         request.finished_reason = reason
-        SchedulerOutputStreamer.stream_output(streamer, [request], False)
+        SchedulerOutputStreamer.stream_output(streamer, [request], return_logprob=False)
     expected = {"engine": 16, "hearth": 48, "computed": 36, "saved_ms": 0}
     until(lambda: node.models().get("m", {}).get("tokens") == expected)
 

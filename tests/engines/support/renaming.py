@@ -28,7 +28,8 @@ SUFFIX = "_of_earlier_releases"
 @contextmanager
 def renamed(engine: str, name: str) -> Iterator[None]:
     """Within the context, the package `hearth.<engine>` is imported again, and uses another name in place of `name`."""
-    package, get_code = f"hearth.{engine}", SourceFileLoader.get_code
+    package = f"hearth.{engine}"
+    get_code = SourceFileLoader.get_code
 
     def get_renamed_code(loader: SourceFileLoader, module: str) -> CodeType | None:
         # The substitutes need only what the engine's own classes need.
@@ -55,7 +56,12 @@ def _rename(source: str, name: str) -> str:
 
 
 def _remove_modules(package: str) -> dict:
-    return {name: sys.modules.pop(name) for name in list(sys.modules) if name.startswith(package)}
+    """Removes the modules of a package from `sys.modules`, and returns them by their names."""
+    removed = {}
+    for name in list(sys.modules):
+        if name.startswith(package):
+            removed[name] = sys.modules.pop(name)
+    return removed
 
 
 def syntax_of(files: Iterable[Path]) -> list[ast.AST]:
@@ -65,31 +71,53 @@ def syntax_of(files: Iterable[Path]) -> list[ast.AST]:
 
 def imported_names(engine: str, files: Iterable[Path]) -> set[str]:
     """Returns the names that some files always import from an engine."""
-    statements = [statement for file in files for statement in ast.parse(file.read_text()).body]
-    imports = [each for each in statements if isinstance(each, ast.ImportFrom) and not each.level]
-    return {name.name for each in imports if each.module.split(".")[0] == engine for name in each.names}
+    names = set()
+    for file in files:
+        for statement in ast.parse(file.read_text()).body:
+            is_absolute_import = isinstance(statement, ast.ImportFrom) and statement.level == 0
+            if is_absolute_import and statement.module.split(".")[0] == engine:
+                names.update(alias.name for alias in statement.names)
+    return names
 
 
 def attribute_names(engine: str, files: Iterable[Path], other_owners: Iterable[object] = ()) -> set[str]:
     """Returns the attributes of an engine's classes that some files read, unless Hearth or Python has the same names."""
     attributes = [node for node in syntax_of(files) if isinstance(node, ast.Attribute)]
-    read = {node.attr for node in attributes if ast.unparse(node.value).split(".")[0] not in LIBRARIES}
-    others = {name for owner in (*PYTHON_CLASSES, *other_owners) for name in dir(owner)}
-    patterns = "*.py", "*.pyi", "engine/**/*.py", f"{engine}/**/*.py"
-    for node in syntax_of(file for pattern in patterns for file in PACKAGE.glob(pattern)):
+    read_names = {node.attr for node in attributes if ast.unparse(node.value).split(".")[0] not in LIBRARIES}
+
+    other_names = _names_defined_by_hearth(engine)
+    for owner in (*PYTHON_CLASSES, *other_owners):
+        other_names.update(dir(owner))
+    candidates = {name for name in read_names - other_names if not name.startswith("__")}
+    return candidates & _members_of_classes(engine)
+
+
+def _names_defined_by_hearth(engine: str) -> set[str]:
+    """Returns the functions, fields and attributes that an adapter and the common modules define."""
+    files = []
+    for pattern in ("*.py", "*.pyi", "engine/**/*.py", f"{engine}/**/*.py"):
+        files += PACKAGE.glob(pattern)
+
+    names = set()
+    for node in syntax_of(files):
         if isinstance(node, ast.FunctionDef):
-            others.add(node.name)
+            names.add(node.name)
         elif isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
-            others.add(node.target.id)
+            names.add(node.target.id)
         elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
-            others.add(node.attr)
-    return {name for name in read - others if not name.startswith("__")} & _members_of_classes(engine)
+            names.add(node.attr)
+    return names
 
 
 def _members_of_classes(engine: str) -> set[str]:
-    modules = [module for name, module in list(sys.modules.items()) if name.startswith(f"{engine}.")]
+    """Returns the members of all classes in the imported modules of an engine, and the names that their constructors use."""
+    classes = set()
+    for name, module in list(sys.modules.items()):
+        if name.startswith(f"{engine}."):
+            classes.update(value for value in vars(module).values() if _is_class(value))
+
     members = set()
-    for owner in {each for module in modules for each in vars(module).values() if _is_class(each)}:
+    for owner in classes:
         if owner.__module__.startswith(engine):
             members |= vars(owner).keys() | inspect.get_annotations(owner).keys()
             if inspect.isfunction(owner.__init__):

@@ -85,7 +85,7 @@ class Engine:
         """Clears the engine's own cache."""
         assert self.serve([]), "blocks of the cache are still in use"
 
-    def hold(self, is_held: bool) -> None:
+    def hold(self, *, is_held: bool) -> None:
         """Makes the engine's loads pause before their next get, or continue."""
         held = self.log.with_suffix(".held")
         if is_held:
@@ -112,7 +112,8 @@ class Engine:
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     """Three nodes with the hearthd binary at the path in `HEARTHD`."""
-    folder, hearthd = tmp_path_factory.mktemp("cluster"), Path(os.environ["HEARTHD"]).resolve()
+    folder = tmp_path_factory.mktemp("cluster")
+    hearthd = Path(os.environ["HEARTHD"]).resolve()
     os.environ["HEARTH_SOCKET_DIR"] = str(folder)
     with three_nodes(hearthd, folder, "1GiB", "1GiB") as nodes:
         yield nodes
@@ -131,14 +132,16 @@ def engine(cluster: list[Node], tmp_path_factory: pytest.TempPathFactory) -> Ite
     engines: list[Engine] = []
 
     def make(
+        *,
         with_hearth: bool = True,
         settings: dict[str, Any] | None = None,
         model: str = "llama",
         role: str = "kv_both",
         **options: Any,
     ) -> Engine:
-        flags = json.loads(print_engine_flags(cluster, "-o", "json")) if with_hearth else {}
+        flags = {}
         if with_hearth:
+            flags = json.loads(print_engine_flags(cluster, "-o", "json"))
             transfer = flags["kv_transfer_config"]
             transfer |= {"kv_connector": "WatchedConnector", "kv_connector_module_path": "watched", "kv_role": role}
             transfer["kv_connector_extra_config"] |= settings or {}

@@ -221,11 +221,11 @@ def stalled(nodes: list[Node]) -> Iterator[None]:
 def answer_without_store(engine: Engine, asked: list[int], stop_store: Callable[[], object]) -> dict[str, Any]:
     """Stops the store while the engine loads blocks, and returns its answer."""
     engine.log.with_suffix(".loading").unlink(missing_ok=True)
-    engine.hold(True)
+    engine.hold(is_held=True)
     engine.ask(asked)
     until(lambda: engine.is_loading)
     stop_store()
-    engine.hold(False)
+    engine.hold(is_held=False)
     answer = engine.answer()
     assert count_tokens(answer, "load_failed") > 0, "all blocks were loaded before the store stopped"
     return answer

@@ -58,11 +58,11 @@ def test_failed_loads_that_fill_the_cache_are_computed(engine: Callable[..., Eng
         writer.serve(asked)
     writer.end()
     ours.wait()
-    ours.hold(True)
+    ours.hold(is_held=True)
     ours.ask_batch(prompts)
     until(lambda: ours.is_loading)
     with stalled(cluster):
-        ours.hold(False)
+        ours.hold(is_held=False)
         time.sleep(STALL_SECONDS)
     answer = checked(ours.answer())
     assert answer["tokens"] == expected and count_tokens(answer, "load_failed") > len(prompts[0])

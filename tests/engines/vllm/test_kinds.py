@@ -145,12 +145,12 @@ def test_a_partial_load_of_a_window_keeps_the_answer_right(engine: Callable[...,
     computed = ours.serve(asked)
     until(lambda: count_tokens(ours.serve([3, 4, 5]), "saved") >= stored_tokens(asked))
     ours.clear_cache()
-    ours.hold(True)
+    ours.hold(is_held=True)
     ours.ask(asked)
     until(lambda: ours.is_loading)
     # The first segments are loaded, and the others exceed the timeout.
     with stalled(cluster):
-        ours.hold(False)
+        ours.hold(is_held=False)
         answer = ours.answer()
     assert count_tokens(answer, "loaded") in (SEGMENT_TOKENS, 2 * SEGMENT_TOKENS) and count_tokens(answer, "load_failed") > 0
     assert answer["tokens"] == computed["tokens"]

@@ -110,7 +110,7 @@ def test_checkpoints_that_differ_in_five_rows_share_nothing(engine: Callable[...
     asked = [token if place % 2 else tokens[place % 5] for place, token in enumerate(PROMPT)]
     answers = []
     for name, changed, with_hearth in [("a", range(0), True), ("b", tokens, True), ("b", tokens, False)]:
-        ours = engine(with_hearth, model_folder=write_checkpoint(tmp_path / name, 1, changed))
+        ours = engine(with_hearth=with_hearth, model_folder=write_checkpoint(tmp_path / name, 1, changed))
         ours.wait()
         answers.append(ours.serve(asked)["tokens"])
         ours.end()

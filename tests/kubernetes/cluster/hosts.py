@@ -11,7 +11,7 @@ from release import run, wait
 class Host:
     """The host gpu-NUMBER in the zone zone-NUMBER, with its own kubelet, network and empty disk."""
 
-    def __init__(self, number: int, is_ipv6: bool = False) -> None:
+    def __init__(self, number: int, *, is_ipv6: bool = False) -> None:
         self.name = f"gpu-{number}"
         self._connect(number)
         if is_ipv6:

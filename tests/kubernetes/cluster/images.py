@@ -16,7 +16,8 @@ os.umask(0o022)
 for name in (*PROGRAMS, MODULE):
     run("strip", binaries / name, "-o", folder / name)
 release = Release(folder, folder, folder)
-(bill := folder / "empty.cdx.json").touch()
+bill = folder / "empty.cdx.json"
+bill.touch()
 release.write_image(release.image_packages(Path(os.environ["TOOLS"]) / "debs"), bill)
 
 tools = folder / "tools"

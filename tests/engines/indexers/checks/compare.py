@@ -28,6 +28,14 @@ class ComparisonResult:
         """Adds a mismatch."""
         self.mismatches.append(mismatch)
 
+    def count_figure(self, *, is_held: bool, is_different: bool) -> None:
+        """Counts a compared figure. `is_held` is whether it is not zero in Hearth's answer."""
+        self.fields += 1
+        if is_held:
+            self.held += 1
+        if is_different:
+            self.by_design += 1
+
 
 def compare(
     result: ComparisonResult,
@@ -66,35 +74,43 @@ def _compare_instance(
     ranks: list[Rank],
     prompt: Prompt,
 ) -> None:
-    instance, size = str(ranks[0].instance), prompt.block_size
-    each = [expected(rank.cache, prompt.blocks) for rank in ranks]
-    for rank, wanted in zip(ranks, each, strict=True):
-        result.fields += 1
-        found = [answer.rank(instance, str(rank.rank)) for answer in (ours, theirs)]
-        least, most = (limit.gpu * size for limit in (wanted.dynamo_least, wanted.dynamo_most))
-        if found[0] != wanted.hearth.gpu * size or not least <= found[1] <= most:
-            result.fail(f"{where}, rank {rank.rank}: {found} tokens, {wanted} blocks")
-        result.held += found[0] > 0
-        result.by_design += found[0] != found[1]
-    result.fields += 1
-    found_tiers = [answer.tiers(instance) for answer in (ours, theirs)]
-    best = _best([wanted.hearth for wanted in each], size)
-    least_tiers = _best([wanted.dynamo_least for wanted in each], size)
-    most_tiers = _best([wanted.dynamo_most for wanted in each], size)
-    if found_tiers[0] != best or not _is_between(found_tiers[1], least_tiers, most_tiers):
-        result.fail(f"{where}: {found_tiers}, not {best}, and from {least_tiers} to {most_tiers}")
-    result.held += found_tiers[0].disk > 0
-    result.by_design += found_tiers[0] != found_tiers[1]
-    for answer, tiers in zip((ours, theirs), found_tiers, strict=True):
+    """Compares the figures of one instance: those of each rank, and those of each tier, which are the best of any rank."""
+    instance = str(ranks[0].instance)
+    block_size = prompt.block_size
+    expectations = [expected(rank.cache, prompt.blocks) for rank in ranks]
+
+    for rank, wanted in zip(ranks, expectations, strict=True):
+        our_tokens = ours.rank(instance, str(rank.rank))
+        their_tokens = theirs.rank(instance, str(rank.rank))
+        is_ours_right = our_tokens == wanted.hearth.gpu * block_size
+        is_theirs_right = wanted.dynamo_least.gpu * block_size <= their_tokens <= wanted.dynamo_most.gpu * block_size
+        if not is_ours_right or not is_theirs_right:
+            result.fail(f"{where}, rank {rank.rank}: {[our_tokens, their_tokens]} tokens, {wanted} blocks")
+        result.count_figure(is_held=our_tokens > 0, is_different=our_tokens != their_tokens)
+
+    our_tiers = ours.tiers(instance)
+    their_tiers = theirs.tiers(instance)
+    best = _best([wanted.hearth for wanted in expectations], block_size)
+    least = _best([wanted.dynamo_least for wanted in expectations], block_size)
+    most = _best([wanted.dynamo_most for wanted in expectations], block_size)
+    if our_tiers != best or not _is_between(their_tiers, least, most):
+        result.fail(f"{where}: {[our_tiers, their_tiers]}, not {best}, and from {least} to {most}")
+    result.count_figure(is_held=our_tiers.disk > 0, is_different=our_tiers != their_tiers)
+
+    for answer, tiers in ((ours, our_tiers), (theirs, their_tiers)):
         if answer.longest(instance) != max(tiers.gpu, tiers.cpu, tiers.disk):
             result.fail(f"{where}: the longest of {tiers} is not {answer.longest(instance)}")
-    if all(wanted.is_same for wanted in each) and ours.whole(instance) != theirs.whole(instance):
+    if all(wanted.is_same for wanted in expectations) and ours.whole(instance) != theirs.whole(instance):
         result.fail(f"{where}: {ours.whole(instance)} and {theirs.whole(instance)}")
 
 
 def _best(tiers: list[Tiers], block_size: int) -> Tiers:
-    columns = zip(*((each.gpu, each.cpu, each.disk) for each in tiers), strict=True)
-    return Tiers(*(max(column) * block_size for column in columns))
+    """Returns the longest prefix of any rank in each tier, in tokens."""
+    return Tiers(
+        gpu=max(each.gpu for each in tiers) * block_size,
+        cpu=max(each.cpu for each in tiers) * block_size,
+        disk=max(each.disk for each in tiers) * block_size,
+    )
 
 
 def _is_between(found: Tiers, least: Tiers, most: Tiers) -> bool:

@@ -37,11 +37,17 @@ class Expected:
 def expected(cache: Cache, blocks: list[int]) -> Expected:
     """Returns the expected answers for one rank and a chain."""
     gpu = cache.prefix(blocks, [GPU])
-    union = Tiers(gpu, cache.prefix(blocks, [GPU, CPU]), cache.prefix(blocks, TIERS))
-    shadow = next((at for at in range(gpu) if blocks[at] in cache.shadowed), gpu)
-    return Expected(union, _down(cache, blocks, shadow), _down(cache, blocks, gpu))
+    # Dynamo may have dropped the blocks from the first shadowed one on.
+    first_shadowed = next((at for at in range(gpu) if blocks[at] in cache.shadowed), gpu)
+    return Expected(
+        hearth=Tiers(gpu, cache.prefix(blocks, [GPU, CPU]), cache.prefix(blocks, TIERS)),
+        dynamo_least=_search_lower_tiers(cache, blocks, first_shadowed),
+        dynamo_most=_search_lower_tiers(cache, blocks, gpu),
+    )
 
 
-def _down(cache: Cache, blocks: list[int], gpu: int) -> Tiers:
-    cpu = cache.prefix(blocks, [CPU], gpu)
-    return Tiers(gpu, cpu, cache.prefix(blocks, [DISK], cpu))
+def _search_lower_tiers(cache: Cache, blocks: list[int], gpu: int) -> Tiers:
+    """Returns Dynamo's answer if it finds the first `gpu` blocks in GPU memory."""
+    cpu = cache.prefix(blocks, [CPU], start=gpu)
+    disk = cache.prefix(blocks, [DISK], start=cpu)
+    return Tiers(gpu, cpu, disk)

@@ -154,11 +154,11 @@ def _differences(where: str, replies: list[Reply], statuses: tuple[int, int] | N
     found = (ours.status, theirs.status)
     if statuses is not None and found != statuses:
         return [f"{where}: statuses {found}, listed are {statuses}, because {reason}"]
-    if statuses is None and found[0] != found[1]:
+    if statuses is None and ours.status != theirs.status:
         return [f"{where}: {ours}, and of Dynamo {theirs}"]
     if ours.status >= 400 and not _is_error(ours):
         return [f"{where}: {ours} does not say what is wrong"]
-    if found[0] == found[1] and not isinstance(theirs.body, str):
+    if ours.status == theirs.status and not isinstance(theirs.body, str):
         return [f"{where}: {problem}" for problem in _missing(theirs.body, ours.body, "")]
     return []
 
@@ -172,16 +172,19 @@ def _missing(theirs: Any, ours: Any, path: str) -> list[str]:
     """Returns the fields of Dynamo's answer that are missing or different in Hearth's."""
     if type(theirs) is not type(ours):
         return [f"{path or 'it'} is {ours!r}, and of Dynamo {theirs!r}"]
+
+    problems = []
     if isinstance(theirs, dict):
-        missing = [f"{path}.{key} is not there: {ours!r}" for key in theirs.keys() - ours.keys()]
-        common = theirs.keys() & ours.keys()
-        return missing + [each for key in common for each in _missing(theirs[key], ours[key], f"{path}.{key}")]
-    if isinstance(theirs, list):
+        for key in theirs.keys() - ours.keys():
+            problems.append(f"{path}.{key} is not there: {ours!r}")
+        for key in theirs.keys() & ours.keys():
+            problems += _missing(theirs[key], ours[key], f"{path}.{key}")
+    elif isinstance(theirs, list):
         if len(theirs) != len(ours):
             return [f"{path or 'it'} has {len(ours)} entries, and of Dynamo {len(theirs)}"]
-        pairs = zip(_sorted(theirs), _sorted(ours), strict=True)
-        return [each for a, b in pairs for each in _missing(a, b, f"{path}[]")]
-    return []
+        for their_entry, our_entry in zip(_sorted(theirs), _sorted(ours), strict=True):
+            problems += _missing(their_entry, our_entry, f"{path}[]")
+    return problems
 
 
 def _sorted(entries: list[Any]) -> list[Any]:

@@ -51,7 +51,7 @@ MODELS = [
     Model("adapters", 8, [None, "sql", "chat"], evicts_parents=False, instances=2, ranks=2),
     Model("large", 128, [None, "sql"], evicts_parents=True, instances=1, ranks=3),
     # Without lower tiers, because of `differences.salts_go_with_any_tier`.
-    Model("salts", 16, [None, "sql"], False, instances=3, ranks=1, salts=[None, "a", "b"], offloads=False),
+    Model("salts", 16, [None, "sql"], evicts_parents=False, instances=3, ranks=1, salts=[None, "a", "b"], offloads=False),
 ]
 
 
@@ -61,7 +61,8 @@ def run(options: Options, vllm: Any, hearth: Indexer, exact: Indexer, concurrent
     `exact` is Dynamo's indexer with one thread, `concurrent` the one with several. The latter is not compared if blocks
     with successors are evicted, because of `differences.blocks_of_a_wrong_worker`.
     """
-    random, result = Random(options.seed), ComparisonResult()
+    random = Random(options.seed)
+    result = ComparisonResult()
     with fleet([hearth, exact, concurrent]) as engines:
         model_prompts = {
             model.name: prompts.draw_prompts(random, options.chains, model.block_size, model.loras, model.salts)
@@ -80,8 +81,10 @@ def run(options: Options, vllm: Any, hearth: Indexer, exact: Indexer, concurrent
                 _register(engines, late)
             engines.settle(random)
             for model in MODELS:
-                ranks, asked = _ranks_of(engines, model), model_prompts[model.name]
-                for dynamo in [exact] if model.evicts_parents else [exact, concurrent]:
+                ranks = _ranks_of(engines, model)
+                asked = model_prompts[model.name]
+                dynamos = [exact] if model.evicts_parents else [exact, concurrent]
+                for dynamo in dynamos:
                     compare_prompts(result, hearth, dynamo, ranks, model, asked, random)
     return result
 
@@ -129,17 +132,20 @@ def _run_steps(rank: Rank, model: Model, model_prompts: list[Prompt], random: Ra
 
 def _change(cache: Cache, model: Model, model_prompts: list[Prompt], random: Random) -> list[Event]:
     chosen = random.choice(model_prompts)
-    lower = [20, 6] if model.offloads else [0, 0]
-    match random.choices(["offload", "drop", "compute", "evict", "clear"], [*lower, 60, 14, 0.3])[0]:
+    weights = {"offload": 20, "drop": 6, "compute": 60, "evict": 14, "clear": 0.3}
+    if not model.offloads:
+        weights |= {"offload": 0, "drop": 0}
+    (change,) = random.choices(list(weights), list(weights.values()))
+    match change:
         case "compute":
             blocks = random.randint(1, len(chosen.blocks))
             return cache.compute(chosen, blocks, random.randint(0, blocks))
         case "offload":
             return cache.offload(chosen, random, random.choice(LOWER))
         case "evict":
-            return cache.evict(random, GPU, random.randint(1, 6), model.evicts_parents)
+            return cache.evict(random, GPU, random.randint(1, 6), with_followers=model.evicts_parents)
         case "drop":
-            return cache.evict(random, random.choice(LOWER), random.randint(1, 6), model.evicts_parents)
+            return cache.evict(random, random.choice(LOWER), random.randint(1, 6), with_followers=model.evicts_parents)
         case _:
             return cache.clear()
 
@@ -158,14 +164,18 @@ def compare_prompts(
     from dynamo.llm import compute_block_hash_for_seq
 
     for whole in model_prompts:
-        tokens = whole.tokens[: random.randint(1, len(whole.tokens))] if random.random() < 0.3 else whole.tokens
+        tokens = whole.tokens
+        if random.random() < 0.3:
+            tokens = tokens[: random.randint(1, len(tokens))]
         if random.random() < 0.2:
             tokens = tokens + prompts.tokens_of(random, 2, model.block_size)
         prompt = prompts.prompt(tokens, model.block_size, whole.lora, whole.salt)
+
         options = {"lora_name": whole.lora, "cache_salt": whole.salt}
         request: dict[str, Any] = {"model_name": model.name, "token_ids": tokens}
         request |= {name: value for name, value in options.items() if value is not None}
         compare(result, hearth, dynamo, ranks, prompt, TOKENS, request)
+
         hashes = compute_block_hash_for_seq(tokens, model.block_size, lora_name=whole.lora, cache_namespace=whole.salt)
         # Dynamo expects signed integers.
         signed = [number - (1 << 64) if number >= 1 << 63 else number for number in hashes]

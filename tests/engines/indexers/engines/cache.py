@@ -44,14 +44,14 @@ class Cache:
         first = random.choice([0, random.randrange(end)])
         return [self._store(prompt, first, random.randint(first + 1, end), tier)]
 
-    def evict(self, random: Random, tier: str, count: int, with_followers: bool) -> list[Event]:
+    def evict(self, random: Random, tier: str, count: int, *, with_followers: bool) -> list[Event]:
         """Evicts `count` blocks: any blocks, with one event for each as in vLLM, or only blocks without successors,
         with one event for all."""
         evicted_blocks: list[int] = []
         for _ in range(min(count, len(self.held[tier]))):
             parents = {self._parents[block] for block in self.held[tier]}
-            among = [block for block in self.held[tier] if with_followers or block not in parents]
-            block = random.choice(among)
+            candidates = [block for block in self.held[tier] if with_followers or block not in parents]
+            block = random.choice(candidates)
             del self.held[tier][block]
             evicted_blocks.append(block)
             if tier == GPU:
@@ -79,7 +79,7 @@ class Cache:
         return [Cleared()]
 
     def prefix(self, blocks: list[int], tiers: Iterable[str], start: int = 0) -> int:
-        """Returns the number of consecutive blocks from `start` that are in one of the tiers."""
+        """Returns the position of the first block from `start` on that is in none of the tiers, or the number of blocks."""
         end = start
         while end < len(blocks) and any(blocks[end] in self.held[tier] for tier in tiers):
             end += 1
@@ -116,9 +116,13 @@ class Cache:
         )
 
     def _shadow(self, evicted: int) -> None:
-        behind = {evicted}
+        """Marks the blocks in GPU memory that follow an evicted block of their chain."""
+        cut_off = {evicted}
         # Blocks can be stored again before their parents, so one pass in the order of storage is not sufficient.
-        while more := {block for block in self.held[GPU] if self._parents[block] in behind} - behind:
-            behind |= more
-        self.shadowed |= behind - {evicted}
+        while True:
+            children = {block for block in self.held[GPU] if self._parents[block] in cut_off}
+            if children <= cut_off:
+                break
+            cut_off |= children
+        self.shadowed |= cut_off
         self.shadowed.discard(evicted)

@@ -120,5 +120,6 @@ def fleet(indexers: list[Indexer]) -> Iterator[Fleet]:
         for instance, model in registered:
             for indexer in created.indexers:
                 indexer.post("/unregister", {"instance_id": instance, "model_name": model})
-        for publisher in {id(rank.publisher): rank.publisher for rank in created.ranks}.values():
+        # Several ranks may share a publisher.
+        for publisher in dict.fromkeys(rank.publisher for rank in created.ranks):
             publisher.close()

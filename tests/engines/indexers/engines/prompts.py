@@ -24,11 +24,12 @@ class Prompt:
 
 def prompt(tokens: list[int], block_size: int, lora: str | None = None, salt: str | None = None) -> Prompt:
     """Creates a prompt. Tokens after the last complete block are ignored."""
-    blocks, before = [], repr((lora, salt)).encode()
+    blocks = []
+    prefix_hash = repr((lora, salt)).encode()
     for first in range(0, len(tokens) // block_size * block_size, block_size):
         block_bytes = repr(tokens[first : first + block_size]).encode()
-        before = hashlib.blake2b(before + block_bytes, digest_size=8).digest()
-        blocks.append(int.from_bytes(before, "big"))
+        prefix_hash = hashlib.blake2b(prefix_hash + block_bytes, digest_size=8).digest()
+        blocks.append(int.from_bytes(prefix_hash, "big"))
     return Prompt(tokens[: len(blocks) * block_size], block_size, lora, salt, blocks)
 
 
@@ -39,12 +40,15 @@ def draw_prompts(random: Random, count: int, block_size: int, loras: Names, salt
     """Returns `count` prompts. Most share a prefix with an earlier one, and some differ only in the adapter or salt."""
     prompts: list[Prompt] = []
     while len(prompts) < count:
-        lora, salt, tokens = random.choice(loras), random.choice(salts), list[int]()
+        lora = random.choice(loras)
+        salt = random.choice(salts)
+        tokens: list[int] = []
         if prompts and random.random() < 0.7:
             other = random.choice(prompts)
             tokens = other.span(0, random.randint(1, len(other.blocks)))
             if random.random() < 0.8:
-                lora, salt = other.lora, other.salt
+                lora = other.lora
+                salt = other.salt
         blocks = random.randint(1, BLOCKS_MAX)
         blocks_left = max(0, BLOCKS_MAX - len(tokens) // block_size)
         tokens += tokens_of(random, min(blocks, blocks_left), block_size)

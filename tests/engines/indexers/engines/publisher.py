@@ -34,7 +34,8 @@ class VllmPublisher(Publisher):
 
     def __init__(self, vllm: Any, rank: int) -> None:
         self._vllm = vllm
-        base, replay = _ports_above(rank), _ports_above(rank)
+        base = _base_port(rank)
+        replay = _base_port(rank)
         self._publisher = vllm.ZmqEventPublisher(
             rank,
             endpoint=f"tcp://*:{base}",
@@ -148,6 +149,6 @@ def _signed(name: Hash) -> Hash:
     return name - (1 << 64) if isinstance(name, int) and name >= 1 << 63 else name
 
 
-def _ports_above(rank: int) -> int:
-    """Returns a free port for which port + rank is free too."""
+def _base_port(rank: int) -> int:
+    """Returns a base port for which base + rank is free."""
     return free_port() - rank

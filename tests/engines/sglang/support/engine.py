@@ -50,6 +50,7 @@ class Engine:
         memory_layout: str = "page_first",
         rank: tuple[int, int] = (0, 1),
         dtype: torch.dtype = torch.bfloat16,
+        *,
         has_metrics: bool = False,
         served: Mapping[str, Any] | None = None,
         heads: int = 2,
@@ -92,24 +93,25 @@ class Engine:
         """Stores the pages of a prompt. Returns them, and the number of tokens that SGLang considers stored."""
         hashes = hashes_of(prompt)
         indices, pages = self._allocate_pages(hashes, PoolName.KV)
-        others = []
+        other_transfers = []
         for name in self.pools.keys() & LAST_PAGES.keys():
             keys = hashes[-LAST_PAGES[name] :]
-            last, last_pages = self._allocate_pages(keys, name)
-            others.append(PoolTransfer(name, last, keys=keys, hit_policy=PoolHitPolicy.TRAILING_PAGES))
+            last_indices, last_pages = self._allocate_pages(keys, name)
+            other_transfers.append(PoolTransfer(name, last_indices, keys=keys, hit_policy=PoolHitPolicy.TRAILING_PAGES))
             pages |= last_pages
         if PoolName.INDEXER in self.pools:
             # This pool has the same places as that of keys and values.
-            others.append(PoolTransfer(PoolName.INDEXER, indices, keys=hashes))
+            other_transfers.append(PoolTransfer(PoolName.INDEXER, indices, keys=hashes))
             pages |= self._fill_pages(hashes, PoolName.INDEXER, indices)
-        self.controller.write_storage(indices, array("q", prompt), hashes, extra_pools=others or None)
+        self.controller.write_storage(indices, array("q", prompt), hashes, extra_pools=other_transfers or None)
         saved = self.controller.ack_backup_queue.get(timeout=TIMEOUT_S).completed_tokens
         self.pools[PoolName.KV].free(indices)
         return pages, saved
 
     def load(self, prompt: list[int], **options: Any) -> tuple[Pages, int]:
         """Loads a prompt as for a new request. Returns the pages of the tree's last node and the tokens found."""
-        request, key = CacheRequestHandle(str(next(_requests)), 0), array("q", prompt)
+        request = CacheRequestHandle(str(next(_requests)), 0)
+        key = array("q", prompt)
         self.cache.prefetch_from_storage(request, self.cache.root_node_handle(), key, **options)
         end = time.monotonic() + TIMEOUT_S
         while not self.cache.check_prefetch_progress(request):
@@ -119,7 +121,7 @@ class Engine:
         match = self.cache.match_prefix(MatchPrefixParams(key=RadixKey(key)))
         if not match.host_hit_length:
             return {}, 0
-        node = self.cache.tree_core.build_storage_backup_spec(match.last_host_node, False)
+        node = self.cache.tree_core.build_storage_backup_spec(match.last_host_node, pass_prefix_keys=False)
         pages = self._pages(node.hash_value, PoolName.KV, node.host_value)
         for transfer in chain.from_iterable(node.comp_xfers.values()):
             pages |= self._pages(transfer.keys, transfer.name, transfer.host_indices)

@@ -124,7 +124,8 @@ class LinkedEngine:
         by_token = getattr(self.pool, "kv_buffer", None) or [*self.pool.k_buffer, *self.pool.v_buffer]
         by_page = getattr(self.pool, "index_k_with_scale_buffer", [])
         if getattr(self.pool, "use_hnd", False):
-            by_token, by_page = [], by_token
+            by_page = by_token
+            by_token = []
         pages = []
         for first in slots[::PAGE_TOKENS].tolist():
             layers = [tensor[first : first + PAGE_TOKENS] for tensor in by_token]
@@ -150,6 +151,7 @@ def on_all_ranks(ranks: Sequence[LinkedEngine], call: Callable[[LinkedEngine], R
         barrier.wait()
         stacked = torch.stack(inputs)
         tensor.copy_(stacked.amin(0) if operation == torch.distributed.ReduceOp.MIN else stacked.amax(0))
+        # The barrier returns 0 to exactly one thread, after all have read the inputs.
         if barrier.wait() == 0:
             inputs.clear()
         barrier.wait()

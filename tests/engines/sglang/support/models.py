@@ -39,26 +39,28 @@ def write_checkpoint(folder: Path, value: int = 0) -> str:
     return str(folder)
 
 
-def cache_of(kind: str, dtype: torch.dtype, heads: int = 2, is_paged: bool = False, **options: Any) -> CacheInitParams:
+def cache_of(kind: str, dtype: torch.dtype, heads: int = 2, *, is_paged: bool = False, **options: Any) -> CacheInitParams:
     """Returns the cache parameters for a kind of model: `mha`, `large` (with pages of 8 MiB), `mla`, `swa`,
     `mamba`, or `indexer` (sparse attention). With `is_paged`, the allocator returns whole pages, as that of a server does.
     """
     size = {"size": TOKENS, "dtype": dtype, "device": "cpu"}
     pages = size | {"page_size": PAGE_TOKENS}
     requests = ReqToTokenPool(REQUESTS, TOKENS, device="cpu", enable_memory_saver=False)
-    others: tuple[ComponentType, ...] = ()
+    other_components: tuple[ComponentType, ...] = ()
     if kind == "swa":
         layers = {"swa_attention_layer_ids": [0, 2], "full_attention_layer_ids": [1, 3]}
         pool = SWAKVPool(size_swa=TOKENS, **pages, **SMALL, **layers)
         allocator = SWATokenToKVPoolAllocator(size_swa=TOKENS, kvcache=pool, need_sort=False, **pages)
-        others, options = (ComponentType.SWA,), options | {"sliding_window_size": WINDOW_TOKENS}
+        other_components = (ComponentType.SWA,)
+        options["sliding_window_size"] = WINDOW_TOKENS
     else:
         pages["enable_memory_saver"] = False
         if kind == "mamba":
             requests = _requests_with_states()
             states = {"full_attention_layer_ids": [1, 3], "mamba_pool": requests.mamba_pool}
             pool = HybridLinearKVPool(**pages, **SMALL, **states)
-            others, options = (ComponentType.MAMBA,), options | {"enable_mamba_extra_buffer": True}
+            other_components = (ComponentType.MAMBA,)
+            options["enable_mamba_extra_buffer"] = True
         elif kind == "mla":
             pool = MLATokenToKVPool(kv_lora_rank=64, qk_rope_head_dim=16, layer_num=4, **pages)
         elif kind == "indexer":
@@ -77,14 +79,15 @@ def cache_of(kind: str, dtype: torch.dtype, heads: int = 2, is_paged: bool = Fal
         token_to_kv_pool_allocator=allocator,
         page_size=PAGE_TOKENS,
         disable=False,
-        **_tree_of(requests, allocator, others),
+        **_tree_of(requests, allocator, other_components),
         **options,
     )
 
 
-def _tree_of(requests: ReqToTokenPool, allocator: Any, others: tuple[ComponentType, ...]) -> dict[str, Any]:
+def _tree_of(requests: ReqToTokenPool, allocator: Any, other_components: tuple[ComponentType, ...]) -> dict[str, Any]:
     """Returns the parameter with the components of the radix tree, which SGLang derives from the pools."""
-    has_window, has_state = ComponentType.SWA in others, ComponentType.MAMBA in others
+    has_window = ComponentType.SWA in other_components
+    has_state = ComponentType.MAMBA in other_components
     if has_state:
         allocator.state = requests.state
     shape = StaticPoolShape(

@@ -31,9 +31,14 @@ class ModellessScheduler:
         worker.configure_mock(**dict.fromkeys(LOADS, lambda *_, **__: self.load_result))
         worker.weight_update_runners.return_value = [("target", SimpleNamespace(weight_updater=worker))]
         worker.model_runner.server_args.weight_cache_mode = "off"
+
+        def flush_cache(**_: Any) -> bool:
+            engine.cache.reset()
+            return True
+
         self.inner = MagicMock(tp_worker=worker, draft_worker=None, metrics_collector=None)
         self.inner.request_lists = lambda: defaultdict(list)
-        self.inner.flush_cache = lambda **_: engine.cache.reset() or True
+        self.inner.flush_cache = flush_cache
         self.inner.flush_wrapper.handle = lambda _: self.inner.flush_cache()
         with patch.object(weight_updater, "get_parallel", create=True):
             Scheduler.init_weight_updater(self.inner)

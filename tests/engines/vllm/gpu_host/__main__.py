@@ -13,8 +13,10 @@ parser.add_argument("scenarios", nargs="*", help="names in scenarios.py, with fi
 parser.add_argument("--model", action="append", choices=MODELS + WINDOW_MODELS, help="by default those without windows")
 parser.add_argument("--fixed-costs", action="store_true", help="do not measure the connector's CPU time, as in the tests")
 arguments = parser.parse_args()
+
 models = arguments.model or MODELS
 columns = [run_scenarios(model, arguments.scenarios, measures_cpu=not arguments.fixed_costs) for model in models]
+
 print("| scenario | figure |", " | ".join(models), "|")
 print("|---|---|" + "---:|" * len(models))
 for scenario, figures in columns[0].items():

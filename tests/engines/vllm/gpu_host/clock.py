@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import count
 from math import inf
+from typing import NamedTuple
 
 RANKS = 8
 SCHEDULER = RANKS
@@ -44,6 +45,19 @@ contexts = (ctypes.c_bool * RANKS * (RANKS + 1)).in_dll(runtime, "model_contexts
 now = runtime.model_now
 
 
+def never() -> bool:
+    """The condition of a thread that waits only for a time."""
+    return False
+
+
+class Timer(NamedTuple):
+    """A function to call at a virtual time. Timers with equal times run in the order of their numbers."""
+
+    due_at: float
+    number: int
+    function: Callable[[], None]
+
+
 @dataclass(eq=False)
 class VirtualThread:
     """A thread that continues at `wake_at`, or earlier once `is_ready` returns true."""
@@ -51,7 +65,7 @@ class VirtualThread:
     process: int
     counts_cpu: bool = False
     wake_at: float = 0
-    is_ready: Callable[[], object] = bool
+    is_ready: Callable[[], object] = never
     turn: _thread.LockType = field(default_factory=_thread.allocate_lock)
     """The lock on which the thread blocks while other threads run."""
 
@@ -66,7 +80,7 @@ class Clock:
         self.running = VirtualThread(SCHEDULER)
         self._threads = [self.running]
         self._busy_until = [0.0] * (RANKS + 1)
-        self._timers: list[tuple[float, int, Callable[[], None]]] = []
+        self._timers: list[Timer] = []
         self._timer_ids = count()
         self._measures_cpu = False
         self._sleep_until = ctypes.CFUNCTYPE(None, ctypes.c_double)(lambda at: self.sleep(at - now()))
@@ -77,21 +91,29 @@ class Clock:
         With `measures_cpu`, the connector's CPU time advances the clock. Otherwise results do not depend on the machine.
         """
         self._measures_cpu = measures_cpu
-        ctypes.c_double.in_dll(runtime, "model_launch_seconds").value = DRIVER_SECONDS + PYTORCH_SECONDS * (not measures_cpu)
+        launch_seconds = DRIVER_SECONDS
+        if not measures_cpu:
+            launch_seconds += PYTORCH_SECONDS
+        ctypes.c_double.in_dll(runtime, "model_launch_seconds").value = launch_seconds
         ctypes.c_void_p.in_dll(runtime, "model_sleep_until").value = ctypes.cast(self._sleep_until, ctypes.c_void_p).value
 
         def start(thread: threading.Thread) -> None:
             thread.is_alive = self.spawn(thread.run, self.running.process, counts_cpu=True)
             thread.join = lambda timeout=None: self.wait(lambda: not thread.is_alive(), timeout)
 
-        time.monotonic, time.sleep, select.poll, threading.Thread.start = now, self.sleep, VirtualPoll, start
+        time.monotonic = now
+        time.sleep = self.sleep
+        select.poll = VirtualPoll
+        threading.Thread.start = start
         # Conditions, semaphores and this form of the queue are built on these locks.
         threading.Lock = threading._allocate_lock = VirtualLock
-        threading.RLock, queue.SimpleQueue, threading._time = threading._PyRLock, queue._PySimpleQueue, now
+        threading.RLock = threading._PyRLock
+        queue.SimpleQueue = queue._PySimpleQueue
+        threading._time = now
 
     def spawn(self, function: Callable[[], None], process: int, *, counts_cpu: bool = False) -> Callable[[], bool]:
         """Starts a thread in a process, and returns a function that reports whether the thread is alive."""
-        thread = VirtualThread(process, counts_cpu and self._measures_cpu, now())
+        thread = VirtualThread(process, counts_cpu=counts_cpu and self._measures_cpu, wake_at=now())
 
         def run() -> None:
             self._await_turn(thread)
@@ -118,16 +140,17 @@ class Clock:
 
     def sleep(self, seconds: float) -> None:
         """Waits for `seconds`. Even without a delay, all threads with an earlier time run first."""
-        self._block(bool, now() + max(0, seconds))
+        self._block(never, now() + max(0, seconds))
 
     def call_at(self, at: float, function: Callable[[], None]) -> None:
         """Calls a function, which must not wait, at a virtual time."""
-        heapq.heappush(self._timers, (at, next(self._timer_ids), function))
+        heapq.heappush(self._timers, Timer(at, next(self._timer_ids), function))
 
     @contextmanager
-    def counting_cpu(self, counts_cpu: bool) -> Iterator[None]:
+    def counting_cpu(self, *, counts_cpu: bool) -> Iterator[None]:
         """Sets whether the CPU time of this thread advances the clock. The time of the model's own code must not."""
-        thread, previous = self.running, self.running.counts_cpu
+        thread = self.running
+        previous = thread.counts_cpu
         thread.counts_cpu = counts_cpu and self._measures_cpu
         runtime.model_resume(thread.process, now(), thread.counts_cpu)
         yield
@@ -135,22 +158,28 @@ class Clock:
         runtime.model_resume(thread.process, now(), previous)
 
     def _block(self, is_ready: Callable[[], object], wake_at: float) -> None:
+        """Lets other threads run until `wake_at`, or until `is_ready` returns true."""
         thread = self.running
-        thread.is_ready, thread.wake_at = is_ready, wake_at
+        thread.is_ready = is_ready
+        thread.wake_at = wake_at
         self._pass_turn()
         self._await_turn(thread)
 
     def _pass_turn(self) -> None:
-        at = self._busy_until[self.running.process] = now()
+        """Calls the timers that are due before any thread can continue, and then wakes the earliest thread."""
+        at = now()
+        self._busy_until[self.running.process] = at
         while True:
             for thread in self._threads:
                 if thread.wake_at > at and thread.is_ready():
                     thread.wake_at = at
             earliest = min(self._threads, key=lambda thread: (self._start_of(thread), thread.wake_at))
-            if not self._timers or self._timers[0][0] > self._start_of(earliest):
+            if not self._timers or self._timers[0].due_at > self._start_of(earliest):
                 break
-            at, _, function = heapq.heappop(self._timers)
-            function()
+            # The timer may make another thread ready, so the choice is repeated.
+            timer = heapq.heappop(self._timers)
+            at = timer.due_at
+            timer.function()
         assert earliest.wake_at < inf, "all threads wait without a timeout"
         earliest.turn.release()
 
@@ -160,6 +189,7 @@ class Clock:
         runtime.model_resume(thread.process, self._start_of(thread), thread.counts_cpu)
 
     def _start_of(self, thread: VirtualThread) -> float:
+        """Returns when a thread can continue: after its wait, and after the other threads of its process."""
         return max(thread.wake_at, self._busy_until[thread.process])
 
 
@@ -171,16 +201,22 @@ class VirtualLock:
 
     _is_locked = False
 
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        if self._is_locked and not (blocking and clock.wait(lambda: not self._is_locked, None if timeout < 0 else timeout)):
-            return False
+    # The standard library passes these arguments by position.
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:  # noqa: FBT001, FBT002
+        if self._is_locked:
+            if not blocking:
+                return False
+            is_released = clock.wait(lambda: not self._is_locked, None if timeout < 0 else timeout)
+            if not is_released:
+                return False
         self._is_locked = True
         return True
 
     def release(self, *_: object) -> None:
         self._is_locked = False
 
-    __enter__, __exit__ = acquire, release
+    __enter__ = acquire
+    __exit__ = release
 
 
 class VirtualPoll:

@@ -39,8 +39,10 @@ from .tags import SAMPLED_TOKEN, PageAccess, PageTables, RankTags
 
 DECODE_SECONDS = 0.025
 """The least duration of a forward pass."""
-TOKEN_SECONDS, PAIR_SECONDS = 39e-6, 0.73e-9
-"""Time for a token of a prompt, and for each token that it attends to. 128,000 tokens take 11 s."""
+TOKEN_SECONDS = 39e-6
+"""Time for a token of a prompt."""
+PAIR_SECONDS = 0.73e-9
+"""Further time for each token that a token of a prompt attends to. 128,000 tokens take 11 s in total."""
 PREPARE_SECONDS = 0.002
 """Time in which a worker prepares and launches a forward pass."""
 IDLE_SECONDS = 0.002
@@ -86,7 +88,8 @@ class Engine:
         cache = config.scheduler_cache
         ctypes.memset(contexts, 0, ctypes.sizeof(contexts))
         current_platform.is_pin_memory_available = lambda: True
-        parallel_state._TP, parallel_state._PP = TensorParallelGroup(), SimpleNamespace(rank_in_group=0, world_size=1)
+        parallel_state._TP = TensorParallelGroup()
+        parallel_state._PP = SimpleNamespace(rank_in_group=0, world_size=1)
         init_none_hash(sha256)
         self._hasher = get_request_block_hasher(cache.hash_block_size, sha256)
         self._steps: deque[Step] = deque()
@@ -104,7 +107,8 @@ class Engine:
 
     def request(self, name: str, tokens: int, new_tokens: int = 4, priority: int = 0, session: str = "") -> Request:
         """Returns a request whose prompt is the start of that of its session. By default, it has a session of its own."""
-        prompt = np.random.default_rng(list((session or name).encode())).integers(3, 32_000, tokens).tolist()
+        seed = list((session or name).encode())
+        prompt = np.random.default_rng(seed).integers(3, 32_000, tokens).tolist()
         sampling = SamplingParams(max_tokens=new_tokens, ignore_eos=True)
         return Request(name, prompt, sampling, None, priority=priority, block_hasher=self._hasher)
 
@@ -142,52 +146,69 @@ class Engine:
     def step(self) -> None:
         """Plans a step, and then waits for the previous one, as vLLM's `EngineCore.step_with_batch_queue` does."""
         plan = self.scheduler.schedule()
-        sampled, seconds = [], 0.0
+        sampled = []
+        prefill_seconds = 0.0
         for name, tokens in plan.num_scheduled_tokens.items():
             request = self.scheduler.requests[name]
+            # The scheduler has already counted the tokens of this step as computed.
             end = request.num_computed_tokens
-            sampled.append([SAMPLED_TOKEN] * (end >= request.num_prompt_tokens))
+            is_prompt_complete = end >= request.num_prompt_tokens
+            sampled.append([SAMPLED_TOKEN] if is_prompt_complete else [])
             if end - tokens < request.num_prompt_tokens:
-                seconds += tokens * (TOKEN_SECONDS + (end - tokens / 2) * PAIR_SECONDS)
+                mean_attended_tokens = end - tokens / 2
+                prefill_seconds += tokens * (TOKEN_SECONDS + mean_attended_tokens * PAIR_SECONDS)
                 self.computed_tokens[name] += tokens
+
         with self._timed(self.step_count):
             metadata = pickle.dumps(plan.kv_connector_metadata)
-        forward_seconds = max(DECODE_SECONDS, seconds) if sampled else 0
+        forward_seconds = max(DECODE_SECONDS, prefill_seconds) if sampled else 0
         accesses = self._tables.add_step(plan) if self._tables else []
         self._steps.append(Step(self.step_count, plan, metadata, sampled, forward_seconds, accesses))
         self.step_count += 1
         for inbox in self._inboxes:
             inbox.append(self._steps[-1])
         clock.sleep(0)
+
         if len(self._steps) > 1:
             self._finish(self._steps.popleft())
         if not sampled:
             clock.sleep(IDLE_SECONDS)
 
     def _finish(self, step: Step) -> None:
+        """Waits until all ranks have ended a step, and passes its output to the scheduler."""
         clock.wait(lambda: len(step.outputs) == RANKS)
         clock.sleep(step.ends_at - now())
         names = list(step.plan.num_scheduled_tokens)
-        output_with = partial(ModelRunnerOutput, names, step.sampled)
-        output = self._aggregator.aggregate([output_with(kv_connector_output=step.outputs[rank]) for rank in range(RANKS)])
-        self.load_ended_at.update(dict.fromkeys(output.kv_connector_output.finished_recving or (), now()))
+        rank_outputs = [ModelRunnerOutput(names, step.sampled, kv_connector_output=step.outputs[rank]) for rank in range(RANKS)]
+        output = self._aggregator.aggregate(rank_outputs)
+
+        for name in output.kv_connector_output.finished_recving or ():
+            self.load_ended_at[name] = now()
         for name, tokens in zip(names, step.sampled, strict=True):
             if tokens:
                 self.first_token_at.setdefault(name, now())
         self.scheduler.update_from_output(step.plan, output)
 
     def _run_worker(self, rank: int) -> None:
+        """Executes the steps in the inbox of a rank, until it receives `None`."""
         torch.accelerator.set_device_index(rank)
-        config, cache = self._config.vllm, self._config.worker_cache
+        config = self._config.vllm
+        cache = self._config.worker_cache
         connector = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache)
         tensors = allocate_kv_cache(cache, torch.device("cuda", rank), config.cache_config.get_resolved_kv_cache_layout())
         if self._tables:
             self.tags[rank] = RankTags(self._config.shape, cache, rank, tensors)
-        index = 0
-        runner = Runner(config, cache, TimedConnector(connector, lambda: self._timed(index)), tensors)
+
+        # The timed connector reads the current value of this variable in each call.
+        step_index = 0
+        runner = Runner(config, cache, TimedConnector(connector, lambda: self._timed(step_index)), tensors)
         inbox = self._inboxes[rank]
-        while clock.wait(inbox.__len__) and (step := inbox.popleft()):
-            index = step.index
+        while True:
+            clock.wait(lambda: len(inbox) > 0)
+            step = inbox.popleft()
+            if step is None:
+                break
+            step_index = step.index
             self._execute(runner, step, rank)
         connector.shutdown()
 
@@ -196,12 +217,15 @@ class Engine:
         with self._timed(step.index):
             plan.kv_connector_metadata = pickle.loads(step.metadata)
         step.outputs[rank] = runner.execute(plan, RankModel(step, self.tags.get(rank), self._has_drafter))
-        # vLLM samples the tokens after the connector's work in the compute stream.
-        step.ends_at = max(step.ends_at, now(), runtime.model_compute_idle_at(rank) if step.forward_seconds else 0)
+        step.ends_at = max(step.ends_at, now())
+        if step.forward_seconds:
+            # vLLM samples the tokens after the connector's work in the compute stream.
+            step.ends_at = max(step.ends_at, runtime.model_compute_idle_at(rank))
 
     @contextmanager
     def _timed(self, step: int) -> Iterator[None]:
-        with clock.counting_cpu(True):
+        """Adds the duration of the context to the time of the connector in a step."""
+        with clock.counting_cpu(counts_cpu=True):
             began = now()
             yield
             self.connector_seconds[step][clock.running.process] += now() - began
@@ -249,7 +273,8 @@ class TimedConnector:
     """A connector, with each call inside the context that `timed` returns."""
 
     def __init__(self, connector: KVConnectorBase_V1, timed: Callable[[], Any]) -> None:
-        self._connector, self._timed = connector, timed
+        self._connector = connector
+        self._timed = timed
 
     @property
     def __class__(self) -> type:

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import numpy as np
 
-from .clock import RANKS, SCHEDULER, clock, contexts, counters, now
+from .clock import RANKS, SCHEDULER, Counters, clock, contexts, counters, now
 from .engine import Engine
 from .shapes import SHAPES, STEP_TOKENS, ModelShape
 from .store import GET_BYTES_PER_SECOND, PUT_BYTES_PER_SECOND, Store, use_store
@@ -27,7 +27,8 @@ from .tags import copying_tags
 
 PROMPT_TOKENS = 128_000
 PROMPTS = [f"stored {index}" for index in range(8)]
-DECODES, DECODE_STEPS = 256, 288
+DECODES = 256
+DECODE_STEPS = 288
 BUS_BYTES_PER_SECOND = 50e9
 """The speed in `cuda_runtime.c`."""
 LOOKUPS = 15
@@ -37,7 +38,9 @@ OTHER_PROMPT_TOKENS = 30_000
 """Length of a prompt that is computed in the same steps as the start of a long one."""
 RANDOM_STEPS_MAX = 1_000
 """Limit of the steps of random lengths for a long prompt, which needs about 60."""
-SESSION_TURNS, SESSION_FIRST_TOKENS, SESSION_TURN_TOKENS = 20, 20_000, 2_000
+SESSION_TURNS = 20
+SESSION_FIRST_TOKENS = 20_000
+SESSION_TURN_TOKENS = 2_000
 CLIENT_COPIES = {"get_bytes_per_second": GET_BYTES_PER_SECOND, "put_bytes_per_second": PUT_BYTES_PER_SECOND}
 
 Figures = Iterator[tuple[str, float]]
@@ -47,8 +50,11 @@ class Scenarios:
     """The scenarios for one model. `fill` stores the prompts that later scenarios load."""
 
     def __init__(self, shape: ModelShape, folder: Path, node_addr: str, node_pid: int) -> None:
-        self._shape, self._folder, self._store = shape, folder, Store()
-        self._node_addr, self._node_pid = node_addr, node_pid
+        self._shape = shape
+        self._folder = folder
+        self._store = Store()
+        self._node_addr = node_addr
+        self._node_pid = node_pid
         self._engine_ids = count()
         self._foreign_contexts: set[tuple[int, int]] = set()
 
@@ -59,7 +65,8 @@ class Scenarios:
             for name in PROMPTS:
                 engine.answer(engine.add(name, PROMPT_TOKENS))
             yield from _connector_times(engine)
-        entries, stored_bytes = len(self._store.sizes) / len(PROMPTS), sum(self._store.sizes.values()) / len(PROMPTS)
+        entries = len(self._store.sizes) / len(PROMPTS)
+        stored_bytes = sum(self._store.sizes.values()) / len(PROMPTS)
         yield "entries for a prompt", entries
         yield "pages of all ranks for an entry", RANKS * (PROMPT_TOKENS // self._shape.block_tokens) / entries
         yield "stored GB for a prompt", stored_bytes / 1e9
@@ -80,7 +87,7 @@ class Scenarios:
             yield "last load ends after s", max(engine.load_ended_at.values()) - began
             yield "earliest first token s", min(engine.first_token_at[name] for name in PROMPTS) - began
             yield "latest first token s", max(engine.first_token_at[name] for name in PROMPTS) - began
-            speed = min(gpu.loaded_bytes and gpu.loaded_bytes / (gpu.last_load_at - gpu.first_load_at) for gpu in counters)
+            speed = min(_load_bytes_per_second(gpu) for gpu in counters)
             yield "share of the bus %", 100 * speed / BUS_BYTES_PER_SECOND
             yield "launches in the compute stream", max(gpu.compute_launches for gpu in counters)
             yield "allocations of pinned memory", max(gpu.pinned_allocations for gpu in counters)
@@ -88,31 +95,36 @@ class Scenarios:
 
     def decode(self) -> Figures:
         """Requests decode, in an engine that only loads and in one that also saves."""
-        seconds = []
+        step_seconds = {}
         for role in "kv_consumer", "kv_both":
-            with self._engine(store := Store(**CLIENT_COPIES), role) as engine:
+            store = Store(**CLIENT_COPIES)
+            with self._engine(store, role) as engine:
                 _start_decodes(engine)
-                began, stored_bytes = now(), sum(store.sizes.values())
+                began = now()
+                stored_bytes = sum(store.sizes.values())
                 for _ in range(DECODE_STEPS):
                     engine.step()
-                seconds.append((now() - began) / DECODE_STEPS)
+                step_seconds[role] = (now() - began) / DECODE_STEPS
                 connector_times = list(_connector_times(engine))
+
+        # The store and the connector's times are those of the last engine, which saves.
         distinct_bytes = self._shape.distinct_bytes(DECODES * DECODE_STEPS)
-        yield "step without saves ms", 1e3 * seconds[0]
-        yield "step with saves ms", 1e3 * seconds[1]
-        yield "slower with saves %", 100 * (seconds[1] / seconds[0] - 1)
+        yield "step without saves ms", 1e3 * step_seconds["kv_consumer"]
+        yield "step with saves ms", 1e3 * step_seconds["kv_both"]
+        yield "slower with saves %", 100 * (step_seconds["kv_both"] / step_seconds["kv_consumer"] - 1)
         yield "saved / distinct bytes", (sum(store.sizes.values()) - stored_bytes) / distinct_bytes
         yield "launches in the compute stream for a step", max(gpu.compute_launches for gpu in counters) / DECODE_STEPS
         yield from connector_times
 
     def next_turn(self, *, has_drafter: bool = False) -> Figures:
         """One engine computes a prompt beside other requests, and another engine serves its next turn. Both verify pages."""
-        with self._engine(store := Store(), has_tags=True, has_drafter=has_drafter) as first:
+        store = Store()
+        with self._engine(store, has_tags=True, has_drafter=has_drafter) as first:
             # These decode during the long prompt, and end at different times.
             first.answer(*[first.add(f"beside {index}", 17, new_tokens=3 + 8 * index) for index in range(13)])
             first.add("first turn", PROMPT_TOKENS, session="long")
             first.add("other prompt", OTHER_PROMPT_TOKENS)
-            step_ends = _answer_in_random_steps(first, "first turn", seed=int(has_drafter))
+            step_ends = _answer_in_random_steps(first, "first turn", seed=1 if has_drafter else 0)
             yield "steps of the prompt", len(step_ends)
             yield "steps that end inside a block", sum(end % self._shape.block_tokens > 0 for end in step_ends)
         with self._engine(store, has_tags=True, has_drafter=has_drafter) as second:
@@ -126,15 +138,19 @@ class Scenarios:
 
     def session(self) -> Figures:
         """The turns of an agent, before each of which the engine has lost its own cache."""
-        with self._engine(store := Store()) as engine:
+        store = Store()
+        with self._engine(store) as engine:
             store.sizes.clear()
-            reusable_tokens = loaded_tokens = 0
+            reusable_tokens = 0
+            loaded_tokens = 0
             for turn in range(SESSION_TURNS):
                 tokens = SESSION_FIRST_TOKENS + turn * SESSION_TURN_TOKENS
-                engine.answer(name := engine.add(f"turn {turn}", tokens, session="agent"))
+                name = engine.add(f"turn {turn}", tokens, session="agent")
+                engine.answer(name)
                 engine.abort_all()
                 assert engine.scheduler.reset_prefix_cache()
-                reusable_tokens += tokens - SESSION_TURN_TOKENS if turn else 0
+                if turn > 0:
+                    reusable_tokens += tokens - SESSION_TURN_TOKENS
                 loaded_tokens += tokens - engine.computed_tokens[name]
             yield "loaded %", 100 * loaded_tokens / reusable_tokens
             yield "fetched GB by a rank", counters[0].loaded_bytes / 1e9
@@ -142,7 +158,8 @@ class Scenarios:
 
     def group(self) -> Figures:
         """Eight requests with the same stored prompt arrive at once, as with `n=8`."""
-        with self._engine(store := Store()) as engine:
+        store = Store()
+        with self._engine(store) as engine:
             engine.answer(engine.add("first", PROMPT_TOKENS, session="group"))
         with self._engine(store) as engine:
             names = [engine.add(f"member {index}", PROMPT_TOKENS, session="group") for index in range(8)]
@@ -155,14 +172,13 @@ class Scenarios:
         with self._engine(self._stored(**CLIENT_COPIES)) as engine:
             background = [engine.add(name, PROMPT_TOKENS, priority=1) for name in PROMPTS[:3]]
             engine.run_until(lambda: counters[0].loaded_bytes)
-            began, urgent = now(), engine.add(PROMPTS[3], PROMPT_TOKENS, priority=-1)
+            began = now()
+            urgent = engine.add(PROMPTS[3], PROMPT_TOKENS, priority=-1)
             engine.answer(urgent)
             yield "loaded %", _loaded_percent(engine, [urgent])
             yield "first token s", engine.first_token_at[urgent] - began
-            yield (
-                "background loads that end earlier",
-                sum(engine.load_ended_at.get(name, np.inf) < engine.load_ended_at[urgent] for name in background),
-            )
+            earlier_loads = [name for name in background if engine.load_ended_at.get(name, np.inf) < engine.load_ended_at[urgent]]
+            yield "background loads that end earlier", len(earlier_loads)
 
     def stall(self) -> Figures:
         """The store finds all prompts, but delivers no block."""
@@ -194,7 +210,8 @@ class Scenarios:
         with self._engine(Store(self._node_addr)) as engine:
             engine.answer(engine.add(PROMPTS[0], PROMPT_TOKENS))
         with self._engine(Store(self._node_addr), "kv_consumer") as engine:
-            thread_ms, process_ms, node_ms = 1e3 * np.median([_look_up(engine, self._node_pid) for _ in range(LOOKUPS)], axis=0)
+            lookup_seconds = [_look_up(engine, self._node_pid) for _ in range(LOOKUPS)]
+            thread_ms, process_ms, node_ms = 1e3 * np.median(lookup_seconds, axis=0)
             yield "CPU of a lookup in the engine ms", process_ms
             yield "of that in the scheduler's thread ms", thread_ms
             yield "CPU of a lookup in the node ms", node_ms
@@ -206,6 +223,7 @@ class Scenarios:
         yield "on other GPUs", len(self._foreign_contexts)
 
     def _stored(self, **speeds: float) -> Store:
+        """Returns a copy of the store with the prompts of `fill`, at other speeds."""
         return replace(self._store, sizes=dict(self._store.sizes), **speeds)
 
     @contextmanager
@@ -220,9 +238,15 @@ class Scenarios:
             engine.answer(engine.add(f"first prompt {next(self._engine_ids)}", 20_000))
             _begin_measurement(engine)
             yield engine
-            pairs = ((process, gpu) for process in range(RANKS + 1) for gpu in range(RANKS))
-            self._foreign_contexts |= {(process, gpu) for process, gpu in pairs if process != gpu and contexts[process][gpu]}
+            self._record_foreign_contexts()
             engine.close()
+
+    def _record_foreign_contexts(self) -> None:
+        """Records each context that a process has created on another GPU than its own."""
+        for process in range(RANKS + 1):
+            for gpu in range(RANKS):
+                if process != gpu and contexts[process][gpu]:
+                    self._foreign_contexts.add((process, gpu))
 
 
 def _begin_measurement(engine: Engine) -> None:
@@ -252,6 +276,12 @@ def _answer_in_random_steps(engine: Engine, name: str, seed: int) -> list[int]:
     return sorted(set(step_ends) - {0})
 
 
+def _load_bytes_per_second(gpu: Counters) -> float:
+    if not gpu.loaded_bytes:
+        return 0
+    return gpu.loaded_bytes / (gpu.last_load_at - gpu.first_load_at)
+
+
 def _loaded_percent(engine: Engine, names: list[str]) -> float:
     return 100 - 100 * sum(engine.computed_tokens[name] for name in names) / (len(names) * PROMPT_TOKENS)
 
@@ -259,16 +289,19 @@ def _loaded_percent(engine: Engine, names: list[str]) -> float:
 def _connector_times(engine: Engine) -> Figures:
     """Yields the time that the connector takes of the engine's threads in a step. The slowest rank counts."""
     milliseconds = 1e3 * np.array(list(engine.connector_seconds.values()))
-    for part, times in ("worker", milliseconds[:, :RANKS].max(axis=1)), ("scheduler", milliseconds[:, SCHEDULER]):
+    part_times = {"worker": milliseconds[:, :RANKS].max(axis=1), "scheduler": milliseconds[:, SCHEDULER]}
+    for part, times in part_times.items():
         yield f"{part} in a step, p99 ms", np.percentile(times, 99)
         yield f"{part} in a step, most ms", times.max()
 
 
 def _look_up(engine: Engine, node_pid: int) -> np.ndarray:
     """Returns the real CPU seconds of a prompt's lookup: in this thread, in this process, and in the node."""
-    request, connector = engine.request(PROMPTS[0], PROMPT_TOKENS), engine.scheduler.connector
-    # The last id is that of `clock_getcpuclockid`, which Python lacks.
-    clocks = time.CLOCK_THREAD_CPUTIME_ID, time.CLOCK_PROCESS_CPUTIME_ID, ~node_pid << 3 | 2
+    request = engine.request(PROMPTS[0], PROMPT_TOKENS)
+    connector = engine.scheduler.connector
+    # This is the result of `clock_getcpuclockid`, which Python lacks.
+    node_clock = (~node_pid << 3) | 2
+    clocks = time.CLOCK_THREAD_CPUTIME_ID, time.CLOCK_PROCESS_CPUTIME_ID, node_clock
     connector.on_new_request(request)
     began = np.array([time.clock_gettime(each) for each in clocks])
     tokens, _ = connector.get_num_new_matched_tokens(request, 0)
@@ -281,6 +314,7 @@ def _look_up(engine: Engine, node_pid: int) -> np.ndarray:
 def main(folder: str, model: str, timing: str, node_addr: str, node_pid: str, *selected: str) -> None:
     """Runs the selected scenarios, or all, and writes their figures to `figures.json` in the folder."""
     scenarios = Scenarios(SHAPES[model], Path(folder), node_addr, int(node_pid))
+    # These are generators, so a scenario runs only when its figures are read.
     runs = {
         "fill": scenarios.fill(),
         "burst": scenarios.burst(),

@@ -17,7 +17,9 @@ from .clock import RANKS
 
 CACHE_TOKENS = 1_600_000
 """Capacity of the engine's cache. All requests of a scenario fit, which takes 112 GB of each GPU for DeepSeek-V3."""
-STEP_TOKENS, REQUESTS_MAX, MODEL_TOKENS_MAX = 8_192, 512, 131_072
+STEP_TOKENS = 8_192
+REQUESTS_MAX = 512
+MODEL_TOKENS_MAX = 131_072
 
 
 @dataclass(frozen=True)
@@ -54,7 +56,11 @@ class ModelShape:
 
     def distinct_bytes(self, tokens: int) -> int:
         """Returns the size of the data from which an engine can continue a prompt, without copies."""
-        return sum(_held_bytes(layer, tokens) * (RANKS if has_state(layer) else self.shards) for layer in self.layers)
+        total_bytes = 0
+        for layer in self.layers:
+            distinct_ranks = RANKS if has_state(layer) else self.shards
+            total_bytes += distinct_ranks * _held_bytes(layer, tokens)
+        return total_bytes
 
     def configure(self, folder: Path, role: str) -> EngineConfig:
         """Returns the configuration of an engine with the `kv_role` `role`."""
@@ -62,7 +68,8 @@ class ModelShape:
         # vLLM's build for CPUs rejects or replaces these values while it creates a configuration.
         config.parallel_config.tensor_parallel_size = config.parallel_config.world_size = RANKS
         config.scheduler_config.async_scheduling = True
-        config.cache_config.block_size, config.cache_config.kv_cache_layout = self.block_tokens, self.memory_order
+        config.cache_config.block_size = self.block_tokens
+        config.cache_config.kv_cache_layout = self.memory_order
         if any(map(has_state, self.layers)):
             config.cache_config.mamba_block_size = self.block_tokens
         # vLLM runs Llama with the layers of Transformers, whose ranks the connector never treats as replicas.
@@ -70,7 +77,7 @@ class ModelShape:
         return self._plan_cache(config)
 
     # vLLM refuses a CPU without Triton, which only a running model needs.
-    @patch("vllm.triton_utils.HAS_TRITON", True)
+    @patch("vllm.triton_utils.HAS_TRITON", new=True)
     def _configure_engine(self, folder: Path, role: str) -> VllmConfig:
         # The architecture is irrelevant, because no model runs.
         architecture = {"architectures": ["LlamaForCausalLM"], "model_type": "llama", "max_position_embeddings": MODEL_TOKENS_MAX}
@@ -120,7 +127,9 @@ def _held_bytes(layer: Layer, tokens: int) -> int:
     spec = layer.spec
     if has_state(layer):
         return spec.real_page_size_bytes
-    return (tokens // spec.block_size - first_attended(layer, tokens) // spec.block_size) * spec.real_page_size_bytes
+    first_page = first_attended(layer, tokens) // spec.block_size
+    end_page = tokens // spec.block_size
+    return (end_page - first_page) * spec.real_page_size_bytes
 
 
 _QWEN_ATTENTION = FullAttentionManager.layer_config(
@@ -136,12 +145,26 @@ _QWEN_STATE = MambaManager.layer_config(
     enable_prefix_caching=True,
 )
 SHAPES = {
-    "Llama-70B": ModelShape(8, 8, 16, 80 * [attention(head_size=128)]),
-    "DeepSeek-V3": ModelShape(128, 1, 16, 61 * [attention(head_size=576, is_latent=True)]),
-    "Qwen3-Next": ModelShape(2, 2, 144, 36 * [_QWEN_STATE] + 12 * [_QWEN_ATTENTION]),
-    "DeepSeek-V4-Flash": ModelShape(1, 1, 256, list(deepseek_v4_layers([0, 0, *20 * [4, 128], 4]).values()), "BLHNC"),
-    "gpt-oss-120b": ModelShape(8, 8, 16, 18 * [attention(head_size=64, window=128), attention(head_size=64)]),
+    "Llama-70B": ModelShape(kv_heads=8, shards=8, block_tokens=16, layers=80 * [attention(head_size=128)]),
+    "DeepSeek-V3": ModelShape(kv_heads=128, shards=1, block_tokens=16, layers=61 * [attention(head_size=576, is_latent=True)]),
+    "Qwen3-Next": ModelShape(kv_heads=2, shards=2, block_tokens=144, layers=36 * [_QWEN_STATE] + 12 * [_QWEN_ATTENTION]),
+    "DeepSeek-V4-Flash": ModelShape(
+        kv_heads=1,
+        shards=1,
+        block_tokens=256,
+        layers=list(deepseek_v4_layers([0, 0, *20 * [4, 128], 4]).values()),
+        memory_order="BLHNC",
+    ),
+    "gpt-oss-120b": ModelShape(
+        kv_heads=8,
+        shards=8,
+        block_tokens=16,
+        layers=18 * [attention(head_size=64, window=128), attention(head_size=64)],
+    ),
     "Gemma-3-27B": ModelShape(
-        16, 8, 16, 52 * [attention(heads=2, head_size=128, window=1_024)] + 10 * [attention(heads=2, head_size=128)]
+        kv_heads=16,
+        shards=8,
+        block_tokens=16,
+        layers=52 * [attention(heads=2, head_size=128, window=1_024)] + 10 * [attention(heads=2, head_size=128)],
     ),
 }

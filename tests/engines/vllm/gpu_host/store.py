@@ -22,8 +22,10 @@ from hearth import _hearth as native
 from .clock import clock, now
 from .tags import staged_tags
 
-GET_BYTES_PER_SECOND, PUT_BYTES_PER_SECOND = 6e9, 3.9e9
-"""The measured speeds at which the client of one rank copies blocks."""
+GET_BYTES_PER_SECOND = 6e9
+"""The measured speed at which the client of one rank copies the blocks of gets."""
+PUT_BYTES_PER_SECOND = 3.9e9
+"""The measured speed at which the client of one rank copies the blocks of puts."""
 SCALE = 1_024
 """A block on a real node is smaller by this factor."""
 NODE_DEADLINE_MS = 60_000
@@ -58,7 +60,8 @@ class Results(list[bool]):
 
     def __init__(self, statuses: list[str]) -> None:
         super().__init__(status in ("host", "stored", "claimed") for status in statuses)
-        self.statuses, self.prefix = statuses, [*self, False].index(False)
+        self.statuses = statuses
+        self.prefix = self.index(False) if False in self else len(self)
 
 
 class CompletionQueue:
@@ -76,7 +79,8 @@ class CompletionQueue:
         os.eventfd_write(self._eventfd, 1)
 
     def drain(self) -> list["Job"]:
-        jobs, self._jobs = self._jobs, []
+        jobs = self._jobs
+        self._jobs = []
         if jobs:
             os.eventfd_read(self._eventfd)
         return jobs
@@ -88,7 +92,9 @@ class Job:
     trace_id = ""
 
     def __init__(self, count: int) -> None:
-        self._count, self._results, self._queue = count, None, None
+        self._count = count
+        self._results = None
+        self._queue = None
 
     def end(self, execute: Callable[[], Results]) -> None:
         if self._results is None:
@@ -118,13 +124,17 @@ class StoreClient:
     """The form of `NativeClient` in the model. It copies the blocks of one get and of one put at a time."""
 
     def __init__(self, store: Store, *_: object) -> None:
-        self._store, self._parts = store, range(1)
-        self._node = store.addr and REAL_CLIENT([store.addr], None, None)
+        self._store = store
+        self._parts = range(1)
+        self._node = REAL_CLIENT([store.addr], None, None) if store.addr else None
+        # When the last get and the last put end.
         self._idle_at: dict[str, float] = defaultdict(float)
 
     def with_parts(self, first: int, end: int, count: int) -> Self:
         other = copy(self)
-        other._parts, other._node = range(first, end), self._node and self._node.with_parts(first, end, count)
+        other._parts = range(first, end)
+        if self._node:
+            other._node = self._node.with_parts(first, end, count)
         return other
 
     def with_trace(self, traceparent: str) -> Self:
@@ -153,7 +163,10 @@ class StoreClient:
 
         def claim() -> Results:
             stored = self._look_up(layout, keys).prefix
-            return Results((["stored"] * stored + ["claimed"] + ["not_stored"] * len(keys))[: len(keys)])
+            statuses = ["stored"] * stored + ["not_stored"] * (len(keys) - stored)
+            if stored < len(keys):
+                statuses[stored] = "claimed"
+            return Results(statuses)
 
         return self._answer(keys, claim)
 
@@ -167,7 +180,7 @@ class StoreClient:
                 return self._look_up(layout, keys)
             return self._node.submit_get(layout, dtype, keys, _scaled(rows), None, NODE_DEADLINE_MS, urgency).result()
 
-        return self._transfer(get, self._store.get_bytes_per_second, keys, buffers, deadline_ms)
+        return self._transfer("get", get, self._store.get_bytes_per_second, keys, buffers, deadline_ms)
 
     def submit_put(self, layout: bytes, dtype: str, keys: Any, buffers: Any, _: object, deadline_ms: int, *options: Any) -> Job:
         def put(keys: list[bytes], rows: list[StagingRow]) -> Results:
@@ -180,35 +193,48 @@ class StoreClient:
                 return Results(["stored"] * len(keys))
             return self._node.submit_put(layout, dtype, keys, _scaled(rows), None, NODE_DEADLINE_MS, *options).result()
 
-        return self._transfer(put, self._store.put_bytes_per_second, keys, buffers, deadline_ms)
+        return self._transfer("put", put, self._store.put_bytes_per_second, keys, buffers, deadline_ms)
 
     def _look_up(self, layout: bytes, keys: list[bytes]) -> Results:
         if self._node:
             return self._node.submit_lookup(layout, keys, NODE_DEADLINE_MS).result()
-        found = (all((layout, key, part) in self._store.sizes for part in self._parts) for key in keys)
-        return Results(["host" if is_found else "not_stored" for is_found in found])
+        statuses = []
+        for key in keys:
+            has_all_parts = all((layout, key, part) in self._store.sizes for part in self._parts)
+            statuses.append("host" if has_all_parts else "not_stored")
+        return Results(statuses)
 
     def _answer(self, keys: list[bytes], execute: Callable[[], Results]) -> Job:
-        with clock.counting_cpu(False):
+        """Returns a job that has already ended with the results of `execute`."""
+        with clock.counting_cpu(counts_cpu=False):
             job = Job(len(keys))
             job.end(execute)
             return job
 
-    def _transfer(self, execute: Callable[..., Results], speed: float, keys: Any, buffers: Any, deadline_ms: int) -> Job:
-        with clock.counting_cpu(False):
-            keys, direction = list(keys), execute.__name__
+    def _transfer(
+        self, direction: str, execute: Callable[..., Results], bytes_per_second: float, keys: Any, buffers: Any, deadline_ms: int
+    ) -> Job:
+        """Returns a job that calls `execute` when its blocks are copied, after those of earlier jobs in the same direction."""
+        with clock.counting_cpu(counts_cpu=False):
+            keys = list(keys)
             job = Job(len(keys))
             rows = [StagingRow(buffer.ctypes.data, buffer.nbytes) for buffer in buffers]
             deadline = now() + deadline_ms / 1_000
-            ends_at = max(now(), self._idle_at[direction]) + sum(row.size_bytes for row in rows) / speed if speed else inf
-            if speed:
-                self._idle_at[direction] = min(ends_at, deadline)
+            if bytes_per_second == 0:
+                clock.call_at(deadline, job.cancel)
+                return job
+
+            starts_at = max(now(), self._idle_at[direction])
+            ends_at = starts_at + sum(row.size_bytes for row in rows) / bytes_per_second
+            self._idle_at[direction] = min(ends_at, deadline)
+
+            copy_blocks = partial(execute, keys, rows)
             if ends_at > deadline:
                 clock.call_at(deadline, job.cancel)
-            elif speed == inf:
-                job.end(partial(execute, keys, rows))
+            elif bytes_per_second == inf:
+                job.end(copy_blocks)
             else:
-                clock.call_at(ends_at, partial(job.end, partial(execute, keys, rows)))
+                clock.call_at(ends_at, partial(job.end, copy_blocks))
             return job
 
 
@@ -219,10 +245,15 @@ def use_store(store: Store) -> None:
     """Makes all clients that are created from now on use a store."""
     # The thread that reads the native log waits in real time, so it would never let another virtual thread run.
     logs.start_reader = lambda descriptor: None
-    for name, module in list(sys.modules.items()):
-        if name.partition(".")[0] == "hearth":
-            replacements = {"NativeClient": partial(StoreClient, store), "CompletionQueue": CompletionQueue}
-            vars(module).update({name: value for name, value in replacements.items() if name in vars(module)})
+
+    replacements = {"NativeClient": partial(StoreClient, store), "CompletionQueue": CompletionQueue}
+    # Each module that has imported a class has a name of its own for it.
+    for module_name, module in list(sys.modules.items()):
+        if module_name.partition(".")[0] != "hearth":
+            continue
+        for name, replacement in replacements.items():
+            if name in vars(module):
+                setattr(module, name, replacement)
 
 
 def _scaled(rows: list[StagingRow]) -> list[bytearray]:

@@ -74,7 +74,8 @@ class PageTables:
                 self._tables[name][group] += pages
             accesses += self._accesses(name, first, first + plan.num_scheduled_tokens[name], is_first_step=False)
         for request in plan.scheduled_new_reqs:
-            name, first = request.req_id, request.num_computed_tokens
+            name = request.req_id
+            first = request.num_computed_tokens
             tokens = np.full(MODEL_TOKENS_MAX, SAMPLED_TOKEN)
             tokens[: len(request.prefill_token_ids)] = request.prefill_token_ids
             self._hashes[name] = np.cumsum(tokens * POSITION_FACTORS)
@@ -95,9 +96,11 @@ class PageTables:
     def _pages(self, name: str, group: int, first: int, end: int) -> TaggedPages:
         """Returns the pages with the tokens from `first` to `end`, as they are when `end` tokens are computed."""
         page_tokens = self._group_layers[group].spec.block_size
-        first_page, end_page = first // page_tokens, -(-end // page_tokens)
+        first_page = first // page_tokens
+        end_page = (end + page_tokens - 1) // page_tokens
         last_tokens = np.minimum(np.arange(first_page + 1, end_page + 1) * page_tokens, end) - 1
-        return TaggedPages(np.array(self._tables[name][group][first_page:end_page], np.int64), self._hashes[name][last_tokens])
+        numbers = np.array(self._tables[name][group][first_page:end_page], np.int64)
+        return TaggedPages(numbers, self._hashes[name][last_tokens])
 
 
 class RankTags:
@@ -134,7 +137,8 @@ class RankTags:
         selected = set(layer_names)
         for access in accesses:
             for name in selected.intersection(self._groups[access.group]):
-                tags, salt = self._tags[self._offsets[name]], self._salts[name]
+                tags = self._tags[self._offsets[name]]
+                salt = self._salts[name]
                 self.wrong_pages += np.count_nonzero(tags[access.read.numbers] != access.read.hashes + salt)
                 if access.is_first_step:
                     page_bytes = self._layers[name].spec.real_page_size_bytes
@@ -144,8 +148,8 @@ class RankTags:
     def gather(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> None:
         """Copies the tags of some blocks to their rows of staging memory."""
         # *Shape*: blocks, and the pages of all layers in one.
-        tags = np.stack([tags[numbers] for tags, numbers in self._locate(cache, pages)], axis=1)
-        for row, row_tags in zip(rows.numpy(), np.split(tags, len(rows)), strict=True):
+        block_tags = np.stack([tags[numbers] for tags, numbers in self._locate(cache, pages)], axis=1)
+        for row, row_tags in zip(rows.numpy(), np.split(block_tags, len(rows)), strict=True):
             staged_tags[row.ctypes.data] = row_tags
 
     def scatter(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> None:
@@ -164,7 +168,8 @@ class RankTags:
 @contextmanager
 def copying_tags(ranks: dict[int, RankTags]) -> Iterator[None]:
     """Makes the connector's copies between the caches and the staging memory also move the tags."""
-    real_to_host, real_to_device = CopyStream.to_host, CopyStream.to_device
+    real_to_host = CopyStream.to_host
+    real_to_device = CopyStream.to_device
 
     def to_host(stream: CopyStream, batch: list[StagedBlocks]) -> torch.Event | None:
         for blocks in batch:

@@ -15,7 +15,8 @@ from server import Server
 
 MODEL = "served"
 INSTANCES = ("first", "second")
-BLOCK_TOKENS, SEGMENT_TOKENS = 32, 256
+BLOCK_TOKENS = 32
+SEGMENT_TOKENS = 256
 CONTEXT_TOKENS = 2_560
 CACHE_TOKENS = 4_096
 """Capacity of the own cache of each engine."""

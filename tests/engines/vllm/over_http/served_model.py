@@ -16,8 +16,10 @@ from transformers import (
 )
 
 SPECIAL = ["<s>", "</s>", "<image>"]
-IMAGE_PIXELS, PATCH_PIXELS = 56, 14
-HIDDEN, LAYERS = 256, 4
+IMAGE_PIXELS = 56
+PATCH_PIXELS = 14
+HIDDEN = 256
+LAYERS = 4
 RANK = 4
 TEMPLATE = (
     "{% for message in messages %}<s>{{ message.role }}\n{% if message.content is string %}{{ message.content }}"
@@ -78,14 +80,12 @@ def write_adapter(folder: Path, seed: int) -> None:
     """Writes a LoRA adapter with random weights."""
     folder.mkdir(parents=True)
     generator = torch.Generator().manual_seed(seed)
-    weights = {
-        f"base_model.model.model.language_model.layers.{layer}.self_attn.{name}_proj.lora_{part}.weight": torch.randn(
-            shape, generator=generator
-        )
-        for layer in range(LAYERS)
-        for name in ("q", "v")
-        for part, shape in (("A", (RANK, HIDDEN)), ("B", (HIDDEN, RANK)))
-    }
+    weights = {}
+    for layer in range(LAYERS):
+        for projection in ("q_proj", "v_proj"):
+            name = f"base_model.model.model.language_model.layers.{layer}.self_attn.{projection}"
+            weights[f"{name}.lora_A.weight"] = torch.randn((RANK, HIDDEN), generator=generator)
+            weights[f"{name}.lora_B.weight"] = torch.randn((HIDDEN, RANK), generator=generator)
     save_file(weights, folder / "adapter_model.safetensors")
     (folder / "adapter_config.json").write_text(
         f'{{"peft_type": "LORA", "r": {RANK}, "lora_alpha": {RANK}, "target_modules": ["q_proj", "v_proj"]}}'

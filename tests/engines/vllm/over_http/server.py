@@ -99,12 +99,14 @@ class Server:
 
     def wait_until_saved(self) -> None:
         """Waits until the number of saved blocks does not change any more."""
-        before, saved = -1, 0
+        before = -1
+        saved = 0
         while saved != before:
             time.sleep(1)
             # An idle engine reports its saves in its next step.
             self.complete([3, 4, 5], max_tokens=2)
-            before, saved = saved, self.counter("hearth_saved_blocks_total")
+            before = saved
+            saved = self.counter("hearth_saved_blocks_total")
         assert saved, self.log.read_text()[-4_000:]
 
     def end(self) -> None:

@@ -7,8 +7,10 @@ from deployment import BLOCK_TOKENS, INSTANCES, MODEL, Deployment, count_tokens_
 
 SESSION_COUNT = 18
 """The sessions together are larger than the node, and several times as large as the cache of an engine."""
-FIRST_TURN_TOKENS, TURN_TOKENS, SESSION_TOKENS_MAX = (600, 900), (50, 300), 2_000
+FIRST_TURN_TOKENS = 600, 900
 """Even the first turn has several segments, so that a wrong prediction is wrong by more than the tolerance."""
+TURN_TOKENS = 50, 300
+SESSION_TOKENS_MAX = 2_000
 ANSWER_TOKENS = 8
 CONTINUED_SHARE = 0.35
 """Part of the requests that continue the session of the previous request."""
@@ -80,7 +82,8 @@ class Sessions:
     def _send_turn(self, session: Session) -> None:
         if len(session.tokens) > SESSION_TOKENS_MAX:
             session.tokens = []
-        new_tokens = self._random.randint(*(TURN_TOKENS if session.tokens else FIRST_TURN_TOKENS))
+        tokens_min, tokens_max = TURN_TOKENS if session.tokens else FIRST_TURN_TOKENS
+        new_tokens = self._random.randint(tokens_min, tokens_max)
         prompt = session.tokens + self._random.choices(TEXT_TOKEN_IDS, k=new_tokens)
         server = self._deployment.servers[session.instance]
         loaded_before = count_tokens_from(server, "hearth_tokens")

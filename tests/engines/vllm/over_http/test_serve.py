@@ -29,7 +29,7 @@ def serve(cluster: list[Node], tmp_path_factory: pytest.TempPathFactory) -> Iter
     for seed, name in enumerate(ADAPTERS):
         write_adapter(folder / name, seed)
 
-    def start(hashes: str = "sha256_cbor", with_hearth: bool = True) -> Server:
+    def start(hashes: str = "sha256_cbor", *, with_hearth: bool = True) -> Server:
         flags = print_engine_flags(cluster) if with_hearth else ""
         options = ["--served-model-name", MODEL, "--prefix-caching-hash-algo", hashes]
         options += ["--enable-lora", "--max-lora-rank", "8", "--max-loras", "2", "--lora-modules"]

@@ -21,32 +21,40 @@ import test_tier
 from nodes import Node
 from vllm.v1.kv_offload.base import ReqContext
 
-CHUNK_BYTES, CHUNKS, ROUNDS = 1 << 20, 64, 9
+CHUNK_BYTES = 1 << 20
+CHUNKS = 64
+ROUNDS = 9
 
 
 def measure(addr: str) -> int:
     """Prints the rates. Returns the number of missing or wrong chunks."""
     rates: dict[str, list[float]] = {"store": [], "load": [], "copy": []}
-    wrong, gigabytes = 0, CHUNKS * CHUNK_BYTES / 1e9
+    wrong = 0
+    gigabytes = CHUNKS * CHUNK_BYTES / 1e9
     for _ in range(ROUNDS):
         stored = test_tier.chunks(CHUNKS)
-        memories = [test_tier.Memory([addr], load_timeout_ms=20_000, save_timeout_ms=20_000) for _ in range(2)]
+        writer = test_tier.Memory([addr], load_timeout_ms=20_000, save_timeout_ms=20_000)
+        reader = test_tier.Memory([addr], load_timeout_ms=20_000, save_timeout_ms=20_000)
         began = time.perf_counter()
-        memories[0].store(ReqContext("first"), stored)
+        writer.store(ReqContext("first"), stored)
         rates["store"].append(gigabytes / (time.perf_counter() - began))
+
         request = ReqContext("second")
-        memories[1].add(request)
+        reader.add(request)
         began = time.perf_counter()
-        memories[1].lookup(request, list(stored))
+        reader.lookup(request, list(stored))
         rates["load"].append(gigabytes / (time.perf_counter() - began))
-        spec = memories[1].manager.prepare_load(list(stored), request)
+        spec = reader.manager.prepare_load(list(stored), request)
         for row, chunk in zip(spec.chunk_ids, stored.values(), strict=True):
-            wrong += not (memories[1].rows[row] == chunk).all()
+            if (reader.rows[row] != chunk).any():
+                wrong += 1
+
         began = time.perf_counter()
-        np.copyto(memories[1].rows, memories[0].rows)
+        np.copyto(reader.rows, writer.rows)
         rates["copy"].append(gigabytes / (time.perf_counter() - began))
-        for memory in memories:
-            memory.close()
+        writer.close()
+        reader.close()
+
     copy = statistics.median(rates["copy"])
     for name in ("store", "load"):
         rate = statistics.median(rates[name])
@@ -55,7 +63,8 @@ def measure(addr: str) -> int:
 
 
 def main() -> int:
-    test_tier.CHUNK_BYTES, test_tier.CHUNKS = CHUNK_BYTES, CHUNKS
+    test_tier.CHUNK_BYTES = CHUNK_BYTES
+    test_tier.CHUNKS = CHUNKS
     with tempfile.TemporaryDirectory() as folder:
         os.environ["HEARTH_SOCKET_DIR"] = folder
         node = Node(Path(os.environ["HEARTHD"]).resolve(), Path(folder) / "node", None, "2GiB", "2GiB")
@@ -64,7 +73,7 @@ def main() -> int:
         finally:
             node.kill()
     print(f"{wrong} chunks were wrong")
-    return int(wrong > 0)
+    return 1 if wrong else 0
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
 """Configurations of engines that are never started."""
 
 import json
-from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -42,8 +41,10 @@ def served(model: Path | None = None, role: str = "kv_both", **flags: Any) -> Vl
     defaults = {"skip_tokenizer_init": True, "enforce_eager": True, "dtype": "bfloat16", "kv_transfer_config": transfer}
     arguments = EngineArgs(model=str(model or write_model("tiny")), **defaults | flags)
     # Newer releases refuse a CPU without Triton, which only a running model needs.
-    with patch("vllm.triton_utils.HAS_TRITON", True) if HAS_GROUP_MANAGERS else nullcontext():
-        return arguments.create_engine_config()
+    if HAS_GROUP_MANAGERS:
+        with patch("vllm.triton_utils.HAS_TRITON", new=True):
+            return arguments.create_engine_config()
+    return arguments.create_engine_config()
 
 
 def attention(heads: int = 1, head_size: int = 64, *, is_latent: bool = False, window: int | None = None) -> Layer:
@@ -122,7 +123,8 @@ def first_attended(layer: Layer, token: int) -> int:
 
 def caches_of(config: VllmConfig, layers: dict[str, Layer], pages: int = 600) -> tuple[specs.KVCacheConfig, specs.KVCacheConfig]:
     """Returns the cache that vLLM plans for some layers, as the scheduler and as a worker knows it."""
-    config.cache_config.num_gpu_blocks_override, config.model_config.max_model_len = pages, MODEL_TOKENS_MAX
+    config.cache_config.num_gpu_blocks_override = pages
+    config.model_config.max_model_len = MODEL_TOKENS_MAX
     config.cache_config.kv_cache_layout = config.cache_config.kv_cache_layout or "LBHNC"
     if HAS_GROUP_MANAGERS:
         from vllm.v1.core.kv_cache_planning import get_global_kv_cache_groups, plan_kv_cache

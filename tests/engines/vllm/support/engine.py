@@ -93,23 +93,32 @@ def serve_batch(
     from vllm import SamplingParams
 
     sampling = SamplingParams(temperature=0, max_tokens=new_tokens, ignore_eos=True, detokenize=False)
-    front, core = engine.llm_engine, engine.llm_engine.engine_core.engine_core
+    front = engine.llm_engine
+    core = engine.llm_engine.engine_core.engine_core
     for index, prompt in enumerate(prompts):
-        front.add_request(str(index), {"prompt_token_ids": prompt} | ({"cache_salt": salt} if salt else {}), sampling)
+        request: dict[str, Any] = {"prompt_token_ids": prompt}
+        if salt:
+            request["cache_salt"] = salt
+        front.add_request(str(index), request, sampling)
+
     tokens: list[list[int] | None] = [None] * len(prompts)
-    end, steps = time.monotonic() + HANG_SECONDS, 0
+    end = time.monotonic() + HANG_SECONDS
+    steps = 0
     while core.scheduler.has_requests() and time.monotonic() < end:
-        if aborted := [index for index, step in aborts.items() if step == steps]:
+        aborted = [index for index, step in aborts.items() if step == steps]
+        if aborted:
             front.abort_request(aborted)
         for output in front.step():
             end = time.monotonic() + HANG_SECONDS
             if output.finished:
                 tokens[int(output.request_id)] = list(output.outputs[0].token_ids)
         steps += 1
+
     pool = core.scheduler.kv_cache_manager.block_pool
     return {
         "tokens": tokens,
         "unanswered": sum(answer is None and str(index) not in aborts for index, answer in enumerate(tokens)),
+        # Page 0 is never free.
         "used_pages": pool.num_gpu_blocks - 1 - pool.get_num_free_blocks(),
         "counters": counters_of(engine),
     }
@@ -134,7 +143,8 @@ def main(folder: Path, name: str, options: dict[str, Any]) -> None:
     sampling = SamplingParams(temperature=0, max_tokens=NEW_TOKENS, ignore_eos=True, detokenize=False)
     answers.write(json.dumps("ready") + "\n")
     for line in sys.stdin:
-        prompt, began = json.loads(line), time.monotonic()
+        prompt = json.loads(line)
+        began = time.monotonic()
         if not prompt:
             answers.write(json.dumps(engine.reset_prefix_cache()) + "\n")
             continue

@@ -24,7 +24,8 @@ class FakeGpu:
     """Makes the adapter take the CPU for the first GPU of the fake driver. Work in the engine's stream is deferred."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
-        self._library, self._driver = ctypes.CDLL(LIBRARY), Driver(LIBRARY)
+        self._library = ctypes.CDLL(LIBRARY)
+        self._driver = Driver(LIBRARY)
         self.inject("Reset")
         patch.setattr(transport, "is_nvidia", lambda _: True)
         patch.setattr(pages.CachePages, "current_stream", lambda _: 0)

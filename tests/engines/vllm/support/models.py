@@ -156,20 +156,44 @@ def write_checkpoint(folder: Path, seed: int, changed_tokens: range = range(0)) 
     import torch
     from safetensors.torch import save_file
 
-    config, generator = configuration("small-llama"), torch.Generator().manual_seed(seed)
-    hidden, inner, heads = config["hidden_size"], config["intermediate_size"], config["num_key_value_heads"] * 64
-    shapes = dict.fromkeys(("model.embed_tokens", "lm_head"), (config["vocab_size"], hidden)) | {"model.norm": (hidden,)}
-    for layer in range(config["num_hidden_layers"]):
-        parts = {"input_layernorm": (hidden,), "post_attention_layernorm": (hidden,), "mlp.down_proj": (hidden, inner)}
-        parts |= {f"self_attn.{name}_proj": (heads if name in "kv" else hidden, hidden) for name in "qkvo"}
-        parts |= {f"mlp.{name}_proj": (inner, hidden) for name in ("gate", "up")}
-        shapes |= {f"model.layers.{layer}.{name}": shape for name, shape in parts.items()}
-    weights = {
-        f"{name}.weight": 0.1 * torch.randn(shape, generator=generator) if len(shape) > 1 else torch.ones(shape)
-        for name, shape in shapes.items()
-    }
+    config = configuration("small-llama")
+    generator = torch.Generator().manual_seed(seed)
+    weights = {}
+    for name, shape in _weight_shapes(config).items():
+        if len(shape) > 1:
+            weights[f"{name}.weight"] = 0.1 * torch.randn(shape, generator=generator)
+        else:
+            weights[f"{name}.weight"] = torch.ones(shape)
     weights["model.embed_tokens.weight"][list(changed_tokens)] *= -1
+
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "config.json").write_text(json.dumps(config))
     save_file(weights, folder / "model.safetensors", {"format": "pt"})
     return str(folder)
+
+
+def _weight_shapes(config: dict[str, Any]) -> dict[str, tuple[int, ...]]:
+    """Returns the shape of each weight of a Llama model by its name."""
+    hidden_size = config["hidden_size"]
+    inner_size = config["intermediate_size"]
+    kv_size = config["num_key_value_heads"] * config["head_dim"]
+    layer_shapes = {
+        "input_layernorm": (hidden_size,),
+        "post_attention_layernorm": (hidden_size,),
+        "mlp.down_proj": (hidden_size, inner_size),
+        "self_attn.q_proj": (hidden_size, hidden_size),
+        "self_attn.k_proj": (kv_size, hidden_size),
+        "self_attn.v_proj": (kv_size, hidden_size),
+        "self_attn.o_proj": (hidden_size, hidden_size),
+        "mlp.gate_proj": (inner_size, hidden_size),
+        "mlp.up_proj": (inner_size, hidden_size),
+    }
+    shapes = {
+        "model.embed_tokens": (config["vocab_size"], hidden_size),
+        "lm_head": (config["vocab_size"], hidden_size),
+        "model.norm": (hidden_size,),
+    }
+    for layer in range(config["num_hidden_layers"]):
+        for name, shape in layer_shapes.items():
+            shapes[f"model.layers.{layer}.{name}"] = shape
+    return shapes

@@ -16,7 +16,8 @@ steps.IDLE_SECONDS = float(os.environ.get("IDLE_SECONDS", steps.IDLE_SECONDS))
 FREE_GETS = int(os.environ.get("FREE_GETS", "0"))
 """Number of the engine's first gets that are never held."""
 
-submit_get, get_numbers = Client.submit_get, count()
+submit_get = Client.submit_get
+get_numbers = count()
 
 
 def submit_watched_get(*arguments: Any, **options: Any) -> Job:

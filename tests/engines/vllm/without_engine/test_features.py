@@ -198,7 +198,7 @@ def test_blocks_are_saved_after_the_draft_model_has_written_its_layers(engine: E
     calls, draft_layer = ours._runners[0]._calls, ours._tensors[0]["b"]
     post_forward = calls.post_forward
 
-    def post_forward_and_draft(finished: set[str], defer_finalize: bool = False) -> Any:
+    def post_forward_and_draft(finished: set[str], *, defer_finalize: bool = False) -> Any:
         drafted = draft_layer.clone()
         draft_layer.zero_()
         output = post_forward(finished, defer_finalize=True)
@@ -224,7 +224,7 @@ def test_a_segment_is_a_miss_if_the_draft_model_has_read_another_token_after_it(
 
 
 @pytest.mark.parametrize("ends_failed_steps", [False, True], ids=["second model runner", "first model runner"])
-def test_a_step_that_was_queued_behind_a_failed_one_saves_nothing(engine: Engines, monkeypatch, ends_failed_steps: bool):
+def test_a_step_that_was_queued_behind_a_failed_one_saves_nothing(engine: Engines, monkeypatch, *, ends_failed_steps: bool):
     """A worker reports an error and continues with the next step, which the scheduler has planned before."""
     monkeypatch.setattr(VllmConfig, "max_concurrent_batches", 2)
     ours = engine(ranks=1, step_tokens=256)
@@ -253,7 +253,7 @@ def test_a_step_without_the_experts_of_a_failed_rank_saves_nothing(engine: Engin
 
     class Exchange:
         support_fault_tolerance = True
-        has_fault = torch.tensor(False)
+        has_fault = torch.tensor(data=False)
 
         def query_fault(self) -> torch.Tensor:
             return self.has_fault
@@ -264,7 +264,7 @@ def test_a_step_without_the_experts_of_a_failed_rank_saves_nothing(engine: Engin
     config.parallel_config.data_parallel_size, config.model_config.is_moe = 2, True
     ours.workers[0]._failures = StepFailures(config)
     ours.serve(tokens[:300])
-    Exchange.has_fault = torch.tensor(True)
+    Exchange.has_fault = torch.tensor(data=True)
     ours.serve(tokens)
     assert engine(ranks=1).serve(tokens) == 256
 

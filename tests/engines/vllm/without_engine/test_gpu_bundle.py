@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[4]
 
 
 @pytest.mark.parametrize("has_unused_nic", [False, True])
-def test_all_gpus_load_from_both_hosts_and_an_unused_nic_fails(cluster: list[Node], tmp_path: Path, has_unused_nic: bool):
+def test_all_gpus_load_from_both_hosts_and_an_unused_nic_fails(cluster: list[Node], tmp_path: Path, *, has_unused_nic: bool):
     if has_unused_nic:
         (port := tmp_path / "mlx5_0/ports/1").mkdir(parents=True)
         (port / "state").write_text("4: ACTIVE")

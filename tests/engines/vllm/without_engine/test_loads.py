@@ -108,11 +108,12 @@ def test_no_page_is_written_before_the_earlier_work_of_the_engine(loads: Loads):
 
 
 @pytest.mark.parametrize("is_aborted", [False, True])
-def test_staging_memory_and_pages_are_released_only_after_the_copies(loads: Loads, is_aborted: bool):
+def test_staging_memory_and_pages_are_released_only_after_the_copies(loads: Loads, *, is_aborted: bool):
     event, copy = pending_event(), loads.stream.to_device
     loads.stream.to_device = lambda *arguments: copy(*arguments) or event
     loads.submit(("request", "normal"))
-    until(lambda: loads.cache[1 : STAGED_BLOCKS + 1].all())
+    staged_pages = loads.cache[1 : STAGED_BLOCKS + 1]
+    until(staged_pages.all)
     loads.loader.cancel(["request"] * is_aborted)
     calls = event.query.call_count
     until(lambda: event.query.call_count > calls + 20)

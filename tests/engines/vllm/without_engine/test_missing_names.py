@@ -74,7 +74,7 @@ def stored_prompt(cluster: list[Node]) -> list[int]:
 
 
 @pytest.mark.parametrize(("name", "is_needed"), cases(CONNECTOR_FILES, overrides(HearthConnector) | HOOKS | HOOK_PARAMETERS))
-def test_an_engine_with_the_connector_serves_without_a_name(engine, stored_prompt, caplog, name: str, is_needed: bool):
+def test_an_engine_with_the_connector_serves_without_a_name(engine, stored_prompt, caplog, name: str, *, is_needed: bool):
     """The stand-in for the model verifies all pages."""
     with renamed("vllm", name):
         ours = engine("sliding window", ranks=1)
@@ -181,7 +181,7 @@ def stored_hashes(cluster: list[Node]) -> list[list[bytes]]:
 
 
 @pytest.mark.parametrize(("name", "is_needed"), cases(TIER_FILES, overrides(HearthTier) - {"cache_hit_source"} | HOOKS))
-def test_an_engine_with_the_tier_serves_without_a_name(cluster, stored_hashes, caplog, name: str, is_needed: bool):
+def test_an_engine_with_the_tier_serves_without_a_name(cluster, stored_hashes, caplog, name: str, *, is_needed: bool):
     with renamed("vllm", name):
         ours = OffloadingEngine(cluster[0])
         found = ours.serve(stored_hashes[0])

@@ -55,7 +55,7 @@ HAS_PLANS = hasattr(TieringOffloadingManager, "commit_hits")
 """Whether loads start only after the scheduler has accepted the hits of a request, as in vLLM 0.36."""
 
 
-def parallel_config(ranks: int, is_agnostic: bool) -> OffloadingParallelConfig:
+def parallel_config(ranks: int, *, is_agnostic: bool) -> OffloadingParallelConfig:
     """Returns the configuration of an engine with tensor-parallel ranks. Releases differ in the other fields."""
     known = {"world_size": ranks, "tp_size": ranks, "is_parallelism_agnostic": is_agnostic}
     names = [field.name for field in fields(OffloadingParallelConfig)]
@@ -86,7 +86,7 @@ class Memory:
             engine_id=os.urandom(8).hex(),
             model=OffloadingModelConfig("tiny", engine.model_config.dtype),
             cache=OffloadingCacheConfig(tokens_per_hash=BLOCK_TOKENS, blocks_per_chunk=1),
-            parallel=parallel_config(ranks, is_canonical),
+            parallel=parallel_config(ranks, is_agnostic=is_canonical),
             canonical_layout=is_canonical,
         )
         with set_current_vllm_config(engine):
@@ -305,7 +305,12 @@ def test_nothing_is_in_flight_after_a_reset(memory, monkeypatch):
     tier = ours.manager.secondary_tiers[0]._store
     # The tier is notified some time after the end of a job.
     looks = [tier._process_completions, lambda: None, lambda: None]
-    monkeypatch.setattr(tier, "_process_completions", lambda: (looks.pop() if len(looks) > 1 else looks[0])())
+
+    def process_completions_late() -> None:
+        look = looks.pop() if len(looks) > 1 else looks[0]
+        return look()
+
+    monkeypatch.setattr(tier, "_process_completions", process_completions_late)
     ours.manager.reset_cache()
 
 

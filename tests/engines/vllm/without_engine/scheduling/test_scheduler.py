@@ -48,7 +48,7 @@ class FullAttentionSpec(SimpleNamespace):
     """Stands in for vLLM's class of this name, which newer releases lack."""
 
 
-def make_cache(config: VllmConfig, pages: int = 1_000, is_divided: bool = False) -> SimpleNamespace:
+def make_cache(config: VllmConfig, pages: int = 1_000, *, is_divided: bool = False) -> SimpleNamespace:
     """Returns a cache with one group of layers, in a form that all releases of vLLM accept."""
     spec = FullAttentionSpec(block_size=BLOCK_TOKENS, dcp_sharded=is_divided)
     group = SimpleNamespace(**vars(spec), kv_cache_spec=spec, kv_cache_specs={"layer": spec}, manager_cls=FullAttentionManager)
@@ -59,7 +59,7 @@ def make_cache(config: VllmConfig, pages: int = 1_000, is_divided: bool = False)
 
 
 def make_scheduler(
-    node: Node, lookup_timeout_ms: int, config: VllmConfig | None = None, is_registered: bool = True, **cache: Any
+    node: Node, lookup_timeout_ms: int, config: VllmConfig | None = None, *, is_registered: bool = True, **cache: Any
 ) -> Scheduler:
     """Creates a scheduler with two workers that publishes the stored blocks."""
     config = config or served()
