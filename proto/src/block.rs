@@ -10,9 +10,10 @@ use crate::layout::LayoutId;
 use crate::limits::{PREFIX_HASH_BYTES_MAX, PREFIX_HASH_BYTES_MIN, SEGMENT_PARTS_MAX};
 use crate::retention::Tier;
 
-/// The place of the tag in a key. The key of a part keeps 144 bits of its digest, and any other key 192.
+/// The place of the layout's tag in a key. The rest of a key is a digest: 192 bits, or 144 in the key of a part.
 const TAG_BYTES: Range<usize> = 16..24;
-/// Marks the key of a part. Any other key with these bytes can only lower the rank of its own namespace's blocks.
+/// Marks the key of a part of a segment. Another key may contain these bytes by chance or by intent, which at worst
+/// lowers the rank of blocks in its own namespace.
 const PART_MARKER: [u8; 2] = [0xa7, 0x5e];
 /// The place of [`PART_MARKER`] in the key of a part.
 const PART_MARKER_BYTES: Range<usize> = 26..28;
@@ -77,6 +78,7 @@ impl BlockKey {
         hasher.update(&layout.0);
         hasher.update(prefix.as_bytes());
         let mut key = *hasher.finalize().as_bytes();
+        // The tag replaces a part of the digest, so that a store can find the blocks of a layout by their keys alone.
         key[TAG_BYTES].copy_from_slice(layout.tag());
         Self(key)
     }
@@ -86,7 +88,8 @@ impl BlockKey {
         &self.0[TAG_BYTES]
     }
 
-    /// Returns the key of one of the `count` parts of the segment with this key. A single part has the key itself.
+    /// Returns the key of part `index` of the segment with this key, which is divided into `count` parts. The only part
+    /// of an undivided segment has the key of the segment.
     ///
     /// *Shapes*: the first 26 bytes of this key, a marker of two bytes, then `count` and `index` in little-endian
     /// order. A store can therefore find the other parts without any metadata.

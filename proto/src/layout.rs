@@ -6,6 +6,11 @@ use std::str::FromStr;
 use crate::hex;
 use crate::ids::IdError;
 
+/// Length of the tag of a model, with which the id of each of its layouts begins.
+const MODEL_TAG_BYTES: usize = 4;
+/// Length of the tag of a layout: the start of its id, including the tag of the model.
+const LAYOUT_TAG_BYTES: usize = 8;
+
 /// Digest of a [`Layout`] in canonical form. Equal digests mean interchangeable blocks.
 ///
 /// *Shapes*: the first four bytes depend only on the model.
@@ -13,13 +18,14 @@ use crate::ids::IdError;
 pub struct LayoutId(pub [u8; 32]);
 
 impl LayoutId {
-    /// The bytes that the keys of all blocks in this layout contain ([`BlockKey::tag`](crate::BlockKey::tag)).
+    /// Returns the tag of the layout, which is the start of its id. The key of each block in this layout contains the
+    /// tag ([`BlockKey::tag`](crate::BlockKey::tag)).
     pub fn tag(&self) -> &[u8] {
-        &self.0[..8]
+        &self.0[..LAYOUT_TAG_BYTES]
     }
 
-    /// The bytes with which the tags of all layouts of a model begin.
-    pub fn model_tag(model: &str) -> [u8; 4] {
+    /// Returns the tag of a model: a short hash of its name, with which the tags of all of its layouts begin.
+    pub fn model_tag(model: &str) -> [u8; MODEL_TAG_BYTES] {
         let digest = blake3::derive_key("hearth.v1 model", model.as_bytes());
         *digest.first_chunk().expect("a digest has 32 bytes")
     }
@@ -69,10 +75,10 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Returns the digest of the canonical form: every field in order, each text and list preceded by its length as
-    /// 64-bit little-endian.
+    /// Returns the id of the layout: the tag of its model, followed by the rest of a digest of all fields.
     pub fn id(&self) -> LayoutId {
         let mut hasher = blake3::Hasher::new_derive_key("hearth.v1 layout");
+        // Each text and list is preceded by its length, so that different layouts never hash the same bytes.
         for text in [&self.model, &self.revision, &self.dtype, &self.page_order] {
             hasher.update(&(text.len() as u64).to_le_bytes());
             hasher.update(text.as_bytes());
@@ -90,9 +96,9 @@ impl Layout {
             hasher.update(&extent.to_le_bytes());
         }
 
-        // The keys of blocks repeat these bytes, so that a store can find all blocks of a model.
         let mut id = *hasher.finalize().as_bytes();
-        id[..4].copy_from_slice(&LayoutId::model_tag(&self.model));
+        // Each block key contains the start of this id, so a store can find all blocks of a model by their keys.
+        id[..MODEL_TAG_BYTES].copy_from_slice(&LayoutId::model_tag(&self.model));
         LayoutId(id)
     }
 }

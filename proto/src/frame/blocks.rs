@@ -25,7 +25,7 @@ pub struct Get {
     pub deadline_ms: u32,
     /// The rank of the get among the requests that wait at the node.
     pub urgency: Urgency,
-    /// The incarnation of the node when the caller looked up the locations; zero accepts any.
+    /// The incarnation of the node when the caller looked up the locations, or [`Incarnation::ANY`].
     pub incarnation: Incarnation,
     /// Up to `CHAIN_BLOCKS_MAX` blocks.
     pub entries: Vec<GetEntry>,

@@ -53,6 +53,12 @@ counter! {
     /// reported before.
     Incarnation(u64)
 }
+
+impl Incarnation {
+    /// The value with which a get accepts blocks from any incarnation of a node.
+    pub const ANY: Self = Self(0);
+}
+
 counter! {
     /// A Raft group: 0 is the control group, 1 and above hold the directory.
     GroupId(u32)
