@@ -66,8 +66,8 @@ async fn connect_with_tls(tls: Tls, uri: Uri) -> io::Result<TokioIo<ClientStream
     let stream = TcpStream::connect(authority).await?;
     stream.set_nodelay(true)?;
     let mut stream = tls.connect(stream).await?;
-    // The node begins with its HTTP/2 settings, or with the alert that refuses the certificate. After this point,
-    // callers would only learn that the connection has closed.
+    // The node's first bytes are its HTTP/2 settings, or the alert that refuses the certificate. They are awaited here,
+    // because the gRPC channel would report the alert only as a closed connection.
     stream.readable().await?;
     Ok(TokioIo::new(stream))
 }

@@ -98,7 +98,7 @@ struct SharedTls {
 struct CheckedFiles {
     files: CertificateFiles,
     checked_at: Instant,
-    /// Number of checks since then at which they were unreadable.
+    /// Number of consecutive checks that have found the files unreadable.
     unreadable_count: u32,
 }
 
@@ -174,10 +174,11 @@ impl Tls {
         })))
     }
 
-    /// Uses the contents of the files if they have changed, and logs that. Unreadable and invalid files are logged once,
-    /// and the previous certificates stay in use.
+    /// Reloads the certificates if their files have changed, and logs the change. Unreadable and invalid files are
+    /// logged once, and the previous certificates stay in use.
     ///
-    /// Handshakes and connections to nodes call this method too. A process that may be without both calls it regularly.
+    /// Each handshake calls this method, and so does each connection to a node while it is in use. A process that can
+    /// be idle for long also calls it regularly.
     pub fn refresh(&self) {
         // Another thread is already checking the files.
         let Some(mut last) = self.0.files.try_lock() else { return };
@@ -245,13 +246,15 @@ impl Tls {
         expiry_of(&self.current().own_chain[0])
     }
 
-    /// Returns why other processes refuse the certificate of this one, with the fix; `None` if they accept it.
+    /// Returns why nodes would refuse the certificate of this process, with its path and the fix; `None` if it is
+    /// valid.
     pub fn problem(&self) -> Option<String> {
         let problem = self.own_problem()?;
         Some(format!("{}: the certificate {problem}", self.0.dir.join(CERTIFICATE_FILE).display()))
     }
 
-    /// Returns why a node with the authorities of this process would refuse its certificate, and the fix.
+    /// Verifies the certificate of this process against its own `ca.crt`. Returns the problem and the fix, if there is
+    /// one.
     fn own_problem(&self) -> Option<&'static str> {
         let current = self.current();
         current.client_problem(&current.own_chain)
@@ -260,7 +263,10 @@ impl Tls {
     /// Performs the TLS handshake with a node.
     ///
     /// # Errors
-    /// If the peer is not a node of this cluster. If it refuses the certificate of this process, the first read fails.
+    /// The connection fails, or the peer has no valid certificate of a node of this cluster.
+    ///
+    /// The call succeeds even if the node refuses the certificate of this process. In TLS 1.3 that refusal arrives after
+    /// the handshake, so the first read of the stream reports it.
     ///
     /// *Cancel safety*: dropping the future closes the connection.
     pub async fn connect(&self, stream: TcpStream) -> io::Result<ClientStream> {
@@ -286,7 +292,7 @@ impl Tls {
     /// Performs the TLS handshake with a client or node that connected.
     ///
     /// # Errors
-    /// If the peer has no certificate of this cluster. The log has a warning then.
+    /// The connection fails, or the peer has no valid certificate of this cluster. A refused certificate is also logged.
     ///
     /// *Cancel safety*: dropping the future closes the connection.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<ServerStream> {
@@ -299,7 +305,8 @@ impl Tls {
     /// Performs the TLS handshake with a peer that may have no certificate.
     ///
     /// # Errors
-    /// If the peer's certificate is not of this cluster. The log has a warning then.
+    /// The connection fails, or the peer shows a certificate that is not valid in this cluster. A refused certificate is
+    /// also logged.
     ///
     /// *Cancel safety*: dropping the future closes the connection.
     pub async fn accept_optional(&self, stream: TcpStream) -> io::Result<ServerStream> {
@@ -363,7 +370,8 @@ impl TlsIdentity {
         })
     }
 
-    /// Returns why a node with these authorities refuses a client with this chain of certificates, and the fix.
+    /// Verifies a client's chain of certificates against the authorities of this identity. Returns the problem and the
+    /// fix, or `None` if the chain is valid.
     fn client_problem(&self, chain: &[CertificateDer<'_>]) -> Option<&'static str> {
         match self.client_verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
             Ok(_) => None,

@@ -50,7 +50,7 @@ impl Tls {
     pub async fn until_rejected(&self, peer: &PeerCertificate) -> CertificateRefusal {
         let mut changes = self.changes();
         let problem = loop {
-            // The first round notices files that changed during the handshake.
+            // The check precedes the first wait, because the files may have changed during the handshake.
             if let Some(problem) = self.current().client_problem(&peer.chain) {
                 break problem;
             }

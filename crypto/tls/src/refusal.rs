@@ -96,10 +96,11 @@ impl Tls {
         io::Error::new(error.kind(), refusal)
     }
 
-    /// Returns what an alert of the peer means for the certificate of this process, if it concerns it.
+    /// Returns why the peer refuses the certificate of this process, and the fix; `None` if the peer's alert is about
+    /// something else.
     fn explain_alert(&self, alert: AlertDescription) -> Option<&'static str> {
         let problem = match alert {
-            // The alert is the same for a certificate that is not valid yet.
+            // The peer also sends this alert for a certificate that is not valid yet, so a local check finds the cause.
             AlertDescription::CertificateExpired => self
                 .own_problem()
                 .unwrap_or("is not valid at the time of the peer; compare the clocks of the hosts"),

@@ -54,7 +54,8 @@ impl CertificateRole {
     /// Reads the role from a certificate.
     ///
     /// # Errors
-    /// [`RoleError`]. A URI that cannot be read is no role either, so that no encoding gives more permissions.
+    /// [`RoleError`] unless the certificate names exactly one role. An unreadable name is an error too, so that a
+    /// malformed encoding cannot give more permissions.
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, RoleError> {
         let (_, certificate) = X509Certificate::from_der(certificate)
             .map_err(|error| RoleError::InvalidCertificate(error.to_string()))?;
