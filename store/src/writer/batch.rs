@@ -96,14 +96,17 @@ impl Batch {
         self.extents.insert(entry.extent, entry);
     }
 
-    /// The changes in their order: deletions come first, and an extent is listed before its records.
+    /// Converts the batch to one commit of the index on disk. The entries of blocks are taken from the index in memory,
+    /// so that they have their current state.
     pub(super) fn changes(&self, core: &Core) -> DiskIndexChanges {
-        let clock = core.nvme.as_ref().map(|nvme| nvme.saved_time.now(&core.clock));
-        let mut changes = DiskIndexChanges { clock, ..DiskIndexChanges::default() };
+        // The commit records its time, from which the ages of blocks continue after a restart (INV-RANK).
+        let commit_time = core.nvme.as_ref().map(|nvme| nvme.saved_time.now(&core.clock));
+        let mut changes = DiskIndexChanges { clock: commit_time, ..DiskIndexChanges::default() };
 
+        // Deletions come first, so that they do not remove the entry of a block that this batch writes again.
         for version in &self.deletes {
-            // A deletion follows the removal from memory. A replica that is in the index in memory now is therefore a
-            // later one, and its entry on disk must stay.
+            // The deleted replica has already left the index in memory. If that index has a durable replica now, the
+            // block was written again since, and its entry on disk must stay.
             if !has_durable_replica(core, &version.id) {
                 changes.delete_block(&version.id);
             }
@@ -113,6 +116,7 @@ impl Batch {
                 changes.put_block(entry);
             }
         }
+        // An extent is listed before the records that lie in it.
         for extent in self.extents.values() {
             changes.put_extent(*extent);
         }
@@ -134,9 +138,11 @@ impl Batch {
         }
     }
 
-    /// Adds what is left of an earlier batch that was refused. The entries of extents must not be lost:
-    /// otherwise their records would be lost at the next start, and failed extents would be back in
-    /// service.
+    /// Takes over the deletions and the extents of an earlier batch that the index has refused, so that the next commit
+    /// retries them.
+    ///
+    /// The number of kept deletions is limited, but all extents are kept. Without its entry, an extent would lose its
+    /// records at the next start, and a failed extent would be back in service.
     pub(super) fn merge_refused(&mut self, refused: Self) {
         let Self { mut deletes, extents, has_failed_extents, .. } = refused;
 

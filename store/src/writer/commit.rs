@@ -11,8 +11,8 @@ use crate::tiers::NvmeTier;
 use crate::tiers::nvme::write::WriterMessage;
 
 impl Writer {
-    /// Reads the deletions that are queued by now. Their slots may already be reused, and a new record must
-    /// not become durable before the deletion of the old ones that it overlaps.
+    /// Moves all deletions from the mailbox into the next batch. Their slots may already be reused, and a new record
+    /// must not become durable before the deletion of the old records that it overlaps.
     fn take_deletes(&mut self, nvme: &NvmeTier) {
         let mut deletes = VecDeque::new();
         nvme.mailbox.take_where(|message| matches!(message, WriterMessage::Delete { .. }), &mut deletes);
@@ -105,8 +105,8 @@ impl Writer {
         self.next_batch.merge_refused(batch);
     }
 
-    /// Drops refused changes when a stopping thread has no writes left. Until then, further blocks need the
-    /// entries of their extents.
+    /// Drops the changes that the index has refused, so that a stopping thread can end. They are kept while writes are
+    /// pending, because the records of those writes need the entries of their extents.
     pub(super) fn drop_refused_changes(&mut self, nvme: &NvmeTier) {
         let was_refused = !self.may_commit && self.committing.is_none();
         if self.is_stopping && was_refused && nvme.pending_writes.lock().len() == 0 {

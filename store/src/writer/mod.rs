@@ -222,7 +222,8 @@ impl Writer {
         }
     }
 
-    /// Adds changed ranks to the next commit. The last commit of a store takes all of them.
+    /// Adds changed ranks to the next commit, shard by shard, until it has [`RANKS_PER_COMMIT`] of them. A stopping
+    /// store has no such limit, because no later commit would take the rest.
     fn collect_changed_ranks(&mut self) {
         while self.shards_to_save > 0 {
             if !self.is_stopping && self.next_batch.rank_change_count() >= RANKS_PER_COMMIT {
@@ -246,7 +247,7 @@ impl Writer {
         }
     }
 
-    /// Returns the extents of a drive to service. If the drive `is_new`, that includes those that had failed.
+    /// Returns the extents of a drive to service. Extents that had failed return only if the drive `is_new`.
     fn restore_drive(&mut self, nvme: &NvmeTier, slab: usize, is_new: bool) {
         for extent in nvme.volume.extents_of(slab) {
             let mut space = nvme.space.lock();

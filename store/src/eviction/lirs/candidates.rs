@@ -25,7 +25,8 @@ impl From<Segment> for EvictionQueue {
 }
 
 impl QueuePosition {
-    /// The position of a block that has this rank on another node. A rank has an age, so it cannot lie in the future.
+    /// Converts the rank that a block has on another node to a position in the queues of this node. A rank states an
+    /// idle time rather than a moment, so the position never lies in the future.
     pub(crate) fn from_rank(rank: &BlockRank, now_us: u64) -> Self {
         let segment = match rank.queue() {
             EvictionQueue::Demoted => Segment::Demoted,

@@ -11,7 +11,8 @@ const LEAD_DIVISOR: usize = 2;
 /// Two caches, each as large as the sampled part of the tier.
 #[derive(Default)]
 pub(super) struct MiniatureCaches {
-    /// The blocks of both caches, and as many that were used before, in the order of their last use.
+    /// The blocks of both caches in the order of their last use, the oldest first. Evicted blocks are remembered too,
+    /// up to about twice the capacity in total.
     blocks: Vec<SampledBlock>,
     /// The number of sampled blocks in the tier, by the number of zeros at the end of their hashes.
     counts_by_zeros: Vec<u32>,
@@ -126,7 +127,8 @@ impl MiniatureCaches {
         }
     }
 
-    /// Makes space under LIRS for a block that it did not find, and returns the segment of the block.
+    /// Makes space in the simulated LIRS cache after a miss, and returns the segment for the missed block. The block is
+    /// protected if its `previous_use` is more recent than the last use of the oldest protected block.
     fn admit(&mut self, capacity: usize, previous_use: Option<Recency>) -> Segment {
         let oldest_protected_use =
             self.oldest_in(Segment::Protected).map(|index| self.blocks[index].last_use);

@@ -10,15 +10,16 @@ use super::requests::{
 };
 use super::{QueuePosition, Segment, Tick};
 
-/// Minimum number of remembered puts, 8 bytes each. It suffices for chains, of which only the first new block of a request
-/// is remembered.
+/// Minimum number of remembered puts, 8 bytes each. It suffices for blocks in chains, because only the first new block
+/// of each request is remembered.
 const FIRST_PUTS_MIN: usize = 1 << 15;
-/// Maximum number of remembered puts. Single values need one for every fourth block of the tier.
+/// Maximum number of remembered puts. Blocks that belong to no chain need one for every fourth block of the tier.
 const FIRST_PUTS_MAX: usize = 1 << 20;
 
-/// LIRS for one tier, or LRU while that finds more. Takes 400 KiB, or 2 bytes per block of a large tier.
+/// The eviction policy of one tier: LIRS, or LRU while LRU has more hits in a simulation. It takes 400 KiB, or 2 bytes
+/// per block of a large tier.
 ///
-/// `hash` is a hash of a block's key with a secret seed, because clients choose the keys.
+/// The argument `hash` of its methods is a hash of a block's key with a secret seed, because clients choose the keys.
 pub struct LirsPolicy {
     requests: RecentRequests,
     /// When the first new block of a request was put: the upper half of its hash, and the time.
@@ -109,15 +110,16 @@ impl LirsPolicy {
         }
     }
 
-    /// Sets the last use of the oldest protected block, from [`EvictionQueues`](super::EvictionQueues). Without one, the
-    /// known time stays.
+    /// Records the last use of the oldest protected block, as [`EvictionQueues`](super::EvictionQueues) reports it.
+    /// `None` keeps the time that was recorded before.
     pub(crate) fn set_oldest_protected(&self, used_at: Option<Tick>) {
         if let Some(used_at) = used_at {
             self.oldest_protected.store(used_at.0, Ordering::Relaxed);
         }
     }
 
-    /// True if a block with this last use would be in the tier now, had it entered then.
+    /// True if a use at `used_at` is no older than the last use of the oldest protected block. A block that had entered
+    /// the tier at that time would still be there.
     pub(crate) fn is_recent(&self, used_at: Tick) -> bool {
         used_at.0 >= self.oldest_protected.load(Ordering::Relaxed)
     }

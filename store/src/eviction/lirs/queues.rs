@@ -71,8 +71,8 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         self.take(priority.level, candidate, queue_position);
     }
 
-    /// Applies the default priority to candidates whose retention has expired. Those that had the default priority already
-    /// are demoted, because they are no longer needed. Returns true if any retention has expired.
+    /// Ends the retentions that have expired, and returns true if there were any. Their candidates get the default
+    /// priority. A candidate that already had the default priority is demoted, because it is no longer needed.
     pub(crate) fn expire(&mut self, now_us: u64, candidates: &impl EvictionCandidates<H>) -> bool {
         let mut has_any_expired = false;
         while let Some((at_us, candidate)) = self.expiries.first().copied()
@@ -154,7 +154,11 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         self.queues.get(&key).map_or(0, RecencyQueue::len)
     }
 
-    /// Moves candidates that were used, or are in use, away from the front of a queue. Returns the new front.
+    /// Returns the first candidate of a queue that can be evicted, after moving the candidates before it out of the
+    /// way.
+    ///
+    /// A hit only records its time. This function makes up for the move: a candidate that was used since it was queued
+    /// goes to the protected queue.
     fn settle(
         &mut self,
         key: QueueKey,

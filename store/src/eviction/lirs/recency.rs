@@ -35,12 +35,13 @@ struct SortedCandidate<H> {
     candidate: H,
 }
 
-/// A priority queue with 4 to 5 bytes per candidate of 4 bytes.
+/// A priority queue of eviction candidates, the oldest first. It needs 4 to 5 bytes for each candidate if `H` has 4
+/// bytes.
 pub(super) struct RecencyQueue<H> {
     /// The oldest candidates; the next victim is last.
     sorted: Vec<SortedCandidate<H>>,
-    /// All others, by the start of their bucket. A candidate is in the last bucket that starts no later than
-    /// its time, or in an earlier one.
+    /// The newer candidates, unsorted, by the time at which their bucket starts. A candidate is pushed to the last
+    /// bucket that starts no later than its time, and stays there when a later bucket takes over that time.
     buckets: BTreeMap<Tick, Vec<H>>,
     len: usize,
 }
@@ -56,6 +57,7 @@ impl<H: Copy + Ord> RecencyQueue<H> {
         self.len
     }
 
+    /// Adds a candidate: to the sorted candidates if it belongs among them, and otherwise to a bucket.
     pub(super) fn push(&mut self, candidate: H, queued_at: Tick, depth: u16) {
         self.len += 1;
         if self.sorted.len() > SORTED_LEN_MAX {
@@ -80,7 +82,10 @@ impl<H: Copy + Ord> RecencyQueue<H> {
         }
     }
 
-    /// Removes a candidate, which must be here.
+    /// Removes a candidate that was pushed with the time `queued_at`.
+    ///
+    /// # Panics
+    /// If the candidate is not in this queue.
     pub(super) fn remove(&mut self, candidate: H, queued_at: Tick) {
         self.len -= 1;
         if let Some(index) = self.sorted.iter().rposition(|other| other.candidate == candidate) {
@@ -88,6 +93,7 @@ impl<H: Copy + Ord> RecencyQueue<H> {
             return;
         }
 
+        // The search continues in earlier buckets, because later buckets may have been started since the push.
         for (&start, bucket) in self.buckets.range_mut(..=queued_at).rev() {
             let Some(index) = bucket.iter().position(|other| *other == candidate) else { continue };
             bucket.swap_remove(index);
@@ -99,7 +105,7 @@ impl<H: Copy + Ord> RecencyQueue<H> {
         unreachable!("a candidate is in the queue of its position");
     }
 
-    /// The candidate that is first in the order, with its state.
+    /// Returns the oldest candidate with its state. Sorts the next bucket if no sorted candidate is left.
     pub(super) fn front(&mut self, candidates: &impl EvictionCandidates<H>) -> Option<(H, CandidateState)> {
         while self.sorted.is_empty() {
             let (_, oldest_bucket) = self.buckets.pop_first()?;
@@ -115,7 +121,7 @@ impl<H: Copy + Ord> RecencyQueue<H> {
         self.len -= 1;
     }
 
-    /// Returns the newer half of the sorted candidates to a bucket.
+    /// Moves the newer half of the sorted candidates back to a bucket, so that insertions into `sorted` stay fast.
     fn unsort_newest(&mut self) {
         let count = self.sorted.len() / 2;
         let start = self.sorted[count - 1].recency.time;
@@ -129,7 +135,7 @@ impl<H: Copy + Ord> RecencyQueue<H> {
             let CandidateState { queue_position, depth, .. } = candidates.state(candidate);
             let queued_at = queue_position.queued_at;
             match self.buckets.range_mut(..=queued_at).next_back() {
-                // This part of the bucket's range of times was divided off when the bucket was full.
+                // A later bucket has taken over this time, so the candidate is sorted together with that bucket.
                 Some((_, later_bucket)) => later_bucket.push(candidate),
                 None => {
                     let recency = Recency::new(queued_at, depth);

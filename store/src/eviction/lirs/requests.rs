@@ -88,7 +88,8 @@ impl RecentRequests {
         self.uses[index_of(link.block)].store(word, Ordering::Relaxed);
     }
 
-    /// The state of the request that used the previous block; `None` if a new request begins.
+    /// Returns the state of the request that has used the previous block of the chain. Returns `None` if no such use is
+    /// remembered from the last `gap_ticks`, which means that this block begins a new request.
     pub(super) fn state_after(&self, link: ChainLink, gap_ticks: u32, now: Tick) -> Option<RequestState> {
         let previous = link.previous?;
         let word = self.uses[index_of(previous)].load(Ordering::Relaxed);

@@ -74,7 +74,8 @@ impl SlabFile {
         self.file.metadata().map(|metadata| identity_of(&metadata))
     }
 
-    /// Returns why the slab no longer has its contents, or `None` if it still has them.
+    /// Returns why the contents of the slab are lost, for example because the drive was pulled or the file at `path`
+    /// was replaced. Returns `None` if nothing indicates a loss.
     pub(crate) fn loss(&self, path: &Path) -> Option<String> {
         match self.detect_change(path) {
             Ok(change) => change,
@@ -155,7 +156,7 @@ impl SlabFile {
     ///
     /// # Errors
     /// [`DeviceError::InUse`].
-    pub(crate) fn lock(&self, path: &Path) -> Result<(), DeviceError> {
+    pub(crate) fn take_file_lock(&self, path: &Path) -> Result<(), DeviceError> {
         if self.kind == FileKind::BlockDevice {
             return Ok(());
         }
@@ -172,8 +173,9 @@ impl SlabFile {
         }
     }
 
-    /// Ends the lock, so that the slab can be opened again while handles to this store exist.
-    pub(super) fn unlock(&self) {
+    /// Releases the lock of [`Self::take_file_lock`], so that another store can open the slab although handles to this
+    /// store still exist.
+    pub(super) fn release_file_lock(&self) {
         // Fails only where locks are not supported.
         let _ = self.file.unlock();
     }

@@ -106,14 +106,18 @@ impl Device for RingDevice {
 
     fn stop(&self) {
         self.shared.inbox.lock().stopping = true;
-        // Locked until the thread has ended, so that concurrent calls wait too.
-        if let Some(thread) = self.thread.lock().take() {
+
+        // The handle stays locked until the thread has ended, so that concurrent calls wait too.
+        let mut thread_handle = self.thread.lock();
+        if let Some(thread) = thread_handle.take() {
             self.shared.waker.wake();
             if thread.join().is_err() {
                 tracing::error!("the disk thread panicked");
             }
         }
-        self.shared.slab.unlock();
+        drop(thread_handle);
+
+        self.shared.slab.release_file_lock();
     }
 }
 
@@ -159,7 +163,7 @@ impl RingDriver {
 
             let submitted = match self.prepare_to_sleep() {
                 InboxStatus::HasRequests => self.uring.submit(),
-                InboxStatus::Stopping if self.transfers.is_idle() => return self.uring.release(),
+                InboxStatus::Stopping if self.transfers.is_idle() => return self.uring.unregister_file(),
                 InboxStatus::Stopping | InboxStatus::Empty => self.uring.wait(),
             };
             if let Err(error) = submitted {

@@ -25,8 +25,8 @@ impl SyncGroup {
         self.written.push(write);
     }
 
-    /// True if a sync has to start now. One runs at a time, and it starts when at least half of the writes
-    /// have ended, so that concurrent writes share it.
+    /// True if a sync has to start now. Only one sync runs at a time. It waits until at least as many writes have ended
+    /// as are still in flight, so that concurrent writes share it.
     pub(super) fn is_sync_due(&self, writes_in_flight: usize) -> bool {
         self.syncing.is_none() && !self.written.is_empty() && self.written.len() >= writes_in_flight
     }

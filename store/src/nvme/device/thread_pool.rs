@@ -88,23 +88,28 @@ impl Device for ThreadPoolDevice {
     fn stop(&self) {
         self.shared.state.lock().stopping = true;
         self.shared.changed.notify_all();
-        // Locked until the threads have ended, so that concurrent calls wait too.
-        for thread in self.threads.lock().drain(..) {
+
+        // The handles stay locked until the threads have ended, so that concurrent calls wait too.
+        let mut thread_handles = self.threads.lock();
+        for thread in thread_handles.drain(..) {
             if thread.join().is_err() {
                 tracing::error!("a disk thread panicked");
             }
         }
-        self.shared.slab.unlock();
+        drop(thread_handles);
+
+        self.shared.slab.release_file_lock();
     }
 }
 
 impl ThreadPoolShared {
-    /// The loop of one thread.
+    /// Performs transfers on the calling thread, until the device stops and all transfers have ended. The state is
+    /// unlocked during system calls and while waiters are notified.
     fn serve(&self) {
         let mut state = self.state.lock();
         loop {
             let submission = state.transfers.next(Instant::now());
-            // Reads that were late, and transfers that this thread performed.
+            // The ended transfers are reads that have missed their deadline, and those that this thread has performed.
             let mut completed = Vec::new();
             while let Some(transfer) = state.transfers.pop_completed() {
                 completed.push(transfer);

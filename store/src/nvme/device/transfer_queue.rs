@@ -41,8 +41,8 @@ impl TransferQueue {
         }
     }
 
-    /// Takes a read whose deadline has passed, of any urgency, or the first one of an urgency if it was
-    /// abandoned.
+    /// Takes a read that must not start any more, because its deadline has passed or its waiter has abandoned it. Only
+    /// the first read of each urgency is checked, which has the earliest deadline.
     pub(super) fn pop_expired_read(&mut self, now: Instant) -> Option<Transfer> {
         for reads in &mut self.reads {
             let Some(first) = reads.first_entry() else { continue };

@@ -135,9 +135,9 @@ impl Uring {
         }
     }
 
-    /// Releases the file now. The kernel destroys a ring some time after it is closed, and a block device
-    /// would be in use until then.
-    pub(super) fn release(&self) {
+    /// Drops the ring's reference to the slab. The kernel destroys a ring only some time after it is closed, and a
+    /// block device would otherwise be in use until then.
+    pub(super) fn unregister_file(&self) {
         if let Err(error) = self.ring.submitter().unregister_files() {
             tracing::debug!(%error, "the kernel keeps the file until the ring is gone");
         }

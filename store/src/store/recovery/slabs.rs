@@ -222,7 +222,7 @@ impl SlabOpener {
         if !is_first_path {
             return Err(OpenError::SameSlab { path: path.into() });
         }
-        file.lock(path)?;
+        file.take_file_lock(path)?;
 
         if !matches!(content, SlabContent::Slab(_)) {
             write_superblock(&file, path, superblock)?;
@@ -304,7 +304,7 @@ pub(super) fn start_driver(
 
 fn open_locked(path: &Path) -> Result<SlabFile, OpenError> {
     let file = SlabFile::open(path)?;
-    file.lock(path)?;
+    file.take_file_lock(path)?;
     Ok(file)
 }
 
