@@ -20,7 +20,7 @@
 //!     let deadline = Instant::now() + Duration::from_secs(1);
 //!     let connection = Connection::tcp("127.0.0.1:7401", ConnectionOptions::default(), deadline).await?;
 //!     let item = GetItem { key, buffer: BlockBuf::with_capacity(1 << 20) };
-//!     let mut blocks = connection.get(vec![item], Incarnation(0), Urgency::Normal, deadline);
+//!     let mut blocks = connection.get(vec![item], Incarnation::ANY, Urgency::Normal, deadline);
 //!     while let Some(block) = blocks.next().await {
 //!         println!("{:?}: {} bytes", block.result, block.buffer.len());
 //!     }

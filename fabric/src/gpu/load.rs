@@ -28,8 +28,10 @@ use crate::shm::{LeasedBytes, StagingBuf};
 
 /// Maximum number of queued blocks for one GPU. It allows all blocks of two chains of maximum length.
 const QUEUED_BLOCKS_MAX: usize = 2 * CHAIN_BLOCKS_MAX;
-/// A batch is submitted when its blocks fill the ring's length divided by this value. Its blocks share one event, because each
-/// event wakes three threads here and one in the node. Two batches fit into the ring, and take the bus 0.6 ms each by default.
+/// A batch is submitted when its blocks fill 1/N of the ring, where N is this value. Two batches then fit into the
+/// ring, and each occupies the bus for 0.6 ms by default.
+///
+/// The blocks of a batch share one event, because each event wakes three threads here and one in the node.
 const BATCH_DIVISOR: usize = 3;
 
 /// The memory in which a block has arrived. The block is at its start.
@@ -126,7 +128,7 @@ impl LoadQueue {
 /// The state of the thread that submits loads. The streams are first, because dropping them waits for their work.
 struct Loader {
     uploads: Stream,
-    /// Apart from the uploads, so that the bus is busy while a kernel runs.
+    /// Runs the kernels. It is separate from `uploads`, so that the next upload proceeds while a kernel runs.
     kernels: Stream,
     kernel: Arc<Kernel>,
     upload_buffer: UploadBuffer,
@@ -246,7 +248,8 @@ impl Loader {
 
     /// Submits the uploads and the kernel of a load. The caller passes `load` to the waiter afterwards, also after an error.
     fn submit(&self, load: &mut ReservedLoad) -> Result<(), GpuError> {
-        // The node may have reused the memory during the copy, and the get has ended anyway (INV-FENCE).
+        // A block whose lease has ended is skipped: the node may have reused its memory while it was copied to the upload
+        // buffer, and its get has already ended (INV-FENCE).
         if let ArrivedBlock::Leased(leased) = &load.job.block
             && !leased.is_current()
         {

@@ -68,9 +68,12 @@ struct GpuInner {
     /// The half of the ring into which nodes write. Copies from and to the host have a quarter each, so that a stalled
     /// node or a long step of the engine delays only its own kind of transfer.
     remote_ring: Arc<Ring>,
+    /// Length of the longest block that fits into each part of the ring: a quarter of the ring.
+    block_bytes_max: usize,
     loads: LoadQueue,
     saver: Saver,
-    /// Waits for the engine's work and copies nothing, so that other blocks do not wait for that work.
+    /// The stream in which this library waits for the engine's work. It copies nothing, so that the wait delays no
+    /// other block.
     engine_sync: Stream,
     paths: Arc<GpuPaths>,
 }
@@ -112,6 +115,7 @@ impl Gpu {
         let kernel = Arc::new(Kernel::load(&context)?);
         let inner = GpuInner {
             remote_ring: Ring::new(&context, 2 * quarter_bytes)?,
+            block_bytes_max: quarter_bytes,
             loads: LoadQueue::start(&context, &kernel, ordinal, quarter_bytes)?,
             saver: Saver::start(&context, &kernel, ordinal, quarter_bytes.max(step_bytes))?,
             engine_sync: Stream::new(&context)?,
@@ -189,18 +193,17 @@ impl Gpu {
         self.inner.context.check_process()
     }
 
-    /// Verifies that this process can transfer a block to or from some memory.
+    /// Verifies that this process can transfer a block to or from the memory of `scatter_list`.
     ///
     /// # Errors
-    /// `NotDeviceMemory` if the memory is on another GPU; `TooLong` if the ring is too small; `Forked`.
+    /// `NotDeviceMemory` if the memory is on another GPU; `TooLong` if it is longer than a quarter of the ring; `Forked`.
     pub fn check(&self, scatter_list: &ScatterList) -> Result<(), GpuError> {
         self.check_process()?;
         if *scatter_list.context() != *self.inner.context {
             return Err(GpuError::NotDeviceMemory);
         }
 
-        // A block must fit into the smallest part of the ring, which is half as long as the part for nodes.
-        let limit = self.inner.remote_ring.pool.len() / 2;
+        let limit = self.inner.block_bytes_max;
         let len = scatter_list.len();
         if len > limit {
             return Err(GpuError::TooLong { len, limit });
@@ -383,9 +386,11 @@ impl GpuTarget {
         self.scatter_list.len()
     }
 
-    /// Queues a block of `len` bytes, which must fit. `on_placed` receives the crc32 of the placed bytes, or `None` if the
-    /// engine has revoked the memory or the block's lease has ended. The memory has zeros if the crc32 is not
-    /// `expected_crc32`. Returns the job if too many are waiting.
+    /// Queues the copy of a block of `len` bytes into this memory, which must be long enough. Returns `None` if the copy
+    /// was queued, and the refused job if the queue is full.
+    ///
+    /// `on_placed` receives the crc32 of the placed bytes, or `None` if the engine has revoked the memory or the block's
+    /// lease has ended. If the crc32 differs from `expected_crc32`, the kernel replaces the block by zeros.
     pub(crate) fn place(
         self,
         block: ArrivedBlock,

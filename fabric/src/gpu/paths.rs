@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// The first pause of GPUDirect after a failure. It outlasts the pause of an RDMA device after the same failures, so that
-/// the next connection uses host memory.
+/// The first pause of GPUDirect after a failure. The same failures also pause the RDMA device. This pause is the longer
+/// one, so that the device's next connection uses host memory.
 const PAUSE_MIN: Duration = Duration::from_secs(4);
 /// The factor by which the pause grows if GPUDirect fails again within [`PAUSE_MAX`] after the last pause.
 const PAUSE_FACTOR: u32 = 4;
@@ -145,7 +145,8 @@ impl GpuPaths {
         }
     }
 
-    /// Records the end of a connection whose node was asked to write into the ring, where no block has arrived since.
+    /// Records that a connection has ended after its node was asked to write into the ring, and that no block has
+    /// arrived by GPUDirect since that request.
     pub(crate) fn record_failed_connection(&self) {
         self.update_health(DirectHealth::record_failed_connection);
     }

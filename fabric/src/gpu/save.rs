@@ -93,8 +93,10 @@ impl Saver {
         })
     }
 
-    /// Takes snapshots in a stream of the engine, or else in one of its own. It stops before the first block for which no
-    /// memory is free. Each buffer has the length of its scatter list. The context must be current.
+    /// Starts to copy blocks to their staging buffers, each of which has the length of its scatter list. The kernels
+    /// run in `engine_stream`, or else in a stream of this saver.
+    ///
+    /// The result ends before the first block for which no memory is free. The context must be current.
     pub(super) fn snapshot(
         &self,
         blocks: Vec<(ScatterList, StagingBuf)>,

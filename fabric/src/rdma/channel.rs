@@ -115,7 +115,7 @@ impl RdmaChannel {
             Message::allocate(&domain, RDMA_MESSAGES + DEPTHS.receive, RDMA_MESSAGE_BYTES)?;
         let receive_messages = free_messages.split_off(RDMA_MESSAGES);
         for message in receive_messages {
-            pair.receive(message)?;
+            pair.post_receive(message)?;
         }
         Ok(PreparedChannel { pair, free_messages })
     }
@@ -148,9 +148,10 @@ impl RdmaChannel {
         &self.pair
     }
 
-    /// Starts a transfer. If the driver refuses it, the connection has failed.
+    /// Calls `transfer`, which posts a read or a write to the queue pair. If the driver refuses that work request, the
+    /// channel is marked as failed, and the call still returns `Ok`.
     ///
-    /// *Errors*: that of `transfer`, which returns memory that the device cannot register.
+    /// *Errors*: the error of `transfer`, which is the memory that the device cannot register.
     pub(super) fn start_transfer<T>(
         &self,
         transfer: impl FnOnce(&QueuePair) -> Result<PostOutcome, T>,
@@ -291,7 +292,7 @@ impl RdmaChannel {
         let is_signal = message.as_slice().is_empty();
         if is_signal {
             // There is nothing to read, so the buffer can receive again at once.
-            self.pair.receive(message).map_err(|_| ChannelError::Driver)?;
+            self.pair.post_receive(message).map_err(|_| ChannelError::Driver)?;
         } else if state.unread_messages.len() < RDMA_MESSAGES {
             state.unread_messages.push_back(message);
         } else {
@@ -347,7 +348,8 @@ impl RdmaChannel {
         filled_bytes
     }
 
-    /// Returns the first message to the device, which receives another one into it.
+    /// Gives the buffer of the first unread message back to the device, after its last byte was read. The peer is owed
+    /// a credit for it, and gets a signal once enough credits are owed.
     fn release_first_message(&self, state: &mut ChannelState) {
         state.read_offset = 0;
         let Some(message) = state.unread_messages.pop_front() else { return };
@@ -358,7 +360,7 @@ impl RdmaChannel {
         state.credit.record_read();
         let credit_signal = state.credit.take_signal();
         // The buffer is posted before the signal, which allows the peer to send into it.
-        let mut posted = self.pair.receive(message);
+        let mut posted = self.pair.post_receive(message);
         if posted.is_ok()
             && let Some(immediate) = credit_signal
         {

@@ -265,7 +265,8 @@ impl RdmaListener {
         Ok(id)
     }
 
-    /// Releases a removed device, by the id that listened there. Connections release it themselves.
+    /// Handles the removal of the device at which the id `removed` was listening: drops the id and the device's domain,
+    /// and schedules the check for its return. Each connection releases its own resources.
     fn remove_device(&self, removed: CmIdKey) {
         let mut state = self.state.lock();
         let endpoint = state.endpoints.iter_mut().find(|endpoint| endpoint.has_id(removed));
@@ -324,8 +325,8 @@ impl ConnectionRequest {
         self.id.peer_address()
     }
 
-    /// Returns an address that distinguishes the peer from others by its first 64 bits. All GIDs of a subnet begin alike, so
-    /// the halves of a GID are swapped.
+    /// Returns an address whose first 64 bits distinguish the peer from other peers. The first half of a GID is the
+    /// same for the whole subnet, so the two halves of a GID are swapped.
     pub(crate) fn peer_identity(&self) -> Option<IpAddr> {
         match self.peer_address()?.ip() {
             IpAddr::V6(gid) if self.id.uses_gids() => {

@@ -104,7 +104,8 @@ impl RegisteredDevice {
         self.staging.as_ref().map(|staging| &staging.memory)
     }
 
-    /// Returns the ring of a GPU if nodes are to write there.
+    /// Returns the ring of a GPU if nodes may write there: this device has registered the ring, and GPUDirect is
+    /// neither disabled nor paused.
     pub(super) fn ring_of<'a>(&self, gpu: &'a Gpu) -> Option<&'a Arc<Ring>> {
         let ring = gpu.remote_ring();
         let rings = self.rings.read();

@@ -112,7 +112,7 @@ pub(super) fn plan_routes(
     for &position in &in_use {
         ordered.push(route_of(&pairings, position, 0));
     }
-    // If the node's device fails, a GPU keeps its own NIC.
+    // The first spares lead from the same NICs to other devices, so that a GPU keeps its NIC if the node's device fails.
     for &position in &in_use {
         if pairings[position].targets.len() > 1 {
             ordered.push(route_of(&pairings, position, 1));

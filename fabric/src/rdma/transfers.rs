@@ -69,8 +69,10 @@ impl ExposedMemory {
         self.device.ring_of(gpu).is_some()
     }
 
-    /// Waits for slots for the blocks of a get, as far as they fit into their memory together. All slots are in the same
-    /// memory, so that the call holds nothing while it waits.
+    /// Waits for the slots into which the node will write the blocks of a get, and leaves each slot in its buffer.
+    ///
+    /// The call reserves slots in only one memory, a GPU's ring or the staging memory, and only as many as fit there
+    /// together. It takes them all at once, so that it holds no slot while it waits for others.
     pub(crate) async fn reserve(&self, items: &mut [GetItem]) {
         // The first block decides between the ring of its GPU and the staging memory.
         let ring = items.first().and_then(|item| self.ring_for(&item.buffer)).cloned();
@@ -147,8 +149,9 @@ impl ExposedMemory {
         Some(buffers.into_iter().map(TransitMemory::Staged).collect())
     }
 
-    /// Returns where the node is to write each block of a get, and takes free slots for blocks without one. A block without
-    /// a place is sent as messages. The result is empty if all are.
+    /// Returns where the node is to write each block of a get. A block without a reserved slot takes one if one is
+    /// free. Otherwise its place is `None`, and the node sends it as messages. The result is empty if no block has a
+    /// place.
     pub(crate) fn places(&self, items: &mut [GetItem]) -> Vec<Option<RemoteMemory>> {
         let mut places = Vec::with_capacity(items.len());
         for item in items {
@@ -188,7 +191,8 @@ impl ExposedMemory {
         }
     }
 
-    /// Records that the node is asked to write to the ring of `gpu`, unless it was asked to write to a ring before.
+    /// Remembers how many bytes GPUDirect has loaded into `gpu` when this connection first uses it. When the connection
+    /// ends, an unchanged count shows that GPUDirect has failed. Later calls do nothing.
     fn record_gpudirect_use(&self, gpu: &Gpu) {
         let paths = gpu.paths();
         self.first_gpudirect_use.get_or_init(|| GpuDirectUse {
@@ -220,7 +224,8 @@ impl ExposedMemory {
     }
 }
 
-/// Whether the node's device is to write the block.
+/// Whether the node's device is to write a block into a slot, because the block is for a GPU or is long enough. Other
+/// blocks are sent as messages.
 fn needs_slot(buffer: &BlockBuf) -> bool {
     buffer.gpu().is_some() || buffer.rdma_slot_bytes() >= RDMA_TRANSFER_BYTES_MIN
 }
@@ -236,8 +241,10 @@ impl RdmaTransfers {
         Self { channel: Arc::clone(channel) }
     }
 
-    /// Writes `payload` to the client's memory, and then drops it. Frames that are written later arrive later. Returns
-    /// the payload if the device cannot register it; it then has to be sent as bytes.
+    /// Starts to write `payload` to the client's memory, and drops it when the write has ended. Frames that are written
+    /// later arrive after the payload.
+    ///
+    /// *Errors*: returns the payload if the device cannot register it. The caller then sends it as messages.
     pub(crate) fn write_block<P: AsRef<[u8]> + Send + 'static>(
         &self,
         payload: P,
@@ -277,7 +284,7 @@ impl RdmaTransfers {
             })
         });
         async move {
-            // A slot that the device cannot register is as useless as none.
+            // For the client, a slot that the device cannot register has the same effect as a node without a free slot.
             started.map_err(|_| BlockStatus::Full)?;
             match filled.await {
                 Ok(Ok(slot)) => Ok(slot),

@@ -78,7 +78,8 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
     async fn accept(&self) -> io::Result<ConnectionRequest> {
         loop {
             let request = self.listener.next().await?;
-            // A request has no descriptor yet, but its channel needs some. A new one shows how many are left.
+            // The guard decides by the number of a new file descriptor whether enough are left. A request has none yet,
+            // although its channel will need some, so a temporary socket stands in for it.
             let probe = UnixDatagram::unbound();
             let accepted = probe.map(|descriptor| (descriptor, request));
             if let Some((_, request)) = self.guard.admit(accepted).await {
@@ -98,7 +99,8 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
         let (input, output) = split(&channel);
         let rdma = Some(RdmaTransfers::new(&channel));
 
-        // Threads near the device take the slots of its puts from the memory near it.
+        // The connection runs on threads of the device's NUMA node. A thread prefers the memory of its own NUMA node, so
+        // the slots that the device fills for puts are near the device.
         let numa_node = device_locality(&channel).numa_node_number();
         let runtime = numa_node.and_then(|number| service.runtime_on(number));
         let channel_runtime = runtime.clone().unwrap_or_else(Handle::current);

@@ -114,7 +114,8 @@ impl Connection {
         let connecting = async {
             let stream = UnixStream::connect(socket).await?;
 
-            // The node serves the connection near the client's GPU, or else near this thread.
+            // The handshake names the NUMA node on which the node is to serve this connection: that of the client's GPU,
+            // or else that of this thread.
             let gpu_numa_node = options.memory.gpu_locality().and_then(Locality::numa_node_number);
             let staging = options.memory.staging()?;
             let numa_node = gpu_numa_node.or_else(NumaNode::current_number);

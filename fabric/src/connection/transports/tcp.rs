@@ -29,7 +29,7 @@ pub async fn serve_tcp<S: BlockService>(listener: TcpListener, service: Arc<S>, 
     serve_tcp_with_timeouts(listener, service, shutdown, ConnectionTimeouts::default()).await;
 }
 
-/// [`serve_tcp`] with other timeouts than the defaults.
+/// Serves blocks like [`serve_tcp`], with these timeouts in place of the defaults.
 pub async fn serve_tcp_with_timeouts<S: BlockService>(
     listener: TcpListener,
     service: Arc<S>,

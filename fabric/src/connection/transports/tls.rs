@@ -28,7 +28,7 @@ use crate::topology::Locality;
 /// Encrypted bytes that a TLS connection reads from its socket at once.
 const TLS_READ_BYTES: usize = 64 << 10;
 
-/// [`crate::serve_tcp_with_timeouts`] for peers with a certificate of the same authority.
+/// Serves blocks like [`crate::serve_tcp_with_timeouts`], but with TLS and only to peers with a certificate of the cluster.
 ///
 /// *Cancel safety*: dropping the future ends all connections at once.
 pub async fn serve_tls<S: BlockService>(
@@ -109,7 +109,7 @@ impl Connection {
         }
     }
 
-    /// [`Connection::tcp`] to a node with a certificate of the same authority.
+    /// Connects to `addr` (`host:port`) with TLS, and performs the handshake. The node needs a certificate of the cluster.
     ///
     /// # Errors
     /// [`ConnectError`]; its kind states whether to retry, re-route or stop.
@@ -228,7 +228,7 @@ impl ReadHalf for TlsReadHalf {
                         filled += count;
                         total_bytes += count;
                     }
-                    // The bytes so far come first. The next read returns the error or the end again.
+                    // The bytes that were read are returned first. The next call finds the error or the end again.
                     _ if total_bytes > 0 => return Ok(total_bytes),
                     error_or_end => return error_or_end,
                 }

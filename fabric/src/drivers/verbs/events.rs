@@ -372,7 +372,7 @@ impl CmId {
         if self.uses_gids() { GID_REQUEST_HEADER_BYTES } else { 0 }
     }
 
-    /// Requests the connection from the peer, with this private data.
+    /// Requests the connection from the peer, with this private data. An event reports the answer.
     pub(super) fn connect(&self, private_data: &[u8]) -> Result<(), VerbsError> {
         let mut with_header = vec![0; self.request_header_bytes()];
         with_header.extend(private_data);

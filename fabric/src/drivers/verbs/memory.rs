@@ -145,8 +145,8 @@ impl ProtectionDomain {
                 let _started = std::thread::Builder::new()
                     .spawn_scoped(scope, move || self.register_share(arena, share, thread_count));
             }
-            // This thread registers the first share, and that of any thread that has not started. For the other shares
-            // it finds the results of their threads.
+            // Each piece is registered only once. This loop therefore collects the results of the other threads, and
+            // registers the rest: the first share, and the share of any thread that could not be started.
             for share in 0..thread_count {
                 self.register_share(arena, share, thread_count)?;
             }

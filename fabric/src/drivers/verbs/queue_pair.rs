@@ -208,8 +208,9 @@ impl QueuePair {
         result
     }
 
-    /// Receives the next message into `message`.
-    pub(crate) fn receive(&self, message: Message) -> Result<(), VerbsError> {
+    /// Gives `message` to the device as the buffer for an incoming message, without waiting. A completion returns the
+    /// buffer when a message has arrived in it.
+    pub(crate) fn post_receive(&self, message: Message) -> Result<(), VerbsError> {
         let mut local = local_memory(message.start(), message.capacity(), message.local_key());
         self.post(WorkRequest::Receive(message), |request_id| {
             let mut request =
@@ -223,21 +224,21 @@ impl QueuePair {
         })
     }
 
-    /// Sends a message with a number, which the verbs call immediate data.
+    /// Starts to send a message with a number, which the verbs call immediate data. A completion returns the buffer.
     pub(crate) fn send(&self, message: Message, immediate: u32) -> Result<(), VerbsError> {
         let local = local_memory(message.start(), message.as_slice().len(), message.local_key());
         self.post_send(WorkRequest::Send(message), Some(local), SendOperation::Send { immediate })
     }
 
-    /// Sends a number without a message.
+    /// Starts to send a number without a message.
     pub(crate) fn signal(&self, immediate: u32) -> Result<(), VerbsError> {
         self.post_send(WorkRequest::Signal, None, SendOperation::Send { immediate })
     }
 
-    /// Writes `payload` to the peer's memory. Messages that are sent later arrive later. `on_done` receives the payload
-    /// when the device has read all of it.
+    /// Starts to write `payload` to the peer's memory. Messages that are sent later arrive after the payload. `on_done`
+    /// receives the payload when the device has finished with it.
     ///
-    /// *Errors*: the payload, if the device cannot register its memory.
+    /// *Errors*: returns the payload if the device cannot register its memory.
     pub(crate) fn write<P: AsRef<[u8]> + Send + 'static>(
         &self,
         payload: P,
@@ -259,9 +260,9 @@ impl QueuePair {
         Ok(PostOutcome(posted))
     }
 
-    /// Fills `slot` from the peer's memory and passes it to `on_done`.
+    /// Starts to fill `slot` from the peer's memory. `on_done` receives the slot and the result when the read has ended.
     ///
-    /// *Errors*: the slot, if the device cannot register its memory.
+    /// *Errors*: returns the slot if the device cannot register its memory.
     pub(crate) fn read<S: AsMut<[u8]> + Send + 'static>(
         &self,
         slot: S,
@@ -346,7 +347,8 @@ impl QueuePair {
         unsafe { self.id.raw.as_ref() }.qp
     }
 
-    /// Takes all available completions and requests a notification for the next one. Returns their number.
+    /// Appends all available completions to `into`, and returns their number. Also requests a notification for the next
+    /// completion, which ends [`QueuePair::wait`].
     pub(crate) fn poll_completions(&self, into: &mut Vec<WorkCompletion>) -> Result<usize, VerbsError> {
         // The notification is requested first, so that a completion right after the poll is not missed.
         self.completions.request_notification()?;
