@@ -31,7 +31,8 @@ pub(super) struct Divergence<'a> {
 }
 
 impl Divergence<'_> {
-    /// Returns how many of the first `held` blocks are equal.
+    /// Returns how many leading blocks of the chain equal those of the run, for members that hold `held` blocks of the
+    /// run. Also adds the position at which their match may continue in another run to `pending`.
     #[inline]
     pub(super) fn common_blocks(&mut self, held: usize) -> u32 {
         if held != self.last_held {

@@ -37,8 +37,11 @@ impl RunPrediction {
         Some(BlockLocation { offset: offset as u32, ..self.location })
     }
 
-    /// Estimates the number of equal blocks from block `at` on, if `location` is as predicted. The sample that is in
-    /// the table gives the minimum, the next one the maximum.
+    /// Estimates the minimum and the maximum number of blocks that chain and run have in common from block `at` on.
+    /// They diverge after the last sample that the table contains, and no later than at the next sample.
+    ///
+    /// Returns `0..0`, which means no estimate, if block `at` is behind that sample or is not at its predicted
+    /// `location`.
     #[inline]
     pub(super) fn common_range(self, at: usize, location: BlockLocation) -> Range<usize> {
         let Some(common_min) = (self.sample_at + 1).checked_sub(at) else { return 0..0 };
@@ -50,7 +53,8 @@ impl RunPrediction {
 }
 
 impl PrefixIndex {
-    /// Prefetches the table slots of the samples.
+    /// Prefetches the table slots of evenly spaced blocks of a long chain. [`Self::predict_run`] looks these samples up
+    /// later.
     #[inline]
     pub(super) fn prefetch_samples(&self, chain: &[u64], guard: &Guard) {
         let Some(step) = sample_distance(chain) else { return };
@@ -61,7 +65,8 @@ impl PrefixIndex {
         }
     }
 
-    /// Queries the table for the samples, and prefetches the run of the last one that it contains.
+    /// Predicts the run in which the match of a long chain ends, and prefetches that run. It is the run of the last of
+    /// the chain's evenly spaced samples that the table contains.
     #[inline]
     pub(super) fn predict_run(&self, chain: &[u64], guard: &Guard) -> Option<RunPrediction> {
         let step = sample_distance(chain)?;

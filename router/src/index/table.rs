@@ -338,8 +338,8 @@ impl TableShard {
         Self { slots: SharedWords::empty(), len: AtomicUsize::new(0) }
     }
 
-    /// Returns slots with space for another entry. A quarter of them stays empty: with an eighth, an insertion passes
-    /// a dozen entries.
+    /// Returns the slots of the shard, after resizing them if another entry would fill more than three quarters. With a
+    /// limit of seven eighths, an insertion would pass a dozen entries.
     #[inline]
     fn reserve_slot<'g>(
         &'g self,

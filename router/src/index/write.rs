@@ -244,7 +244,8 @@ impl<'g> LockedRun<'g, '_> {
         blocks: &[u64],
     ) -> Option<AddedBlocks> {
         let body = self.body_with_block(offset, blocks[0])?;
-        // Only published blocks count. The writer of any other block has withdrawn it before it released this lock.
+        // Only published blocks count. An unpublished hash is left over from an append that has failed, whose writer has
+        // removed the block from the table before it released this lock.
         let count = body.common_blocks(offset, blocks);
         if count == 0 {
             return None;
@@ -414,8 +415,8 @@ impl<'g> LockedRun<'g, '_> {
         self.index.runs.free(self.number);
     }
 
-    /// Removes blocks that no member holds, if they are a quarter of the run. The held blocks at the start stay, and
-    /// all others move to runs of their own.
+    /// Drops the blocks that no member holds, if they are at least a quarter of the run. A run has no gaps, so only the
+    /// held blocks at its start stay. Each later stretch of held blocks moves to a new run.
     fn compact(&mut self, body: RunBody<'g>) {
         self.counts.removed = 0;
         let hashes: Vec<u64> = body.block_hashes().collect();

@@ -1,4 +1,6 @@
 //! Speeds at which workers load blocks from each source.
+//!
+//! A *link* is the way from one source to a worker. The router learns one speed for each link.
 
 use hearth_proto::{NodeId, Tier};
 
@@ -19,9 +21,9 @@ pub struct SourceTier {
     pub tier: Tier,
 }
 
-/// The speeds of all links.
+/// The learned speed of each link, and the bytes in flight on it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct LoadPaths {
+pub(super) struct LoadSpeeds {
     links: LinkModels,
 }
 
@@ -34,8 +36,10 @@ impl SourceTier {
         }
     }
 
-    /// Returns the link from this source to a worker with its `node`. The workers of a host share its network, so that
-    /// link belongs to the node, and its speed is still known after a restart of an engine.
+    /// Returns the link from this source to a worker, whose host has the storage node `node`.
+    ///
+    /// The workers of a host share its network, so the link from the rest of the cluster is identified by `node` if
+    /// that is known. Its speed then survives the restart of an engine. All other links are identified by the worker.
     pub(super) fn link(self, worker: WorkerId, node: Option<NodeId>) -> LinkId {
         let path = match self.origin {
             Origin::Worker => worker.0,
@@ -65,12 +69,14 @@ impl SourceTier {
     }
 }
 
-impl LoadPaths {
+impl LoadSpeeds {
+    /// Returns the speed of a link, or the prior of its source if the link is unknown.
     pub(super) fn speed(&self, source_tier: SourceTier, link: LinkId) -> LinkSpeed {
         self.links.speed(link).unwrap_or_else(|| source_tier.prior())
     }
 
-    /// Learns from a measured transfer. Transfers over links beyond the limit are ignored.
+    /// Learns the speed of a link from a measured transfer. The transfer is ignored if its link is new and the limit on
+    /// the number of links is reached.
     pub(super) fn report(
         &mut self,
         source_tier: SourceTier,
@@ -102,11 +108,14 @@ impl LoadPaths {
         }
     }
 
-    /// Removes the links of a worker. Those of its node stay.
+    /// Forgets the speeds of the links that are identified by a worker. The links from the cluster to the worker's host
+    /// stay if they are identified by its node, because other workers share them.
     pub(super) fn remove_worker(&mut self, worker: WorkerId) {
         for origin in [Origin::Worker, Origin::OwnNode, Origin::Cluster] {
             for tier in [Tier::Host, Tier::Nvme] {
-                self.links.remove(SourceTier { origin, tier }.link(worker, None));
+                // Without a node, the link from the cluster is identified by the worker too.
+                let link = SourceTier { origin, tier }.link(worker, None);
+                self.links.remove(link);
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smallvec::SmallVec;
 
-use super::load_speeds::LoadPaths;
+use super::load_speeds::LoadSpeeds;
 use crate::placement::{LOAD_SOURCES_MAX, LinkId, RESERVATIONS_MAX, RequestId};
 
 /// Time after which a transfer counts as ended if no report ends it, so that a lost report does not make its link
@@ -38,12 +38,13 @@ pub(super) struct LoadsInFlight {
 }
 
 impl LoadsInFlight {
-    /// Starts the transfers of a request. Requests beyond the limit are ignored.
+    /// Counts the loads of a request as bytes in flight on their links. Does nothing if the request is already counted,
+    /// or if [`RESERVATIONS_MAX`] requests are.
     pub(super) fn begin(
         &mut self,
         request: RequestId,
         loads: RequestLoads,
-        paths: &mut LoadPaths,
+        speeds: &mut LoadSpeeds,
         now_ms: u64,
     ) {
         if loads.is_empty() || self.requests.len() >= RESERVATIONS_MAX || self.requests.contains_key(&request)
@@ -51,7 +52,7 @@ impl LoadsInFlight {
             return;
         }
         for LinkLoad { link, bytes } in &loads {
-            paths.begin_transfer(*link, *bytes);
+            speeds.begin_transfer(*link, *bytes);
         }
         let ends_ms = now_ms.saturating_add(LOAD_IN_FLIGHT_MS_MAX);
         self.ends.insert((ends_ms, request));
@@ -59,21 +60,21 @@ impl LoadsInFlight {
     }
 
     /// Ends the transfers of a request, successfully or not.
-    pub(super) fn end(&mut self, request: RequestId, paths: &mut LoadPaths) {
+    pub(super) fn end(&mut self, request: RequestId, speeds: &mut LoadSpeeds) {
         if let Some(StartedLoads { ends_ms, loads }) = self.requests.remove(&request) {
             self.ends.remove(&(ends_ms, request));
             for LinkLoad { link, bytes } in loads {
-                paths.end_transfer(link, bytes);
+                speeds.end_transfer(link, bytes);
             }
         }
     }
 
     /// Ends all transfers that have timed out.
-    pub(super) fn expire(&mut self, paths: &mut LoadPaths, now_ms: u64) {
+    pub(super) fn expire(&mut self, speeds: &mut LoadSpeeds, now_ms: u64) {
         while let Some(&(ends_ms, request)) = self.ends.first()
             && ends_ms <= now_ms
         {
-            self.end(request, paths);
+            self.end(request, speeds);
         }
     }
 }

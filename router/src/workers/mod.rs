@@ -23,7 +23,7 @@ use std::collections::btree_map::Entry;
 use hearth_proto::{NodeId, Tier, hex};
 
 pub use self::ids::{FamilyId, WorkerRef, session_id};
-use self::load_speeds::LoadPaths;
+use self::load_speeds::LoadSpeeds;
 pub use self::load_speeds::SourceTier;
 use self::loads_in_flight::{LinkLoad, LoadsInFlight, RequestLoads};
 pub use self::request::{RoutingDecision, RoutingError, RoutingRequest, WorkerCandidate};
@@ -54,7 +54,7 @@ pub struct Fleet {
     workers: BTreeMap<WorkerId, WorkerState>,
     /// The speed of prefills for new workers of each family.
     families: BTreeMap<FamilyId, PrefillModel>,
-    load_paths: LoadPaths,
+    load_speeds: LoadSpeeds,
     reservations: ReservationTable,
     sessions: Sessions,
     working_sets: WorkingSets,
@@ -77,7 +77,7 @@ impl Fleet {
             settings,
             workers: BTreeMap::new(),
             families: BTreeMap::new(),
-            load_paths: LoadPaths::default(),
+            load_speeds: LoadSpeeds::default(),
             reservations: ReservationTable::default(),
             sessions: Sessions::default(),
             working_sets: WorkingSets::default(),
@@ -107,7 +107,7 @@ impl Fleet {
         }
         for (source_tier, transfer) in &report.transfers {
             let link = source_tier.link(worker.id, report.node);
-            report_outcome.count(self.load_paths.report(*source_tier, link, *transfer));
+            report_outcome.count(self.load_speeds.report(*source_tier, link, *transfer));
         }
         state.update(report, now_ms, &mut report_outcome);
         report_outcome
@@ -128,7 +128,7 @@ impl Fleet {
     /// Removes a worker. Its reservations stay until they are complete or expire.
     pub fn remove_worker(&mut self, worker: WorkerId) {
         self.workers.remove(&worker);
-        self.load_paths.remove_worker(worker);
+        self.load_speeds.remove_worker(worker);
         self.working_sets.remove_worker(worker);
     }
 
@@ -188,14 +188,14 @@ impl Fleet {
     /// Records that the prompt of a request is computed.
     pub fn prefill_done(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
         self.expire(now_ms);
-        self.loads_in_flight.end(request, &mut self.load_paths);
+        self.loads_in_flight.end(request, &mut self.load_speeds);
         self.reservations.prefill_done(request, now_ms)
     }
 
     /// Records that a request is complete, successfully or not.
     pub fn complete(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
         self.expire(now_ms);
-        self.loads_in_flight.end(request, &mut self.load_paths);
+        self.loads_in_flight.end(request, &mut self.load_speeds);
         self.working_sets.complete(request, now_ms);
         self.reservations.complete(request, now_ms)
     }
@@ -236,7 +236,7 @@ impl Fleet {
     fn expire(&mut self, now_ms: u64) {
         self.reservations.expire(now_ms);
         self.working_sets.expire(now_ms);
-        self.loads_in_flight.expire(&mut self.load_paths, now_ms);
+        self.loads_in_flight.expire(&mut self.load_speeds, now_ms);
     }
 
     /// Places a request that may have been placed before. Its earlier reservation does not count as load, and its
@@ -295,7 +295,8 @@ impl Fleet {
             && let Some(worker) = worker_on_storing_host(prompt, &workers, worker_candidates)
         {
             preferred = Some(worker);
-            // The session adds nothing to the working set that this host had before. Only a queue sends it elsewhere.
+            // This host has served the session before, so the session adds nothing to its working set, and evictions do
+            // not count. Only a long queue can make another worker better.
             settings.eviction_percent = 0;
         }
 
@@ -343,8 +344,8 @@ impl Fleet {
             let disks = SourceTier { origin: Origin::Worker, tier: Tier::Nvme };
             self.add_source(&mut worker_prefix, candidate, disks, prefix.disk_blocks);
         } else {
-            // The segments of a prompt alternate between nodes in any order. With the slowest first, no plan assumes
-            // that the worker can load the fast ones without the others.
+            // The segments of a prompt are spread over the sources in any order. The slowest source is listed first, so
+            // that no plan assumes that the worker can load a prefix from the fast sources alone.
             let mut prefix_blocks = prefix.host_blocks;
             for (origin, tier, blocks) in stored.slowest_first() {
                 prefix_blocks += blocks;
@@ -363,7 +364,7 @@ impl Fleet {
         prefix_blocks: u32,
     ) {
         let link = source_tier.link(candidate.worker.id, candidate.stored.node);
-        let speed = self.load_paths.speed(source_tier, link);
+        let speed = self.load_speeds.speed(source_tier, link);
         let source = LoadSource { tier: source_tier.tier, origin: source_tier.origin, prefix_blocks, speed };
         worker_prefix.add(source).expect("the number of sources is within the limit");
     }
@@ -390,8 +391,8 @@ impl Fleet {
             let loads =
                 self.request_loads(placement.worker, node, &placement.plan, request.prompt.block_bytes());
             // The transfers replace those of an earlier placement of the request.
-            self.loads_in_flight.end(routing_request.request, &mut self.load_paths);
-            self.loads_in_flight.begin(routing_request.request, loads, &mut self.load_paths, now_ms);
+            self.loads_in_flight.end(routing_request.request, &mut self.load_speeds);
+            self.loads_in_flight.begin(routing_request.request, loads, &mut self.load_speeds, now_ms);
         }
 
         if let Some(session) = routing_request.session {
@@ -422,7 +423,7 @@ impl Fleet {
         for step in &plan.loads {
             let source_tier = SourceTier { origin: step.origin, tier: step.tier };
             let link = source_tier.link(worker, node);
-            self.load_paths.add_link(source_tier, link);
+            self.load_speeds.add_link(source_tier, link);
             loads.push(LinkLoad { link, bytes: u64::from(step.blocks) * block_bytes });
         }
         loads

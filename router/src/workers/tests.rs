@@ -183,7 +183,7 @@ fn loads_in_flight_delay_later_ones_until_they_end() {
     let stored = StoreSources { other_memory_blocks: 99, ..StoreSources::default() };
     let candidates = [WorkerCandidate { stored, ..candidate(0, 0, 0, 0) }];
     let start =
-        |fleet: &Fleet| fleet.load_paths.speed(source_tier, source_tier.link(worker(0).id, None)).start_s();
+        |fleet: &Fleet| fleet.load_speeds.speed(source_tier, source_tier.link(worker(0).id, None)).start_s();
     let before = start(&fleet);
     fleet.place(&ask(1), &candidates, NOW_MS).unwrap();
     let busy = start(&fleet);

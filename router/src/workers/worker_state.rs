@@ -99,7 +99,8 @@ impl WorkerState {
         }
     }
 
-    /// Applies everything but the measurements.
+    /// Records the load, the capacity, the block size and the draining state from a report, and counts each value in
+    /// `report_outcome`. A value that is out of range keeps the previous one.
     pub(super) fn update(&mut self, report: &WorkerReport, now_ms: u64, report_outcome: &mut ReportOutcome) {
         if let Some(load) = report.load {
             let outcome = load.check();
@@ -144,8 +145,9 @@ impl ReportedLoad {
         Ok(())
     }
 
-    /// Returns the maximum of the reported and the expected load. Placed requests appear in later reports too, and
-    /// requests that bypass the router appear only there.
+    /// Returns the maximum of this reported load and the load that the router expects from its placements. A sum would
+    /// count placed requests twice, because they appear in later reports too. Requests that bypass the router appear
+    /// only in reports.
     fn max_with(self, expected: WorkerLoad) -> WorkerLoad {
         let mut load = expected;
         let queue = expected.queue.total();

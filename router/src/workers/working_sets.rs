@@ -74,9 +74,10 @@ impl WorkingSets {
         let Reservation { request, worker, expires_ms, .. } = *reservation;
         let mut tokens = reservation.new_tokens.saturating_add(reservation.cached_tokens);
         if let Some(earlier) = self.remove(session) {
-            // Agents send short requests between their turns, for example to generate a title.
+            // One request shrinks a session by at most half, because agents send short requests between their turns,
+            // for example to generate a title.
             tokens = tokens.max(earlier.tokens / 2);
-            // Retries and parallel requests have no pause.
+            // A retry or a parallel request begins before the earlier request has ended, and has no pause to learn from.
             if let Some(pause_ms) = now_ms.checked_sub(earlier.end_ms) {
                 self.learn_pause(pause_ms);
             }

@@ -1,8 +1,13 @@
 //! Application of reports to a partition.
 //!
-//! The names of a worker are the truth about its blocks, and the index follows them: a block is in a level as long as
-//! one of the level's tiers has it. The index may have fewer blocks than the names, because of evictions or because
-//! two names refer to one block, but never more.
+//! A report changes two structures:
+//!
+//! - The worker's *names* map each hash that its engine reports to a block of the index, and to the tiers that have it.
+//! - The index has a *member* for each *level* of the worker. The levels are GPU memory, GPU or host memory, and any
+//!   tier, each wider than the one before. A block is in a level as long as one of the level's tiers has it.
+//!
+//! The names are authoritative, and the index follows them. The index may have fewer blocks than the names, because of
+//! evictions or because two names refer to one block, but never more.
 
 use hearth_proto::Tier;
 
@@ -154,7 +159,8 @@ impl Partition {
         applied
     }
 
-    /// Adds the blocks of a checked report to the worker's names and to the index. `blocks` is scratch memory.
+    /// Adds the blocks of a checked report to the worker's names and to the index. `blocks` is scratch memory for the
+    /// hashes that the blocks have in the index.
     fn add_chain(
         &self,
         worker: &PartitionWorker,
@@ -163,14 +169,15 @@ impl Partition {
         stored: &StoredBlocks<'_>,
         blocks: &mut Vec<u64>,
     ) -> Result<AppliedBlocks, ChangeError> {
-        let seed = self.chain_seed(state, stored);
-        let parent = self.resolve_blocks(state, stored, seed, blocks)?;
-        self.open_level(worker, state, tier)?;
+        let salted_seed = self.salted_seed(state, stored);
+        let parent = self.compute_index_hashes(state, stored, salted_seed, blocks)?;
+        self.ensure_level_member(worker, state, tier)?;
+        let applied = self.update_names_and_index(state, tier, stored, parent, blocks);
 
-        // The blocks get their names even if the index is full, so they get their seed in that case too.
-        let applied = self.update_index(state, tier, stored, parent, blocks);
+        // Later reports that continue the chain may omit its salt, so the names remember the seed. This happens even if
+        // the index is full, because the names were added all the same.
         if !stored.tokens.is_empty() {
-            state.names.set_seed(stored.hashes, seed);
+            state.names.set_seed(stored.hashes, salted_seed);
         }
         applied
     }
@@ -186,8 +193,9 @@ impl Partition {
         Ok(())
     }
 
-    /// Returns the seed for the local hashes of a chain with a salt: the chain's own salt, or that of the parent.
-    fn chain_seed(&self, state: &PartitionWorkerState, stored: &StoredBlocks<'_>) -> Option<u64> {
+    /// Returns the seed with which the tokens of a salted chain are hashed. It follows from the salt in the report, or
+    /// else is inherited from the parent block. Returns `None` for a chain without a salt.
+    fn salted_seed(&self, state: &PartitionWorkerState, stored: &StoredBlocks<'_>) -> Option<u64> {
         match stored.salt {
             Some(salt) => Some(self.block_seed(Some(salt))),
             None => stored.parent.and_then(|parent| state.names.seed(parent)),
@@ -196,11 +204,11 @@ impl Partition {
 
     /// Replaces `blocks` by the hashes that identify the reported blocks in the index. Returns the hash of their parent
     /// in the index.
-    fn resolve_blocks(
+    fn compute_index_hashes(
         &self,
         state: &mut PartitionWorkerState,
         stored: &StoredBlocks<'_>,
-        seed: Option<u64>,
+        salted_seed: Option<u64>,
         blocks: &mut Vec<u64>,
     ) -> Result<Option<u64>, ChangeError> {
         blocks.clear();
@@ -216,15 +224,16 @@ impl Partition {
                 _ => return Err(ChangeError::UnknownParent),
             },
         };
-        let seed = seed.unwrap_or(self.block_seed(None));
+        let seed = salted_seed.unwrap_or(self.block_seed(None));
         let locals =
             hashes::hash_blocks(stored.tokens, self.key().block_size(), seed, &mut state.scratch_bytes);
         hashes::push_sequence_hashes(parent, locals, blocks);
         Ok(parent)
     }
 
-    /// Creates the index member for the level of a tier, if the worker needs another one.
-    fn open_level(
+    /// Ensures that the worker has an index member to which the blocks of `tier` can be added. A level shares the
+    /// member of a narrower level until its first report, and then gets a copy of that member.
+    fn ensure_level_member(
         &self,
         worker: &PartitionWorker,
         state: &mut PartitionWorkerState,
@@ -244,8 +253,9 @@ impl Partition {
         Ok(())
     }
 
-    /// Updates the worker's names with a report, and then the index.
-    fn update_index(
+    /// Updates the worker's names with a report, and then the index. `parent` and `blocks` are the hashes that the
+    /// reported blocks have in the index.
+    fn update_names_and_index(
         &self,
         state: &mut PartitionWorkerState,
         tier: Tier,
@@ -279,7 +289,7 @@ impl Partition {
             }
         }
 
-        // Wider levels first, so that no query finds fewer blocks in a wider level than in a narrower one.
+        // Wider levels are updated first, so that no query finds fewer blocks in a wider level than in a narrower one.
         let mut outcome = Ok(applied);
         for (level, member) in state.levels.members().rev() {
             let added = if level < level_of(tier) {
@@ -287,7 +297,7 @@ impl Partition {
             } else if is_token_hash {
                 self.add_to_index(member, parent, blocks)
             } else {
-                self.add_named(state, member, parent, blocks)
+                self.add_without_tokens(state, member, parent, blocks)
             };
             if let Err(error) = added {
                 outcome = Err(error);
@@ -306,7 +316,8 @@ impl Partition {
         }
     }
 
-    /// Adds blocks to a level below the reported tier, if the worker held them there before their tokens were known.
+    /// Updates a level that is narrower than the reported tier. Blocks that the worker already held in this level by
+    /// the engine's hash are added again under the hash of their tokens.
     fn add_resolved(
         &self,
         member: Member,
@@ -327,7 +338,7 @@ impl Partition {
     /// Adds blocks that the worker reported by hash alone, often without a parent. Blocks that the worker holds in
     /// another tier are copied from there, because their positions in the index are correct and the order in this
     /// report may not be.
-    fn add_named(
+    fn add_without_tokens(
         &self,
         state: &PartitionWorkerState,
         member: Member,

@@ -58,7 +58,7 @@ pub(in crate::catalog) struct PartitionMemory {
     bytes: AtomicUsize,
     /// Bytes of the workers' names for blocks.
     name_bytes: AtomicUsize,
-    /// Names that may be checked for evicted blocks.
+    /// Allowance for `Partition::scan_names`: the number of names that it may still check. Each eviction adds to it.
     names_to_scan: AtomicUsize,
     /// The worker whose names are checked next.
     next_worker: AtomicUsize,
@@ -232,8 +232,8 @@ impl Partition {
         old_bytes.saturating_sub(self.bytes())
     }
 
-    /// Removes the useless names of one worker after the other, as long as `names_to_scan` covers all names of the next
-    /// worker.
+    /// Removes the names of evicted blocks, for one worker after the other. A worker is scanned only when the allowance
+    /// `names_to_scan` covers all of its names, so that the work stays proportional to the evictions.
     fn scan_names(&self) {
         let workers = Arc::clone(&self.registry.current());
         let entries = workers.entries();

@@ -179,7 +179,7 @@ impl Partition {
         self.removed_workers().add(worker.key().clone(), worker.number(), last_seen_ms);
         *self.last_state_loss() = Some((StateLoss::Unregistered, last_seen_ms));
 
-        // The numbers are freed last, because their next worker would inherit any blocks that are left.
+        // The member numbers are freed last, because the next worker to get one would inherit the blocks that are left.
         planted_bug!(MemberReusedEarly => { self.free_members(&state); return self.clear_all_runs(&mut state) });
         let held = self.update_state(&mut state, |state| self.clear_all_runs(state));
         self.update_usage();
@@ -220,8 +220,8 @@ impl Partition {
         }
     }
 
-    /// Removes all blocks of a worker, and returns their number. Few blocks are removed one by one, which is faster
-    /// than visiting all runs.
+    /// Removes all blocks of a worker, and returns their number. If the worker has few blocks compared with the runs of
+    /// the index, each block is looked up, which is faster than visiting all runs.
     pub(in crate::catalog) fn clear_blocks(&self, state: &mut PartitionWorkerState) -> usize {
         let held = state.names.len();
         if held * RUNS_PER_LOOKUP >= self.index.run_count() {
@@ -254,15 +254,21 @@ impl Partition {
         }
     }
 
-    /// Makes space for `more` blocks of a worker. If its limit would be exceeded, the least recently used blocks are
-    /// forgotten.
-    pub(in crate::catalog) fn trim_blocks(&self, state: &mut PartitionWorkerState, more: usize, now_ms: u64) {
-        let held = state.names.len();
-        let excess = (held + more).saturating_sub(self.settings.worker_blocks_max);
-        if excess == 0 || held == 0 {
+    /// Makes space for `new_count` blocks within the limit of blocks per worker. If the worker would exceed the limit,
+    /// the partition forgets the worker's least recently used blocks.
+    pub(in crate::catalog) fn trim_blocks(
+        &self,
+        state: &mut PartitionWorkerState,
+        new_count: usize,
+        now_ms: u64,
+    ) {
+        let held_count = state.names.len();
+        let excess_count = (held_count + new_count).saturating_sub(self.settings.worker_blocks_max);
+        if excess_count == 0 || held_count == 0 {
             return;
         }
-        let forget_count = excess.max(held / TRIM_DIVISOR).min(held);
+        // Trimming visits all blocks of the worker, so it also makes space for the next reports.
+        let forget_count = excess_count.max(held_count / TRIM_DIVISOR).min(held_count);
 
         let mut last_uses_s: Vec<u32> = state.names.iter().map(|name| self.last_used_s(name.block)).collect();
         let (_, &mut cutoff_s, _) = last_uses_s.select_nth_unstable(forget_count - 1);

@@ -64,7 +64,7 @@ impl WorkerList {
         &self.entries
     }
 
-    /// Returns the end of the range of its member numbers.
+    /// Returns one more than the highest member number of the listed workers, or zero if they have no members.
     pub(in crate::catalog) fn members_end(&self) -> usize {
         let members = self.entries.iter().flat_map(|entry| entry.levels.members());
         members.map(|(_, member)| usize::from(member.0) + 1).max().unwrap_or(0)

@@ -174,8 +174,8 @@ impl<'g> RunBody<'g> {
         pairs.take_while(|(run_hash, chain_hash)| run_hash.load(Ordering::Relaxed) == **chain_hash).count()
     }
 
-    /// Prepares the comparison of the run with a chain, from a block on that both contain. The caller has already
-    /// read the entries for this block.
+    /// Prepares the comparison of the run with a chain. It starts at a block that both contain: at `offset` in the run,
+    /// and at `chain_offset` in the chain. The caller has already read the entries for this block.
     #[inline]
     pub(in crate::index) fn divergence<'a>(
         self,
@@ -288,6 +288,8 @@ impl<'g> RunBody<'g> {
             return Some(0);
         }
 
+        // The interval goes to an entry of other members with the same interval, or replaces an absorbed interval that
+        // no other member shares. Only otherwise does it need a free entry.
         let target = match (self.mergeable_entry(merged), unshared_entry) {
             (Some(entry), _) | (None, Some(entry)) => entry,
             (None, None) => self.free_entries().next()?,
@@ -300,7 +302,7 @@ impl<'g> RunBody<'g> {
 
         // The member leaves its other entries last, so that readers always find it in at least one.
         if self.touching_entries(member, range.clone()).any(|entry| !std::ptr::eq(entry, target)) {
-            self.count_move();
+            self.make_readers_retry();
         }
         self.leave_absorbed_entries(member, range, target);
         Some(newly_held)
@@ -323,8 +325,11 @@ impl<'g> RunBody<'g> {
         }
     }
 
-    /// Removes blocks from a member, as far as one entry covers them. Returns the number of removed blocks, which is
-    /// zero if no entry covers any of them, or `None` without any change if there is no free entry.
+    /// Removes blocks in `range` from a member, as far as one of the member's entries covers them. The caller repeats
+    /// the call for the other entries.
+    ///
+    /// Returns the number of removed blocks, which is zero if the member holds none of them. Returns `None`, without
+    /// any change, if the removal needs a free entry and there is none.
     pub(in crate::index) fn remove(self, member: Member, range: Range<u32>) -> Option<u32> {
         let source = self.entries().iter().find(|entry| {
             let interval = read_entry(entry);
@@ -349,12 +354,15 @@ impl<'g> RunBody<'g> {
                 continue;
             }
             if let Some(entry) = self.mergeable_entry(part) {
-                *planned = Some(EntryWrite { entry, word: entry.load(Ordering::Relaxed) | part.to_word() });
+                // Other members hold exactly this interval, so the member only adds its bit to their entry.
+                let word = entry.load(Ordering::Relaxed) | part.to_word();
+                *planned = Some(EntryWrite { entry, word });
             } else if source_word == 0 {
                 // No other member uses the source entry, so the part stays in it.
                 source_word = part.to_word();
             } else {
-                *planned = Some(EntryWrite { entry: free_entries.next()?, word: part.to_word() });
+                let entry = free_entries.next()?;
+                *planned = Some(EntryWrite { entry, word: part.to_word() });
             }
         }
 
@@ -363,7 +371,7 @@ impl<'g> RunBody<'g> {
             entry.store(word, Ordering::Release);
         }
         if moves.iter().any(Option::is_some) {
-            self.count_move();
+            self.make_readers_retry();
         }
         source.store(source_word, Ordering::Release);
         Some(removed.end - removed.start)
@@ -382,13 +390,16 @@ impl<'g> RunBody<'g> {
         held_blocks
     }
 
-    /// Returns the entry with the same interval and group.
+    /// Returns the entry that has the same interval for members of the same group, so that they can share it.
     fn mergeable_entry(self, interval: HeldInterval) -> Option<&'g AtomicU64> {
         self.entries().iter().find(|word| interval.is_mergeable(word.load(Ordering::Relaxed)))
     }
 
-    /// Records a move: a member was added to one entry, and will then be removed from another.
-    fn count_move(self) {
+    /// Increments the move counter, so that concurrent calls of [`Self::intervals_at`] read the entries again.
+    ///
+    /// A writer calls this after it has added a member to one entry, and before it removes the member from another. A
+    /// reader could otherwise see the first entry before its change and the second one after it, and miss the member.
+    fn make_readers_retry(self) {
         self.words[MOVES_WORD].fetch_add(1, Ordering::AcqRel);
     }
 
@@ -397,8 +408,8 @@ impl<'g> RunBody<'g> {
         BodyCapacity { entries: self.entry_capacity(), blocks: self.hash_slots().len() }
     }
 
-    /// Returns the positions of some blocks' hashes in a body with the initial capacity for entries, which most runs
-    /// have.
+    /// Estimates which words of a body have the hashes of `blocks`, so that they can be prefetched without reading the
+    /// header. The estimate is exact for a body with the initial capacity for entries, which most runs have.
     pub(in crate::index) fn expected_words(blocks: Range<u32>) -> Range<usize> {
         let first = HEADER_WORDS + ENTRIES_MIN;
         first + blocks.start as usize..first + blocks.end as usize
