@@ -16,8 +16,9 @@ use crate::shares::{NamespaceUsage, divide_quota};
 const REPORT_LIFETIME: Duration = REPORT_INTERVAL.saturating_mul(10);
 /// Up to this number of nodes, the ranking and the shares of namespaces are computed for each report.
 const SMALL_CLUSTER_NODES: usize = 16;
-/// Time by which each node beyond [`SMALL_CLUSTER_NODES`] lets the ranking and the shares become older, so that the work
-/// per second does not grow with the cluster.
+/// In a larger cluster, the ranking and the shares are reused for this time for each node beyond
+/// [`SMALL_CLUSTER_NODES`]. Their computation visits all nodes, so the work per second then does not grow with the
+/// cluster.
 const VIEW_AGE_PER_NODE: Duration = Duration::from_millis(1);
 /// Number of nodes that an answer considers from each source: the best ones, the caller's zone, and the better half.
 const CANDIDATES_MAX: usize = 32;

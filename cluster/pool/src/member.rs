@@ -15,16 +15,19 @@ use crate::rank::{EvictionOrder, eviction_order, is_clearly_below, is_outranked}
 
 /// Interval at which each node reports its space to the coordinator. A node's view of its targets is about this old.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-/// A node with writers keeps up to 1/N of its capacity free, where N is this value.
+/// The *headroom* is the space that a node keeps free for the puts of its own clients. It is at most 1/N of the
+/// capacity, where N is this value.
 const HEADROOM_DIVISOR: u64 = 32;
 /// Limit of that headroom: the blocks of a prompt of 128,000 tokens of a large model.
 const HEADROOM_BYTES_MAX: u64 = 64 << 30;
+/// During a burst of puts, the headroom may grow to 1/N of the capacity, where N is this value.
+const BURST_HEADROOM_DIVISOR: u64 = 4;
 /// Limit of the bytes that a node may move because of earlier puts.
 const MOVABLE_BYTES_MAX: u64 = 4 * HEADROOM_BYTES_MAX;
 /// Half-life of the recent puts. The headroom is no larger than those, so a node without writers soon offers all of its
 /// space.
 const PUT_HALF_LIFE: Duration = Duration::from_secs(30);
-/// Half-life of a sum that is about the puts during one short move.
+/// Half-life of the sum that estimates how many bytes are put while one short move is in flight.
 const BURST_HALF_LIFE: Duration = Duration::from_millis(350);
 /// Half-life of the puts from which the turnover of a node follows. It covers many sessions, whose bursts even out.
 const TURNOVER_HALF_LIFE: Duration = Duration::from_secs(3_600);
@@ -42,7 +45,7 @@ const SMALL_NODE_BYTES: u64 = 4 * TINY_NODE_BYTES;
 /// A node is far larger than another if its capacity is higher by more than this factor.
 const FAR_LARGER_FACTOR: u64 = 16;
 
-/// The last tier of a node.
+/// The space in the last tier of a node: its disks, or its memory if it has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TierSpace {
     /// Its size.
@@ -67,8 +70,9 @@ pub struct PoolMember {
     movable_bytes: u64,
     /// The nodes that the coordinator has named last, less the space that moves have taken since.
     targets: Vec<NodeSpace>,
-    /// What has overflowed to each target since its space is known. Each namespace has its own count, because a lookup
-    /// only claims a put, and must not take the targets from others (INV-TENANT).
+    /// The bytes of puts that were assigned to each target since the coordinator's last answer. Each namespace has its
+    /// own count, because a client announces a put in a lookup and need not send it. One namespace could otherwise use
+    /// up the targets of the others (INV-TENANT).
     overflow_bytes: BTreeMap<(NamespaceId, u64), u64>,
 }
 
@@ -92,14 +96,18 @@ impl PoolMember {
         &self.zone
     }
 
-    /// Records new blocks of clients and new replicas, but not those that were moved here.
+    /// Records `bytes` of new blocks of clients and of new replicas. Blocks that other nodes have moved here do not
+    /// count. `now` is the time since the start of this node.
     pub fn record_puts(&mut self, bytes: u64, space: TierSpace, now: Duration) {
         self.recent_put_bytes.add(bytes, now);
         self.burst_bytes.add(bytes, now);
         self.long_term_put_bytes.add(bytes, now);
+
+        // A node may move only as many bytes as were put on it, so that blocks cannot move in circles.
         self.movable_bytes = self.movable_bytes.saturating_add(bytes).min(MOVABLE_BYTES_MAX);
 
-        // The sum covers less time on a node that has just started, which must not appear less busy for that.
+        // The long-term sum of a node that has just started covers only its uptime. It is scaled up, because the node
+        // would otherwise appear less busy than it is.
         let uptime = now.max(REPORT_INTERVAL);
         let covered_share = 1.0 - remaining_weight(uptime, TURNOVER_HALF_LIFE);
         let extrapolated_put_bytes = self.long_term_put_bytes.value(now) / covered_share;
@@ -114,7 +122,7 @@ impl PoolMember {
         }
     }
 
-    /// Records that a block of [`PoolMember::record_move`] was not sent.
+    /// Records that a block of [`PoolMember::record_move`] was not sent, so that other blocks may move in its place.
     pub fn cancel_move(&mut self, bytes: u64) {
         self.movable_bytes += bytes;
     }
@@ -145,23 +153,25 @@ impl PoolMember {
         self.turnover
     }
 
-    /// The payload bytes that the next move should have; zero if the node has enough space or no target.
+    /// Returns how many payload bytes this node should move to others now, to restore the free space that it keeps for
+    /// puts. The result is zero if the node has enough free space or no target.
     pub fn bytes_to_move(&self, space: TierSpace, now: Duration) -> u64 {
         let mut headroom_bytes = self.headroom_bytes(space, now);
-        // A small node needs more headroom to outlast a move. That costs no capacity while a less busy node has free
-        // space.
+
+        // On a small node, a burst of puts can fill the usual headroom before a move has ended. The headroom grows for
+        // the burst if a less busy node has free space, because the additional moves then cause no evictions.
         let has_idle_target =
             self.targets.iter().any(|target| has_free_space(target) && self.is_busier_than(target));
         if has_idle_target {
             let burst_bytes = self.burst_bytes.value(now) as u64;
-            let burst_headroom_bytes = burst_bytes.min(space.capacity_bytes / 4);
+            let burst_headroom_bytes = burst_bytes.min(space.capacity_bytes / BURST_HEADROOM_DIVISOR);
             headroom_bytes = headroom_bytes.max(burst_headroom_bytes);
         }
         if space.free_bytes >= headroom_bytes || self.targets.is_empty() {
             return 0;
         }
 
-        // Half of the headroom is added, so that moves are long and rare.
+        // A move frees half as much again as the headroom, so that moves are long and rare.
         let wanted_free_bytes = headroom_bytes * 3 / 2;
         let missing_bytes = wanted_free_bytes - space.free_bytes;
         missing_bytes.min(self.movable_bytes)
@@ -178,7 +188,8 @@ impl PoolMember {
         usable.min_by_key(|target| target_order(target, &self.zone))
     }
 
-    /// The bytes of new blocks that this node takes without an overflow. `lowest` is the rank of its next victim.
+    /// Returns how many bytes of a put this node takes itself, before the rest overflows to other nodes. `lowest` is
+    /// the rank of the block that this node evicts next.
     pub fn put_space_bytes(&self, space: TierSpace, lowest: &BlockRank, now: Duration) -> u64 {
         let has_usable_target = self.targets.iter().any(|target| self.usable_bytes(target, lowest) > 0);
         if !has_usable_target {
@@ -222,7 +233,8 @@ impl PoolMember {
             unassigned_bytes -= bytes;
 
             *self.overflow_bytes.entry((namespace, target.node_id)).or_default() += bytes;
-            // The target counts these puts too. This node must stay the busier one, or the overflow would end.
+            // The overflow raises the target's turnover. It counts for this node too, because the overflow would end if
+            // the target appeared as busy as this node.
             self.long_term_put_bytes.add(bytes, now);
         }
         parts
@@ -241,8 +253,11 @@ impl PoolMember {
         targets
     }
 
-    /// Estimates how many bytes of blocks with this rank a target can take. Free space is used up first, because other nodes
-    /// may have some too. Of a full node only the next victim is known, and the blocks after it are assumed to be similar.
+    /// Estimates how many bytes of blocks with this rank a target can take.
+    ///
+    /// A target with free space offers only that space, because other nodes may have free space too. A full target
+    /// offers a part of its capacity if its next victim is clearly less valuable than the blocks. Its later victims are
+    /// unknown, and are assumed to be similar.
     pub fn usable_bytes(&self, target: &NodeSpace, rank: &BlockRank) -> u64 {
         if target.is_over_budget {
             return 0;
@@ -252,6 +267,7 @@ impl PoolMember {
         }
 
         let Some(victim) = &target.lowest else { return 0 };
+        // Between equally busy nodes the victim has to be far older, or blocks would move back and forth.
         let age_factor = if self.is_busier_than(target) { 1 } else { EQUAL_LOAD_AGE_FACTOR };
         let aged_rank = BlockRank { idle_ms: rank.idle_ms.saturating_mul(age_factor), ..*rank };
         if is_clearly_below(victim, &aged_rank) { target.capacity_bytes / DISPLACED_DIVISOR } else { 0 }
@@ -280,7 +296,7 @@ pub fn would_accept(node: &NodeSpace, rank: &BlockRank) -> bool {
     }
 }
 
-/// Whether a node has more free space than the gaps between its records.
+/// Whether a node has usable free space. A full node still reports a little, which is the gaps between its records.
 pub(crate) fn has_free_space(node: &NodeSpace) -> bool {
     let gap_bytes = node.capacity_bytes.min(HEADROOM_BYTES_MAX) / 64;
     node.free_bytes > gap_bytes

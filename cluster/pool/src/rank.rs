@@ -22,14 +22,17 @@ pub fn is_clearly_below(victim: &BlockRank, block: &BlockRank) -> bool {
     match (victim.queue(), block.queue()) {
         // The classes are equal, so both blocks are demoted. Neither is worth a transfer.
         (EvictionQueue::Demoted, _) => false,
-        // A store evicts from probation only while that queue exceeds its share, so the victim's age does not matter.
+        // The victim is on probation, so that queue exceeds its share. A store then evicts it before any protected block,
+        // whatever their ages.
         (EvictionQueue::Probation, EvictionQueue::Protected) => true,
         _ => victim.idle_ms > block.idle_ms.saturating_add(margin_ms),
     }
 }
 
-/// Whether one large cache would evict `block` before `victim`. A full node refuses such a block.
+/// Whether one large cache would evict `block` before `victim`, the block that a full node evicts next. That node
+/// refuses such a block.
 pub fn is_outranked(block: &BlockRank, victim: &BlockRank) -> bool {
+    // Within one priority, a store evicts from an overfull probation queue before any protected block, whatever their ages.
     let is_protected_over_probation =
         block.queue() == EvictionQueue::Protected && victim.queue() == EvictionQueue::Probation;
     if is_protected_over_probation && block.priority == victim.priority {

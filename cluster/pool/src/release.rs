@@ -48,23 +48,23 @@ pub enum ReleaseReason {
     Drained,
 }
 
-/// Whether a node may release its copy of a block that needs `replicas` copies.
-///
-/// After a move, the directory must list the successor, so that every lookup finds the block. Otherwise enough other
-/// copies must remain. Of equally durable replicas only those on nodes with lower ids count, because two nodes could
-/// otherwise each rely on the replica of the other. No node relies on a draining one, so a drain needs no such order.
+/// Whether a node may release its copy of a block that needs `replicas` copies. `others` are the copies that the
+/// directory lists on other nodes.
 pub fn may_release(own: &OwnCopy, others: &[OtherCopy], replicas: usize, reason: ReleaseReason) -> bool {
     if own.is_pinned {
         return false;
     }
     let staying = others.iter().filter(|other| other.is_staying);
     let reliable_copies = match reason {
+        // The successor replaces this copy as soon as the directory lists it, so that every lookup finds the block.
         ReleaseReason::Moved(successor) => return is_listed(successor, others),
-        // One of the listed copies may be that of the source, which is about to release it.
+        // The node that has moved the block here is about to release its copy, which may still be among `others`.
         _ if own.has_just_arrived => return false,
+        // Without an order among the replicas, two nodes could each rely on the other one, and both release theirs.
         ReleaseReason::Surplus => staying.filter(|other| takes_precedence(other, own)).count(),
         ReleaseReason::Additional => staying.count(),
-        ReleaseReason::Drained => staying.filter(|other| other.is_durable || !own.is_durable).count(),
+        // No node relies on a draining one, so a drain needs no such order.
+        ReleaseReason::Drained => staying.filter(|other| is_at_least_as_durable(other, own)).count(),
     };
     reliable_copies >= replicas
 }
@@ -73,6 +73,10 @@ pub fn may_release(own: &OwnCopy, others: &[OtherCopy], replicas: usize, reason:
 fn is_listed(successor: Successor, others: &[OtherCopy]) -> bool {
     let Some(listed) = others.iter().find(|other| other.node == successor.node) else { return false };
     listed.is_durable || !successor.is_durable
+}
+
+fn is_at_least_as_durable(other: &OtherCopy, own: &OwnCopy) -> bool {
+    other.is_durable || !own.is_durable
 }
 
 /// Whether `other` is the one to keep of two replicas: the one on a disk, or else the one on the node with the lower id.

@@ -35,7 +35,8 @@ impl NamespaceUsage {
         self.evicted_bytes = self.reported.used_bytes.saturating_sub(share.quota_bytes);
     }
 
-    /// The reported bytes that no other node has reported too.
+    /// Returns the reported bytes without those that have just been moved to this node, which their source may have
+    /// reported too.
     fn settled_bytes(&self) -> u64 {
         self.reported.used_bytes.saturating_sub(self.reported.incoming_bytes)
     }
@@ -51,7 +52,10 @@ impl NamespaceUsage {
     }
 }
 
-/// The quota that each node applies, by its id. `nodes` has what each node stores of the namespace.
+/// Divides the quota of a namespace among the nodes, and returns the share of each node with its id. `nodes` has what
+/// each node stores of the namespace.
+///
+/// A node that has to evict gets a share below its usage. Every other node gets its usage plus all of the free quota.
 pub(crate) fn divide_quota(
     spec: &NamespaceSpec,
     mut nodes: Vec<(u64, NamespaceUsage)>,
@@ -75,6 +79,7 @@ pub(crate) fn divide_quota(
         let step_bytes =
             eviction_step_bytes(usage.settled_bytes(), total_settled_bytes, reported_excess_bytes);
         let bytes_to_evict = step_bytes.saturating_sub(usage.evicted_bytes).min(unassigned_excess_bytes);
+        // A node that has reported no next victim has no block of the namespace that it can evict.
         let can_evict = usage.reported.lowest.is_some();
 
         let mut quota_bytes = usage.kept_bytes();
