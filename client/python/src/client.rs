@@ -105,12 +105,14 @@ impl NativeClient {
         Ok(Self { jobs, trace: None, parts: SegmentParts::default() })
     }
 
-    /// Returns a client with the same connections whose jobs belong to a trace. An invalid one is ignored.
+    /// Returns a client with the same connections, whose jobs belong to the trace of a W3C `traceparent`. If the text
+    /// is invalid, each job gets a new trace id.
     fn with_trace(&self, traceparent: &str) -> Self {
         Self { jobs: Arc::clone(&self.jobs), trace: traceparent.parse().ok(), parts: self.parts.clone() }
     }
 
-    /// Returns a client with the same connections whose keys stand for the parts from `first` to `end`.
+    /// Returns a client with the same connections, for segments that are divided into `count` parts. Each key of its
+    /// jobs stands for the parts from `first` up to, but not including, `end`.
     fn with_parts(&self, first: u16, end: u16, count: u16) -> Result<Self, ClientError> {
         Ok(Self {
             jobs: Arc::clone(&self.jobs),
@@ -156,6 +158,7 @@ impl NativeClient {
         }
     }
 
+    /// Starts to report the measured speeds of this client's loads to the router, on behalf of an engine's worker.
     fn report_bandwidth(&self, model: String, engine_id: String, dp_rank: u32) -> Result<(), ClientError> {
         let worker = router::ReportMeasurementsRequest { model, engine_id, dp_rank, ..Default::default() };
         self.jobs.report_bandwidth(worker)

@@ -43,8 +43,9 @@ impl Job {
         Self { handle }
     }
 
-    /// Releases the caller's memory, which requires the interpreter's lock.
-    fn release(&self, _py: Python<'_>) {
+    /// Drops the references to the caller's buffers, after the job has ended. Dropping them requires the interpreter's
+    /// lock, which the threads that execute jobs never take.
+    fn release_buffers(&self, _py: Python<'_>) {
         drop(self.handle.take_memory());
     }
 
@@ -96,11 +97,11 @@ impl Job {
         self.handle.trace_id().to_string()
     }
 
-    /// Returns whether the job has ended. Never blocks.
+    /// Returns whether the job has ended. If it has, the buffers belong to the caller again. Never blocks.
     fn done(&self, py: Python<'_>) -> bool {
         let has_ended = self.handle.has_ended();
         if has_ended {
-            self.release(py);
+            self.release_buffers(py);
         }
         has_ended
     }
@@ -116,14 +117,14 @@ impl Job {
     /// Waits until the job ends, which happens by its deadline, and returns the outcome of each block.
     fn result(&self, py: Python<'_>) -> PyResult<BlockResults> {
         self.wait(py, None)?;
-        self.release(py);
+        self.release_buffers(py);
         Ok(BlockResults::new(self.handle.outcomes()))
     }
 
     /// Ends the job now. Blocks that have not arrived are misses, and the buffers belong to the caller again.
     fn cancel(&self, py: Python<'_>) {
         py.detach(|| self.handle.cancel());
-        self.release(py);
+        self.release_buffers(py);
     }
 
     /// Adds the job to a queue when it ends, or at once if it has ended.
