@@ -163,6 +163,7 @@ impl ClientState {
         let answer = connection.contains(vec![BlockKey([0; 32])], until).await;
         let outcome = CallOutcome::from_result(&answer);
 
+        // After late blocks, the answer to a small request is not enough, and the get of a block decides.
         if outcome == CallOutcome::Answered
             && let Some(late_block) = peer.late_block()
         {
@@ -195,7 +196,8 @@ async fn probe_until_available(breaker: Weak<SharedBreaker>) {
     }
 }
 
-/// Requests a late block again, with the timeout of its get. Fails if the node still does not deliver it in time.
+/// Requests a block again that a node has delivered too late, with the timeout of the original get. Fails if the block
+/// is late again.
 async fn check_late_block(
     peer: &DataPeer,
     connection: &ConnectionLease,
@@ -204,18 +206,18 @@ async fn check_late_block(
     let started = Instant::now();
     let until = started + late_block.timeout;
     let item = GetItem { key: late_block.key, buffer: BlockBuf::in_place() };
-    let outcome = match connection.get(vec![item], Incarnation(0), Urgency::Normal, until).next().await {
+    let outcome = match connection.get(vec![item], Incarnation::ANY, Urgency::Normal, until).next().await {
         Some(completion) => CallOutcome::from_result(&completion.result),
         None => CallOutcome::Timeout,
     };
     peer.record_call(connection.endpoint(), outcome, started, until);
 
-    // A regular call may have received a block in the meantime.
+    // The record of late blocks is read again, because a regular get that has succeeded meanwhile has cleared it.
     if outcome != CallOutcome::Answered && peer.late_block().is_some() {
         return Err(peer.health.failure(FailureCause::LateBlocks));
     }
-    // The block arrived, or the node no longer has it. In the second case the next regular call shows
-    // whether blocks arrive.
+    // A miss counts as an answer too, although it proves nothing about blocks. The next regular get then shows whether
+    // they arrive in time.
     peer.clear_late_blocks();
     Ok(())
 }

@@ -240,7 +240,7 @@ impl ProbeBlock<'_> {
             return Err(ProbeError::Load(BlockStatus::Overloaded));
         }
 
-        let completion = self.connection.get(items, Incarnation(0), Urgency::Normal, deadline).next().await;
+        let completion = self.connection.get(items, Incarnation::ANY, Urgency::Normal, deadline).next().await;
         let completion = completion.expect("every block completes");
         completion.result.map_err(ProbeError::Load)?;
         Ok(completion.buffer.gpu_path().expect("the block has reached the GPU"))

@@ -312,7 +312,7 @@ async fn time_get(
         let items =
             keys.iter().zip(buffers.drain(..)).map(|(&key, buffer)| GetItem { key, buffer }).collect();
         let started = Instant::now();
-        let mut completions = connection.get(items, Incarnation(0), Urgency::Normal, deadline);
+        let mut completions = connection.get(items, Incarnation::ANY, Urgency::Normal, deadline);
         while let Some(completion) = completions.next().await {
             completion.result.map_err(ProbeError::Block)?;
             buffers.push(completion.buffer);

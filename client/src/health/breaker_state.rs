@@ -48,7 +48,7 @@ impl BreakerState {
             return true;
         }
 
-        // Each step doubles the share of admitted calls, until it is one in one.
+        // Each step doubles the share of admitted calls. The last step admits all of them.
         let calls_per_admission = 1 << (CLIENT_RAMP_STEPS - finished_steps);
         self.calls = self.calls.wrapping_add(1);
         self.calls.is_multiple_of(calls_per_admission)
@@ -62,7 +62,8 @@ impl BreakerState {
         }
     }
 
-    /// Returns true for the one caller that must probe the store, until [`BreakerState::recover`].
+    /// Records that a probe of the store starts, and returns true. Returns false if a probe is already running, which
+    /// is the case until [`BreakerState::recover`].
     pub(crate) fn begin_probe(&mut self) -> bool {
         if self.is_probing {
             return false;

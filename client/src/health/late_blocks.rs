@@ -45,8 +45,10 @@ impl LateBlocks {
         self.period = None;
     }
 
-    /// The last late block, if there were at least two. It expires: the cause may be one block that never
-    /// arrives, or a caller with a shorter timeout than others.
+    /// Returns the last late block, if at least two were late since a block last arrived in time.
+    ///
+    /// The record expires [`LATENESS_VALID_MS`] after the first late block, because the node may not be at fault: one
+    /// block may never arrive, or one caller may have a shorter timeout than the others.
     pub(crate) fn latest(&self, now: Instant) -> Option<LateBlock> {
         match self.current_period(now) {
             Some(period) if period.is_repeated => Some(period.latest),
