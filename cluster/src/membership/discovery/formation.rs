@@ -31,7 +31,7 @@ pub(super) struct FreshNode {
     pub(super) uuid: Vec<u8>,
     pub(super) name: String,
     pub(super) expected_nodes: u32,
-    /// Whether the node has promised the asking node to form no cluster for some time.
+    /// Whether the node has granted the asking node a hold: the promise to consent to no other cluster for some time.
     pub(super) holds: bool,
     /// Whether the node has found enough nodes and seeds to form a cluster.
     pub(super) is_candidate: bool,
@@ -56,7 +56,7 @@ pub(super) struct SeedView {
 pub(super) enum Decision {
     /// Every condition is met: this node forms the cluster.
     Form,
-    /// This node asks the others to form no cluster.
+    /// This node asks its seeds for their promise to consent to no other cluster.
     RequestHolds,
     Wait(WaitReason),
 }
@@ -268,7 +268,8 @@ impl SeedView {
         Ok(())
     }
 
-    /// Whether this node leaves the formation to another one. A seed yields only to candidates with a lower uuid.
+    /// Whether this node leaves the formation to another node. A node that is no seed yields to every candidate, and a
+    /// seed only to candidates with a lower uuid.
     fn yields_to(&self, other: &FreshNode) -> bool {
         other.is_candidate && (!self.is_seed || other.uuid < self.own.uuid)
     }

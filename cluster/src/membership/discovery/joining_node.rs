@@ -49,7 +49,8 @@ struct NewcomerState {
 #[derive(Debug, Default)]
 struct FormationState {
     hold: Option<Hold>,
-    /// The uuid of the last node that has had the hold. If that node calls as a member, its cluster is the wanted one.
+    /// The uuid of the last node to whose cluster this node has consented, by granting it a hold. If that node calls as
+    /// a member, it has formed the cluster that this node should join.
     last_holder_uuid: Option<Vec<u8>>,
     /// Whether any node has called this one as its seed.
     is_seed: bool,
@@ -96,14 +97,17 @@ impl FormationState {
         let Some(member) = SeedMember::from_introduction(caller.control_address.clone(), caller) else {
             return;
         };
-        let has_had_hold = self.last_holder_uuid.as_deref() == Some(&caller.node_uuid[..]);
-        if wanted.accepts_caller(&member, has_had_hold) {
+        // The caller may have formed its cluster with the consent of this node.
+        let has_consented = self.last_holder_uuid.as_deref() == Some(&caller.node_uuid[..]);
+        if wanted.accepts_caller(&member, has_consented) {
             self.last_call = Some(MemberCall { member, received_at: Instant::now() });
         }
     }
 
-    /// Grants the hold to the node with `uuid` if it is requested and free. Each later round of the holder releases the
-    /// hold, unless it requests the hold again. Returns whether the request was granted.
+    /// Handles one round of the node with `uuid`. Returns whether that node has requested a hold and received it.
+    ///
+    /// A hold is the promise to consent to no other node's cluster, so only one node has it at a time. Each later round
+    /// of that node releases the hold, unless the round requests it again.
     fn update_hold(&mut self, uuid: &[u8], round: u64, is_requested: bool) -> bool {
         let now = Instant::now();
         if let Some(hold) = &self.hold {
@@ -193,7 +197,8 @@ impl JoiningNode {
         let mut reported_reason = None;
         let mut round = 0;
         loop {
-            // The reason if the attempt ends without all holds.
+            // If no round names another reason, this node has not got all holds, because another candidate has some of
+            // them.
             let mut reason = WaitReason::AnotherForms { name: "another node".into() };
             for purpose in [RoundPurpose::Search, RoundPurpose::RequestHolds, RoundPurpose::ReleaseHolds] {
                 round += 1;
@@ -230,7 +235,7 @@ impl JoiningNode {
             return Ok(result);
         }
 
-        // Only another configuration helps if all seeds are strangers.
+        // If all seeds belong to clusters that this node must not join, only another configuration helps.
         if answers.on_refusal() == OnRefusal::Fail
             && let Some(stranger) = answers.strangers.pop()
         {
@@ -274,7 +279,7 @@ impl JoiningNode {
         if let Some(reason) = describe_two_clusters(unknown) {
             return Ok(Some(Round::Wait(reason)));
         }
-        if let Some(reason) = self.reason_to_doubt(member, answers) {
+        if let Some(reason) = self.reason_to_delay_join(member, answers) {
             return Ok(Some(Round::Wait(reason)));
         }
         self.join(unknown, on_refusal).await.map(Some)
@@ -291,9 +296,12 @@ impl JoiningNode {
         }
     }
 
-    /// Returns why this node waits before it joins a cluster with other seeds than its own. The member's address may have
-    /// passed to that cluster, while the right one still exists.
-    fn reason_to_doubt(&self, member: &SeedMember, answers: &SeedAnswers) -> Option<WaitReason> {
+    /// Returns why this node waits before it joins a cluster with other seeds than its own; `None` if it has waited
+    /// enough.
+    ///
+    /// The member's address may have passed to that cluster while the right one still exists. The right cluster may be
+    /// behind a silent seed, or may call this node if this node is among its own seeds.
+    fn reason_to_delay_join(&self, member: &SeedMember, answers: &SeedAnswers) -> Option<WaitReason> {
         let waited = self.0.started_at.elapsed();
         let is_own_seed = answers.fresh.iter().any(|node| node.uuid == self.0.request.node_uuid);
         let awaited = if let Some(failure) = answers.failures.first()
@@ -438,7 +446,8 @@ struct SeedAnswers {
 }
 
 impl SeedAnswers {
-    /// A refusal is final only if all seeds are members. Any other seed may still lead to a cluster for this node.
+    /// Returns what this node does if it is refused. A refusal is final only if all seeds are members, because any
+    /// other seed may still lead to a cluster for this node.
     fn on_refusal(&self) -> OnRefusal {
         if self.failures.is_empty() && self.fresh.is_empty() { OnRefusal::Fail } else { OnRefusal::Wait }
     }

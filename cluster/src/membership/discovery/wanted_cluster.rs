@@ -67,18 +67,20 @@ impl WantedCluster {
         Relation::Unknown
     }
 
-    /// Whether a member that calls this node as its seed belongs to the wanted cluster. Any cluster may have the address
-    /// among its seeds. `has_had_hold` is true if this node has consented to a cluster of the caller.
-    pub(super) fn accepts_caller(&self, member: &SeedMember, has_had_hold: bool) -> bool {
+    /// Whether a member that calls this node as its seed belongs to the wanted cluster. The call alone does not show
+    /// that, because any cluster may have this node's address among its seeds.
+    ///
+    /// `has_consented` is true if this node has consented to a cluster that the caller was about to form.
+    pub(super) fn accepts_caller(&self, member: &SeedMember, has_consented: bool) -> bool {
         match self.relation_to(member) {
             Relation::Related => true,
             // The caller has other seeds, so the seeds of this node may never lead to its cluster.
-            Relation::Unknown => has_had_hold,
+            Relation::Unknown => has_consented,
             Relation::Stranger(_) => false,
         }
     }
 
-    /// Returns why this node cannot form a cluster together with another node that has none.
+    /// Returns why this node cannot form a cluster together with another node without a cluster; `None` if it can.
     pub(super) fn conflict_with_fresh(&self, node: &v1::Introduction) -> Option<String> {
         let own_name = self.name.clone().unwrap_or_default();
         let other_name = ClusterName::from(node.cluster_name.clone());

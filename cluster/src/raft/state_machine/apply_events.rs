@@ -70,7 +70,7 @@ impl Default for PinQueue {
 }
 
 impl PinQueue {
-    /// Adds blocks. If there are too many, the store reads all blocks again instead.
+    /// Queues blocks whose pins have changed. If the queue would grow too long, the store reads all pins again instead.
     pub(crate) fn push(&self, blocks: Vec<BlockId>) {
         if blocks.is_empty() {
             return;
@@ -135,7 +135,10 @@ pub(crate) struct ClaimWaiter<'a> {
 }
 
 impl ClaimWaiters {
-    /// Adds a waiting call. Returns `None` if there are too many (INV-BOUND).
+    /// Registers a call that waits until the prefill claim on a block ends, so that the entry that ends the claim wakes
+    /// it.
+    ///
+    /// Returns `None` if the block's namespace has used up its share of the waiting calls (INV-BOUND).
     pub(crate) fn register(&self, id: BlockId) -> Option<ClaimWaiter<'_>> {
         let mut table = self.lock();
         if !table.counts.may_add(id.namespace, 1, CLAIM_WAITERS_MAX) {
@@ -150,7 +153,7 @@ impl ClaimWaiters {
         Some(ClaimWaiter { waiters: self, id, notify })
     }
 
-    /// Wakes the calls that wait for these blocks.
+    /// Wakes the calls that wait for the end of the claims on these blocks.
     pub(crate) fn wake(&self, blocks: &[BlockId]) {
         let table = self.lock();
         for id in blocks {
@@ -174,8 +177,9 @@ impl ClaimWaiters {
 }
 
 impl ClaimWaiter<'_> {
-    /// Resolves after the next event since this call, even if the event happens before the future is polled. The caller
-    /// therefore creates the future first, then checks the state, and awaits the future last.
+    /// Returns a future that resolves when the claim may have ended. It notices every event after this call, even
+    /// before it is polled. The caller therefore creates the future first, then checks the state, and awaits the future
+    /// last.
     pub(crate) fn woken(&self) -> Notified<'_> {
         self.notify.notified()
     }

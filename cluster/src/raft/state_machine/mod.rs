@@ -70,8 +70,11 @@ pub(crate) struct SnapshotTrigger {
 }
 
 impl SnapshotTrigger {
-    /// Whether as many log bytes were applied since the last snapshot as it contains. A start therefore takes at most
-    /// twice as long as reading a snapshot, and writing snapshots costs no more than writing the log.
+    /// Whether the log entries since the last snapshot are as large as that snapshot, and reach
+    /// [`SNAPSHOT_EVERY_BYTES`].
+    ///
+    /// With this rule a start takes at most twice as long as reading a snapshot, and writing snapshots costs no more
+    /// than writing the log.
     pub(crate) fn is_due(&self) -> bool {
         let snapshot_bytes = self.snapshots.current().map_or(0, |snapshot| snapshot.file.size_bytes);
         let due_after_bytes = snapshot_bytes.max(SNAPSHOT_EVERY_BYTES);
@@ -222,7 +225,7 @@ impl StateMachine {
     }
 }
 
-/// Decodes the command of an entry, and gives it the entry's stamp.
+/// Decodes the command of an entry, and sets its time to the one that the entry carries.
 fn decode_command(group: GroupId, proposal: &Proposal) -> io::Result<v1::Command> {
     let command = v1::Command::decode(proposal.command.0.clone()).map_err(invalid_data)?;
     // Skipping a command that newer builds apply would make this replica differ from the others (INV-WIRE).

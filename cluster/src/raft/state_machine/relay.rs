@@ -23,7 +23,7 @@ use crate::state::ApplyEffects;
 
 /// Size of the applied entries that a directory node keeps. A node that lags further receives the whole state.
 const APPLIED_BYTES_MAX: usize = 8 << 20;
-/// Size of the entries from which on a message takes no further entry.
+/// A message takes no further entry once its entries have this size.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The control state as it is sent and stored. The order of the fields is a part of the format.
@@ -75,7 +75,8 @@ impl AppliedEntries {
         }
     }
 
-    /// Returns the next entries after `index`, for one message. The result is empty if they are not known.
+    /// Returns the entries that follow `index`, as many as one message takes. The result is empty if there is no later
+    /// entry, or if the next one is no longer kept.
     pub(crate) fn after(&self, index: u64) -> Vec<Bytes> {
         let window = self.0.lock();
         let Some(skipped) = (index + 1).checked_sub(window.first_index) else { return Vec::new() };
@@ -98,7 +99,7 @@ impl AppliedEntries {
 pub(crate) struct ControlCopies {
     own: Arc<RwLock<ReplicatedState>>,
     relayed: RwLock<ReplicatedState>,
-    /// The applied index of `relayed`, so that a directory node takes only one lock.
+    /// The applied index of `relayed`. With it, a directory node finds the newer copy without locking `relayed`.
     relayed_index: AtomicU64,
 }
 

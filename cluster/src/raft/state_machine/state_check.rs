@@ -95,7 +95,8 @@ impl StateCheck {
             *counts.entry((known.log_index, known.digest)).or_default() += 1;
         }
 
-        // Former members keep their digests here, so there may be several majorities. The latest one is the last in the map.
+        // Former members keep their digests here, so there may be several majorities. The map is ordered by log index,
+        // so the latest majority is assigned last.
         for ((log_index, digest), count) in counts {
             if count * 2 > member_count {
                 digests.agreed = Some(v1::StateDigest { log_index, digest });

@@ -184,7 +184,8 @@ impl BlockArray {
         slot
     }
 
-    /// Replaces the run of a block by one that differs in the tiers of one node. A free run frees the slot.
+    /// Replaces the run of a block by one that differs in the tiers of one node. If the new run has no replicas, the
+    /// block is removed and its slot becomes free.
     pub(super) fn update(&mut self, slot: u32, run: &BlockRun, node_number: u16) {
         self.set_run(slot, run);
         if run.is_free() {
@@ -255,7 +256,8 @@ impl BlockArray {
         }
         *pages_of_node |= page_mask;
 
-        // Removals leave their bits set. The filter is computed again before such bits can become the majority.
+        // The removal of a replica leaves its bit in the filter set. The page's filter is therefore computed again from
+        // time to time, before such stale bits can become the majority.
         let page = &mut chunk.pages[page_in_chunk];
         page.filter_additions += 1;
         if usize::from(page.filter_additions) > page.runs().len() + 4 {
@@ -302,6 +304,7 @@ impl BlockArray {
             return;
         }
 
+        // This is an estimate: eight bytes for the hash of each block, and two for its part of a run.
         let mut bytes = Vec::with_capacity(PAGE_SLOTS * 10);
         self.encode(page, &mut bytes);
         if let Some(shadow) = &mut self.shadow {

@@ -82,8 +82,10 @@ impl BlockTable {
         self.blocks.memory_bytes() + index_bytes
     }
 
-    /// Calls `visit` for each fingerprint, in their order, with the range of the block and its replicas, ordered by
-    /// node number.
+    /// Looks up the blocks of a chain, and calls `visit` for each in the order of `fingerprints`.
+    ///
+    /// `visit` receives the number of the block's hash range, and the block's replicas ordered by node number. A block
+    /// that is not stored has no replicas.
     #[inline]
     pub(super) fn find_each(
         &self,
@@ -96,7 +98,8 @@ impl BlockTable {
 
         for (fingerprint, probable_run) in fingerprints.iter().zip(probable_runs) {
             let run = match probable_run {
-                // Only the hash was compared so far. The slot is free or of another namespace, so the index decides.
+                // The fast search compares only hashes. It may find a freed slot, which keeps its old hash, or a block
+                // of another namespace. The exact search then decides.
                 Some(run) if !is_in_namespace(run, fingerprint.namespace) => self.run(fingerprint),
                 run => run,
             };
@@ -105,7 +108,7 @@ impl BlockTable {
         }
     }
 
-    /// Returns the run of each slot, and prefetches it.
+    /// Returns the run of each slot, which has the namespace and the replicas of its block, and prefetches those runs.
     #[inline]
     fn runs_of(&self, slots: &[Option<u32>]) -> Vec<Option<&BlockRun>> {
         let mut runs = vec![None; slots.len()];
@@ -129,7 +132,8 @@ impl BlockTable {
         runs
     }
 
-    /// Prefetches the runs of the slots that are not adjacent to their predecessors.
+    /// Prefetches the runs of the slots. A slot that is adjacent to its predecessor is skipped, because it usually has
+    /// the same run.
     #[inline]
     fn prefetch_runs(&self, slots: &[Option<u32>]) {
         let mut previous_slot = u32::MAX;
@@ -197,6 +201,7 @@ impl BlockTable {
                 }
                 return;
             }
+            // The next block is expected in a neighbouring slot, so the hashes of the slots ahead are prefetched.
             if !was_expected {
                 // A series of adjacent slots begins, none of which is prefetched yet.
                 for distance in (0..PREFETCH_DISTANCE).step_by(HASHES_PER_CACHE_LINE) {
@@ -528,8 +533,10 @@ impl<'a> ChainCursor<'a> {
         matches!(self.stage, LookupStage::ExpectedSlot)
     }
 
-    /// Records the slot of the current block and continues with the next one. That one is expected in a neighbouring slot
-    /// after two adjacent blocks, or after the first block of the part. A block that is not stored permits no prediction.
+    /// Records the slot of the current block, or `None` if the block is not stored, and continues with the next block.
+    ///
+    /// The next block is expected in a neighbouring slot after two adjacent blocks, or after the first block of the
+    /// part. Otherwise it is searched in the index.
     #[inline]
     fn record_slot(&mut self, slot: Option<u32>) {
         let is_first_block = self.position == 0;

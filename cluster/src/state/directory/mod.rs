@@ -144,8 +144,8 @@ impl ReplicaNodes {
         }
     }
 
-    /// Expands a stored replica of a block in `range`. Returns `None` if an earlier incarnation has reported it, and the
-    /// current one has not compared that range yet (INV-FENCE).
+    /// Converts the stored form of a replica, for a block in the hash range `range`. Returns `None` if an earlier
+    /// incarnation of the node has reported the replica, and the current one has not compared that range yet (INV-FENCE).
     #[inline]
     fn valid_replica(&self, bits: ReplicaBits, range: usize) -> Option<Replica> {
         let replica_node = self.get(bits.node_number());
@@ -238,7 +238,8 @@ impl Directory {
         self.table.run(fingerprint).map(|run| run.payload_len)
     }
 
-    /// Every node that has reported, with its current incarnation and its number of replicas, each on one tier.
+    /// Every node that has reported, with its current incarnation and its number of replicas. A block on two tiers
+    /// counts as two replicas.
     pub(crate) fn replica_nodes(&self) -> impl Iterator<Item = (NodeId, Incarnation, u64)> {
         self.replica_nodes.numbers.iter().map(|(node, number)| {
             let replica_node = self.replica_nodes.get(*number);
@@ -329,7 +330,7 @@ impl Directory {
         self.replicas(&id).iter().any(|replica| !is_named_dead(replica, claim))
     }
 
-    /// Adds the replicas, by the totals of each node, to a digest of the state.
+    /// Adds the replicas to a digest of the state. It reads only each node's sums of digests, and visits no blocks.
     pub(super) fn hash_state(&self, hasher: &mut impl Hasher) {
         for (node, number) in &self.replica_nodes.numbers {
             let replica_node = self.replica_nodes.get(*number);
@@ -468,6 +469,7 @@ impl Directory {
                 if !delta.added {
                     continue;
                 }
+                // An added block stays unlisted only if the node is at its limit.
                 let is_listed = change.after != 0;
                 if !is_listed {
                     additions.skipped += 1;
@@ -489,7 +491,8 @@ impl Directory {
         let Some(number) = self.replica_nodes.number(node) else { return outcome::purged(0, false) };
         let replica_node = self.replica_nodes.get_mut(number);
 
-        // A purge leaves the next incarnation without a sequence number. With a number, that incarnation has reported.
+        // The purge is outdated once a later incarnation has reported. An earlier step of this purge has also set the
+        // next incarnation, but with the sequence number zero, which no report leaves.
         let next_incarnation = Incarnation(purge.incarnation.saturating_add(1));
         let has_next_reported =
             replica_node.incarnation == next_incarnation && replica_node.next_sequence != 0;

@@ -52,7 +52,7 @@ impl ReplicaNode {
         }
     }
 
-    /// Number of replicas, each on one tier.
+    /// Number of replicas. A block on two tiers counts twice.
     pub(super) fn replica_count(&self) -> u64 {
         self.tiers.iter().map(|tier| tier.blocks).sum()
     }
@@ -62,7 +62,8 @@ impl ReplicaNode {
         usize::from(self.synced_ranges) == RANGES
     }
 
-    /// Updates the share before a report is applied. The first report that finds the directory full sets it.
+    /// Updates the number of blocks that the node may keep listed, before a report is applied. The first report that
+    /// finds the directory full sets that share, and a report that finds free space removes it.
     pub(super) fn update_share(&mut self, is_directory_full: bool) {
         if !is_directory_full {
             self.share_blocks = None;

@@ -240,7 +240,7 @@ pub(crate) struct InventoryDigests {
     parts: usize,
     /// The digests of each tier; empty before the first block on that tier.
     tiers: [Vec<u64>; TIER_COUNT],
-    /// Number of replicas, each on one tier.
+    /// Number of replicas. A block on two tiers counts twice.
     replica_count: u64,
 }
 
@@ -286,7 +286,7 @@ impl InventoryDigests {
         self
     }
 
-    /// Number of replicas in the inventory, each on one tier.
+    /// Number of replicas in the inventory. A block on two tiers counts twice.
     pub(crate) fn replica_count(&self) -> u64 {
         self.replica_count
     }

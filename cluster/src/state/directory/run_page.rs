@@ -17,7 +17,7 @@ pub(super) const PAGE_SLOTS: usize = 256;
 pub(super) struct RunPage {
     /// A bit for each slot with which a run begins.
     starts: [u64; PAGE_SLOTS / 64],
-    /// For each word of `starts`, the number of bits in the words before it.
+    /// For each word of `starts`, the number of runs that begin in the words before it.
     ranks: [u8; PAGE_SLOTS / 64],
     runs: Vec<BlockRun>,
     /// Nodes that were added to the page's filter since it was computed.

@@ -37,7 +37,7 @@ pub(super) struct SlotIndex {
     len: usize,
     /// [`NARROW_SLOT_BITS`] or [`WIDE_SLOT_BITS`].
     slot_bits: usize,
-    /// The number of buckets after the next growth, in 256ths.
+    /// The number of buckets after the next growth, times 256. The fraction lets small tables grow by a quarter too.
     next_size: usize,
 }
 
