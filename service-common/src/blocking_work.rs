@@ -14,7 +14,7 @@ static COMPUTATIONS: Semaphore = Semaphore::const_new(COMPUTATIONS_MAX);
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let permit = COMPUTATIONS.acquire().await;
     let task = tokio::task::spawn_blocking(move || {
-        // The work keeps its permit even if the caller is cancelled.
+        // The work continues if the caller is cancelled, so it keeps the permit until it ends.
         let _permit = permit;
         work()
     });

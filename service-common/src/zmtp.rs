@@ -97,7 +97,7 @@ pub struct ZmtpSocket {
     parts: Vec<Bytes>,
     /// Memory for the current message, unless it is small.
     memory: Option<BudgetPermit>,
-    /// Bytes of the current message that the peer has announced.
+    /// Size of the current message so far, including the whole part that is arriving.
     announced_bytes: usize,
     /// When the socket first waited for the rest of the current message.
     waiting_since: Option<Instant>,
@@ -215,7 +215,8 @@ impl ZmtpSocket {
                     return Ok(());
                 }
                 Some((b"ERROR", data)) => {
-                    // The text has a length of one byte, like the name of a command.
+                    // The reason follows one byte with its length, as the name of a command does, so the same function
+                    // splits it off.
                     let (reason, _) = split_command(data).unwrap_or_default();
                     return Err(ZmtpError::Refused(String::from_utf8_lossy(reason).into_owned()));
                 }
@@ -271,11 +272,13 @@ impl ZmtpSocket {
         self.replies = encode_frame(COMMAND, &pong);
     }
 
-    /// Returns the memory of the last message, which the caller keeps as long as the message.
+    /// Takes the permit for the memory of the message that [`Self::recv`] has returned last; `None` for a small
+    /// message. The caller keeps the permit as long as the message, so that the message counts against its budget.
     pub fn take_memory(&mut self) -> Option<BudgetPermit> {
         self.memory.take()
     }
 
+    /// Sends the replies to commands. What a cancelled call has not written stays in `replies`.
     async fn flush_replies(&mut self) -> io::Result<()> {
         while self.replies.has_remaining() {
             self.stream.write_buf(&mut self.replies).await?;
@@ -346,7 +349,8 @@ impl ZmtpSocket {
         self.received.reserve(READ_BYTES);
 
         let deadline = self.message_deadline();
-        // Bytes behind the current frame are in no budget yet.
+        // The read is limited, because it may include the start of the next frame, for which no budget has granted
+        // memory yet.
         let mut space = (&mut self.received).limit(READ_BYTES);
         let reading = self.stream.read_buf(&mut space);
         let read_result = match deadline {
