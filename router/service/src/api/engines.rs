@@ -44,7 +44,7 @@ const LAYOUT_BYTES_MAX: usize = 8 << 10;
 const ADAPTERS_BYTES_MAX: usize = 128 << 10;
 /// Limit of the other layouts with which an engine is compared.
 const COMPARED_LAYOUTS_MAX: usize = 4;
-/// Longest wait for the router. A new layout takes a commit before that.
+/// Longest wait for the router to answer a forwarded report. The commit of a new layout precedes this wait.
 const REPORT_FORWARD_TIMEOUT: Duration = Duration::from_millis(500);
 /// The worker to which the prefills of engines without a name are attributed. It gets no requests, but the workers that a
 /// new gateway names begin with the speed of their model.
@@ -80,7 +80,8 @@ impl Engines for EnginesApi {
             }
         }
 
-        // The router works while the metadata cannot change, so it gets the report even if the registration has failed.
+        // The router also works while the cluster cannot commit, so it gets the report even if the registration has
+        // failed.
         let interval_ms = self.routing.deliver_report(namespace, report, deadline).await?;
         registration_result.map_err(|error| status_of(&error))?;
         Ok(Response::new(ReportEngineResponse { interval_ms, other_traits }))
@@ -292,7 +293,7 @@ fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks that a layout is valid, and within the limits. The router need not know its hashes.
+/// Checks that a layout is valid, and within the limits. A layout whose hashes the router cannot compute is valid too.
 fn check_layout(layout: &EngineLayout) -> Result<(), ApiError> {
     check_served_names(&layout.models)?;
     if layout.encoded_len() > LAYOUT_BYTES_MAX {
@@ -348,7 +349,7 @@ async fn register_layout(
         // The cluster sets the time when it applies the command.
         used_at_ms: 0,
     };
-    // Half of the time remains for the router.
+    // The commit may take half of the remaining time, because the caller passes the report to the router afterwards.
     let now = Instant::now();
     let commit_deadline = now + deadline.saturating_duration_since(now) / 2;
     cluster.put_layout(record, commit_deadline).await

@@ -137,7 +137,8 @@ impl Routing {
         self.never_stored(lookup, block, String::new())
     }
 
-    /// Returns the reason for a block without any record, with the time up to which the partition has forgotten evictions.
+    /// Returns the reason for a block of which no eviction is recorded. If the partition has dropped old records, the
+    /// reason includes their time, because the block may have been evicted before it.
     fn never_stored(&self, lookup: &LookupResult<'_>, block: usize, holder: String) -> Miss {
         let forgotten_ms = lookup.events.and_then(|(partition, _)| partition.forgotten_until_ms());
         reasons::never_stored(block, holder, forgotten_ms.map(|at_ms| self.clock().unix_ms_at(at_ms)))
@@ -276,6 +277,8 @@ impl Routing {
             prefix_ends.push(cause.unwrap_or_else(|| reasons::never_stored(block, name, None)));
         }
 
+        // The first of these causes replaces the one that the lookup has found in this node's records: a replica on a
+        // node that is down, the latest eviction, or a copy in another layout or partition.
         if let Some(miss) = &mut lookup.miss {
             if let Some(on_down_node) = on_down_nodes.into_iter().next() {
                 *miss = on_down_node;
@@ -352,7 +355,7 @@ impl Routing {
                 misses.push(reasons::in_other_partition(first_missing, own, other.key(), best.worker));
             }
         }
-        // `false` sorts first.
+        // This moves the partitions of other tenants to the end, because `false` sorts first.
         misses.sort_by_key(|miss| miss.reason() == MissReason::NamespaceDiffers);
         misses
     }

@@ -15,7 +15,8 @@ use crate::error::ApiError;
 use crate::json::parse_json;
 use crate::{Routing, run_request};
 
-/// Depth of the field `chain.token_ids` in a request.
+/// Nesting depth of the field `chain.token_ids` in a request. The parser exempts that list from its limit of JSON
+/// values.
 const TOKENS_DEPTH: Option<usize> = Some(2);
 
 /// Returns the routes of the service.

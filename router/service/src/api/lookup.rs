@@ -148,7 +148,8 @@ impl Routing {
     }
 }
 
-/// Returns the workers that publish events, and the named engines that do not.
+/// Returns the workers of a lookup, ordered by name: those that publish KV events, and the engines that publish none
+/// but have reported an instance name, by which requests can be placed on them.
 fn list_workers<'a>(events: Option<&'a QueryResult>, store: &'a StoreMatches) -> Vec<WorkerHoldings<'a>> {
     let mut without_events = store.workers();
     let mut workers = Vec::new();
@@ -159,7 +160,7 @@ fn list_workers<'a>(events: Option<&'a QueryResult>, store: &'a StoreMatches) ->
         }
     }
 
-    // The result of a query is already ordered by name.
+    // The workers with events are ordered by name already, so only added workers make a sort necessary.
     if without_events.is_empty() {
         return workers;
     }

@@ -54,7 +54,8 @@ impl Routing {
         })
     }
 
-    /// Returns the engine of a report, if it uses Hearth. A report with an id and an instance gives the engine that name.
+    /// Returns the engine that has sent a report, if that engine uses Hearth. If the report has both an engine id and
+    /// an instance, the call also records the instance as that engine's name.
     fn find_reporting_engine(&self, request: &ReportMeasurementsRequest) -> Option<Arc<ReportingEngine>> {
         if tenant_or_default(&request.tenant) != DEFAULT_TENANT {
             return None;
@@ -72,7 +73,8 @@ impl Routing {
             .cloned()
     }
 
-    /// Returns the family of a worker whose events are followed, and records that the worker was active.
+    /// Returns the family of a worker, which stands for its model and tenant, and records that the worker was active.
+    /// Returns `None` if the router does not follow the worker's events.
     pub(super) fn find_family(&self, model: &str, tenant: &str, worker: &WorkerKey) -> Option<FamilyId> {
         let now_ms = self.now_ms();
         let mut family = None;
@@ -146,6 +148,8 @@ fn source_of(measure: &router::TransferMeasure) -> Result<SourceTier, ApiError> 
             return Err(ApiError::UnknownKind("`tier` of a transfer (host, nvme or remote)"));
         }
     };
+    // A local load has a transport if it came from the node on the worker's host, and none if it came from the engine's
+    // own tiers.
     let origin = if !measure.is_local {
         Origin::Cluster
     } else if measure.transport() == router::Transport::Unspecified {

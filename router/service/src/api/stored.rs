@@ -42,11 +42,12 @@ pub(crate) struct StoreQuery<'a> {
 #[derive(Default)]
 pub(crate) struct StoreMatches {
     pub(super) layouts: Vec<LayoutLookup>,
-    /// The running engines that have names, ordered by them.
+    /// The running engines that have reported an instance name, ordered by that name and their rank.
     named: Vec<NamedEngine>,
     /// Position of the layout of an engine without a name. Any worker that is not in `named` may be that engine.
     unnamed_layout: Option<usize>,
-    /// Whether only workers with KV events may serve the request. The reports of engines have no additional salt.
+    /// Whether only workers with KV events may serve the request. That is the case if it has an additional salt,
+    /// because only the registrations of such workers name one.
     needs_events: bool,
 }
 
@@ -111,8 +112,8 @@ impl Routing {
         }
         let engines = self.engines_serving(query.model);
 
-        // An engine learns its layout with its first request, and an adapter when it loads it. Until then, it probably
-        // has those of the others.
+        // An engine reports an adapter only after loading it. Until then, it probably has the same one as the other
+        // engines.
         let common_adapter = engines.iter().find_map(|engine| adapter_of(engine, query));
         let now_ms = self.now_ms();
         let mut matches = StoreMatches { needs_events: query.has_additional_salt, ..StoreMatches::default() };
@@ -221,10 +222,11 @@ impl StoreMatches {
         Some(&stored.prefix)
     }
 
-    /// Returns the engines that can be placed without KV events, by instance and rank.
+    /// Returns the engines on which a request can be placed without KV events, by instance and rank.
     ///
-    /// These are all named engines, if the router can find the blocks of any. If only the engines with known hashes
-    /// counted, the first one that an upgrade has given such hashes would get all requests.
+    /// These are all engines with an instance name, provided that the router can compute the block keys of at least
+    /// one. If only the engines with computable keys counted, the first one that an upgrade has given such keys would
+    /// get all requests.
     pub(crate) fn workers(&self) -> BTreeMap<(&str, u32), &WorkerKey> {
         let mut layouts = self.named.iter().filter_map(|engine| engine.layout);
         let can_find_blocks = layouts.any(|position| self.layouts[position].has_known_hashes);
@@ -288,7 +290,8 @@ impl StoredSegments {
         let prompt_tokens = u32::try_from(prompt.tokens.len()).unwrap_or(u32::MAX);
         let loadable_tokens = layout.loadable_tokens(&is_stored, prompt_tokens);
 
-        // The first series has the segments. The others, with states or windows, only limit the loadable tokens.
+        // A layout stores one or more series of blocks for a prompt. The first series has the segments. The others,
+        // with recurrent states or sliding windows, only limit the loadable tokens.
         let keys = keys_by_series.swap_remove(0);
         let segments = results_by_series.swap_remove(0);
         let prefix = stored_prefix(loadable_tokens, layout.segment_tokens(), &segments.replicas);
@@ -303,8 +306,8 @@ fn stored_prefix(tokens: u32, segment_tokens: u32, segments: &ChainReplicas) -> 
     StoredPrefix::new(tokens, segment_tokens, locations)
 }
 
-/// Returns the position of an engine's layout among `records`. An engine that does not know its layout yet gets the
-/// first one, which is the most recently used.
+/// Returns the position of an engine's layout among `records`. An engine learns its layout with its first request.
+/// Until then it probably has that of the others, so it gets the first record, which is the most recently used.
 fn record_of(engine: &ReportingEngine, records: &[Arc<v1::LayoutRecord>]) -> Option<usize> {
     match &engine.layout {
         Some(id) => records.iter().position(|record| record.id[..] == id[..]),

@@ -25,11 +25,11 @@ use self::requests::{
 };
 use self::responses::InstanceMatches;
 use crate::error::FollowError;
-use crate::json::{ErrorResponse, parse_json};
+use crate::json::{ErrorResponse, JsonError, parse_json};
 use crate::partition_names::served_name;
 use crate::{Routing, run_request};
 
-/// Depth of the field `token_ids` in a query.
+/// Nesting depth of the field `token_ids` in a query. The parser exempts that list from its limit of JSON values.
 const TOKENS_DEPTH: Option<usize> = Some(1);
 
 /// Returns the compatible routes.
@@ -65,16 +65,16 @@ enum CompatError {
 }
 
 impl CompatError {
-    fn code(&self) -> StatusCode {
+    fn http_status(&self) -> StatusCode {
         match self {
-            Self::Query(_) | Self::Request(RequestError::Json(crate::json::JsonError::TooManyValues)) => {
-                StatusCode::PAYLOAD_TOO_LARGE
-            }
+            Self::Query(QueryError::TooManyBlocks { .. })
+            | Self::Request(RequestError::Json(JsonError::TooManyValues)) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Request(_) => StatusCode::BAD_REQUEST,
             Self::Follow(FollowError::Stopping | FollowError::Starting) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Follow(FollowError::Cluster(
                 CommandError::Uncommitted(_) | CommandError::Refused { reason: RefusalReason::Version, .. },
             )) => StatusCode::SERVICE_UNAVAILABLE,
+            // A limit of publishers, partitions or workers is reached, or the cluster has refused the change.
             Self::Follow(_) => StatusCode::TOO_MANY_REQUESTS,
             Self::UnknownWorker | Self::UnknownModel { .. } | Self::Select(SelectError::UnknownPartition) => {
                 StatusCode::NOT_FOUND
@@ -86,7 +86,7 @@ impl CompatError {
 
 impl IntoResponse for CompatError {
     fn into_response(self) -> Response {
-        (self.code(), Json(ErrorResponse { error: self.to_string() })).into_response()
+        (self.http_status(), Json(ErrorResponse { error: self.to_string() })).into_response()
     }
 }
 
@@ -140,8 +140,8 @@ async fn query_by_hash(State(routing): State<Routing>, body: Bytes) -> Result<Re
     answer_query(routing, body, QueryRequest::by_hash).await
 }
 
-/// Parses and answers a query. A large one runs on a thread for blocking work, so that it does
-/// not delay others.
+/// Parses and answers a query. A large query runs on a thread for blocking work, so that it does not delay other
+/// requests.
 async fn answer_query(
     routing: Routing,
     body: Bytes,
@@ -287,8 +287,8 @@ mod tests {
         let answer = ask(of("m", "new"), QueryRequest::by_tokens).unwrap();
         assert_eq!(answer, json!({ "scores": {}, "frequencies": [], "instances": {} }));
         let error = ask(of("n", "new"), QueryRequest::by_tokens).unwrap_err();
-        assert_eq!(error.code(), StatusCode::NOT_FOUND);
+        assert_eq!(error.http_status(), StatusCode::NOT_FOUND);
         let sized = json!({ "model_name": "m", "token_ids": TOKENS, "lora_name": "new", "block_size": 16 });
-        assert_eq!(ask(sized, QueryRequest::by_tokens).unwrap_err().code(), StatusCode::NOT_FOUND);
+        assert_eq!(ask(sized, QueryRequest::by_tokens).unwrap_err().http_status(), StatusCode::NOT_FOUND);
     }
 }

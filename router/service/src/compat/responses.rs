@@ -75,7 +75,8 @@ pub(crate) struct MooncakeMatch {
 }
 
 impl InstanceSummary {
-    /// Adds the match in one partition.
+    /// Adds the match of the instance in one partition. For each tier and rank, the longest match of all partitions
+    /// counts.
     fn add(&mut self, instance: &InstanceMatch<'_>, query: &PrefixQuery) {
         self.gpu = self.gpu.max(instance.gpu_tokens);
         self.host = self.host.max(instance.host_tokens);
@@ -86,7 +87,8 @@ impl InstanceSummary {
         }
     }
 
-    /// Adds what one rank can load from the nodes.
+    /// Adds what one rank can load from the nodes. The memory of the node on the rank's host counts as its host memory,
+    /// and everything else as its disk.
     fn add_stored(&mut self, store: &StoreMatches, instance: &str, dp_rank: u32) {
         let worker = store.of_worker(instance, dp_rank);
         let Some(prefix) = worker.prefix else { return };
