@@ -93,7 +93,8 @@ pub(crate) struct EndedTransfer {
 }
 
 impl Transfer {
-    /// Whether the replicas of the block in the directory include the copy.
+    /// Whether the replicas of the block in the directory include the copy. A durable copy counts only once it is
+    /// listed on disk.
     pub(crate) fn is_listed_in(&self, replicas: &[NodeReplica]) -> bool {
         replicas
             .iter()
@@ -159,7 +160,8 @@ impl<H: Host> Transfers<H> {
             Ok(None) | Err(GetError::Closed) => return CopyOutcome::Unneeded,
             Err(_) => return CopyOutcome::Unacknowledged,
         };
-        // The source releases only an unchanged block, so the copy would be withdrawn.
+        // This node releases a moved block only if it is unchanged. The copy of a changed block would be withdrawn, so
+        // it is not sent.
         if purpose == CopyPurpose::Move && !chosen.is_unchanged_in(&block) {
             return CopyOutcome::Unneeded;
         }
@@ -209,13 +211,18 @@ impl<H: Host> Transfers<H> {
         replicas
     }
 
-    /// Passes on what has happened to blocks since they were chosen, because clients could not know of their copies.
+    /// Updates the copies of blocks that were removed, used or retained on this node since their transfers were
+    /// planned.
+    ///
+    /// Clients could not know of the copies yet, so their changes have reached only this node. The copy of a removed
+    /// block is withdrawn, and the copy of any other changed block receives the current rank.
     pub(crate) async fn correct_copies(&self, copies: &[Transfer]) {
         let mut removed = Vec::new();
-        let mut used = Vec::new();
+        let mut changed = Vec::new();
         let mut retained = Vec::new();
         for copy in copies {
             let Some(current) = self.node.store.ranked(&copy.block.id) else {
+                // A block that this node has only evicted keeps its copy.
                 if self.node.was_removed(&copy.block.id) {
                     removed.push(*copy);
                 }
@@ -225,7 +232,9 @@ impl<H: Host> Transfers<H> {
                 continue;
             }
             let rank = OutgoingRank { target: copy.target, id: current.id, rank: current.rank };
-            used.push(rank);
+            changed.push(rank);
+            // The rank of a copy can only strengthen the retention on the target. A client may have weakened it, so a
+            // new retention is also sent as such.
             if copy.block.is_retained_in(&current) {
                 retained.push(rank);
             }
@@ -234,7 +243,7 @@ impl<H: Host> Transfers<H> {
         tokio::join!(
             self.withdraw(&removed),
             self.send_ranks(v1::RankSource::Retention, retained),
-            self.send_ranks(v1::RankSource::Copy, used)
+            self.send_ranks(v1::RankSource::Copy, changed)
         );
     }
 

@@ -166,7 +166,8 @@ impl QueueState {
 
     /// The next transfer for which the window has space. The last block in a window may exceed it.
     fn next_key(&self) -> Option<WaiterKey> {
-        // Blocks may be larger than the window of a small node. Each of two targets still gets one at a time.
+        // One block may be larger than the window of a small node. The window is therefore full only with two blocks or
+        // more, so that a block for a target that hangs does not stop all transfers.
         let is_full = self.in_flight.bytes >= self.window_bytes && self.in_flight.blocks >= TARGET_DIVISOR;
         if is_full || self.in_flight.blocks >= TARGET_DIVISOR * TARGET_BLOCKS_MAX {
             return None;

@@ -54,7 +54,8 @@ impl<H: Host> Transfers<H> {
         let mut failed = Vec::new();
         let mut answered_count = 0;
         for batch in updates.chunks(CALL_BLOCKS_MAX) {
-            // A node that does not answer costs one timeout at most.
+            // A node that has just failed is not called, and the first unanswered call ends the loop. A silent node
+            // therefore costs one timeout at most.
             if self.is_paused(node) {
                 break;
             }

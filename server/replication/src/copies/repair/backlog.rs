@@ -205,7 +205,8 @@ impl RepairBacklog {
         self.omitted = MissingTotals::default();
     }
 
-    /// Records that blocks may lack replicas which the backlog has never seen.
+    /// Records that an unknown number of blocks may lack replicas without being in the backlog, so that another search
+    /// follows. They count as one missing block until then.
     pub(super) fn record_unknown_omission(&mut self) {
         self.omitted.blocks += 1;
     }

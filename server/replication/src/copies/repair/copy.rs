@@ -28,7 +28,7 @@ pub(super) enum RepairOutcome {
 struct RepairAttempt {
     purpose: CopyPurpose,
     ack: AckLevel,
-    /// The nodes whose replicas count.
+    /// The nodes whose replicas count towards the required number. Draining nodes are not among them.
     settled: NodeList,
     /// Number of settled nodes at which the attempt has succeeded.
     wanted_count: usize,
@@ -85,6 +85,8 @@ impl<H: Host> Repairs<H> {
             }
         }
 
+        // A copy that the directory does not list in time needs another attempt, unless the block has left this node
+        // meanwhile.
         let listed = self.transfers.await_listing(&acknowledged).await;
         for (index, transfer) in acknowledged.iter().enumerate() {
             if !transfer.is_listed_in(&listed[index]) && self.node.store.contains(&transfer.block.id).any() {
@@ -169,7 +171,8 @@ impl<H: Host> Repairs<H> {
             return false;
         }
         self.node.with_member(|member, _, _| {
-            // The targets include the best node, unless one has not reported yet.
+            // The coordinator's targets include the node that is most likely to accept a block. If there are too few of
+            // them, some node has not reported yet, and may be a better one.
             let are_complete = member.targets().len() >= plan.peer_count.clamp(1, TARGETS_MAX);
             are_complete && !member.targets().iter().any(|target| would_accept(target, &block.rank))
         })
@@ -234,7 +237,7 @@ impl<H: Host> Repairs<H> {
             return Some(assigned);
         }
 
-        let mut candidates = self.find_takers(block, attempt.ack);
+        let mut candidates = self.find_accepting_nodes(block, attempt.ack);
         candidates.extend(plan.assignment.emptiest());
         candidates.push(assigned);
         candidates.retain(|node| !attempt.avoided.contains(node) && !attempt.settled.contains(node));
@@ -243,12 +246,12 @@ impl<H: Host> Repairs<H> {
     }
 
     /// The nodes that would accept a block according to their reports, the best first.
-    fn find_takers(&self, block: &RankedBlock, ack: AckLevel) -> Vec<NodeId> {
+    fn find_accepting_nodes(&self, block: &RankedBlock, ack: AckLevel) -> Vec<NodeId> {
         self.node.with_member(|member, _, _| {
             let suitable =
                 member.targets().iter().filter(|target| target.is_durable || ack == AckLevel::Host);
-            let takers = suitable.filter(|target| would_accept(target, &block.rank));
-            takers.map(|target| NodeId(target.node_id)).collect()
+            let accepting = suitable.filter(|target| would_accept(target, &block.rank));
+            accepting.map(|target| NodeId(target.node_id)).collect()
         })
     }
 
@@ -257,12 +260,14 @@ impl<H: Host> Repairs<H> {
         if self.needs_no_more_replicas(block, attempt) {
             return RepairOutcome::Done;
         }
-        // Until the store has its pins, a pinned block looks like any other.
+        // The node gives up only if other nodes have refused the block for its rank, and none may accept it later. It
+        // also waits until its store has received the pins, because it could otherwise evict a pinned block.
         if !attempt.is_outranked || attempt.may_succeed_later || !self.node.has_pins() {
             return RepairOutcome::Retry;
         }
 
-        // The other nodes are full of more valuable blocks, so one cache of the remaining nodes would evict this one.
+        // The other nodes are full of more valuable blocks, so the block gets no further replica. If only draining
+        // nodes have it, it is evicted, as it would be in one cache of the size of the remaining nodes.
         let must_leave = attempt.settled.is_empty() && self.node.plan().is_draining;
         if !must_leave {
             return RepairOutcome::Done;

@@ -30,7 +30,7 @@ impl<H: Host> Repairs<H> {
 
     /// Releases those of some blocks that have their replicas on other nodes, if this node is draining.
     pub(super) async fn release_drained(&self, ids: &[BlockId]) {
-        // Until the store has its pins, a pinned block looks like any other.
+        // Until the store has received its pins, it cannot tell which blocks are pinned, so nothing is released.
         if ids.is_empty() || !self.is_drain_known() || !self.node.has_pins() {
             return;
         }

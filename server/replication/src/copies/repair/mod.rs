@@ -177,7 +177,8 @@ impl<H: Host> Repairs<H> {
 
             self.observe_drain();
             self.update_gauges();
-            // Otherwise only the next put would start the writes that the budget allows by now.
+            // The store defers disk writes that exceed its write budget. Without this call, only the next put would
+            // start them.
             self.node.store.write_deferred();
         }
     }

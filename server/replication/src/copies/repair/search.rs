@@ -17,6 +17,8 @@ const BATCH_BLOCKS: usize = 1_024;
 /// Batches that all nodes together check per second. All nodes search after the same event, and together they look up the
 /// whole directory.
 const BATCHES_PER_SECOND: u32 = 5_000;
+/// A search begins only while fewer repairs than this are queued, so that the backlog has space for what it finds.
+const QUEUED_REPAIRS_MAX: usize = BACKLOG_MAX / 4;
 /// Number of searches after a change. Blocks that nodes reported just before the change may be missing in the directory at
 /// the first one.
 const SEARCHES_MIN: u32 = 4;
@@ -72,18 +74,21 @@ impl<H: Host> Repairs<H> {
             tokio::time::sleep(pause).await;
         }
 
+        // The wait ends early if the backlog has dropped or missed blocks, because only a search finds them again.
         let due_at = Instant::now() + SEARCH_INTERVAL;
         while Instant::now() < due_at && !self.backlog.lock().has_omitted() {
             tokio::time::sleep(SEARCH_PAUSE_MIN).await;
         }
     }
 
-    /// Waits until a search can be useful, and returns its scope.
+    /// Waits until the policy needs replicas, the backlog has space, and the nodes have been unchanged for the
+    /// stabilization period. Returns the scope of the search that may then begin.
     async fn await_search(&self) -> SearchScope {
         loop {
-            let has_capacity = self.backlog.lock().repair_count() < BACKLOG_MAX / 4;
+            let has_capacity = self.backlog.lock().repair_count() < QUEUED_REPAIRS_MAX;
             if has_capacity && self.node.plan().is_active {
                 if self.is_stable() {
+                    // The search covers all changes so far, so the next change begins a new period.
                     self.stabilization.lock().reset();
                     return SearchScope::All;
                 }
@@ -135,6 +140,7 @@ impl<H: Host> Repairs<H> {
                 replicated.push(*id);
                 continue;
             };
+            // Without a settled replica, all replicas of the block are on draining nodes.
             let is_in_scope = scope == SearchScope::All || shortage.settled.is_empty();
             if is_in_scope
                 && shortage.responsible == own_id
@@ -146,7 +152,8 @@ impl<H: Host> Repairs<H> {
         }
 
         self.release_drained(&replicated).await;
-        // A directory node answers without waiting, and must not keep its thread for the whole search.
+        // On a directory node, the lookup above never waits. Without this yield, the search would keep its thread until
+        // it ends.
         tokio::task::yield_now().await;
         missing_count
     }
