@@ -162,7 +162,7 @@ pub(crate) fn has_access(role: Option<&CertificateRole>, group: CallGroup) -> bo
         Some(CertificateRole::Node) => true,
         Some(CertificateRole::Operator) => group != Membership,
         Some(CertificateRole::Reader) => matches!(group, Public | Nodes | Router | Status),
-        // Engines in the default namespace are those that the router knows.
+        // The router knows only the engines of the default namespace, so only their certificates may call it.
         Some(role @ CertificateRole::Tenant(_)) => match role.tenant() {
             None => matches!(group, Public | Nodes | Blocks | Router),
             Some(_) => matches!(group, Public | Nodes | Blocks),

@@ -111,7 +111,7 @@ fn host_of(authority: &str) -> &str {
 }
 
 fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    // A header that is not text is not what a browser sends.
+    // A value that is not text becomes a placeholder, so that it does not count as an absent header.
     headers.get(name).map(|value| value.to_str().unwrap_or("?"))
 }
 

@@ -21,7 +21,8 @@ impl CallTurns {
         Self { turns: Semaphore::new(2 * thread_count) }
     }
 
-    /// Runs each step of a call when it is its turn, after the other tasks that are ready.
+    /// Runs a call to its end. Before each poll, the call waits for one of the few permits, and then lets all other
+    /// ready tasks run first. A call that is pending holds no permit.
     pub(super) async fn run<T>(&self, call: impl Future<Output = T>) -> T {
         let mut call = pin!(call);
         loop {

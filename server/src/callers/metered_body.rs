@@ -81,7 +81,7 @@ pub(super) struct MeteredBody<B> {
     /// The buffer of tonic, which grows when a message is announced and does not shrink.
     buffer: HeldBytes,
     buffer_bytes: usize,
-    /// Runs while the peer owes a part of the body.
+    /// The timer of [`STALL_TIMEOUT`]. It runs while the application waits for the rest of a body or of a message.
     stall: Option<Pin<Box<Sleep>>>,
 }
 
@@ -110,11 +110,11 @@ impl<B> MeteredBody<B> {
     }
 
     /// Charges the connection for a part of the body. Fails if a gRPC message exceeds its limits.
-    fn count(&mut self, data: &[u8]) -> Result<(), Status> {
+    fn charge(&mut self, data: &[u8]) -> Result<(), Status> {
         self.memory.slot.record_activity();
         let mut body = self.memory.body();
         let announced_bytes = match self.kind {
-            BodyKind::Message | BodyKind::MessageStream => self.message.begun(data)?,
+            BodyKind::Message | BodyKind::MessageStream => self.message.read_part(data)?,
             BodyKind::Plain | BodyKind::HandedOver => None,
         };
         if let Some(announced_bytes) = announced_bytes {
@@ -156,9 +156,11 @@ impl<B> Drop for MeteredBody<B> {
 }
 
 impl MessageMeter {
-    /// Reads a part of the body. If a message begins in it, returns the length of the last one: tonic reserves memory for
-    /// the whole message when it begins. Fails if a message exceeds the limits.
-    fn begun(&mut self, mut data: &[u8]) -> Result<Option<usize>, Status> {
+    /// Reads a part of the body. Fails if a message exceeds the limits.
+    ///
+    /// If messages begin in this part, returns the length of the last one, because tonic reserves memory for a whole
+    /// message when it begins.
+    fn read_part(&mut self, mut data: &[u8]) -> Result<Option<usize>, Status> {
         let mut announced_bytes = None;
         while !data.is_empty() {
             if self.missing_bytes > 0 {
@@ -234,7 +236,7 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Mete
         };
 
         if let Some(data) = frame.data_ref() {
-            this.count(data)?;
+            this.charge(data)?;
             // tonic must not reserve memory for messages of a connection that ends.
             if this.memory.slot.is_evicted() {
                 return Poll::Ready(Some(Err("the requests of this peer need too much memory".into())));
@@ -282,6 +284,7 @@ impl HeldBody {
     /// Returns a part of the answer as bytes that count for the connection until they are dropped.
     fn hold(&mut self, data: Bytes) -> Bytes {
         self.memory.slot.record_activity();
+        // From now on the parts are charged one by one, so the charge for the whole answer ends.
         self.unread.clear();
         let held = self.memory.slot.hold(data.len());
         Bytes::from_owner(HeldChunk { data, _held: held, _request: Arc::clone(&self.memory) })
@@ -430,11 +433,11 @@ mod tests {
         let body = [&[0, 0, 0, 0, 3][..], b"abc", &[0, 0, 0, 0, 0], &[0, 0, 0, 0, 2], b"de"].concat();
         for size in 1..=body.len() {
             let mut meter = MessageMeter::default();
-            let begun = body.chunks(size).filter(|part| matches!(meter.begun(part), Ok(Some(_)))).count();
+            let begun = body.chunks(size).filter(|part| matches!(meter.read_part(part), Ok(Some(_)))).count();
             assert!((1..=3).contains(&begun), "{begun} of 3 messages in parts of {size} bytes");
             assert!(!meter.is_incomplete());
         }
         let mut meter = MessageMeter::default();
-        assert!(matches!(meter.begun(&body[..7]), Ok(Some(3))) && meter.is_incomplete());
+        assert!(matches!(meter.read_part(&body[..7]), Ok(Some(3))) && meter.is_incomplete());
     }
 }

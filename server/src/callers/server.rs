@@ -126,7 +126,8 @@ enum NextHeaders {
     Absent,
     /// The headers have been incomplete since this time.
     Begun(Instant),
-    /// The connection uses HTTP/2, where a peer cannot answer keep-alive pings within headers.
+    /// The connection uses HTTP/2. Its headers need no timeout, because a peer that stalls within them cannot answer
+    /// the keep-alive pings.
     Multiplexed,
 }
 
@@ -263,8 +264,10 @@ impl HttpServer {
         stop: CancellationToken,
     ) {
         let slot = Arc::new(slot);
-        // The timeout of hyper cannot distinguish an idle connection from incomplete headers.
+        // The connection tracks the progress of headers itself, because the timeout of hyper cannot distinguish an idle
+        // connection from incomplete headers.
         let headers = Arc::new(Mutex::new(NextHeaders::Begun(Instant::now())));
+        // Bytes that arrive while no request is open begin the headers of the next request.
         let stream = {
             let slot = Arc::clone(&slot);
             let headers = Arc::clone(&headers);
@@ -376,6 +379,7 @@ impl HttpServer {
         slot.record_activity();
         let is_anonymous = peer.is_anonymous();
         if !is_anonymous {
+            // The connection no longer counts as one of an anonymous peer.
             slot.confirm();
         }
         request.extensions_mut().insert(peer);
@@ -383,7 +387,8 @@ impl HttpServer {
         let request = self.meter_body(request, Arc::clone(&memory));
 
         async move {
-            // An anonymous request first waits for its peer's turn, so that a flood delays mainly the flooding peer.
+            // The requests of an anonymous peer begin one at a time, so that a flood delays mainly that peer. The empty
+            // work only waits in the peer's queue.
             if is_anonymous {
                 slot.in_turns(std::future::ready(())).await;
             }
@@ -405,8 +410,10 @@ impl HttpServer {
     }
 }
 
-/// Runs a TLS handshake in the turns of its peer. Returns `None` if it takes too long, if the connection is evicted, or if
-/// the server stops.
+/// Runs a TLS handshake. The handshakes of one peer advance one step at a time, so that a flood of them delays mainly
+/// that peer.
+///
+/// Returns `None` if the handshake takes too long, if the connection is evicted, or if the server stops.
 async fn await_handshake<T>(
     handshake: impl Future<Output = T>,
     slot: &ConnectionSlot,

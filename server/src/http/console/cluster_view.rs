@@ -31,7 +31,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time that a report waits for new answers from the nodes. After this time, the report uses their previous
 /// answers.
 const REPORT_WAIT: Duration = Duration::from_millis(200);
-/// Pause after a round for each node, because the leader's answer grows with the cluster.
+/// The pause after a round of calls lasts this long for each node of the cluster, because the leader's answer with the
+/// statuses of the storage nodes grows with their number.
 const PAUSE_PER_NODE: Duration = Duration::from_millis(2);
 /// The pause after a scan of the directory lasts this many times as long as the scan, but at most `SCAN_PAUSE_MAX`.
 const SCAN_PAUSE_FACTOR: u32 = 20;
@@ -56,7 +57,7 @@ pub(crate) struct ClusterView {
     own_status: Box<dyn Admin>,
     pub(crate) reported: Arc<ReportedStatuses>,
     tracker: ProgressTracker,
-    /// The latest answer of each node.
+    /// The latest status of each node, or why it has sent none, by the node's id.
     answers: Mutex<BTreeMap<u64, NodeAnswer>>,
     /// The result of the latest scan, or null.
     progress: Mutex<Value>,
@@ -82,7 +83,8 @@ impl ClusterView {
         })
     }
 
-    /// Collects what reports need, until the future is dropped.
+    /// Collects the statuses of the nodes and the progress of drains and repairs for [`Self::report`], and relays this
+    /// node's own status, until the future is dropped.
     pub(crate) async fn run(&self) {
         tokio::join!(self.follow_nodes(), self.follow_progress(), self.reported.run(&*self.own_status));
     }
@@ -140,15 +142,18 @@ impl ClusterView {
 
     fn describe_group(&self, group: &v1::GroupStatus) -> Value {
         // A storage node has no copy of the directory, so it relies on the directory nodes.
-        let blocks = if self.cluster.holds_directory() { group.blocks } else { self.answered_blocks(group) };
+        let blocks =
+            if self.cluster.holds_directory() { group.blocks } else { self.reported_block_count(group) };
         json!({ "id": group.group_id, "leader": group.leader, "blocks": blocks })
     }
 
-    /// Returns the largest number of blocks that the latest answer of any node has for a group.
-    fn answered_blocks(&self, group: &v1::GroupStatus) -> u64 {
+    /// Returns the number of blocks in a directory group, from the latest statuses of the nodes. Each directory node
+    /// reports the number in its own copy, and the largest one is used.
+    fn reported_block_count(&self, group: &v1::GroupStatus) -> u64 {
         let answers = self.answers.lock();
-        let answered_groups = answers.values().flatten().flat_map(|status| &status.groups);
-        let copies = answered_groups.filter(|answered| answered.group_id == group.group_id);
+        let statuses = answers.values().flatten();
+        let reported_groups = statuses.flat_map(|status| &status.groups);
+        let copies = reported_groups.filter(|reported| reported.group_id == group.group_id);
         copies.map(|copy| copy.blocks).max().unwrap_or(0)
     }
 

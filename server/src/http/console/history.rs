@@ -14,7 +14,8 @@ const SAMPLES_MAX: usize = (HISTORY_SPAN.as_secs() / SAMPLE_INTERVAL.as_secs()) 
 
 /// Beginning of the names of the counters that only the router increases.
 const ROUTER_PREFIX: &str = "hearth_router_";
-/// The recorded counters, each with the label whose values stay apart. The series of all other labels are added.
+/// The recorded counters, each with the label for whose values separate columns are kept. Series that differ only in
+/// other labels are added up.
 const COUNTERS: [(&str, Option<&str>); 4] = [
     ("hearth_router_prompt_tokens_total", Some("source")),
     ("hearth_lookup_misses_total", Some("reason")),

@@ -77,12 +77,15 @@ impl Console {
         let _ = self.inner.cluster.set(view);
     }
 
-    /// Records the history of the node's counters, until the future is dropped.
+    /// Samples the node's counters for the charts, and drops the router's expired examples of misses, until the future
+    /// is dropped.
     pub(crate) async fn record_history(state: HttpState) {
         loop {
             let taken_at = Instant::now();
             let metrics = metrics_text(&state).await;
             state.console.inner.history.lock().record(taken_at, &metrics);
+            // An example may contain a prompt, which must not stay in memory for long, even if the console has no
+            // viewers.
             state.routing.expire_miss_examples();
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
@@ -163,6 +166,7 @@ async fn build_status(state: &HttpState) -> Bytes {
         Some(view) => Some(view.report().await),
         None => None,
     };
+    // If the router does not answer, the page shows what this node knows, and a finding with the error.
     let (router, router_error) = match RouterStatus::fetch(state).await {
         Ok(router) => (router, None),
         Err(error) => (RouterStatus::of(state).await, Some(error)),
