@@ -36,8 +36,8 @@ const EMPTY_LINES_MAX: u32 = 65_536;
 /// or a tool call until its end. An engine that computes nothing is detected much sooner.
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 
-/// Time for which an answer that has begun without output may still fail unseen by its client. An engine that shuts down
-/// sends the role of the answer, and at once aborts the request.
+/// Longest time for which the start of an answer is held back while it has no output, so that another engine can still
+/// take over. An engine that shuts down sends the role of the answer, and at once aborts the request.
 const EMPTY_START_MAX: Duration = Duration::from_millis(100);
 /// Limit of the chunks without output that are held back at the start of an answer. Each choice has one.
 const HELD_CHUNKS_MAX: usize = 128;
@@ -112,8 +112,11 @@ impl AnswerStream {
 
     /// Reads the next chunk from the engine; `None` at the end of the answer.
     async fn read_chunk(&mut self) -> Result<Option<Value>, ApiError> {
-        let chunk =
-            if self.is_streamed { self.read_streamed_chunk().await? } else { self.read_only_chunk().await? };
+        let chunk = if self.is_streamed {
+            self.read_streamed_chunk().await?
+        } else {
+            self.read_unstreamed_chunk().await?
+        };
         let Some(chunk) = chunk else { return Ok(None) };
 
         if chunk_has_output(&chunk) {
@@ -139,7 +142,7 @@ impl AnswerStream {
     }
 
     /// Reads the body of an answer that is not streamed; `None` if it was read already.
-    async fn read_only_chunk(&mut self) -> Result<Option<Value>, ApiError> {
+    async fn read_unstreamed_chunk(&mut self) -> Result<Option<Value>, ApiError> {
         if self.has_finished {
             return Ok(None);
         }

@@ -160,7 +160,7 @@ impl Engine {
         }
     }
 
-    /// Returns the load of each rank. Unlike its metrics, SGLang reports these without a flag.
+    /// Returns the load of each rank of SGLang. SGLang always serves these figures, whereas `/metrics` needs a flag.
     pub(super) async fn read_sglang_loads(&self) -> Option<Vec<SglangLoad>> {
         #[derive(Deserialize)]
         struct Loads {
@@ -212,7 +212,8 @@ impl EngineDescription {
             number_label(labels, "effective_attention_block_size")
                 .or_else(|| number_label(labels, "block_size"))
         });
-        // `num_gpu_blocks` is the sum of all ranks, and in hybrid models also of all groups of layers.
+        // The capacity is not derived from `num_gpu_blocks`, which is the sum of all ranks, and in hybrid models also
+        // of all groups of layers.
         let cache_tokens =
             cache_labels.iter().find_map(|labels| number_label(labels, "kv_cache_size_tokens"));
 

@@ -101,8 +101,8 @@ impl Engine {
         self.state().health.silent_since.elapsed()
     }
 
-    /// Whether the engine wants new requests. SGLang lists its models also while it warms up, and it shuts down only when it
-    /// has no request.
+    /// Whether the engine wants new requests. Only SGLang is asked, because it lists its models also while it warms up
+    /// or waits to shut down, which it does only once it has no request.
     pub async fn reports_ready(&self) -> bool {
         if !self.lists_sglang_models() {
             return true;
@@ -152,7 +152,8 @@ impl Engine {
 
     /// Records that the engine gets a request while it has none.
     pub(super) fn record_end_of_idleness(&self) {
-        // An engine that has had nothing to do was not silent. A client that gives up and retries continues the silence.
+        // The time without requests does not count as silence, so the silence starts again. It continues if the engine
+        // is stalled, or if the request may be the retry of a client that has given up.
         let is_stalled = self.is_stalled();
         let health = &mut self.state().health;
         let is_retry = health.last_request_ended_at.is_some_and(|at| at.elapsed() < RETRY_GAP_MAX);
@@ -218,16 +219,18 @@ impl Engine {
         metrics_before: Option<String>,
         query_timeout: Duration,
     ) -> bool {
-        // The metrics stand still if the only request has a slow client, or a grammar that compiles for minutes.
+        // The probe is needed, because the metrics of a working engine stand still if its only request has a slow
+        // client, or a grammar that compiles for minutes.
         if let Ok(Ok(())) = timeout(query_timeout, self.probe()).await {
             return true;
         }
-        // The probe, like any request, may wait for minutes in the queue of an engine that works.
+        // The metrics are needed too, because the probe may wait for minutes in the queue of a working engine.
         let metrics_after = self.work_metrics(query_timeout).await;
         metrics_before.is_some() && metrics_after.is_some() && metrics_before != metrics_after
     }
 
-    /// Returns the metrics that change with each step of the engine; `None` if it reports none in time.
+    /// Returns a text of the metrics that change with each step of the engine; `None` if the engine reports none within
+    /// `limit`. The text serves only for comparison: if two samples differ, the engine has computed in between.
     async fn work_metrics(&self, limit: Duration) -> Option<String> {
         if self.traits().is_sglang {
             let Ok(Some(loads)) = timeout(limit, self.read_sglang_loads()).await else { return None };

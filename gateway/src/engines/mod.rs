@@ -406,7 +406,8 @@ impl Engine {
 
 /// Adds the headers with which an engine and its connector continue a trace.
 fn add_trace_headers(request: request::Builder, trace: TraceParent) -> request::Builder {
-    // vLLM passes `traceparent` to its connector only if it exports traces itself, but always the request id.
+    // The request id contains the trace too. vLLM always passes that id to its connector, but `traceparent` only if it
+    // exports traces itself.
     let (random_suffix, ..) = Uuid::new_v4().as_fields();
     let request = request.header("x-request-id", format!("{trace}-{random_suffix:08x}"));
     if trace.has_span() { request.header(TraceParent::HEADER, trace.to_string()) } else { request }

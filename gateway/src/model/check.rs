@@ -12,7 +12,7 @@ use crate::protocols::ErrorKind;
 
 /// Conversations, as for [`probe::messages`], whose tokens are compared. The last one has tools.
 const COMPARED: [&str; 3] = ["user", "system user text user", "system user call result"];
-/// The efforts of Messages above `low`.
+/// The reasoning efforts above `low` in Anthropic's Messages API.
 const HIGHER_EFFORTS: [&str; 4] = ["medium", "high", "xhigh", "max"];
 
 /// What the gateway has learned about the prompts of one model on one engine.
@@ -31,8 +31,11 @@ pub struct TemplateCheck {
 }
 
 impl TemplateCheck {
-    /// Examines the template with which an engine serves the model `name`. `candidates` are the files that may belong to the
-    /// model; the last one is the most probable.
+    /// Examines the chat template with which an engine serves the model `name`: finds the gateway's files that predict
+    /// the engine's tokens, and the rewrites of messages that the template needs.
+    ///
+    /// `candidates` are the local template and tokenizer files that may belong to the model. The last one is the most
+    /// probable.
     ///
     /// Blocks the thread for about 40 short requests to the engine.
     pub fn run(engine: &Engine, name: &str, candidates: &[Arc<Model>]) -> Self {
@@ -43,7 +46,8 @@ impl TemplateCheck {
         }
 
         let Some(first_prompt) = engine_tokens.iter().flatten().next() else {
-            // Nothing can be compared, so the most probable files are used.
+            // The engine has tokenized no conversation, so nothing can be compared, and the most probable files are
+            // used.
             let files = candidates.last().cloned();
             return Self {
                 rewrites: Self::probe_files(files.as_deref()),
@@ -55,6 +59,8 @@ impl TemplateCheck {
         };
         let files = candidates.iter().rfind(|files| predicts_tokens(files, &engine_tokens)).cloned();
 
+        // Finding the rewrites needs the text of prompts. If the engine cannot return text, the gateway renders them
+        // from the files.
         let can_detokenize = probe.detokenize(first_prompt).is_some();
         let rewrites = if can_detokenize {
             Rewrites::by_probing(ProbeRenderer::Engine, |input| probe.render(&input))
@@ -62,12 +68,14 @@ impl TemplateCheck {
             Self::probe_files(files.as_deref())
         };
 
-        // SGLang derives further variables of a template from the effort, which the prompts of `/tokenize` lack.
+        // The test of the reasoning effort relies on `/tokenize`. SGLang derives further template variables from the
+        // effort of a real request, but not in `/tokenize`, so the result would not apply to its requests.
         let always_reasons = if engine.traits().is_sglang { false } else { probe.always_reasons() };
         Self { files, engine_tokens, rewrites, always_reasons, is_complete: !probe.has_timed_out }
     }
 
-    /// Returns the rewrites for an engine that cannot show its prompts.
+    /// Returns the rewrites for an engine that cannot show its prompts: those that the template in `files` needs, and
+    /// those that any such engine may need.
     fn probe_files(files: Option<&Model>) -> Rewrites {
         let mut rewrites = match files {
             Some(files) => {
@@ -127,20 +135,21 @@ impl EngineProbe<'_> {
         self.detokenize(&tokens)
     }
 
-    /// Returns [`TemplateCheck::always_reasons`].
+    /// Whether the template cannot turn reasoning off: it refuses the effort `none`, or renders it like another effort.
     ///
     /// Source: `_probe_disabled_thinking_effort` in vLLM's `entrypoints/anthropic/serving.py`.
     fn always_reasons(&mut self) -> bool {
-        let without_effort = self.tokenize_with_effort("none");
-        // The effort `low` replaces `none`, so the template must accept it.
+        let with_effort_none = self.tokenize_with_effort("none");
+        // For a model that always reasons, the gateway sends `low` in place of `none`. That helps only if the template
+        // accepts `low`.
         let Some(with_low_effort) = self.tokenize_with_effort("low") else { return false };
-        let Some(without_effort) = without_effort else { return true };
-        if without_effort == with_low_effort {
+        let Some(with_effort_none) = with_effort_none else { return true };
+        if with_effort_none == with_low_effort {
             return true;
         }
         for effort in HIGHER_EFFORTS {
             let with_effort = self.tokenize_with_effort(effort);
-            if with_effort.as_ref() == Some(&without_effort) {
+            if with_effort.as_ref() == Some(&with_effort_none) {
                 return true;
             }
         }

@@ -71,7 +71,8 @@ pub(super) enum ProbeRenderer {
 pub struct Rewrites(BTreeSet<Rewrite>);
 
 impl Rewrites {
-    /// Returns the rewrites for a template that cannot be examined. No template moves or refuses system messages after them.
+    /// Returns the rewrites for a template that cannot be examined. They leave at most one system message, at the
+    /// start, which no template moves or refuses.
     pub(super) fn for_unknown_template() -> Self {
         Self([Rewrite::OneSystem].into())
     }
@@ -99,8 +100,10 @@ impl Rewrites {
                 && matches!(rewrite, Rewrite::JoinUsers | Rewrite::OneSystem);
 
             let is_needed = match needed.render_probe(script, rewrite, &mut render) {
+                // The template fails without the rewrite, so the rewrite is needed if it helps.
                 None => extended.render_probe(script, rewrite, &mut render).is_some(),
-                // If the rewrite changes nothing, the renderer has made it by itself, which an engine would not do.
+                // The gateway's renderer joins some messages by itself, which an engine would not do. It has done so if the
+                // prompt is the same with the rewrite.
                 Some(prompt) if may_be_implicit => {
                     extended.render_probe(script, rewrite, &mut render) == Some(prompt)
                 }
@@ -209,7 +212,8 @@ fn change_role(messages: &mut [Value], is_changed: impl Fn(&Value) -> bool, role
 /// Joins the first `leading_count` messages, which are system messages, and turns later system messages into input of the
 /// user or of a tool.
 fn replace_system_messages(messages: &mut Vec<Value>, leading_count: usize) {
-    // Developer messages are among them, and the last step joins only to the role `system`.
+    // The leading messages may include developer messages. They become system messages, because the last step joins
+    // only to that role.
     if leading_count > 1 {
         change_role(&mut messages[..leading_count], is_system, "system");
     }

@@ -111,7 +111,7 @@ impl CachedTokenizer {
 }
 
 impl Marker {
-    /// Whether the tokens before it and those from it on are independent of each other.
+    /// Whether a text can be cut before this marker without changing its tokens.
     fn begins_segment(&self) -> bool {
         !self.lstrip && !self.single_word && self.content.starts_with(['<', '['])
     }

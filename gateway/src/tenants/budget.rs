@@ -151,7 +151,8 @@ impl RetentionBudgets {
     }
 }
 
-/// Returns the number of references to a counter besides that of its account in the table.
+/// Returns the number of references to a counter besides that of its account in the table: one for each chunk that the
+/// account pays for, and one for each clone of the account.
 fn count_clones(counter: &ChunkCounter) -> usize {
     Arc::strong_count(counter) - 1
 }

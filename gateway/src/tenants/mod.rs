@@ -245,16 +245,18 @@ pub struct TenantShare {
 }
 
 impl Tenant {
-    /// Returns the salt for the blocks of a request. `requested` is the one that the client has sent.
+    /// Returns the salt for the blocks of a request, which combines the tenant's salt with the `requested` one of the
+    /// client. Returns `None` if both are empty.
     pub fn cache_salt(&self, requested: Option<&str>) -> Option<String> {
         let tenant_salt = self.settings.cache_salt.as_deref().unwrap_or(&self.name);
         let salt = match requested.unwrap_or_default() {
             "" if tenant_salt.is_empty() => return None,
             "" => tenant_salt.to_owned(),
-            // The result cannot equal the salt of another tenant, because their salts contain no slash.
+            // No tenant's salt contains a slash, so a client cannot produce the salt of another tenant.
             requested => format!("{tenant_salt}/{requested}"),
         };
-        // vLLM refuses salts that are longer or contain one of these characters.
+        // vLLM refuses salts that are longer or contain one of these characters, so they are replaced by their hash.
+        // Because of its slash, that includes every salt with a client's part.
         if salt.len() > SALT_BYTES_MAX || salt.contains(['@', '/', '\\', '\0']) {
             return Some(blake3::hash(salt.as_bytes()).to_string());
         }
@@ -288,6 +290,7 @@ impl Tenant {
     /// # Errors
     /// [`ErrorKind::RateLimited`]
     pub fn check_tokens(&self) -> Result<(), ApiError> {
+        // Taking zero tokens only checks the balance. `charge` subtracts the tokens once their number is known.
         self.take("tokens", &self.usage.tokens, 0, self.settings.tokens_per_minute)
     }
 
