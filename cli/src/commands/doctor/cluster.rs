@@ -103,14 +103,16 @@ impl NodeFacts {
             timeout(config.deadline, offset)
         );
 
-        // One error is enough for a node that does not answer. Another node may have its address.
+        // A node that does not answer gets only this error. Its other facts are dropped, because they may be those of
+        // another node that has taken its address.
         if matches!(status, Some(Err(_))) {
             return Self { node, status, ..Self::default() };
         }
         Self { node, status, clock_offset_seconds: offset.ok().flatten(), transports }
     }
 
-    /// Returns the status as the input of [`summarize`].
+    /// Returns the node with its status or its error, for [`summarize`]; `None` if the certificate may not read the
+    /// status.
     fn answer(&self) -> Option<StatusAnswer<'_>> {
         let answer = match self.status.as_ref()? {
             Ok(status) => Ok(status),
@@ -146,7 +148,7 @@ fn certificate_role(client: &Client) -> Option<CertificateRole> {
     client.config().tls.as_ref().map(Tls::role)
 }
 
-/// Returns the line of the check `raft` if no node has a finding for it.
+/// Returns the result of the check `raft` for the case that no node has reported a problem with it.
 fn raft_finding(answers: &[StatusAnswer<'_>]) -> Finding {
     if answers.iter().any(|(node, answer)| node.directory && answer.is_ok()) {
         return Finding::ok("raft", "every group has a leader");

@@ -140,7 +140,8 @@ impl DiskFacts {
         Ok(self.file_systems.entry(device_number).or_insert(file_system))
     }
 
-    /// Returns a folder of each file system in which a speed test leaves the node its reserve.
+    /// Returns a folder of each file system that has enough free space for the file of a speed test, besides the space
+    /// that the node needs for its metadata.
     pub(super) fn folders_to_measure(&self) -> Vec<PathBuf> {
         let test_bytes = TRANSFERS_MAX * TRANSFER_BYTES as u64;
         let mut folders = Vec::new();

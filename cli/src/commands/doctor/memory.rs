@@ -20,7 +20,7 @@ pub(super) struct MemoryFacts {
     /// Whether the node has allocated its memory already.
     is_running: bool,
     system: SystemMemory,
-    /// Reserved huge pages that the node can get, or may have.
+    /// Reserved huge pages: the free ones, or all of them if the node runs and may have taken some.
     huge_page_bytes: u64,
     /// Mode of transparent huge pages for shared memory; empty if the kernel has none.
     transparent_mode: String,
@@ -107,6 +107,7 @@ impl MemoryFacts {
         }
         let has_transparent_pages = match &*self.transparent_mode {
             "" | "deny" => false,
+            // The node requests huge pages with `MADV_COLLAPSE`, which works in this mode too.
             "never" => self.kernel >= COLLAPSE_SINCE,
             _ => true,
         };

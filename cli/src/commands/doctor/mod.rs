@@ -80,7 +80,7 @@ struct CheckedNode {
     is_running: bool,
 }
 
-/// The findings so far, and the time limit of each probe.
+/// The findings so far, and the time limit for gathering the facts of each check.
 struct Examination {
     timeout: Duration,
     findings: Vec<Finding>,
@@ -97,7 +97,7 @@ impl Examination {
         command_line.extend_from_slice(&args.flags);
 
         let resolved = self
-            .probe("settings", move || {
+            .gather("settings", move || {
                 Config::from_arguments(command_line).map_err(|error| error.to_string())
             })
             .await?;
@@ -122,23 +122,23 @@ impl Examination {
     /// Checks that this host can run a node with these settings, and finds out whether that node runs.
     async fn check_host(&mut self, config: Arc<Config>) -> CheckedNode {
         let mut node_pid = None;
-        if let Some(process) = self.probe_node("process", &config, ProcessFacts::read).await {
+        if let Some(process) = self.gather_with_config("process", &config, ProcessFacts::read).await {
             node_pid = process.node_pid;
             self.findings.extend(process.findings(&config));
         }
         let is_running = node_pid.is_some();
 
-        if let Some(memory) = self.probe("memory", move || MemoryFacts::read(node_pid)).await {
+        if let Some(memory) = self.gather("memory", move || MemoryFacts::read(node_pid)).await {
             self.findings.extend(memory.findings(&config));
         }
         self.check_data_folder(&config).await;
-        if let Some(disks) = self.probe_node("disk", &config, DiskFacts::read).await {
+        if let Some(disks) = self.gather_with_config("disk", &config, DiskFacts::read).await {
             self.findings.extend(disks.findings());
             for folder in disks.folders_to_measure() {
                 self.check_disk_speed(&folder).await;
             }
         }
-        if let Some(network) = self.probe_node("ports", &config, NetworkFacts::read).await {
+        if let Some(network) = self.gather_with_config("ports", &config, NetworkFacts::read).await {
             self.findings.extend(network.findings(&config, is_running));
         }
         self.check_rdma(&config).await;
@@ -155,8 +155,9 @@ impl Examination {
 
     /// Checks that this version of `hearthd` can read the format of the data folder.
     async fn check_data_folder(&mut self, config: &Arc<Config>) {
-        let checked =
-            self.probe_node("data-folder", config, |config| DataDir::check_format(&config.data_dir)).await;
+        let checked = self
+            .gather_with_config("data-folder", config, |config| DataDir::check_format(&config.data_dir))
+            .await;
         if let Some(Err(error)) = checked {
             let fix =
                 "hearthd does not start with this folder: follow the advice above, or use another --data-dir";
@@ -165,7 +166,7 @@ impl Examination {
     }
 
     async fn check_rdma(&mut self, config: &Arc<Config>) {
-        if let Some(rdma) = self.probe_node("rdma", config, RdmaFacts::read).await {
+        if let Some(rdma) = self.gather_with_config("rdma", config, RdmaFacts::read).await {
             self.findings.push(rdma.finding());
         }
         if config.is_rdma_untrusted() {
@@ -179,7 +180,7 @@ impl Examination {
     /// Adds the results of the self-tests of the engines that run on this host.
     async fn check_gpu_workers(&mut self, config: &Config) {
         let Some(socket_dir) = config.socket_dir.clone() else { return };
-        if let Some(workers) = self.probe("gpu", move || GpuWorker::read_all(&socket_dir)).await {
+        if let Some(workers) = self.gather("gpu", move || GpuWorker::read_all(&socket_dir)).await {
             self.findings.extend(workers.into_iter().map(GpuWorker::finding));
         }
     }
@@ -196,12 +197,13 @@ impl Examination {
     }
 
     async fn check_certificates(&mut self, dir: PathBuf, user: CertificateUser) {
-        if let Some(facts) = self.probe("certificates", move || CertificateFacts::read(dir)).await {
+        if let Some(facts) = self.gather("certificates", move || CertificateFacts::read(dir)).await {
             self.findings.push(facts.finding(user, SystemTime::now()));
         }
     }
 
-    /// Checks the seeds of `node`, and the cluster of `--addr`, of the running node or of the seeds.
+    /// Checks the seeds of `node`, and then the nodes of a cluster. That cluster is the one at `--addr`; without the
+    /// flag, the one of the running node, or else the one of its seeds.
     async fn check_cluster(&mut self, connection: &ConnectionArgs, node: Option<&CheckedNode>) {
         // The certificates of the node were checked with the host.
         let node_tls_dir = node.and_then(|node| node.config.tls_dir.clone());
@@ -215,7 +217,7 @@ impl Examination {
         client_config.deadline = self.timeout;
         client_config.cluster = connection.cluster_id;
         if let Some(dir) = connection.tls_dir.clone().or(node_tls_dir) {
-            let Some(Ok(tls)) = self.probe("certificates", move || Tls::read(&dir)).await else {
+            let Some(Ok(tls)) = self.gather("certificates", move || Tls::read(&dir)).await else {
                 self.findings.push(Finding::skipped("cluster", "the certificates are unusable"));
                 return;
             };
@@ -257,20 +259,21 @@ impl Examination {
         }
     }
 
-    /// Runs [`Self::probe`] with a function of the node's settings.
-    async fn probe_node<T: Send + 'static>(
+    /// Gathers facts with a blocking function that needs the node's settings. If it exceeds the time limit, adds an
+    /// error for `check` and returns `None`.
+    async fn gather_with_config<T: Send + 'static>(
         &mut self,
         check: &'static str,
         config: &Arc<Config>,
         read: fn(&Config) -> T,
     ) -> Option<T> {
         let config = Arc::clone(config);
-        self.probe(check, move || read(&config)).await
+        self.gather(check, move || read(&config)).await
     }
 
-    /// Runs blocking calls on another thread, because they never return on a file system that hangs. If they exceed the
-    /// time limit, adds an error for `check` and returns `None`.
-    async fn probe<T: Send + 'static>(
+    /// Gathers facts with a blocking function. It runs on another thread, because its calls never return on a file
+    /// system that hangs. If it exceeds the time limit, adds an error for `check` and returns `None`.
+    async fn gather<T: Send + 'static>(
         &mut self,
         check: &'static str,
         read: impl FnOnce() -> T + Send + 'static,

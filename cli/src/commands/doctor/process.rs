@@ -128,7 +128,8 @@ fn wants_io_uring(config: &Config) -> bool {
     config.nvme_capacity_bytes > 0 && config.disk.driver != DiskDriver::Threads
 }
 
-/// Returns the process that has locked the data folder. Taking the lock to test it could stop a node that is starting.
+/// Returns the process that has locked the data folder. It reads `/proc/locks`, because taking the lock to test it
+/// could stop a node that is starting.
 fn find_node(data_dir: &Path) -> Option<u32> {
     let inode = std::fs::metadata(data_dir.join("lock")).ok()?.ino();
     // The device is not compared, because btrfs reports another one in /proc/locks than in stat(2). A file on another
