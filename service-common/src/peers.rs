@@ -3,14 +3,9 @@
 use std::time::Duration;
 
 use hearth_cluster::Cluster;
+use hearth_proto::limits::{KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT};
 use hearth_proto::v1;
 use tonic::transport::Channel;
-
-/// Interval of the pings on a connection. Without them, a connection that a network partition has cut would stay open
-/// forever.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time without the answer to a ping after which the connection is closed, so that the next call opens a new one.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a channel that connects when it is first used, within `connect_timeout`. Returns `None` if the
 /// address is invalid.

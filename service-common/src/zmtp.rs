@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use hearth_proto::limits::{EVENT_BATCH_BYTES_MAX, TRANSFER_BYTES_PER_SECOND_MIN};
+use hearth_proto::limits::{EVENT_BATCH_BYTES_MAX, STALL_TIMEOUT, TRANSFER_BYTES_PER_SECOND_MIN};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -38,9 +38,6 @@ const LARGE_MESSAGE_BYTES: usize = 1 << 20;
 /// Limits of the messages of all publishers that are being received or applied.
 const USUAL_MESSAGES_BYTES_MAX: usize = 128 << 20;
 const LARGE_MESSAGES_BYTES_MAX: usize = 256 << 20;
-/// Longest time for a message, in addition to the time that its bytes need at the lowest rate. A peer that stops within a
-/// message would otherwise keep its part of the memory budget.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Buffer space for one read.
 const READ_BYTES: usize = 16 << 10;
 

@@ -9,8 +9,9 @@ use std::fmt::{self, Write};
 use std::os::fd::IntoRawFd;
 use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::{AtomicPtr, Ordering};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Instant, UNIX_EPOCH};
 
+use hearth_proto::limits::{LOG_BURST, LOG_INTERVAL};
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 use tracing::callsite::Identifier;
@@ -18,10 +19,6 @@ use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
-/// Events that one statement in the source code may send at once, such as one for each node.
-const BURST: u32 = 20;
-/// Interval between the events of one statement after its burst. It equals the interval in the log of a node.
-const INTERVAL: Duration = Duration::from_secs(5);
 /// Longest datagram. It equals `EVENT_BYTES_MAX` of `hearth.logs`.
 const EVENT_BYTES_MAX: usize = 8 << 10;
 
@@ -86,9 +83,9 @@ impl ProcessLog {
             .entry(event.metadata().callsite())
             .or_insert(StatementLimit { full_at: now, suppressed: 0 });
 
-        // Each event takes one token, which returns after `INTERVAL`. The bucket holds `BURST` tokens.
-        let full_at = limit.full_at.max(now) + INTERVAL;
-        if full_at > now + INTERVAL * BURST {
+        // Each event takes one token, which returns after `LOG_INTERVAL`. The bucket holds `LOG_BURST` tokens.
+        let full_at = limit.full_at.max(now) + LOG_INTERVAL;
+        if full_at > now + LOG_INTERVAL * LOG_BURST {
             limit.suppressed += 1;
             return;
         }

@@ -8,7 +8,9 @@ use hearth_fabric::{
     ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, RdmaRoute, RdmaRoutes, Transport,
     TransportKind, VerbsError, socket_path,
 };
-use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, RDMA_CONNECT_MS_MAX};
+use hearth_proto::limits::{
+    CALL_DEADLINE_MS_DEFAULT, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, RDMA_CONNECT_MS_MAX,
+};
 use hearth_proto::{BlockKey, ClusterLabel, NodeId};
 use hearth_tls::Tls;
 use parking_lot::{Mutex, MutexGuard};
@@ -29,11 +31,6 @@ use crate::health::{
 /// Time limit of one connection attempt, within the caller's deadline. A call with the default deadline then has time left for
 /// another node.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Silence on a gRPC connection with open calls after which the client sends a ping. Without pings, a long poll would wait for a
-/// dead host until its deadline.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time for the answer to a ping. After it the connection is closed, so that its calls continue at another node.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which calls over the network look for the node's socket on this host. Each look costs a task and a system call.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// An RDMA connection may be idle this many times as long as an extra TCP connection, which is 30 s by default. It occupies

@@ -3,16 +3,13 @@
 use std::time::{Duration, Instant};
 
 use hearth_fabric::{RdmaRoute, RdmaRoutes};
+use hearth_proto::limits::{RDMA_PORTS_AGE_MAX, RDMA_ROUTE_PAUSE_MIN};
 
-/// Pause of a route after its first failure; doubles with each failure. Calls use another route or TCP in the meantime.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// Longest pause of a route. It limits how long a repaired link stays unused.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-const _: () = assert!(PAUSE_MIN.as_millis() <= PAUSE_MAX.as_millis(), "the pause grows up to its maximum");
-
-/// How long routes are used before they are chosen again, because the links of this host may have changed.
-const ROUTES_AGE_MAX: Duration = Duration::from_secs(30);
+const _: () =
+    assert!(RDMA_ROUTE_PAUSE_MIN.as_millis() <= PAUSE_MAX.as_millis(), "the pause grows up to its maximum");
 
 /// The RDMA routes to one node. The best ones that work are connected, and the others are spares.
 #[derive(Debug, Default)]
@@ -88,7 +85,7 @@ impl Rails {
     ) -> bool {
         if let Some(chosen) = self.chosen
             && chosen.gpu_count == gpu_count
-            && now < chosen.at + ROUTES_AGE_MAX
+            && now < chosen.at + RDMA_PORTS_AGE_MAX
         {
             return false;
         }
@@ -188,7 +185,7 @@ impl Rail {
             Some(previous) if now < previous.at + previous.pause + PAUSE_MAX => {
                 (previous.pause * 2).min(PAUSE_MAX)
             }
-            _ => PAUSE_MIN,
+            _ => RDMA_ROUTE_PAUSE_MIN,
         };
         self.failure = Some(RailFailure { at: now, pause });
     }
@@ -226,7 +223,8 @@ mod tests {
     /// The length of the pause that starts at `now`.
     fn pause_after(rails: &mut Rails, now: Instant) -> Duration {
         let is_over = |pause: &Duration| !connect_addresses(rails, now + *pause).is_empty();
-        let pause = (0..).map(|seconds| PAUSE_MIN * seconds).find(is_over).expect("every pause ends");
+        let pause =
+            (0..).map(|seconds| RDMA_ROUTE_PAUSE_MIN * seconds).find(is_over).expect("every pause ends");
         rails.finish_connecting(&route("a"), true, now + pause);
         pause
     }
@@ -251,11 +249,11 @@ mod tests {
         rails.record_failure(&route("a"), now);
         assert_eq!(connect_addresses(&mut rails, now), ["b"], "the failed route is paused");
         assert_eq!(rails.promising_attempt(), None);
-        rails.finish_connecting(&route("b"), false, now + PAUSE_MIN);
-        assert_eq!(connect_addresses(&mut rails, now + PAUSE_MIN), ["a", "c"]);
-        rails.finish_connecting(&route("c"), true, now + PAUSE_MIN);
+        rails.finish_connecting(&route("b"), false, now + RDMA_ROUTE_PAUSE_MIN);
+        assert_eq!(connect_addresses(&mut rails, now + RDMA_ROUTE_PAUSE_MIN), ["a", "c"]);
+        rails.finish_connecting(&route("c"), true, now + RDMA_ROUTE_PAUSE_MIN);
         assert_eq!(rails.routes_to_keep(|open| *open == route("c")), [route("c")]);
-        rails.finish_connecting(&route("a"), true, now + PAUSE_MIN);
+        rails.finish_connecting(&route("a"), true, now + RDMA_ROUTE_PAUSE_MIN);
         assert_eq!(rails.routes_to_keep(|open| *open != route("b")), [route("a")]);
     }
 
@@ -269,15 +267,19 @@ mod tests {
             }
             assert_eq!(
                 pause_after(&mut rails, now),
-                PAUSE_MIN * expected,
+                RDMA_ROUTE_PAUSE_MIN * expected,
                 "calls that fail together count once"
             );
             // The device connects, and fails with the first call.
-            now += PAUSE_MIN * expected + PAUSE_MAX / 2;
+            now += RDMA_ROUTE_PAUSE_MIN * expected + PAUSE_MAX / 2;
         }
         now += PAUSE_MAX * 2;
         rails.record_failure(&route("a"), now);
-        assert_eq!(pause_after(&mut rails, now), PAUSE_MIN, "a long time without failures resets the pause");
+        assert_eq!(
+            pause_after(&mut rails, now),
+            RDMA_ROUTE_PAUSE_MIN,
+            "a long time without failures resets the pause"
+        );
     }
 
     #[test]
@@ -291,6 +293,6 @@ mod tests {
         rails.update_addresses("a,b");
         assert!(rails.refresh(now, 1, in_order));
         assert_eq!(connect_addresses(&mut rails, now), ["b"], "a known route stays paused");
-        assert!(rails.refresh(now + ROUTES_AGE_MAX, 1, in_order));
+        assert!(rails.refresh(now + RDMA_PORTS_AGE_MAX, 1, in_order));
     }
 }

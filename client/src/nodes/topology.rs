@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_pool::is_only_voter;
-use hearth_proto::limits::NODES_MAX;
+use hearth_proto::limits::{NODES_MAX, SLOW_NODES_MAX};
 use hearth_proto::{ClusterId, ClusterLabel, ClusterName, NodeId, v1};
 use hearth_tls::Tls;
 use parking_lot::RwLock;
@@ -20,8 +20,6 @@ use crate::health::{NodeFailure, NodeLabel};
 
 /// A node is very small if the largest one has more than this many times its capacity.
 const SMALL_NODE_DIVISOR: u64 = 16;
-/// Number of slow nodes that a lookup reports.
-const SLOW_NODES_MAX: usize = 8;
 /// Age after which the list of nodes is refreshed, so that puts find new nodes and avoid draining ones.
 const REFRESH_AFTER: Duration = Duration::from_secs(2);
 /// In a large cluster the list is refreshed only after this time for each of its nodes, so that the work per second does not grow

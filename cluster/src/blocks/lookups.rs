@@ -1,11 +1,12 @@
 //! Lookups of replicas, in either role. They return only valid replicas (INV-FENCE).
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{BlockId, BlockKey, Fingerprint, NamespaceId};
 
+use crate::config::{HINT_TIMEOUT, REMOTE_LOOKUP_TIMEOUT};
 use crate::error::ReadError;
 use crate::node::replicas::assignment::NodeReplica;
 use crate::node::replicas::{
@@ -14,13 +15,6 @@ use crate::node::replicas::{
 };
 use crate::node::{ControlState, Freshness};
 use crate::roles::{HintRequests, Roles};
-
-/// Longest time that a lookup with [`Freshness::Any`] waits for a directory node. A slow directory must be a miss for the
-/// engine, and no long delay (INV-HARMLESS).
-const REMOTE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a storage node waits for the answer to a request for hints. Requests are sent one at a time, so one
-/// without an answer delays all later hints by this time.
-const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Finds the replicas of blocks.
 #[derive(Debug)]

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::v1::command::Body;
 use hearth_proto::{GroupId, NodeId, v1};
 
-use crate::config::PROPOSE_ATTEMPT_MS;
 use crate::error::{BootstrapError, ProposeError};
 use crate::node::NodeParts;
 use crate::raft::Group;

@@ -225,7 +225,8 @@ impl Cluster {
         self.0.purges.may_copy(id)
     }
 
-    /// Reports to the other nodes, for some seconds, that this node has no file descriptors for new connections.
+    /// Reports to the other nodes that this node has no file descriptors for new connections. The report expires after
+    /// [`SEED_CALL_VALID`](hearth_proto::limits::SEED_CALL_VALID).
     pub fn report_exhaustion(&self) {
         self.0.registration.report_exhaustion();
     }

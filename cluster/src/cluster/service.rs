@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::BoxStream;
-use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
+use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, KEEP_ALIVE_INTERVAL, PROPOSE_ATTEMPT_MS};
 use hearth_proto::v1::announce_server::{Announce, AnnounceServer};
 use hearth_proto::v1::cluster_server::{Cluster as ClusterRpc, ClusterServer};
 use hearth_proto::v1::command::Body;
@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 use v1::join_cluster_response::Result as JoinReply;
 
 use super::member::RunningMember;
-use crate::config::{GRPC_CONNECTION_WINDOW_BYTES, GRPC_STREAM_WINDOW_BYTES, PROPOSE_ATTEMPT_MS};
+use crate::config::{GRPC_CONNECTION_WINDOW_BYTES, GRPC_STREAM_WINDOW_BYTES};
 use crate::error::ProposeError;
 use crate::node::outdated_build;
 use crate::raft::check_epoch;
@@ -28,9 +28,6 @@ use crate::state::command;
 const GRPC_FRAME_BYTES_MAX: u32 = 1 << 20;
 /// gRPC calls that one connection may have open.
 const GRPC_STREAMS_MAX: u32 = 1_024;
-/// Interval of the server's keep-alives, and how long it waits for each answer. A connection that a partition has cut is
-/// closed after twice this time.
-const GRPC_KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// Passes each call of another node to the part of the member that answers it.
 #[derive(Clone, Debug)]
@@ -218,8 +215,9 @@ impl Announce for ClusterService {
 /// windows and frames are large enough for log entries, and its keep-alive closes connections that a partition has cut.
 pub fn grpc_server() -> tonic::transport::Server {
     tonic::transport::Server::builder()
-        .http2_keepalive_interval(Some(GRPC_KEEP_ALIVE))
-        .http2_keepalive_timeout(Some(GRPC_KEEP_ALIVE))
+        .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
+        // A server waits a whole interval for the answer, which is longer than its callers wait.
+        .http2_keepalive_timeout(Some(KEEP_ALIVE_INTERVAL))
         .max_concurrent_streams(Some(GRPC_STREAMS_MAX))
         .initial_connection_window_size(Some(GRPC_CONNECTION_WINDOW_BYTES))
         .initial_stream_window_size(Some(GRPC_STREAM_WINDOW_BYTES))

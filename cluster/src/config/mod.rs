@@ -6,7 +6,9 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hearth_proto::limits::{NODE_DOWN_AFTER_MS, RAFT_ELECTION_MS_MAX, VOTER_LOST_AFTER_MS};
+use hearth_proto::limits::{
+    NODE_DOWN_AFTER_MS, PROPOSE_ATTEMPT_MS, RAFT_ELECTION_MS_MAX, RAFT_HEARTBEAT_MS, VOTER_LOST_AFTER_MS,
+};
 use hearth_proto::{ClusterEpoch, ClusterId, ClusterLabel, ClusterName, DirectoryGroups, NodeId};
 use hearth_tls::Tls;
 
@@ -27,12 +29,9 @@ pub(crate) const GRPC_CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 pub(crate) const GRPC_STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// Interval of a node's heartbeat to the control leader. Several intervals fit into `NODE_DOWN_AFTER_MS`.
 pub(crate) const HEARTBEAT_MS: u64 = 500;
-/// Interval of the Raft leader's heartbeat, with the default election timeout. openraft ignores an answer that takes
-/// longer than the interval, so a shorter one would make a busy leader lose its lease.
-pub(crate) const RAFT_HEARTBEAT_MS: u64 = 100;
 /// Shortest Raft election timeout. It starts when the lease of a silent leader has ended, which lasts
 /// `RAFT_ELECTION_MS_MAX`. No election therefore ends before the sum of both.
-pub(crate) const RAFT_ELECTION_MS_MIN: u64 = 250;
+pub(crate) const RAFT_ELECTION_MS_MIN: u64 = RAFT_ELECTION_MS_MAX * 5 / 8;
 /// Log entries after which a group takes a snapshot, whatever their size. Only tests reach their limit: the bytes of the
 /// log decide earlier, in proportion to the size of a snapshot.
 const SNAPSHOT_EVERY_ENTRIES: u64 = 1 << 32;
@@ -42,18 +41,21 @@ const SNAPSHOT_KEEP_ENTRIES: u64 = 200;
 const STATE_CHECK_MS: u64 = 600_000;
 /// Pause between attempts to reach a leader. It is a fraction of an election, so that a caller finds a new leader soon.
 pub(crate) const PROPOSE_RETRY_MS: u64 = 25;
-/// Timeout of one attempt to commit a command. An attempt includes the wait for a leader, so it outlasts an election.
-pub(crate) const PROPOSE_ATTEMPT_MS: u64 = 5_000;
 /// How long a proposal or a read waits until this node knows a leader. After that it asks other members. Elections have
 /// ended by then.
 pub(crate) const QUERY_LEADER_AFTER_MS: u64 = RAFT_ELECTION_MS_MAX * 2;
+/// Longest time that a lookup with [`Freshness::Any`](crate::Freshness::Any) waits for a directory node. A slow directory
+/// must be a miss for the engine, and no long delay (INV-HARMLESS).
+pub(crate) const REMOTE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a storage node waits for the answer to a request for hints. Requests are sent one at a time, so one
+/// without an answer delays all later hints by this time.
+pub(crate) const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of voters that a group grows to.
 pub(crate) const VOTERS_TARGET: usize = 3;
 /// Calls that may wait on one node for claims of one directory group to end.
 pub(crate) const CLAIM_WAITERS_MAX: usize = 16_384;
 
 const _: () = {
-    assert!(RAFT_HEARTBEAT_MS * 3 < RAFT_ELECTION_MS_MAX, "one late heartbeat must not end a leader's lease");
     assert!(RAFT_HEARTBEAT_MS < RAFT_ELECTION_MS_MIN, "a heartbeat must arrive before an election starts");
     assert!(RAFT_ELECTION_MS_MIN < RAFT_ELECTION_MS_MAX, "election timeouts are drawn from this range");
     assert!(HEARTBEAT_MS * 4 <= NODE_DOWN_AFTER_MS, "a node that loses a few heartbeats is not down");

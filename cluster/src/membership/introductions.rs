@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
+use hearth_proto::limits::{RAFT_ELECTION_MS_MAX, SEED_TIMEOUT};
 use hearth_proto::{ClusterName, GroupId, NodeId, v1};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ClusterConfig;
 use crate::error::MemberError;
-use crate::membership::discovery::{Answer, SEED_TIMEOUT, introduce_to};
+use crate::membership::discovery::{Answer, introduce_to};
 use crate::node::{ControlState, Leaders, LocalGroups, NodeParts};
 use crate::raft::{AddressSource, INTRODUCTION_VALID, Peers};
 

@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_planted_bugs::planted_bug;
-use hearth_proto::limits::NODE_TEXT_BYTES_MAX;
+use hearth_proto::limits::{NODE_TEXT_BYTES_MAX, SEED_CALL_VALID};
 use hearth_proto::{ClusterEpoch, ClusterLabel, v1};
 use parking_lot::Mutex;
 
 use super::introductions::Introductions;
 use crate::config::ClusterConfig;
-use crate::membership::discovery::{Answer, SEED_CALL_INTERVAL, SEED_CALL_VALID, introduce_to};
+use crate::membership::discovery::{Answer, SEED_CALL_INTERVAL, introduce_to};
 use crate::node::{ControlState, NodeParts};
 
 /// Longest description of a member that is kept, because its text comes from other nodes (INV-BOUND).

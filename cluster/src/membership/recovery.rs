@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use hearth_proto::limits::SEED_TIMEOUT;
 use hearth_proto::v1::command::Body;
 use hearth_proto::{ClusterEpoch, ClusterId, NodeId, v1};
 use hearth_tls::Tls;
@@ -13,7 +14,7 @@ use tokio::net::TcpStream;
 use crate::config::{DataDir, Member};
 use crate::environment::spawn_blocking;
 use crate::error::{RecoverError, StartError};
-use crate::membership::discovery::{Answer, SEED_TIMEOUT, introduce_to};
+use crate::membership::discovery::{Answer, introduce_to};
 use crate::raft::{Identity, LogPosition, StoredGroups};
 use crate::state::{Control, command};
 

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{GroupId, Incarnation, v1};
@@ -14,7 +15,7 @@ use v1::send_heartbeat_response::Result as HeartbeatReply;
 use super::heartbeats::HeartbeatReceiver;
 use super::introductions::Introductions;
 use super::other_clusters::{OtherClusters, RecentMember};
-use crate::config::{ClusterConfig, HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, Tuning};
+use crate::config::{ClusterConfig, HEARTBEAT_MS, Tuning};
 use crate::error::{MemberError, ProposeError};
 use crate::node::{ControlState, Leaders, NodeParts, Proposer, leader_from_wire};
 use crate::raft::{MemberContact, Peers};

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, try_join_all};
 use hearth_planted_bugs::planted_bug;
+use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::{GroupId, LogIndex, v1};
 use tonic::Request;
 use v1::freshness::Kind;
@@ -16,7 +17,7 @@ use v1::read_index_response::Result as ReadIndexReply;
 use super::control::ControlState;
 use super::groups::LocalGroups;
 use super::leaders::{Leaders, leader_from_wire};
-use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, QUERY_LEADER_AFTER_MS};
+use crate::config::{HEARTBEAT_MS, QUERY_LEADER_AFTER_MS};
 use crate::error::ReadError;
 use crate::raft::{ApplyWaitResult, MemberContact, Peers, ReadIndexResult};
 

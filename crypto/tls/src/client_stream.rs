@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
+use hearth_proto::limits::FILE_CHECK_INTERVAL;
 use rustls::ClientConnection;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -14,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
 use crate::refusal::NODE_CERTIFICATE;
-use crate::{CHECK_INTERVAL, Tls, node_name};
+use crate::{Tls, node_name};
 
 /// A TLS connection to a node. Reads and writes fail with a [`CertificateRefusal`](crate::CertificateRefusal) if either
 /// end refuses the certificate of the other one.
@@ -59,7 +60,8 @@ impl NodeCertificate {
     /// # Errors
     /// The certificate has expired, or its authority was removed from `ca.crt`. The caller closes the connection.
     pub fn verify(&mut self) -> io::Result<()> {
-        if self.verified_at.elapsed() < CHECK_INTERVAL {
+        // Every read and write of the stream calls this method, and a verification is expensive.
+        if self.verified_at.elapsed() < FILE_CHECK_INTERVAL {
             return Ok(());
         }
 

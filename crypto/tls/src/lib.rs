@@ -31,8 +31,9 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
+use hearth_proto::limits::FILE_CHECK_INTERVAL;
 use parking_lot::{Mutex, RwLock};
 
 pub use client_stream::{ClientStream, NodeCertificate};
@@ -65,9 +66,6 @@ pub const TLS_DIR_VARIABLE: &str = "HEARTH_TLS_DIR";
 const AUTHORITY_FILE: &str = "ca.crt";
 const CERTIFICATE_FILE: &str = "tls.crt";
 const KEY_FILE: &str = "tls.key";
-/// Shortest time between two checks whether the files have changed. Without it, every handshake would read the files, and
-/// every read and write of a [`ClientStream`] would verify a certificate.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of consecutive checks that find the certificate files unreadable before the failure is logged. A single check
 /// may fail because the files are just being replaced.
 const UNREADABLE_CHECKS_MAX: u32 = 2;
@@ -182,7 +180,7 @@ impl Tls {
     pub fn refresh(&self) {
         // Another thread is already checking the files.
         let Some(mut last) = self.0.files.try_lock() else { return };
-        if last.checked_at.elapsed() < CHECK_INTERVAL {
+        if last.checked_at.elapsed() < FILE_CHECK_INTERVAL {
             return;
         }
         last.checked_at = Instant::now();

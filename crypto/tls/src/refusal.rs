@@ -4,15 +4,13 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use hearth_proto::limits::WARNING_INTERVAL;
 use parking_lot::Mutex;
 use rustls::{AlertDescription, CertificateError};
 
 use crate::Tls;
-
-/// Shortest time between two warnings with the same text. Anyone who reaches a port can cause them.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) const CLIENT_CERTIFICATE: &str = "the certificate of the client";
 pub(crate) const NODE_CERTIFICATE: &str = "the certificate of the node";

@@ -3,33 +3,26 @@
 use std::time::Duration;
 
 use hearth_proto::limits::{
-    CALL_DEADLINE_MS_DEFAULT, CALL_DEADLINE_MS_MAX, HANDSHAKE_MS_MAX, TRANSFER_BYTES_PER_SECOND_MIN,
+    CALL_DEADLINE_MS_DEFAULT, CALL_DEADLINE_MS_MAX, CONNECTION_DRAIN_MS_MAX, HANDSHAKE_MS_MAX,
+    SLOT_WAIT_MS_MAX, STALL_TIMEOUT, TRANSFER_BYTES_PER_SECOND_MIN,
 };
 
-/// How long a frame may make no progress, in either direction. Without a limit, a peer that stops in the middle of a
-/// frame would occupy the memory of its payloads for ever.
-const FRAME_STALL_MS_MAX: u64 = 10_000;
 /// How long a client may send no frame. A client may send nothing while it waits for an answer, so this is as long as the
 /// longest call.
 const CONNECTION_IDLE_MS_MAX: u64 = CALL_DEADLINE_MS_MAX;
-/// How long a put may wait for a slot. The server reads none of the frames behind the put during this time.
-const SLOT_WAIT_MS_MAX: u64 = 250;
 /// Time in which a payload usually arrives. A sender that takes longer may be evicted, because its payload occupies
 /// memory that other connections need.
 const SLOW_RECEIPT_MS: u64 = 1_000;
-/// How long a server that shuts down waits for requests in progress, so that no client can delay the shutdown further.
-const DRAIN_MS_MAX: u64 = 5_000;
 /// How long a refused peer may take to read the reason. Closing the socket at once could discard that last frame.
 const LINGER_MS_MAX: u64 = 1_000;
 
 const _: () = {
-    assert!(SLOT_WAIT_MS_MAX < CALL_DEADLINE_MS_DEFAULT, "a get behind a waiting put has time left");
     assert!(
-        SLOW_RECEIPT_MS + SLOT_WAIT_MS_MAX < FRAME_STALL_MS_MAX,
+        SLOW_RECEIPT_MS + SLOT_WAIT_MS_MAX < STALL_TIMEOUT.as_millis() as u64,
         "a large put waits for memory and then for a slot, and its client must not see a stall meanwhile"
     );
     assert!(
-        CALL_DEADLINE_MS_DEFAULT + LINGER_MS_MAX < DRAIN_MS_MAX,
+        CALL_DEADLINE_MS_DEFAULT + LINGER_MS_MAX < CONNECTION_DRAIN_MS_MAX,
         "a shutdown leaves time for a call with the default deadline, and for the goodbye after it"
     );
 };
@@ -59,11 +52,11 @@ impl Default for ConnectionTimeouts {
     fn default() -> Self {
         Self {
             handshake: Duration::from_millis(HANDSHAKE_MS_MAX),
-            stall: Duration::from_millis(FRAME_STALL_MS_MAX),
+            stall: STALL_TIMEOUT,
             idle: Duration::from_millis(CONNECTION_IDLE_MS_MAX),
             slot_wait: Duration::from_millis(SLOT_WAIT_MS_MAX),
             slow_receipt: Duration::from_millis(SLOW_RECEIPT_MS),
-            drain: Duration::from_millis(DRAIN_MS_MAX),
+            drain: Duration::from_millis(CONNECTION_DRAIN_MS_MAX),
             linger: Duration::from_millis(LINGER_MS_MAX),
         }
     }

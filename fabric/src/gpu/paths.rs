@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use hearth_proto::limits::RDMA_ROUTE_PAUSE_MIN;
 use parking_lot::Mutex;
 
 /// The first pause of GPUDirect after a failure. The same failures also pause the RDMA device. This pause is the longer
@@ -20,6 +21,11 @@ const FAILED_CONNECTIONS_MAX: u32 = 2;
 /// The problem that is reported while GPUDirect fails.
 const FAILURE_TEXT: &str = "blocks that the RDMA device writes to the GPU do not arrive intact; GPUDirect is tried again \
                             later; if this lasts, turn off ACS and set iommu=pt between the NIC and the GPU";
+
+const _: () = assert!(
+    RDMA_ROUTE_PAUSE_MIN.as_millis() * 2_u128.pow(FAILED_CONNECTIONS_MAX - 1) < PAUSE_MIN.as_millis(),
+    "GPUDirect must still be paused when the client connects again after the same failures"
+);
 
 /// How a block reaches the ring of a GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

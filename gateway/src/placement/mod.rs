@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_client::{Client, RouteError};
+use hearth_proto::limits::{BREAKER_PAUSE_MS_MIN, PEER_CALL_TIMEOUT};
 use hearth_proto::router::{self, Stage};
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
@@ -34,12 +35,14 @@ const _: () = assert!(
     PLACE_TIMEOUT.as_millis() < PLAN_TIME.as_millis(),
     "a prompt has a plan only after the router's answer or timeout"
 );
-/// Timeout of one report of a request's progress to the router. It can be long, because no request waits for the report.
-const COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Attempts to report the end of a request. Without the report, it counts as load of its engine for ten minutes.
 const COMPLETE_ATTEMPTS: u32 = 3;
 /// Pause between two attempts of a report. The client skips a node for a moment after a failure.
 const COMPLETE_RETRY_PAUSE: Duration = Duration::from_millis(500);
+const _: () = assert!(
+    BREAKER_PAUSE_MS_MIN * 2_u64.pow(COMPLETE_ATTEMPTS - 2) < COMPLETE_RETRY_PAUSE.as_millis() as u64,
+    "the client's pause doubles with each failure, and must have ended before the last attempt"
+);
 /// Largest `max_tokens` that counts as the expected length of an answer. Agents set limits of a hundred times their
 /// usual answers. With such a length, the expected time to decode would outweigh every cached prefix.
 const SHORT_ANSWER_TOKENS: u32 = 256;
@@ -592,7 +595,7 @@ impl Reservation {
         let request_id = self.request_id.clone();
         tokio::spawn(async move {
             for _ in 0..COMPLETE_ATTEMPTS {
-                let outcome = hearth.routing().complete(&request_id, stage, Some(COMPLETE_TIMEOUT)).await;
+                let outcome = hearth.routing().complete(&request_id, stage, Some(PEER_CALL_TIMEOUT)).await;
                 if !matches!(outcome, Err(RouteError::Unanswered(_))) {
                     return;
                 }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_proto::limits::FILE_CHECK_INTERVAL;
 use hearth_server::config::sources::FIXED;
 use tokio::sync::watch;
 
@@ -12,8 +13,9 @@ use super::config::Settings;
 use crate::fleet::FleetSettings;
 use crate::gateway::{Gateway, Policy};
 
-/// Interval at which the files are checked for changes. A change, such as a revoked key, applies after two checks.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the files are checked for changes. A change, such as a revoked key, applies after two checks, and
+/// thus as soon as on a node.
+const INTERVAL: Duration = FILE_CHECK_INTERVAL.checked_div(2).expect("the divisor is not zero");
 
 /// Reads the settings again whenever a file has changed. Invalid ones are reported, and the previous ones stay,
 /// except for the keys of tenants.

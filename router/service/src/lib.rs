@@ -63,6 +63,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
+pub use self::api::EXPLAIN_TIMEOUT;
 use self::api::{EnginesApi, RouterApi};
 use self::forwarding::{RouterConnection, RouterNodesService};
 pub use self::http::local_http_routes;

@@ -9,10 +9,6 @@ use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, v1};
 use hearth_store::{Lease, RankedBlock};
 use tokio::time::Instant;
 
-/// Time limit of a [`Host`]'s call that transfers no blocks, and of a lookup on a storage node. `hearthd` and the
-/// simulation share it, so that a lost call delays a simulated node as long as a real one.
-pub const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// A copy that is ready to be sent.
 #[derive(Debug)]
 pub struct OutgoingCopy {

@@ -32,7 +32,7 @@ pub use copies::incoming::{IncomingCopies, IncomingCopy};
 pub use copies::popular::PopularCopies;
 pub use copies::prefetch::{PrefetchTarget, Prefetcher};
 pub use counters::{ReplicationCounters, SharedCount};
-pub use host::{CALL_TIMEOUT, CopyAck, Host, OutgoingCopy};
+pub use host::{CopyAck, Host, OutgoingCopy};
 pub use node::{PoolNode, PoolUsage, SpaceReports};
 pub use ranks::{RankExchange, RetainOutcome};
 

@@ -3,12 +3,11 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use axum::BoxError;
 use axum::body::{Body, Bytes};
 use hearth_fabric::{ConnectionSlot, HeldBytes};
-use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
+use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, STALL_TIMEOUT};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Sleep, sleep};
@@ -23,9 +22,6 @@ const REQUEST_BYTES: usize = 16 << 10;
 const BODY_FACTOR: usize = 4;
 /// Memory of a decoded field of a message, even if it is empty.
 const FIELD_BYTES: usize = 64;
-/// Longest time without progress while a body or a message arrives. A caller that stalls would otherwise keep the memory
-/// of its request for ever (INV-BOUND).
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes before each message of a gRPC call: a flag, and the length.
 const PREFIX_BYTES: usize = 5;
 /// The gRPC calls whose callers send a stream of messages.

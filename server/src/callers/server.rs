@@ -15,6 +15,7 @@ use axum::http::{StatusCode, Version};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use hearth_fabric::{AcceptGuard, ConnectionOwner, ConnectionSlot, ConnectionSlots};
+use hearth_proto::limits::{KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
 use hearth_tls::{CertificateRole, PeerCertificate, Tls};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -39,12 +40,9 @@ use crate::telemetry::TracedCall;
 
 /// Longest time for a TLS handshake, for the first request of a connection, and for the headers of each one. A peer that
 /// stalls there would otherwise keep its connection's slot (INV-BOUND).
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = STALL_TIMEOUT;
 /// Time without a request after which a connection ends. It can be long, because new connections replace idle ones.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Interval of the pings on an HTTP/2 connection, and the time for their answers. A connection that a network partition has
-/// cut would otherwise stay open.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a connection checks its timeouts, and thus their precision.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -329,8 +327,9 @@ impl HttpServer {
         builder
             .http2()
             .timer(TokioTimer::new())
-            .keep_alive_interval(KEEP_ALIVE_TIMEOUT)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            // A server waits a whole interval for the answer, which is longer than its callers wait.
+            .keep_alive_timeout(KEEP_ALIVE_INTERVAL)
             .max_concurrent_streams(limits.streams)
             // A client may cancel all its calls at once.
             .max_pending_accept_reset_streams(limits.streams as usize)

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use hearth_proto::limits::FILE_CHECK_INTERVAL;
 use hearth_router_service::Routing;
 use hearth_tls::Tls;
 use tokio::net::TcpListener;
@@ -18,8 +19,6 @@ use crate::config::{Config, SettingsFile};
 use crate::findings::CERTIFICATE_WARNING;
 use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
 
-/// Time between two checks of the files with settings and certificates, and thus the longest delay of a change.
-const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the log mentions a certificate that is refused or expires soon. Such a problem can last for days.
 const CERTIFICATE_REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
 

@@ -2,20 +2,16 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::ops::Range;
-use std::time::Duration;
 
 use hearth_cluster::NodeAddresses;
 use hearth_fabric::{RdmaClass, RdmaDevices, RdmaListener, TransferMemory};
-use hearth_proto::limits::CONNECTIONS_MAX;
+use hearth_proto::limits::{CONNECTIONS_MAX, SEED_TIMEOUT};
 use tokio::net::{TcpListener, TcpSocket};
 
 use super::data_plane::DataPlane;
 use super::{Endpoints, NodeError, listener_failed};
 use crate::config::Config;
 use crate::peers::OwnRails;
-
-/// Timeout of resolving a seed. It is short, because the start waits for it, and the next seed may do as well.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// All network listeners of a node. The Unix socket for clients on the same host is opened separately.
 pub(crate) struct Listeners {
@@ -224,7 +220,7 @@ async fn advertised_address(config: &Config, bound: SocketAddr) -> Result<String
 /// `bound` is the address on which the node listens, which may exclude IPv6.
 async fn own_address(seeds: &[String], bound: SocketAddr) -> Option<IpAddr> {
     for seed in seeds {
-        let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(seed)).await;
+        let resolved = tokio::time::timeout(SEED_TIMEOUT, tokio::net::lookup_host(seed)).await;
         let Ok(Ok(seed_addresses)) = resolved else { continue };
         for own_ip in seed_addresses.filter_map(source_address) {
             let is_listened_on = bound.is_ipv6() || own_ip.is_ipv4();

@@ -26,6 +26,7 @@ use hearth_cluster::{
     BootstrapError, Cluster, ClusterConfig, DataDir, IdentityError, JoinError, Member, MemberError,
     NodeAddresses, ProposeError, StartError,
 };
+use hearth_proto::limits::CONNECTION_DRAIN_MS_MAX;
 use hearth_replication::PoolConfig;
 use hearth_store::{NumaNode, Store, StoreConfig};
 use hearth_tls::{CertificateRole, Tls, TlsError};
@@ -51,6 +52,10 @@ const BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Longest time that a stopping node waits for requests in flight. It waits at most half of `--shutdown-timeout-s`, so
 /// that time remains for writing blocks to disk.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const _: () = assert!(
+    CONNECTION_DRAIN_MS_MAX < DRAIN_TIMEOUT.as_millis() as u64,
+    "the block services must close their connections before the node aborts their tasks"
+);
 /// Without `--directory-memory`, the directory may use 1/N of the memory of the host, where N is this value.
 const DIRECTORY_MEMORY_DIVISOR: u64 = 4;
 

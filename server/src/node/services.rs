@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use axum::middleware;
 use hearth_cluster::{Cluster, Member};
 use hearth_fabric::{AcceptGuard, RdmaListener, TransportKind};
-use hearth_proto::limits::CONNECTIONS_MAX;
+use hearth_proto::limits::{CONNECTIONS_MAX, SEED_CALL_VALID};
 use hearth_proto::v1::admin_server::AdminServer;
 use hearth_proto::v1::claims_server::ClaimsServer;
 use hearth_proto::v1::directory_server::DirectoryServer;
@@ -43,9 +43,13 @@ const PROBE_REQUEST_BYTES_MAX: usize = 8 << 20;
 /// Interval at which the node releases RDMA devices that were removed from its host. It is short, because some drivers
 /// wait for the release before a device can return.
 const DEVICE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval at which the node checks that it has file descriptors. The cluster keeps a report of their lack for only a few
-/// seconds, so the report has to be repeated sooner.
+/// Interval at which the node checks that it has file descriptors. Each check repeats the report of their lack.
 const DESCRIPTOR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+const _: () = assert!(
+    DESCRIPTOR_CHECK_INTERVAL.as_millis() < SEED_CALL_VALID.as_millis(),
+    "the report must be repeated before it expires"
+);
 
 impl Node {
     /// Starts the gRPC and block services and the background tasks.

@@ -8,9 +8,10 @@ use hearth_cluster::assignment::{NodeReplica, ReplicaAssignment};
 use hearth_cluster::{Cluster, ReplicationPolicy};
 use hearth_fabric::{BlockStatus, Connection, PutItem, Transport};
 use hearth_proto::frame::CopyHead;
+use hearth_proto::limits::PEER_CALL_TIMEOUT;
 use hearth_proto::v1::pool_client::PoolClient;
 use hearth_proto::{BlockId, NodeId, v1};
-use hearth_replication::{CALL_TIMEOUT, CopyAck, Host, OutgoingCopy};
+use hearth_replication::{CopyAck, Host, OutgoingCopy};
 use hearth_service_common::peers::open_channel;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -19,9 +20,14 @@ use tonic::{Request, Response, Status};
 
 use crate::peers::{BlockPeers, OwnRails};
 
-/// Time limit of one request for copies of popular blocks. It is longer than [`CALL_TIMEOUT`], because the answer waits
+/// Time limit of one request for copies of popular blocks. It is longer than [`PEER_CALL_TIMEOUT`], because the answer waits
 /// for the transfers. The next lookups request the rest.
 const POPULAR_TIMEOUT: Duration = Duration::from_secs(10);
+
+const _: () = assert!(
+    PEER_CALL_TIMEOUT.as_millis() < POPULAR_TIMEOUT.as_millis(),
+    "the answer also waits for the transfers"
+);
 
 /// The [`Host`] of `hearthd`.
 pub(crate) struct ClusterHost {
@@ -48,7 +54,7 @@ impl ClusterHost {
         if let Some(channel) = channels.get(&address) {
             return Some(PoolClient::new(channel.clone()));
         }
-        let channel = open_channel(&self.cluster, &address, CALL_TIMEOUT)?;
+        let channel = open_channel(&self.cluster, &address, PEER_CALL_TIMEOUT)?;
         channels.insert(address, channel.clone());
         Some(PoolClient::new(channel))
     }
@@ -115,14 +121,14 @@ impl Host for ClusterHost {
     }
 
     async fn find_replicas(&self, ids: &[BlockId]) -> Option<Vec<Vec<NodeReplica>>> {
-        let deadline = Instant::now() + CALL_TIMEOUT;
+        let deadline = Instant::now() + PEER_CALL_TIMEOUT;
         self.cluster.block_copies(ids, deadline.into_std()).await.ok()
     }
 
     async fn report_space(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
         let mut client = PoolClient::new(self.cluster.control_leader_channel()?);
         let report = v1::ReportSpaceRequest { cluster_id: self.cluster_id(), ..report };
-        await_answer(client.report_space(report), CALL_TIMEOUT).await
+        await_answer(client.report_space(report), PEER_CALL_TIMEOUT).await
     }
 
     /// If RDMA fails or takes half of the time, the copy is repeated over TCP.
@@ -166,7 +172,7 @@ impl Host for ClusterHost {
             updates: updates.collect(),
         };
         let mut client = self.client_for(target)?;
-        let answer = await_answer(client.update_ranks(request), CALL_TIMEOUT).await?;
+        let answer = await_answer(client.update_ranks(request), PEER_CALL_TIMEOUT).await?;
         Some(answer.absent)
     }
 
@@ -178,7 +184,7 @@ impl Host for ClusterHost {
             blocks: ids.iter().map(block_identity).collect(),
             target_id: target.0,
         };
-        await_answer(client.withdraw_copies(request), CALL_TIMEOUT).await;
+        await_answer(client.withdraw_copies(request), PEER_CALL_TIMEOUT).await;
     }
 
     async fn request_popular_copies(&self, source: NodeId, ids: &[BlockId], bytes_max: u64) {

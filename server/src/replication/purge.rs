@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use hearth_cluster::{Cluster, Member, PurgePlan};
 use hearth_fabric::BlockStatus;
+use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::{BlockId, NamespaceId, v1};
 use hearth_store::{EraseError, Scrub, Store};
 use parking_lot::{Mutex, RwLock};
@@ -24,8 +25,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Time after a purge in which the node refuses copies of its blocks. A repair, drain or move would otherwise bring them
 /// back from a node that is slower.
 const COPIES_REFUSED_MS: u64 = 30_000;
-/// Timeout of a report to the cluster. The node repeats the report until it succeeds.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of a report to the cluster, which is one commit. The node repeats the report until it succeeds.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
 /// Pause after a failure that may last for days, such as a missing drive or a cluster without a leader.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 

@@ -5,10 +5,11 @@
 
 use std::cell::Cell;
 use std::sync::OnceLock;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
 use axum::http::Uri;
 use hearth_proto::TraceParent;
+use hearth_proto::limits::WARNING_INTERVAL;
 use opentelemetry::trace::{
     Span as _, SpanBuilder, SpanContext, SpanKind, TraceContextExt, TraceState, TracerProvider,
 };
@@ -19,9 +20,6 @@ use opentelemetry_sdk::trace::{
     IdGenerator, RandomIdGenerator, SdkTracer, SdkTracerProvider, Span, SpanData, SpanExporter,
 };
 use parking_lot::Mutex;
-
-/// Shortest time between two warnings about the collector. Every batch fails while the collector is unavailable.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 static HEALTH: Mutex<CollectorHealth> =

@@ -2,17 +2,14 @@
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use hearth_proto::limits::{LOG_BURST, LOG_INTERVAL};
 use parking_lot::Mutex;
 use tracing::Metadata;
 use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
 
-/// Events that a statement may write at once, such as one for each drive.
-const BURST: u32 = 20;
-/// Interval of a statement's events after its burst. A lasting fault stays visible, and writes 17,000 lines in a day.
-const INTERVAL: Duration = Duration::from_secs(5);
 /// The gateway's access log has one line for every request.
 const ACCESS_TARGET: &str = "hearth_gateway::access";
 
@@ -41,8 +38,8 @@ pub(super) fn admit(event: &Metadata<'_>) -> Option<u64> {
 impl StatementLimit {
     fn admit(&mut self, now: Instant) -> Option<u64> {
         // An event takes one token, which delays the time of a full bucket by one interval.
-        let full_at = self.full_at.unwrap_or(now).max(now) + INTERVAL;
-        let is_bucket_empty = full_at > now + INTERVAL * BURST;
+        let full_at = self.full_at.unwrap_or(now).max(now) + LOG_INTERVAL;
+        let is_bucket_empty = full_at > now + LOG_INTERVAL * LOG_BURST;
         if is_bucket_empty {
             self.suppressed += 1;
             return None;
@@ -60,8 +57,8 @@ mod tests {
     fn a_flood_is_limited_and_counted() {
         let (mut limit, start) = (StatementLimit::default(), Instant::now());
         let mut flood = |now| (0..1_000).filter_map(|_| limit.admit(now)).collect::<Vec<_>>();
-        assert_eq!(flood(start), [0; BURST as usize]);
-        assert_eq!(flood(start + INTERVAL), [1_000 - u64::from(BURST)]);
-        assert_eq!(flood(start + INTERVAL * 1_000).len(), BURST as usize);
+        assert_eq!(flood(start), [0; LOG_BURST as usize]);
+        assert_eq!(flood(start + LOG_INTERVAL), [1_000 - u64::from(LOG_BURST)]);
+        assert_eq!(flood(start + LOG_INTERVAL * 1_000).len(), LOG_BURST as usize);
     }
 }

@@ -10,7 +10,7 @@ from .errors import RequestError
 from .layout import Layout
 
 DEADLINE_MS_DEFAULT = 2_000
-"""Default deadline of a call."""
+"""Default deadline of a call. It equals `CALL_DEADLINE_MS_DEFAULT` of the protocol."""
 DEADLINE_MS_MAX = 600_000
 """Limit of a call's deadline. It equals `CALL_DEADLINE_MS_MAX` of the protocol."""
 PRIORITY_DEFAULT = 35

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use hearth_proto::limits::{PROPOSE_ATTEMPT_MS, REPORT_LINGER_MAX};
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{BlockDelta, DirectoryGroups, GroupId, Incarnation, NodeId, v1};
@@ -17,7 +18,7 @@ use tokio::sync::mpsc;
 use super::report_queue::ReportQueue;
 use super::surplus::Surplus;
 use super::{BlockReporter, BlockSource, REPORT_DELTAS_MAX};
-use crate::config::{PROPOSALS_IN_FLIGHT_MAX, PROPOSE_ATTEMPT_MS};
+use crate::config::PROPOSALS_IN_FLIGHT_MAX;
 use crate::environment::{blocking_send, spawn_blocking};
 use crate::error::{MemberError, ProposeError};
 use crate::node::{ProposalStream, pause_before_retry};
@@ -28,9 +29,6 @@ use crate::state::{InventoryDigests, State, command};
 /// Shortest interval between two reports to a directory group, unless the second one is full. Under load, the fixed
 /// cost of a log entry exceeds the cost of the changes in it.
 const REPORT_LINGER_MIN: Duration = Duration::from_millis(5);
-/// Longest interval for which changes wait to fill a report. An announcement keeps a new block visible for longer than
-/// this, so the block does not disappear before it is reported.
-const REPORT_LINGER_MAX: Duration = Duration::from_secs(1);
 /// Reports that are not full, which all nodes together may send to all groups per second.
 const REPORTS_PER_SECOND: u32 = 10_000;
 /// First pause before a node offers a full directory its unlisted blocks again. Each further pause is twice as long,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_planted_bugs::planted_bug;
+use hearth_proto::limits::{PROPOSE_ATTEMPT_MS, SEED_CALL_VALID, SEED_TIMEOUT};
 use hearth_proto::v1;
 use hearth_proto::v1::discovery_server::{Discovery, DiscoveryServer};
 use hearth_proto::{Classified, ClusterName, ErrorKind};
@@ -14,9 +15,8 @@ use tonic::{Request, Response, Status};
 
 use super::formation::{ALL_SEEDS_TIME, Decision, FreshNode, LISTEN_TIME, SeedView, WaitReason};
 use super::join::{JoinGrant, JoinRequest, REFUSED_PAUSE, request_join};
-use super::seeds::{Answer, SEED_CALL_VALID, SEED_TIMEOUT, SeedFailure, introduce_to};
+use super::seeds::{Answer, SeedFailure, introduce_to};
 use super::wanted_cluster::{Relation, SeedMember, WantedCluster, describe_two_clusters};
-use crate::config::PROPOSE_ATTEMPT_MS;
 use crate::error::JoinError;
 
 /// Shortest pause between two attempts to find a cluster. Each attempt opens a connection to every seed.

@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use futures::future::join_all;
+use hearth_proto::limits::{SEED_CALL_VALID, SEED_TIMEOUT};
 use hearth_proto::v1;
 use hearth_proto::v1::discovery_client::DiscoveryClient;
 use hearth_tls::Tls;
@@ -15,10 +16,6 @@ use crate::raft::endpoint;
 /// Pause between two rounds in which a member calls its seeds. A new node listens for these calls before it forms a
 /// cluster, so a longer pause would delay the first start.
 pub(crate) const SEED_CALL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the call of a member shows that its cluster exists. The time covers two rounds with silent seeds.
-pub(crate) const SEED_CALL_VALID: Duration = Duration::from_secs(10);
-/// Timeout of resolving one seed, and of asking one address. A silent address delays its whole round by this time.
-pub(crate) const SEED_TIMEOUT: Duration = Duration::from_secs(2);
 
 const _: () = assert!(
     2 * (SEED_CALL_INTERVAL.as_millis() + SEED_TIMEOUT.as_millis()) < SEED_CALL_VALID.as_millis(),

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::{DirectoryGroups, GroupId, LogIndex, v1};
 use tonic::{Code, Request};
 use v1::command::Body;
@@ -26,7 +27,7 @@ use super::control::ControlState;
 use super::groups::LocalGroups;
 use super::leaders::{Leaders, leader_from_wire};
 use super::reads::Reads;
-use crate::config::{PROPOSE_ATTEMPT_MS, PROPOSE_RETRY_MS, QUERY_LEADER_AFTER_MS};
+use crate::config::{PROPOSE_RETRY_MS, QUERY_LEADER_AFTER_MS};
 use crate::error::{CommandError, OperateError, ProposeError, UnreachableVoters};
 use crate::raft::{MemberContact, Peers, ProposalResult};
 use crate::state::command;

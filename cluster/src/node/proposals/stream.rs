@@ -7,12 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
+use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::{GroupId, v1};
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
 use super::{Proposer, result_from_wire};
-use crate::config::{PROPOSALS_IN_FLIGHT_MAX, PROPOSE_ATTEMPT_MS};
+use crate::config::PROPOSALS_IN_FLIGHT_MAX;
 use crate::raft::{Group, ProposalResult};
 
 type Outcomes = FuturesOrdered<futures::future::BoxFuture<'static, ProposalResult>>;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::{FutureExt, Stream, StreamExt};
 use hearth_planted_bugs::planted_bug;
+use hearth_proto::limits::RAFT_HEARTBEAT_MS;
 use hearth_proto::v1::raft_client::RaftClient;
 use hearth_proto::{GroupId, NodeId, v1};
 use openraft::OptionalSend;
@@ -25,7 +26,6 @@ use tonic::{Code, Response, Status, Streaming};
 
 use super::connections::Peers;
 use super::plausibility::{ImplausibleMessage, PeerAnswer, is_contiguous};
-use crate::config::RAFT_HEARTBEAT_MS;
 use crate::environment::spawn_blocking;
 use crate::raft::group_time::GroupTime;
 use crate::raft::snapshot::{RateLimiter, SNAPSHOT_CHUNK_BYTES, SnapshotFile};

@@ -8,10 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hearth_proto::limits::RAFT_HEARTBEAT_MS;
 use hearth_proto::{NodeId, v1};
 use parking_lot::Mutex;
-
-use crate::config::RAFT_HEARTBEAT_MS;
 
 /// How long all appends must contain the same digest of the majority before it counts. A member discards its metadata
 /// because of that digest, so a single wrong message must not suffice.

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use hearth_proto::limits::{RAFT_ELECTION_MS_MAX, REPORT_LINGER_MAX};
 use hearth_proto::{Fingerprint, Incarnation, NodeId};
 use rustc_hash::FxHashMap;
 
@@ -10,6 +11,11 @@ use rustc_hash::FxHashMap;
 const GENERATION_BLOCKS_MAX: usize = 7 << 15;
 /// Lifetime of an announcement. The directory normally contains the block much earlier.
 const REPLICA_LIFETIME: Duration = Duration::from_secs(5);
+
+const _: () = assert!(
+    REPORT_LINGER_MAX.as_millis() + 2 * (RAFT_ELECTION_MS_MAX as u128) < REPLICA_LIFETIME.as_millis(),
+    "a new block must stay visible until its report is committed, also during an election"
+);
 
 /// Announcement of a node that it has put a block into its arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,11 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_proto::limits::CLAIM_TTL_MS_MIN;
+use hearth_proto::limits::{CLAIM_TTL_MS_MIN, PROPOSE_ATTEMPT_MS};
 use hearth_proto::v1;
 use hearth_proto::v1::command::Body;
 
-use crate::config::PROPOSE_ATTEMPT_MS;
 use crate::raft::{Group, ProposalResult};
 use crate::state::command;
 

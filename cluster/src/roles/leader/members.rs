@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_proto::limits::VOTER_LOST_AFTER_MS;
+use hearth_proto::limits::{PROPOSE_ATTEMPT_MS, VOTER_LOST_AFTER_MS};
 use hearth_proto::v1::command::Body;
 use hearth_proto::{GroupId, NodeId, v1};
 
 use super::propose_to_group;
 use super::voters::{MembershipStep, MembershipView, VoterCandidate};
-use crate::config::{PROPOSE_ATTEMPT_MS, Tuning};
+use crate::config::Tuning;
 use crate::membership::DownNodes;
 use crate::node::{ControlState, LocalGroups, NodeParts, removal_risk};
 use crate::raft::{Group, GroupError};

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::v1::command::Body;
 use hearth_proto::{GroupId, Incarnation, NodeId, v1};
 
@@ -23,7 +24,7 @@ pub(crate) use self::dead_nodes::OFFLINE_REPLICAS_MS;
 pub(crate) use self::dead_nodes::{DeadNode, dead_nodes};
 use self::members::MemberChanges;
 pub(crate) use self::peer_proposals::PeerProposals;
-use crate::config::{PROPOSE_ATTEMPT_MS, Tuning};
+use crate::config::Tuning;
 use crate::error::MemberError;
 use crate::membership::FailureDetector;
 use crate::node::{ControlState, LocalGroups, NodeParts, restart_on_change};

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
+use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::{GroupId, Incarnation, NodeId, v1};
 use prost::Message;
 use tokio_util::sync::CancellationToken;
@@ -14,7 +15,7 @@ use v1::command::Body;
 use v1::propose_command_response::Result as ProposeReply;
 use v1::read_index_response::Result as ReadIndexReply;
 
-use crate::config::{ClusterConfig, HEARTBEAT_MS, PROPOSALS_IN_FLIGHT_MAX, PROPOSE_ATTEMPT_MS, RESYNC_LEASE};
+use crate::config::{ClusterConfig, HEARTBEAT_MS, PROPOSALS_IN_FLIGHT_MAX, RESYNC_LEASE};
 use crate::membership::discovery::{Answer, introduce_to};
 use crate::membership::{FailureDetector, Introductions};
 use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, ProposalGate, Reads, not_leader};

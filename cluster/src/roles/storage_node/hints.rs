@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
+use crate::config::HINT_TIMEOUT;
 use crate::state::BlockMap;
 
 /// How long the durability of a block is cached. It is then requested again, because the other node may have lost the block.
@@ -16,6 +17,11 @@ const HINT_LIFETIME: Duration = Duration::from_secs(5);
 const HINTS_MAX: usize = 65_536;
 /// Age at which the usage of the nodes is requested again. The answer lists all nodes, so it grows with their number.
 const USAGE_LIFETIME_PER_NODE: Duration = Duration::from_millis(100);
+
+const _: () = assert!(
+    HINT_TIMEOUT.as_millis() < HINT_LIFETIME.as_millis(),
+    "the lifetime begins with the request, and must not end before the answer arrives"
+);
 
 /// A cache of the directory's answers, with a queue of requests for the missing ones.
 #[derive(Debug, Default)]

@@ -7,10 +7,17 @@
 
 use std::time::{Duration, Instant};
 
-/// Latency above which lookups are spaced further apart: about a quarter of the time that a lookup of any age waits.
+use crate::config::REMOTE_LOOKUP_TIMEOUT;
+
+/// Latency above which lookups are spaced further apart: about a quarter of [`REMOTE_LOOKUP_TIMEOUT`].
 const TARGET_LATENCY: Duration = Duration::from_millis(60);
 /// The longest interval divided by the shortest one. Below the shortest interval, lookups are not paced.
 const INTERVAL_RANGE: u32 = 16;
+
+const _: () = assert!(
+    4 * TARGET_LATENCY.as_millis() <= REMOTE_LOOKUP_TIMEOUT.as_millis(),
+    "lookups must be paced long before they time out"
+);
 
 /// The interval between two lookups, which is zero while answers are prompt.
 #[derive(Debug, Default)]

@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use hearth_proto::limits::LAYOUT_LIFETIME_MS;
 use hearth_proto::{NamespaceId, v1};
 use prost::Message;
 use v1::RefusalReason;
@@ -13,8 +14,6 @@ use v1::RefusalReason;
 use crate::state::outcome::{done, refused};
 use crate::state::record::{LayoutRecordId, RecordError, RecordKey, encode_if_present};
 
-/// Time after its last registration at which a layout expires. A cache has long replaced its blocks by then.
-const LAYOUT_LIFETIME_MS: u64 = 90 * 86_400_000;
 /// Largest record. Most of it are the settings of the engine, which take about 15 KiB for vLLM.
 const LAYOUT_BYTES_MAX: usize = 96 << 10;
 /// A smaller record counts as this size, so that the budgets also limit the number of records.

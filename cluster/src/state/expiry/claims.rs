@@ -20,6 +20,10 @@ pub(in crate::state) const CLAIMS_MAX: usize = 65_536;
 const CLAIM_TTL_MS_MAX: u64 = 600_000;
 
 const _: () = assert!(limits::CLAIM_TTL_MS_MIN < CLAIM_TTL_MS_MAX, "some duration of a claim must be valid");
+const _: () = assert!(
+    limits::CALL_DEADLINE_MS_MAX <= CLAIM_TTL_MS_MAX,
+    "the vLLM connector limits the duration of its claims to the longest deadline"
+);
 
 /// The right to compute a block, until the claim expires.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,15 +7,14 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use hearth_proto::limits::RDMA_PORTS_AGE_MAX;
 use if_addrs::{IfAddr, Interface};
 use parking_lot::Mutex;
 
 use crate::topology::Locality;
 
-/// How long the list of ports is reused. Reading it takes milliseconds, and a client needs it for every node.
-const PORTS_AGE_MAX: Duration = Duration::from_secs(30);
 /// The entries of a port's GID table that are searched for network interfaces. The kernel fills the table from its start.
 const GIDS_MAX: usize = 32;
 /// The entries of a port's table of partition keys that are searched. The subnet manager fills the table from its start.
@@ -69,7 +68,7 @@ impl RdmaPort {
         static CACHE: Mutex<Option<CachedPorts>> = Mutex::new(None);
         let mut cache = CACHE.lock();
         if let Some(cached) = &*cache
-            && cached.read_at.elapsed() < PORTS_AGE_MAX
+            && cached.read_at.elapsed() < RDMA_PORTS_AGE_MAX
         {
             return Arc::clone(&cached.ports);
         }

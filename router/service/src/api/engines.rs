@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_cluster::{Cluster, CommandError};
-use hearth_proto::limits::{PARTITION_NAME_BYTES_MAX, ROUTER_MEASURES_MAX};
+use hearth_proto::limits::{LAYOUT_LIFETIME_MS, PARTITION_NAME_BYTES_MAX, ROUTER_MEASURES_MAX};
 use hearth_proto::router::engines_client::EnginesClient;
 use hearth_proto::router::engines_server::Engines;
 use hearth_proto::router::{
@@ -36,6 +36,7 @@ use crate::{Routing, unix_ms};
 const LAYOUT_RENEWAL_MS: u64 = 300_000;
 /// Age up to which a layout counts as in use. It allows for different clocks, and for renewals that fail.
 const LAYOUT_IN_USE_MS: u64 = 3 * LAYOUT_RENEWAL_MS;
+const _: () = assert!(LAYOUT_IN_USE_MS < LAYOUT_LIFETIME_MS, "a layout in use must not expire");
 /// Limit of the served names of an engine.
 const SERVED_NAMES_MAX: usize = 16;
 /// Limit of the encoded layout, which every lookup of its model decodes.

@@ -33,7 +33,7 @@ const EXPLAIN_PARTITIONS_MAX: usize = 64;
 /// Largest number of nodes that are queried for one chain, so that the cost does not grow with the cluster.
 const EXPLAIN_NODES_MAX: usize = 16;
 /// Longest time for the other nodes to return their records. The explanation then lists the silent ones as unresponsive.
-pub(super) const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(1);
+pub const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 const _: () = assert!(
     EXPLAIN_TIMEOUT.as_millis() < FORWARD_TIMEOUT.as_millis(),

@@ -12,6 +12,7 @@ mod report;
 mod stored;
 
 pub(crate) use self::engines::EnginesApi;
+pub use self::explain::EXPLAIN_TIMEOUT;
 pub(crate) use self::grpc::RouterApi;
 pub(crate) use self::json::routes;
 pub(crate) use self::stored::{StoreMatches, StoreQuery};

@@ -17,6 +17,7 @@ use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use futures::stream::once;
 use hearth_proto::Tier;
+use hearth_proto::limits::STALL_TIMEOUT;
 use hearth_router::catalog::{Partition, WorkerKey};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::error::SendTimeoutError;
@@ -30,9 +31,6 @@ use crate::partition_names::{model_and_salt, served_name};
 
 /// Size of the pieces in which a dump is sent.
 const DUMP_CHUNK_BYTES: usize = 1 << 20;
-/// Longest time for a client to read one piece. A client that has stopped reading would otherwise keep one of the few
-/// permits for dumps.
-const DUMP_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Selection of workers. An omitted parameter matches all workers.
 #[derive(Debug, Default, Deserialize, IntoParams)]
@@ -82,10 +80,11 @@ pub(super) async fn dump(
     State(routing): State<Routing>,
     Parameters(filter): Parameters<DumpFilter>,
 ) -> Response {
-    dump_response(routing, &filter, DUMP_CHUNK_TIMEOUT)
+    dump_response(routing, &filter, STALL_TIMEOUT)
 }
 
-/// Starts a dump, whose reader has `piece_timeout` for each piece.
+/// Starts a dump, whose reader has `piece_timeout` for each piece. A client that has stopped reading would otherwise keep
+/// one of the few permits for dumps.
 fn dump_response(routing: Routing, filter: &DumpFilter, piece_timeout: Duration) -> Response {
     let Ok(permit) = routing.dump_permits().try_acquire_owned() else {
         let error = "the router has reached its limit of concurrent dumps; retry later".to_owned();

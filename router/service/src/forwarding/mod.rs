@@ -20,7 +20,7 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use hearth_cluster::Cluster;
-use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, GRPC_MESSAGE_BYTES_MAX, NODE_DOWN_AFTER_MS};
+use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, NODE_DOWN_AFTER_MS, PEER_CALL_TIMEOUT};
 use hearth_proto::router::router_client::RouterClient;
 use hearth_proto::router::{ReportEngineRequest, ReportEngineResponse};
 use hearth_proto::router_nodes::ForwardEngineReportRequest;
@@ -39,7 +39,7 @@ use crate::json::ErrorResponse;
 
 /// Longest wait for the router. It is shorter than a takeover, so that a caller does not wait for a router that has
 /// been replaced.
-pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_millis(CALL_DEADLINE_MS_DEFAULT);
+pub(crate) const FORWARD_TIMEOUT: Duration = PEER_CALL_TIMEOUT;
 /// Header that marks a forwarded gRPC call. Its value is the id of the cluster.
 const FORWARDED_HEADER: &str = "hearth-forwarded-bin";
 

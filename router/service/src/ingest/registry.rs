@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
-use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
+use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::v1;
 use hearth_router::catalog::{PartitionKey, WorkerKey};
 use hearth_router::workers::FamilyId;
@@ -25,7 +25,7 @@ use crate::error::{FollowError, ROUTER_PUBLISHERS_MAX};
 use crate::{Routing, non_empty};
 
 /// Timeout of changing a registration in the metadata of the cluster. The commit may have to wait for an election.
-pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
 /// Interval at which a node looks for changed registrations, and checks whether it is the router. A check that finds
 /// no change only reads the node's own copy of the control state.
 const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,10 +35,6 @@ const UNREACHABLE_MAX: Duration = Duration::from_secs(30);
 /// Interval at which the router looks for expired registrations. Each search locks the status of every publisher.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
-const _: () = assert!(
-    2 * (RAFT_ELECTION_MS_MAX as u128) < REGISTER_TIMEOUT.as_millis(),
-    "a registration must outlast the election of a new leader"
-);
 const _: () = assert!(
     (PUBLISHER_IDLE_MS as u128) < UNREACHABLE_MAX.as_millis(),
     "the blocks of an unreachable publisher are discarded before its registration expires"

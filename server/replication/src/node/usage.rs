@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_pool::DecayingSum;
+use hearth_proto::limits::SLOW_NODES_MAX;
 use hearth_proto::{NodeId, v1};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -20,8 +21,6 @@ const HALF_LIFE: Duration = Duration::from_secs(300);
 /// Time for which a node counts as slow after the last report of a client. Clients name slow nodes in their
 /// lookups, and never report that a node has recovered.
 const SLOW_REPORT_LIFETIME: Duration = Duration::from_secs(60);
-/// Slow nodes that one lookup may report.
-const SLOW_NODES_MAX: usize = 8;
 
 /// Counters since the start, and recent figures.
 pub struct PoolUsage<H> {

@@ -14,7 +14,7 @@ use hearth_cluster::assignment::NodeReplica;
 use hearth_planted_bugs::planted_bug;
 use hearth_pool::REPORT_INTERVAL;
 use hearth_proto::frame::BlockStatus;
-use hearth_proto::limits::COPY_PAUSE_MS;
+use hearth_proto::limits::{RAFT_HEARTBEAT_MS, REPORT_LINGER_MAX};
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, v1};
 use hearth_store::{BlockCopy, GetError, RankedBlock};
 use parking_lot::Mutex;
@@ -30,7 +30,7 @@ use crate::host::{CopyAck, Host, OutgoingCopy};
 /// Longest time for reading a block, and again for sending it. It is long, because the read waits behind those of clients.
 const COPY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for which nothing is sent to a node that has failed, so that the waiting transfers do not each run into a timeout.
-const FAILURE_PAUSE: Duration = Duration::from_millis(COPY_PAUSE_MS);
+const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// Time for which the reports name a node that has failed, which is then no target of moves and overflowing puts.
 const UNREACHABLE_PAUSE: Duration = Duration::from_secs(10);
 const _: () = assert!(
@@ -41,11 +41,15 @@ const _: () = assert!(
     REPORT_INTERVAL.as_millis() < UNREACHABLE_PAUSE.as_millis(),
     "the coordinator learns of a failure only from a report"
 );
-/// Longest wait for the directory to list copies. In a large cluster, a target delays its report of a block by up to a
-/// second.
+/// Longest wait for the directory to list copies. In a large cluster, a target delays its report of a block by up to
+/// [`REPORT_LINGER_MAX`].
 pub(crate) const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
+const _: () = assert!(
+    REPORT_LINGER_MAX.as_millis() < LISTING_TIMEOUT.as_millis(),
+    "the directory lists a copy only after the target's report"
+);
 /// Time for the other nodes to apply the changes of the directory that this node has seen. A heartbeat of Raft brings them.
-pub(crate) const LISTING_GRACE: Duration = Duration::from_millis(100);
+pub(crate) const LISTING_GRACE: Duration = Duration::from_millis(RAFT_HEARTBEAT_MS);
 /// First pause between two checks of the directory. It doubles, because each check of a storage node is a call.
 const LISTING_INTERVAL: Duration = Duration::from_millis(10);
 

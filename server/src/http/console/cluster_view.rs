@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use hearth_cluster::Cluster;
 use hearth_pool::PoolSummary;
+use hearth_proto::limits::PEER_CALL_TIMEOUT;
 use hearth_proto::v1::admin_client::AdminClient;
 use hearth_proto::v1::admin_server::Admin;
 use hearth_proto::v1::{self, NodeState};
@@ -25,9 +26,9 @@ use super::status_relay::ReportedStatuses;
 use crate::findings;
 use crate::replication::drain::ProgressTracker;
 
-/// Longest time for the answer of a node, and for the refresh of the directory before a scan. The page does not wait
-/// for it, but the next round of calls does.
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longest time for a scan, with the refresh of the directory and the calls to draining nodes. The page does not wait
+/// for it.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time that a report waits for new answers from the nodes. After this time, the report uses their previous
 /// answers.
 const REPORT_WAIT: Duration = Duration::from_millis(200);
@@ -40,10 +41,10 @@ const SCAN_PAUSE_FACTOR: u32 = 20;
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Time without a viewer after which connections close and answers are dropped. It has to exceed `REFRESH_MS` of
 /// `assets/main.js`, the interval at which an open page requests a report.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const _: () = assert!(
-    REPORT_WAIT.as_millis() < CALL_TIMEOUT.as_millis(),
+    REPORT_WAIT.as_millis() < PEER_CALL_TIMEOUT.as_millis(),
     "a report must not wait for the timeout of a node that does not answer"
 );
 
@@ -203,7 +204,7 @@ impl ClusterView {
                 let address = &node.control_address;
                 let channel = match previous_channels.remove(address) {
                     Some(channel) => channel,
-                    None => open_channel(&self.cluster, address, CALL_TIMEOUT),
+                    None => open_channel(&self.cluster, address, PEER_CALL_TIMEOUT),
                 };
                 channels.insert(address.clone(), channel.clone());
                 calls.push(self.update_answer(node.node_id, channel));
@@ -246,9 +247,9 @@ impl ClusterView {
 
     /// Calls a node, and records its status or why there is none.
     async fn update_answer(&self, node_id: u64, channel: Option<Channel>) {
-        let answer = match timeout(CALL_TIMEOUT, self.read_status(node_id, channel)).await {
+        let answer = match timeout(PEER_CALL_TIMEOUT, self.read_status(node_id, channel)).await {
             Ok(answer) => answer,
-            Err(_) => Err(format!("no answer within {CALL_TIMEOUT:?}")),
+            Err(_) => Err(format!("no answer within {PEER_CALL_TIMEOUT:?}")),
         };
         self.answers.lock().insert(node_id, answer);
     }
@@ -280,7 +281,7 @@ impl ClusterView {
             }
 
             let started_at = Instant::now();
-            let progress = match self.tracker.report(started_at + CALL_TIMEOUT).await {
+            let progress = match self.tracker.report(started_at + SCAN_TIMEOUT).await {
                 Ok(progress) => describe_progress(&progress),
                 Err(error) => json!({ "error": error.to_string() }),
             };

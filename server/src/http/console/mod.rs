@@ -19,6 +19,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use axum::{Json, Router};
 use hearth_proto::router::MissReason;
+use hearth_router_service::EXPLAIN_TIMEOUT;
 use hearth_service_common::run_blocking;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -33,9 +34,6 @@ use crate::findings::{self, NOT_READY, ROUTER_SILENT};
 
 /// Time for which all viewers receive the same status, so that the cost does not grow with their number.
 const STATUS_LIFETIME: Duration = Duration::from_secs(1);
-/// Longest time for the other nodes to contribute to an explanation. It has to stay below `REQUEST_TIMEOUT_MS` of
-/// `assets/main.js`, after which the page abandons its request.
-const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The page loads only files of this node, and cannot turn text into markup.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
     img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
@@ -219,4 +217,29 @@ async fn explain(State(state): State<HttpState>, Query(query): Query<ExplainQuer
 async fn metrics_text(state: &HttpState) -> String {
     let state = state.clone();
     run_blocking(move || String::from_utf8_lossy(&state.render_metrics().complete).into_owned()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::cluster_view::IDLE_TIMEOUT;
+    use super::*;
+
+    /// Returns the value of a constant of the page that is in milliseconds.
+    fn page_duration(name: &str) -> Duration {
+        let declaration = format!("const {name} = ");
+        let script = include_str!("assets/main.js");
+        let (_, after_name) = script.split_once(&declaration).expect("the page has the constant");
+        let (number, _) = after_name.split_once(';').expect("the declaration ends");
+        Duration::from_millis(number.replace('_', "").parse().expect("the value is a number"))
+    }
+
+    #[test]
+    fn an_open_page_counts_as_a_viewer() {
+        assert!(page_duration("REFRESH_MS") < IDLE_TIMEOUT);
+    }
+
+    #[test]
+    fn the_page_waits_for_an_explanation() {
+        assert!(EXPLAIN_TIMEOUT < page_duration("REQUEST_TIMEOUT_MS"));
+    }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
-use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
+use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, PEER_CALL_TIMEOUT};
 use hearth_proto::v1::admin_server::Admin;
 use hearth_proto::v1::status_relay_client::StatusRelayClient;
 use hearth_proto::v1::status_relay_server::{StatusRelay, StatusRelayServer};
@@ -16,12 +16,15 @@ use tonic::{Request, Response, Status};
 
 /// Interval at which a storage node reports. The page refreshes at the same interval (`REFRESH_MS` of `assets/main.js`).
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout of a call to the leader. A report that takes longer than the interval is outdated.
-const CALL_TIMEOUT: Duration = REPORT_INTERVAL;
 /// Time after which the leader no longer returns a report. A few failed reports do not remove a node's status.
 const REPORT_LIFETIME: Duration = REPORT_INTERVAL.saturating_mul(5);
 /// Largest report that the leader accepts (INV-BOUND).
 const REPORT_BYTES_MAX: usize = 16 << 10;
+
+const _: () = assert!(
+    2 * (REPORT_INTERVAL.as_millis() + PEER_CALL_TIMEOUT.as_millis()) < REPORT_LIFETIME.as_millis(),
+    "one report that times out must not remove a node's status"
+);
 
 /// Both ends of the relay on this node.
 pub(crate) struct ReportedStatuses {
@@ -61,7 +64,7 @@ impl ReportedStatuses {
         let Some(leader) = self.cluster.control_leader_channel() else { return };
         let Ok(status) = own_status.read_status(Request::new(v1::ReadStatusRequest {})).await else { return };
         let mut client = StatusRelayClient::new(leader);
-        let _answer = timeout(CALL_TIMEOUT, client.report_status(status.into_inner())).await;
+        let _answer = timeout(PEER_CALL_TIMEOUT, client.report_status(status.into_inner())).await;
     }
 
     /// Reads the reports from the leader. Returns `None` if no leader answers.
@@ -70,7 +73,7 @@ impl ReportedStatuses {
         let mut client = StatusRelayClient::new(leader).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
         let mut request = Request::new(v1::ListStatusesRequest {});
         self.cluster.label().mark_call(request.metadata_mut());
-        match timeout(CALL_TIMEOUT, client.list_statuses(request)).await {
+        match timeout(PEER_CALL_TIMEOUT, client.list_statuses(request)).await {
             Ok(Ok(answer)) => Some(answer.into_inner().statuses),
             Ok(Err(_)) | Err(_) => None,
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use hearth_cluster::ReplicationPolicy;
 use hearth_cluster::assignment::{CandidateNode, NodeReplica, ReplicaAssignment};
 use hearth_proto::frame::BlockStatus;
+use hearth_proto::limits::PEER_CALL_TIMEOUT;
 use hearth_proto::v1::NodeState;
 use hearth_proto::{BlockId, CopyPurpose, NodeId, v1};
 use hearth_store::{PutMeta, PutOrigin};
@@ -14,7 +15,7 @@ use tokio::time::Instant;
 
 use super::{LATENCY, SimulatedPoolNode, World};
 use crate::copies::incoming::IncomingCopy;
-use crate::host::{CALL_TIMEOUT, CopyAck, Host, OutgoingCopy};
+use crate::host::{CopyAck, Host, OutgoingCopy};
 
 /// Time for reading a block from a busy disk. The stores have no disks, so each transfer waits instead.
 const DISK_READ_TIME: Duration = Duration::from_millis(10);
@@ -33,7 +34,7 @@ impl SimulatedHost {
         tokio::time::sleep(LATENCY).await;
         let is_lost = self.world.state().rng.random_bool(self.world.disturbances.loss);
         if is_lost {
-            tokio::time::sleep(CALL_TIMEOUT).await;
+            tokio::time::sleep(PEER_CALL_TIMEOUT).await;
             return None;
         }
         self.world.running(target)
@@ -196,7 +197,7 @@ impl Host for SimulatedHost {
         if let Some(source) = self.deliver(source).await {
             // The source may stop, and then never answers.
             let sent = source.popular.send_copies(self.id, ids.to_vec(), bytes_max);
-            tokio::time::timeout(CALL_TIMEOUT, sent).await.ok();
+            tokio::time::timeout(PEER_CALL_TIMEOUT, sent).await.ok();
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_pool::REPORT_INTERVAL;
-use hearth_proto::limits::{NODE_DOWN_AFTER_MS, RECORD_FOOTER_BYTES, SECTOR_BYTES};
+use hearth_proto::limits::{NODE_DOWN_AFTER_MS, RECORD_FOOTER_BYTES, REPAIR_GRACE_MS, SECTOR_BYTES};
 use hearth_proto::v1::NodeState;
 use hearth_proto::{BlockDelta, BlockId, NodeId, v1};
 use hearth_store::Store;
@@ -33,7 +33,7 @@ pub(super) const LATENCY: Duration = Duration::from_millis(1);
 /// Time until a silent node counts as down, as in `hearthd`.
 const FAILURE_DETECTION: Duration = Duration::from_millis(NODE_DOWN_AFTER_MS);
 /// Time until the replicas of a node that is down are repaired: the default of `hearthd`.
-const REPAIR_GRACE: Duration = Duration::from_secs(10);
+const REPAIR_GRACE: Duration = Duration::from_millis(REPAIR_GRACE_MS);
 /// Time for which a restarting node does not run, and then until the next event.
 const RESTART_TIME: Duration = Duration::from_secs(1);
 const _: () = assert!(

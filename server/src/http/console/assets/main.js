@@ -12,7 +12,7 @@ import { explanation, reasonTitle, sections, storedBlocks } from "./sections.js"
  */
 const REFRESH_MS = 2_000;
 /**
- * Time after which the page abandons a request. It has to exceed `EXPLAIN_TIMEOUT` of `../mod.rs`, for which the node
+ * Time after which the page abandons a request. It has to exceed `EXPLAIN_TIMEOUT` of the router, for which the node
  * waits for other nodes before it answers with an explanation.
  */
 const REQUEST_TIMEOUT_MS = 5_000;

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use hearth_proto::limits::SLOT_WAIT_MS_MAX;
 use hearth_proto::{BlockId, Generation, Priority};
 
 use super::WriteJob;
@@ -22,9 +23,12 @@ const LARGE_WRITES_PER_SLAB: usize = 2;
 /// Maximum part of the arena that is being written, as a divisor.
 const IN_FLIGHT_ARENA_DIVISOR: u64 = 4;
 /// Time that the disk must be behind before unwritten blocks may be evicted. Until then puts wait for the disk, so a
-/// burst of puts on a fast disk loses nothing. The time is shorter than the node's limit for a put that waits for
-/// memory.
+/// burst of puts on a fast disk loses nothing.
 const BEHIND_US: u64 = 200_000;
+const _: () = assert!(
+    BEHIND_US < SLOT_WAIT_MS_MAX * 1_000,
+    "a put must still wait for its slot when unwritten blocks may be evicted for it"
+);
 /// Number of blocks waiting to be written that become eviction candidates in one step.
 const CANDIDATES_STEP: usize = 256;
 
